@@ -80,13 +80,23 @@ class HeadFields:
 
     Every write keeps it, and keeps `log_start` at or above it.
     """
+    erased_all: bool = False
+    """Kafka has deleted the erased topic, so the offsets from `erased_to` on, which pins may have, are erased too.
+
+    A writer outside watch mode clears it, because a recovered topic accepts new records.
+    """
     pages: tuple[Page, ...] = field(default=(), compare=False)
     """The pages that hold the older entries. `update_head` sets this field."""
 
     @property
     def released_to(self) -> int:
         """The offset below which data has been released for deletion."""
-        return self.erased_to if self.log_start == self.begun_at else self.log_start
+        return max(self.erased_end, 0 if self.log_start == self.begun_at else self.log_start)
+
+    @property
+    def erased_end(self) -> int:
+        """The offset below which watch mode stores nothing."""
+        return ALL_OFFSETS if self.erased_all else self.erased_to
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -242,21 +252,23 @@ def _put_head(
 ) -> StoredHead:
     if old is not None and _fences(old, new):
         raise ClaimLost(f"{key} was written by epoch {old.epoch}, which fences this writer's epoch {new.epoch}")
-    new = with_erased_to(new, old.erased_to if old else 0)
+    new = with_erased_to(
+        new, old.erased_to if old else 0, erased_all=bool(old and old.erased_all and new.node is not None)
+    )
     built = list(_write_pages(store, keys, new, old.pages if old else ()))
     new = replace(new, pages=tuple(sorted((*kept, *built), key=lambda page: page.start)))
     newest = replace(new, entries=new.entries[sum(page.entries for page in built) :])
     return StoredHead(new, HEAD.put(store, key, newest, if_none_match=etag is None, if_match=etag).etag)
 
 
-def with_erased_to(head: Head, offset: int) -> Head:
+def with_erased_to(head: Head, offset: int, *, erased_all: bool = False) -> Head:
     """Return *head* with `erased_to` and the log start offset raised to at least *offset*."""
     erased_to = max(head.erased_to, offset)
+    head = replace(head, erased_to=erased_to, erased_all=head.erased_all or erased_all)
     if not erased_to or head.log_start > erased_to:
-        return replace(head, erased_to=erased_to)
+        return head
     # Without `begun_at`, a release that does not know `erased_to` treats the offsets as expired.
-    copied_to = head.copied_to if head.node is None else max(head.copied_to or 0, erased_to)
-    return replace(head, erased_to=erased_to, log_start=erased_to, begun_at=None, copied_to=copied_to)
+    return replace(head, log_start=erased_to, begun_at=None, copied_to=max(head.copied_to or 0, erased_to))
 
 
 def _fences(stored: Head, new: Head) -> bool:

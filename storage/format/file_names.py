@@ -144,3 +144,11 @@ def parse_marked_directory(name: str) -> MarkedDirectory | None:
     if not match or not is_topic(match[1]):
         return None
     return MarkedDirectory(match[1], int(match[2]), match[3], DirectoryMark(match[4]))
+
+
+def parse_marked_directory_of(name: str, topic: str) -> MarkedDirectory | None:
+    """Like `parse_marked_directory`, but return None for another topic. A truncated name matches by its prefix."""
+    marked = parse_marked_directory(name)
+    if marked is None or not topic.startswith(marked.topic):
+        return None
+    return marked if marked.topic == topic or len(name) == _MAX_NAME_BYTES else None

@@ -1,5 +1,6 @@
 """Deletion of partition directories: they get a `-delete` name at once and are removed after a delay."""
 
+import threading
 from collections import deque
 from collections.abc import Iterable
 from dataclasses import dataclass
@@ -30,6 +31,7 @@ class PartitionDeleter:
         self._disk = disk
         self._clock = clock
         self._waiting: deque[tuple[int, Path]] = deque()
+        self._purging = threading.Lock()
 
     def found(self, directory: Path) -> None:
         """Queue a `-delete` directory left by an earlier run."""
@@ -63,16 +65,26 @@ class PartitionDeleter:
         self._waiting.append((self._clock.monotonic_ms() + leaving.delay_ms, target))
 
     def purge(self) -> int:
-        """Remove the directories whose delay has passed, and return the number of files. One call at a time."""
+        """Remove the directories whose delay has passed, and return the number of files."""
         count = 0
         now_ms = self._clock.monotonic_ms()
-        for _ in range(len(self._waiting)):
-            due_ms, directory = self._waiting.popleft()
-            if due_ms > now_ms:
-                self._waiting.append((due_ms, directory))
-            else:
-                count += self._remove(directory)
+        with self._purging:
+            for _ in range(len(self._waiting)):
+                due_ms, directory = self._waiting.popleft()
+                if due_ms > now_ms:
+                    self._waiting.append((due_ms, directory))
+                elif directory.exists():
+                    count += self._remove(directory)
         return count
+
+    def purge_topic(self, topic: str) -> None:
+        """Durably remove the topic's `-delete` directories now. Raises OSError."""
+        with self._purging:
+            for directory in list(self._path.iterdir()):
+                marked = file_names.parse_marked_directory_of(directory.name, topic)
+                if marked is not None and marked.mark is file_names.DirectoryMark.DELETE:
+                    self._remove(directory)
+            self._disk.fsync_dir(self._path)
 
     def _remove(self, directory: Path) -> int:
         """Delete *directory* and return the number of files removed. Unexpected subdirectories are deleted recursively,

@@ -26,6 +26,7 @@ COMMANDS = {
     "resume": "Resume copying to the bucket.",
     "evict": "Delete local segments that are in the bucket.",
     "sweep": "Delete orphaned objects and abandoned multipart uploads.",
+    "erase": "Permanently delete a topic's records from all tiers now.",
     "retention": "Preview what retention will delete, and when.",
     "cost": "Show bucket usage and its cost.",
     "plan": "Estimate the cost of tiering before enabling it.",

@@ -15,6 +15,7 @@ from tierd.config.model import OWN, Settings
 from tierd.config.summary import explain_adopted
 from tierd.daemon.commands.status_copy_evict import ControlCommands
 from tierd.daemon.config_reload import ConfigReloader, SettingsLoader
+from tierd.daemon.erase.command import EraseCommand
 from tierd.daemon.excluded_topics import find_untiered_topics
 from tierd.daemon.health_monitor import HealthMonitor
 from tierd.daemon.remote_binding import record_remote
@@ -135,7 +136,8 @@ class _Daemon:
         self._log_excluded_topics(broker)
         monitor = HealthMonitor(broker, tierer)
         reloader = ConfigReloader(broker, tierer, self._load_settings)
-        commands = ControlCommands(broker, tierer, self._settings.state_dir).handlers()
+        erase = EraseCommand(broker, tierer, self._storage.disk)
+        commands = ControlCommands(broker, tierer, self._settings.state_dir, erase).handlers()
         control = ControlServer(self._settings.control_socket, {**commands, "reload": reloader.handle_request})
         http = self._http_server(monitor)
         stall_detector = EventLoopStallDetector(self._storage.clock)
@@ -153,8 +155,9 @@ class _Daemon:
             )
             print(f"tierd ready on {address[0]}:{address[1]}", flush=True)
             self._notifier.ready(monitor.summary())
-            await self._until_stopped(broker, tierer, monitor, reloader)
+            await self._until_stopped(broker, tierer, monitor, reloader, erase)
         finally:
+            await erase.close()
             await self._shut_down(broker, tierer, control, http)
             stall_detector.stop()
 
@@ -185,7 +188,12 @@ class _Daemon:
         )
 
     async def _until_stopped(
-        self, broker: Broker, tierer: TiererClient | None, monitor: HealthMonitor, reloader: ConfigReloader
+        self,
+        broker: Broker,
+        tierer: TiererClient | None,
+        monitor: HealthMonitor,
+        reloader: ConfigReloader,
+        erase: EraseCommand,
     ) -> None:
         """Supervise the running daemon until a stop signal arrives. Raise if a background task fails.
 
@@ -194,7 +202,7 @@ class _Daemon:
         assert broker.housekeeping_task is not None
         interval_s = min(_STATUS_INTERVAL_S, self._notifier.watchdog_interval_s or _STATUS_INTERVAL_S)
         stopped = asyncio.ensure_future(self._stop.wait())
-        tasks = [asyncio.ensure_future(reloader.run(self._reload_requested))]
+        tasks = [asyncio.ensure_future(reloader.run(self._reload_requested)), asyncio.ensure_future(erase.resume())]
         if tierer is not None and self._settings.is_watch:
             tasks.append(asyncio.ensure_future(warn_of_split_groups(broker, tierer)))
         try:

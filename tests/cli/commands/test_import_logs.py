@@ -260,3 +260,26 @@ def test_missing_source_is_rejected_without_creating_state(importer: ImportComma
         result = importer(*arguments)
         assert (result.code, "kafka: no such directory" in result.err) == (2, True)
     assert not importer.state.exists()
+
+
+@pytest.mark.parametrize(("erased_to", "expected"), [(100, [100, 150, 225, 300]), (150, [150, 225, 300]), (350, [])])
+def test_erased_offsets_are_not_imported_again(
+    capsys: pytest.CaptureFixture[str], tmp_path: Path, erased_to: int, expected: list[int]
+) -> None:
+    command = ImportCommand(capsys, tmp_path)
+    command.add("codec-none-0", *CHECKPOINTS)
+    assert command().code == 0
+    for path in command.bucket.glob("codec-none-*/0/*"):
+        path.unlink()
+    (path,) = command.bucket.glob("tierd/partitions/*/0.json")
+    erased = dict.fromkeys(("erased_to", "log_start", "copied_to"), erased_to)
+    before = head(command.bucket, "codec-none")
+    path.write_text(json.dumps(before | erased | {"entries": [], "updated_ms": before["updated_ms"] + 1_000}))
+    if expected:  # a first import, into a bucket without a claim as watch mode leaves it
+        shutil.rmtree(command.state)
+        shutil.rmtree(command.bucket / "tierd/owner")
+    for _ in range(2):
+        assert command().code == 0
+        assert bases(command.bucket, "codec-none") == expected
+        assert head(command.bucket, "codec-none")["erased_to"] == erased_to
+    command.verified()

@@ -4,6 +4,7 @@ from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass, field
 
 from tierd.base.ids import NO_ID, TopicPartition, Uuid
+from tierd.tiering.watch.deletion_evidence import TopicLookup
 from tierd.tiering.watch.replicas import ClusterTopic, EndOffsets, Placement
 
 
@@ -16,6 +17,8 @@ class FakeClusterClient:
     queried: list[TopicPartition] = field(default_factory=list)
     """The partitions of all end offset requests so far."""
     led_by: Mapping[int | None, frozenset[TopicPartition]] = field(default_factory=dict)
+    cluster_id: str = ""
+    topic_ids: dict[str, Uuid] = field(default_factory=dict)
 
     def lead(self, name: TopicPartition, end: int, *, node: int = 1, epoch: int = 0) -> None:
         self.leaders[name] = node
@@ -37,6 +40,11 @@ class FakeClusterClient:
     def ends(self, partitions: Collection[TopicPartition]) -> dict[TopicPartition, EndOffsets]:
         self.queried += partitions
         return {name: self.end_offsets[name] for name in partitions if name in self.end_offsets}
+
+    def look_up_topics(self, names: Collection[str]) -> TopicLookup:
+        counts = {topic: sum(name.topic == topic for name in self.leaders) for topic in names}
+        ids = {topic: self.topic_ids[topic] if count else None for topic, count in counts.items()}
+        return TopicLookup(self.cluster_id, ids, {}, counts)
 
     def notes(self) -> Iterator[str]:
         yield from ()

@@ -16,6 +16,7 @@ from collections.abc import Awaitable, Callable
 from concurrent.futures import FIRST_COMPLETED, Future, wait
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import cached_property
 from pathlib import Path
 from random import Random
 from typing import Any, TypeVar
@@ -30,8 +31,9 @@ from tierd.broker.broker import Broker
 from tierd.config.listeners import Listener
 from tierd.config.location_types import HostPort
 from tierd.config.model import RemoteSettings, Settings
-from tierd.config.state_files import CACHE, CATALOG, SET_ASIDE
+from tierd.config.state_files import CACHE, CATALOG, ERASURES, SET_ASIDE
 from tierd.daemon.commands.status_copy_evict import ControlCommands
+from tierd.daemon.erase.command import EraseCommand
 from tierd.daemon.startup.assembly import LocalStorage, assemble_own_mode
 from tierd.storage.log.log import Log
 from tierd.tiering.service.client import TiererClient
@@ -75,7 +77,8 @@ class Machine:
 
     def is_unmodeled(self, path: Path) -> bool:
         """Whether *path* is a database or cache file. Those are not written through the broker's disk."""
-        return self.state in path.parents and self.state / SET_ASIDE not in path.parents
+        is_modeled = self.state / SET_ASIDE in path.parents or path.name.startswith(ERASURES)
+        return self.state in path.parents and not is_modeled
 
     @property
     def catalog(self) -> Path:
@@ -239,10 +242,15 @@ class MachineRun:
 
         return self.run(called())
 
-    def run_command(self, name: str, **request: Any) -> None:
-        """Run `tierd copy` or `tierd evict`, which must succeed."""
+    @cached_property
+    def erase(self) -> EraseCommand:
         assert self.broker is not None
-        handler = ControlCommands(self.broker, self.tierer, self.machine.state).handlers()[name]
+        return EraseCommand(self.broker, self.tierer, self.disk)
+
+    def run_command(self, name: str, **request: Any) -> None:
+        """Run a command such as `tierd copy`, which must succeed."""
+        assert self.broker is not None
+        handler = ControlCommands(self.broker, self.tierer, self.machine.state, self.erase).handlers()[name]
         answer = self.run(handler({"do": name, **request}, lambda _: None))
         if answer.exit != Exit.DONE and self.is_off:
             raise PowerCut(f"during {name}")

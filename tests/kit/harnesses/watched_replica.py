@@ -31,12 +31,16 @@ class WatchedReplica:
         self.replica = KafkaReplica(root / "data", self.clock)
         self.report_ends()
 
-    async def start(self):
-        self.harness = WatchTiererHarness(
+    def create_harness(self):
+        harness = WatchTiererHarness(
             self.root, self.store, self.root / "data", 1, "127.0.0.1:1", "*", clock=self.clock, defaults=self.defaults
         )
+        harness.tierer.pipeline.poller.cluster = self.cluster
+        return harness
+
+    async def start(self):
+        self.harness = self.create_harness()
         self.tierer = self.harness.tierer
-        self.tierer.pipeline.poller.cluster = self.cluster
         await self.tierer.join_archive()
         await asyncio.to_thread(self.harness.inventory.scan)
         await self.cycle()

@@ -15,7 +15,7 @@ from tierd.base.errors import CorruptFile, RemoteUnavailable
 from tierd.base.ids import Uuid
 from tierd.remote.memory_store import MemoryStore
 from tierd.remote.metadata.head_pages import HeadEntry, Page, paginate, parse_page
-from tierd.remote.metadata.heads import Head, load_head, update_head
+from tierd.remote.metadata.heads import ALL_OFFSETS, Head, load_head, update_head
 from tierd.remote.metadata.json_document import OnCorrupt
 from tierd.remote.object_keys import Keys
 from tierd.remote.store import ObjectStore
@@ -115,6 +115,15 @@ def test_no_write_lowers_the_erased_offset() -> None:
         stored = update_head(store, KEYS, lambda _, new=head: new, topic="t", topic_id=ID, partition=0).head
         assert (stored.erased_to, stored.log_start, stored.released_to, stored.begun_at) == (7, 7, 7, None)
     assert load_head(store, KEYS, KEY)[0] == stored
+
+
+@pytest.mark.parametrize(("node", "released_to"), [(1, ALL_OFFSETS), (None, 7)])
+def test_only_watch_mode_keeps_later_offsets_erased(node: int | None, released_to: int) -> None:
+    store = MemoryStore(FakeClock())
+    first = Head(topic="t", topic_id=ID, partition=0, epoch=1, node=1, incarnation=ID, updated_ms=0)
+    for head in (replace(first, erased_to=7, erased_all=True), replace(first, epoch=2, node=node)):
+        stored = update_head(store, KEYS, lambda _, new=head: new, topic="t", topic_id=ID, partition=0).head
+    assert stored.released_to == released_to
 
 
 def test_pages_of_releases_without_the_smallest_timestamp_are_reused() -> None:

@@ -44,6 +44,15 @@ from tierd.tiering.core.upload_pause import Pause, PauseResult
 from tierd.tiering.gc.sweep_result import SweepResult, SweptRow
 from tierd.tiering.integrity.gap_manager import GapRow
 from tierd.tiering.model.command_results import CommandProgress, CommandResult, KeyUsage, Outcome, UnfinishedPartition
+from tierd.tiering.model.erasure import (
+    ErasedPartition,
+    ErasePlan,
+    EraseResult,
+    Erasure,
+    LocalSegments,
+    Remainder,
+    RemainderKind,
+)
 from tierd.tiering.model.excluded_topics import ExcludedTopic
 from tierd.tiering.model.options import OpenReport, OpenRequest, RunIdentity, TiererOptions, TopicState
 from tierd.tiering.retention.preview import PreviewRow, RetentionPreview
@@ -96,6 +105,10 @@ PROGRESS = CommandProgress(1, 2, 3, 4)
 FAILURE = Failure(operation=Operation.HEAD, error="denied", topic="orders", partition=0, attempts=2)
 WHY = Explanation(reason="pinned", detail="x", start=1, stop=2, bytes=3)
 PAUSED = PauseResult(before=None, after=Pause(since_ms=4, why=""), segments=5, bytes=6, in_progress=7)
+LOCAL = LocalSegments(part=PART, segments=(STAYING.segment,), stop=2)
+ERASED = ErasedPartition(topic_id=PART.topic_id, partition=7, stop=2, strays=(PART.topic_id,))
+ERASURE = Erasure(topic="t", before_ms=None, requested_ms=1, partitions=(ERASED,))
+REMAINDER = Remainder(kind=RemainderKind.REFUSED, where="t-0", detail="locked", failed=True, until_ms=3)
 
 
 def samples() -> list[tuple[Any, ...]]:
@@ -137,6 +150,9 @@ def samples() -> list[tuple[Any, ...]]:
         (m.ListKeys(), (KEY,)),
         (m.RotateKeys(), RESULT, PROGRESS),
         (m.SweepBucket(True), swept),
+        (m.PlanErasure("t", 4, (LOCAL,)), ErasePlan((ERASED,), (REMAINDER,))),
+        (m.RecordErasure(ERASURE), None),
+        (m.EraseObjects(ERASURE), EraseResult((REMAINDER,), is_settled=False), PROGRESS),
         (m.RecheckRange(PART, 4, 5), 1),
         (m.GetGaps(), (GAP,)),
         (m.AcceptGap("t", 4, 5, None, "ada@host", "why", False), (GAP,)),

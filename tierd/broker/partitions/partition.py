@@ -3,6 +3,7 @@
 import asyncio
 import logging
 from collections.abc import Callable, Iterable
+from dataclasses import replace
 
 from tierd.base.errors import CorruptFile, TierdError
 from tierd.base.ids import PartitionId, TopicPartition
@@ -30,6 +31,7 @@ class Partition:
         "_reported",
         "_waiters",
         "archived",
+        "are_uploads_held",
         "deleted",
         "id",
         "internal",
@@ -69,6 +71,8 @@ class Partition:
         """Served read-only, in archive mode or watch mode."""
         self.restored = False
         """Created empty by disaster recovery, so being behind the bucket does not indicate local data loss."""
+        self.are_uploads_held = False
+        """An erasure is about to delete the closed segments. As during compaction, no upload may start."""
         self._reported: PartitionView | None = None
         self._waiters: dict[Callable[[], None], None] = {}
 
@@ -141,7 +145,7 @@ class Partition:
             self.unreadable = (self.log.log_start, str(error))
             log.error("cannot read partition", extra={"partition": str(self), "why": str(error)})
             return
-        tier.partition_changed(self._reported)
+        tier.partition_changed(replace(self._reported, cleaning=True) if self.are_uploads_held else self._reported)
 
     @property
     def needs_notification(self) -> bool:

@@ -15,6 +15,7 @@ from tierd.daemon.commands.fleet_status import build_fleet_status
 from tierd.daemon.commands.sweep_gaps_pause import EXIT_CODES, BucketCommands, WaitAborted, abort_on_error
 from tierd.daemon.commands.users import UserCommands
 from tierd.daemon.commands.why_cost_retention import QueryCommands, bucket_conditions
+from tierd.daemon.erase.command import EraseCommand
 from tierd.daemon.excluded_topics import list_excluded_topics
 from tierd.remote.status.failures import printable
 from tierd.storage.fs import ballast
@@ -30,14 +31,15 @@ class ControlCommands:
     """The daemon's command handlers: implements `status`, `copy`, `evict` and `keys`, and builds the table of all
     control socket handlers. Event loop thread only."""
 
-    def __init__(self, broker: Broker, tierer: TiererClient | None, state_dir: Path) -> None:
+    def __init__(self, broker: Broker, tierer: TiererClient | None, state_dir: Path, erase: EraseCommand) -> None:
         self._broker = broker
         self._tierer = tierer
         self._state_dir = state_dir
+        self._erase = erase
 
     def handlers(self) -> dict[str, Handler]:
         table: dict[str, Handler] = {"status": self._status, "copy": self._copy, "evict": self._evict}
-        table |= {"keys": self._keys, "rotate keys": self._rotate}
+        table |= {"keys": self._keys, "rotate keys": self._rotate, "erase": self._erase.handle_request}
         users = UserCommands(self._broker.components.users, self._broker.components.audit)
         queries = QueryCommands(self._broker, self._tierer, self._require_tierer)
         return {**table, **queries.handlers(), **users.handlers(), **BucketCommands(self._require_tierer).handlers()}
@@ -58,6 +60,7 @@ class ControlCommands:
         warnings = [
             f"{directory.path} is low on space: producers are throttled (tierd.disk.slow.bytes)" for directory in slowed
         ]
+        warnings += self._erase.list_warnings()
         if self._tierer is not None and self._tierer.problem is not None:
             warnings.insert(0, self._tierer.problem)
         document["excluded_topics"] = None if excluded is None else [topic.row() for topic in excluded]

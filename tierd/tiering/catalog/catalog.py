@@ -7,7 +7,7 @@ the bucket must be rewritten.
 import json
 import sqlite3
 import threading
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Sequence, Set
 from contextlib import AbstractContextManager
 from dataclasses import replace
 from pathlib import Path
@@ -22,6 +22,7 @@ from tierd.remote.status.views import RemotePartition
 from tierd.storage.fs.database import BUSY_TIMEOUT_S, open_database, translate_errors
 from tierd.storage.view import SegmentView
 from tierd.tiering.catalog import segment_lifecycle
+from tierd.tiering.catalog.erased_offsets import ErasedOffsets
 from tierd.tiering.catalog.gap_records import AcceptedGaps, DroppedOffsets
 from tierd.tiering.catalog.group_commit import GroupCommitter
 from tierd.tiering.catalog.head_states import KEY_PREFIX, HeadStates, forget_written_head
@@ -56,6 +57,7 @@ _DROPPED = "dropped"
 _PREFIX = "key_prefix"
 _IN_MEMORY = Path(":memory:")
 """A database with this path is private to its connection."""
+_MAX_VARIABLES = 10_000
 _MARKS = ", ".join("?" * len(COLUMNS.split(",")))
 _SELECT = f"SELECT {COLUMNS} FROM segments "  # noqa: S608 (names of columns, no input)
 _VIEWS = "SELECT base, next_base, size_bytes, largest_timestamp_ms, append_ms FROM segments "
@@ -91,6 +93,7 @@ class Catalog:
         self.gaps = AcceptedGaps(self.get(GAPS), lambda text: self.put(GAPS, text))
         self.dropped = DroppedOffsets(self.get(_DROPPED))
         self.heads = HeadStates(self._rows, self._commit)
+        self.erased = ErasedOffsets(self._rows, self._commit)
 
     @classmethod
     def open(cls, path: Path) -> Self:
@@ -223,6 +226,15 @@ class Catalog:
         """Return the ids of the committed segments that overlap [start, stop)."""
         query = f"SELECT segment_id FROM segments {_OF} {_READABLE} AND base < ? AND next_base > ?"  # noqa: S608
         return {Uuid(raw) for (raw,) in self._rows(query, (*_key(part), stop, start))}
+
+    def find_committed(self, segment_ids: Set[Uuid]) -> set[Uuid]:
+        """Return those of *segment_ids* that are committed. Each ten thousand of them cost a scan of all rows."""
+        raw_ids, found = [segment_id.raw for segment_id in segment_ids], set[Uuid]()
+        for start in range(0, len(raw_ids), _MAX_VARIABLES):
+            batch = raw_ids[start : start + _MAX_VARIABLES]
+            query = f"SELECT segment_id FROM segments WHERE segment_id IN ({', '.join('?' * len(batch))}) {_READABLE}"  # noqa: S608
+            found.update(Uuid(raw) for (raw,) in self._rows(query, batch))
+        return found
 
     def in_state(self, state: CopyState) -> list[CatalogSegment]:
         where = "WHERE state = ? " if state is CopyState.COPY_FINISHED else _UNFINISHED

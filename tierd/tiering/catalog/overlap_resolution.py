@@ -35,6 +35,7 @@ class OverlapCriteria:
     """Segments that an earlier load found in the head, if this load has no head. No claim supersedes them."""
     prefer_head: bool = False
     """Ignore epochs. In watch mode several brokers write, and each drops its pins once the head lists those offsets."""
+    erased_to: int = 0
 
     @classmethod
     def of(cls, head: Head | None, runs: Sequence[RunStart], faulty: Iterable[Uuid]) -> "OverlapCriteria":
@@ -43,7 +44,12 @@ class OverlapCriteria:
         in_head = frozenset(entry.segment_id for entry in head.entries)
         is_watch_mode = head.node is not None
         return cls(
-            runs=runs, head_epoch=head.epoch, in_head=in_head, faulty=frozenset(faulty), prefer_head=is_watch_mode
+            runs=runs,
+            head_epoch=head.epoch,
+            in_head=in_head,
+            faulty=frozenset(faulty),
+            prefer_head=is_watch_mode,
+            erased_to=head.erased_to,
         )
 
 
@@ -58,7 +64,11 @@ def resolve_overlaps(segments: Iterable[CatalogSegment], criteria: OverlapCriter
     winners: list[CatalogSegment] = []  # ascending, without overlap
     superseded: list[CatalogSegment] = []
     for segment in sorted(segments, key=lambda candidate: _rank(candidate, criteria)):
-        if _is_in_current_history(segment, criteria) and _fits_between(winners, segment):
+        if (
+            not _is_erased(segment, criteria)
+            and _is_in_current_history(segment, criteria)
+            and _fits_between(winners, segment)
+        ):
             insort(winners, segment, key=_base)
         else:
             superseded.append(segment)
@@ -113,6 +123,13 @@ def _confirming_epoch(segment: CatalogSegment, criteria: OverlapCriteria) -> int
     """
     head_epoch = criteria.head_epoch if segment.remote.segment_id in criteria.in_head else None
     return max(epoch for epoch in (_last_epoch(segment), segment.owner_epoch, head_epoch) if epoch is not None)
+
+
+def _is_erased(segment: CatalogSegment, criteria: OverlapCriteria) -> bool:
+    """In watch mode, this includes an upload that began below the erased offset and that the head does not list."""
+    remote = segment.remote
+    is_late_upload = criteria.prefer_head and remote.segment_id not in criteria.in_head
+    return remote.base < criteria.erased_to and (is_late_upload or remote.next_base <= criteria.erased_to)
 
 
 def _is_in_current_history(segment: CatalogSegment, criteria: OverlapCriteria) -> bool:

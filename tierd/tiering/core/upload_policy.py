@@ -138,7 +138,7 @@ def _blocked(view: PartitionView, inputs: UploadInputs, *, include_pauses: bool 
     if include_pauses and inputs.paused is not None:
         return Waiting(WaitReason.PAUSED, inputs.paused)
     if view.cleaning:
-        return Waiting(WaitReason.CLEANING, "its closed segments are being compacted")
+        return Waiting(WaitReason.CLEANING, "its closed segments are being compacted or erased")
     if inputs.claim is not ClaimState.HELD:
         return Waiting(WaitReason.CLAIM, f"the claim on the bucket is {inputs.claim.value}")
     if not inputs.loaded:

@@ -21,6 +21,7 @@ from tierd.base.errors import CorruptFile, TierdError
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.base.offset_ranges import merge_spans, uncovered
 from tierd.base.text import counted
+from tierd.config.state_files import IMPORT_STAGING
 from tierd.remote.errors import ClaimLost
 from tierd.remote.metadata.heads import Head
 from tierd.remote.metadata.topic_ids import list_topic_ids
@@ -66,7 +67,6 @@ from tierd.tiering.startup.log_divergence import local_epochs
 
 Result = TypeVar("Result")
 
-_STAGING = "import-staging"
 _ATTEMPTS = 3
 _PROGRESS_S = 0.2
 
@@ -130,7 +130,7 @@ class _Importer:
         self._context = tierer.context
         self._catalog = tierer.context.catalog
         self._disk = disk
-        self._staging = self._context.options.state_dir / _STAGING
+        self._staging = self._context.options.state_dir / IMPORT_STAGING
         self._transfers = self._context.bucket.transfers
         self._tasks = self._transfers.group(Priority.BULK)
         self._segments = SegmentUploads(tierer, report, self._blocking, self._retried)

@@ -23,6 +23,8 @@ class ArchivedLog:
     """Ascending and without overlap."""
     damaged: Collection[Uuid] = ()
     """The segments whose objects are missing or have the wrong size."""
+    erased_to: int = 0
+    """`tierd erase` has erased the offsets below this one, so they are never imported."""
 
     def spans(self, *, dense: bool = False) -> list[Span]:
         """The intact ranges; with *dense*, only those that have a record at every offset."""
@@ -37,7 +39,8 @@ class ArchivedLog:
 
 def read_archived_log(catalog: Catalog, part: PartitionId) -> ArchivedLog:
     row = catalog.partition(part)
-    return ArchivedLog(0 if row is None else row.log_start or 0, catalog.segments(part, CopyState.COPY_FINISHED))
+    log_start, segments = 0 if row is None else row.log_start or 0, catalog.segments(part, CopyState.COPY_FINISHED)
+    return ArchivedLog(log_start, segments, erased_to=catalog.erased.of(part))
 
 
 @dataclass(slots=True)
@@ -64,13 +67,20 @@ def plan_partition(
 
     Raises CorruptFile if a batch spans the boundary of an archived segment or the source is damaged, OSError.
     """
-    plan = PartitionPlan(archived.log_start if archived.segments else log.start, errors=list(log.errors))
+    start = max(log.start, archived.erased_to)
+    plan = PartitionPlan(
+        max(archived.log_start, archived.erased_to) if archived.segments else start, errors=list(log.errors)
+    )
+    if log.start < archived.erased_to:
+        plan.warnings.append(
+            f"offsets below {archived.erased_to} are not imported: they were erased with `tierd erase`"
+        )
     segments = _importable(partition, log, archived, workspace, plan)
     if archived.segments and (bases := log.files.bases) and bases[0] > (end := archived.segments[-1].remote.next_base):
         plan.errors.append(f"offsets {end} to {bases[0] - 1} were deleted before they were imported")
         return plan
     if archived.segments and segments:
-        _extend_backwards(log.start, segments, archived, plan)
+        _extend_backwards(start, segments, archived, plan)
     segments = [segment for segment in segments if segment.next_base > plan.log_start]
     plan.uploads = _additions(segments, archived, plan.log_start)
     plan.uploads += _replacements(partition, segments, archived, plan.log_start)
@@ -139,7 +149,7 @@ def _additions(segments: Sequence[SourceSegment], archived: ArchivedLog, log_sta
         nearby = spans[at : bisect_left(spans, (segment.next_base,))]
         for start, stop in uncovered(nearby, segment.base, segment.next_base):
             if stop > log_start:
-                uploads.append(Upload.of([segment], start, stop))
+                uploads.append(Upload.of([segment], max(start, archived.erased_to), stop))
     return uploads
 
 

@@ -112,6 +112,8 @@ class BucketInventory:
     """The partitions of deleted topics that still have objects."""
     heads: Mapping[PartitionId, HeadSummary] = field(default_factory=dict)
     """The heads found by the last successful scan."""
+    erased_heads: Mapping[PartitionId, HeadSummary] = field(default_factory=dict)
+    """Those of `heads` that record an erasure."""
     holders: HolderIndex = field(default_factory=HolderIndex)
     """From the node reports, which a scan reads only if a partition has missing offsets that are not accepted."""
     _claims: DocumentCache[OwnerClaim] = field(init=False)
@@ -197,6 +199,7 @@ class BucketInventory:
         self.holders = HolderIndex.load(bucket) if awaiting else HolderIndex()
         scanned |= {part: _with_holders(part, item, self.holders) for part, item in awaiting.items()}
         self.heads = by_head
+        self.erased_heads = {part: head for part, head in by_head.items() if head.erased_to or head.erased_all}
         self._drop({row.part for row in self.catalog.partitions()} - set(scanned))
         self.deleted_topics = _build_topics(deleted, scanned) if self.scans_deleted else {}
         return _build_topics(topics, scanned)

@@ -2,7 +2,7 @@
 
 import asyncio
 import logging
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import count
@@ -11,6 +11,7 @@ from tierd.base.errors import StartRefused, TierdError
 from tierd.base.ids import PartitionId, Uuid
 from tierd.base.log_output import FailureLogThrottle
 from tierd.remote.features.bucket_config import lifecycle_warnings, read_bucket_config
+from tierd.remote.metadata.heads import HeadFields
 from tierd.remote.status.views import ArchivedTopic
 from tierd.remote.store_factory import Bucket
 from tierd.remote.transfer.priority import Priority
@@ -56,13 +57,19 @@ class BucketPoller:
         *,
         forget: Callable[[Uuid], None],
         rearranged: Callable[[PartitionId], None],
+        purge_cache: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
         """*forget* receives each segment that is no longer readable, *rearranged* each partition whose segments
-        changed."""
+        changed. *purge_cache* is awaited after a scan that finds an erasure for the first time."""
         self._inventory = inventory
         self._interval_s = interval_ms / 1000
         self._forget = forget
         self._rearranged = rearranged
+        self._purge_cache = purge_cache
+        self.on_erased: Callable[[Mapping[PartitionId, HeadFields]], None] = lambda _: None
+        """Receives the heads whose erased offset is new to this run."""
+        self._erased: dict[PartitionId, int] = {}
+        self._scanning = asyncio.Lock()
         self._topics: dict[Uuid, ArchivedTopic] = {}
         self._pending = PendingTopicChanges()
         self._has_scanned = False
@@ -127,6 +134,10 @@ class BucketPoller:
                 self._log_throttle.well("scan")
                 self._set_error(self._inventory.error)
 
+    async def rescan(self) -> None:
+        """Scan now. Raises RemoteUnavailable, DiskFull."""
+        await self._scan(Priority.METADATA, incremental=True)
+
     def log_config_warnings(self) -> None:
         """Log bucket settings, such as lifecycle rules, that make objects unavailable to readers. Blocking."""
         bucket = self._inventory.bucket
@@ -151,6 +162,16 @@ class BucketPoller:
         return topics, removed, self._error
 
     async def _scan(self, priority: Priority, *, incremental: bool = False) -> None:
+        async with self._scanning:
+            await self._scan_inventory(priority, incremental=incremental)
+            heads = self._inventory.erased_heads
+            if erased := {part: head for part, head in heads.items() if head.erased_end > self._erased.get(part, 0)}:
+                self.on_erased(erased)
+                if self._purge_cache is not None:
+                    await self._purge_cache()
+                self._erased.update((part, head.erased_end) for part, head in erased.items())
+
+    async def _scan_inventory(self, priority: Priority, *, incremental: bool) -> None:
         try:
             topics = await self.bucket.transfers.run(partial(self._inventory.scan, incremental=incremental), priority)
         finally:

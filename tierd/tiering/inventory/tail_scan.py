@@ -74,7 +74,7 @@ def plan_tail_scan(before: PartitionInventory, head: HeadSummary) -> TailScan | 
         return None
     if (old.topic, old.epoch, old.node, old.gaps) != (head.topic, head.epoch, head.node, head.gaps):
         return None
-    if head.log_start < old.log_start or head.released_to < old.released_to:
+    if head.erased_end != old.erased_end or head.log_start < old.log_start or head.released_to < old.released_to:
         return None
     shared = _shared_pages(old, head)
     old_items, new_items = _read_items(old, shared), _read_items(head, shared)

@@ -148,6 +148,7 @@ class HeadWriter:
         view = context.views.get(part)
         epochs = () if view is None else local_epochs(view)
         topic_row = context.catalog.topic(part.topic_id)
+        erased_to = context.catalog.erased.of(part)
         new = Head(
             topic=topic,
             topic_id=part.topic_id,
@@ -163,6 +164,8 @@ class HeadWriter:
             lost=compute_lost(old, view, log_start, rows),
             pending_deletes=pending_deletes(context.catalog, row),
             compacted_below=compute_compacted_below(old, view, None if topic_row is None else topic_row[0]),
+            erased_to=0 if erased_to == ALL_OFFSETS else erased_to,
+            erased_all=erased_to == ALL_OFFSETS,
             entries=tuple(to_head_entry(segment) for segment in rows),
         )
         return context.ownership.prepare_head(part, old, new)

@@ -82,6 +82,7 @@ class DiskCache:
         self._open = 0
         self._numbers = itertools.count()
         self._waiters: list[asyncio.Future[None]] = []
+        self._unlinking: set[asyncio.Future[None]] = set()
         self.used_bytes = 0
 
     def existing_files(self) -> Iterator[tuple[str, int]]:
@@ -210,6 +211,11 @@ class DiskCache:
     def free_descriptors(self) -> int:
         return self._max_open - self._open
 
+    async def wait_for_unlinks(self) -> None:
+        """Wait until the files that have been dropped so far are unlinked."""
+        if self._unlinking:
+            await asyncio.wait(set(self._unlinking))
+
     def _discard(self, path: Path) -> None:
         """Rename the file now, because its name may be reused soon, and unlink it in a thread, because that is slow."""
         trash = self._tmp()
@@ -217,7 +223,8 @@ class DiskCache:
             os.rename(path, trash)
         except FileNotFoundError:
             return
-        asyncio.get_running_loop().run_in_executor(None, _unlink, trash)
+        self._unlinking.add(unlinking := asyncio.get_running_loop().run_in_executor(None, _unlink, trash))
+        unlinking.add_done_callback(self._unlinking.discard)
 
     def _tmp(self) -> str:
         """Return a unique temporary path. Thread-safe."""

@@ -158,6 +158,16 @@ class ExtentPool:
             if slot.file is not None:
                 self._cache.drop(slot.file)
 
+    @property
+    def segment_ids(self) -> set[Uuid]:
+        """The segments of which something is cached or being downloaded."""
+        return set(self._segments)
+
+    async def wait_for_downloads(self, segment_id: Uuid) -> None:
+        """Wait until nothing of the segment is being downloaded or validated."""
+        while tasks := [slot.loading for slot in self.slots(segment_id).all() if slot.loading is not None]:
+            await asyncio.wait(tasks)
+
     async def close(self) -> None:
         tasks = [slot.loading for slots in self._segments.values() for slot in slots.all() if slot.loading is not None]
         for task in tasks:

@@ -159,6 +159,17 @@ class RemoteReader:
         self._pool.forget(segment_id)
         self._indexes.forget(segment_id)
 
+    async def purge(self, find_committed: Callable[[set[Uuid]], set[Uuid]]) -> None:
+        """Unlink the cached data of all segments that are no longer committed, including downloads in progress.
+
+        *find_committed* runs in a thread.
+        """
+        cached = self._pool.segment_ids
+        for segment_id in cached - await asyncio.to_thread(find_committed, cached):
+            await self._pool.wait_for_downloads(segment_id)
+            self.forget(segment_id)
+        await self._cache.wait_for_unlinks()
+
     def invalidate_partition(self, part: PartitionId) -> None:
         """Invalidate cached metadata after the partition's segments changed other than by appending."""
         self._txn_segments.forget(part)

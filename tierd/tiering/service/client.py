@@ -15,10 +15,10 @@ from tierd.base.clock import Clock
 from tierd.base.errors import RemoteUnavailable, StartRefused, TierdError
 from tierd.base.ids import PartitionId, Uuid
 from tierd.ipc.child_process import STOP_TIMEOUT_S, ChildProcess
-from tierd.ipc.rpc import Reply, Request
+from tierd.ipc.rpc import Reply, Request, StreamingRequest
 from tierd.remote.status.views import Claim, ClaimState, RemotePartition, RemoteStatus
 from tierd.storage.view import FileSpan, LogSeed, LogSlice, PartitionView, TimestampOffset
-from tierd.tiering.model.command_results import CommandResult, ProgressCallback
+from tierd.tiering.model.command_results import CommandProgress, ProgressCallback
 from tierd.tiering.model.options import TiererOptions, TopicState
 from tierd.tiering.service import messages as m
 from tierd.tiering.service.heartbeat import Heartbeat, HeartbeatTimeouts
@@ -182,7 +182,7 @@ class TiererClient:
             raise RemoteUnavailable(self.heartbeat.unresponsive_reason)
         return await self.call(request)
 
-    async def run_command(self, request: m.Copy | m.Evict | m.RotateKeys, report: ProgressCallback) -> CommandResult:
+    async def run_command(self, request: StreamingRequest[Reply, CommandProgress], report: ProgressCallback) -> Reply:
         """Like `call`, but pass the command's progress to *report*."""
         self._require_ready()
         return await self.rpc.stream(request, report)

@@ -19,6 +19,7 @@ from tierd.tiering.core.upload_pause import Pause, PauseResult
 from tierd.tiering.gc.sweep_result import SweepResult
 from tierd.tiering.integrity.gap_manager import GapRow
 from tierd.tiering.model.command_results import CommandProgress, CommandResult, KeyUsage
+from tierd.tiering.model.erasure import ErasePlan, EraseResult, Erasure, LocalSegments
 from tierd.tiering.model.excluded_topics import ExcludedTopic
 from tierd.tiering.model.options import OpenReport, OpenRequest, TiererOptions, TopicState
 from tierd.tiering.model.pin_space import PinSpace
@@ -213,6 +214,29 @@ class SweepBucket(Request[SweepResult]):
 
     dry: bool
     purge: bool = False
+
+
+@dataclass(frozen=True)
+class PlanErasure(Request[ErasePlan]):
+    """The first request of `tierd erase`: choose the offsets to erase. *local* is empty in watch mode."""
+
+    topic: str
+    before_ms: int | None
+    local: tuple[LocalSegments, ...]
+
+
+@dataclass(frozen=True)
+class RecordErasure(Request[None]):
+    """A request to record the erased offsets in the partition heads."""
+
+    erasure: Erasure
+
+
+@dataclass(frozen=True)
+class EraseObjects(StreamingRequest[EraseResult, CommandProgress]):
+    """A request to delete the objects, cached data and pins of a recorded erasure."""
+
+    erasure: Erasure
 
 
 @dataclass(frozen=True)

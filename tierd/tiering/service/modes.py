@@ -10,6 +10,7 @@
 import asyncio
 from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 
 from tierd.base.ids import PartitionId
 from tierd.config.state_files import CACHE, COPIES, DELETED_TOPICS
@@ -18,10 +19,12 @@ from tierd.remote.store_factory import Bucket
 from tierd.remote.wrappers.read_only import ReadOnlyStore
 from tierd.tiering.catalog.catalog import Catalog
 from tierd.tiering.engine.own_tierer import OwnTierer
+from tierd.tiering.erase.own_eraser import OwnEraser
 from tierd.tiering.inventory.bucket_inventory import BucketInventory
 from tierd.tiering.inventory.bucket_poller import BucketPoller
 from tierd.tiering.model.options import TiererOptions
 from tierd.tiering.reader import RemoteReader
+from tierd.tiering.service import messages as m
 from tierd.tiering.service.admin_handlers import register_uploader_handlers
 from tierd.tiering.service.own_handlers import BrokerProxy, OwnModeHandlers
 from tierd.tiering.service.poller_handlers import register_archive_handlers, register_poller_handlers
@@ -31,6 +34,7 @@ from tierd.tiering.service.resources import open_catalog, reader_options
 from tierd.tiering.service.watch_handlers import WatchModeHandlers
 from tierd.tiering.watch.broker_access import open_broker_access
 from tierd.tiering.watch.deleted_topics import DeletedTopicRetention
+from tierd.tiering.watch.watch_eraser import WatchEraser
 from tierd.tiering.watch.watch_tierer import WatchTierer
 
 GapPredicate = Callable[[PartitionId, int, int], bool]
@@ -57,6 +61,10 @@ async def assemble_own_mode(process: TiererProcess, options: TiererOptions) -> N
     ReadHandlers(reader, on_corrupt=tierer.recheck_object).register(process.rpc)
     register_uploader_handlers(process, tierer)
     OwnModeHandlers(process, tierer).register()
+    purge_cache = partial(reader.purge, resources.catalog.find_committed)
+    eraser = OwnEraser(tierer.context, tierer.publisher, tierer.scheduler, purge_cache)
+    process.rpc.register(m.PlanErasure.handled_by(lambda plan, _: eraser.plan(plan.topic, plan.before_ms, plan.local)))
+    _register_erase_handlers(process, eraser)
 
 
 async def assemble_watch_mode(process: TiererProcess, options: TiererOptions) -> None:
@@ -86,6 +94,18 @@ async def assemble_watch_mode(process: TiererProcess, options: TiererOptions) ->
     process.cleanup.push_async_callback(tierer.close)  # writes the pending heads, then closes the store
     register_uploader_handlers(process, tierer)
     WatchModeHandlers(process, tierer, poller).register()
+    eraser = WatchEraser(tierer, poller.rescan)
+    poller.on_erased = eraser.observe
+    process.spawn(eraser.run())
+    process.rpc.register(m.PlanErasure.handled_by(lambda plan, _: eraser.plan(plan.topic, plan.before_ms)))
+    _register_erase_handlers(process, eraser)
+
+
+def _register_erase_handlers(process: TiererProcess, eraser: OwnEraser | WatchEraser) -> None:
+    process.rpc.register(
+        m.RecordErasure.handled_by(lambda request, _: eraser.record(request.erasure)),
+        m.EraseObjects.handled_by(lambda request, call: eraser.erase(request.erasure, call.send_progress)),
+    )
 
 
 def _start_deleted_topic_retention(process: TiererProcess, tierer: WatchTierer, inventory: BucketInventory) -> None:
@@ -112,7 +132,11 @@ def _serve_inventory(
     process.cleanup.callback(inventory.catalog.close)
     reader = _open_reader(process, options, inventory.bucket, inventory.catalog, is_skippable_gap, skip_gaps=True)
     poller = BucketPoller(
-        inventory, options.remote.refresh_interval_ms, forget=reader.forget, rearranged=reader.invalidate_partition
+        inventory,
+        options.remote.refresh_interval_ms,
+        forget=reader.forget,
+        rearranged=reader.invalidate_partition,
+        purge_cache=partial(reader.purge, inventory.catalog.find_committed),
     )
     # A corrupt read starts no repair, even in watch mode. There, offsets are read from the bucket only after they have
     # left Kafka's log and the pins, so no local segment could be uploaded again.

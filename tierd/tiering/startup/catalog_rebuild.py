@@ -10,6 +10,7 @@ from tierd.base.disk import Disk
 from tierd.base.ids import PartitionId, Uuid
 from tierd.remote.store_factory import Bucket
 from tierd.storage.fs.database import DatabaseDamaged, quarantine_database
+from tierd.tiering.catalog import erased_offsets
 from tierd.tiering.catalog.catalog import GAPS, Catalog
 from tierd.tiering.catalog.remote_segment import RemoteSegment
 from tierd.tiering.catalog.schema import CatalogSegment
@@ -145,8 +146,9 @@ def _carry_over(old: Catalog, new: Catalog) -> None:
     """Copy what the bucket cannot provide: the `meta` table, unfinished uploads and deletes, offsets that no segment
     proves, and changes that are not published yet."""
     for key, value in old.meta_items().items():
-        if key != GAPS:
+        if key != GAPS and not key.startswith(erased_offsets.KEY_PREFIX):
             new.put(key, value)
+    new.erased.advance(old.erased.to_dict())
     for row in old.partitions():
         new.ensure_partition(row.part, row.topic, row.delete_delay_ms)
         new.gaps.add(row.part, old.gaps.spans(row.part))

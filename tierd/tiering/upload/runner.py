@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Set
 from dataclasses import dataclass
+from functools import partial
 
 from tierd.base.ids import PartitionId, Uuid
 from tierd.storage.view import PartitionView, SegmentView
@@ -33,6 +34,13 @@ class StagedUpload:
     def discard(self) -> None:
         if self._uploader is not None:
             self._uploader.discard()
+
+
+def must_stop(context: TiererContext, view: PartitionView, segment: SegmentView) -> bool:
+    """Return whether the upload must be cancelled. Of Kafka's segments, the part after erased offsets is sliced."""
+    erased_to = context.catalog.erased.of(view.id)
+    is_erased = segment.base < erased_to and (view.is_external or segment.next_base <= erased_to)
+    return context.stopping or not context.held or context.paused is not None or is_erased
 
 
 class UploadRunner:
@@ -73,7 +81,7 @@ class UploadRunner:
             WriterIdentity(epoch=epoch, incarnation=context.ownership.incarnation),
             view,
             segment,
-            stopping=lambda: context.stopping or not context.held or context.paused is not None,
+            stopping=partial(must_stop, context, view, segment),
             require_owned=lambda: context.ownership.require_can_commit(view.id, epoch),
             on_bytes=self._on_bytes,
         )

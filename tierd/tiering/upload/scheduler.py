@@ -373,6 +373,12 @@ class UploadScheduler:
         await self._context.blocking(lambda: self.runner.resolve_interrupted(part))
         self._context.notify_broker(part)
 
+    async def wait_for_uploads_below(self, part: PartitionId, offset: int) -> None:
+        """Wait for the uploads in progress that start below *offset*."""
+        uploads = attempt.uploads if (attempt := self._attempts.get(part)) else ()
+        if tasks := [upload.task for upload in uploads if upload.segment.base < offset]:
+            await asyncio.wait(tasks)
+
     def _on_task_done(self, part: PartitionId, task: asyncio.Task[None]) -> None:
         self._running.discard(task)
         if not task.cancelled():

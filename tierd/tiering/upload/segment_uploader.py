@@ -49,7 +49,7 @@ from tierd.tiering.upload.upload_window import UploadWindow
 
 
 class UploadCancelled(TierdError):
-    """An upload was stopped because the tierer is shutting down, was paused or has lost its claim."""
+    """An upload was stopped because the tierer is shutting down, paused or fenced, or its records were erased."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

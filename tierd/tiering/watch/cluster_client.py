@@ -123,10 +123,12 @@ class ClusterClient:
         that this client may not describe. Raises ClusterUnavailable."""
         topic_ids: dict[str, Uuid | None] = {}
         errors: dict[str, str] = {}
+        partition_counts: dict[str, int] = {}
         responses = self._client.describe_topics(TopicCollection(list(names)), request_timeout=self._timeout_s)
         for name, response in responses.items():
             try:
                 topic_ids[name] = Uuid.parse(str(response.result().topic_id))
+                partition_counts[name] = len(response.result().partitions)
             except KafkaException as error:
                 if error.args[0].code() == KafkaError.UNKNOWN_TOPIC_OR_PART:
                     topic_ids[name] = None
@@ -136,7 +138,7 @@ class ClusterClient:
             cluster = self._client.describe_cluster(request_timeout=self._timeout_s).result()
         except KafkaException as error:
             raise self._explain(error) from error
-        return TopicLookup(str(cluster.cluster_id), topic_ids, errors)
+        return TopicLookup(str(cluster.cluster_id), topic_ids, errors, partition_counts)
 
     def _explain(self, error: KafkaException) -> ClusterUnavailable:
         self._client.poll(0)  # delivers connection errors to `_on_error`

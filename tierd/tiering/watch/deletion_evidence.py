@@ -5,7 +5,7 @@ permission, and one that is absent from this broker may be on another.
 """
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from tierd.base.ids import NO_ID, Uuid
 from tierd.remote.metadata.topic_ids import TopicIdFile
@@ -20,6 +20,7 @@ class TopicLookup:
     """None if the cluster states that there is no such topic, and NO_ID if it has no topic ids."""
     errors: Mapping[str, str]
     """The error for each other name, such as a missing permission."""
+    partition_counts: Mapping[str, int] = field(default_factory=dict)
 
 
 def is_deleted(topic_id: Uuid, assigned: TopicIdFile, lookup: TopicLookup) -> bool:

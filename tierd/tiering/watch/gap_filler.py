@@ -31,6 +31,7 @@ from tierd.tiering.catalog.segment_loader import to_head_entry
 from tierd.tiering.core.context import TiererContext
 from tierd.tiering.inventory.bucket_inventory import BucketInventory
 from tierd.tiering.inventory.head_summary import HeadSummary
+from tierd.tiering.upload.runner import must_stop
 from tierd.tiering.upload.segment_slice import locate_data
 from tierd.tiering.upload.segment_uploader import SegmentUploader, UploadResources, WriterIdentity
 from tierd.tiering.watch.broker_state import BrokerState
@@ -118,13 +119,14 @@ class GapFiller:
         self._require_not_divergent(directory, segment, head)
         ends = EndOffsets(high_watermark=segment.next_base, last_stable=segment.next_base, leader_epoch=head.epoch)
         settings = context.options.topics.resolve(self.name.topic, adopted=True)
+        view = build_view(self.name, self.part, piece, ends, settings, head.log_start)
         with closing(Catalog.open(Path(":memory:"))) as scratch:
             uploader = SegmentUploader(
                 replace(self.resources, catalog=scratch),
                 WriterIdentity(epoch=head.epoch, incarnation=None),
-                build_view(self.name, self.part, piece, ends, settings, head.log_start),
+                view,
                 segment,
-                stopping=lambda: context.stopping or not context.held or context.paused is not None,
+                stopping=partial(must_stop, context, view, segment),
             )
             return to_head_entry(uploader.run())
 
@@ -247,6 +249,11 @@ class GapFillScheduler:
             await self.context.blocking(work, Priority.BULK)
 
         await self._run_all(self._to_fill() if self.context.held else {}, attempt)
+
+    async def wait_until_idle(self) -> None:
+        """Wait for the uploads in progress."""
+        async with self._lock:
+            return
 
     def notes(self) -> list[str]:
         parts = {part for part, _, action in self._due_ms if action is _Delay.TO_FILL}

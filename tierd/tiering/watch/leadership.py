@@ -118,6 +118,19 @@ class LeadershipManager:
                 builder.flush_to = max(builder.flush_to, offset)
                 self._changed.add(part)
 
+    async def skip_erased(self, stops: Mapping[PartitionId, int]) -> None:
+        """Durably record erased offsets, which cancels their uploads. Raises DiskFull.
+
+        Partitions that were loaded before the erasure are released. Acquiring them again loads the new head.
+        """
+        catalog = self.context.catalog
+        async with self._lock:
+            for part, stop in stops.items():
+                if (row := catalog.partition(part)) is not None and (row.log_start or 0) < stop:
+                    self.ownership.mark_fenced(part, "its records were erased")
+            self.release_lost()
+            await asyncio.to_thread(catalog.erased.advance, stops)
+
     async def wait_for_slices(self) -> None:
         """Wait until the slices that are now being prepared, or those that supersede them, are in their views."""
         parts = list(self._slicing)

@@ -11,7 +11,7 @@ from itertools import chain
 
 from tierd.base.errors import DiskFull
 from tierd.base.ids import PartitionId, TopicPartition
-from tierd.base.offset_ranges import Span, covers
+from tierd.base.offset_ranges import Span, covers, merge_spans
 from tierd.base.text import counted
 from tierd.remote.metadata.heads import Gap
 from tierd.remote.status.failures import Failure, Operation
@@ -309,7 +309,7 @@ class PinManager:
         if not (is_archived and self._needs_pins(replica)) and not self.pins.has_pins(replica.id):
             return
         try:
-            self.pins.pin(replica, durable, ends)
+            self.pins.pin(replica, [(0, self.context.catalog.erased.of(replica.id)), *durable], ends)
         finally:
             self.pins.mark_log_removed(replica.id)
         self._rescued.add(replica)
@@ -322,10 +322,12 @@ class PinManager:
         return ranges
 
     def _matching_durable_ranges(self, part: PartitionId) -> Sequence[Span]:
-        """Return the durable offset ranges in the bucket that have the same history as the replica."""
+        """Return the offset ranges that are erased, or in the bucket with the same history as the replica."""
         (head, spans), replica = self.durable_ranges(part), self.broker.replicas.get(part)
         end = None if head is None or replica is None else divergence_start(head, read_epochs(replica.directory))
-        return spans if end is None else [(start, min(stop, end)) for start, stop in spans if start < end]
+        spans = spans if end is None else [(start, min(stop, end)) for start, stop in spans if start < end]
+        # The catalog knows of an erasure before the first bucket scan does.
+        return merge_spans([(0, erased_to), *spans]) if (erased_to := self.context.catalog.erased.of(part)) else spans
 
     def _enforce_space_limits(self) -> None:
         self._sole_copies = self.pins.sole_copies()

@@ -205,6 +205,10 @@ class PinStore:
     def active_pins(self) -> dict[PartitionId, ActivePin]:
         return {part: pins.active for part, pins in self._parts.copy().items() if pins.active is not None}
 
+    def of_topic(self, topic: str) -> set[PartitionId]:
+        """Return the partitions of this name that have an active or a closed pin, under any topic id."""
+        return {part for part, pins in self._parts.copy().items() if pins.folder.parent.name == topic}
+
     def name_of(self, part: PartitionId) -> TopicPartition | None:
         pinned = self._parts.get(part)
         return None if pinned is None else TopicPartition(pinned.folder.parent.name, part.partition)

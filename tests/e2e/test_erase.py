@@ -1,0 +1,155 @@
+"""`tierd erase` against a daemon in own mode. A marker value is searched in every file and object."""
+
+import json
+from dataclasses import replace
+from datetime import UTC, datetime, timedelta
+
+import pytest
+
+from kit.checkers.marker_search import MARKER, search_bucket, search_files
+from kit.clients import traffic
+from kit.harnesses import daemon_ops
+from kit.harnesses.bucket import find_orphans, in_folder, in_s3
+from kit.harnesses.cli import tierd
+from kit.servers.archive_daemon import ArchiveDaemon
+from kit.servers.daemon import running
+from tierd.remote.crc import crc32c
+
+pytestmark = pytest.mark.e2e
+
+FAST_POLL = ("--set", "remote.refresh.interval.ms=1s")
+
+
+def produce(daemon, start, stop, *, topic="cards", value=MARKER, timestamp_ms=None):
+    sent = [replace(message, value=value) for message in traffic.stream(topic, start, stop, 1)]
+    sent = [replace(message, timestamp_ms=timestamp_ms or message.timestamp_ms) for message in sent]
+    traffic.produce_confluent(daemon.address, topic, sent)
+    return sent
+
+
+def erase(capsys, daemon, *words, topic="cards", code=0):
+    ended = tierd(capsys, "erase", topic, "--json", *words, *daemon.location_args)
+    assert ended.code == code, ended
+    return json.loads(ended.out)
+
+
+def kinds(result):
+    return {row["kind"] for row in result["remaining"]} - {"other_hosts", "backups"}
+
+
+def test_erase_leaves_the_marker_nowhere(tmp_path, capsys):
+    host, bucket = tmp_path / "host", in_folder(tmp_path / "bucket")
+    host.mkdir()
+    with running(host / "data", bucket.url, "--set", f"tierd.audit.file={host / 'audit'}") as daemon:
+        state = daemon_ops.state_dir_of(daemon)
+        daemon_ops.create(daemon, "cards")
+        produce(daemon, 0, 20)
+        daemon_ops.copy(daemon, roll=True)
+        daemon_ops.delete(daemon, "cards")
+        daemon_ops.create(daemon, "cards", retention_ms="-1")
+        daemon_ops.create(daemon, "cards-eu", retention_ms="-1")
+        other = produce(daemon, 0, 5, topic="cards-eu", value=b"kept")
+        evicted = produce(daemon, 0, 10)
+        daemon_ops.copy(daemon, roll=True)
+        daemon_ops.evict(daemon)
+        daemon_ops.read_back(daemon, "cards", evicted)
+        produce(daemon, 10, 15)
+        daemon_ops.copy(daemon, roll=True)
+        produce(daemon, 15, 18)
+        folder = next(key for key in bucket.glob("cards-*/0/*10-*.log")).rpartition("/")[0]
+        bucket.put(f"{folder}/{5:020}-{'A' * 22}.log", MARKER)
+        bucket.put(f"{folder}/{900:020}-{'B' * 21}A.log", MARKER)
+        upload = bucket.bucket.store.begin_upload(f"{folder}/{15:020}-{'C' * 21}A.log")
+        upload.put_part(1, MARKER, crc32c=crc32c(MARKER))
+        (state / "set-aside/cards-0").mkdir(parents=True)
+        (state / f"set-aside/cards-0/{0:020}.log.100-200").write_bytes(MARKER)
+        (daemon.data / f"cards-0/{10:020}.log.cleaned").write_bytes(MARKER)
+        archive = ArchiveDaemon(host / "archive", bucket.url, host / "archive-state", FAST_POLL).start()
+        try:
+            daemon_ops.read_back(archive, "cards", evicted)
+            found = search_files(host)
+            for place in ("-delete/", ".log.deleted", "data.tierd/cache/", "archive-state/cache/", f"{15:020}.log"):
+                assert any(place in str(path) for path in found), place
+            assert len(search_bucket(bucket)) == 6
+            refused = tierd(capsys, "erase", "cards", "--yes", *archive.location_args)
+            assert (refused.code, "only reads the bucket" in refused.err) == (2, True)
+            planned = erase(capsys, daemon, "--dry-run")
+            assert (set(search_files(host)).issuperset(found), len(search_bucket(bucket))) == (True, 6)
+
+            result = erase(capsys, daemon, "--yes")
+            assert (search_files(daemon.data, state), search_bucket(bucket)) == ([], [])
+            assert (result["complete"], kinds(result), result["partitions"]) == (True, set(), planned["partitions"])
+            assert sorted((row["erased_to"], row["segments"]) for row in result["partitions"]) == [(18, 5), (20, 1)]
+            daemon_ops.until("the archive drops its cache", lambda: not search_files(host))
+            daemon_ops.until("the archive's log starts later", lambda: archive.partition("cards")["log_start"] == 18)
+        finally:
+            archive.kill()
+        events = [json.loads(line)["event"] for line in (host / "audit").read_text().splitlines()]
+        assert events[-2:] == ["erase", "erase finished"]
+        assert (find_orphans(bucket, state), daemon.status()["trouble"]) == ([], None)
+        later = produce(daemon, 18, 21, value=b"later")
+        daemon_ops.copy(daemon, roll=True)
+        assert tierd(capsys, "verify", "--deep", *daemon.location_args).code == 0
+        assert tierd(capsys, "erase", "card", "--yes", *daemon.location_args).code == 2
+    with running(tmp_path / "new", bucket.url, "--recover", "--take-over") as recovered:
+        assert recovered.partition("cards")["log_start"] == 18
+        daemon_ops.read_back(recovered, "cards", later)
+        daemon_ops.read_back(recovered, "cards-eu", other)
+
+
+@pytest.mark.parametrize("has_bucket", [True, pytest.param(False, marks=pytest.mark.full)])
+def test_before_keeps_every_later_record(tmp_path, capsys, has_bucket):
+    bucket = in_folder(tmp_path / "bucket")
+    with running(tmp_path / "data", bucket.url if has_bucket else None) as daemon:
+        daemon_ops.create(daemon, "cards", retention_ms="-1", segment_bytes=str(2**20))
+        sent = []
+        for number, timestamp_ms in enumerate([1_000, 1_999, 2_000, 1_000, 3_000]):
+            value = (MARKER if number < 2 else b"kept").ljust(600_000)  # one record in each segment
+            sent += produce(daemon, number, number + 1, value=value, timestamp_ms=timestamp_ms)
+        if has_bucket:
+            daemon_ops.copy(daemon)
+            daemon_ops.evict(daemon)
+        assert search_files(tmp_path)
+        result = erase(capsys, daemon, "--before", "1970-01-01T00:00:02Z", "--yes")
+        assert search_files(tmp_path) == []
+        assert [row["erased_to"] for row in result["partitions"]] == [2]
+        assert kinds(result) == {"straddling_segment", "later_segments"}
+        assert any("offsets 3 to 3 are older" in row["detail"] for row in result["remaining"])
+        daemon_ops.read_back(daemon, "cards", sent[2:])
+        assert [row["erased_to"] for row in erase(capsys, daemon, "--before", "1h", "--yes")["partitions"]] == [5]
+        assert search_files(tmp_path, marker=b"kept   ") == []
+
+
+@pytest.mark.s3
+def test_versions_are_purged_and_object_lock_is_reported(tmp_path, capsys, minio_server):
+    bucket = in_s3(minio_server, "erase")
+    store = bucket.bucket.store
+    store.client.delete_bucket(Bucket=store.bucket)
+    store.client.create_bucket(Bucket=store.bucket, ObjectLockEnabledForBucket=True)
+    with running(tmp_path / "data", bucket.url, *bucket.set_args, env=bucket.env) as daemon:
+        daemon_ops.create(daemon, "cards", retention_ms="-1")
+        for start in (0, 10):
+            produce(daemon, start, start + 10)
+            daemon_ops.copy(daemon, roll=True)
+        produce(daemon, 20, 25)
+        first, locked = bucket.glob("cards-*.log")
+        folder = first.rpartition("/")[0]
+        bucket.put(first, store.get(first))
+        bucket.put(orphan := f"{folder}/{5:020}-{'A' * 22}.log", MARKER)
+        store.delete([orphan])
+        store.begin_upload(f"{folder}/{20:020}-{'C' * 21}A.log").put_part(1, MARKER, crc32c=crc32c(MARKER))
+        until = datetime.now(UTC).replace(microsecond=0) + timedelta(days=1)
+        version = {"Bucket": store.bucket, "Key": locked, "VersionId": store.head_object(locked)["VersionId"]}
+        store.client.put_object_retention(**version, Retention={"Mode": "GOVERNANCE", "RetainUntilDate": until})
+        assert len(search_bucket(bucket)) == 5
+
+        ended = tierd(capsys, "erase", "cards", "--yes", *daemon.location_args)
+        assert (ended.code, search_bucket(bucket), search_files(tmp_path)) == (1, [locked], [])
+        assert f"locked until {until:%Y-%m-%dT%H:%M:%S}Z" in ended.out
+        assert daemon.log.read_text().count("segment copied") == 2  # a lock would apply to the active segment too
+        assert "NOT completely erased" in ended.out
+        assert "erasure of topic cards is not complete" in daemon.status()["trouble"]
+
+        store.client.put_object_retention(**version, Retention={}, BypassGovernanceRetention=True)
+        daemon_ops.until("the daemon completes the erasure", lambda: daemon.status()["trouble"] is None)
+        assert (search_bucket(bucket), list(store.list_versions(folder))) == ([], [])

@@ -1,0 +1,192 @@
+"""Erasures in watch mode, next to one simulated replica."""
+
+import asyncio
+import threading
+from itertools import count
+
+import pytest
+
+from kit.checkers.marker_search import MARKER, search_files
+from kit.harnesses.watched_replica import MAX_AGE_MS, WatchedReplica, fail_uploads, with_watched_replica
+from kit.servers.archive_daemon import tree
+from tierd.base.errors import RemoteUnavailable
+from tierd.remote.metadata.heads import read_head
+from tierd.tiering.model.erasure import Erasure
+from tierd.tiering.watch.watch_eraser import WatchEraser
+
+
+def create_eraser(watched):
+    watched.cluster.cluster_id = watched.tierer.pin_manager.log_dirs.cluster_id
+    watched.cluster.topic_ids["orders"] = watched.part.topic_id
+    return WatchEraser(watched.tierer, lambda: asyncio.to_thread(watched.harness.inventory.scan, incremental=True))
+
+
+async def record(watched, before_ms=None):
+    eraser = create_eraser(watched)
+    plan = await eraser.plan("orders", before_ms)
+    erasure = Erasure(topic="orders", before_ms=before_ms, requested_ms=0, partitions=plan.partitions)
+    await eraser.record(erasure)
+    return erasure, plan
+
+
+async def erase(watched, before_ms=None):
+    """Return the kind of each remainder, and whether it is a failure."""
+    erasure, plan = await record(watched, before_ms)
+    result = await create_eraser(watched).erase(erasure, lambda _: None)
+    return {(str(remainder.kind), remainder.failed) for remainder in (*plan.remainders, *result.remainders)}
+
+
+async def apply_observed(watched):
+    """Do what a node does when its bucket scan finds an erasure."""
+    eraser = create_eraser(watched)
+    await eraser.rescan()
+    eraser.observe(watched.harness.inventory.erased_heads)
+    await eraser.apply_pending()
+
+
+def search(watched):
+    objects = [info.key for info in watched.store.list("") if MARKER in watched.store.get(info.key)]
+    return objects + search_files(watched.root / "pins-1", watched.root / "state-1")
+
+
+def get_head(watched):
+    return read_head(watched.store, watched.harness.bucket.keys, "orders", watched.part.topic_id, 0).head
+
+
+async def populate(watched):
+    """Archive offsets 0 to 3, and pin a closed and an active segment with offsets 4 to 8."""
+    watched.replica.append(4, value=MARKER)
+    watched.replica.roll()
+    await watched.commit()
+    watched.replica.append(3, value=MARKER)
+    watched.replica.roll()
+    watched.replica.append(2, value=MARKER)
+    watched.report_ends()
+    await watched.harness.pin()
+    assert len(search(watched)) == 3
+
+
+@with_watched_replica()
+async def test_erased_records_are_neither_pinned_nor_uploaded_again(watched):
+    await populate(watched)
+    kafka_files = tree(watched.root / "data")
+    assert await erase(watched) == {("kafka", False)}
+    assert (search(watched), tree(watched.root / "data")) == ([], kafka_files)
+    await watched.stop()
+    watched.harness = harness = watched.create_harness()
+    await harness.pin()  # before the first bucket scan
+    assert search(watched) == []
+    await watched.restart()
+    watched.replica.elect()
+    watched.replica.append(2, value=b"later")
+    await watched.commit()
+    await watched.cycle(MAX_AGE_MS)
+    assert (watched.spans, search(watched), get_head(watched).erased_to) == ([(9, 11)], [], 9)
+
+
+@with_watched_replica()
+async def test_leader_deletes_what_it_uploaded_before_it_saw_the_head(watched):
+    await populate(watched)
+    await record(watched)
+    watched.replica.append(2, value=b"later")
+    watched.report_ends()
+    watched.clock.advance(MAX_AGE_MS)
+    watched.tierer.leadership.flush({watched.part: 11})
+    for _ in range(2):
+        await watched.tierer.pipeline.run_once()
+        await watched.wait_for_upload_attempt()
+    assert len(watched.tierer.context.catalog.committed(watched.part, 8, 10)) == 1
+    assert not await watched.tierer.publisher.catch_up()
+    await watched.tierer.pipeline.run_once()  # it must not adopt the upload that spans the erased offset
+    await apply_observed(watched)
+    await watched.cycle(MAX_AGE_MS)
+    assert (watched.spans, search(watched)) == ([(9, 11)], [])
+
+
+@with_watched_replica()
+async def test_upload_in_flight_leaves_no_object(watched):
+    await populate(watched)
+    started, proceed = threading.Event(), threading.Event()
+
+    def stall(operation, key):
+        if operation == "put" and key.endswith(".log"):
+            started.set()
+            assert proceed.wait(60)
+
+    watched.store.before = stall
+    await watched.tierer.pipeline.run_once()
+    assert await asyncio.to_thread(started.wait, 60)
+    wait = watched.tierer.scheduler.wait_for_uploads_below
+
+    async def release_upload(part, offset):
+        asyncio.get_running_loop().call_later(0.2, proceed.set)
+        await wait(part, offset)
+
+    watched.tierer.scheduler.wait_for_uploads_below = release_upload
+    assert await erase(watched) == {("kafka", False)}
+    await watched.wait_for_upload_attempt()
+    assert search(watched) == []
+
+
+@with_watched_replica()
+async def test_pins_of_a_deleted_topic_are_erased_beyond_the_known_end(watched):
+    await populate(watched)
+    watched.store.before = fail_uploads
+    watched.delete_topic()
+    await watched.harness.pin()
+    eraser = create_eraser(watched)
+    (planned,) = (await eraser.plan("orders", None)).partitions
+    assert (planned.stop, planned.erases_all) == (9, True)
+    without_pins = type(planned)(topic_id=planned.topic_id, partition=0, stop=4, erases_all=True)
+    await eraser.record(Erasure(topic="orders", before_ms=None, requested_ms=0, partitions=(without_pins,)))
+    watched.store.before = lambda operation, key: None
+    await apply_observed(watched)
+    await watched.restart()
+    assert (search(watched), watched.spans) == ([], [])
+
+
+@with_watched_replica()
+async def test_before_keeps_the_pin_that_later_records_need(watched):
+    watched.replica.append(3, value=MARKER, timestamp_ms=1_000)
+    await watched.commit(MAX_AGE_MS)
+    watched.replica.append(2, timestamp_ms=5_000)
+    await watched.commit()
+    assert await erase(watched, 2_000) == {("kafka", False), ("pin", False), ("not_archived", False)}
+    await watched.cycle(MAX_AGE_MS)
+    assert (watched.spans, search(watched)) == ([(3, 5)], [])
+
+
+@with_watched_replica()
+async def test_unknown_end_offset_is_a_failure(watched):
+    await populate(watched)
+    watched.cluster.end_offsets.clear()
+    assert ("not_checked", True) in await erase(watched)
+    assert search(watched) == []
+
+
+@pytest.mark.slow
+def test_restart_completes_an_erasure_after_a_failure_of_each_write(tmp_path):
+    async def fails_at(step):
+        watched, writes = WatchedReplica(tmp_path / str(step)), count(1)
+        await watched.start()
+        await populate(watched)
+
+        def fail(operation, key):
+            if operation in ("put", "delete") and next(writes) >= step:
+                raise RemoteUnavailable("the bucket is down")
+
+        watched.store.before = fail
+        try:
+            await erase(watched)
+            return False
+        except RemoteUnavailable:
+            await watched.stop()
+            watched.store.before = lambda operation, key: None
+            await watched.start()
+            await apply_observed(watched)
+            return True
+        finally:
+            assert (search(watched) == []) == (get_head(watched).erased_to == 9) == (step > 1)
+            await watched.stop()
+
+    assert next(step for step in count(1) if not asyncio.run(fails_at(step))) > 3

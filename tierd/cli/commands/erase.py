@@ -1,0 +1,85 @@
+"""`tierd erase`: makes a running daemon delete a topic's records from every place in which tierd keeps them."""
+
+import sys
+from collections.abc import Mapping
+from functools import partial
+from typing import Any
+
+import click
+
+from tierd.base.clock import format_utc
+from tierd.base.errors import UsageError
+from tierd.base.exit_codes import Exit
+from tierd.base.text import counted
+from tierd.cli.common.control_client import send_request
+from tierd.cli.common.options import dry_run_option, json_option, location_options
+from tierd.cli.common.output import format_lock, print_json, progress_bar, size
+from tierd.cli.common.parameter_types import TimeType
+from tierd.config.load import CommandLineOptions, load
+from tierd.remote.status.failures import printable
+
+_MAX_LINE_CHARS = 2_000
+
+
+@click.command("erase", epilog="Example: tierd erase orders --before 30d --data data --dry-run")
+@click.argument("topic")
+@click.option(
+    "--before",
+    "before_ms",
+    metavar="TIME",
+    type=TimeType(),
+    help="Erase only the leading segments whose records are all older: ISO 8601, epoch milliseconds, or an age (30d).",
+)
+@click.option("--yes", is_flag=True, help="Do not ask for confirmation. Required without a terminal.")
+@location_options
+@dry_run_option
+@json_option
+def erase(
+    options: CommandLineOptions, topic: str, before_ms: int | None, yes: bool, dry_run: bool, as_json: bool
+) -> int:
+    """Permanently delete the records of TOPIC now: local segments, cache, quarantine, pins, objects and old versions.
+
+    This includes deleted topics of the same name. The topic itself is kept and accepts new records. The command ends
+    with a list of what remains where. If it is interrupted, the daemon completes the erasure.
+
+    Exits with 1 if data that should have been erased remains, and with 5 if the bucket is unavailable.
+    """
+    request = partial(send_request, load(options).control_socket, "erase", topic=topic, before_ms=before_ms)
+    if not (yes or dry_run):
+        if not sys.stdin.isatty():
+            raise UsageError("erasing cannot be undone; confirm with --yes, or preview with --dry-run")
+        _print_report(request(dry_run=True).result, to_stderr=True)
+        prompt = "This cannot be undone. Type the topic name to continue"
+        if click.prompt(prompt, default="", show_default=False, err=True) != topic:
+            click.echo("nothing was erased", err=True)
+            return Exit.FAILED
+    with progress_bar("erase") as update_progress:
+        reply = request(dry_run=dry_run, on_progress=update_progress)
+    if as_json:
+        print_json(reply.result)
+    else:
+        _print_report(reply.result, to_stderr=False)
+    return reply.exit
+
+
+def _print_report(result: Mapping[str, Any], *, to_stderr: bool) -> None:
+    def echo(line: str) -> None:
+        click.echo(printable(line, _MAX_LINE_CHARS), err=to_stderr)
+
+    rows = [row for row in result["partitions"] if row["erased_to"] or row["segments"]]
+    has_several_ids = len({row["topic_id"] for row in result["partitions"]}) > 1
+    for row in rows:
+        topic_id = f" (topic id {row['topic_id']})" if has_several_ids else ""
+        echo(f"{result['topic']}-{row['partition']}{topic_id}: offsets below {row['erased_to']}: {_format_sizes(row)}")
+    totals = {name: sum(row[name] for row in rows) for name in ("segments", "bucket_bytes", "local_bytes")}
+    label = "would be erased" if result["dry_run"] else "erased" if result["complete"] else "NOT completely erased"
+    before = "" if result["before_ms"] is None else f" (before {format_utc(result['before_ms'])})"
+    echo(f"{label}{before}: {_format_sizes(totals)}")
+    for row in result["remaining"]:
+        label = "NOT ERASED" if row["failed"] else "remains"
+        echo(f"{label}: {row['where']}: {row['detail']}{format_lock(row['until_ms'])}")
+
+
+def _format_sizes(row: Mapping[str, int]) -> str:
+    in_bucket = f"{counted(row['segments'], 'segment')} ({size(row['bucket_bytes'])}) in the bucket"
+    return f"{in_bucket}, {size(row['local_bytes'])} on local disk"

@@ -1,0 +1,203 @@
+"""The control socket handler of `tierd erase`, and the completion of interrupted erasures. Event loop thread only.
+
+An erasure is resolved to offsets and written to the journal. It is then recorded in the heads, and only after that is
+anything deleted. Every step can be repeated, and the journal keeps the erasure until nothing of it is left to retry.
+"""
+
+import asyncio
+import logging
+from collections.abc import Iterable
+from dataclasses import asdict
+
+from tierd.base.backoff import Backoff
+from tierd.base.disk import Disk
+from tierd.base.errors import TierdError, UsageError
+from tierd.base.exit_codes import Exit, exit_code_for
+from tierd.broker.broker import Broker
+from tierd.broker.common.tasks import BackgroundTasks
+from tierd.config.state_files import ERASURES
+from tierd.config.topic_precedence import is_internal
+from tierd.daemon.commands.sweep_gaps_pause import abort_on_error, call_tierer
+from tierd.daemon.erase.journal import EraseJournal
+from tierd.daemon.erase.local_logs import LocalLogs, plan_without_bucket, with_local_bytes
+from tierd.remote.status.failures import printable
+from tierd.storage.format.file_names import is_topic
+from tierd.tiering.model.command_results import ProgressCallback
+from tierd.tiering.model.erasure import ErasePlan, EraseResult, Erasure, Remainder, RemainderKind
+from tierd.tiering.service import messages as m
+from tierd.tiering.service.client import TiererClient
+from tierd.web.control_socket import Progress, Request, Response
+
+log = logging.getLogger(__name__)
+
+_BACKOFF = Backoff(1_000, 3_600_000)
+
+
+class EraseCommand:
+    """Runs one erasure at a time. Keep `resume` running, and call `close` before the broker stops."""
+
+    def __init__(self, broker: Broker, tierer: TiererClient | None, disk: Disk) -> None:
+        """Raises StartRefused if the journal is corrupt."""
+        self._broker = broker
+        self._tierer = tierer
+        self._journal = EraseJournal(broker.settings.state_dir / ERASURES, disk)
+        is_own_mode = not (broker.settings.is_watch or broker.settings.is_archive)
+        self._local = LocalLogs(broker, disk) if is_own_mode else None
+        self._unrecorded = set(self._journal.pending)
+        """The erasures that may not be in the heads yet. Their topics are not uploaded meanwhile."""
+        self._lock = asyncio.Lock()
+        self._tasks = BackgroundTasks()
+        self._has_pending = asyncio.Event()
+        for erasure in self._unrecorded:
+            self._update_hold(erasure.topic)
+
+    def list_warnings(self) -> list[str]:
+        topics = sorted({erasure.topic for erasure in self._journal.pending})
+        return [f"the erasure of topic {topic} is not complete; `tierd erase` shows what remains" for topic in topics]
+
+    async def handle_request(self, request: Request, progress: Progress) -> Response:
+        """Handle {topic, before_ms, dry_run}. The erasure continues if the client disconnects."""
+        topic, before_ms = str(request["topic"]), request.get("before_ms")
+        if self._broker.settings.is_archive:
+            raise UsageError(
+                "archive mode only reads the bucket; run `tierd erase` against the daemon that writes it, or against "
+                "`tierd serve --recover` if there is none"
+            )
+        if not is_topic(topic):
+            raise UsageError(f"{printable(topic)!r} is not a topic name")
+        if self._local is not None and is_internal(topic):
+            raise UsageError(f"{topic} is an internal topic, which the broker needs; it cannot be erased")
+        if request.get("dry_run"):
+            plan = await self._plan(topic, before_ms, dry_run=True)
+            unreachable = () if self._local is None else self._local.find_unreachable(topic)
+            return self._respond(topic, before_ms, plan, unreachable, dry_run=True)
+        work = self._erase(topic, before_ms, lambda update: progress(asdict(update) | {"detail": ""}))
+        return await self._tasks.run_shielded(work)
+
+    async def _erase(self, topic: str, before_ms: int | None, report: ProgressCallback) -> Response:
+        async with self._lock:
+            try:
+                self._update_hold(topic, is_planning=True)
+                requested_ms = self._broker.partitions.clock.now_ms()
+                plan = await self._plan(topic, before_ms, dry_run=False)
+                erasure = Erasure(
+                    topic=topic, before_ms=before_ms, requested_ms=requested_ms, partitions=plan.partitions
+                )
+                await asyncio.to_thread(self._journal.add, erasure)
+                self._unrecorded = {erasure, *self._unrecorded.intersection(self._journal.pending)}
+            except OSError as error:
+                raise TierdError(f"cannot begin the erasure: {error}") from error
+            finally:
+                self._update_hold(topic)
+            self._audit("erase", erasure)
+            try:
+                remainders = await self._complete(erasure, report)
+            except (TierdError, OSError) as error:
+                detail = f"the erasure was interrupted, and the daemon will retry it: {printable(str(error))}"
+                failure = Remainder(kind=RemainderKind.UNCHECKED, where=topic, detail=detail, failed=True)
+                response = self._respond(topic, before_ms, plan, [failure], dry_run=False)
+                return Response(response.result, exit_code_for(error) if isinstance(error, TierdError) else Exit.FAILED)
+            finally:
+                self._has_pending.set()
+            return self._respond(topic, before_ms, plan, remainders, dry_run=False)
+
+    async def _plan(self, topic: str, before_ms: int | None, *, dry_run: bool) -> ErasePlan:
+        local = () if self._local is None else await self._local.prepare(topic, before_ms, dry_run=dry_run)
+        if self._tierer is None:
+            plan = plan_without_bucket(topic, before_ms, local)
+        else:
+            plan = await call_tierer(self._tierer, m.PlanErasure(topic, before_ms, local))
+        if not plan.partitions and not (self._local is not None and await self._local.has_files(topic)):
+            raise UsageError(f"tierd has no data of a topic named {topic}; check the name with `tierd status`")
+        return plan if self._local is None else with_local_bytes(plan, local)
+
+    async def _complete(self, erasure: Erasure, report: ProgressCallback) -> list[Remainder]:
+        """Run all steps of a journaled erasure, and return what remains. Raises TierdError, OSError."""
+        tierer, result = self._tierer, EraseResult()
+        if tierer is not None:
+            await call_tierer(tierer, m.RecordErasure(erasure))
+        self._unrecorded.discard(erasure)
+        self._update_hold(erasure.topic)
+        local = [] if self._local is None else await self._local.erase(erasure)
+        if tierer is not None:
+            work = tierer.run_command(m.EraseObjects(erasure), report)
+            result = await abort_on_error(work, lambda: tierer.heartbeat.unresponsive_reason)
+        remainders = [*local, *result.remainders]
+        # Only a new erasure with a later end can delete a straddling segment.
+        if result.is_settled and not any(r.failed and r.kind is not RemainderKind.STRADDLING for r in remainders):
+            await asyncio.to_thread(self._journal.remove, erasure)
+            self._audit("erase finished", erasure)
+        return remainders
+
+    async def resume(self) -> None:
+        """Retry the journal's erasures until cancelled, with a backoff of up to an hour."""
+        delays_s = _BACKOFF.delays_s()
+        while True:
+            self._has_pending.clear()
+            for erasure in self._journal.pending:
+                await self._retry(erasure)
+            try:
+                async with asyncio.timeout(next(delays_s) if self._journal.pending else None):
+                    await self._has_pending.wait()
+            except TimeoutError:
+                continue
+            delays_s = _BACKOFF.delays_s()
+            await asyncio.sleep(next(delays_s))
+
+    async def _retry(self, erasure: Erasure) -> None:
+        async with self._lock:
+            if erasure not in self._journal.pending:
+                return
+            try:
+                reasons = [f"{r.where}: {r.detail}" for r in await self._complete(erasure, lambda _: None) if r.failed]
+            except (TierdError, OSError) as error:
+                reasons = [str(error)]
+            if reasons:
+                log.warning("an erasure is not complete: %s", reasons[0], extra={"topic": erasure.topic})
+
+    async def close(self) -> None:
+        """Abandon the erasure in progress. The next startup completes it."""
+        await self._tasks.drain(0)
+
+    def _update_hold(self, topic: str, *, is_planning: bool = False) -> None:
+        if self._local is not None:
+            is_held = is_planning or any(erasure.topic == topic for erasure in self._unrecorded)
+            self._local.hold_uploads(topic, is_held=is_held)
+
+    def _audit(self, event: str, erasure: Erasure) -> None:
+        details = {"topic": erasure.topic, "before_ms": erasure.before_ms, "partitions": len(erasure.partitions)}
+        log.info(event, extra=details)
+        if (audit := self._broker.components.audit) is not None:
+            audit.control_command(event, details)
+
+    def _respond(
+        self, topic: str, before_ms: int | None, plan: ErasePlan, found: Iterable[Remainder], *, dry_run: bool
+    ) -> Response:
+        remainders = list(dict.fromkeys((*found, *plan.remainders, *self._describe_other_copies())))
+        remainders.sort(key=lambda remainder: not remainder.failed)
+        is_complete = not any(remainder.failed for remainder in remainders)
+        partitions = [
+            {"topic_id": str(p.topic_id), "partition": p.partition, "erased_to": p.stop, "segments": p.segments}
+            | {"bucket_bytes": p.bucket_bytes, "local_bytes": p.local_bytes}
+            for p in plan.partitions
+        ]
+        result: dict[str, object] = {
+            "topic": topic,
+            "before_ms": before_ms,
+            "dry_run": dry_run,
+            "complete": is_complete,
+        }
+        result |= {"partitions": partitions, "remaining": [asdict(remainder) for remainder in remainders]}
+        return Response(result, Exit.DONE if is_complete else Exit.FAILED)
+
+    def _describe_other_copies(self) -> list[Remainder]:
+        detail = "snapshots and backups of the disks, and anything that was consumed, exported or restored"
+        found = [Remainder(kind=RemainderKind.BACKUPS, where="copies", detail=detail)]
+        if self._tierer is not None:
+            detail = (
+                "a running `tierd archive` drops its cache at its next scan; a stopped or replaced host keeps its files"
+            )
+            found.insert(0, Remainder(kind=RemainderKind.OTHER_HOSTS, where="other hosts", detail=detail))
+            detail = "replicas and backups of the bucket are not changed"
+            found.insert(1, Remainder(kind=RemainderKind.BACKUPS, where="other buckets", detail=detail))
+        return found

@@ -1,0 +1,44 @@
+"""The journal of unfinished erasures, `<state>/erasures.json`. It exists only while there are any. Blocking."""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from tierd.base.disk import Disk, write_atomically
+from tierd.base.errors import CorruptFile, StartRefused
+from tierd.remote.metadata.json_document import DocumentCodec
+from tierd.tiering.model.erasure import Erasure
+
+
+@dataclass(frozen=True, slots=True)
+class _Document:
+    erasures: tuple[Erasure, ...]
+
+
+_CODEC = DocumentCodec(_Document)
+
+
+class EraseJournal:
+    def __init__(self, path: Path, disk: Disk) -> None:
+        """Raises StartRefused if the file is corrupt, and OSError."""
+        self._path = path
+        self._disk = disk
+        try:
+            self.pending = _CODEC.parse(path.read_bytes(), str(path)).erasures if path.exists() else ()
+        except CorruptFile as error:
+            raise StartRefused(f"{error}; delete the file, start tierd, and repeat `tierd erase`") from error
+
+    def add(self, erasure: Erasure) -> None:
+        """Durably add *erasure* in place of those that it includes. Raises DiskFull, OSError."""
+        self._save([*(earlier for earlier in self.pending if not erasure.includes(earlier)), erasure])
+
+    def remove(self, erasure: Erasure) -> None:
+        self._save([other for other in self.pending if other is not erasure])
+
+    def _save(self, erasures: Sequence[Erasure]) -> None:
+        if erasures:
+            write_atomically(self._disk, self._path, _CODEC.encode(_Document(tuple(erasures))))
+        elif self._path.exists():
+            self._disk.unlink(self._path)
+            self._disk.fsync_dir(self._path.parent)
+        self.pending = tuple(erasures)

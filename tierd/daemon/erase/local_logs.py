@@ -1,0 +1,146 @@
+"""The broker's share of an erasure in own mode: its logs and their files. Event loop thread only."""
+
+import asyncio
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
+
+from tierd.base.disk import Disk
+from tierd.base.errors import RemoteUnavailable, TierdError
+from tierd.broker.broker import Broker
+from tierd.broker.partitions.partition import Partition
+from tierd.daemon.erase.local_files import (
+    erase_partition_files,
+    erase_state_files,
+    find_unserved_directories,
+    has_quarantined_files,
+)
+from tierd.storage.format.file_names import parse_marked_directory_of
+from tierd.tiering.model.erasure import (
+    ErasedPartition,
+    ErasePlan,
+    Erasure,
+    LocalSegments,
+    Remainder,
+    RemainderKind,
+    describe_kept,
+    find_stop,
+    is_older,
+)
+
+_BUSY_POLL_S = 0.1
+
+
+@dataclass(frozen=True, slots=True)
+class LocalLogs:
+    broker: Broker
+    disk: Disk
+
+    def hold_uploads(self, topic: str, *, is_held: bool) -> None:
+        """Suspend or resume the topic's uploads. Otherwise the segments that an erasure closes would be uploaded."""
+        for partition in self._partitions(topic):
+            if partition.are_uploads_held != is_held:
+                partition.are_uploads_held = is_held
+                partition.notify_tierer(self.broker.tier)
+
+    async def prepare(self, topic: str, before_ms: int | None, *, dry_run: bool) -> tuple[LocalSegments, ...]:
+        """Close and flush the active segments that will be erased, and describe all segments.
+
+        Only flushed offsets are erased, so that a power failure cannot make new records reuse them.
+        """
+        partitions = self._partitions(topic)
+        if any(partition.id in self.broker.partitions.waiting for partition in partitions):
+            raise RemoteUnavailable(f"topic {topic} is waiting for the bucket; try again once it accepts writes")
+        stops = {}
+        for partition in partitions:
+            active = partition.log.active_view()
+            is_erased = active is None or before_ms is None or is_older(active, before_ms)
+            stops[partition] = partition.log.log_end if active is None or is_erased else active.base
+            if is_erased and not dry_run:
+                partition.log.roll()
+        if not dry_run:
+            await self.broker.housekeeping.flush(partitions)
+        found = []
+        for partition, stop in stops.items():
+            if not dry_run and partition.log.recovery_point < stop:
+                raise TierdError(f"cannot flush {partition}; see the daemon's log")
+            if before_ms is not None:  # a corrupt time index must not make a segment look older
+                older = [segment for segment in partition.log.closed() if is_older(segment, before_ms)]
+                if not await partition.validate_expiring(older):
+                    raise TierdError(f"a segment of {partition} is being repaired; try again")
+            segments = filter(None, (*partition.log.closed(), partition.log.active_view()))
+            found.append(LocalSegments(part=partition.id, segments=tuple(segments), stop=stop))
+        return tuple(found)
+
+    async def has_files(self, topic: str) -> bool:
+        """Return whether the topic exists, or has left files behind."""
+        paths = [directory.path for directory in self.broker.partitions.directories]
+
+        def search() -> bool:
+            marked = (parse_marked_directory_of(child.name, topic) for path in paths for child in path.iterdir())
+            return any(marked) or has_quarantined_files(self.broker.settings.state_dir, topic)
+
+        return self.broker.partitions.topic(topic) is not None or await asyncio.to_thread(search)
+
+    async def erase(self, erasure: Erasure) -> list[Remainder]:
+        """Move the log start offsets, and unlink everything below them now. Raises TierdError, OSError."""
+        manager, found = self.broker.partitions, list(self.find_unreachable(erasure.topic))
+        stops = {partition: p.stop for p in erasure.partitions if (partition := manager.by_id(p.part)) and p.stop}
+        for partition, error in (await manager.log_starts.move(stops)).items():
+            raise TierdError(f"cannot move the log start offset of {partition}: {error}") from error
+        for partition, stop in stops.items():
+            while partition.log.compaction.running or partition.log.repairing:
+                await asyncio.sleep(_BUSY_POLL_S)
+            if partition.deleted or partition.offline:
+                continue
+            # A segment that was still active when DeleteRecords passed it is not removed by the move.
+            await asyncio.to_thread(partition.log.start_moved(partition.log.log_start))
+            partition.notify_tierer(self.broker.tier)
+            found += await asyncio.to_thread(
+                erase_partition_files, self.disk, partition.log.directory, stop, is_complete=erasure.before_ms is None
+            )
+        by_number = {partition.name.partition: stop for partition, stop in stops.items()}
+        async with manager.changes.lock:  # a topic that is being deleted has its directories renamed by then
+            for directory in manager.directories:
+                await asyncio.to_thread(directory.doomed.purge_topic, erasure.topic)
+                found += await asyncio.to_thread(
+                    list, find_unserved_directories(directory.path, erasure.topic, by_number)
+                )
+        found += await asyncio.to_thread(
+            erase_state_files, self.disk, self.broker.settings.state_dir, erasure, by_number
+        )
+        return [*found, *(remainder for remainder in self.find_unreachable(erasure.topic) if remainder not in found)]
+
+    def find_unreachable(self, topic: str) -> Iterator[Remainder]:
+        """Report the local data that the broker cannot change."""
+        manager = self.broker.partitions
+        for data_dir in manager.data_dirs.offline:
+            detail = "this data directory is offline; repeat the command once it is back"
+            yield Remainder(kind=RemainderKind.UNCHECKED, where=str(data_dir.path), detail=detail, failed=True)
+        for directory in manager.directories:
+            for path in (path for name, path in directory.unidentified.items() if name.topic == topic):
+                detail = "this partition has no topic id; run `tierd assign-ids`, then repeat the command"
+                yield Remainder(kind=RemainderKind.LOCAL_FILE, where=str(path), detail=detail, failed=True)
+
+    def _partitions(self, name: str) -> list[Partition]:
+        topic = self.broker.partitions.topic(name)
+        return [] if topic is None or topic.read_only else list(topic.partitions.values())
+
+
+def plan_without_bucket(topic: str, before_ms: int | None, local: Sequence[LocalSegments]) -> ErasePlan:
+    partitions, remainders = [], []
+    for log in local:
+        stop = log.stop
+        if before_ms is not None:
+            stop = min(stop, find_stop((), log.segments, [(0, stop)], 0, before_ms))
+            remainders += describe_kept(f"{topic}-{log.part.partition}", log.segments, stop, before_ms)
+        partitions.append(ErasedPartition(topic_id=log.part.topic_id, partition=log.part.partition, stop=stop))
+    return ErasePlan(tuple(partitions), tuple(remainders))
+
+
+def with_local_bytes(plan: ErasePlan, local: Sequence[LocalSegments]) -> ErasePlan:
+    segments = {log.part: log.segments for log in local}
+    partitions = (
+        replace(p, local_bytes=sum(s.size_bytes for s in segments.get(p.part, ()) if s.next_base <= p.stop))
+        for p in plan.partitions
+    )
+    return replace(plan, partitions=tuple(partitions))

@@ -1,0 +1,160 @@
+"""The tierer's share of an erasure in own mode (remote/LAYOUT.md, "Erasing"). Event loop thread only."""
+
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass, replace
+from functools import partial
+
+from tierd.base.errors import RemoteUnavailable
+from tierd.base.ids import PartitionId
+from tierd.remote.transfer.priority import Priority
+from tierd.tiering.catalog.schema import CatalogSegment
+from tierd.tiering.catalog.segment_lifecycle import CopyState
+from tierd.tiering.core.context import TiererContext
+from tierd.tiering.erase.progress import EraseProgress
+from tierd.tiering.erase.topic_objects import TopicObjects, find_partitions
+from tierd.tiering.metadata.publisher import MetadataPublisher
+from tierd.tiering.model.command_results import ProgressCallback
+from tierd.tiering.model.erasure import (
+    ErasedPartition,
+    ErasePlan,
+    EraseResult,
+    Erasure,
+    LocalSegments,
+    Remainder,
+    RemainderKind,
+    describe_kept,
+    describe_offsets,
+    find_stop,
+)
+from tierd.tiering.retention.remote_deleter import delete_segments
+from tierd.tiering.upload.scheduler import UploadScheduler
+
+
+@dataclass(frozen=True, slots=True)
+class OwnEraser:
+    """Plans an erasure, records it in the heads, and deletes its objects. Each step can be repeated.
+
+    The broker deletes the local segments between `record` and `erase`. All methods raise RemoteUnavailable.
+    """
+
+    context: TiererContext
+    publisher: MetadataPublisher
+    scheduler: UploadScheduler
+    purge_cache: Callable[[], Awaitable[None]]
+
+    async def plan(self, topic: str, before_ms: int | None, local: Sequence[LocalSegments]) -> ErasePlan:
+        """Choose the offsets to erase in every topic that has had this name. Nothing is changed."""
+        context = self.context
+        await self._require_claim()
+        objects = await context.blocking(partial(TopicObjects, context.bucket, topic))
+        by_part = {segments.part: segments for segments in local}
+        parts = await context.blocking(partial(find_partitions, context.bucket, topic))
+        parts |= {*by_part, *(row.part for row in context.catalog.partitions() if row.topic == topic)}
+        planned: dict[PartitionId, tuple[ErasedPartition, list[Remainder]]] = {}
+
+        async def plan(part: PartitionId) -> None:
+            work = partial(self._plan_partition, objects, topic, part, before_ms, by_part.get(part))
+            planned[part] = await context.blocking(work, Priority.BULK)
+
+        await context.bucket.transfers.for_each(parts, plan)
+        results = [planned[part] for part in sorted(parts)]
+        remainders = [*objects.remainders, *(remainder for _, found in results for remainder in found)]
+        return ErasePlan(tuple(erased for erased, _ in results), tuple(remainders))
+
+    def _plan_partition(
+        self, objects: TopicObjects, topic: str, part: PartitionId, before_ms: int | None, local: LocalSegments | None
+    ) -> tuple[ErasedPartition, list[Remainder]]:
+        """Blocking. The catalog is read after the listing, because an upload creates its row before any object."""
+        catalog, found = self.context.catalog, objects.scan(part)
+        row, rows = catalog.partition(part), catalog.segments(part)
+        ends = [row.copied_to or 0, row.log_start or 0] if row else []
+        stop = max([0, *ends, *(s.remote.next_base for s in rows)]) if local is None else local.stop
+        needed = {segment.remote.segment_id for segment in rows if segment.state is not CopyState.DELETE_STARTED}
+        if before_ms is None:
+            strays = {name.segment_id for name in found.names.values() if name.base >= stop} - needed
+            remainders = objects.describe_unknown(part, found)
+        else:
+            strays, remote, segments = set(), catalog.views(part), () if local is None else local.segments
+            end = stop if row is not None or local is not None else 0
+            stop = min(stop, find_stop(remote, segments, [(0, end)], catalog.erased.of(part), before_ms))
+            where = f"{topic}-{part.partition}" if local else f"{topic}-{part.partition} (topic id {part.topic_id})"
+            remainders = describe_kept(where, [*remote, *segments], stop, before_ms)
+            remainders += objects.describe_unlisted(part, found, stop, needed)
+        count, size_bytes = found.measure(lambda name: name.base < stop or name.segment_id in strays)
+        erased = ErasedPartition(topic_id=part.topic_id, partition=part.partition, stop=stop)
+        return replace(erased, strays=tuple(sorted(strays)), segments=count, bucket_bytes=size_bytes), remainders
+
+    async def record(self, erasure: Erasure) -> None:
+        """Record the erased offsets in the heads. From then on, they are neither uploaded nor recovered."""
+        context = self.context
+        await self._require_claim()
+        stops = {p.part: p.stop for p in erasure.partitions if p.stop and context.catalog.partition(p.part) is not None}
+        await asyncio.to_thread(self._record_in_catalog, stops)
+        for part in stops:
+            context.notify_broker(part)
+        if not await self.publisher.write_heads(list(stops)):
+            cause = self.publisher.last_error or context.claim_status.why_not_owned
+            raise RemoteUnavailable(f"cannot record the erasure in the partition heads: {cause}")
+
+    def _record_in_catalog(self, stops: dict[PartitionId, int]) -> None:
+        catalog = self.context.catalog
+        catalog.erased.advance(stops)
+        for part, stop in stops.items():
+            catalog.set_copied_to(part, stop)
+            catalog.set_log_start(part, stop)
+            catalog.release(part, stop, self.context.now_ms())
+
+    async def erase(self, erasure: Erasure, report: ProgressCallback) -> EraseResult:
+        """Delete the objects with all their versions, and the cached data."""
+        context, progress = self.context, EraseProgress(erasure.partitions, report)
+        for erased in erasure.partitions:
+            await self.scheduler.wait_for_uploads_below(erased.part, erased.stop)
+        objects = await context.blocking(partial(TopicObjects, context.bucket, erasure.topic))
+        results: dict[PartitionId, EraseResult] = {}
+
+        async def erase(erased: ErasedPartition) -> None:
+            results[erased.part] = await self._erase_partition(objects, erasure, erased)
+            progress.add(erased)
+
+        await self._require_claim()
+        await context.bucket.transfers.for_each(erasure.partitions, erase)
+        await self.purge_cache()
+        await self.publisher.flush()  # an entry that stays in a head is below `erased_to`, so a failure is harmless
+        remainders = [remainder for part in sorted(results) for remainder in results[part].remainders]
+        return EraseResult((*objects.remainders, *remainders), all(result.is_settled for result in results.values()))
+
+    async def _erase_partition(self, objects: TopicObjects, erasure: Erasure, erased: ErasedPartition) -> EraseResult:
+        context, part, now_ms = self.context, erased.part, self.context.now_ms()
+        rows = await asyncio.to_thread(context.catalog.segments, part)
+        kept = [r.remote for r in rows if r.state is not CopyState.DELETE_STARTED and r.remote.next_base > erased.stop]
+        kept_ids, strays = {segment.segment_id for segment in kept}, set(erased.strays)
+        selected = [row for row in rows if row.remote.base < erased.stop or row.remote.segment_id in strays]
+        selected = [row for row in selected if row.remote.segment_id not in kept_ids]
+        due = [row for row in selected if not self._may_be_in_flight(row, now_ms)]
+        for row in selected:
+            context.drop_cached(row.remote.segment_id)
+
+        def delete() -> list[Remainder]:
+            delete_segments(context.bucket, context.catalog, context.refusals, due, now_ms=now_ms)
+            return objects.erase(part, erased.stop, strays, kept_ids)
+
+        remainders = await context.blocking(delete, Priority.BULK)
+        context.losses.clear(part, selected)
+        if context.catalog.partition(part) is not None:
+            context.notify_broker(part)
+        for segment in (segment for segment in kept if segment.base < erased.stop):
+            detail = f"{describe_offsets(segment.base, erased.stop)} are in one object with later records"
+            failed = erasure.before_ms is None
+            remainders.append(
+                Remainder(kind=RemainderKind.STRADDLING, where=segment.log_key, detail=detail, failed=failed)
+            )
+        return EraseResult(tuple(remainders), is_settled=len(due) == len(selected))
+
+    def _may_be_in_flight(self, row: CatalogSegment, now_ms: int) -> bool:
+        """Return whether a request of this abandoned upload can still take effect. Its row must then be kept."""
+        return row.due_ms is not None and now_ms < row.due_ms <= now_ms + self.context.options.settle_ms
+
+    async def _require_claim(self) -> None:
+        if not await self.context.ownership.verify():
+            raise RemoteUnavailable(f"the bucket is not claimed: {self.context.claim_status.why_not_owned}")

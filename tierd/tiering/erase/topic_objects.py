@@ -1,0 +1,219 @@
+"""Finds and deletes a topic's segment objects by listing them, so that no catalog or head can hide one. Blocking."""
+
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterator
+from dataclasses import dataclass, field
+from itertools import chain
+
+from tierd.base.errors import CorruptFile
+from tierd.base.ids import PartitionId, Uuid
+from tierd.base.text import counted
+from tierd.config.topic_settings import MAX_PARTITIONS
+from tierd.remote.errors import AccessRefused, RequestRefused
+from tierd.remote.features.versioning import VersionedStore, as_versioned_store
+from tierd.remote.metadata.topic_files import read_topic
+from tierd.remote.object_keys import HeadKey, ObjectKind, SegmentName, SegmentObject, TopicFileKey
+from tierd.remote.status.failures import printable
+from tierd.remote.store import DeleteOutcome, UploadInfo
+from tierd.remote.store_factory import Bucket
+from tierd.tiering.catalog.refused_deletes import BatchRefusal
+from tierd.tiering.gc.old_versions import OldVersions, purge_versions
+from tierd.tiering.model.erasure import Remainder, RemainderKind
+
+_MAX_PASSES = 3
+"""An upload of another node may add objects while they are being deleted."""
+
+
+@dataclass(slots=True)
+class PartitionObjects:
+    """Objects of one partition's folder."""
+
+    current: dict[str, int] = field(default_factory=dict)
+    """The size of each object."""
+    versions: dict[str, OldVersions] = field(default_factory=dict)
+    """All versions and delete markers of each key, including the current ones."""
+    uploads: list[UploadInfo] = field(default_factory=list)
+    names: dict[str, SegmentName] = field(default_factory=dict)
+    """The segment of each of these keys."""
+    unknown: list[str] = field(default_factory=list)
+    """The keys that belong to no segment."""
+
+    def measure(self, is_selected: Callable[[SegmentName], bool]) -> tuple[int, int]:
+        """Return the number of selected segments, and the size of their objects with all versions."""
+        keys = [key for key, name in self.names.items() if is_selected(name)]
+        sizes = (self.versions[key].bytes if key in self.versions else self.current.get(key, 0) for key in keys)
+        return len({self.names[key] for key in keys}), sum(sizes)
+
+
+def find_partitions(bucket: Bucket, topic: str) -> set[PartitionId]:
+    """Return the partitions of every topic that has had this name, if the bucket has any trace of them."""
+    store, keys = bucket.store, bucket.keys
+    found: set[PartitionId] = set()
+    listed = chain(store.list(f"{keys.topics_folder}{topic}-"), store.list(f"{keys.partitions_folder}{topic}-"))
+    for key in (keys.parse(info.key) for info in listed):
+        if isinstance(key, HeadKey) and key.topic == topic:
+            found.add(PartitionId(key.topic_id, key.partition))
+        elif isinstance(key, TopicFileKey) and key.topic == topic:
+            found.update(PartitionId(key.topic_id, number) for number in range(_count_partitions(bucket, key)))
+    for folder in list(store.list_folders(f"{keys.prefix}{topic}-")):
+        if (named := keys.parse_topic_folder(folder)) is not None and named[0] == topic:
+            numbers = (child[len(folder) : -1] for child in store.list_folders(folder))
+            found.update(PartitionId(named[1], int(n)) for n in numbers if n.isascii() and n.isdigit() and len(n) < 10)
+    return found
+
+
+def _count_partitions(bucket: Bucket, key: TopicFileKey) -> int:
+    try:
+        file = read_topic(bucket.store, bucket.keys, key.topic, key.topic_id)
+    except CorruptFile:
+        return 0  # the heads and folders still show its partitions
+    return 0 if file is None else min(file.partitions, MAX_PARTITIONS)
+
+
+class TopicObjects:
+    """The segment objects of all topics with one name, for one planning or one erasure. Thread-safe.
+
+    The constructor and all methods send requests, and raise RemoteUnavailable.
+    """
+
+    def __init__(self, bucket: Bucket, topic: str) -> None:
+        self._bucket = bucket
+        self._topic = topic
+        self._unchecked: dict[str, str] = {}
+        """The error of each kind of listing that the bucket has denied."""
+        self._versioned = self._find_versioned_store()
+        self._uploads: defaultdict[str, list[UploadInfo]] = defaultdict(list)
+        try:
+            for upload in bucket.store.list_uploads(f"{bucket.keys.prefix}{topic}-"):
+                self._uploads[upload.key.rpartition("/")[0] + "/"].append(upload)
+        except (AccessRefused, RequestRefused) as error:
+            self._record_denial("multipart uploads (s3:ListBucketMultipartUploads)", error)
+
+    @property
+    def remainders(self) -> list[Remainder]:
+        """What could not be listed so far."""
+        details = (f"cannot list {what}: {error}" for what, error in self._unchecked.items())
+        return [Remainder(kind=RemainderKind.UNCHECKED, where=self._bucket.url, detail=d, failed=True) for d in details]
+
+    def scan(self, part: PartitionId, is_selected: Callable[[SegmentName], bool] = lambda _: True) -> PartitionObjects:
+        """List the partition's folder, and return the objects of the selected segments."""
+        keys, found = self._bucket.keys, PartitionObjects()
+        folder = keys.partition_folder(self._topic, part.topic_id, part.partition)
+
+        def select(key: str) -> bool:
+            parsed = keys.parse(key)
+            if isinstance(parsed, SegmentObject) and is_selected(parsed.name):
+                found.names[key] = parsed.name
+            return key in found.names
+
+        for info in self._bucket.store.list(folder):
+            if select(info.key):
+                found.current[info.key] = info.size
+            elif keys.parse(info.key) is None and info.size:
+                found.unknown.append(info.key)
+        found.versions = {old.key: old for old in self._list_versions(folder) if select(old.key)}
+        found.uploads = [upload for upload in self._uploads.get(folder, ()) if select(upload.key)]
+        return found
+
+    def erase(self, part: PartitionId, stop: int, strays: Collection[Uuid], kept: Collection[Uuid]) -> list[Remainder]:
+        """Delete the *strays* and the segments that start below *stop*, except those in *kept*. Return what remains.
+
+        A segment counts as erased only once a listing no longer shows it.
+        """
+
+        def is_selected(name: SegmentName) -> bool:
+            return name.segment_id not in kept and (name.base < stop or name.segment_id in strays)
+
+        refused: dict[str, DeleteOutcome] = {}
+        found = self.scan(part, is_selected)
+        for _ in range(_MAX_PASSES):
+            if found.names.keys() <= refused.keys():
+                break
+            refused |= self._delete(part, found, refused.keys())
+            found = self.scan(part, is_selected)
+        if not found.names:
+            return []
+        refusal = BatchRefusal.of(refused[key] for key in found.names if key in refused)
+        segments, size_bytes = found.measure(is_selected)
+        why = "they are still listed after their deletion" if refusal is None else printable(refusal.why)
+        remainder = Remainder(
+            kind=RemainderKind.REFUSED,
+            where=self._folder(part),
+            detail=f"{counted(segments, 'segment')} ({size_bytes} bytes) could not be deleted: {why}",
+            failed=True,
+            until_ms=None if refusal is None else refusal.until_ms,
+        )
+        return [remainder]
+
+    def describe_unknown(self, part: PartitionId, found: PartitionObjects) -> list[Remainder]:
+        """Describe the objects in the partition's folder that tierd did not write, and therefore never deletes."""
+        if not found.unknown:
+            return []
+        objects = counted(len(found.unknown), "object")
+        detail = f"{objects} that tierd did not write, such as {printable(found.unknown[0])}"
+        return [Remainder(kind=RemainderKind.UNKNOWN_OBJECT, where=self._folder(part), detail=detail)]
+
+    def describe_unlisted(
+        self, part: PartitionId, found: PartitionObjects, stop: int, in_log: Collection[Uuid]
+    ) -> list[Remainder]:
+        """Describe the segments from *stop* on that are not *in_log*, so that their timestamps are unknown."""
+        segments, _ = found.measure(lambda name: name.base >= stop and name.segment_id not in in_log)
+        if not segments:
+            return []
+        what = counted(segments, "superseded or uncommitted segment")
+        detail = f"{what} from offset {stop} on may include older records"
+        return [Remainder(kind=RemainderKind.OUT_OF_ORDER, where=self._folder(part), detail=detail)]
+
+    def _folder(self, part: PartitionId) -> str:
+        return self._bucket.keys.partition_folder(self._topic, part.topic_id, part.partition)
+
+    def _delete(self, part: PartitionId, found: PartitionObjects, skipped: Collection[str]) -> dict[str, DeleteOutcome]:
+        """Delete the objects, manifests first, and then their versions. Return the refusals by key.
+
+        A locked version so ends up behind a delete marker, where no reader finds it.
+        """
+        store = self._bucket.store
+        for upload in found.uploads:
+            store.abort_upload(upload.key, upload.upload_id)
+            self._uploads[self._folder(part)].remove(upload)
+        keys = [key for key in found.current if key not in skipped]
+        outcomes = store.delete([key for key in keys if key.endswith(ObjectKind.MANIFEST)])
+        outcomes += store.delete([key for key in keys if not key.endswith(ObjectKind.MANIFEST)])
+        refused = {outcome.key: outcome for outcome in outcomes if outcome.refused is not None}
+        if self._versioned is not None:
+            listed = self._list_versions(self._folder(part))  # again, for the new delete markers
+            versions = [old for old in listed if old.key in found.names and old.key not in skipped]
+            refused |= purge_versions(self._versioned, versions)
+        return refused
+
+    def _find_versioned_store(self) -> VersionedStore | None:
+        """Return the store unless it is known to keep no versions."""
+        store = as_versioned_store(self._bucket.store)
+        try:
+            return store if store is not None and store.keeps_versions() else None
+        except RequestRefused:
+            return None  # the server does not implement versioning
+        except AccessRefused as error:
+            if not error.denied:
+                raise
+            return store
+
+    def _list_versions(self, folder: str) -> Iterator[OldVersions]:
+        listed = () if self._versioned is None else self._versioned.list_versions(folder)
+        try:
+            for versions in listed:
+                yield OldVersions(
+                    key=versions[0].key,
+                    versions=tuple(version.version_id for version in versions if not version.marker),
+                    markers=tuple(version.version_id for version in versions if version.marker),
+                    bytes=sum(version.size for version in versions),
+                    why="erased",
+                    deletable=True,
+                )
+        except (AccessRefused, RequestRefused) as error:
+            self._record_denial("old object versions (s3:ListBucketVersions)", error)
+
+    def _record_denial(self, what: str, error: AccessRefused | RequestRefused) -> None:
+        if isinstance(error, AccessRefused) and not error.denied:
+            raise error
+        self._unchecked.setdefault(what, printable(str(error)))

@@ -1,0 +1,151 @@
+"""The plan and the result of `tierd erase`, and the choice of the offset up to which a partition is erased. No I/O."""
+
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from enum import StrEnum
+
+from tierd.base.ids import PartitionId
+from tierd.base.offset_ranges import Span, merge_spans, uncovered
+from tierd.base.text import counted
+from tierd.remote.metadata.json_document import Id
+from tierd.storage.view import SegmentView
+
+
+class RemainderKind(StrEnum):
+    """Why data remains after an erasure. The values appear in JSON output."""
+
+    REFUSED = "delete_refused"
+    UNCHECKED = "not_checked"
+    STRADDLING = "straddling_segment"
+    OUT_OF_ORDER = "later_segments"
+    UNARCHIVED = "not_archived"
+    UNKNOWN_OBJECT = "unknown_object"
+    LOCAL_FILE = "local_file"
+    PIN = "pin"
+    KAFKA = "kafka"
+    OTHER_HOSTS = "other_hosts"
+    BACKUPS = "backups"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Remainder:
+    """Data that remains, or may remain, after an erasure."""
+
+    kind: RemainderKind
+    where: str
+    detail: str
+    failed: bool = False
+    """Whether tierd should have erased it. Otherwise it is out of tierd's reach, or stored with newer records."""
+    until_ms: int | None = None
+    """The end of the Object Lock, if the server reports it."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ErasedPartition:
+    """What is erased of one partition. It is stored in the journal, so the field names are a format."""
+
+    topic_id: Id
+    partition: int
+    stop: int
+    """The offsets below this one are erased."""
+    erases_all: bool = False
+    """Kafka has deleted the topic, so any later offsets in the pins of other nodes are erased too."""
+    strays: tuple[Id, ...] = ()
+    """Segments at or above `stop` that are not part of the log, such as those of a truncated history."""
+    segments: int = 0
+    """The number of segments in the bucket. With `bucket_bytes`, it includes noncurrent versions."""
+    bucket_bytes: int = 0
+    local_bytes: int = 0
+
+    @property
+    def part(self) -> PartitionId:
+        return PartitionId(self.topic_id, self.partition)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Erasure:
+    """One request to erase, resolved to offsets. Repeating it never erases records that were appended later."""
+
+    topic: str
+    before_ms: int | None
+    """None erases all records."""
+    requested_ms: int
+    partitions: tuple[ErasedPartition, ...]
+
+    def includes(self, earlier: "Erasure") -> bool:
+        """Return whether this erasure also completes *earlier*."""
+        is_later = self.before_ms is None or (earlier.before_ms is not None and earlier.before_ms <= self.before_ms)
+        return self.topic == earlier.topic and is_later
+
+
+@dataclass(frozen=True, slots=True)
+class ErasePlan:
+    partitions: tuple[ErasedPartition, ...]
+    remainders: tuple[Remainder, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class EraseResult:
+    remainders: tuple[Remainder, ...] = ()
+    is_settled: bool = True
+    """False while a request of a failed upload may still take effect, so that the erasure must be repeated."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class LocalSegments:
+    """The local segments of one partition, in offset order."""
+
+    part: PartitionId
+    segments: tuple[SegmentView, ...]
+    stop: int
+    """No offset from this one on may be erased."""
+
+
+def is_older(segment: SegmentView, before_ms: int) -> bool:
+    """Return whether the segment certainly has no record at or after *before_ms*."""
+    return not segment.size_bytes or (
+        segment.largest_timestamp_ms is not None and segment.largest_timestamp_ms < before_ms
+    )
+
+
+def find_stop(
+    remote: Sequence[SegmentView], local: Sequence[SegmentView], absent: Iterable[Span], start: int, before_ms: int
+) -> int:
+    """Return the offset up to which all records are older than *before_ms*, at least *start*.
+
+    The tiers may have different segment boundaries. A remote segment decides for its offsets, because compaction only
+    removes local records. Offsets that no segment has end the range, unless they are known to be *absent* everywhere.
+    """
+    older_remote = _spans(segment for segment in remote if is_older(segment, before_ms))
+    newer = _spans(segment for segment in remote if not is_older(segment, before_ms))
+    for span in _spans(segment for segment in local if not is_older(segment, before_ms)):
+        newer += uncovered(older_remote, *span)
+    known = merge_spans([(0, start), *absent, *_spans(remote), *_spans(local)])
+    end = known[0][1] if known and not known[0][0] else 0
+    return max(start, min([end, *(first for first, stop in newer if stop > start)]))
+
+
+def describe_kept(where: str, segments: Iterable[SegmentView], stop: int, before_ms: int) -> list[Remainder]:
+    """Describe the *segments* above *stop* that keep records older than *before_ms*, or may keep them."""
+    kept = sorted((s for s in segments if s.next_base > stop and s.size_bytes), key=lambda segment: segment.base)
+    found = []
+    if first := next((segment for segment in kept if not is_older(segment, before_ms)), None):
+        why = "has no timestamps" if first.largest_timestamp_ms is None else "has records at or after the time"
+        detail = f"the segment with {describe_offsets(first.base, first.next_base)} {why}, so any older records in it"
+        found.append(Remainder(kind=RemainderKind.STRADDLING, where=where, detail=f"{detail} are kept"))
+    if older := _spans(segment for segment in kept if is_older(segment, before_ms)):
+        others = f" and {counted(len(older) - 1, 'later range')} up to offset {older[-1][1] - 1}" if older[1:] else ""
+        detail = f"{describe_offsets(*older[0])}{others} are older than the time, but follow records that are kept"
+        found.append(Remainder(kind=RemainderKind.OUT_OF_ORDER, where=where, detail=detail))
+    if first is not None and (end := max(segment.next_base for segment in kept)) > first.next_base:
+        detail = f"{describe_offsets(first.next_base, end)} may include older records if timestamps are out of order"
+        found.append(Remainder(kind=RemainderKind.OUT_OF_ORDER, where=where, detail=detail))
+    return found
+
+
+def describe_offsets(start: int, stop: int) -> str:
+    return f"offsets {start} to {stop - 1}"
+
+
+def _spans(segments: Iterable[SegmentView]) -> list[Span]:
+    return merge_spans((segment.base, segment.next_base) for segment in segments)

@@ -1,4 +1,4 @@
-"""`python -m bench.archive [ROW...]`: measures tierd and a boto3 baseline against a store with cloud latency."""
+"""`python -m bench.archive [ROW...]`: measures tierd and baseline scripts against a store with cloud latency."""
 
 import json
 import signal

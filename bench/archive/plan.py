@@ -4,14 +4,17 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 
-from bench.archive import first_record_rows, scale_rows, transfer_rows, watch_row
+from bench.archive import first_record_rows, record_rows, scale_rows, transfer_rows, watch_row
+from bench.archive.record_rows import COMMAND_ROWS
 from bench.archive.results import Result
 from bench.archive.scenario import VARIANTS, Scenario
 from bench.archive.testbed import Testbed
 from bench.archive.transfer_rows import LIFECYCLE_ROWS
-from bench.archive.workload import Shape
+from bench.archive.workload import Payload, Shape
 
 TRANSFER_SHAPES = ("1x512MiB", "48x16MiB", "500x128KiB")
+COMMAND_SHAPES = ((Payload.SMALL_EVENTS, "4x2x32MiB"), (Payload.LARGE_EVENTS, "4x2x128MiB"))
+_EVENTS = (Payload.SMALL_EVENTS, Payload.LARGE_EVENTS)
 
 
 @dataclass(frozen=True, slots=True)
@@ -20,6 +23,8 @@ class Row:
 
     measure: Callable[[Testbed], Iterator[Result]]
     shapes: tuple[str, ...] = TRANSFER_SHAPES
+    payloads: tuple[Payload, ...] = ()
+    """If there are any, the row runs with each of them instead of the scenario's."""
 
 
 STANDALONE_TRANSFER_ROWS = {
@@ -33,9 +38,11 @@ FIGURE_ROWS = {
     "scale-partitions": Row(scale_rows.measure_partition_scaling, ("500x128KiB",)),
     "scale-bytes": Row(scale_rows.measure_byte_scaling, ("8x32MiB",)),
     "idle": Row(scale_rows.measure_idle, ("10000x64KiB",)),
+    "cat-since": Row(record_rows.measure_cat, ("1x1GiB",), (*_EVENTS, Payload.SMALL_BATCHES)),
+    "record-memory": Row(record_rows.measure_memory, ("2x2x32MiB",), _EVENTS),
 }
 TRANSFER_ROWS = (*LIFECYCLE_ROWS, *STANDALONE_TRANSFER_ROWS)
-ROWS = (*TRANSFER_ROWS, *FIGURE_ROWS)
+ROWS = (*TRANSFER_ROWS, *COMMAND_ROWS, *FIGURE_ROWS)
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,6 +61,7 @@ def plan_jobs(
     if not (rows or shapes or variants):
         return [
             *plan_jobs(TRANSFER_ROWS, (), (), make_scenario),
+            *plan_jobs(COMMAND_ROWS, (), (), make_scenario),
             *plan_jobs(tuple(FIGURE_ROWS), (), (), make_scenario),
             *plan_jobs(LIFECYCLE_ROWS, (), tuple(VARIANTS), make_scenario),
         ]
@@ -73,8 +81,18 @@ def plan_jobs(
         if lifecycle:
             jobs.append(Job(lifecycle, scenario, partial(transfer_rows.measure_lifecycle, rows=lifecycle)))
         jobs += [Job([name], scenario, row.measure) for name, row in STANDALONE_TRANSFER_ROWS.items() if name in rows]
+    if commands := [name for name in COMMAND_ROWS if name in rows]:
+        jobs += [
+            Job(commands, replace(scenario, payload=payload), partial(record_rows.measure_commands, rows=commands))
+            for payload, shape in COMMAND_SHAPES
+            for scenario in list_scenarios([shape])
+        ]
     for name, row in FIGURE_ROWS.items():
         if name in rows:
-            scenarios = [replace(scenario, with_baseline=False) for scenario in list_scenarios(row.shapes)]
+            scenarios = [
+                replace(scenario, payload=payload, with_baseline=False)
+                for scenario in list_scenarios(row.shapes)
+                for payload in row.payloads or [scenario.payload]
+            ]
             jobs += [Job([name], scenario, row.measure) for scenario in scenarios]
     return jobs

@@ -4,7 +4,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 
 from bench.archive.proxy import CLOUD, LOOPBACK, Network
-from bench.archive.workload import Payload, Shape
+from bench.archive.workload import EVENT_BATCHES, Payload, Shape
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -23,7 +23,8 @@ class Scenario:
     with_baseline: bool = True
 
     def __str__(self) -> str:
-        return f"{self.shape}, {self.variant}" if self.variant else str(self.shape)
+        records = self.payload.value if self.payload in EVENT_BATCHES else None
+        return ", ".join(filter(None, (str(self.shape), records, self.variant)))
 
 
 @dataclass(frozen=True, slots=True)

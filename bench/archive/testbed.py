@@ -25,6 +25,7 @@ from bench.archive.scenario import Scenario
 from bench.archive.stores import Store, open_store
 from bench.archive.usage import ProcessTreeMonitor, attach_profiler
 from bench.archive.workload import Workload
+from kit.servers.archive_daemon import ArchiveDaemon
 from kit.servers.daemon import LEAN, Daemon
 from kit.servers.seaweedfs import ACCESS_KEY, SECRET_KEY
 
@@ -75,6 +76,11 @@ class _SelectedDaemon(Daemon):
             os.close(pidfd)
 
 
+@dataclass
+class _SelectedArchive(_SelectedDaemon, ArchiveDaemon):
+    """`tierd archive` under the interpreter *python*."""
+
+
 class Testbed:
     """Runs tierd and the baseline in one scenario. Outside measurements, the proxy adds no delay."""
 
@@ -104,13 +110,23 @@ class Testbed:
             env=self._environment,
             python=self.options.python,
         )
-        try:
-            yield daemon.start(timeout_s=STEP_TIMEOUT_S)
-        except Exception as error:
-            error.add_note(f"The daemon's log ends with:\n{daemon.log.read_text()[-3000:]}")
-            raise
-        finally:
-            daemon.kill()
+        with _running(daemon):
+            yield daemon
+
+    @contextmanager
+    def serve_archive(self, prefix: str) -> Iterator[Daemon]:
+        """Run `tierd archive` with an empty cache on the bucket prefix *prefix*, and kill it afterwards."""
+        with tempfile.TemporaryDirectory(dir=self.directory) as name:
+            daemon = _SelectedArchive(
+                Path(name, "archive"),
+                self.store.url(prefix),
+                Path(name, "state"),
+                extra=self.set_arguments,
+                env=self._environment,
+                python=self.options.python,
+            )
+            with _running(daemon):
+                yield daemon
 
     @contextmanager
     def measure(self, row: str, pid: int | None, network: Network | None = None) -> Iterator[Measurement]:
@@ -198,6 +214,18 @@ def open_testbed(scenario: Scenario, options: RunOptions) -> Iterator[Testbed]:
         open_store(scenario.scheme, Path(name)) as store,
     ):
         yield Testbed(scenario, options, Path(name), store, client)
+
+
+@contextmanager
+def _running(daemon: Daemon) -> Iterator[None]:
+    try:
+        daemon.start(timeout_s=STEP_TIMEOUT_S)
+        yield
+    except Exception as error:
+        error.add_note(f"The daemon's log ends with:\n{daemon.log.read_text()[-3000:]}")
+        raise
+    finally:
+        daemon.kill()
 
 
 def _create_key(directory: Path) -> list[str]:

@@ -15,6 +15,7 @@ from crc32c import crc32c
 from bench import raw_client
 from bench.measure import GIB, MIB
 from tierd.storage.format.batch import encode_batch
+from tierd.storage.format.batch_header import parse_header
 from tierd.storage.format.records import Record
 
 TOPIC = "archive"
@@ -56,23 +57,35 @@ class Payload(Enum):
     """64 JSON records in 64 KiB."""
     SINGLE = "single"
     """One record in 256 bytes."""
+    SMALL_EVENTS = "200 B"
+    """70 JSON records in 16 KiB, the default batch size of the Java producer."""
+    LARGE_EVENTS = "10 KiB"
+    """Six JSON records in 60 KiB."""
+    SMALL_BATCHES = "200 B in 4 KiB batches"
+    """Each batch is just large enough to get an entry in both indexes, which makes them as large as they can be."""
+
+
+EVENT_BATCHES = {Payload.SMALL_EVENTS: (70, 200), Payload.LARGE_EVENTS: (6, 10_240), Payload.SMALL_BATCHES: (18, 200)}
+"""The arguments of `make_events`."""
 
 
 class Workload:
-    """The batches of a topic. All partitions get the same ones, with timestamps one millisecond apart."""
+    """The batches of a topic. All partitions get the same ones, with rising timestamps."""
 
     def __init__(self, shape: Shape, payload: Payload = Payload.RANDOM) -> None:
         self.shape = shape
         self._templates = _encode_templates(payload)
         self.batch_bytes = len(self._templates[0])
-        self.batch_records = 1 if payload is Payload.SINGLE else 64
+        header = parse_header(self._templates[0])
+        self.batch_records = header.count
+        self._batch_ms = header.max_timestamp_ms + 1
         self.segment_batches = max(1, shape.segment_bytes // self.batch_bytes)
         self.partition_batches = shape.segments * self.segment_batches
         self.partition_records = self.partition_batches * self.batch_records
         self.total_records = shape.partitions * self.partition_records
         self.total_bytes = shape.partitions * self.partition_batches * self.batch_bytes
         # Recent timestamps keep local retention from evicting segments before the benchmark does.
-        self.first_timestamp_ms = time.time_ns() // 10**6 - self.partition_batches
+        self.first_timestamp_ms = time.time_ns() // 10**6 - self.partition_batches * self._batch_ms
 
     @property
     def topic_config(self) -> dict[str, str]:
@@ -81,10 +94,14 @@ class Workload:
             return {}
         return {"internal.segment.bytes": str(self.segment_batches * self.batch_bytes)}
 
+    def timestamp_ms(self, number: int) -> int:
+        """Return the first timestamp of the batch at position *number*. Earlier batches have only smaller ones."""
+        return self.first_timestamp_ms + number * self._batch_ms
+
     def batch(self, number: int) -> bytearray:
         """Return the batch at position *number* of a partition, with base offset 0."""
-        batch, timestamp_ms = bytearray(self._templates[number % _DISTINCT_BATCHES]), self.first_timestamp_ms + number
-        struct.pack_into(">qq", batch, _TIMESTAMPS_POSITION, timestamp_ms, timestamp_ms)
+        batch, timestamp_ms = bytearray(self._templates[number % _DISTINCT_BATCHES]), self.timestamp_ms(number)
+        struct.pack_into(">qq", batch, _TIMESTAMPS_POSITION, timestamp_ms, timestamp_ms + self._batch_ms - 1)
         struct.pack_into(">I", batch, _CRC_POSITION, crc32c(memoryview(batch)[_CRC_COVERS_FROM:]))
         return batch
 
@@ -103,6 +120,8 @@ class Workload:
 def _encode_templates(payload: Payload) -> list[bytes]:
     """Return distinct batches of equal size."""
     rng = random.Random(1)
+    if payload in EVENT_BATCHES:
+        return [encode_batch(make_events(rng, *EVENT_BATCHES[payload])) for _ in range(_DISTINCT_BATCHES)]
     count, value_bytes = (1, 174) if payload is Payload.SINGLE else (64, 1002)
 
     def make_value() -> bytes:
@@ -116,11 +135,11 @@ def _encode_templates(payload: Payload) -> list[bytes]:
 
 def make_events(rng: random.Random, count: int, value_bytes: int) -> list[Record]:
     """Return records with a key, a header and a JSON value of *value_bytes*, give or take a tenth. Their timestamps
-    rise from 0 by one millisecond per 16 records."""
-    records = []
+    rise from 0 by one millisecond per 16 records. Their sizes do not depend on *rng*."""
+    records, sizes = [], random.Random(0)
     for number in range(count):
         key = b"user-%06d" % rng.randrange(10**6)
-        value = _make_text(rng, rng.randint(value_bytes * 9 // 10, value_bytes * 11 // 10))
+        value = _make_text(rng, sizes.randint(value_bytes * 9 // 10, value_bytes * 11 // 10))
         records.append(Record(number, number // 16, key, value, (("source", b"web"),)))
     return records
 

@@ -15,6 +15,7 @@ from botocore.exceptions import ClientError
 
 from bench.archive.plan import FIGURE_ROWS, ROWS, plan_jobs
 from bench.archive.proxy import LOOPBACK, Network, Traffic
+from bench.archive.record_rows import COMMAND_ROWS
 from bench.archive.results import Comparison, Figure, Measurement, TablePrinter
 from bench.archive.scenario import VARIANTS, Scenario
 from bench.archive.stores import BUCKET, S3Store, open_store
@@ -23,6 +24,7 @@ from bench.archive.workload import Payload, Shape, Workload
 from bench.measure import MIB
 from kit.servers import minio
 from tierd.storage.format.batch import check_crc, parse_header
+from tierd.storage.format.records import iter_records
 
 ROOT = Path(__file__).resolve().parents[2]
 
@@ -57,8 +59,8 @@ def test_lifecycle_rows_run(tmp_path: Path) -> None:
 @pytest.mark.s3
 @pytest.mark.full
 def test_other_rows_run(tmp_path: Path) -> None:
-    rows = ["import", *FIGURE_ROWS]
-    results = run_benchmark(tmp_path, *rows, "--shape", "2x2x128KiB", "--idle-seconds", "1")
+    rows = ["import", *COMMAND_ROWS, *FIGURE_ROWS]
+    results = run_benchmark(tmp_path, *rows, "--shape", "2x2x1MiB", "--idle-seconds", "1")
     assert {result["row"] for result in results} == set(rows)
 
 
@@ -135,11 +137,18 @@ def test_invalid_shapes_are_rejected(text: str) -> None:
 
 @pytest.mark.parametrize("payload", Payload)
 def test_batches_are_valid_and_fill_the_shape(payload: Payload) -> None:
-    workload = Workload(Shape.parse("3x2x1MiB"), payload)
-    assert 0.99 * 6 * MIB < workload.total_bytes <= 6 * MIB
+    workload = Workload(Shape.parse("3x2x8MiB"), payload)
+    assert 0.99 * 48 * MIB < workload.total_bytes <= 48 * MIB
     batch = memoryview(workload.batch(5))
     assert check_crc(batch, 0, len(batch))
     assert (len(batch), parse_header(batch).count) == (workload.batch_bytes, workload.batch_records)
+    times = [record.timestamp_ms for record in iter_records(batch, parse_header(batch))]
+    assert (min(times), max(times) + 1) == (workload.timestamp_ms(5), workload.timestamp_ms(6))
+    assert max(times) == parse_header(batch).max_timestamp_ms
+
+
+def test_small_batches_are_just_larger_than_the_index_interval() -> None:
+    assert 4096 < Workload(Shape.parse("1x1MiB"), Payload.SMALL_BATCHES).batch_bytes < 4400
 
 
 def test_single_record_variant_has_200_000_batches() -> None:

@@ -1,0 +1,176 @@
+"""The rows for the commands that read records without a broker: `tierd export`, `tierd replay` and `tierd cat`."""
+
+import json
+import shutil
+from collections.abc import Collection, Iterator
+from contextlib import ExitStack, contextmanager
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import click
+import pyarrow.compute as pc
+import pyarrow.parquet as pq
+from confluent_kafka import TopicPartition
+from confluent_kafka.admin import AdminClient, NewTopic, OffsetSpec
+from crc32c import crc32c
+
+from bench import servers
+from bench.archive import record_scripts, topics
+from bench.archive.results import Comparison, Figure, Measurement, format_requests
+from bench.archive.scale_rows import FACTOR
+from bench.archive.testbed import STEP_TIMEOUT_S, Testbed, open_testbed
+from bench.archive.topics import PREFIX, check_equal
+from bench.archive.workload import TOPIC
+from bench.measure import MIB
+
+COMMAND_ROWS = ("export-jsonl", "export-parquet", "replay-to-kafka")
+_EXPORT_SCRIPTS = {"jsonl": record_scripts.export_jsonl, "parquet": record_scripts.export_parquet}
+_MEMORY_TARGET_MIB = 400
+_MEMORY_GROWTH_TARGET = 1.25
+_CAT_RECORDS = 10
+_CAT_TARGET_MIB = 16
+_CAT_POSITIONS = (0.1, 0.5, 0.9)
+
+
+def measure_commands(testbed: Testbed, rows: Collection[str]) -> Iterator[Comparison]:
+    """Archive one topic, and measure those of `COMMAND_ROWS` that are in *rows*."""
+    _archive_topic(testbed)
+    for file_format in _EXPORT_SCRIPTS:
+        if f"export-{file_format}" in rows:
+            yield _measure_export(testbed, file_format)
+    if "replay-to-kafka" in rows:
+        with servers.kafka(testbed.directory / "kafka") as kafka:
+            if kafka is None:
+                click.echo("skipping replay-to-kafka: a real Kafka needs Java 17 and Maven", err=True)
+            else:
+                yield _measure_replay(testbed, kafka.address)
+
+
+def measure_memory(testbed: Testbed) -> Iterator[Figure]:
+    """Compare the peak memory of the commands with that for `FACTOR` times the segments."""
+    small = {result.row: result.measurement.peak_mib for result in measure_commands(testbed, COMMAND_ROWS)}
+    shape = replace(testbed.scenario.shape, segments=testbed.scenario.shape.segments * FACTOR)
+    with open_testbed(replace(testbed.scenario, shape=shape), testbed.options) as large:
+        for result in measure_commands(large, COMMAND_ROWS):
+            before_mib, peak_mib = small[result.row], result.measurement.peak_mib
+            details = f"{before_mib:.0f} to {peak_mib:.0f} MiB"
+            yield large.figure("record-memory", f"{result.row}, peak MiB", peak_mib, _MEMORY_TARGET_MIB)
+            yield large.figure(
+                "record-memory", f"{result.row}, growth", peak_mib / before_mib, _MEMORY_GROWTH_TARGET, details
+            )
+
+
+def measure_cat(testbed: Testbed) -> Iterator[Figure]:
+    """Print a few records from several times in the first partition, and return the largest download."""
+    _archive_topic(testbed)
+    workload, measurements = testbed.workload, []
+    for position in _CAT_POSITIONS:
+        batch = int(position * workload.partition_batches)
+        since = str(workload.timestamp_ms(batch))
+        measurement, output = _run(testbed, "cat-since", "cat", "--since", since, "--limit", str(_CAT_RECORDS))
+        offsets, first = [json.loads(line)["offset"] for line in output.splitlines()], batch * workload.batch_records
+        if offsets != list(range(first, first + _CAT_RECORDS)):
+            raise RuntimeError(f"cat printed offsets {offsets}, expected {_CAT_RECORDS} from {first}")
+        measurements.append(measurement)
+    worst = max(measurements, key=lambda item: item.traffic.downloaded_bytes)
+    details = f"{worst.seconds:.2f} s, {format_requests(worst.traffic)}"
+    yield testbed.figure("cat-since", "MiB downloaded", worst.traffic.downloaded_bytes / MIB, _CAT_TARGET_MIB, details)
+
+
+def _archive_topic(testbed: Testbed) -> None:
+    with topics.serve_evicted(testbed):
+        topics.list_segment_objects(testbed, PREFIX)
+
+
+def _measure_export(testbed: Testbed, file_format: str) -> Comparison:
+    row, directory = f"export-{file_format}", testbed.directory / "export"
+    baseline_s = expected = None
+    if testbed.scenario.with_baseline:
+        directory.mkdir()
+        with _serve_source(testbed) as source, testbed.measure("baseline", None):
+            baseline_s = testbed.run_client(_EXPORT_SCRIPTS[file_format], source, directory)
+        baseline_s += testbed.measure_launch_s("export")
+        expected = _summarize_files(directory, file_format)
+        shutil.rmtree(directory)
+    measurement, output = _run(testbed, row, "export", "--format", file_format, "--to", str(directory))
+    check_equal("exported records", json.loads(output)["records"], testbed.workload.total_records)
+    if expected is not None and (found := _summarize_files(directory, file_format)) != expected:
+        raise RuntimeError(f"the export has {found}, but the script's has {expected}")
+    shutil.rmtree(directory)
+    return _compare(testbed, row, measurement, baseline_s)
+
+
+def _summarize_files(directory: Path, file_format: str) -> dict[str, int]:
+    """Return sums that do not depend on how the records are divided into files."""
+    sums: dict[str, int] = {}
+    for path in directory.rglob(f"[!_.]*.{file_format}"):
+        for name, value in _summarize_parquet(path) if file_format == "parquet" else _summarize_lines(path):
+            sums[name] = sums.get(name, 0) + value
+    return sums
+
+
+def _summarize_lines(path: Path) -> Iterator[tuple[str, int]]:
+    with path.open("rb") as file:
+        yield "line checksums", sum(map(crc32c, file))
+
+
+def _summarize_parquet(path: Path) -> Iterator[tuple[str, int]]:
+    for batch in pq.ParquetFile(path).iter_batches(8192):
+        yield f"rows with columns {[(field.name, str(field.type)) for field in batch.schema]}", len(batch)
+        for name in ("partition", "offset", "timestamp"):
+            yield name, pc.sum(batch[name]).as_py()
+        for name in ("key", "value"):
+            yield f"{name} bytes", pc.sum(pc.binary_length(batch[name])).as_py()
+        yield "headers", len(pc.list_flatten(batch["headers"]))
+
+
+def _measure_replay(testbed: Testbed, address: str) -> Comparison:
+    """The script runs twice, because its first run warms up Kafka's JVM and transaction coordinator."""
+    workload, admin = testbed.workload, AdminClient({"bootstrap.servers": address, "log_level": 3})
+    baseline_s = None
+    if testbed.scenario.with_baseline:
+        for target in ("warm-up", "script"):
+            with _target_topic(admin, testbed, target), _serve_source(testbed) as source, ExitStack() as stack:
+                if target == "script":
+                    stack.enter_context(testbed.measure("baseline", None))
+                baseline_s = testbed.run_client(record_scripts.replay, source, address, target, f"{target}-progress")
+        assert baseline_s is not None
+        baseline_s += testbed.measure_launch_s("replay")
+    with _target_topic(admin, testbed, "command"):
+        measurement, output = _run(
+            testbed, "replay-to-kafka", "replay", "--bootstrap", address, "--to-topic", "command"
+        )
+    check_equal("replayed records", json.loads(output)["records"], workload.total_records)
+    return _compare(testbed, "replay-to-kafka", measurement, baseline_s)
+
+
+@contextmanager
+def _target_topic(admin: AdminClient, testbed: Testbed, name: str) -> Iterator[None]:
+    """Create a topic and one for the script's progress. Afterwards, check that each partition was filled."""
+    partitions = testbed.workload.shape.partitions
+    for created in admin.create_topics([NewTopic(name, partitions, 1), NewTopic(f"{name}-progress", 1, 1)]).values():
+        created.result(STEP_TIMEOUT_S)
+    yield
+    query: dict[TopicPartition, Any] = {TopicPartition(name, n): OffsetSpec.latest() for n in range(partitions)}
+    ends = [found.result(STEP_TIMEOUT_S).offset for found in admin.list_offsets(query).values()]
+    check_equal(
+        f"full partitions of {name}", sum(end >= testbed.workload.partition_records for end in ends), partitions
+    )
+
+
+@contextmanager
+def _serve_source(testbed: Testbed) -> Iterator[record_scripts.Source]:
+    workload = testbed.workload
+    with testbed.serve_archive(PREFIX) as daemon:
+        yield record_scripts.Source(daemon.address, TOPIC, workload.shape.partitions, workload.total_records)
+
+
+def _run(testbed: Testbed, row: str, command: str, *arguments: str) -> tuple[Measurement, str]:
+    words = [command, TOPIC, "--remote", testbed.store.url(PREFIX), *testbed.set_arguments, "--json", *arguments]
+    with testbed.measure(row, None) as measurement:
+        return measurement, testbed.run_command(measurement, *words, profile_as=row)
+
+
+def _compare(testbed: Testbed, row: str, measurement: Measurement, baseline_s: float | None) -> Comparison:
+    return replace(testbed.compare(row, measurement, baseline_s, target=1), memory_target_mib=_MEMORY_TARGET_MIB)

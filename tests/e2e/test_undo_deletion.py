@@ -2,6 +2,7 @@
 
 import json
 import time
+from functools import partial
 
 import pytest
 from confluent_kafka import TopicPartition
@@ -82,8 +83,18 @@ def test_deletions_are_named_and_undone(tmp_path, capsys):
             for name, messages in sent.items():
                 assert [record.value for record in archive.read(name)] == [message.value for message in messages]
 
+        export = ("export", "--format", "jsonl", "--to", tmp_path / "files")
+        for command in (export, ("replay", "--bootstrap", daemon.address, "--to-topic", "copy")):
+            run = partial(tierd, capsys, *command, "k", "--remote", url)
+            assert "k-0: offsets 0 to 9 are deleted" in run("--dry-run").err
+            assert run("--include-deleted").code == run("--include-deleted").code == 0
+        run = partial(tierd, capsys, "export", "k", "--format", "jsonl", "--to", tmp_path / "part", "--remote", url)
+        assert (run().code, run("--include-deleted").code) == (0, 4)
+        assert sum(len(path.read_bytes().splitlines()) for path in tmp_path.glob("files/part-*")) == 10
+        daemon_ops.read_back(daemon, "copy", sent["k"])
+
         daemon_ops.create(daemon, "t")
-        daemon_ops.until("the new topic file", lambda: len(listed()) == 3)
+        daemon_ops.until("the new topic file", lambda: f"t.{t.topic_id}" in listed())
         empty = json.loads(restore("empty", "--topic", "t", *until, "--json").out)
         assert [(row["topic"], row["source_id"]) for row in empty["left_out"]] == [("t", t.topic_id)]
         recovered = json.loads(restore("again", "--topic", "t", *until, "--include-deleted", "--json").out)

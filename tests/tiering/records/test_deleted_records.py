@@ -8,7 +8,7 @@ import pytest
 from kit.builders.deletions import HOUR_MS, DeletionBucket, forty_records
 from kit.builders.plugin_bucket import PartitionBuilder
 from kit.harnesses.records import T0_MS, fill_randomly, open_reader, read_all
-from tierd.base.errors import UsageError
+from tierd.base.errors import StartRefused, UsageError
 from tierd.remote.metadata.heads import PendingDelete
 from tierd.tiering.records.selection import Selection
 
@@ -58,6 +58,15 @@ def test_notice_covers_only_the_selection(built, notices):
     )
     assert "offsets 20 to 24 are deleted, recoverable until the rest of" in notices(since_ms=T0_MS + 21_000)
     assert not notices(from_offset=25) + notices(since_ms=T0_MS + 30_000) + notices(partitions=(1,))
+
+
+def test_run_that_left_out_deleted_records_is_not_resumed_with_them(built, tmp_path):
+    built.add(forty_records(), log_start=25)
+    with open_reader(built.bucket, tmp_path, include_deleted=True) as archive:
+        archive.check_resumable("t", Selection(), {0: 0})
+        archive.check_resumable("t", Selection(since_ms=T0_MS + 12_000), {0: 12})
+        with pytest.raises(StartRefused, match="left out the deleted offsets 0 to 24"):
+            archive.check_resumable("t", Selection(), {0: 25})
 
 
 def test_many_partitions_share_one_notice(built, notices):

@@ -35,6 +35,12 @@ def data_file_name(partition: int, first_offset: int, file_format: FileFormat) -
     return f"part-{partition:05}-{first_offset:020}.{file_format}"
 
 
+def parse_data_file_name(name: str) -> tuple[int, int]:
+    """Return the partition and the first offset."""
+    _, partition, first_offset = name.partition(".")[0].split("-")
+    return int(partition), int(first_offset)
+
+
 @contextmanager
 def open_export_directory(disk: Disk, path: Path, job: ExportJob, *, dry_run: bool) -> Iterator["ExportDirectory"]:
     """Lock and check the directory. Unless *dry_run* is set, create it, or clean up after an interrupted run.

@@ -6,7 +6,7 @@ from dataclasses import replace
 from tierd.base.clock import Clock
 from tierd.base.errors import RemoteUnavailable
 from tierd.tiering.exporting.data_file import DataFile
-from tierd.tiering.exporting.export_directory import ExportDirectory, data_file_name
+from tierd.tiering.exporting.export_directory import ExportDirectory, data_file_name, parse_data_file_name
 from tierd.tiering.exporting.file_encoders import EncoderFactory, FileFormat
 from tierd.tiering.exporting.progress import Commit, Position
 from tierd.tiering.records.archive_reader import ArchiveReader
@@ -23,7 +23,10 @@ def plan_remaining(archive: ArchiveReader, directory: ExportDirectory, selection
     job, committed = directory.job, directory.committed
     limit = None if selection.limit is None else max(0, selection.limit - committed.records)
     remaining = replace(selection, since_ms=job.since_ms, until_ms=job.until_ms, limit=limit)
-    return archive.read(job.topic, remaining, {number: at.next_offset for number, at in committed.positions.items()})
+    positions = {number: at.next_offset for number, at in committed.positions.items()}
+    first_offsets = dict(parse_data_file_name(file.name) for file in reversed(committed.files))
+    archive.check_resumable(job.topic, remaining, positions | first_offsets)
+    return archive.read(job.topic, remaining, positions)
 
 
 class Exporter:

@@ -1,6 +1,7 @@
 """The entry point for reading records from a bucket: finds topics and plans reads. Blocking."""
 
 from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
 from difflib import get_close_matches
 from functools import partial
 from types import MappingProxyType
@@ -17,6 +18,7 @@ from tierd.tiering.inventory.archive_contents import ArchiveContents, find_topic
 from tierd.tiering.inventory.bucket_inventory import BucketInventory
 from tierd.tiering.inventory.deleted_records import DeletedRange, describe_deleted_records, describe_deleted_topic
 from tierd.tiering.inventory.topic_names import list_topic_names, stored_names
+from tierd.tiering.records.events import RecordBlock
 from tierd.tiering.records.listing import ArchiveListing, list_topics
 from tierd.tiering.records.plan import PartitionLog, may_match
 from tierd.tiering.records.reader import RecordReader
@@ -78,6 +80,26 @@ class ArchiveReader:
         logs = [self._partition_log(contents, topic, number) for number in numbers]
         deletions = list(_deletion_notices(contents, topic, selection, resume_at))
         return RecordReader(self.inventory.bucket, logs, selection, resume_at, deletions)
+
+    def check_resumable(self, name: str, selection: Selection, first_offsets: Mapping[int, int]) -> None:
+        """Raise StartRefused if an earlier run has passed deleted records that this reader includes.
+
+        *first_offsets* has the first offset that it wrote of each partition, or its position if it wrote none.
+        """
+        topic, contents = self.topic(name), self._scan(stored_names(name))
+        for number, first in first_offsets.items() if self.include_deleted else ():
+            stop = min(first, topic.partitions[number].log_start) if number < len(topic.partitions) else 0
+            if stop <= (selection.from_offset or 0):
+                continue
+            passed = replace(selection, partitions=(number,), to_offset=stop, limit=1)
+            reader = RecordReader(self.inventory.bucket, [self._partition_log(contents, topic, number)], passed, {})
+            for event in reader.events(skip_missing=True):
+                if isinstance(event, RecordBlock) and event.records:
+                    offsets = f"the deleted offsets {event.records.offsets[0]} to {stop - 1}"
+                    raise StartRefused(
+                        f"{topic.name}-{number}: an earlier run left out {offsets}, so --include-deleted cannot "
+                        "resume it; start again with a new target"
+                    )
 
     def _scan(self, names: frozenset[str] | None) -> ArchiveContents:
         is_covered = self._names is None or (names is not None and names <= self._names)

@@ -24,7 +24,7 @@ from tierd.tiering.replay.record_checker import RecordChecker, size_of
 from tierd.tiering.replay.target_cluster import TargetCluster
 from tierd.tiering.replay.target_policy import TargetTopic
 from tierd.tiering.replay.transactional_writer import TRANSACTION_TIMEOUT_MS, TransactionalWriter
-from tierd.tiering.restore.archived_metadata import read_metadata
+from tierd.tiering.restore.archived_metadata import add_deleted_offsets, read_metadata
 
 _FOREIGN_TRANSACTION_WAIT_S = TRANSACTION_TIMEOUT_MS / 1000 + 30
 """Kafka aborts the transaction of a killed replay at its first check after the timeout."""
@@ -99,6 +99,8 @@ class Replayer:
         progress_topic = self._cluster.find_topic(request.progress_topic)
         history = self._load_history(target, progress_topic)
         progress = history.replays.get(self._key) or Progress()
+        first_offsets = {span.partition: span.source_start for span in reversed(progress.spans)}
+        self._archive.check_resumable(request.topic, request.selection, progress.positions | first_offsets)
         result.earlier_records, result.altered = progress.records, progress.altered.copy()
         result.missing = list(progress.skipped)
         checker = self._new_checker(target, progress)
@@ -122,7 +124,8 @@ class Replayer:
         if groups is None:
             file = read_kafka_topic_settings(bucket.store, bucket.keys)
         else:
-            metadata = read_metadata(bucket, None)
+            tombstones = [item for item in self._archive.inventory.deleted if item.topic_id == self._topic.topic_id]
+            metadata = add_deleted_offsets(bucket, read_metadata(bucket, None), tombstones, None)
             if metadata.are_offsets_unreadable:
                 raise TierdError(f"the group offsets in {bucket.url} are corrupt; run `tierd verify`, or omit --groups")
             file = metadata.settings

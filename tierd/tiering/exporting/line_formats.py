@@ -5,17 +5,21 @@ Both formats are lossless: the bytes of every key, value and header can be recov
 
 import re
 from binascii import b2a_base64
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from datetime import datetime, timedelta
 from enum import StrEnum
 from functools import lru_cache
 from json.encoder import encode_basestring
+from typing import NamedTuple
 
 from tierd.storage.format.record_columns import Headers, RecordColumns
 
 _NON_C0_CONTROLS = "\x7f-\x9f\u061c\u200e\u200f\u2028-\u202e\u2066-\u2069"
 """DEL, C1, the line and paragraph separators, and the characters that change the direction of text."""
 _JSON_CONTROLS = re.compile(f"[{_NON_C0_CONTROLS}]")
+_JSON_ESCAPES = {bytes([code]): encode_basestring(chr(code))[1:-1].encode() for code in (*b'\\"', *range(0x20))}
+"""The backslash comes first, because the other escapes contain one."""
+_JSON_PLAIN = bytes(code for code in range(0x100) if bytes([code]) not in _JSON_ESCAPES)
 _TEXT_ESCAPED = re.compile(f"[\\\\\x00-\x1f{_NON_C0_CONTROLS}\udc80-\udcff]")
 _SHORT_ESCAPES = {"\\": "\\\\", "\t": "\\t", "\n": "\\n", "\r": "\\r"}
 _TEXT_NULL = "\\N"
@@ -34,51 +38,69 @@ def format_json_lines(
     topic: str, partition: int, records: RecordColumns, encoding: Encoding, *, for_terminal: bool = False
 ) -> bytes:
     """Return one JSON object per record. With UTF8, bytes that are not valid UTF-8 become {"base64": "..."}."""
-    start = f'{{"topic":{encode_basestring(topic)},"partition":{partition},"offset":'
+    keys, values = _json_column(records.keys, encoding), _json_column(records.values, encoding)
     field = _json_base64 if encoding is Encoding.BASE64 else _json_text
-    keys, values = _json_column(records.keys, field), _json_column(records.values, field)
-    headers = [_json_headers(pairs, field) if pairs else "" for pairs in records.headers]
-    text = "".join(
-        [
-            f'{start}{offset},"timestamp":{time_ms},"key":{key},"value":{value},"headers":[{pairs}]}}\n'
-            for offset, time_ms, key, value, pairs in zip(
-                records.offsets, records.timestamps, keys, values, headers, strict=True
-            )
-        ]
-    )
+    headers = [_json_headers(pairs, field) if pairs else b"" for pairs in records.headers]
+    start = b'{"topic":%b,"partition":%d,' % (_json_text(topic.encode()).replace(b"%", b"%%"), partition)
+    line = start + b'"offset":%%d,"timestamp":%%d,"key":%b,"value":%b,"headers":[%%b]}\n' % (keys.format, values.format)
+    rows = zip(records.offsets, records.timestamps, keys.items, values.items, headers, strict=True)
+    lines = b"".join([line % row for row in rows])
     if for_terminal:
-        text = _JSON_CONTROLS.sub(lambda match: f"\\u{ord(match[0]):04x}", text)
-    return text.encode()
+        return _JSON_CONTROLS.sub(lambda match: f"\\u{ord(match[0]):04x}", lines.decode()).encode()
+    return lines
 
 
-def _json_column(column: list[bytes | None], field: Callable[[bytes | None], str]) -> Sequence[str]:
-    if field is _json_text and None not in column:
+class _JsonColumn(NamedTuple):
+    format: bytes
+    """Turns an item into a JSON value."""
+    items: list[bytes]
+
+
+def _json_column(column: list[bytes | None], encoding: Encoding) -> _JsonColumn:
+    present = [data for data in column if data is not None]
+    if encoding is Encoding.BASE64:
+        strings = [b2a_base64(data, newline=False) for data in present]
+    elif (escaped := _escape_json_strings(present)) is not None:
+        strings = escaped
+    else:
+        return _JsonColumn(b"%b", list(map(_json_text, column)))
+    if len(strings) == len(column):
+        return _JsonColumn(b'"%b"', strings)
+    remaining = iter(strings)
+    return _JsonColumn(b"%b", [b"null" if data is None else b'"%b"' % next(remaining) for data in column])
+
+
+def _escape_json_strings(strings: list[bytes]) -> list[bytes] | None:
+    """Return the contents of the JSON strings, or None if any item is not UTF-8.
+
+    Replacing only the characters that occur in the column is several times faster than the json module.
+    """
+    joined = b" ".join(strings)
+    if not joined.isascii():
         try:
-            return list(map(encode_basestring, map(bytes.decode, column)))  # type: ignore[arg-type]
+            joined.decode()
         except UnicodeDecodeError:
-            pass
-    return ["null" if data is None else field(data) for data in column]
+            return None
+    special = joined.translate(None, _JSON_PLAIN)
+    for character, escape in _JSON_ESCAPES.items():
+        if character in special:
+            strings = [data.replace(character, escape) for data in strings]
+    return strings
 
 
-def _json_text(data: bytes | None) -> str:
+def _json_text(data: bytes | None) -> bytes:
     try:
-        return "null" if data is None else encode_basestring(data.decode())
+        return b"null" if data is None else encode_basestring(data.decode()).encode()
     except UnicodeDecodeError:
-        return f'{{"base64":{_json_base64(data)}}}'
+        return b'{"base64":%b}' % _json_base64(data)
 
 
-def _json_base64(data: bytes | None) -> str:
-    return "null" if data is None else f'"{b2a_base64(data, newline=False).decode()}"'
+def _json_base64(data: bytes | None) -> bytes:
+    return b"null" if data is None else b'"%b"' % b2a_base64(data, newline=False)
 
 
-def _json_headers(headers: Headers, field: Callable[[bytes | None], str]) -> str:
-    return ",".join(
-        [
-            f'{{"key":{encode_basestring(name) if name.isascii() else _json_text(name_bytes(name))},'
-            f'"value":{field(value)}}}'
-            for name, value in headers
-        ]
-    )
+def _json_headers(headers: Headers, field: Callable[[bytes | None], bytes]) -> bytes:
+    return b",".join([b'{"key":%b,"value":%b}' % (_json_text(name_bytes(name)), field(data)) for name, data in headers])
 
 
 def name_bytes(name: str) -> bytes:

@@ -15,9 +15,9 @@ from tierd.tiering.records.selection import Selection
 T0_MS = 1_700_000_000_000
 
 
-def random_record(random, offset, *, disorder_ms=5000, value_bytes=300):
+def random_record(random, offset, *, disorder_ms=5000, value_bytes=300, header_name="é\udcff"):
     """A record whose timestamp is *offset* seconds after T0_MS, give or take *disorder_ms*."""
-    headers = [("a", b"1"), ("a", None), ("é\udcff", b""), ("long" * 20, random.randbytes(200))]
+    headers = [("a", b"1"), ("a", None), (header_name, b""), ("long" * 20, random.randbytes(200))]
     return Record(
         offset,
         T0_MS + 1000 * offset + random.randint(-disorder_ms, disorder_ms),

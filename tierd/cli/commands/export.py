@@ -77,8 +77,9 @@ def export(
                 directory, file_format, new_encoder, SystemClock(), file_bytes=file_bytes, skip_missing=skip_missing
             )
             _run(exporter, reader, topic, skip_missing=skip_missing)
-    missing = _list_missing(directory.committed, reader.gaps() if dry_run else ())
     added, total = Commit(directory.committed.files[files_before:]), directory.committed
+    would_read = dry_run and reader.selection.limit != 0
+    missing = _list_missing(total.skipped, reader.gaps() if would_read else total.blocking)
     summary = {
         "url": archive.reader.inventory.bucket.url,
         "topic": topic,
@@ -165,10 +166,11 @@ def _run(exporter: Exporter, reader: RecordReader, topic: str, *, skip_missing: 
             raise DiskFull(f"cannot write {error}, and repeat the command to resume") from error
 
 
-def _list_missing(committed: Commit, planned_gaps: Iterable[MissingRecords]) -> list[tuple[MissingRecords, bool]]:
-    """Return the missing ranges in order, and whether each one was skipped for good."""
-    pending = {(item.partition, item.start): item for item in (*committed.blocking, *planned_gaps)}
-    missing = [*((item, True) for item in committed.skipped), *((item, False) for item in pending.values())]
+def _list_missing(
+    skipped: Iterable[MissingRecords], pending: Iterable[MissingRecords]
+) -> list[tuple[MissingRecords, bool]]:
+    """Return the missing ranges in order, and whether each one was skipped permanently."""
+    missing = [*((item, True) for item in skipped), *((item, False) for item in pending)]
     return sorted(missing, key=lambda pair: (pair[0].partition, pair[0].start))
 
 

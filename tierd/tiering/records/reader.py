@@ -68,7 +68,7 @@ class RecordReader:
 
     def gaps(self) -> Iterator[MissingRecords]:
         """Yield the missing ranges that are known without a download."""
-        for plan in self.plans if self.selection.limit != 0 else ():
+        for plan in self.plans:
             log = plan.log
             for step in plan.steps:
                 if isinstance(step, GapStep):

@@ -1,0 +1,104 @@
+"""`tierd cat` on directory buckets, in this process and with real pipes and terminals."""
+
+import json
+import os
+import pty
+import subprocess
+import sys
+import tty
+from contextlib import suppress
+from random import Random
+
+import pytest
+
+from kit.builders.plugin_bucket import EPOCH, PartitionBuilder
+from kit.harnesses.cli import tierd
+from kit.harnesses.record_outputs import parse_json_lines, parse_text_lines, upload, with_position
+from kit.harnesses.records import T0_MS, fill_randomly
+from tierd.storage.format.batch import encode_batch
+from tierd.storage.format.records import Record
+
+
+def bucket_with(folder, values):
+    log = PartitionBuilder("t")
+    log.batches += [encode_batch([Record(n, T0_MS, None, value)], leader_epoch=EPOCH) for n, value in enumerate(values)]
+    upload(folder, log, (0, log.end))
+    return f"--remote=file:{folder}"
+
+
+def start_cat(*words, **options):
+    return subprocess.Popen([sys.executable, "-m", "tierd", "cat", "t", *words], stderr=subprocess.PIPE, **options)
+
+
+def test_options_select_records_in_every_output_form(capsys, tmp_path):
+    log = PartitionBuilder("t", 1)
+    written, committed, _ = fill_randomly(log, Random(2), 40)
+    upload(tmp_path, log, (0, log.end))
+    written, committed = with_position("t", 1, written), with_position("t", 1, committed)
+    for words, expected in {
+        "": committed,
+        "--isolation read_uncommitted": written,
+        "--partition 0": [],
+        "--partition 1 --limit 3": committed[:3],
+        "--partition 1 --from-offset 20 --to-offset 60": [r for r in committed if 20 <= r.offset < 60],
+        f"--since {T0_MS + 20_000} --until 2023-11-14T22:14:20Z": [
+            r for r in committed if T0_MS + 20_000 <= r.timestamp < T0_MS + 60_000
+        ],
+        "--since 2h": [],
+        "--key k1": [r for r in committed if r.key == b"k1"],
+        "--key=": [r for r in committed if r.key == b""],
+    }.items():
+        for encoding in ("utf8", "base64"):
+            command = ("cat", "t", f"--remote=file:{tmp_path}", "--encoding", encoding, *words.split())
+            text, lines = tierd(capsys, *command), tierd(capsys, *command, "--json")
+            assert (text.code, text.err, lines.code, lines.err) == (0, "", 0, "")
+            assert parse_text_lines("t", text.out, encoding) == parse_json_lines(lines.out, encoding) == expected
+
+
+@pytest.mark.parametrize("words", [("nope",), ("t", "--since", "soon"), ("t", "--partition", "9")])
+def test_error_leaves_the_json_stream_empty(capsys, tmp_path, words):
+    result = tierd(capsys, "cat", *words, bucket_with(tmp_path, [b"v"]), "--json")
+    assert (result.code, result.out, result.err.count("\n")) == (2, "", 1)
+
+
+@pytest.mark.parametrize("as_json", [True, False])
+def test_control_characters_are_escaped_on_a_terminal(tmp_path, as_json):
+    value = "\x1b[2J\x07\x7f\x9b\u202e\u2067é".encode()
+    master, terminal = pty.openpty()
+    tty.setraw(terminal)
+    with start_cat(bucket_with(tmp_path, [value]), *["--json"] * as_json, stdout=terminal) as process:
+        os.close(terminal)
+        shown = b""
+        with open(master, "rb", buffering=0) as screen, suppress(OSError):  # EIO when the terminal is closed
+            while chunk := screen.read(4096):
+                shown += chunk
+    text = shown.decode()
+    assert process.returncode == 0
+    assert text.replace("\t", "").removesuffix("\n").isprintable()
+    assert "é" in text
+    assert (parse_json_lines(text) if as_json else parse_text_lines("t", text))[0].value == value
+
+
+def test_closed_pipe_ends_the_command_quietly(tmp_path):
+    remote, temporary = bucket_with(tmp_path / "bucket", [b"v" * 100_000] * 50), tmp_path / "tmp"
+    temporary.mkdir()
+    with start_cat(remote, "--json", stdout=subprocess.PIPE, env=os.environ | {"TMPDIR": str(temporary)}) as process:
+        assert json.loads(process.stdout.readline())["offset"] == 0
+        assert list(temporary.iterdir())
+        process.stdout.close()
+        assert process.stderr.read() == b""
+    assert process.returncode == 0
+    assert not list(temporary.iterdir())
+
+
+def test_closed_pipe_is_noticed_while_no_record_matches(capsys, monkeypatch, tmp_path):
+    log = PartitionBuilder("t")
+    for _ in range(3):
+        log.data(T0_MS)
+    upload(tmp_path, log, (0, 1), (2, 3))
+    read_end, write_end = os.pipe()
+    with open(write_end, "w") as pipe:
+        monkeypatch.setattr(sys, "stdout", pipe)
+        assert "cannot read offset 1" in tierd(capsys, "cat", "t", f"--remote=file:{tmp_path}", "--key=other").err
+        os.close(read_end)
+        assert tierd(capsys, "cat", "t", f"--remote=file:{tmp_path}", "--key=other").err == ""

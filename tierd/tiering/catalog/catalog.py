@@ -394,13 +394,17 @@ class Catalog:
     def ensure_partitions(self, parts: Iterable[tuple[PartitionId, str, int | None]]) -> None:
         """Like `ensure_partition`, in one transaction, because startup may register thousands of partitions.
 
-        It needs no fsync, because every startup registers the partitions again.
+        It needs no fsync, because every startup registers the partitions again. A new delay marks the head dirty if
+        that has the deadlines of released segments.
         """
         with self._commit(durable=False) as db:
             db.executemany(
                 "INSERT INTO partitions (topic_id, partition, topic, delete_delay_ms) VALUES (?, ?, ?, ?)"
                 " ON CONFLICT DO UPDATE SET topic = excluded.topic,"
-                " delete_delay_ms = coalesce(excluded.delete_delay_ms, delete_delay_ms)",
+                " delete_delay_ms = coalesce(excluded.delete_delay_ms, delete_delay_ms),"
+                " head_dirty = CASE WHEN excluded.delete_delay_ms <> delete_delay_ms AND EXISTS (SELECT 1 FROM segments"
+                " WHERE topic_id = excluded.topic_id AND partition = excluded.partition AND released_ms IS NOT NULL)"
+                " THEN 1 ELSE head_dirty END",
                 [(*_key(part), topic, delay_ms) for part, topic, delay_ms in parts],
             )
 

@@ -186,8 +186,6 @@ class OwnTierer(BaseTierer):
         delay_ms = view.settings.tierd_delete_delay_ms
         if row is None or (row.topic, row.delete_delay_ms) != (view.name.topic, delay_ms):
             self.context.catalog.ensure_partition(view.id, view.name.topic, delay_ms)
-            if row is not None and self.context.catalog.release_times(view.id, row.log_start or 0):
-                self.context.catalog.heads.mark_dirty([view.id])  # the head has their deadlines
         if row is None and self.context.held:  # startup has created a row for every head in the bucket
             self.publisher.remember(view.id, None)
         if view.log_start > (row.log_start or 0 if row else 0):

@@ -99,6 +99,9 @@ def test_offsets_and_settings_are_recovered(kafka: Kafka, archived: ArchivedMeta
         assert archived.files() == files
         assert "unexplained" not in watcher.run_command("sweep", "--dry-run").stdout
     assert archived.offsets("deleted") == {}
+    listed = json.loads(tierd(capsys, "ls", "--json", "--remote", f"file:{tmp_path / 'bucket'}").out)["topics"]
+    (replaced,) = [topic for topic in listed if topic["kafka_deleted_ms"]]
+    assert (replaced["name"], replaced["deleted_ms"]) == (f"a-reused.{replaced['topic_id']}", None)
     assert archived.topics("a-state")[0].overrides == {"cleanup.policy": "compact"}
     assert (archived.topics("other"), archived.topics("a-orders")[0].replication_factor) == ([], 1)
 

@@ -14,6 +14,7 @@ from tierd.storage.format import compression, smallest_timestamp
 from tierd.storage.format.batch import encode_batch, iter_batches
 from tierd.storage.format.compression import Codec
 from tierd.storage.format.records import Record, iter_records
+from tierd.tiering.upload import batch_validator
 from tierd.tiering.upload.batch_validator import BatchValidator
 
 
@@ -136,3 +137,13 @@ def test_huge_batch_is_not_read_unless_its_header_suffices(piece_bytes):
     value = bytes(smallest_timestamp.MAX_BATCH_BYTES)
     assert scan(batch(0, 1, value=value), piece_bytes) is None
     assert scan(batch(0, value=value), piece_bytes) == T0_MS
+
+
+@pytest.mark.parametrize("scan_timestamps", [True, False])
+def test_only_scans_exclude_each_other(scan_timestamps):
+    locked = []
+    validator = BatchValidator(
+        0, 2, "log", lambda _: locked.append(batch_validator._SCAN_LOCK.locked()), scan_timestamps=scan_timestamps
+    )
+    validator.feed(memoryview(batch(0, 1)))
+    assert locked == [scan_timestamps]

@@ -7,8 +7,10 @@ header object.
 
 import os
 import struct
+import threading
 from array import array
 from collections.abc import Callable
+from contextlib import nullcontext
 from dataclasses import dataclass
 
 from crc32c import crc32c
@@ -32,6 +34,8 @@ _FIELDS = struct.Struct(">qiibIhiqq14xi")
 assert _FIELDS.size == HEADER_BYTES
 _MIN_LENGTH = HEADER_BYTES - LENGTH_END
 _BELOW_ANY_MS = -(2**63) - 1
+_SCAN_LOCK = threading.Lock()
+"""One thread at a time scans timestamps. More would gain little, and make consumers' reads wait for the GIL."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,6 +91,10 @@ class BatchValidator:
         return None if self._scan is None else self._scan.result(self.largest_ms)
 
     def feed(self, part: memoryview) -> None:
+        with nullcontext() if self._scan is None else _SCAN_LOCK:
+            self._feed(part)
+
+    def _feed(self, part: memoryview) -> None:
         at = 0
         while at < len(part):
             if not self._stream.in_batch:

@@ -7,11 +7,13 @@ import pytest
 
 from kit.checkers.marker_search import MARKER, search_bucket, search_files
 from kit.clients import traffic
-from kit.harnesses.bucket import in_s3
+from kit.clients.topic_writer import TopicWriter
+from kit.harnesses.bucket import in_folder, in_s3
 from kit.harnesses.cli import tierd
-from kit.harnesses.daemon_ops import copy, until
-from kit.servers import watch_fleet
+from kit.harnesses.daemon_ops import copy, delete, until
+from kit.servers import kafka, watch_fleet
 from kit.servers.daemon import running
+from kit.servers.watch_daemon import watching
 
 pytestmark = [pytest.mark.e2e, pytest.mark.kafka, pytest.mark.s3, pytest.mark.full]
 
@@ -107,3 +109,31 @@ def test_no_node_uploads_erased_records_again(tmp_path, capsys, monkeypatch, min
     with running(tmp_path / "recovered", bucket.url, "--recover", "--take-over", *bucket.set_args) as recovered:
         assert recovered.partition("cards")["log_start"] == 10
         assert {record.value for record in traffic.consume_confluent(recovered.address, "cards", 10, 15)} == {b"later"}
+
+
+@pytest.mark.timeout(900)
+def test_topics_without_ids_are_erased(tmp_path, capsys):
+    without_ids = {"inter.broker.protocol.version": "2.7", "auto.create.topics.enable": "false"}
+    with (
+        kafka.running_with_zookeeper(tmp_path / "kafka", kafka.ZOOKEEPER_VERSIONS[0], without_ids) as broker,
+        watching(broker, tmp_path / "tierd") as daemon,
+    ):
+
+        def append_and_archive(value):
+            traffic.produce_confluent(broker.address, "cards", [traffic.Message(0, b"key", value, 0)])
+            until("the upload", lambda: daemon.run_command("copy", "--roll", "--wait", expect=None).returncode == 0)
+            until("the object", lambda: bool(search_bucket(in_folder(tmp_path / "tierd/bucket"), value)))
+
+        TopicWriter(broker.address, "cards", 1)
+        append_and_archive(MARKER + b"1")
+        delete(broker, "cards")
+        until("the deletion", lambda: not (broker.data / "cards-0").exists())
+        TopicWriter(broker.address, "cards", 1)
+        append_and_archive(MARKER + b"2")
+        traffic.produce_confluent(broker.address, "cards", [traffic.Message(0, b"key", MARKER, 0)])
+        ended = tierd(capsys, "erase", "cards", "--yes", "--json", *daemon.location_args)
+        assert ended.code == 0, ended
+        assert sorted(row["erased_to"] for row in json.loads(ended.out)["partitions"]) == [1, 2]
+        append_and_archive(b"later")
+        until("the marker is gone", lambda: not search_files(tmp_path / "tierd", *tmp_path.rglob("*.tierd-pins")))
+        assert search_files(broker.data)

@@ -131,8 +131,9 @@ def describe_kept(where: str, segments: Iterable[SegmentView], stop: int, before
     found = []
     if first := next((segment for segment in kept if not is_older(segment, before_ms)), None):
         why = "has no timestamps" if first.largest_timestamp_ms is None else "has records at or after the time"
-        detail = f"the segment with {describe_offsets(first.base, first.next_base)} {why}, so any older records in it"
-        found.append(Remainder(kind=RemainderKind.STRADDLING, where=where, detail=f"{detail} are kept"))
+        offsets = describe_offsets(max(first.base, stop), first.next_base)
+        detail = f"the segment with {offsets} {why}, so any older records in it are kept"
+        found.append(Remainder(kind=RemainderKind.STRADDLING, where=where, detail=detail))
     if older := _spans(segment for segment in kept if is_older(segment, before_ms)):
         others = f" and {counted(len(older) - 1, 'later range')} up to offset {older[-1][1] - 1}" if older[1:] else ""
         detail = f"{describe_offsets(*older[0])}{others} are older than the time, but follow records that are kept"

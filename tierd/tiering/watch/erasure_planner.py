@@ -202,7 +202,7 @@ def _plan_before(
     remainders = describe_kept(where, [*remote, *pinned], stop, before_ms)
     known_to = max([stop, *(segment.next_base for segment in (*remote, *pinned))])
     if end is not None and end > known_to:
-        detail = f"{describe_offsets(known_to, end)} are not archived yet, and any older records among them will be"
+        detail = f"{describe_offsets(known_to, end)} are not archived yet; any older records among them are kept"
         remainders.append(Remainder(kind=RemainderKind.UNARCHIVED, where=where, detail=detail))
     return stop, remainders
 

@@ -221,3 +221,13 @@ def test_unknown_topic_and_partition_are_usage_errors(tmp_path):
             archive.read("tt", Selection())
         with pytest.raises(UsageError, match="no partition 1"):
             archive.read("t", Selection(partitions=(0, 1)))
+
+
+def test_commit_time_of_a_marker_does_not_end_a_read_with_a_maximum_lateness(tmp_path):
+    log = PartitionBuilder("t")
+    for number in range(6):
+        log.data(T0_MS + 1000 * number, producer=(7, 0))
+        log.marker(T0_MS + 10**9, (7, 0))
+    with open_reader(bucket_of([(log, [(0, 4), (4, 8), (8, 12)])]), tmp_path) as archive:
+        records, missing = read_all(archive, "t", until_ms=T0_MS + 4000, max_lateness_ms=0)
+    assert (offsets(records), missing) == ([0, 2, 4, 6], [])

@@ -105,7 +105,7 @@ class ReadAhead:
         self, bucket: Bucket, group: TaskGroup, reads: Iterable[SegmentRead], on_bytes: Callable[[int], None]
     ) -> None:
         self._bucket, self._group, self._on_bytes = bucket, group, on_bytes
-        self._waiting = iter(reads)
+        self._waiting = deque(reads)
         self._started: deque[SegmentDownload] = deque()
         self._max_window_bytes = max(min(_MAX_WINDOW_BYTES, bucket.transfers.memory.limit_bytes // 2), MIB)
         self._window_bytes = min(_FIRST_WINDOW_BYTES, self._max_window_bytes)
@@ -115,7 +115,9 @@ class ReadAhead:
         while self._started and self._started[0].read is not read:
             self._started.popleft().cancel()
         if not self._started:
-            self._start(next(waiting for waiting in self._waiting if waiting is read))
+            while self._waiting[0] is not read:
+                self._waiting.popleft()
+            self._start_next()
         self._fill_window()
         return self._started[0]
 
@@ -138,11 +140,11 @@ class ReadAhead:
         free_bytes, number = self._window_bytes, 0
         while free_bytes > 0:
             if number == len(self._started):
-                if (read := next(self._waiting, None)) is None:
+                if not self._waiting or (self._waiting[0].is_unlikely and not self._started[0].read.is_unlikely):
                     return
-                self._start(read)
+                self._start_next()
             free_bytes -= max(self._started[number].request_ahead(free_bytes, self._range_bytes), _MIN_COST_BYTES)
             number += 1
 
-    def _start(self, read: SegmentRead) -> None:
-        self._started.append(SegmentDownload(self._bucket, self._group, read, self._range_bytes))
+    def _start_next(self) -> None:
+        self._started.append(SegmentDownload(self._bucket, self._group, self._waiting.popleft(), self._range_bytes))

@@ -38,6 +38,8 @@ class SegmentRead:
     stop: int
     seek_ms: int | None = None
     """Skip the batches that are older than this, according to the time index."""
+    is_unlikely: bool = False
+    """Whether the partition probably ends earlier, so that the segment should not be downloaded in advance."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,6 +75,7 @@ def plan_partition(log: PartitionLog, selection: Selection, resume_at: int = 0) 
 
 def _steps(log: PartitionLog, selection: Selection, offset: int, stop: int) -> Iterator[SegmentRead | GapStep]:
     hiding, horizon_ms = _hiding_timestamps(log.rows, selection.since_ms), selection.horizon_ms
+    is_unlikely = False
     for row in log.rows:
         segment = row.remote
         if offset < min(segment.base, stop):
@@ -83,10 +86,13 @@ def _steps(log: PartitionLog, selection: Selection, offset: int, stop: int) -> I
         if offset >= end:
             continue
         if _may_match(segment, selection, is_hiding=segment.base in hiding):
-            yield SegmentRead(row, offset, end, None if segment.base in hiding else selection.since_ms)
+            yield SegmentRead(row, offset, end, None if segment.base in hiding else selection.since_ms, is_unlikely)
         offset = end
-        if horizon_ms is not None and (segment.largest_timestamp_ms or -1) >= horizon_ms:
-            return
+        if horizon_ms is not None:
+            if (segment.smallest_timestamp_ms or -1) >= horizon_ms:
+                return
+            # The largest timestamp may be that of a transaction marker, which says nothing about the records.
+            is_unlikely |= (segment.largest_timestamp_ms or -1) >= horizon_ms
     if offset < stop:
         yield from _gaps(log, selection, offset, stop)
 

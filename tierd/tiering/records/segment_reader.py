@@ -105,6 +105,7 @@ class SegmentReader:
             if self._offset < min(header.next_offset, stop):
                 yield from self._read_batch(data, at, header, batches)
                 self.is_past_horizon = horizon_ms is not None and header.max_timestamp_ms >= horizon_ms
+                self.is_past_horizon &= not header.control  # a marker has the time of its commit
             if self._offset >= stop or self.is_past_horizon:
                 return
         if self._seek is not None:

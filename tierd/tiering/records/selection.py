@@ -19,7 +19,7 @@ class Selection:
     """The number of records in all partitions together."""
     read_committed: bool = True
     max_lateness_ms: int | None = None
-    """Ends a partition after the first batch with a timestamp this far past `until_ms`."""
+    """Ends a partition after the first data batch with a timestamp this far past `until_ms`."""
 
     def __post_init__(self) -> None:
         """Raise UsageError for a negative or reversed range."""

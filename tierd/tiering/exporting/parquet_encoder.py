@@ -72,6 +72,7 @@ class ParquetEncoder:
             self._stream,
             _SCHEMA,
             compression="snappy",
+            write_batch_size=256,  # pages end only between batches of rows, and large pages cost memory
             use_dictionary=["topic", "partition"],
             write_statistics=["topic", "partition", "offset", "timestamp"],
         )

@@ -123,6 +123,7 @@ def test_topics_recorded_from_kafka(capsys, compare, tmp_path, recording):
     assert 0 < len(committed["txn"]) < len(uncommitted["txn"])
 
 
+@pytest.mark.full
 def test_old_formats_recorded_from_kafka(capsys, compare, tmp_path):
     data = shutil.copytree(golden("legacy") / "data", tmp_path / "data")
     import_logs(capsys, data, tmp_path / "bucket")

@@ -89,6 +89,9 @@ def test_duckdb_queries_the_files(setup, monkeypatch, file_format):
     with duckdb.connect(config={"autoinstall_known_extensions": False}) as db:
         files = f"'{setup.out}/*.{file_format}'"
         assert db.sql(f"FROM {files}").columns == JSON_KEYS
+        if file_format == "jsonl":
+            types = "topic: 'TEXT', partition: 'INT', 'offset': 'INT', timestamp: 'BIGINT', value: 'JSON'"
+            files = f"read_json({files}, columns = {{{types}, headers: 'JSON[]'}})"
         rows = db.sql(f'SELECT topic, partition, "offset", timestamp, {value}, len(headers) FROM {files} ORDER BY 2, 3')
         assert rows.fetchall() == [(*record[:4], record.value, len(record.headers)) for record in expected]
 

@@ -59,6 +59,7 @@ def hidden_files(path):
     [
         (FileFormat.JSONL, None, "kill"),
         (FileFormat.JSONL, None, "power"),
+        (FileFormat.JSONL, 30, "kill, restart, power"),
         (FileFormat.JSONL, 30, "partial"),
         (FileFormat.PARQUET, None, "partial"),
     ],
@@ -72,11 +73,16 @@ def test_export_resumes_after_a_failure_at_every_step(source, tmp_path, file_for
         with suppress(PowerCut):
             export(archive, disk, path, file_format, limit=limit)
         seen = {file: file.read_bytes() for file in path.glob("part-*")}
+        is_finished = disk.steps < step
+        if failure == "kill, restart, power":
+            disk.power_on()
+            with open_export_directory(disk, path, JOB, dry_run=False):
+                pass
         if failure != "kill":
             disk.lose_unsynced(Random(step) if failure == "partial" else None)
         visible = read_export(path)
         assert visible == expected[: len(visible)]
-        if disk.steps < step:
+        if is_finished:
             assert visible == expected[:limit]
             break
         export(archive, PosixDisk(), path, file_format, limit=limit, file_bytes=10**6)

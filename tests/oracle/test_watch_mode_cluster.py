@@ -14,6 +14,7 @@ from kit.harnesses.daemon_ops import until
 from kit.harnesses.watch_tierer import KEYS, WatchTiererHarness
 from kit.servers.kafka import START_S
 from kit.servers.kafka_cluster import Cluster, running
+from kit.workloads.replay_kills import check_replay_survives_ten_kills
 from tierd.base.clock import SystemClock
 from tierd.base.ids import PartitionId
 from tierd.remote.memory_store import MemoryStore
@@ -284,6 +285,11 @@ def led_by_one_of_two(cluster: Cluster, topic: str) -> PartitionId:
     cluster.reassign(topic, 0, [1, 2])
     cluster.move_leader(topic, 0, 1)
     return part
+
+
+def test_replay_survives_ten_kills(tmp_path: Path, cluster: Cluster) -> None:
+    """It is in this module to share the cluster."""
+    check_replay_survives_ten_kills(tmp_path, cluster.bootstrap)
 
 
 @pytest.mark.full

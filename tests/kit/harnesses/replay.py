@@ -3,6 +3,7 @@
 from collections import defaultdict
 from contextlib import closing
 from pathlib import Path
+from random import Random
 
 from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaError, TopicPartition
 from confluent_kafka.admin import AdminClient, ConfigResource, NewTopic
@@ -10,7 +11,7 @@ from confluent_kafka.admin import AdminClient, ConfigResource, NewTopic
 from kit.builders.plugin_bucket import EPOCH, PartitionBuilder
 from kit.harnesses.bucket import in_folder
 from kit.harnesses.own_tierer import KEYS
-from kit.harnesses.records import T0_MS
+from kit.harnesses.records import T0_MS, fill_randomly
 from tierd.remote.crc import crc32c
 from tierd.remote.metadata.group_offset_files import GroupOffset, GroupOffsets, encode_groups
 from tierd.remote.metadata.topic_files import TopicFile, put_topic
@@ -132,3 +133,23 @@ def unread(records_by_partition, offsets):
             for number, at in offsets.items()
         }
     )
+
+
+def random_source(folder, partitions, batches):
+    """Return a topic with every codec and with transactions. `records` has the header names as they are replayed."""
+    source = SourceTopic(folder, partitions)
+    for log in source.logs:
+        _, committed, starts = fill_randomly(log, Random(log.partition), batches)
+        middle = starts[len(starts) // 2]
+        log.upload(source.store, (0, middle), (middle, log.end))
+        source.records[log.partition] = [
+            Record(
+                item.offset,
+                item.timestamp_ms,
+                item.key,
+                item.value,
+                tuple((name.replace("\udcff", "\ufffd"), value) for name, value in item.headers),
+            )
+            for item in committed
+        ]
+    return source

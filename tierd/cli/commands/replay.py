@@ -149,7 +149,7 @@ def _problems(request: ReplayRequest, result: ReplayResult) -> Iterator[str]:
         if item.translation is not None and not item.translation.is_exact:
             yield (
                 f"group {item.source.group} may read records of {request.target}-{item.source.partition} again: "
-                "another producer wrote between the replayed records, or the archive has changed since they were replayed"
+                "another producer wrote between the replayed records, or the archive has changed since"
             )
 
 

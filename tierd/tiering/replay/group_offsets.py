@@ -58,8 +58,8 @@ def translate_offsets(
 
     @lru_cache(maxsize=1)
     def read_offsets(span: Span) -> Sequence[int]:
-        bounds = {"from_offset": span.source_start, "to_offset": span.source_stop}
-        reader = archive.read(topic, replace(selection, partitions=(span.partition,), limit=None, **bounds))
+        bounded = replace(selection, from_offset=span.source_start, to_offset=span.source_stop)
+        reader = archive.read(topic, replace(bounded, partitions=(span.partition,), limit=None))
         found = array("q")
         with closing(reader.events(skip_missing=True)) as events:
             for event in events:

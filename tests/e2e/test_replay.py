@@ -1,0 +1,354 @@
+"""`tierd replay` into a tierd daemon."""
+
+import json
+import shutil
+
+from dataclasses import dataclass
+from fnmatch import fnmatch
+from itertools import count
+from random import Random
+
+import pytest
+
+from kit.clients import transactions
+from kit.fault_injection.killed_replay import run_killed
+from kit.golden import golden
+from kit.harnesses.cli import tierd
+from kit.harnesses.daemon_ops import alter, until
+from kit.harnesses.records import T0_MS
+from kit.harnesses.replay import SourceTopic, Target, contents, random_source, unread
+from kit.ports import free_ports
+from kit.servers import daemon, secured_daemon
+from tierd.base.clock import SystemClock
+from tierd.base.errors import RemoteUnavailable
+from tierd.storage.format.records import Record
+from tierd.tiering.records.reader import RecordReader
+from tierd.tiering.replay.replayer import Replayer
+
+pytestmark = pytest.mark.e2e
+PROGRESS = "tierd-replay-progress"
+_NAMES = (f"copy-{number}" for number in count())
+
+
+@pytest.fixture(scope="module")
+def target(tmp_path_factory):
+    with daemon.running(tmp_path_factory.mktemp("target") / "data") as running:
+        yield Target(running.address)
+
+
+@pytest.fixture
+def source(tmp_path):
+    return SourceTopic(tmp_path / "bucket", 2)
+
+
+@dataclass
+class Replay:
+    """Runs the command against a topic of its own."""
+
+    capsys: pytest.CaptureFixture
+    source: SourceTopic
+    target: Target
+    topic: str
+    err: str = ""
+
+    @property
+    def words(self):
+        return [
+            "replay",
+            "t",
+            "--remote",
+            self.source.url,
+            "--bootstrap",
+            self.target.address,
+            "--to-topic",
+            self.topic,
+        ]
+
+    def __call__(self, *words, code=0):
+        done = tierd(self.capsys, *self.words, "--json", *words)
+        assert done.code == code, done
+        self.err = done.err
+        return json.loads(done.out)
+
+    def refusal(self, *words):
+        return self(*words, code=4)["error"]
+
+    def received(self):
+        return self.target.read(self.topic)
+
+    def is_exact(self):
+        return contents(self.received()) == contents(self.source.records)
+
+
+@pytest.fixture
+def replay(capsys, source, target):
+    return Replay(capsys, source, target, next(_NAMES))
+
+
+def test_generated_records_and_group_offsets_are_exact(replay, tmp_path, target):
+    source = replay.source = random_source(tmp_path / "random", 2, 40)
+    first = {f"first-{offset}": {0: offset, 1: offset + 1} for offset in (0, 17, 40, 10**6)}
+    later = {f"later-{offset}": {0: offset} for offset in range(20, 40)}
+    source.commit(first)
+    assert replay("--groups")["altered"]["header_name"] > 0
+    assert "U+FFFD" in replay.err
+    source.commit(first | later)
+    result = replay("--groups")
+    assert result["records"] == 0
+    assert {(row["group"][:5], row["outcome"], row["exact"]) for row in result["groups"]} == {
+        ("first", "unchanged", True),
+        ("later", "set", True),
+    }
+    assert replay.is_exact()
+    received = replay.received()
+    for group, offsets in (first | later).items():
+        translated = {row["partition"]: row["target_offset"] for row in result["groups"] if row["group"] == group}
+        assert unread(received, translated) == unread(source.records, offsets)
+    assert target.committed(group, replay.topic) == translated
+
+
+@pytest.mark.parametrize(
+    ("recording", "folder", "pattern"),
+    [
+        ("legacy", "data", "mixed"),
+        pytest.param("legacy", "data", "*", marks=pytest.mark.full),
+        pytest.param("kafka", "clean", "*", marks=pytest.mark.full),
+    ],
+)
+def test_golden_topics_equal_what_a_consumer_of_the_source_gets(replay, target, tmp_path, recording, folder, pattern):
+    url, logs = f"file:{tmp_path / 'bucket'}", golden(recording) / folder
+    words = ("--from", logs, "--remote", url, "--state", tmp_path / "import", "--topic", pattern, "--active")
+    assert tierd(replay.capsys, "import", *words).code == 0
+    with daemon.running(shutil.copytree(logs, tmp_path / "source")) as running:
+        origin = Target(running.address)
+        topics = [name for name in origin.topics() if fnmatch(name, pattern) and not name.startswith("__")]
+        assert topics
+        for topic in topics:
+            name = next(_NAMES)
+            done = tierd(
+                replay.capsys, "replay", topic, "--remote", url, "--bootstrap", target.address, "--to-topic", name
+            )
+            assert done.code == 0, done
+            expected, received = contents(origin.read(topic)), contents(target.read(name))
+            assert expected.keys() == received.keys(), topic
+            for partition, rows in expected.items():
+                for row, copy in zip(rows, received[partition], strict=True):
+                    assert row[1:] == copy[1:], topic
+                    # librdkafka reports timestamp 0 for format v0.
+                    assert row[0] == copy[0] or (row[0] == 0 and (copy[0] == -1 or "timestamp 0" in done.err)), topic
+
+
+def test_dry_run_changes_nothing_and_the_topic_gets_the_archived_settings(replay, source, target):
+    source.add([Record(0, T0_MS, b"k", b"v" * 2_000_000)])
+    source.configure({"cleanup.policy": "compact,delete", "max.message.bytes": "3000000", "retention.ms": "1000"})
+    source.commit({"planned": {0: 1}})
+    before = set(target.topics())
+    result = replay("--dry-run", "--groups", "--progress-topic", "unused")
+    assert (result["created"], result["records"], result["groups"][0]["outcome"]) == (True, 1, "set")
+    assert set(target.topics()) - before <= {"__consumer_offsets"}
+    replay()
+    settings = target.settings(replay.topic)
+    assert (settings["cleanup.policy"], settings["retention.ms"]) == ("delete,compact", "-1")
+    assert len(target.topics()[replay.topic].partitions) == 2
+    assert replay.is_exact()
+
+
+def test_repeated_run_adds_only_new_records_and_starts_over_in_a_recreated_topic(replay, source, target):
+    source.configure({})
+    source.fill(5)
+    assert replay("--limit", "8")["records"] == 5
+    source.fill(5, 1)
+    assert [replay("--limit", "8")["records"] for _ in range(2)] == [3, 0]
+    assert "select with `--limit 8`" in replay.refusal()
+    target.delete(replay.topic)
+    assert replay("--limit", "8")["records"] == 8
+    assert replay("--append", "--from-offset", "4")["records"] == 2
+    assert "may get duplicates" in replay.err
+    checkpoints = {record.key: record.value for record in target.read(PROGRESS)[0]}
+    assert (
+        len(
+            {
+                key.split(b"/")[1]
+                for key, value in checkpoints.items()
+                if value and key.startswith(f"{replay.topic}/".encode())
+            }
+        )
+        == 1
+    )
+
+
+def test_run_that_was_killed_before_its_first_commit_needs_no_append(replay, source):
+    source.fill(5)
+    run_killed("checkpoint_delivered", 1, *replay.words)
+    assert replay()["earlier_records"] == 0
+    assert replay.is_exact()
+
+
+def test_relative_time_is_not_repeated_even_with_append(replay, source):
+    source.fill(5, start_ms=SystemClock().now_ms() - 60_000)
+    replay("--since", "2h")
+    option, since = replay.refusal("--since", "2h", "--append").split("`")[1].split()
+    assert replay(option, since)["earlier_records"] == 5
+
+
+def test_new_run_fences_a_running_one(replay, source, monkeypatch):
+    source.fill(5)
+    source.fill(5, 1)
+    send_block = Replayer._send_block
+
+    def send_and_start_another(*arguments):
+        monkeypatch.undo()
+        send_block(*arguments)
+        replay()
+
+    monkeypatch.setattr(Replayer, "_send_block", send_and_start_another)
+    assert "another run of this replay has started" in replay(code=1)["error"]
+    assert replay.is_exact()
+
+
+def test_transaction_is_committed_while_the_bucket_stalls(replay, source, monkeypatch):
+    source.fill(5)
+    source.fill(5, 1)
+    events = RecordReader.events
+
+    def stall_and_fail(self, **options):
+        yield next(event for event in events(self, **options) if event.records)
+        until("the records are committed", replay.received)
+        raise RemoteUnavailable("outage")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(RecordReader, "events", stall_and_fail)
+        replay("-X", "transaction.timeout.ms=5000", code=5)
+    assert replay()["earlier_records"] == 5
+    assert replay.is_exact()
+
+
+def test_rate_limit_delays_each_record(replay, source, monkeypatch):
+    source.fill(4)
+    delays = []
+    monkeypatch.setattr("tierd.tiering.replay.replayer.time", type("Time", (), {"sleep": delays.append}))
+    replay("--rate", "0.001")
+    assert [round(delay_s, -3) for delay_s in delays] == [1000, 2000, 3000]
+    assert replay.is_exact()
+
+
+def test_missing_range_ends_its_partition_until_it_is_repaired(replay, source):
+    source.fill(3)
+    gap = source.fill(3, upload=False)
+    source.fill(3)
+    source.fill(2, 1)
+    source.commit({"waiting": {0: 7, 1: 1}})
+    result = replay("--groups", code=1)
+    assert (result["records"], [row["outcome"] for row in result["groups"]]) == (5, ["incomplete", "set"])
+    assert "t-0: cannot read offsets 3 to 5" in replay.err
+    assert replay(code=1)["records"] == 0
+    source.logs[0].upload(source.store, gap)
+    assert [row["outcome"] for row in replay("--groups")["groups"]] == ["set", "unchanged"]
+    assert replay.is_exact()
+
+
+def test_skipped_range_is_reported_by_every_later_run(replay, source):
+    source.fill(3)
+    source.fill(3, upload=False)
+    source.fill(3)
+    first, second = replay("--skip-missing", code=1), replay(code=1)
+    assert (first["records"], second["records"]) == (6, 0)
+    assert [(row["start"], row["stop"]) for row in first["missing"]] == [(3, 6)]
+    assert second["missing"] == first["missing"]
+
+
+@pytest.mark.parametrize(
+    ("partitions", "config", "expected"),
+    [
+        (1, {}, "has 1 partition"),
+        (2, {"message.timestamp.type": "LogAppendTime"}, "LogAppendTime"),
+        (2, {"retention.ms": "86400000"}, "offset 0 of t-1 has timestamp"),
+        (2, {"message.timestamp.before.max.ms": "86400000"}, "would reject it"),
+        (2, {"retention.bytes": "500"}, "retention.bytes=500"),
+    ],
+)
+def test_unsuitable_target_is_refused_before_anything_is_written(replay, source, target, partitions, config, expected):
+    source.fill(1, start_ms=SystemClock().now_ms())
+    source.fill(100, 1)
+    target.create(replay.topic, partitions, config)
+    assert expected in replay.refusal()
+    assert not target.read(replay.topic, "read_uncommitted")
+
+
+def test_large_record_is_refused_and_fits_when_compressed(replay, source, target):
+    source.fill(50, value_bytes=100)
+    source.fill(1, 1, value_bytes=5000)
+    target.create(replay.topic, 2, {"max.message.bytes": "1000"})
+    assert "offset 0 of t-1 needs 5072 bytes" in replay.refusal("--dry-run")
+    assert "offset 0 of t-1 needs" in replay.refusal()
+    assert replay("-X", "compression.type=zstd")["earlier_records"] == 50
+    assert replay.is_exact()
+
+
+def test_rejected_batch_aborts_its_transaction(replay, source, target):
+    source.add([Record(n, T0_MS, None, Random(n).randbytes(size)) for n, size in enumerate((10, 5000, 10))])
+    target.create(replay.topic, 2, {"max.message.bytes": "1000"})
+    assert "max.message.bytes" in replay("-X", "compression.type=zstd", code=1)["error"]
+    assert not replay.received()
+    alter(target, replay.topic, max_message_bytes="10000")
+    replay()
+    assert replay.is_exact()
+
+
+def test_timestamp_zero_is_reported_and_a_missing_one_is_kept(replay, source):
+    source.add([Record(offset, time_ms, None, b"") for offset, time_ms in enumerate((-1, 0, 5))])
+    assert replay()["altered"]["zero_timestamp"] == 1
+    assert "offset 0 of t-0 has no timestamp" in replay.err
+    assert "offset 1 of t-0 has timestamp 0" in replay.err
+    assert [record.timestamp_ms for record in replay.received()[0]][::2] == [-1, 5]
+    assert replay()["altered"]["zero_timestamp"] == 1
+
+
+def test_existing_offsets_are_kept_and_active_groups_are_reported(replay, source, target):
+    source.fill(5)
+    source.commit({"busy": {0: 1}, "idle": {0: 1}})
+    replay("--groups")
+    source.commit({"busy": {0: 3}, "idle": {0: 3}})
+    assert {row["outcome"] for row in replay("--groups")["groups"]} == {"kept"}
+    assert target.committed("idle", replay.topic) == {0: 1}
+    with target.consumer("busy") as consumer:
+        consumer.subscribe([replay.topic])
+        until("the consumer has joined", lambda: consumer.poll(0.1) is not None)
+        result = replay("--groups", "--overwrite-offsets", code=1)
+    assert [row["outcome"] for row in result["groups"]] == ["active", "set"]
+    assert [target.committed(group, replay.topic) for group in ("busy", "idle")] == [{0: 1}, {0: 3}]
+    assert "no offsets of group absent" in replay("--group", "absent", code=2)["error"]
+
+
+def test_progress_behind_a_foreign_open_transaction_is_awaited(replay, source, target, monkeypatch):
+    source.fill(2)
+    replay()
+    other = transactions.producer(target.address, "another-replay")
+    other.begin_transaction()
+    other.produce(PROGRESS, b"{}", b"other/key")
+    other.flush()
+    monkeypatch.setattr("tierd.tiering.replay.replayer._FOREIGN_TRANSACTION_WAIT_S", 0)
+    assert "hides the progress" in replay.refusal()
+    other.abort_transaction()
+
+
+def test_unreachable_target_fails_with_the_cause(capsys, source):
+    source.fill(1)
+    address = f"127.0.0.1:{free_ports(1)[0]}"
+    done = tierd(capsys, "replay", "t", "--remote", source.url, "--bootstrap", address, "--timeout", "500ms")
+    assert (done.code, "Connection refused" in done.err) == (1, True), done
+
+
+def test_tls_and_sasl_work_with_java_properties(capsys, source, tmp_path):
+    source.fill(3)
+    with secured_daemon.running(tmp_path) as secured:
+        reader = Target(secured.address("BOTH"), secured.librdkafka("BOTH", "PLAIN"))
+        replay = Replay(capsys, source, reader, "secured")
+        wrong = secured.java("BOTH", "SCRAM-SHA-512", "wrong-secret")
+        assert "uthentication" in replay("--client-config", wrong, code=1)["error"]
+        assert "wrong-secret" not in replay.err
+        assert "certificate" in replay("-X", "security.protocol=SSL", code=1)["error"]
+        replay("--client-config", secured.java("BOTH", "SCRAM-SHA-512"))
+        assert replay.is_exact()
+        replay.target = Target(secured.address("MUTUAL"), secured.librdkafka("MUTUAL"))
+        assert replay("--client-config", secured.java("MUTUAL"))["earlier_records"] == 3

@@ -2,13 +2,14 @@
 
 import json
 import shutil
-
+import signal
 from dataclasses import dataclass
 from fnmatch import fnmatch
 from itertools import count
 from random import Random
 
 import pytest
+from confluent_kafka.admin import AclBinding
 
 from kit.clients import transactions
 from kit.fault_injection.killed_replay import run_killed
@@ -148,7 +149,7 @@ def test_dry_run_changes_nothing_and_the_topic_gets_the_archived_settings(replay
     assert set(target.topics()) - before <= {"__consumer_offsets"}
     replay()
     settings = target.settings(replay.topic)
-    assert (settings["cleanup.policy"], settings["retention.ms"]) == ("delete,compact", "-1")
+    assert ("compact" in settings["cleanup.policy"], settings["retention.ms"]) == (True, "-1")
     assert len(target.topics()[replay.topic].partitions) == 2
     assert replay.is_exact()
 
@@ -232,6 +233,14 @@ def test_rate_limit_delays_each_record(replay, source, monkeypatch):
     assert replay.is_exact()
 
 
+def test_sigterm_leaves_no_open_transaction(replay, source, monkeypatch):
+    source.fill(4)
+    terminate = type("Time", (), {"sleep": lambda _: signal.raise_signal(signal.SIGTERM)})
+    monkeypatch.setattr("tierd.tiering.replay.replayer.time", terminate)
+    assert replay("--rate", "0.001", code=1)["error"] == "interrupted"
+    assert len(replay.received()[0]) == 1
+
+
 def test_missing_range_ends_its_partition_until_it_is_repaired(replay, source):
     source.fill(3)
     gap = source.fill(3, upload=False)
@@ -245,6 +254,17 @@ def test_missing_range_ends_its_partition_until_it_is_repaired(replay, source):
     source.logs[0].upload(source.store, gap)
     assert [row["outcome"] for row in replay("--groups")["groups"]] == ["set", "unchanged"]
     assert replay.is_exact()
+
+
+def test_archive_that_ends_before_the_progress_is_reported(replay, source):
+    source.fill(3)
+    before = {info.key for info in source.store.list("")}
+    source.fill(3)
+    replay()
+    for key in {info.key for info in source.store.list("")} - before:
+        (source.folder / key).unlink()
+    assert replay()["records"] == 0
+    assert "an earlier run reached offset 6" in replay.err
 
 
 def test_skipped_range_is_reported_by_every_later_run(replay, source):
@@ -280,7 +300,7 @@ def test_large_record_is_refused_and_fits_when_compressed(replay, source, target
     source.fill(1, 1, value_bytes=5000)
     target.create(replay.topic, 2, {"max.message.bytes": "1000"})
     assert "offset 0 of t-1 needs 5072 bytes" in replay.refusal("--dry-run")
-    assert "offset 0 of t-1 needs" in replay.refusal()
+    assert "So far, 50 records are replayed" in replay.refusal()
     assert replay("-X", "compression.type=zstd")["earlier_records"] == 50
     assert replay.is_exact()
 
@@ -352,3 +372,28 @@ def test_tls_and_sasl_work_with_java_properties(capsys, source, tmp_path):
         assert replay.is_exact()
         replay.target = Target(secured.address("MUTUAL"), secured.librdkafka("MUTUAL"))
         assert replay("--client-config", secured.java("MUTUAL"))["earlier_records"] == 3
+
+
+@pytest.mark.full
+def test_documented_acls_are_sufficient(capsys, source, tmp_path):
+    source.fill(3)
+    source.commit({"allowed": {0: 1}, "denied": {0: 1}})
+    acls = ("--set", "authorizer.enable=true", "--set", "super.users=User:ANONYMOUS")
+    with secured_daemon.running(tmp_path, "", *acls) as secured:
+        admin = Target(secured.daemon.address)
+        replay = Replay(capsys, source, Target(secured.address("SASL"), secured.librdkafka("SASL", "PLAIN")), "copy")
+        login = ("--client-config", secured.java("SASL", "PLAIN"))
+
+        def allow(kind, name, *operations, pattern="LITERAL"):
+            rules = [AclBinding(kind, name, pattern, "User:alice", "*", item, "ALLOW") for item in operations]
+            for response in admin.admin.create_acls(rules).values():
+                response.result()
+
+        for topic in ("copy", PROGRESS):
+            allow("TOPIC", topic, "CREATE", "READ", "WRITE", "DESCRIBE_CONFIGS")
+            assert "required ACLs" in replay(*login, code=1)["error"]
+        allow("TRANSACTIONAL_ID", "tierd-replay-", "WRITE", pattern="PREFIXED")
+        allow("GROUP", "allowed", "READ")
+        assert replay(*login)["records"] == 3
+        assert [row["outcome"] for row in replay(*login, "--groups", code=1)["groups"]] == ["set", "failed"]
+        assert contents(admin.read("copy")) == contents(source.records)

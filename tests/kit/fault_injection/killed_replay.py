@@ -23,7 +23,7 @@ def run_killed(point: str, count: int, *words: str) -> None:
     assert done.returncode == -signal.SIGKILL, (point, done.returncode, done.stdout, done.stderr)
 
 
-def _main(point: str, count: int, words: list[str]) -> int:
+def _main(point: str, count: int, words: list[str]) -> int:  # noqa: C901
     def reach(name: str, delay_s: float = 0) -> None:
         nonlocal count
         count -= name == point

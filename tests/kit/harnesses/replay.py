@@ -27,6 +27,7 @@ class SourceTopic:
 
     def __init__(self, folder: Path, partitions: int = 1) -> None:
         folder.mkdir(parents=True, exist_ok=True)
+        self.folder = folder
         self.store = in_folder(folder).bucket.store
         self.url = f"file:{folder}/{KEYS.prefix}"
         self.logs = [PartitionBuilder("t")]

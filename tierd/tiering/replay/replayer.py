@@ -8,6 +8,7 @@ from dataclasses import dataclass, field, replace
 
 from tierd.base.clock import Clock
 from tierd.base.errors import StartRefused, TierdError, UsageError
+from tierd.base.text import counted
 from tierd.remote.metadata.kafka_topic_settings import read_kafka_topic_settings
 from tierd.remote.status.failures import printable
 from tierd.tiering.catalog.catalog import ARCHIVE_ID
@@ -108,12 +109,15 @@ class Replayer:
         if progress_topic is None:
             candidates = [target_policy.PROGRESS_TOPIC_SETTINGS]
             self._cluster.create_topic(request.progress_topic, 1, candidates, dry_run=request.dry_run)
-        with (
-            writer.session(request.progress_topic, progress, history.stale_keys, self._cuts)
-            if writer
-            else nullcontext()
-        ):
-            stops = self._send_records(progress, checker, writer)
+        session = writer and writer.session(request.progress_topic, progress, history.stale_keys, self._cuts)
+        try:
+            with session or nullcontext():
+                stops = self._send_records(progress, checker, writer)
+        except StartRefused as error:
+            if not progress.records:
+                raise
+            replayed = counted(progress.records, "record is", "records are")
+            raise StartRefused(f"{error}. So far, {replayed} replayed; the same command resumes") from None
         if offsets:
             self._set_group_offsets(target, progress, offsets, stops)
         return result
@@ -228,7 +232,7 @@ class Replayer:
         if selection.limit is not None:
             selection = replace(selection, limit=max(0, selection.limit - progress.records))
         reader = self._archive.read(request.topic, selection, dict(progress.positions))
-        for notice in reader.notices():
+        for notice in (*reader.notices(), *resume_policy.rewind_warnings(reader.plans, progress)):
             self._warn(notice)
         stops: dict[int, int] = {}
         passed: list[MissingRecords] = []

@@ -4,6 +4,7 @@ import time
 from collections.abc import Callable, Collection, Generator, Iterable, Mapping, Sequence
 from concurrent.futures import Future, wait
 from contextlib import closing
+from functools import partial
 from typing import Any, TypeVar
 
 from confluent_kafka import (
@@ -28,7 +29,9 @@ from tierd.tiering.replay.target_policy import TargetTopic
 
 T = TypeVar("T")
 
-_DEFAULTS = {"client.id": "tierd-replay", "log_level": "0", "allow.auto.create.topics": "false"}
+_DEFAULTS = {"client.id": "tierd-replay", "allow.auto.create.topics": "false"}
+_SILENT = {"log_level": "0", "log.queue": "true"}
+"""librdkafka logs fatal errors at any level. They are raised too, so they go to a queue that is never read."""
 _CONSUMER = {
     "group.id": "tierd-replay",  # required by the client, but never joined
     "enable.auto.commit": "false",
@@ -80,7 +83,15 @@ class TargetCluster:
         self._admin = self.new_client(AdminClient, {}, {})
 
     def new_client(self, kind: Callable[[Any], T], defaults: Mapping[str, str], required: Mapping[str, str]) -> T:
-        settings = {**_DEFAULTS, **defaults, **self.properties, **required, "bootstrap.servers": self.servers}
+        logging = {} if "debug" in self.properties else _SILENT
+        settings = {
+            **_DEFAULTS,
+            **logging,
+            **defaults,
+            **self.properties,
+            **required,
+            "bootstrap.servers": self.servers,
+        }
         try:
             return kind({**settings, "error_cb": self._on_error})
         except KafkaException as error:
@@ -154,22 +165,26 @@ class TargetCluster:
     ) -> TargetTopic:
         """Create the topic with the first settings that the cluster accepts. Raises StartRefused if there are none."""
         for settings in candidates:
-            topics = [NewTopic(name, partitions, config=dict(settings))]
+            request = NewTopic(name, partitions, config=dict(settings))
             try:
-                _only(self._admin.create_topics(topics, validate_only=dry_run, request_timeout=self.timeout_s))
-            except KafkaException as error:
-                code = error.args[0].code()
-                if code in (KafkaError.INVALID_CONFIG, KafkaError.POLICY_VIOLATION):
-                    if settings is not candidates[-1]:
-                        continue
-                    failure = self.explain(f"create topic {name}", error.args[0])
-                    raise StartRefused(f"{failure}; create the topic yourself") from None
-                if code != KafkaError.TOPIC_ALREADY_EXISTS:
-                    raise self.explain(f"create topic {name}", error.args[0]) from None
-            break
+                self._call(f"create topic {name}", partial(self._create, request, dry_run=dry_run))
+                break
+            except TargetError as error:
+                if error.code not in (KafkaError.INVALID_CONFIG, KafkaError.POLICY_VIOLATION):
+                    raise
+                if settings is candidates[-1]:
+                    raise StartRefused(f"{error}; create the topic yourself") from None
         if dry_run:
             return TargetTopic(name, None, partitions, settings)
         return self._call(f"describe the new topic {name}", lambda: self._describe(name))
+
+    def _create(self, topic: NewTopic, *, dry_run: bool) -> None:
+        try:
+            _only(self._admin.create_topics([topic], validate_only=dry_run, request_timeout=self.timeout_s))
+        except KafkaException as error:
+            if error.args[0].code() != KafkaError.TOPIC_ALREADY_EXISTS:
+                raise
+            self._describe(topic.topic)  # a transient error while a ZooKeeper cluster is still deleting the topic
 
     def start_offsets(self, topic: TargetTopic) -> dict[int, int]:
         return self._list_offsets(topic, OffsetSpec.earliest(), IsolationLevel.READ_UNCOMMITTED)

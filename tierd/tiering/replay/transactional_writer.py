@@ -85,7 +85,8 @@ class TransactionalWriter:
             self._producer.list_topics(self._target.name, self._cluster.timeout_s)  # connects without a retry delay
             self._producer.init_transactions(2 * self._cluster.timeout_s)
         except KafkaException as error:
-            self._producer.poll(0)
+            with suppress(KafkaException):  # a fatal error is raised again
+                self._producer.poll(0)
             failure = self._cluster.explain("start transactions", error.args[0])
             if failure.code != KafkaError._TIMED_OUT:
                 raise failure from None
@@ -177,7 +178,7 @@ class TransactionalWriter:
         rows = zip(records.values, records.keys, records.timestamps, records.headers, strict=True)
         for stop, callback in ((min(1, count - 1), sent.on_first), (max(0, count - 2), None), (1, sent.on_last)):
             for value, key, time_ms, headers in islice(rows, stop):
-                # Positional arguments are parsed twice as fast. The callback has two parameters, which are aliases.
+                # Positional arguments are faster to parse. The sixth is an alias of the callback.
                 if headers:
                     produce(topic, value, key, partition, callback, None, time_ms, list(headers))
                 else:
@@ -189,10 +190,10 @@ class TransactionalWriter:
         while self._in_flight:
             if self._in_flight[0].last is not None:
                 self._add_span(self._in_flight.popleft())
-            elif self._in_flight_bytes > window_bytes:
-                self._producer.poll(0.1)
-            else:
+            elif self._in_flight_bytes <= window_bytes:
                 break
+            elif not self._producer.poll(0.2) and (cause := self._find_failure_cause()) is not None:
+                raise KafkaException(cause)  # the batches after a rejected one would be retried until the timeout
 
     def _add_span(self, sent: _Slice) -> None:
         offsets = []
@@ -231,12 +232,18 @@ class TransactionalWriter:
         self._step, self._begun_ms = Progress(), None
         self._delivered_before_bytes, self._delivered_bytes = self._delivered_bytes, 0
 
-    def _explain(self, error: KafkaError) -> TargetError:
+    def _find_failure_cause(self) -> KafkaError | None:
+        """Return why the open transaction has failed, if it has. librdkafka reveals that only as a call's error."""
         try:
-            self._producer.begin_transaction()  # in a failed transaction, this raises the original cause
+            self._producer.begin_transaction()
         except KafkaException as state:
-            if state.args[0].fatal() or state.args[0].txn_requires_abort():
-                error = state.args[0]
+            error: KafkaError = state.args[0]
+            if error.fatal() or error.txn_requires_abort():
+                return error
+        return None
+
+    def _explain(self, error: KafkaError) -> TargetError:
+        error = self._find_failure_cause() or error
         text = str(self._cluster.explain(f"write to topic {self._target.name}", error))
         if error.code() in _FENCED:
             text += "; another run of this replay has started, or the transaction timed out"

@@ -367,6 +367,7 @@ def test_tls_and_sasl_work_with_java_properties(capsys, source, tmp_path):
         wrong = secured.java("BOTH", "SCRAM-SHA-512", "wrong-secret")
         assert "uthentication" in replay("--client-config", wrong, code=1)["error"]
         assert "wrong-secret" not in replay.err
+        assert "security.protocol=PLAINTEXT" in replay("--timeout", "300ms", code=1)["error"]
         assert "certificate" in replay("-X", "security.protocol=SSL", code=1)["error"]
         replay("--client-config", secured.java("BOTH", "SCRAM-SHA-512"))
         assert replay.is_exact()

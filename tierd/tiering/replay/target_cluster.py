@@ -126,7 +126,13 @@ class TargetCluster:
         try:
             response.result()
         except KafkaException as error:
-            raise self.explain("connect to the cluster", error.args[0]) from None
+            failure = self.explain("connect to the cluster", error.args[0])
+            if self._connection_error is not None:
+                raise failure from None
+            # librdkafka does not report that a listener has closed the connection.
+            protocol = self.properties.get("security.protocol", "PLAINTEXT")
+            hint = f"check that this is a Kafka listener for security.protocol={protocol}; -X debug=broker has details"
+            raise TargetError(f"{failure}; {hint}", failure.code) from None
         self._connection_error = None
 
     def _call(self, action: str, request: Callable[[], T], final: Collection[int] = ()) -> T:

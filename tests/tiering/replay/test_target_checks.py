@@ -10,7 +10,7 @@ from tierd.storage.format.record_columns import RecordColumns
 from tierd.storage.format.records import Record
 from tierd.tiering.replay import target_policy
 from tierd.tiering.replay.progress import Span
-from tierd.tiering.replay.record_checker import RecordChecker, size_of
+from tierd.tiering.replay.record_checker import RecordChecker, measure
 from tierd.tiering.replay.target_policy import TargetTopic
 
 NOW_MS = FakeClock().now_ms()
@@ -21,7 +21,7 @@ def prepare(settings, record, replayed=()):
     records.append(record)
     target = TargetTopic("copy", "id", 1, settings)
     checker = RecordChecker("t", target, replayed, FakeClock(), lambda _: None, is_compressed=False)
-    return checker.prepare(0, records, size_of(records)), records
+    return checker.prepare(0, records, measure(records)), records
 
 
 @pytest.mark.parametrize(

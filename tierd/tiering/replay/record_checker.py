@@ -8,7 +8,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable
 from enum import StrEnum
 from itertools import chain
-from operator import itemgetter
+from typing import Any, NamedTuple
 
 from tierd.base.clock import Clock
 from tierd.base.errors import StartRefused
@@ -21,7 +21,7 @@ _UNSENDABLE = re.compile("[\0\ud800-\udfff]")
 _NO_TIMESTAMP = -1
 _MIN_RECORD_BYTES = 7
 _MAX_RECORD_OVERHEAD_BYTES = 32
-_MAX_HEADER_OVERHEAD_BYTES = 10
+_MAX_LENGTH_BYTES = 5
 
 
 class Alteration(StrEnum):
@@ -37,15 +37,32 @@ ALTERATIONS = {
 }
 
 
-def size_of(records: RecordColumns) -> int:
-    """Return a lower bound of the uncompressed size in a log."""
-    size_bytes = _total_length(records.keys) + _total_length(records.values) + _MIN_RECORD_BYTES * len(records)
-    if any(records.headers):
-        size_bytes += _total_length(chain.from_iterable(chain.from_iterable(records.headers)))
-    return size_bytes
+class Measurement(NamedTuple):
+    """What the checks need from all records of a slice."""
+
+    size_bytes: int
+    """A lower bound of their uncompressed size in a log."""
+    largest_bytes: int
+    """An upper bound of the size of a batch with only one of them."""
+    header_names: str
+    """Concatenated."""
 
 
-def _total_length(items: Iterable[bytes | str | None]) -> int:
+def measure(records: RecordColumns) -> Measurement:
+    value_lengths = list(map(len, filter(None, records.values)))
+    header_fields: list[Any] = list(chain.from_iterable(chain.from_iterable(filter(None, records.headers))))
+    names = "".join(header_fields[::2])
+    other_bytes = _total_length(records.keys) + _total_length(header_fields[1::2])
+    other_bytes += len(names.encode(errors="surrogatepass"))
+    overhead_bytes = HEADER_BYTES + _MAX_RECORD_OVERHEAD_BYTES + _MAX_LENGTH_BYTES * len(header_fields)
+    return Measurement(
+        sum(value_lengths) + other_bytes + _MIN_RECORD_BYTES * len(records),
+        max(value_lengths, default=0) + other_bytes + overhead_bytes,
+        names,
+    )
+
+
+def _total_length(items: Iterable[bytes | None]) -> int:
     return sum(map(len, filter(None, items)))
 
 
@@ -68,12 +85,13 @@ class RecordChecker:
         for span in replayed:
             self._partition_bytes[span.partition] += span.size_bytes
 
-    def prepare(self, partition: int, records: RecordColumns, size_bytes: int) -> Counter[str]:
+    def prepare(self, partition: int, records: RecordColumns, measured: Measurement) -> Counter[str]:
         """Make the non-empty *records* sendable in place, and count those that change. Raises StartRefused."""
         altered = Counter[str]()
         if 0 in records.timestamps:
             self._replace_timestamps(partition, records, altered)
-        if any(records.headers):
+        names = measured.header_names
+        if "\0" in names or (not names.isascii() and _UNSENDABLE.search(names)):
             self._replace_header_names(partition, records, altered)
         self.check_timestamps(partition, records)
         if self._target.is_compacted and None in records.keys:
@@ -81,9 +99,9 @@ class RecordChecker:
                 f"{self._locate(partition, records, records.keys.index(None))} has no key, which the compacted topic "
                 f"{self._target.name} rejects; set its cleanup.policy=delete"
             )
-        if not self._is_compressed:
+        if not self._is_compressed and measured.largest_bytes > self._target.max_message_bytes:
             self._check_record_sizes(partition, records)
-        self._partition_bytes[partition] += size_bytes
+        self._partition_bytes[partition] += measured.size_bytes
         check_size(self._target, partition, self._partition_bytes[partition])
         return altered
 
@@ -115,8 +133,6 @@ class RecordChecker:
                 self._count(Alteration.ZERO_TIMESTAMP, partition, records, index, altered)
 
     def _replace_header_names(self, partition: int, records: RecordColumns, altered: Counter[str]) -> None:
-        if not _UNSENDABLE.search("".join(map(itemgetter(0), chain.from_iterable(records.headers)))):
-            return
         for index, headers in enumerate(records.headers):
             sendable = tuple((_UNSENDABLE.sub("\ufffd", name), value) for name, value in headers)
             if sendable != headers:
@@ -136,14 +152,6 @@ class RecordChecker:
 
     def _check_record_sizes(self, partition: int, records: RecordColumns) -> None:
         limit_bytes = self._target.max_message_bytes
-        largest_bytes = HEADER_BYTES + _MAX_RECORD_OVERHEAD_BYTES + _longest(records.keys) + _longest(records.values)
-        if any(records.headers):
-            pairs = list(chain.from_iterable(records.headers))
-            name_bytes = 4 * _longest(map(itemgetter(0), pairs))
-            pair_bytes = name_bytes + _longest(map(itemgetter(1), pairs)) + _MAX_HEADER_OVERHEAD_BYTES
-            largest_bytes += max(map(len, records.headers)) * pair_bytes
-        if largest_bytes <= limit_bytes:
-            return
         for index, size_bytes in enumerate(map(_batch_bytes, records.keys, records.values, records.headers)):
             if size_bytes > limit_bytes:
                 raise StartRefused(
@@ -154,10 +162,6 @@ class RecordChecker:
 
     def _locate(self, partition: int, records: RecordColumns, index: int) -> str:
         return f"offset {records.offsets[index]} of {self._topic}-{partition}"
-
-
-def _longest(items: Iterable[bytes | str | None]) -> int:
-    return max(map(len, filter(None, items)), default=0)
 
 
 def _batch_bytes(key: bytes | None, value: bytes | None, headers: Headers) -> int:

@@ -21,7 +21,7 @@ from tierd.tiering.replay.group_offsets import GroupCommitter, GroupResult, Outc
 from tierd.tiering.replay.offset_translation import SourceOffset, Translation, cut_points, select_offsets
 from tierd.tiering.replay.pacing import RateLimit, split
 from tierd.tiering.replay.progress import Progress, ReplayKey, TargetHistory, key_prefix, parse_history
-from tierd.tiering.replay.record_checker import RecordChecker, size_of
+from tierd.tiering.replay.record_checker import RecordChecker, measure
 from tierd.tiering.replay.target_cluster import TargetCluster
 from tierd.tiering.replay.target_policy import TargetTopic
 from tierd.tiering.replay.transactional_writer import TRANSACTION_TIMEOUT_MS, TransactionalWriter
@@ -258,11 +258,11 @@ class Replayer:
         return stops
 
     def _send_block(self, block: RecordBlock, checker: RecordChecker, writer: TransactionalWriter | None) -> None:
-        result, partition, block_bytes = self._result, block.partition, size_of(block.records)
-        max_records = self._rate.slice_records(len(block.records), block_bytes) if writer else len(block.records)
+        result, partition, whole = self._result, block.partition, measure(block.records)
+        max_records = self._rate.slice_records(len(block.records), whole.size_bytes) if writer else len(block.records)
         for records in split(block.records, max_records, self._cuts.get(partition, ())):
-            size_bytes = block_bytes if records is block.records else size_of(records)
-            altered = checker.prepare(partition, records, size_bytes)
+            measured = whole if records is block.records else measure(records)
+            altered, size_bytes = checker.prepare(partition, records, measured), measured.size_bytes
             if writer is not None:
                 if delay_s := self._rate.reserve(len(records), size_bytes):
                     time.sleep(delay_s)

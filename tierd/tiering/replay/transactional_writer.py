@@ -2,10 +2,10 @@
 
 import threading
 from collections import Counter, deque
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
-from itertools import islice
+from itertools import repeat
 from typing import Any
 
 from confluent_kafka import KafkaError, KafkaException, Message, Producer
@@ -82,7 +82,9 @@ class TransactionalWriter:
     def fence(self) -> None:
         """Fence earlier runs, and wait until their last transaction is committed or aborted."""
         try:
-            self._producer.list_topics(self._target.name, self._cluster.timeout_s)  # connects without a retry delay
+            # Without a connection, the coordinator lookup waits 500 ms. The first response closes the bootstrap one.
+            for _ in range(2):
+                self._producer.list_topics(self._target.name, self._cluster.timeout_s)
             self._producer.init_transactions(2 * self._cluster.timeout_s)
         except KafkaException as error:
             with suppress(KafkaException):  # a fatal error is raised again
@@ -173,16 +175,15 @@ class TransactionalWriter:
             self._begun_ms = self._clock.monotonic_ms()
 
     def _produce(self, sent: _Slice, records: RecordColumns) -> None:
-        produce: Any = self._producer.produce
-        topic, partition, count = self._target.name, sent.span.partition, len(records)
-        rows = zip(records.values, records.keys, records.timestamps, records.headers, strict=True)
-        for stop, callback in ((min(1, count - 1), sent.on_first), (max(0, count - 2), None), (1, sent.on_last)):
-            for value, key, time_ms, headers in islice(rows, stop):
-                # Positional arguments are faster to parse. The sixth is an alias of the callback.
-                if headers:
-                    produce(topic, value, key, partition, callback, None, time_ms, list(headers))
-                else:
-                    produce(topic, value, key, partition, callback, None, time_ms)
+        count = len(records)
+        callbacks = [sent.on_first, *repeat(None, count - 2), sent.on_last][-count:]
+        topics, partitions = repeat(self._target.name), repeat(sent.span.partition)
+        # The positional parameters of `produce`, of which the sixth is an alias of the callback.
+        arguments: list[Iterable[Any]]
+        arguments = [topics, records.values, records.keys, partitions, callbacks, repeat(None), records.timestamps]
+        if any(records.headers):
+            arguments.append(map(list, records.headers))
+        deque(map(self._producer.produce, *arguments), maxlen=0)  # a loop without bytecode
 
     def _await_deliveries(self, window_bytes: int) -> None:
         """Wait until at most *window_bytes* are in flight. librdkafka fails a record after the transaction timeout."""

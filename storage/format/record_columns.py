@@ -205,16 +205,29 @@ def _decode_records(data: bytes, at: int, header: BatchHeader, out: RecordColumn
 
 
 def _decode_headers(data: bytes, at: int, end: int) -> tuple[Headers, int]:
-    count, at = varint.decode(data, at, varint.INT_BYTES)
+    if (low := data[at]) < 0x80:
+        at += 1
+        count = _ONE_BYTE[low]
+    else:
+        count, at = varint.decode(data, at, varint.INT_BYTES)
     if not 0 <= count <= end - at:
         raise ValueError
     found: list[tuple[str, bytes | None]] = []
-    for _ in range(count):
-        length, at = (_ONE_BYTE[low], at + 1) if (low := data[at]) < 0x80 else varint.decode(data, at, varint.INT_BYTES)
+    while count:
+        count -= 1
+        if (low := data[at]) < 0x80:
+            at += 1
+            length = _ONE_BYTE[low]
+        else:
+            length, at = varint.decode(data, at, varint.INT_BYTES)
         if length < 0:
             raise ValueError
         name = data[at : (at := at + length)].decode("utf-8", "surrogateescape")
-        length, at = (_ONE_BYTE[low], at + 1) if (low := data[at]) < 0x80 else varint.decode(data, at, varint.INT_BYTES)
+        if (low := data[at]) < 0x80:
+            at += 1
+            length = _ONE_BYTE[low]
+        else:
+            length, at = varint.decode(data, at, varint.INT_BYTES)
         if length < -1:
             raise ValueError
         found.append((name, None if length < 0 else data[at : (at := at + length)]))

@@ -1,5 +1,7 @@
 """The arguments and errors of `tierd.open_archive(...).read`."""
 
+import subprocess
+import sys
 from datetime import UTC, datetime, timedelta
 from random import Random
 
@@ -92,4 +94,42 @@ def test_closing_removes_the_temporary_files_during_a_read(tmp_path, monkeypatch
         records = archive.read("t")
         next(records)
         assert list((tmp_path / "tmp").iterdir())
+    assert not list((tmp_path / "tmp").iterdir())
+
+
+def test_each_read_includes_what_was_archived_since_the_last(tmp_path):
+    log = PartitionBuilder("t")
+    log.data(T0_MS)
+    log.data(T0_MS)
+    upload(tmp_path, log, (0, 1))
+    with tierd.open_archive(f"file:{tmp_path}") as archive:
+        earlier = archive.read("t")
+        upload(tmp_path, log, (1, 2))
+        assert [record.offset for record in archive.read("t")] == [0, 1]
+        assert [record.offset for record in earlier] == [0]
+
+
+def test_closed_archive_is_a_usage_error(archive_with_gap):
+    started, unstarted = archive_with_gap.read("t", on_missing=id), archive_with_gap.read("t")
+    next(started)
+    archive_with_gap.close()
+    for use in (started.__iter__, unstarted.__iter__, archive_with_gap.topics, lambda: archive_with_gap.read("t")):
+        with pytest.raises(UsageError, match="archive is closed"):
+            list(use())
+
+
+def test_unclosed_archive_stays_open_for_its_read_and_is_cleaned_up_at_exit(tmp_path):
+    log = PartitionBuilder("t")
+    log.data(T0_MS, 3)
+    upload(tmp_path / "bucket", log, (0, 3))
+    (tmp_path / "tmp").mkdir()
+    script = f"""
+import gc, os, tempfile, tierd
+tempfile.tempdir = "{tmp_path}/tmp"
+records = tierd.open_archive("file:{tmp_path}/bucket").read("t")
+gc.collect()
+print(next(records).offset, len(os.listdir(tempfile.tempdir)))
+"""
+    result = subprocess.run([sys.executable, "-W", "error", "-c", script], capture_output=True, text=True, check=False)
+    assert (result.returncode, result.stdout, result.stderr) == (0, "0 1\n", "")
     assert not list((tmp_path / "tmp").iterdir())

@@ -1,6 +1,7 @@
 """The Python API for reading an archive without a broker (docs/reading.md). Its entry point is `tierd.open_archive`."""
 
 import os
+import weakref
 from collections.abc import Callable, Generator, Iterable, Mapping
 from contextlib import ExitStack, closing
 from datetime import datetime, timedelta
@@ -56,8 +57,9 @@ class Archive:
 
     def __init__(self, settings: Settings, url: str, *, include_deleted: bool = False) -> None:
         """Use `open_archive` instead."""
-        self._resources = ExitStack()
-        inventory = self._resources.enter_context(open_inventory(settings, url))
+        resources = ExitStack()
+        inventory = resources.enter_context(open_inventory(settings, url))
+        self._finalizer = weakref.finalize(self, resources.close)
         self.reader = ArchiveReader(inventory, include_deleted=include_deleted)
         """The column-oriented reader that the commands use. It is not part of the stable API."""
 
@@ -66,6 +68,7 @@ class Archive:
 
         Raises StartRefused if the bucket has no archive, and RemoteUnavailable.
         """
+        self._check_open()
         return list(self.reader.listing().topics)
 
     def read(
@@ -83,11 +86,11 @@ class Archive:
         max_lateness: timedelta | None = None,
         on_missing: Callable[[MissingRecords], object] | None = None,
     ) -> Generator[Record, None, None]:
-        """Return the selected records, one partition after another, each in offset order. Ranges are half-open.
+        """Scan the topic and return its selected records, one partition after another, each in offset order.
 
-        The call raises UsageError for an unknown topic or an invalid argument. Iteration raises MissingRecordsError at
-        offsets that cannot be read; with *on_missing*, it reports them there and continues. Both raise
-        RemoteUnavailable during an outage.
+        Ranges are half-open. The call raises UsageError for an unknown topic or an invalid argument. Iteration raises
+        MissingRecordsError at offsets that cannot be read; with *on_missing*, it reports them there and continues. Both
+        raise RemoteUnavailable during an outage, and UsageError once the archive is closed.
         """
         if isolation not in ("read_committed", "read_uncommitted"):
             raise UsageError(f"isolation must be read_committed or read_uncommitted, got {isolation!r}")
@@ -102,16 +105,38 @@ class Archive:
             read_committed=isolation == "read_committed",
             max_lateness_ms=None if max_lateness is None else max_lateness // timedelta(milliseconds=1),
         )
-        return _iter_records(topic, self.reader.read(topic, selection), on_missing)
+        self._check_open()
+        self.reader.forget_scan()
+        return self._iter_records(topic, self.reader.read(topic, selection), on_missing)
 
     def close(self) -> None:
-        self._resources.close()
+        self._finalizer()
 
     def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *_: object) -> None:
         self.close()
+
+    def _check_open(self) -> None:
+        if not self._finalizer.alive:
+            raise UsageError("the archive is closed; read its records inside the `with` block")
+
+    def _iter_records(
+        self, topic: str, reader: RecordReader, on_missing: Callable[[MissingRecords], object] | None
+    ) -> Generator[Record, None, None]:
+        """The generator refers to the archive, which therefore stays open even if the caller does not keep it."""
+        self._check_open()
+        with closing(reader.events(skip_missing=True)) as events:
+            for event in events:
+                if not isinstance(event, MissingRecords):
+                    rows = zip(repeat(topic), repeat(event.partition), *event.records.columns, strict=False)
+                    yield from map(Record._make, rows)
+                elif on_missing is None:
+                    raise MissingRecordsError(event)
+                else:
+                    on_missing(event)
+                self._check_open()
 
 
 def open_archive(
@@ -148,17 +173,3 @@ def _to_ms(name: str, time: Time | None) -> int | None:
         return parse_time_ms(time.isoformat() if isinstance(time, datetime) else str(time), SystemClock().now_ms())
     except ValueError as error:
         raise UsageError(f"{name}={time!r}: {error}") from None
-
-
-def _iter_records(
-    topic: str, reader: RecordReader, on_missing: Callable[[MissingRecords], object] | None
-) -> Generator[Record, None, None]:
-    with closing(reader.events(skip_missing=True)) as events:
-        for event in events:
-            if not isinstance(event, MissingRecords):
-                rows = zip(repeat(topic), repeat(event.partition), *event.records.columns, strict=False)
-                yield from map(Record._make, rows)
-            elif on_missing is None:
-                raise MissingRecordsError(event)
-            else:
-                on_missing(event)

@@ -1,8 +1,16 @@
 """Generates partitions of every format, and reads them with the record reader."""
 
+import asyncio
 from contextlib import contextmanager
+from dataclasses import replace
 
+from kit.builders.legacy import write_partition
 from kit.builders.plugin_bucket import EPOCH
+from kit.fakes.clock import FakeClock
+from kit.harnesses.own_tierer import KEYS, REMOTE, SETTINGS, TiererHarness, run_identity
+from tierd.remote.memory_store import MemoryStore
+from tierd.remote.segment.keyring import NO_KEYS
+from tierd.remote.store_factory import Bucket
 from tierd.storage.format.batch import encode_batch
 from tierd.storage.format.batch_header import TRANSACTIONAL
 from tierd.storage.format.records import Record
@@ -27,8 +35,8 @@ def random_record(random, offset, *, disorder_ms=5000, value_bytes=300, header_n
     )
 
 
-def fill_randomly(log, random, batches, **record_options):
-    """Append batches of every codec to a PartitionBuilder, some in transactions, which all end.
+def fill_randomly(log, random, batches, codecs=range(5), **record_options):
+    """Append batches of the *codecs* to a PartitionBuilder, some in transactions, which all end.
 
     Return all data records, those that are not aborted, and the offsets at which batches start.
     """
@@ -51,11 +59,30 @@ def fill_randomly(log, random, batches, **record_options):
             open_offsets.setdefault(producer_id, []).extend(record.offset for record in records)
             fields = {"producer_id": producer_id, "producer_epoch": 0, "base_sequence": 0, "attributes": TRANSACTIONAL}
         starts.append(log.end)
-        log.batches.append(encode_batch(records, codec=random.randrange(5), leader_epoch=EPOCH, **fields))
+        log.batches.append(encode_batch(records, codec=random.choice(codecs), leader_epoch=EPOCH, **fields))
         written += records
     for producer_id in list(open_offsets):
         end_transaction(producer_id)
     return written, [record for record in written if record.offset not in aborted], starts
+
+
+def upload_with_tierer(root, topic_id, segments, *, remote=REMOTE, ring=NO_KEYS):
+    """Return a bucket with *segments* (base offset to bytes) as partition t-0. The last one is active and stays out."""
+    write_partition(root / "source" / "t-0", segments, topic_id)
+
+    async def run():
+        harness = TiererHarness(root, store, clock, remote=remote, ring=ring)
+        try:
+            harness.local.adopt(root / "source" / "t-0", root / "data", replace(SETTINGS, retention_ms=None))
+            await harness.open(run_identity())
+            await harness.copy()
+        finally:
+            await harness.close()
+
+    clock = FakeClock()
+    store = MemoryStore(clock)
+    asyncio.run(run())
+    return Bucket(store, KEYS, "memory:", ring)
 
 
 @contextmanager

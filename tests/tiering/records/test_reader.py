@@ -89,7 +89,7 @@ def test_resuming_after_any_block_gives_the_remaining_records(tmp_path):
 def test_segments_outside_the_range_are_not_downloaded(tmp_path):
     bucket = bucket_of([ordered(60)])
     with open_reader(bucket, tmp_path) as archive:
-        archive.topics()
+        archive.topic("t")
         for filters in (
             {"from_offset": 22, "to_offset": 27},
             {"since_ms": T0_MS + 22_000, "until_ms": T0_MS + 27_000, "max_lateness_ms": 1000},

@@ -1,18 +1,13 @@
 """Uploads record each segment's smallest timestamp, and reads by time use it to skip segments."""
 
-import asyncio
-from dataclasses import replace
-
 import pytest
 
 from kit.builders import legacy
+from kit.builders.plugin_bucket import PartitionBuilder
 from kit.builders.small_partitions import RequestLog
-from kit.fakes.clock import FakeClock
-from kit.harnesses.own_tierer import KEYS, REMOTE, SETTINGS, TiererHarness, run_identity
-from kit.harnesses.records import T0_MS, open_reader, read_all
+from kit.harnesses.own_tierer import KEYS, REMOTE
+from kit.harnesses.records import T0_MS, open_reader, read_all, upload_with_tierer
 from tierd.base.ids import Uuid
-from tierd.remote.memory_store import MemoryStore
-from tierd.remote.store_factory import Bucket
 from tierd.storage.format.batch import encode_batch
 from tierd.storage.format.compression import Codec
 from tierd.storage.format.records import Record
@@ -39,21 +34,7 @@ def upload(root, *, times=(), undated=(), remote=REMOTE):
 
     end = SEGMENTS * RECORDS
     segments = {base: encode(base) + encode(base + RECORDS // 2) for base in range(0, end, RECORDS)}
-    legacy.write_partition(root / "source" / "t-0", segments | {end: b""}, TOPIC_ID)
-
-    async def run():
-        harness = TiererHarness(root, store, clock, remote=remote)
-        try:
-            harness.local.adopt(root / "source" / "t-0", root / "data", replace(SETTINGS, retention_ms=None))
-            await harness.open(run_identity())
-            await harness.copy()
-        finally:
-            await harness.close()
-
-    clock = FakeClock()
-    store = MemoryStore(clock)
-    asyncio.run(run())
-    return Bucket(store, KEYS, "memory:")
+    return upload_with_tierer(root, TOPIC_ID, segments | {end: b""}, remote=remote)
 
 
 def read(bucket, root, start, stop):
@@ -99,3 +80,22 @@ def test_lost_segment_is_reported_only_inside_the_time_range(tmp_path):
     bucket.store.delete([info.key for info in bucket.store.list("") if any(name in info.key for name in lost)])
     assert read(bucket, tmp_path, 53, 70)[:2] == (list(range(53, 70)), [])
     assert read(bucket, tmp_path, 118, 121)[:2] == ([118, 119], [(120, 130, "gap")])
+
+
+def test_lost_segment_with_future_timestamps_is_reported(tmp_path):
+    future_ms = T0_MS + 10**12
+    bucket = upload(tmp_path, times={25: future_ms})
+    bucket.store.delete([info.key for info in bucket.store.list("") if f"/{20:020d}-" in info.key])
+    with open_reader(bucket, tmp_path) as archive:
+        assert read_all(archive, "t", since_ms=future_ms) == ([], [(20, 30, "gap")])
+
+
+def test_segment_with_only_a_marker_does_not_end_a_read_with_a_maximum_lateness(tmp_path):
+    log = PartitionBuilder("t")
+    log.data(T0_MS, producer=(7, 0))
+    log.marker(T0_MS + 10**9, (7, 0))
+    log.data(T0_MS + 1)
+    bucket = upload_with_tierer(tmp_path, TOPIC_ID, {base: log.log(base, base + 1) for base in range(4)})
+    with open_reader(bucket, tmp_path) as archive:
+        records, missing = read_all(archive, "t", until_ms=T0_MS + 1000, max_lateness_ms=0)
+    assert ([record.offset for record in records], missing) == ([0, 2], [])

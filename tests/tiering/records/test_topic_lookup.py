@@ -5,6 +5,7 @@ import pytest
 from kit.builders.plugin_bucket import PartitionBuilder, bucket_of
 from kit.harnesses.records import T0_MS, open_reader, read_all
 from tierd.base.errors import StartRefused, UsageError
+from tierd.tiering.inventory.archive_contents import ArchiveContents
 
 
 def partition(topic, records, append_ms=1, **fields):
@@ -30,7 +31,7 @@ def test_names_agree_with_a_full_scan(tmp_path):
     old, internal = partition("t", 1, append_ms=1), partition("__consumer_offsets", 3)
     bucket = bucket_of([old, partition("t", 2, append_ms=2), internal])
     with open_reader(bucket, tmp_path) as archive:
-        expected = dict(archive.topics())
+        expected = ArchiveContents(archive.inventory).live
     assert expected.keys() == {"t", f"t.{old[0].topic_id}", f"__consumer_offsets.{internal[0].topic_id}"}
     with open_reader(bucket, tmp_path) as archive:
         assert {name: archive.topic(name) for name in expected} == expected

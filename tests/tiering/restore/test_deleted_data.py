@@ -44,6 +44,9 @@ def test_left_out_data_is_limited_to_the_request(built, restore):
     built.delete_topic(built.add(forty_records("t")))
     with pytest.raises(StartRefused, match=r"only deleted topics.*add --include-deleted"):
         restore().plan()
+    for name in ("t", "unknown"):  # the exit code for a bucket without live topics does not depend on --topic
+        with pytest.raises(StartRefused, match="only deleted topics"):
+            restore().plan(name)
     built.add(forty_records("k"), log_start=15)
     built.add(forty_records("whole"))
     left_out = {item.name: [(r.start, r.stop) for r in item.ranges] for item in restore().plan().left_out}

@@ -11,7 +11,7 @@ from typing import Any
 import click
 
 from tierd.base.clock import SystemClock
-from tierd.base.errors import StartRefused, TierdError, UsageError
+from tierd.base.errors import TierdError, UsageError
 from tierd.base.exit_codes import Exit, exit_code_for
 from tierd.base.ids import Uuid
 from tierd.base.offset_ranges import merge_spans
@@ -21,6 +21,7 @@ from tierd.cli.common.control_client import NoStateDirectory, RequestFailed, sen
 from tierd.cli.common.options import READABLE_PATH, json_option, location_options, set_option
 from tierd.cli.common.output import print_json, progress_bar, size
 from tierd.cli.common.parameter_types import PercentType, SizeType
+from tierd.cli.common.stored_remote import add_stored_remote
 from tierd.config.load import CommandLineOptions, load
 from tierd.config.model import Settings
 from tierd.config.state_files import CATALOG, VERIFY
@@ -125,22 +126,11 @@ def _heal(report: VerifyReport, socket: Path) -> None:
 def _load_settings(options: CommandLineOptions) -> Iterator[tuple[Settings, bool]]:
     """Yield the settings and whether a state directory exists. With only --remote, no local file is read."""
     if options.data or options.state or options.config or options.remote is None:
-        settings = _with_stored_remote(load(options))
+        settings = add_stored_remote(load(options))
         yield settings, settings.state_dir.is_dir()
         return
     with TemporaryDirectory(prefix="tierd-") as empty_state:
         yield load(CommandLineOptions(state=Path(empty_state), remote=options.remote, sets=options.sets)), False
-
-
-def _with_stored_remote(settings: Settings) -> Settings:
-    from tierd.daemon.remote_binding import with_stored_remote  # slow to import
-
-    try:
-        return with_stored_remote(settings)
-    except (StartRefused, OSError):
-        if settings.remote.url is None:
-            raise
-        return settings  # a bucket given by URL can be verified even if the registry is unreadable
 
 
 def _local_state(settings: Settings) -> LocalState | None:

@@ -10,11 +10,12 @@ from typing import Any
 import click
 
 from tierd.api import Archive
-from tierd.base.errors import StartRefused, UsageError
+from tierd.base.errors import UsageError
 from tierd.cli.common.allocator import reuse_freed_buffers
 from tierd.cli.common.control_client import NoStateDirectory
 from tierd.cli.common.options import include_deleted_option, location_options, remote_option, set_option
 from tierd.cli.common.parameter_types import DurationType, PartitionListType, TimeType
+from tierd.cli.common.stored_remote import add_stored_remote
 from tierd.config.load import CommandLineOptions, load_for_reading
 from tierd.config.model import Settings
 from tierd.tiering.records.selection import Selection
@@ -108,13 +109,7 @@ def _locate(options: CommandLineOptions) -> tuple[Settings, str]:
     """Return the settings and the bucket URL. A state directory that the options name supplies the defaults."""
     settings = load_for_reading(options)
     if options.data or options.state or options.config:
-        from tierd.daemon.remote_binding import with_stored_remote  # slow to import
-
-        try:
-            settings = with_stored_remote(settings)
-        except (StartRefused, OSError):
-            if settings.remote.url is None:
-                raise
+        settings = add_stored_remote(settings)
     if settings.remote.url is not None:
         return settings, settings.remote.url
     if (options.data or options.state) and not settings.state_dir.is_dir():

@@ -14,7 +14,7 @@ from tierd.config.topic_settings import MAX_PARTITIONS
 from tierd.remote.metadata.archive_id import Archive, check_archive, read_archive
 from tierd.remote.metadata.claims import CLAIM, OwnerClaim
 from tierd.remote.metadata.topic_files import TOPIC, TopicFile
-from tierd.remote.object_keys import HeadKey, Keys, ObjectKind, OwnerKey, TopicFileKey
+from tierd.remote.object_keys import HeadKey, Keys, ObjectKind, OwnerKey, SegmentName, TopicFileKey
 from tierd.remote.status.views import ArchivedPartition, ArchivedTopic, RemotePartition
 from tierd.remote.store import ObjectInfo
 from tierd.remote.store_factory import Bucket
@@ -208,6 +208,11 @@ class BucketInventory:
         """Return the partition's head and its `PartitionInventory.durable_ranges`. Thread-safe."""
         entry = self._partitions.get(part)
         return (None, ()) if entry is None else (entry.inventory.head, entry.inventory.durable_ranges)
+
+    def broken_outer_segments(self, part: PartitionId) -> tuple[SegmentName, ...]:
+        """Return the partition's `PartitionInventory.broken_outer_segments`."""
+        entry = self._partitions.get(part)
+        return () if entry is None else entry.inventory.broken_outer_segments
 
     def is_uploaded_past(self, part: PartitionId, start: int, stop: int) -> bool:
         """Return whether the remote end offset is at or after the end of [start, stop). Thread-safe."""

@@ -59,6 +59,8 @@ class PartitionInventory:
     """The head that was scanned. `PartitionScanner` leaves this field to its caller."""
     is_provisional: bool = False
     """Whether something could not be read, so that the next scan must retry even if the listing is unchanged."""
+    broken_outer_segments: tuple[SegmentName, ...] = ()
+    """The committed segments that cannot be loaded and lie outside the view's offsets, so that no gap shows them."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -111,6 +113,7 @@ class PartitionScanner:
             rearranged,
             () if head is None else _durable_ranges(authoritative, head),
             is_provisional=history.is_provisional or any(found.committed for found in broken),
+            broken_outer_segments=_outer_segments(broken, view, head),
         )
 
     def _pending_gaps(
@@ -248,6 +251,15 @@ class PartitionScanner:
         except (NotFound, CorruptFile) as error:
             log.warning("cannot read a manifest: %s", error)
             return 0
+
+
+def _outer_segments(
+    broken: Sequence[ListedSegment], view: ArchivedPartition, head: Head | None
+) -> tuple[SegmentName, ...]:
+    if head is not None:  # it has the true log start offset, but may lag behind the uploads
+        return tuple(found.name for found in broken if found.committed and found.name.base >= view.log_end)
+    names = (found.name for found in broken if ObjectKind.MANIFEST in found.objects)
+    return tuple(name for name in names if not view.log_start <= name.base < view.log_end)
 
 
 def _open_from(seed: LogSeed) -> int | None:

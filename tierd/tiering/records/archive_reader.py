@@ -7,20 +7,18 @@ from functools import partial
 from types import MappingProxyType
 
 from tierd.base.errors import StartRefused, UsageError
-from tierd.base.ids import PartitionId
 from tierd.base.text import counted
 from tierd.remote.metadata.kafka_topic_settings import read_kafka_topic_settings
-from tierd.remote.object_keys import HeadKey, SegmentName
+from tierd.remote.object_keys import TopicFileKey
 from tierd.remote.status.views import ArchivedTopic
-from tierd.tiering.catalog.remote_segment import RemoteSegment
-from tierd.tiering.catalog.segment_loader import row_from_head
 from tierd.tiering.inventory.archive_contents import ArchiveContents, find_topic
 from tierd.tiering.inventory.bucket_inventory import BucketInventory
 from tierd.tiering.inventory.deleted_records import DeletedRange, describe_deleted_records, describe_deleted_topic
 from tierd.tiering.inventory.topic_names import list_topic_names, stored_names
 from tierd.tiering.records.events import RecordBlock
 from tierd.tiering.records.listing import ArchiveListing, list_topics
-from tierd.tiering.records.plan import PartitionLog, may_match
+from tierd.tiering.records.partition_log import load_partition_log
+from tierd.tiering.records.plan import may_match
 from tierd.tiering.records.reader import RecordReader
 from tierd.tiering.records.selection import Selection
 from tierd.tiering.verify.stoppable_group import stoppable_group
@@ -38,15 +36,15 @@ class ArchiveReader:
         self._names: frozenset[str] | None = None
         """The names to which the last scan was limited."""
 
-    def topics(self) -> Mapping[str, ArchivedTopic]:
-        """Return all topics by name. Raises StartRefused if the bucket has no archive, and RemoteUnavailable."""
-        contents = self._scan(None)
-        if not contents.live:
-            self._require_archive()
-        return contents.readable
+    def forget_scan(self) -> None:
+        """Make the next call scan the bucket again. Planned reads are not affected."""
+        self._contents = None
 
     def topic(self, name: str) -> ArchivedTopic:
-        """Scan only the topics that *name* can refer to. Raises UsageError if there is none, or like `topics`."""
+        """Scan only the topics that *name* can refer to.
+
+        Raises UsageError if there is none, StartRefused if the bucket has no archive, and RemoteUnavailable.
+        """
         contents = self._scan(stored_names(name))
         return self._find(contents, contents.readable, name)
 
@@ -77,9 +75,9 @@ class ArchiveReader:
         if numbers and numbers[-1] >= count:
             partitions = f"{counted(count, 'partition')}, numbered from 0"
             raise UsageError(f"topic {name!r} has no partition {numbers[-1]}: the archive has {partitions}")
-        logs = [self._partition_log(contents, topic, number) for number in numbers]
-        deletions = list(_deletion_notices(contents, topic, selection, resume_at))
-        return RecordReader(self.inventory.bucket, logs, selection, resume_at, deletions)
+        logs = [load_partition_log(contents, topic, number) for number in numbers]
+        notices = [*_corruption_notices(self.inventory), *_deletion_notices(contents, topic, selection, resume_at)]
+        return RecordReader(self.inventory.bucket, logs, selection, resume_at, notices)
 
     def check_resumable(self, name: str, selection: Selection, first_offsets: Mapping[int, int]) -> None:
         """Raise StartRefused if an earlier run has passed deleted records that this reader includes.
@@ -92,7 +90,7 @@ class ArchiveReader:
             if stop <= (selection.from_offset or 0):
                 continue
             passed = replace(selection, partitions=(number,), to_offset=stop, limit=1)
-            reader = RecordReader(self.inventory.bucket, [self._partition_log(contents, topic, number)], passed, {})
+            reader = RecordReader(self.inventory.bucket, [load_partition_log(contents, topic, number)], passed, {})
             for event in reader.events(skip_missing=True):
                 if isinstance(event, RecordBlock) and event.records:
                     offsets = f"the deleted offsets {event.records.offsets[0]} to {stop - 1}"
@@ -125,43 +123,16 @@ class ArchiveReader:
         if not self.inventory.has_owner:
             raise StartRefused(f"{self.inventory.bucket.url} contains no archive; check the URL and its prefix")
 
-    def _partition_log(self, contents: ArchiveContents, topic: ArchivedTopic, number: int) -> PartitionLog:
-        part, found = PartitionId(topic.topic_id, number), contents.partition(topic, number)
-        view = found.view
-        return PartitionLog(
-            topic=topic.name,
-            partition=number,
-            log_start=view.log_start,
-            log_end=view.log_end,
-            # If the last segments are missing, an open transaction must not end the read before their gap.
-            last_stable=view.last_stable if view.readable_to >= view.log_end else view.log_end,
-            rows=found.rows,
-            lost_segments=self._lost_segments(part, view.remote.lost),
-            evidence=found.evidence,
-            corrupt_head=next((key for key in self.inventory.unreadable if self._is_head_of(key, part)), None),
-        )
-
-    def _lost_segments(self, part: PartitionId, lost: tuple[tuple[int, int], ...]) -> list[RemoteSegment]:
-        if not lost or (head := self.inventory.heads.get(part)) is None:
-            return []
-        return [
-            row_from_head(
-                self.inventory.bucket.keys,
-                SegmentName(head.topic, head.topic_id, head.partition, entry.base, entry.segment_id),
-                entry,
-            ).remote
-            for entry in head.read_newest_first()
-            if any(start < entry.next_base and entry.base < stop for start, stop in lost)
-        ]
-
-    def _is_head_of(self, key: str, part: PartitionId) -> bool:
-        parsed = self.inventory.bucket.keys.parse(key)
-        return isinstance(parsed, HeadKey) and PartitionId(parsed.topic_id, parsed.partition) == part
-
 
 def _deleted_namesakes(contents: ArchiveContents, topic: ArchivedTopic) -> list[ArchivedTopic]:
     """Return the recoverable topics that had the name of *topic* before it."""
     return [item for name, item in contents.recoverable.items() if name == f"{topic.name}.{item.topic_id}"]
+
+
+def _corruption_notices(inventory: BucketInventory) -> Iterator[str]:
+    for key in inventory.unreadable:
+        if isinstance(parsed := inventory.bucket.keys.parse(key), TopicFileKey):
+            yield f"{key} is corrupt, so topic {parsed.topic} is read even if it was deleted; run `tierd verify`"
 
 
 def _deletion_notices(

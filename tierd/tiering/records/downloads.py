@@ -12,6 +12,7 @@ from tierd.remote.segment.chunk_decoder import ChunkDecoder
 from tierd.remote.store_factory import Bucket
 from tierd.remote.transfer.task_group import TaskGroup
 from tierd.tiering.inventory.segment_cache import open_segment
+from tierd.tiering.records.batch_splitter import CorruptRange
 from tierd.tiering.records.plan import SegmentRead
 from tierd.tiering.records.segment_indexes import Seek, find_start
 
@@ -52,9 +53,15 @@ class SegmentDownload:
             pending_bytes += self._request(self._opening.result().decoder, range_bytes)
         return pending_bytes
 
-    def next_range(self) -> bytes:
-        """Return the next requested range, or nothing at the end. Raises CorruptFile and the store's errors."""
-        return self._ranges.popleft()[1].result() if self._ranges else b""
+    def next_range(self) -> bytes | CorruptRange | None:
+        """Return the next requested range, or None at the end. Raises the store's errors."""
+        if not self._ranges:
+            return None
+        part, future = self._ranges.popleft()
+        try:
+            return future.result()
+        except CorruptFile as error:
+            return CorruptRange(part.length, error)
 
     def restart_at(self, position: int) -> None:
         self._cancel_ranges()
@@ -72,6 +79,8 @@ class SegmentDownload:
         """Runs in a task. The other methods use the ranges only after it has finished."""
         segment = self._segment
         decoder = None if segment.stored_bytes is None else open_segment(self._bucket, segment).decoder
+        if decoder is not None and decoder.chunks.original_file_bytes != segment.size_bytes:
+            raise CorruptFile(segment.manifest_key, 0, "the manifest does not match the segment's size")
         seek = find_start(self._bucket, self.read, decoder)
         self._requested_to = 0 if seek is None else seek.position
         self._request(decoder, first_bytes)
@@ -121,15 +130,16 @@ class ReadAhead:
         self._fill_window()
         return self._started[0]
 
-    def ranges(self) -> Iterator[bytes]:
-        """Yield the bytes of the current download, which must be open. Raises CorruptFile and the store's errors."""
+    def ranges(self) -> Iterator[bytes | CorruptRange]:
+        """Yield the bytes of the current download, which must be open. Raises the store's errors."""
         while True:
             self._fill_window()
-            if not (data := self._started[0].next_range()):
+            if (piece := self._started[0].next_range()) is None:
                 return
-            self._on_bytes(len(data))
-            yield data
-            grown_bytes = self._window_bytes + 2 * max(len(data), _MIN_COST_BYTES)
+            size_bytes = len(piece) if isinstance(piece, bytes) else piece.length
+            self._on_bytes(size_bytes)
+            yield piece
+            grown_bytes = self._window_bytes + 2 * max(size_bytes, _MIN_COST_BYTES)
             self._window_bytes = min(grown_bytes, self._max_window_bytes)
 
     @property

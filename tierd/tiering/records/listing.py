@@ -8,7 +8,7 @@ from itertools import islice
 from tierd.base.ids import PartitionId, Uuid
 from tierd.base.offset_ranges import Span, merge_spans, uncovered
 from tierd.remote.metadata.kafka_topic_settings import KafkaTopicFile
-from tierd.remote.object_keys import HeadKey, TopicFileKey
+from tierd.remote.object_keys import HeadKey, ObjectKind, TopicFileKey
 from tierd.remote.status.views import ArchivedTopic
 from tierd.remote.transfer.task_group import TaskGroup
 from tierd.tiering.inventory.archive_contents import ArchiveContents
@@ -82,6 +82,12 @@ def list_topics(
     for key in inventory.unreadable:
         if isinstance(parsed := inventory.bucket.keys.parse(key), TopicFileKey | HeadKey):
             unreadable[parsed.topic_id].append(key)
+    manifests = []
+    for topic in topics:
+        for number in range(len(topic.partitions)):
+            for name in inventory.broken_outer_segments(PartitionId(topic.topic_id, number)):
+                manifests.append(inventory.bucket.keys.segment(name, ObjectKind.MANIFEST))
+                unreadable[topic.topic_id].append(manifests[-1])
     in_kafka = {} if kafka is None else {key: item.deleted_ms for key, item in kafka.by_id().items()}
     parts = ((topic, number) for topic in topics for number in range(len(topic.partitions)))
     described = group.imap(lambda part: _describe_partition(contents, *part), parts)
@@ -91,7 +97,7 @@ def list_topics(
         found.append(
             replace(info, kafka_deleted_ms=in_kafka.get(topic.topic_id), unreadable=tuple(unreadable[topic.topic_id]))
         )
-    return ArchiveListing(tuple(found), inventory.unreadable, contents.now_ms)
+    return ArchiveListing(tuple(found), (*inventory.unreadable, *manifests), contents.now_ms)
 
 
 def _describe_topic(contents: ArchiveContents, topic: ArchivedTopic, parts: tuple[PartitionInfo, ...]) -> TopicInfo:

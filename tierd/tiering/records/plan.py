@@ -7,26 +7,8 @@ from tierd.base.offset_ranges import uncovered
 from tierd.storage.log.hidden_timestamps import MAX_AHEAD_MS, SegmentTimes, TimestampCheck, plan_checks
 from tierd.tiering.catalog.remote_segment import RemoteSegment
 from tierd.tiering.catalog.schema import CatalogSegment
+from tierd.tiering.records.partition_log import PartitionLog
 from tierd.tiering.records.selection import Selection
-from tierd.tiering.verify.missing_offsets import LossEvidence
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class PartitionLog:
-    """What the bucket has of a partition, with offsets [log_start, log_end)."""
-
-    topic: str
-    partition: int
-    log_start: int
-    log_end: int
-    last_stable: int
-    rows: Sequence[CatalogSegment]
-    """The readable segments, ascending. Those of different replicas may overlap with identical records."""
-    lost_segments: Sequence[RemoteSegment] = ()
-    """The segments that the head lists, but whose objects are missing."""
-    evidence: LossEvidence
-    corrupt_head: str | None = None
-    """The key of the head if it does not parse. The partition may then extend past `log_end`."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -79,8 +61,8 @@ def _steps(log: PartitionLog, selection: Selection, offset: int, stop: int) -> I
     for row in log.rows:
         segment = row.remote
         if offset < min(segment.base, stop):
-            if selection.since_ms is None or _latest_possible_ms(segment) >= selection.since_ms:
-                yield from _gaps(log, selection, offset, min(segment.base, stop))
+            is_too_old = selection.since_ms is not None and _latest_possible_ms(segment) < selection.since_ms
+            yield from _gaps(log, selection, offset, min(segment.base, stop), is_too_old=is_too_old)
             offset = segment.base
         end = min(segment.next_base, stop)
         if offset >= end:
@@ -89,17 +71,24 @@ def _steps(log: PartitionLog, selection: Selection, offset: int, stop: int) -> I
             yield SegmentRead(row, offset, end, None if segment.base in hiding else selection.since_ms, is_unlikely)
         offset = end
         if horizon_ms is not None:
-            if (segment.smallest_timestamp_ms or -1) >= horizon_ms:
+            # Equal bounds may belong to a segment that has only transaction markers.
+            if horizon_ms <= (segment.smallest_timestamp_ms or -1) < (segment.largest_timestamp_ms or -1):
                 return
             # The largest timestamp may be that of a transaction marker, which says nothing about the records.
             is_unlikely |= (segment.largest_timestamp_ms or -1) >= horizon_ms
     if offset < stop:
-        yield from _gaps(log, selection, offset, stop)
+        yield from _gaps(log, selection, offset, stop, is_too_old=False)
 
 
-def _gaps(log: PartitionLog, selection: Selection, start: int, stop: int) -> Iterator[GapStep]:
-    """Yield the parts of the gap [start, stop) that are not known to be outside the time range."""
-    outside = ((segment.base, segment.next_base) for segment in log.lost_segments if not may_match(segment, selection))
+def _gaps(log: PartitionLog, selection: Selection, start: int, stop: int, *, is_too_old: bool) -> Iterator[GapStep]:
+    """Yield the parts of the gap [start, stop) that are not known to be outside the time range.
+
+    The timestamps of a lost segment decide for its offsets, and *is_too_old* for all others.
+    """
+    lost = [((segment.base, segment.next_base), may_match(segment, selection)) for segment in log.lost_segments]
+    outside = [span for span, is_inside in lost if not is_inside]
+    if is_too_old:
+        outside += uncovered((span for span, _ in lost), start, stop)
     return (GapStep(*span) for span in uncovered(outside, start, stop))
 
 

@@ -9,13 +9,14 @@ from tierd.remote.transfer.priority import Priority
 from tierd.remote.transfer.task_group import TaskGroup
 from tierd.storage.format.record_columns import RecordColumns
 from tierd.tiering.records.downloads import ReadAhead
-from tierd.tiering.records.events import MissingCause, MissingRecords, RecordBlock
-from tierd.tiering.records.plan import GapStep, PartitionLog, PartitionPlan, plan_partition
+from tierd.tiering.records.events import UNREADABLE, MissingCause, MissingRecords, RecordBlock, explain
+from tierd.tiering.records.partition_log import PartitionLog
+from tierd.tiering.records.plan import GapStep, PartitionPlan, plan_partition
 from tierd.tiering.records.segment_reader import Event, SegmentReader
 from tierd.tiering.records.selection import Selection
 from tierd.tiering.records.transactions import TransactionOutcomes
 
-_GAP = "the bucket has no segment for them; `tierd gaps` and `tierd verify` have details"
+_GAP = "the bucket has no intact segment for them; `tierd gaps` and `tierd verify` have details"
 _DELETED = "they were deleted after an earlier run had stopped there; --include-deleted reads what still exists"
 _NOTABLE_BYTES = 256 * 1024 * 1024
 
@@ -29,11 +30,11 @@ class RecordReader:
         logs: Sequence[PartitionLog],
         selection: Selection,
         resume_at: Mapping[int, int],
-        deletion_notices: Sequence[str] = (),
+        topic_notices: Sequence[str] = (),
     ) -> None:
         """*resume_at* has, by partition, the `next_offset` of the last block that an earlier run has processed."""
         self._bucket, self._resume_at = bucket, resume_at
-        self.selection, self._deletion_notices = selection, deletion_notices
+        self.selection, self._topic_notices = selection, topic_notices
         self.plans = [plan_partition(log, selection, resume_at.get(log.partition, 0)) for log in logs]
         self.total_bytes = sum(read.row.remote.size_bytes for plan in self.plans for read in plan.reads)
         """The size of the segments to read."""
@@ -73,10 +74,11 @@ class RecordReader:
             for step in plan.steps:
                 if isinstance(step, GapStep):
                     yield MissingRecords(log.topic, log.partition, step.start, step.stop, MissingCause.GAP, _GAP)
+            yield from _unknown_bounds(log, self.selection)
 
     def notices(self) -> Iterator[str]:
         """Yield messages about what the read leaves out by design, or reads in vain."""
-        yield from self._deletion_notices
+        yield from self._topic_notices
         for plan in self.plans:
             yield from _bound_notices(plan, self.selection)
         if self.selection.until_ms is not None and self.selection.max_lateness_ms is None:
@@ -111,11 +113,35 @@ class RecordReader:
             if reader.is_past_horizon:
                 break
         yield RecordBlock(log.partition, RecordColumns(), plan.stop)
-        if log.corrupt_head is not None and plan.stop != self.selection.to_offset:
-            detail = (
-                f"{log.corrupt_head} is corrupt, so the partition's bounds and gaps are unknown; run `tierd verify`"
-            )
-            yield MissingRecords(log.topic, log.partition, log.log_end, None, MissingCause.CORRUPT, detail)
+        yield from _check_unstable_end(plan, self.selection, transactions)
+        yield from _unknown_bounds(log, self.selection)
+
+
+def _check_unstable_end(
+    plan: PartitionPlan, selection: Selection, transactions: TransactionOutcomes
+) -> Iterator[Event]:
+    """Report the selected offsets after the last stable offset, unless a transaction is known to be open there."""
+    log = plan.log
+    stop = log.log_end if selection.to_offset is None else min(log.log_end, selection.to_offset)
+    if plan.stop < stop:
+        try:
+            transactions.check_last_snapshot()
+        except UNREADABLE as error:
+            yield MissingRecords(log.topic, log.partition, plan.stop, stop, *explain(error))
+            yield RecordBlock(log.partition, RecordColumns(), stop)
+
+
+def _unknown_bounds(log: PartitionLog, selection: Selection) -> Iterator[MissingRecords]:
+    """Report corrupt metadata if selected offsets may lie outside the known bounds of the partition."""
+    is_end_inside = selection.to_offset is not None and selection.to_offset <= log.log_end
+    is_start_inside = (selection.from_offset or 0) >= log.log_start
+    if log.corrupt_head is not None and not (is_start_inside and is_end_inside):
+        detail = f"{log.corrupt_head} is corrupt, so the partition's bounds and gaps are unknown; run `tierd verify`"
+    elif log.corrupt_manifest is not None and not is_end_inside:
+        detail = f"{log.corrupt_manifest} is corrupt, so the end of the partition is unknown; run `tierd verify`"
+    else:
+        return
+    yield MissingRecords(log.topic, log.partition, log.log_end, None, MissingCause.CORRUPT, detail)
 
 
 def _merge_missing(events: Iterator[Event]) -> Iterator[Event]:

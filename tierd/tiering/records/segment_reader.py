@@ -1,6 +1,7 @@
 """Decodes the selected records of one segment, and reports the offsets of it that cannot be read. Blocking."""
 
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
+from functools import cache, cached_property
 
 from tierd.base.errors import CorruptFile, TierdError
 from tierd.base.offset_ranges import merge_spans
@@ -8,11 +9,11 @@ from tierd.config.topic_settings import MIB
 from tierd.remote.store_factory import Bucket
 from tierd.storage.format.batch_header import BatchHeader
 from tierd.storage.format.record_columns import RecordColumns, decode_batch, iter_large_batch
-from tierd.storage.segment.sparse_index import OffsetEntries
 from tierd.tiering.records.batch_splitter import BatchSplitter
 from tierd.tiering.records.downloads import ReadAhead
 from tierd.tiering.records.events import UNREADABLE, MissingCause, MissingRecords, RecordBlock, explain
-from tierd.tiering.records.plan import PartitionLog, SegmentRead
+from tierd.tiering.records.partition_log import PartitionLog
+from tierd.tiering.records.plan import SegmentRead
 from tierd.tiering.records.segment_indexes import Seek, load_sparse_indexes
 from tierd.tiering.records.selection import Selection
 from tierd.tiering.records.transactions import Outcome, SegmentOutcomes, TransactionOutcomes
@@ -20,6 +21,8 @@ from tierd.tiering.records.transactions import Outcome, SegmentOutcomes, Transac
 Event = RecordBlock | MissingRecords
 
 _BLOCK_BYTES = MIB // 2
+_MAX_RETRIES = 2
+"""How often a segment is downloaded again from a corrupt batch on, in case only the response was corrupt."""
 _LOST = "the records were lost before they were archived; `tierd verify --deep` lists all losses"
 _UNKNOWN = (
     "the end marker of their transaction is missing or unreadable, so it may have been aborted; "
@@ -41,7 +44,6 @@ class SegmentReader:
         self._bucket, self._log, self._read, self._selection = bucket, log, read, selection
         self._segment = read.row.remote
         self._transactions = transactions
-        self._outcomes: SegmentOutcomes | None = None
         self._offset = read.start
         """The first offset that is neither decoded nor reported."""
         self._records, self._block_start, self._block_bytes = RecordColumns(), read.start, 0
@@ -49,7 +51,6 @@ class SegmentReader:
         """Set until a batch has confirmed it."""
         self._corruption: CorruptFile | None = None
         """Why the batches from `_offset` up to the next valid one are skipped."""
-        self._is_compacted = False
         self.is_past_horizon = False
 
     def events(self, downloads: ReadAhead) -> Iterator[Event]:
@@ -64,39 +65,44 @@ class SegmentReader:
         yield self._take_block()
 
     def _read_valid_batches(self, downloads: ReadAhead) -> Iterator[Event]:
-        """Read the batches. A corrupt one is downloaded again, and then skipped with the help of the offset index."""
-        download = downloads.advance_to(self._read)
+        """Read the batches. After a corrupt one, continue at the next entry of the offset index."""
+        download, segment = downloads.advance_to(self._read), self._segment
         opened = download.wait_until_open()
-        self._seek, position = opened.seek, 0 if opened.seek is None else opened.seek.position
-        index: OffsetEntries | None = None
-        floor, retried_at, skip_bytes = self._segment.base, None, 1
-        while True:
-            batches = BatchSplitter(self._segment, downloads.ranges(), position, floor)
-            try:
-                yield from self._read_batches(batches)
-                return
-            except CorruptFile as error:
-                failure = error
-            if self._seek is not None:
-                self._seek, position = None, 0
-            elif self._corruption is None and retried_at != batches.position:
-                position = retried_at = batches.position
-                floor = batches.floor
-            else:
-                skip_bytes = 1 if self._corruption is None else 2 * max(skip_bytes, position - (retried_at or 0))
-                self._corruption = self._corruption or failure
-                index = index or load_sparse_indexes(self._bucket, self._segment, opened.decoder)[0]
-                if (entry := index.first_from(batches.position + skip_bytes)) is None:
-                    return
-                position, floor = entry[1], self._segment.base
+        load_index = cache(lambda: load_sparse_indexes(self._bucket, segment, opened.decoder)[0])
+
+        def download_again(position: int, floor: int) -> BatchSplitter:
             download.restart_at(position)
+            return BatchSplitter(segment, downloads.ranges(), position, floor)
+
+        self._seek = opened.seek
+        batches = BatchSplitter(segment, downloads.ranges(), self._seek.position if self._seek else 0, segment.base)
+        retried: set[int] = set()
+        while (error := (yield from self._read_until_corrupt(batches))) is not None:
+            if self._corruption is None and self._seek is not None:  # the indexes may be wrong
+                self._seek, batches = None, download_again(0, segment.base)
+            elif self._corruption is None and batches.position not in retried and len(retried) < _MAX_RETRIES:
+                retried.add(batches.position)
+                batches = download_again(batches.position, batches.floor)
+            else:
+                self._corruption = self._corruption or error
+                if (entry := load_index().first_from(batches.first_intact_position)) is None:
+                    return
+                self._seek = Seek(position=entry[1], offset=entry[0])
+                batches.skip_to(self._seek.position)
+
+    def _read_until_corrupt(self, batches: BatchSplitter) -> Generator[Event, None, CorruptFile | None]:
+        """Return the error at the first corrupt batch, or None if the read is complete."""
+        try:
+            yield from self._read_batches(batches)
+        except CorruptFile as error:
+            return error
+        return None
 
     def _read_batches(self, batches: BatchSplitter) -> Iterator[Event]:
         stop, horizon_ms = self._read.stop, self._selection.horizon_ms
         for data, at, header in batches:
             if self._seek is not None and not self._confirm_seek(self._seek, header, batches):
                 continue
-            self._is_compacted |= header.count <= header.last_offset_delta
             if header.base_offset > self._offset:
                 if self._corruption is None and self._read.row.has_all_records:
                     raise batches.corruption(f"the batch starts at offset {header.base_offset}, not {self._offset}")
@@ -117,17 +123,17 @@ class SegmentReader:
             return False
         if not seek.is_confirmed_by(header):
             raise batches.corruption("the batch contradicts the indexes")
-        self._seek, self._offset = None, min(max(self._offset, header.base_offset), self._read.stop)
+        self._seek = None
+        if self._corruption is None:  # the skipped batches are not selected
+            self._offset = min(max(self._offset, header.base_offset), self._read.stop)
         return True
 
     def _read_batch(self, data: bytes, at: int, header: BatchHeader, batches: BatchSplitter) -> Iterator[Event]:
         end = min(header.next_offset, self._read.stop)
-        try:
-            outcome = self._outcome(header) if self._may_match(header) else Outcome.ABORTED
-        except UNREADABLE as error:
-            yield from self._report_error(end, error)
-            return
-        if outcome is Outcome.UNKNOWN:
+        outcome = self._outcome(header) if self._may_match(header) else Outcome.ABORTED
+        if outcome is Outcome.UNKNOWN and self._outcomes.error is not None:
+            yield from self._report_error(end, self._outcomes.error)
+        elif outcome is Outcome.UNKNOWN:
             yield from self._report(end, MissingCause.TRANSACTION_UNKNOWN, _UNKNOWN)
         elif outcome is Outcome.COMMITTED:
             try:
@@ -156,21 +162,22 @@ class SegmentReader:
     def _outcome(self, header: BatchHeader) -> Outcome:
         if not (header.transactional and self._selection.read_committed):
             return Outcome.COMMITTED
-        if self._outcomes is None:
-            self._outcomes = self._transactions.in_segment(self._segment)
         return self._outcomes.of(header.producer_id, header.base_offset)
+
+    @cached_property
+    def _outcomes(self) -> SegmentOutcomes:
+        try:
+            return self._transactions.in_segment(self._segment)
+        except UNREADABLE as error:
+            return SegmentOutcomes(error=error)
 
     def _skip_to(self, offset: int) -> Iterator[Event]:
         """Advance over offsets without a valid batch, and report those that compaction does not explain."""
         if self._corruption is not None:
             yield from self._report_error(offset, self._corruption)
             return
-        evidence, lost = self._log.evidence, list(self._log.evidence.lost)
-        if self._read.row.has_all_records:
-            lost.append((0, offset))
-        elif evidence.compacted_below is not None and not self._is_compacted:
-            lost.append((evidence.compacted_below, max(evidence.compacted_below, offset)))
-        for start, stop in merge_spans(lost):
+        complete_from = 0 if self._read.row.has_all_records else min(self._log.compacted_below, offset)
+        for start, stop in merge_spans([*self._log.lost, (complete_from, offset)]):
             if max(start, self._offset) < min(stop, offset):
                 self._offset = max(start, self._offset)
                 yield from self._report(min(stop, offset), MissingCause.GAP, _LOST)

@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 from enum import Enum, auto
 from itertools import pairwise
 
+from tierd.base.errors import TierdError
 from tierd.remote.store_factory import Bucket
 from tierd.remote.transfer.task_group import TaskGroup
 from tierd.storage.format.snapshot_file import open_transactions, parse_snapshot
@@ -20,7 +21,7 @@ from tierd.storage.format.txn_index import AbortedEntry
 from tierd.tiering.catalog.remote_segment import RemoteSegment
 from tierd.tiering.inventory.producer_state import read_seed
 from tierd.tiering.records.events import UNREADABLE
-from tierd.tiering.records.plan import PartitionLog
+from tierd.tiering.records.partition_log import PartitionLog
 from tierd.tiering.records.segment_indexes import load_aborted
 
 _INDEXES_AHEAD = 8
@@ -40,8 +41,12 @@ class SegmentOutcomes:
     """By producer id, in marker order."""
     unknown_from: dict[int, int] = field(default_factory=dict)
     """By producer id, the first offset of a transaction whose end marker cannot be read."""
+    error: TierdError | None = None
+    """Set if the segment's own indexes cannot be read, which makes every outcome unknown."""
 
     def of(self, producer_id: int, offset: int) -> Outcome:
+        if self.error is not None:
+            return Outcome.UNKNOWN
         entries = self.aborted.get(producer_id, ())
         at = bisect_left(entries, offset, key=lambda entry: entry.marker_offset)
         if at < len(entries) and entries[at].first_offset <= offset:
@@ -95,6 +100,11 @@ class TransactionOutcomes:
         except UNREADABLE:
             outcomes.unknown_from = self._open_after(segment)
         return outcomes
+
+    def check_last_snapshot(self) -> None:
+        """Raise an UNREADABLE error if the last stable offset may be too low, because an older snapshot supplied it."""
+        if self._segments:
+            self._open_after(self._segments[-1])
 
     def _number_of(self, base: int) -> int:
         """Return the number of segments that start below *base*."""

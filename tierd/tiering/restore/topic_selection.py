@@ -89,13 +89,15 @@ def _find_planned(contents: ArchiveContents, planned: PlannedTopic) -> ArchivedT
 def _check_names(contents: ArchiveContents, request: RestoreRequest, found: Mapping[str, ArchivedTopic]) -> None:
     url = contents.inventory.bucket.url
     unknown = [name for name in (*request.wanted, *request.excluded) if name not in found]
-    if unknown and (found or contents.tombstones):
-        raise UsageError(_explain_missing_topic(contents, unknown[0], found))
-    if not found and contents.recoverable:
-        first = contents.explain_deleted(min(contents.recoverable))
-        raise StartRefused(f"{url} contains only deleted topics, which `tierd ls` lists: {first}")
-    if not found:
-        raise StartRefused(f"{url} contains no topic to restore; check --remote")
+    if found:
+        if unknown:
+            raise UsageError(_explain_missing_topic(contents, unknown[0], found))
+        return
+    explained = filter(None, map(contents.explain_deleted, (*unknown, *sorted(contents.recoverable))))
+    deleted = next(explained, None)
+    if contents.recoverable:
+        raise StartRefused(f"{url} contains only deleted topics, which `tierd ls` lists: {deleted}")
+    raise StartRefused(f"{url} contains no topic to restore; {deleted or 'check --remote'}")
 
 
 def _explain_missing_topic(contents: ArchiveContents, name: str, found: Mapping[str, ArchivedTopic]) -> str:

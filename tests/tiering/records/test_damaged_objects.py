@@ -196,6 +196,7 @@ def test_corrupt_manifest_at_either_end_is_reported(tmp_path, base, expected, ha
         records, missing = read_all(archive, "t")
         assert (len(records), missing) == (30, [expected])
         assert read_all(archive, "t", from_offset=10, to_offset=30)[1] == []
+        assert [(gap.start, gap.stop, gap.cause) for gap in archive.read("t", Selection()).gaps()] == missing
         listing = archive.listing()
     assert listing.topics[0].partitions[0].gaps or listing.unreadable == (key,) == listing.topics[0].unreadable
 

@@ -2,9 +2,10 @@
 
 import json
 import shutil
-from collections.abc import Collection, Iterator
-from contextlib import ExitStack, contextmanager
-from dataclasses import replace
+import time
+from collections.abc import Callable, Collection, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -33,32 +34,48 @@ _CAT_TARGET_MIB = 16
 _CAT_POSITIONS = (0.1, 0.5, 0.9)
 
 
-def measure_commands(testbed: Testbed, rows: Collection[str]) -> Iterator[Comparison]:
-    """Archive one topic, and measure those of `COMMAND_ROWS` that are in *rows*."""
+@dataclass(frozen=True, slots=True)
+class _Baseline:
+    startup_s: float
+    """From the launch of `tierd archive` until it listens."""
+    script_s: float
+
+
+def measure_commands(testbed: Testbed, rows: Collection[str]) -> Iterator[Comparison | Figure]:
+    """Compare those of `COMMAND_ROWS` that are in *rows* with their baseline, and then with its script alone."""
+    figures = []
+    for row, measurement, baseline in _measure_rows(testbed, rows):
+        baseline_s = None if baseline is None else baseline.startup_s + baseline.script_s
+        yield replace(testbed.compare(row, measurement, baseline_s, target=1), memory_target_mib=_MEMORY_TARGET_MIB)
+        if baseline is not None:
+            ratio, details = measurement.seconds / baseline.script_s, f"script {baseline.script_s:.2f} s"
+            figures.append(testbed.figure(row, "ratio to the script alone", ratio, None, details))
+    yield from figures
+
+
+def _measure_rows(testbed: Testbed, rows: Collection[str]) -> Iterator[tuple[str, Measurement, _Baseline | None]]:
     _archive_topic(testbed)
     for file_format in _EXPORT_SCRIPTS:
-        if f"export-{file_format}" in rows:
-            yield _measure_export(testbed, file_format)
+        if (row := f"export-{file_format}") in rows:
+            yield row, *_measure_export(testbed, file_format)
     if "replay-to-kafka" in rows:
         with servers.kafka(testbed.directory / "kafka") as kafka:
             if kafka is None:
                 click.echo("skipping replay-to-kafka: a real Kafka needs Java 17 and Maven", err=True)
             else:
-                yield _measure_replay(testbed, kafka.address)
+                yield "replay-to-kafka", *_measure_replay(testbed, kafka.address)
 
 
 def measure_memory(testbed: Testbed) -> Iterator[Figure]:
     """Compare the peak memory of the commands with that for `FACTOR` times the segments."""
-    small = {result.row: result.measurement.peak_mib for result in measure_commands(testbed, COMMAND_ROWS)}
+    small = {row: measurement.peak_mib for row, measurement, _ in _measure_rows(testbed, COMMAND_ROWS)}
     shape = replace(testbed.scenario.shape, segments=testbed.scenario.shape.segments * FACTOR)
     with open_testbed(replace(testbed.scenario, shape=shape), testbed.options) as large:
-        for result in measure_commands(large, COMMAND_ROWS):
-            before_mib, peak_mib = small[result.row], result.measurement.peak_mib
+        for row, measurement, _ in _measure_rows(large, COMMAND_ROWS):
+            before_mib, peak_mib = small[row], measurement.peak_mib
             details = f"{before_mib:.0f} to {peak_mib:.0f} MiB"
-            yield large.figure("record-memory", f"{result.row}, peak MiB", peak_mib, _MEMORY_TARGET_MIB)
-            yield large.figure(
-                "record-memory", f"{result.row}, growth", peak_mib / before_mib, _MEMORY_GROWTH_TARGET, details
-            )
+            yield large.figure("record-memory", f"{row}, peak MiB", peak_mib, _MEMORY_TARGET_MIB)
+            yield large.figure("record-memory", f"{row}, growth", peak_mib / before_mib, _MEMORY_GROWTH_TARGET, details)
 
 
 def measure_cat(testbed: Testbed) -> Iterator[Figure]:
@@ -83,14 +100,12 @@ def _archive_topic(testbed: Testbed) -> None:
         topics.list_segment_objects(testbed, PREFIX)
 
 
-def _measure_export(testbed: Testbed, file_format: str) -> Comparison:
+def _measure_export(testbed: Testbed, file_format: str) -> tuple[Measurement, _Baseline | None]:
     row, directory = f"export-{file_format}", testbed.directory / "export"
-    baseline_s = expected = None
+    baseline = expected = None
     if testbed.scenario.with_baseline:
         directory.mkdir()
-        with _serve_source(testbed) as source, testbed.measure("baseline", None):
-            baseline_s = testbed.run_client(_EXPORT_SCRIPTS[file_format], source, directory)
-        baseline_s += testbed.measure_launch_s("export")
+        baseline = _run_script(testbed, _EXPORT_SCRIPTS[file_format], directory)
         expected = _summarize_files(directory, file_format)
         shutil.rmtree(directory)
     measurement, output = _run(testbed, row, "export", "--format", file_format, "--to", str(directory))
@@ -98,7 +113,7 @@ def _measure_export(testbed: Testbed, file_format: str) -> Comparison:
     if expected is not None and (found := _summarize_files(directory, file_format)) != expected:
         raise RuntimeError(f"the export has {found}, but the script's has {expected}")
     shutil.rmtree(directory)
-    return _compare(testbed, row, measurement, baseline_s)
+    return measurement, baseline
 
 
 def _summarize_files(directory: Path, file_format: str) -> dict[str, int]:
@@ -125,24 +140,20 @@ def _summarize_parquet(path: Path) -> Iterator[tuple[str, int]]:
         yield "headers", len(pc.list_flatten(batch["headers"]))
 
 
-def _measure_replay(testbed: Testbed, address: str) -> Comparison:
+def _measure_replay(testbed: Testbed, address: str) -> tuple[Measurement, _Baseline | None]:
     """The script runs twice, because its first run warms up Kafka's JVM and transaction coordinator."""
     workload, admin = testbed.workload, AdminClient({"bootstrap.servers": address, "log_level": 3})
-    baseline_s = None
+    baseline = None
     if testbed.scenario.with_baseline:
         for target in ("warm-up", "script"):
-            with _target_topic(admin, testbed, target), _serve_source(testbed) as source, ExitStack() as stack:
-                if target == "script":
-                    stack.enter_context(testbed.measure("baseline", None))
-                baseline_s = testbed.run_client(record_scripts.replay, source, address, target, f"{target}-progress")
-        assert baseline_s is not None
-        baseline_s += testbed.measure_launch_s("replay")
+            with _target_topic(admin, testbed, target):
+                baseline = _run_script(testbed, record_scripts.replay, address, target, f"{target}-progress")
     with _target_topic(admin, testbed, "command"):
         measurement, output = _run(
             testbed, "replay-to-kafka", "replay", "--bootstrap", address, "--to-topic", "command"
         )
     check_equal("replayed records", json.loads(output)["records"], workload.total_records)
-    return _compare(testbed, "replay-to-kafka", measurement, baseline_s)
+    return measurement, baseline
 
 
 @contextmanager
@@ -159,18 +170,17 @@ def _target_topic(admin: AdminClient, testbed: Testbed, name: str) -> Iterator[N
     )
 
 
-@contextmanager
-def _serve_source(testbed: Testbed) -> Iterator[record_scripts.Source]:
+def _run_script(testbed: Testbed, script: Callable[..., float], *arguments: Any) -> _Baseline:
     workload = testbed.workload
-    with testbed.serve_archive(PREFIX) as daemon:
-        yield record_scripts.Source(daemon.address, TOPIC, workload.shape.partitions, workload.total_records)
+    with testbed.measure("baseline", None):
+        launched_s = time.perf_counter()
+        with testbed.serve_archive(PREFIX) as daemon:
+            startup_s = time.perf_counter() - launched_s
+            source = record_scripts.Source(daemon.address, TOPIC, workload.shape.partitions, workload.total_records)
+            return _Baseline(startup_s, testbed.run_client(script, source, *arguments))
 
 
 def _run(testbed: Testbed, row: str, command: str, *arguments: str) -> tuple[Measurement, str]:
     words = [command, TOPIC, "--remote", testbed.store.url(PREFIX), *testbed.set_arguments, "--json", *arguments]
     with testbed.measure(row, None) as measurement:
         return measurement, testbed.run_command(measurement, *words, profile_as=row)
-
-
-def _compare(testbed: Testbed, row: str, measurement: Measurement, baseline_s: float | None) -> Comparison:
-    return replace(testbed.compare(row, measurement, baseline_s, target=1), memory_target_mib=_MEMORY_TARGET_MIB)

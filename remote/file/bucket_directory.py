@@ -5,7 +5,7 @@ import fcntl
 import os
 import secrets
 from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager, suppress
+from contextlib import AbstractContextManager, closing, contextmanager, suppress
 from pathlib import Path
 
 from typing_extensions import Buffer
@@ -88,13 +88,15 @@ class BucketDirectory:
             f"{self.root}: the bucket's directory has disappeared; check that its file system is mounted"
         )
 
-    @contextmanager
-    def locked(self, key: str) -> Iterator[None]:
+    def locked(self, key: str) -> AbstractContextManager[None]:
         """Lock *key* against writers in all threads and processes. Keys with the same hash share a lock."""
+        return self._hold_lock(crc.crc32c(os.fsencode(key)) % _LOCKS)
+
+    @contextmanager
+    def _hold_lock(self, number: int) -> Iterator[None]:
         self.make_folder(self._locks)
         self._has_existed = True
-        name = f"{crc.crc32c(os.fsencode(key)) % _LOCKS:02x}"
-        fd = os.open(self._locks / name, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
+        fd = os.open(self._locks / f"{number:02x}", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
         try:
             fcntl.flock(fd, fcntl.LOCK_EX)
             yield
@@ -117,7 +119,10 @@ class BucketDirectory:
         self.disk.fsync_dir(path.parent)
 
     def new_tmp(self) -> Path:
-        """Return an unused temporary path. The first call deletes old files left by crashed writers."""
+        """Return an unused temporary path. The caller holds a key's lock for as long as the file exists.
+
+        The first call deletes old files left by crashed writers.
+        """
         if not self._swept:
             self._swept = True
             self._sweep_tmp()
@@ -134,6 +139,21 @@ class BucketDirectory:
             with suppress(OSError):  # another process removed it first
                 if folder.stat().st_mtime_ns // 1_000_000 < oldest_ms:
                     self._remove_keyless_upload(folder)
+
+    def remove_abandoned_files(self) -> None:
+        """Durably delete the temporary files of crashed writers, whatever their age. Waits for writes in progress."""
+        if paths := list(self._tmp.glob("*")):
+            for number in range(_LOCKS):
+                with self._hold_lock(number):
+                    pass  # once every lock has been free, no writer uses any of these files
+            for path in paths:
+                self.remove(path)
+        for data in list(self.uploads.glob("*/data")):  # it is created after `info.json`
+            with suppress(FileNotFoundError):
+                self._remove_keyless_upload(data.parent)
+        for folder in (self._tmp, self.uploads):
+            with suppress(FileNotFoundError):
+                self.disk.fsync_dir(folder)
 
     def _remove_keyless_upload(self, upload: Path) -> None:
         """Remove an upload whose `info.json` is missing or empty after a crash. No upload listing shows it."""

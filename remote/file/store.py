@@ -237,6 +237,12 @@ class FileStore:
         with map_os_errors(key):
             multipart.remove_upload(self._folders, upload_id)
 
+    def remove_abandoned_files(self) -> None:
+        """See `BucketDirectory.remove_abandoned_files`."""
+        self._folders.check_there()
+        with map_os_errors(""):
+            self._folders.remove_abandoned_files()
+
     def now_ms(self) -> int | None:
         return self._clock.now_ms()
 

@@ -80,6 +80,8 @@ class HeadFields:
 
     Every write keeps it, and keeps `log_start` at or above it.
     """
+    erased_epoch: int | None = None
+    """In watch mode, Kafka's leader epoch at the erasure. A later one that starts below `erased_to` reuses offsets."""
     erased_all: bool = False
     """Kafka has deleted the erased topic, so the offsets from `erased_to` on, which pins may have, are erased too.
 

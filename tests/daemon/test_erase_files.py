@@ -33,14 +33,16 @@ def test_time_limit_keeps_quarantined_files_that_may_have_later_records(tmp_path
     assert (older.exists(), later.exists(), torn.exists()) == (False, True, True)
 
 
-def test_repeated_erasure_keeps_records_that_were_quarantined_later(tmp_path):
-    erased = [quarantine(tmp_path, f"{20:020}.log", b"x"), quarantine(tmp_path, f"{9:020}.log", b"x", mtime_s=6)]
+@pytest.mark.parametrize("before_ms", [None, 1_000])
+def test_repeated_erasure_keeps_records_that_were_quarantined_later(tmp_path, before_ms):
+    old = batch(t0=100)
+    erased = [quarantine(tmp_path, f"{20:020}.log", old), quarantine(tmp_path, f"{9:020}.log", old, mtime_s=6)]
     kept = [
-        quarantine(tmp_path, f"{10:020}.log", b"x", mtime_s=6),
-        quarantine(tmp_path, f"{0:020}.log", b"x", folder="t-1-0"),
-        quarantine(tmp_path, "head.json", b"x"),
+        quarantine(tmp_path, f"{10:020}.log", old, mtime_s=6),
+        quarantine(tmp_path, f"{0:020}.log", old, folder="t-1-0"),
+        quarantine(tmp_path, "head.json", old),
     ]
-    assert erase(tmp_path, None) == []
+    assert erase(tmp_path, before_ms) == []
     assert [path.exists() for path in (*erased, *kept)] == [False, False, True, True, True]
 
 

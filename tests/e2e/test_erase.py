@@ -8,6 +8,8 @@ import pytest
 
 from kit.checkers.marker_search import MARKER, search_bucket, search_files
 from kit.clients import traffic
+from kit.fault_injection.s3_providers import ErrorResponse, Provider, is_batch_delete, method
+from kit.fault_injection.s3_proxy import s3_fault_proxy
 from kit.harnesses import daemon_ops
 from kit.harnesses.bucket import find_orphans, in_folder, in_s3
 from kit.harnesses.cli import tierd
@@ -61,6 +63,10 @@ def test_erase_leaves_the_marker_nowhere(tmp_path, capsys):
         bucket.put(f"{folder}/{900:020}-{'B' * 21}A.log", MARKER)
         upload = bucket.bucket.store.begin_upload(f"{folder}/{15:020}-{'C' * 21}A.log")
         upload.put_part(1, MARKER, crc32c=crc32c(MARKER))
+        meta = bucket.folder / ".tierd-meta"
+        for leftover in (meta / "tmp/crashed", meta / "uploads/keyless/data"):
+            leftover.parent.mkdir(exist_ok=True)
+            leftover.write_bytes(MARKER)
         (state / "set-aside/cards-0").mkdir(parents=True)
         (state / f"set-aside/cards-0/{0:020}.log.100-200").write_bytes(MARKER)
         (daemon.data / f"cards-0/{10:020}.log.cleaned").write_bytes(MARKER)
@@ -70,11 +76,11 @@ def test_erase_leaves_the_marker_nowhere(tmp_path, capsys):
             found = search_files(host)
             for place in ("-delete/", ".log.deleted", "data.tierd/cache/", "archive-state/cache/", f"{15:020}.log"):
                 assert any(place in str(path) for path in found), place
-            assert len(search_bucket(bucket)) == 6
+            assert len(search_bucket(bucket)) == 8
             refused = tierd(capsys, "erase", "cards", "--yes", *archive.location_args)
             assert (refused.code, "only reads the bucket" in refused.err) == (2, True)
             planned = erase(capsys, daemon, "--dry-run")
-            assert (set(search_files(host)).issuperset(found), len(search_bucket(bucket))) == (True, 6)
+            assert (set(search_files(host)).issuperset(found), len(search_bucket(bucket))) == (True, 8)
 
             result = erase(capsys, daemon, "--yes")
             assert (search_files(daemon.data, state), search_bucket(bucket)) == ([], [])
@@ -87,6 +93,8 @@ def test_erase_leaves_the_marker_nowhere(tmp_path, capsys):
         events = [json.loads(line)["event"] for line in (host / "audit").read_text().splitlines()]
         assert events[-2:] == ["erase", "erase finished"]
         assert (find_orphans(bucket, state), daemon.status()["trouble"]) == ([], None)
+        read = tierd(capsys, "cat", "cards", "--include-deleted", "--remote", bucket.url)
+        assert (read.code, read.out) == (0, "")
         later = produce(daemon, 18, 21, value=b"later")
         daemon_ops.copy(daemon, roll=True)
         assert tierd(capsys, "verify", "--deep", *daemon.location_args).code == 0
@@ -153,3 +161,41 @@ def test_versions_are_purged_and_object_lock_is_reported(tmp_path, capsys, minio
         store.client.put_object_retention(**version, Retention={}, BypassGovernanceRetention=True)
         daemon_ops.until("the daemon completes the erasure", lambda: daemon.status()["trouble"] is None)
         assert (search_bucket(bucket), list(store.list_versions(folder))) == ([], [])
+
+
+@pytest.mark.s3
+@pytest.mark.full
+def test_denied_deletes_are_reported_and_retried(tmp_path, capsys, monkeypatch, minio_server):
+    class DenyingProvider(Provider):
+        is_denying = False
+
+        def on_request(self, request):
+            if self.is_denying and (method(request) == "DELETE" or is_batch_delete(request)):
+                raise ErrorResponse(403, "AccessDenied", "Access Denied")
+            return request
+
+    bucket, provider = in_s3(minio_server, "erase-denied"), DenyingProvider()
+    with (
+        s3_fault_proxy(minio_server.endpoint, provider=provider) as proxy,
+        running(tmp_path / "data", bucket.url, *bucket.via_proxy(proxy.endpoint).set_args, env=bucket.env) as daemon,
+    ):
+        daemon_ops.create(daemon, "cards", retention_ms="-1")
+        produce(daemon, 0, 10)
+        daemon_ops.copy(daemon, roll=True)
+        folder = bucket.glob("cards-*.log")[0].rpartition("/")[0]
+        bucket.bucket.store.begin_upload(f"{folder}/{5:020}-{'C' * 21}A.log")
+        provider.is_denying = True
+        result = erase(capsys, daemon, "--yes", code=1)
+        assert (result["complete"], kinds(result), search_files(tmp_path)) == (False, {"delete_refused"}, [])
+        for name, value in bucket.env.items():
+            monkeypatch.setenv(name, value)
+        location = ("--remote", bucket.url, *bucket.config(tmp_path / "tierd.toml"))
+        read = tierd(capsys, "cat", "cards", "--include-deleted", *location)
+        assert (read.code, read.out) == (0, "")
+        later = produce(daemon, 10, 12, value=b"later")
+        daemon_ops.copy(daemon, roll=True)
+        provider.is_denying = False
+        daemon_ops.until("the daemon completes the erasure", lambda: daemon.status()["trouble"] is None)
+        assert search_bucket(bucket) == []
+        daemon_ops.evict(daemon)
+        daemon_ops.read_back(daemon, "cards", later)

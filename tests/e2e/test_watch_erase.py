@@ -1,6 +1,7 @@
 """`tierd erase` with three tierds next to a real three-broker Kafka."""
 
 import json
+from pathlib import Path
 
 import confluent_kafka
 import pytest
@@ -8,6 +9,7 @@ import pytest
 from kit.checkers.marker_search import MARKER, search_bucket, search_files
 from kit.clients import traffic
 from kit.clients.topic_writer import TopicWriter
+from kit.fault_injection import kill_point
 from kit.harnesses.bucket import in_folder, in_s3
 from kit.harnesses.cli import tierd
 from kit.harnesses.daemon_ops import copy, delete, until
@@ -88,6 +90,7 @@ def test_no_node_uploads_erased_records_again(tmp_path, capsys, monkeypatch, min
         for number in range(PARTITIONS):
             head = fleet.head("cards", topic_id, number)
             assert (head.erased_to, [(entry.base, entry.next_base) for entry in head.entries]) == (10, [(10, 15)])
+            assert head.erased_epoch is not None
             assert fleet.head("cards", deleted_id, number).erased_all
         until("the shared pins are released", lambda: not search_hosts(), timeout_s=WAIT_S)
         assert search_bucket(bucket) == []
@@ -109,6 +112,42 @@ def test_no_node_uploads_erased_records_again(tmp_path, capsys, monkeypatch, min
     with running(tmp_path / "recovered", bucket.url, "--recover", "--take-over", *bucket.set_args) as recovered:
         assert recovered.partition("cards")["log_start"] == 10
         assert {record.value for record in traffic.consume_confluent(recovered.address, "cards", 10, 15)} == {b"later"}
+
+
+@pytest.mark.timeout(900)
+def test_erasure_survives_a_kill_of_the_node_that_received_it(tmp_path, capsys):
+    bucket, armed = in_folder(tmp_path / "bucket"), tmp_path / "kill-point"
+    with watch_fleet.running(tmp_path, bucket, {"tierd.archive.max.age.ms": "1h"}) as fleet:
+
+        def search():
+            return search_files(bucket.folder, *tmp_path.glob("tierd-*.state"), *tmp_path.glob("node-*/*.tierd-pins"))
+
+        daemon = fleet.tierds[1]
+        daemon.kill()
+        daemon.program = "-m", kill_point.MODULE
+        daemon.env |= {kill_point.KILL_POINT_ENV: str(armed), "PYTHONPATH": str(Path(__file__).parents[1])}
+        daemon.start()
+        topic_id = fleet.kafka.create("cards", PARTITIONS)
+        # Only the journal has an erasure that is in no head yet. Any node completes one that is in all heads.
+        for number, (step, after) in enumerate([("bucket.put .*/partitions/cards", False), ("bucket.delete", True)]):
+            produce(fleet, "cards", MARKER)
+            archive_everything(fleet)
+            produce(fleet, "cards", MARKER)
+            victims = (kill_point.BROKER, kill_point.TIERER)
+            kill_point.KillPoint(role=kill_point.TIERER, step=step, nth=1, after=after, victims=victims).arm(armed)
+            assert tierd(capsys, "erase", "cards", "--yes", *daemon.location_args).code != 0
+            assert kill_point.hit_file(armed).exists()
+            daemon.kill()
+            if after:
+                until("the other nodes delete the objects", lambda: not search_bucket(bucket), timeout_s=WAIT_S)
+            produce(fleet, "cards", b"later")
+            daemon.start()
+            until("the journal is empty", lambda: not (daemon.state / "erasures.json").exists(), timeout_s=WAIT_S)
+            archive_everything(fleet)
+            until("no node has the marker", lambda: not search(), timeout_s=WAIT_S)
+            stop = 15 * number + 10
+            for head in (fleet.head("cards", topic_id, partition) for partition in range(PARTITIONS)):
+                assert (head.erased_to, [(e.base, e.next_base) for e in head.entries]) == (stop, [(stop, stop + 5)])
 
 
 @pytest.mark.timeout(900)

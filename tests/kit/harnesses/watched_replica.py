@@ -25,15 +25,17 @@ def fail_uploads(operation, key):
 
 
 class WatchedReplica:
-    def __init__(self, root, max_age_ms=MAX_AGE_MS):
+    def __init__(self, root, max_age_ms=MAX_AGE_MS, node=1):
+        self.node = node
         self.root, self.clock, self.cluster = root, FakeClock(int(time.time() * 1000) - 3_600_000), FakeClusterClient()
         self.store, self.defaults = MemoryStore(self.clock), {"tierd.archive.max.age.ms": str(max_age_ms)}
         self.replica = KafkaReplica(root / "data", self.clock)
         self.report_ends()
 
     def create_harness(self):
+        log_dir = self.root / "data"
         harness = WatchTiererHarness(
-            self.root, self.store, self.root / "data", 1, "127.0.0.1:1", "*", clock=self.clock, defaults=self.defaults
+            self.root, self.store, log_dir, self.node, "127.0.0.1:1", "*", clock=self.clock, defaults=self.defaults
         )
         harness.tierer.pipeline.poller.cluster = self.cluster
         return harness
@@ -92,7 +94,7 @@ class WatchedReplica:
 
     async def recovery_point_ms(self):
         await self.tierer.reporter.write()
-        points = read_node(self.store, self.harness.bucket.keys, 1).recovery_points
+        points = read_node(self.store, self.harness.bucket.keys, self.node).recovery_points
         return next((point.time_ms for point in points if point.topic_id == self.part.topic_id), None)
 
     @property
@@ -111,11 +113,23 @@ class WatchedReplica:
 
     @property
     def pinned_logs(self):
-        return sorted((self.root / "pins-1").rglob("*.log"))
+        return sorted((self.root / f"pins-{self.node}").rglob("*.log"))
 
     @property
     def failures(self):
         return [failure.error for failure in self.tierer.pipeline.unarchived.list_failures()]
+
+
+def create_fleet(root, count):
+    """Return stopped nodes with one replica each, which share a bucket, a cluster and a clock. Node 1 leads."""
+    nodes = [WatchedReplica(root / str(node), node=node) for node in range(1, count + 1)]
+    for node in nodes:
+        node.store, node.cluster, node.clock = nodes[0].store, nodes[0].cluster, nodes[0].clock
+        node.replica.clock = node.clock
+        meta = node.root / "data/meta.properties"
+        meta.write_text(meta.read_text().replace("broker.id=1", f"broker.id={node.node}"))
+    nodes[0].cluster.in_sync = frozenset(node.node for node in nodes)
+    return nodes
 
 
 def with_watched_replica(max_age_ms=MAX_AGE_MS):

@@ -353,3 +353,25 @@ def test_bucket_unmounted_during_a_listing_raises_bucket_missing(tmp_path: Path)
     (tmp_path / "bucket").rename(tmp_path / "away")
     with pytest.raises(BucketMissing):
         list(listed)
+
+
+def test_removal_of_abandoned_files_spares_writes_in_progress(tmp_path: Path) -> None:
+    written, proceed = threading.Event(), threading.Event()
+
+    class StallingDisk(PosixDisk):
+        def fsync_file(self, path: Path) -> None:
+            written.set()
+            assert proceed.wait(60)
+
+    store = open_file_store(tmp_path)
+    parts = store.begin_upload("parts", part_bytes=PART)
+    parts.put_part(1, b"x", crc32c=crc.crc32c(b"x"))
+    with ThreadPoolExecutor() as threads:
+        writing = threads.submit(put, open_file_store(tmp_path, StallingDisk()), "key", b"kept")
+        assert written.wait(60)
+        (crashed := tmp_path / "bucket/.tierd-meta/tmp/crashed").write_bytes(b"x")
+        threading.Timer(0.2, proceed.set).start()
+        store.remove_abandoned_files()
+        writing.result()
+    parts.complete()
+    assert (crashed.exists(), store.get("key"), store.get("parts")) == (False, b"kept", b"x")

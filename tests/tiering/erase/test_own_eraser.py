@@ -47,6 +47,21 @@ def test_upload_in_flight_is_cancelled_and_deleted(tmp_path):
     run_with_tierer(tmp_path, work)
 
 
+def test_unreadable_partition_directory_does_not_prevent_the_erasure(tmp_path):
+    async def work(harness):
+        view = harness.adopt("codec-none-0")
+        await harness.open(run_identity())
+        await harness.copy()
+        await harness.tierer.publish_head(view.id)
+        (view.directory / "leader-epoch-checkpoint").unlink()
+        (view.directory / "leader-epoch-checkpoint").mkdir()
+        eraser, erasure = await record(harness, view)
+        assert ((await eraser.erase(erasure, no_report)).remainders, harness.objects()) == ((), set())
+        assert read_head(harness.store, KEYS, view.name.topic, view.id.topic_id, 0).head.lineage
+
+    run_with_tierer(tmp_path, work)
+
+
 def test_corrupt_head_is_rewritten_with_the_erased_offset(tmp_path):
     async def work(harness):
         view = harness.adopt("codec-none-0")

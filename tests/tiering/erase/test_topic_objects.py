@@ -3,7 +3,7 @@
 from kit.fakes.clock import FakeClock
 from tierd.base.ids import PartitionId, Uuid
 from tierd.remote.crc import crc32c
-from tierd.remote.errors import RequestRefused
+from tierd.remote.errors import AccessRefused, RequestRefused
 from tierd.remote.memory_store import MemoryStore
 from tierd.remote.object_keys import Keys, ObjectKind, SegmentName
 from tierd.remote.store import DeleteOutcome
@@ -50,3 +50,17 @@ def test_versions_that_cannot_be_listed_are_a_failure():
     objects = TopicObjects(create_bucket(Store(FakeClock())), "t")
     assert objects.erase(PART, 1, (), ()) == []
     assert [(remainder.kind, remainder.failed) for remainder in objects.remainders] == [("not_checked", True)]
+
+
+def test_denied_abort_of_an_upload_does_not_keep_the_objects():
+    class Store(MemoryStore):
+        def abort_upload(self, key, upload_id):
+            error = AccessRefused("AccessDenied")
+            error.denied = True
+            raise error
+
+    bucket = create_bucket(Store(FakeClock()))
+    bucket.store.begin_upload(KEYS.segment(SegmentName("t", ID, 0, 5, ID), ObjectKind.LOG))
+    (remainder,) = TopicObjects(bucket, "t").erase(PART, 9, (), ())
+    assert (remainder.kind, remainder.failed, "AccessDenied" in remainder.detail) == ("delete_refused", True, True)
+    assert list(bucket.store.list(KEYS.topic_folder("t", ID))) == []

@@ -1,17 +1,19 @@
-"""Erasures in watch mode, next to one simulated replica."""
+"""Erasures in watch mode, next to simulated replicas."""
 
 import asyncio
+import struct
 import threading
 from itertools import count
 
 import pytest
 
 from kit.checkers.marker_search import MARKER, search_files
-from kit.harnesses.watched_replica import MAX_AGE_MS, WatchedReplica, fail_uploads, with_watched_replica
+from kit.harnesses.watched_replica import MAX_AGE_MS, WatchedReplica, create_fleet, fail_uploads, with_watched_replica
 from kit.servers.archive_daemon import tree
 from tierd.base.errors import RemoteUnavailable
 from tierd.remote.metadata.heads import read_head
-from tierd.tiering.model.erasure import Erasure
+from tierd.tiering.model.erasure import ErasedPartition, Erasure
+from tierd.tiering.watch.unarchived_partitions import GRACE_MS
 from tierd.tiering.watch.watch_eraser import WatchEraser
 
 
@@ -46,7 +48,7 @@ async def apply_observed(watched):
 
 def search(watched):
     objects = [info.key for info in watched.store.list("") if MARKER in watched.store.get(info.key)]
-    return objects + search_files(watched.root / "pins-1", watched.root / "state-1")
+    return objects + search_files(watched.root / f"pins-{watched.node}", watched.root / f"state-{watched.node}")
 
 
 def get_head(watched):
@@ -137,7 +139,7 @@ async def test_pins_of_a_deleted_topic_are_erased_beyond_the_known_end(watched):
     eraser = create_eraser(watched)
     (planned,) = (await eraser.plan("orders", None)).partitions
     assert (planned.stop, planned.erases_all) == (9, True)
-    without_pins = type(planned)(topic_id=planned.topic_id, partition=0, stop=4, erases_all=True)
+    without_pins = ErasedPartition(topic_id=planned.topic_id, partition=0, stop=4, erases_all=True)
     await eraser.record(Erasure(topic="orders", before_ms=None, requested_ms=0, partitions=(without_pins,)))
     watched.store.before = lambda operation, key: None
     await apply_observed(watched)
@@ -156,12 +158,136 @@ async def test_before_keeps_the_pin_that_later_records_need(watched):
     assert (watched.spans, search(watched)) == ([(3, 5)], [])
 
 
+@pytest.mark.parametrize(("first_ms", "spans"), [(5_000, [(0, 9)]), (1_000, [])])
+@with_watched_replica()
+async def test_before_judges_a_pin_by_its_batches_and_not_its_time_index(watched, first_ms, spans):
+    watched.replica.append(timestamp_ms=first_ms)
+    watched.replica.append(8, timestamp_ms=1_000)
+    (watched.replica.directory / f"{0:020}.timeindex").write_bytes(struct.pack(">qi", 1_000, 8))
+    watched.replica.roll()
+    watched.report_ends()
+    await watched.harness.pin()
+    await erase(watched, 2_000)
+    await watched.cycle(MAX_AGE_MS)
+    assert watched.spans == spans
+
+
 @with_watched_replica()
 async def test_unknown_end_offset_is_a_failure(watched):
     await populate(watched)
     watched.cluster.end_offsets.clear()
     assert ("not_checked", True) in await erase(watched)
     assert search(watched) == []
+
+
+@pytest.mark.parametrize(("batch_records", "resumed_at"), [(1, 9), (3, 11)])
+@with_watched_replica()
+async def test_offsets_reused_after_an_unclean_election_are_reported(watched, caplog, batch_records, resumed_at):
+    await populate(watched)
+    await erase(watched)
+    watched.replica.elect(truncate_to=7)
+    watched.replica.append(value=b"later")
+    await watched.commit(MAX_AGE_MS)
+    await watched.restart()
+    (failure,) = watched.failures
+    assert "offsets 7 to 8" in failure
+    assert "offsets 7 to 8" in caplog.text
+    watched.replica.append(3, value=b"later", records=batch_records)
+    await watched.commit(MAX_AGE_MS)
+    await watched.cycle(MAX_AGE_MS)
+    assert (watched.spans, watched.failures) == ([(resumed_at, watched.replica.end)], [])
+    assert (get_head(watched).log_start, get_head(watched).gaps) == (resumed_at, ())
+
+
+@with_watched_replica()
+async def test_election_before_the_erasure_is_not_reported(watched, caplog):
+    await populate(watched)
+    watched.replica.elect()
+    watched.replica.append(value=MARKER)
+    watched.report_ends()
+    await erase(watched)
+    watched.replica.elect()
+    await watched.commit()
+    assert (watched.failures, "reuse" in caplog.text) == ([], False)
+
+
+@with_watched_replica()
+async def test_live_topic_that_was_erased_as_deleted_is_reported(watched):
+    await populate(watched)
+    planned = ErasedPartition(topic_id=watched.part.topic_id, partition=0, stop=9, erases_all=True)
+    await create_eraser(watched).record(Erasure(topic="orders", before_ms=None, requested_ms=0, partitions=(planned,)))
+    await apply_observed(watched)
+    await watched.commit()
+    assert watched.failures == []
+    await watched.cycle(GRACE_MS)
+    (failure,) = watched.failures
+    assert "was erased as a deleted topic" in failure
+
+
+@with_watched_replica()
+async def test_late_upload_of_a_deleted_topic_is_not_readable(watched):
+    await populate(watched)
+    await watched.cycle(MAX_AGE_MS)
+    planned = ErasedPartition(topic_id=watched.part.topic_id, partition=0, stop=4, erases_all=True)
+    await create_eraser(watched).record(Erasure(topic="orders", before_ms=None, requested_ms=0, partitions=(planned,)))
+    assert watched.spans == []
+
+
+@with_watched_replica()
+async def test_archived_records_beyond_the_end_of_a_truncated_log_are_a_failure(watched):
+    await populate(watched)
+    await watched.cycle(MAX_AGE_MS)
+    watched.replica.elect(truncate_to=7)
+    watched.report_ends(leader=2)
+    assert await erase(watched) == {("kafka", False), ("later_segments", True)}
+    await watched.commit()
+    assert (await erase(watched), search(watched)) == ({("kafka", False)}, [])
+
+
+def test_followers_do_not_upload_their_pins_again(tmp_path):
+    """Node 1 leads and erases. Node 2 has not seen the erasure when it fills gaps, and node 3 is stopped meanwhile."""
+
+    async def main():
+        nodes = leader, running, stopped = create_fleet(tmp_path, 3)
+        uploads = []
+
+        def append(value, leader_id):
+            for node in nodes:
+                node.replica.append(4, value=value)
+                node.replica.roll()
+            leader.report_ends(leader=leader_id)
+
+        append(MARKER, 1)
+        for node in nodes:
+            await node.start()
+        append(MARKER, 1)
+        for node in nodes:
+            await node.harness.pin()
+            assert search_files(node.root / f"pins-{node.node}")
+        await stopped.stop()
+        assert await erase(leader) == {("kafka", False)}
+        leader.store.before = lambda operation, key: uploads.append(key) if operation == "put" else None
+        await leader.stop()
+        leader.cluster.leaders[leader.replica.name] = None  # without a leader, each node uploads what only it has
+        await running.harness.pin()
+        await running.tierer.pipeline.gap_filler.run_once()
+        await stopped.start()
+        await leader.start()
+        for node in nodes:
+            await node.cycle(MAX_AGE_MS)
+        assert [key for key in uploads if key.endswith(".log")] == []
+
+        for node in nodes:
+            node.replica.elect()
+        append(b"later", 3)
+        for node in (stopped, *nodes):
+            await node.cycle(MAX_AGE_MS)
+        assert len([key for key in uploads if key.endswith(".log")]) == 1
+        for node in nodes:
+            assert (node.spans, search(node)) == ([(8, 12)], [])
+            await node.stop()
+
+    asyncio.run(main())
 
 
 @pytest.mark.slow

@@ -108,7 +108,9 @@ class EraseCommand:
         else:
             plan = await call_tierer(self._tierer, m.PlanErasure(topic, before_ms, local))
         if not plan.partitions and not (self._local is not None and await self._local.has_files(topic)):
-            raise UsageError(f"tierd has no data of a topic named {topic}; check the name with `tierd status`")
+            raise UsageError(
+                f"tierd has no data of a topic named {topic}; check the name with `tierd ls`, and omit any topic id"
+            )
         return plan if self._local is None else with_local_bytes(plan, local)
 
     async def _complete(self, erasure: Erasure, report: ProgressCallback) -> list[Remainder]:

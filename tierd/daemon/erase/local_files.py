@@ -6,10 +6,8 @@ from contextlib import suppress
 from pathlib import Path
 
 from tierd.base.disk import Disk
-from tierd.base.errors import CorruptFile
 from tierd.base.ids import PartitionId
 from tierd.config.state_files import IMPORT_STAGING, SET_ASIDE
-from tierd.storage.format.batch_header import HEADER_BYTES, parse_header
 from tierd.storage.format.file_names import (
     DirectoryMark,
     Mark,
@@ -18,6 +16,7 @@ from tierd.storage.format.file_names import (
     parse_partition_directory,
     parse_segment_file,
 )
+from tierd.tiering.erase.batch_times import has_only_older_batches
 from tierd.tiering.model.erasure import Erasure, Remainder, RemainderKind
 
 _OFFSET_DIGITS = 20
@@ -73,12 +72,13 @@ def erase_state_files(disk: Disk, state_dir: Path, erasure: Erasure, stops: Mapp
         for path in _list_files(folder):
             if not path.name[:_OFFSET_DIGITS].isdigit():
                 continue  # metadata, such as a record of gaps
+            is_later = path.stat().st_mtime_ns // 1_000_000 > erasure.requested_ms
+            if is_later and int(path.name[:_OFFSET_DIGITS]) >= stops.get(number, 0):
+                continue  # appended after the request
             if erasure.before_ms is None:
-                is_later = path.stat().st_mtime_ns // 1_000_000 > erasure.requested_ms
-                if not is_later or int(path.name[:_OFFSET_DIGITS]) < stops.get(number, 0):
-                    disk.unlink(path)
+                disk.unlink(path)
             elif path.name[_OFFSET_DIGITS:].startswith(Suffix.LOG):
-                if _has_only_older_batches(path, erasure.before_ms):
+                if has_only_older_batches(path, erasure.before_ms):
                     disk.unlink(path)
                 else:
                     detail = "this quarantined file is damaged or has later records, so any older ones in it are kept"
@@ -111,17 +111,3 @@ def _list_files(folder: Path) -> list[Path]:
         return sorted(path for path in folder.iterdir() if path.is_file())
     except FileNotFoundError:
         return []
-
-
-def _has_only_older_batches(path: Path, before_ms: int) -> bool:
-    with path.open("rb") as file:
-        position, size_bytes = 0, os.fstat(file.fileno()).st_size
-        while position < size_bytes:
-            try:
-                header = parse_header(os.pread(file.fileno(), HEADER_BYTES, position))
-            except CorruptFile:
-                return False
-            if not 0 <= header.max_timestamp_ms < before_ms:
-                return False
-            position += header.size_bytes
-    return position == size_bytes

@@ -49,7 +49,7 @@ class OverlapCriteria:
             in_head=in_head,
             faulty=frozenset(faulty),
             prefer_head=is_watch_mode,
-            erased_to=head.erased_to,
+            erased_to=head.erased_end,
         )
 
 

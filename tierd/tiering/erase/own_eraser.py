@@ -120,6 +120,7 @@ class OwnEraser:
         await self._require_claim()
         await context.bucket.transfers.for_each(erasure.partitions, erase)
         await self.purge_cache()
+        await context.blocking(objects.remove_temporary_files)
         await self.publisher.flush()  # an entry that stays in a head is below `erased_to`, so a failure is harmless
         remainders = [remainder for part in sorted(results) for remainder in results[part].remainders]
         return EraseResult((*objects.remainders, *remainders), all(result.is_settled for result in results.values()))

@@ -11,11 +11,14 @@ from tierd.base.text import counted
 from tierd.config.topic_settings import MAX_PARTITIONS
 from tierd.remote.errors import AccessRefused, RequestRefused
 from tierd.remote.features.versioning import VersionedStore, as_versioned_store
+from tierd.remote.file.store import FileStore
 from tierd.remote.metadata.topic_files import read_topic
 from tierd.remote.object_keys import HeadKey, ObjectKind, SegmentName, SegmentObject, TopicFileKey
 from tierd.remote.status.failures import printable
 from tierd.remote.store import DeleteOutcome, UploadInfo
 from tierd.remote.store_factory import Bucket
+from tierd.remote.wrappers.availability import MonitoredStore
+from tierd.remote.wrappers.metering import MeteredStore
 from tierd.tiering.catalog.refused_deletes import BatchRefusal
 from tierd.tiering.gc.old_versions import OldVersions, purge_versions
 from tierd.tiering.model.erasure import Remainder, RemainderKind
@@ -145,6 +148,14 @@ class TopicObjects:
         )
         return [remainder]
 
+    def remove_temporary_files(self) -> None:
+        """In a `file:` bucket, delete what crashed writers have left. Nothing shows which topic such a file is from."""
+        store = self._bucket.store
+        while isinstance(store, MonitoredStore | MeteredStore):
+            store = store.plain
+        if isinstance(store, FileStore):
+            store.remove_abandoned_files()
+
     def describe_unknown(self, part: PartitionId, found: PartitionObjects) -> list[Remainder]:
         """Describe the objects in the partition's folder that tierd did not write, and therefore never deletes."""
         if not found.unknown:
@@ -162,7 +173,7 @@ class TopicObjects:
             return []
         what = counted(segments, "superseded or uncommitted segment")
         detail = f"{what} from offset {stop} on may include older records"
-        return [Remainder(kind=RemainderKind.OUT_OF_ORDER, where=self._folder(part), detail=detail)]
+        return [Remainder(kind=RemainderKind.LATER_SEGMENTS, where=self._folder(part), detail=detail)]
 
     def _folder(self, part: PartitionId) -> str:
         return self._bucket.keys.partition_folder(self._topic, part.topic_id, part.partition)
@@ -172,14 +183,19 @@ class TopicObjects:
 
         A locked version so ends up behind a delete marker, where no reader finds it.
         """
-        store = self._bucket.store
+        store, refused = self._bucket.store, {}
         for upload in found.uploads:
-            store.abort_upload(upload.key, upload.upload_id)
-            self._uploads[self._folder(part)].remove(upload)
+            try:
+                store.abort_upload(upload.key, upload.upload_id)
+                self._uploads[self._folder(part)].remove(upload)
+            except AccessRefused as error:
+                if not error.denied:
+                    raise
+                refused[upload.key] = DeleteOutcome(upload.key, f"cannot abort a multipart upload: {error}")
         keys = [key for key in found.current if key not in skipped]
         outcomes = store.delete([key for key in keys if key.endswith(ObjectKind.MANIFEST)])
         outcomes += store.delete([key for key in keys if not key.endswith(ObjectKind.MANIFEST)])
-        refused = {outcome.key: outcome for outcome in outcomes if outcome.refused is not None}
+        refused |= {outcome.key: outcome for outcome in outcomes if outcome.refused is not None}
         if self._versioned is not None:
             listed = self._list_versions(self._folder(part))  # again, for the new delete markers
             versions = [old for old in listed if old.key in found.names and old.key not in skipped]

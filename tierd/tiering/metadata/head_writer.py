@@ -146,7 +146,10 @@ class HeadWriter:
         ]
         log_start = row.log_start or 0 if row else 0
         view = context.views.get(part)
-        epochs = () if view is None else local_epochs(view)
+        try:
+            epochs = () if view is None else local_epochs(view)
+        except OSError:  # a failed disk must not prevent an erasure; the stored epochs are kept
+            epochs = ()
         topic_row = context.catalog.topic(part.topic_id)
         erased_to = context.catalog.erased.of(part)
         new = Head(
@@ -165,6 +168,7 @@ class HeadWriter:
             pending_deletes=pending_deletes(context.catalog, row),
             compacted_below=compute_compacted_below(old, view, None if topic_row is None else topic_row[0]),
             erased_to=0 if erased_to == ALL_OFFSETS else erased_to,
+            erased_epoch=old.erased_epoch if old else None,
             erased_all=erased_to == ALL_OFFSETS,
             entries=tuple(to_head_entry(segment) for segment in rows),
         )

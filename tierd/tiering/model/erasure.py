@@ -17,7 +17,7 @@ class RemainderKind(StrEnum):
     REFUSED = "delete_refused"
     UNCHECKED = "not_checked"
     STRADDLING = "straddling_segment"
-    OUT_OF_ORDER = "later_segments"
+    LATER_SEGMENTS = "later_segments"
     UNARCHIVED = "not_archived"
     UNKNOWN_OBJECT = "unknown_object"
     LOCAL_FILE = "local_file"
@@ -48,6 +48,8 @@ class ErasedPartition:
     partition: int
     stop: int
     """The offsets below this one are erased."""
+    leader_epoch: int | None = None
+    """In watch mode, the leader epoch in which Kafka reported the end offset."""
     erases_all: bool = False
     """Kafka has deleted the topic, so any later offsets in the pins of other nodes are erased too."""
     strays: tuple[Id, ...] = ()
@@ -137,10 +139,10 @@ def describe_kept(where: str, segments: Iterable[SegmentView], stop: int, before
     if older := _spans(segment for segment in kept if is_older(segment, before_ms)):
         others = f" and {counted(len(older) - 1, 'later range')} up to offset {older[-1][1] - 1}" if older[1:] else ""
         detail = f"{describe_offsets(*older[0])}{others} are older than the time, but follow records that are kept"
-        found.append(Remainder(kind=RemainderKind.OUT_OF_ORDER, where=where, detail=detail))
+        found.append(Remainder(kind=RemainderKind.LATER_SEGMENTS, where=where, detail=detail))
     if first is not None and (end := max(segment.next_base for segment in kept)) > first.next_base:
         detail = f"{describe_offsets(first.next_base, end)} may include older records if timestamps are out of order"
-        found.append(Remainder(kind=RemainderKind.OUT_OF_ORDER, where=where, detail=detail))
+        found.append(Remainder(kind=RemainderKind.LATER_SEGMENTS, where=where, detail=detail))
     return found
 
 

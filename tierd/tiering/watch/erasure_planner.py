@@ -1,7 +1,9 @@
 """Chooses the offsets that `tierd erase` erases in watch mode, also for partitions of other brokers. Blocking."""
 
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
+from pathlib import Path
 
 from tierd.base.ids import NO_ID, PartitionId, TopicPartition, Uuid
 from tierd.remote.metadata.head_pages import HeadEntry
@@ -10,7 +12,9 @@ from tierd.remote.metadata.node_reports import read_nodes
 from tierd.remote.metadata.topic_ids import TopicIdFile, read_topic_ids
 from tierd.remote.status.failures import printable
 from tierd.remote.store_factory import Bucket
+from tierd.storage.format.file_names import log_file
 from tierd.storage.view import SegmentView
+from tierd.tiering.erase.batch_times import has_only_older_batches
 from tierd.tiering.erase.topic_objects import PartitionObjects, TopicObjects, find_partitions
 from tierd.tiering.model.erasure import (
     ErasedPartition,
@@ -20,10 +24,12 @@ from tierd.tiering.model.erasure import (
     describe_kept,
     describe_offsets,
     find_stop,
+    is_older,
 )
 from tierd.tiering.watch.cluster_client import ClusterUnavailable
 from tierd.tiering.watch.deletion_evidence import TopicLookup, is_deleted
 from tierd.tiering.watch.pipeline import WatchPipeline
+from tierd.tiering.watch.replicas import EndOffsets
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,46 +116,61 @@ class ErasurePlanner:
             parts |= {PartitionId(cluster.topic_id, number) for number in range(cluster.partitions)}
         return parts
 
-    def _query_ends(self, cluster: _ClusterState) -> Mapping[PartitionId, int]:
-        """Return the high watermarks of Kafka's current topic."""
+    def _query_ends(self, cluster: _ClusterState) -> Mapping[PartitionId, EndOffsets]:
+        """Return the end offsets of Kafka's current topic."""
         if cluster.topic_id is None:
             return {}
         names = [TopicPartition(self.topic, number) for number in range(cluster.partitions)]
         ends = self.pipeline.poller.cluster.ends(names)
         for name in (name for name in names if name not in ends):
             self._record_unknown_end(str(name), "its leader did not report the end offset")
-        return {PartitionId(cluster.topic_id, name.partition): end.high_watermark for name, end in ends.items()}
+        return {PartitionId(cluster.topic_id, name.partition): end for name, end in ends.items()}
 
     def _record_unknown_end(self, where: str, why: str) -> None:
         detail = f"records that are not archived yet are not erased, and will be archived: {why}; repeat the command"
         self._remainders.append(Remainder(kind=RemainderKind.UNCHECKED, where=where, detail=detail, failed=True))
 
     def _plan_partition(
-        self, part: PartitionId, cluster: _ClusterState, end: int | None, objects: TopicObjects, found: PartitionObjects
+        self,
+        part: PartitionId,
+        cluster: _ClusterState,
+        reported: EndOffsets | None,
+        objects: TopicObjects,
+        found: PartitionObjects,
     ) -> tuple[ErasedPartition, list[Remainder]]:
+        end, epoch = (None, None) if reported is None else (reported.high_watermark, reported.leader_epoch)
+        where = f"{self.topic}-{part.partition}"
+        where += "" if part.topic_id == cluster.topic_id else f" (topic id {part.topic_id})"
         head, pins = self._read_head(part), self.pipeline.pin_manager.pins
         pinned, tail = pins.segments(part), pins.tail(part)
         local = [*(pinned.closed if pinned else ()), *((tail.active,) if tail and tail.active else ())]
         stable = pinned.stable.closed if pinned else ()
         in_head = {entry.segment_id for entry in head.entries} if head else set()
-        erased = ErasedPartition(topic_id=part.topic_id, partition=part.partition, stop=0)
+        erased = ErasedPartition(topic_id=part.topic_id, partition=part.partition, stop=0, leader_epoch=epoch)
         if self.before_ms is None:
             erases_all, bases = self._is_gone(part.topic_id, cluster), [name.base for name in found.names.values()]
             ends = [0] if head is None else [head.copied_to or 0, head.log_start]
-            strays = set()
+            strays, remainders = set(), objects.describe_unknown(part, found)
             if end is None and cluster.may_be_current(part.topic_id):
                 # Archiving must be able to continue there, so only a confirmed batch boundary will do.
                 end = max([*ends, *(segment.next_base for segment in (*stable, *(tail.prefixes if tail else ())))])
             elif end is None:
                 end = max([*ends, *(segment.next_base for segment in local), *(base + 1 for base in bases)])
             else:
-                strays = {name.segment_id for name in found.names.values() if name.base >= end} - in_head
+                strays = {name.segment_id for name in found.names.values() if name.base >= end}
+                if strays & in_head:  # kept, because a deposed leader may have reported the end offset
+                    detail = (
+                        f"the archive has records beyond Kafka's end offset {end}, as after an unclean election; "
+                        "repeat the command once the new leader's tierd has taken over the partition"
+                    )
+                    remainders.append(
+                        Remainder(kind=RemainderKind.LATER_SEGMENTS, where=where, detail=detail, failed=True)
+                    )
+                strays -= in_head
             erased = replace(erased, stop=end, erases_all=erases_all, strays=tuple(sorted(strays)))
-            remainders = objects.describe_unknown(part, found)
         else:
-            where = f"{self.topic}-{part.partition}"
-            where += "" if part.topic_id == cluster.topic_id else f" (topic id {part.topic_id})"
-            stop, remainders = _plan_before(where, head, stable, end, self.before_ms)
+            checked = tuple(_check_age(pinned.directory, s, self.before_ms) for s in stable) if pinned else ()
+            stop, remainders = _plan_before(where, head, checked, end, self.before_ms)
             erased = replace(erased, stop=stop)
             remainders += objects.describe_unlisted(part, found, stop, in_head)
         count, size_bytes = found.measure(lambda name: name.base < erased.stop or name.segment_id in erased.strays)
@@ -205,6 +226,14 @@ def _plan_before(
         detail = f"{describe_offsets(known_to, end)} are not archived yet; any older records among them are kept"
         remainders.append(Remainder(kind=RemainderKind.UNARCHIVED, where=where, detail=detail))
     return stop, remainders
+
+
+def _check_age(directory: Path, segment: SegmentView, before_ms: int) -> SegmentView:
+    """Return the pinned *segment*, which counts as older than *before_ms* only if its batches confirm its index."""
+    with suppress(OSError):  # for example, it was unpinned meanwhile
+        if not is_older(segment, before_ms) or has_only_older_batches(directory / log_file(segment.base), before_ms):
+            return segment
+    return replace(segment, largest_timestamp_ms=before_ms)
 
 
 def _to_view(entry: HeadEntry) -> SegmentView:

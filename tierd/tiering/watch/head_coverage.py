@@ -6,7 +6,7 @@ from dataclasses import replace
 
 from tierd.base.offset_ranges import Span, merge_spans, uncovered
 from tierd.remote.metadata.head_pages import HeadEntry
-from tierd.remote.metadata.heads import Gap, Head
+from tierd.remote.metadata.heads import ALL_OFFSETS, Gap, Head
 from tierd.remote.segment.manifest import EpochStart
 from tierd.tiering.catalog.gap_records import subtract_committed
 from tierd.tiering.inventory.head_summary import HeadSummary
@@ -57,6 +57,23 @@ def divergence_start(head: HeadSummary, epochs: Sequence[EpochStart]) -> int | N
             break
         start = entry.base
     return start
+
+
+def find_reused_erased(head: Head, epochs: Sequence[EpochStart]) -> Span | None:
+    """Return the erased offsets under which a log with these *epochs* stores new records, or None."""
+    if head.erased_all:
+        return head.erased_to, head.erased_end
+    later = [entry.start for entry in epochs if head.erased_epoch is not None and entry.epoch > head.erased_epoch]
+    return (later[0], head.erased_to) if later and later[0] < head.erased_to else None
+
+
+def describe_reused_erased(start: int, stop: int) -> str:
+    if stop == ALL_OFFSETS:
+        return "the topic was erased as a deleted topic, so its records are not archived; create it again in Kafka"
+    return (
+        f"an unclean leader election made Kafka reuse the erased offsets {start} to {stop - 1}, "
+        "so the new records at these offsets are not archived"
+    )
 
 
 def with_lower_log_start(head: Head, start: int) -> Head:

@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 from tierd.base.errors import TierdError
 from tierd.base.ids import PartitionId, Uuid
 from tierd.base.log_output import FailureLogThrottle
+from tierd.base.offset_ranges import Span
 from tierd.config.state_files import CUTS
 from tierd.remote.errors import ClaimLost
 from tierd.remote.segment.manifest import EpochStart
@@ -25,6 +26,7 @@ from tierd.tiering.topic_ids.fingerprints import FingerprintReader
 from tierd.tiering.upload.scheduler import UploadScheduler
 from tierd.tiering.watch.broker_state import BrokerState
 from tierd.tiering.watch.change_feed import Subscription
+from tierd.tiering.watch.head_coverage import describe_reused_erased, find_reused_erased
 from tierd.tiering.watch.high_watermark_history import HighWatermarkHistory
 from tierd.tiering.watch.kafka_checkpoints import read_epochs
 from tierd.tiering.watch.leader_ownership import LeaderOwnership, Term, head_version
@@ -79,6 +81,8 @@ class LeadershipManager:
     spawn: Callable[[Coroutine[Any, Any, None]], None]
     """Starts a background task that ends with the tierer."""
     blockers: dict[PartitionId, Blocker] = field(default_factory=dict)
+    reused_erased: dict[PartitionId, Span] = field(default_factory=dict)
+    """The erased offsets under which Kafka stores new records, for the acquired partitions that have any."""
     _view_builders: dict[PartitionId, UploadViewBuilder] = field(default_factory=dict)
     _log_throttle: FailureLogThrottle = field(default_factory=FailureLogThrottle)
     _lock: asyncio.Lock = field(default_factory=asyncio.Lock)
@@ -321,6 +325,10 @@ class LeadershipManager:
         epochs, result = await context.blocking(load)
         head = result.head
         self.ownership.terms[part] = Term(epoch, tuple(epochs), head_version(head))
+        if head is not None and (reused := find_reused_erased(head, epochs)) is not None:
+            self.reused_erased[part] = reused
+            if not head.erased_all:  # the broker may only be late in deleting its replica
+                log.error(describe_reused_erased(*reused), extra={"partition": str(name)})
         if not result.is_head_corrupt:
             pinned = self.pins.segments(part)
             self.publisher.remember(part, result.stored, pinned.closed[0].base if pinned and pinned.closed else None)
@@ -345,6 +353,7 @@ class LeadershipManager:
         self.ownership.terms.pop(part, None)
         self.context.views.remove(part)
         self._view_builders.pop(part, None)
+        self.reused_erased.pop(part, None)
         self._due_ms.pop(part, None)
         self._slice_again_ms.pop(part, None)
         self.scheduler.forget(part)

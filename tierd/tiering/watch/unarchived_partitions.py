@@ -10,10 +10,12 @@ from typing import NamedTuple
 
 from tierd.base.clock import Clock
 from tierd.base.ids import PartitionId, TopicPartition
+from tierd.remote.metadata.heads import ALL_OFFSETS
 from tierd.remote.status.failures import Failure, Operation
 from tierd.tiering.watch.broker_state import BrokerState
 from tierd.tiering.watch.change_feed import Subscription
 from tierd.tiering.watch.cluster_poller import ClusterPoller
+from tierd.tiering.watch.head_coverage import describe_reused_erased
 from tierd.tiering.watch.leadership import LeadershipManager
 from tierd.tiering.watch.pin_manager import PinManager
 from tierd.tiering.watch.replicas import Replica
@@ -128,6 +130,9 @@ class UnarchivedPartitions:
     def _check_led(self, replica: Replica) -> _Finding | None:
         if (blocker := self.leadership.blockers.get(replica.id)) is not None:
             return _Finding(replica.name, blocker.reason, blocker.is_transient)
+        reused, ends = self.leadership.reused_erased.get(replica.id), self.leadership.ends.get(replica.id)
+        if reused is not None and ends is not None and ends.high_watermark < reused[1]:
+            return _Finding(replica.name, describe_reused_erased(*reused), is_transient=reused[1] == ALL_OFFSETS)
         view = self.leadership.context.views.get(replica.id)
         if view is not None and view.lost:
             offsets = ", ".join(f"{start} to {stop - 1}" for start, stop in view.lost)

@@ -87,6 +87,8 @@ class WatchEraser:
 
         def change(current: Head | None) -> Head:
             head = with_erased_to(current or first, erased.stop, erased_all=erased.erases_all)
+            if head.erased_to > (current or first).erased_to:
+                head = replace(head, erased_epoch=erased.leader_epoch)
             head = replace(head, entries=tuple(entry for entry in head.entries if entry.next_base > head.erased_end))
             if head == current:
                 return head
@@ -191,6 +193,7 @@ class WatchEraser:
             await context.blocking(partial(require_unclaimed, bucket))
             objects = await context.blocking(partial(TopicObjects, bucket, erasure.topic))
             await bucket.transfers.for_each(erasure.partitions, erase)
+            await context.blocking(objects.remove_temporary_files)
         return [*objects.remainders, *(remainder for part in sorted(found) for remainder in found[part])]
 
     async def _drop_local_copies(self, stops: Mapping[PartitionId, int]) -> None:

@@ -134,6 +134,8 @@ def _decode_records(data: bytes, at: int, header: BatchHeader, out: RecordColumn
     """
     base, base_ms, decode = header.base_offset, header.base_timestamp_ms, varint.decode
     offsets, timestamps, keys, values, headers = out.offsets, out.timestamps, out.keys, out.values, out.headers
+    last_raw: bytes | None = None
+    last_headers: Headers = ()
     for _ in range(header.count):
         if (low := data[at]) < 0x80:
             at += 2
@@ -194,8 +196,10 @@ def _decode_records(data: bytes, at: int, header: BatchHeader, out: RecordColumn
             raise ValueError
 
         if data[at]:
-            found, at = _decode_headers(data, at, end)
-            headers.append(found)
+            if (raw := data[at:end]) != last_raw:  # consecutive records often have the same headers
+                last_raw, last_headers = raw, _decode_headers(raw)
+            headers.append(last_headers)
+            at += len(raw)
         else:
             at += 1
             headers.append(())
@@ -204,13 +208,10 @@ def _decode_records(data: bytes, at: int, header: BatchHeader, out: RecordColumn
     return at
 
 
-def _decode_headers(data: bytes, at: int, end: int) -> tuple[Headers, int]:
-    if (low := data[at]) < 0x80:
-        at += 1
-        count = _ONE_BYTE[low]
-    else:
-        count, at = varint.decode(data, at, varint.INT_BYTES)
-    if not 0 <= count <= end - at:
+def _decode_headers(data: bytes) -> Headers:
+    """Decode the rest of a record after its value. Raises IndexError or ValueError."""
+    count, at = (_ONE_BYTE[low], 1) if (low := data[0]) < 0x80 else varint.decode(data, 0, varint.INT_BYTES)
+    if not 0 <= count <= len(data):
         raise ValueError
     found: list[tuple[str, bytes | None]] = []
     while count:
@@ -231,7 +232,9 @@ def _decode_headers(data: bytes, at: int, end: int) -> tuple[Headers, int]:
         if length < -1:
             raise ValueError
         found.append((name, None if length < 0 else data[at : (at := at + length)]))
-    return tuple(found), at
+    if at != len(data):
+        raise ValueError
+    return tuple(found)
 
 
 def _zigzag(number: int) -> int:

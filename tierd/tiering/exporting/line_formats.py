@@ -40,7 +40,8 @@ def format_json_lines(
     """Return one JSON object per record. With UTF8, bytes that are not valid UTF-8 become {"base64": "..."}."""
     keys, values = _json_column(records.keys, encoding), _json_column(records.values, encoding)
     field = _json_base64 if encoding is Encoding.BASE64 else _json_text
-    headers = [_json_headers(pairs, field) if pairs else b"" for pairs in records.headers]
+    distinct = {pairs: _json_headers(pairs, field) for pairs in set(records.headers)}
+    headers = [distinct[pairs] for pairs in records.headers]
     start = b'{"topic":%b,"partition":%d,' % (_json_text(topic.encode()).replace(b"%", b"%%"), partition)
     line = start + b'"offset":%%d,"timestamp":%%d,"key":%b,"value":%b,"headers":[%%b]}\n' % (keys.format, values.format)
     rows = zip(records.offsets, records.timestamps, keys.items, values.items, headers, strict=True)
@@ -100,7 +101,11 @@ def _json_base64(data: bytes | None) -> bytes:
 
 
 def _json_headers(headers: Headers, field: Callable[[bytes | None], bytes]) -> bytes:
-    return b",".join([b'{"key":%b,"value":%b}' % (_json_text(name_bytes(name)), field(data)) for name, data in headers])
+    return b",".join([b'{"key":%b,"value":%b}' % (_json_name(name), field(data)) for name, data in headers])
+
+
+def _json_name(name: str) -> bytes:
+    return encode_basestring(name).encode() if name.isascii() else _json_text(name_bytes(name))
 
 
 def name_bytes(name: str) -> bytes:

@@ -1,8 +1,10 @@
 """`tierd cat` on directory buckets, in this process and with real pipes and terminals."""
 
+import io
 import json
 import os
 import pty
+import stat
 import subprocess
 import sys
 import tty
@@ -79,16 +81,54 @@ def test_control_characters_are_escaped_on_a_terminal(tmp_path, as_json):
     assert (parse_json_lines(text) if as_json else parse_text_lines("t", text))[0].value == value
 
 
-def test_closed_pipe_ends_the_command_quietly(tmp_path):
+@pytest.mark.parametrize("is_terminated", [False, True])
+def test_closed_pipe_or_sigterm_ends_the_command_and_deletes_its_catalog(tmp_path, is_terminated):
     remote, temporary = bucket_with(tmp_path / "bucket", [b"v" * 100_000] * 50), tmp_path / "tmp"
     temporary.mkdir()
     with start_cat(remote, "--json", stdout=subprocess.PIPE, env=os.environ | {"TMPDIR": str(temporary)}) as process:
         assert json.loads(process.stdout.readline())["offset"] == 0
         assert list(temporary.iterdir())
-        process.stdout.close()
-        assert process.stderr.read() == b""
-    assert process.returncode == 0
+        (process.terminate if is_terminated else process.stdout.close)()
+        ended = process.wait(60), process.stderr.read().strip()
     assert not list(temporary.iterdir())
+    assert ended == ((1, b"tierd: interrupted") if is_terminated else (0, b""))
+
+
+def test_interrupted_write_leaves_nothing_that_could_block_the_exit(capsys, monkeypatch, tmp_path):
+    class InterruptedPipe(io.FileIO):
+        def write(self, data):
+            if stat.S_ISFIFO(os.fstat(self.fileno()).st_mode):
+                raise KeyboardInterrupt
+            return super().write(data)
+
+    read_end, write_end = os.pipe()
+    with io.TextIOWrapper(io.BufferedWriter(InterruptedPipe(write_end, "w"))) as pipe:
+        monkeypatch.setattr(sys, "stdout", pipe)
+        assert tierd(capsys, "cat", "t", bucket_with(tmp_path, [b"v"])).code == 1
+        is_redirected = not stat.S_ISFIFO(os.fstat(write_end).st_mode)
+        with open(os.devnull, "w") as null:
+            os.dup2(null.fileno(), write_end)
+    os.close(read_end)
+    assert is_redirected
+
+
+@pytest.mark.parametrize(
+    "daemon_settings",
+    [
+        'mode = "watch"\nwatch.kafka.config = "absent.properties"',
+        'mode = "watch"',
+        'mode = "archive"',
+        'data = ["a", "b"]',
+    ],
+)
+def test_configuration_needs_only_its_bucket_settings(capsys, tmp_path, daemon_settings):
+    bucket_with(tmp_path / "bucket", [b"v"])
+    config = tmp_path / "tierd.toml"
+    config.write_text(f'{daemon_settings}\nremote.url = "file:bucket"\n')
+    result = tierd(capsys, "cat", "t", "-c", config)
+    assert (result.code, result.err, result.out[-2:]) == (0, "", "v\n")
+    for setting in ("remote.s3.sse.mode=customer", "remote.s3.sse.mod=none"):
+        assert tierd(capsys, "cat", "t", "-c", config, "--set", setting).code == 2
 
 
 def test_closed_pipe_is_noticed_while_no_record_matches(capsys, monkeypatch, tmp_path):

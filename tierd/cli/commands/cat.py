@@ -3,7 +3,7 @@
 import os
 import select
 import sys
-from contextlib import closing
+from contextlib import closing, suppress
 
 import click
 
@@ -32,29 +32,30 @@ def cat(archive: Archive, topic: str, selection: Selection, as_json: bool, encod
     for notice in reader.notices():
         print_message("note", notice)
     code, is_terminal = Exit.DONE, sys.stdout.isatty()
-    try:
-        with closing(reader.events(skip_missing=True)) as events:
-            for event in events:
-                if isinstance(event, MissingRecords):
-                    code = Exit.FAILED
-                    print_message("tierd", event)
-                elif not event.records:
-                    if _has_reader_exited():
-                        break
-                elif as_json:
-                    _write(format_json_lines(topic, event.partition, event.records, encoding, for_terminal=is_terminal))
-                else:
-                    _write(format_text_lines(event.partition, event.records, encoding))
-    except BrokenPipeError:
-        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())  # or the flush at exit would fail again
+    with suppress(BrokenPipeError), closing(reader.events(skip_missing=True)) as events:
+        for event in events:
+            if isinstance(event, MissingRecords):
+                code = Exit.FAILED
+                print_message("tierd", event)
+            elif not event.records:
+                if _has_reader_exited():
+                    break
+            elif as_json:
+                _write(format_json_lines(topic, event.partition, event.records, encoding, for_terminal=is_terminal))
+            else:
+                _write(format_text_lines(event.partition, event.records, encoding))
     return code
 
 
 def _write(lines: bytes) -> None:
     rest = memoryview(lines)
-    while rest:  # with PYTHONUNBUFFERED, a write may be partial
-        rest = rest[sys.stdout.buffer.write(rest) :]
-    sys.stdout.buffer.flush()
+    try:
+        while rest:  # with PYTHONUNBUFFERED, a write may be partial
+            rest = rest[sys.stdout.buffer.write(rest) :]
+        sys.stdout.buffer.flush()
+    except (BrokenPipeError, KeyboardInterrupt):
+        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())  # or the flush at exit would fail or block
+        raise
 
 
 def _has_reader_exited() -> bool:

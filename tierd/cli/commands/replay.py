@@ -1,9 +1,7 @@
 """`tierd replay`: produces archived records into a running cluster."""
 
 import re
-import signal
 from collections.abc import Iterator
-from contextlib import contextmanager
 from dataclasses import asdict
 from itertools import groupby
 from math import isnan
@@ -90,7 +88,7 @@ def replay(archive: Archive, /, *, topic: str, selection: Selection, as_json: bo
         raise UsageError("--timeout must be from 1ms to 30m")
     properties = load_properties(values["client_config"], values["properties"], _warn)
     cluster = TargetCluster(",".join(servers), properties, values["timeout_ms"] / 1000, clock)
-    with _interrupt_on_sigterm(), progress_bars() as bars:
+    with progress_bars() as bars:
         task = bars.add_task("checking" if request.dry_run else "replaying", total=None, detail="")
 
         def show(reader: RecordReader, result: ReplayResult) -> None:
@@ -133,16 +131,6 @@ def _build_request(topic: str, selection: Selection, values: dict[str, Any]) -> 
         groups=groups,
         overwrite_offsets=values["overwrite_offsets"],
     )
-
-
-@contextmanager
-def _interrupt_on_sigterm() -> Iterator[None]:
-    """Let the replay end its transaction, which would otherwise block the target's consumers until it times out."""
-    previous = signal.signal(signal.SIGTERM, signal.default_int_handler)
-    try:
-        yield
-    finally:
-        signal.signal(signal.SIGTERM, previous)
 
 
 def _is_relative(time_ms: int | None) -> bool:

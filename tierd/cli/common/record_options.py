@@ -2,8 +2,10 @@
 
 import binascii
 import os
+import signal
 from base64 import b64decode
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from functools import wraps
 from typing import Any
 
@@ -64,7 +66,7 @@ def archive_options(command: Callable[..., int]) -> Callable[..., int]:
     def wrapper(options: CommandLineOptions, include_deleted: bool, **values: Any) -> int:
         settings, url = _locate(options)
         reuse_freed_buffers()
-        with Archive(settings, url, include_deleted=include_deleted) as archive:
+        with _interrupt_on_sigterm(), Archive(settings, url, include_deleted=include_deleted) as archive:
             return command(archive, **values)
 
     return include_deleted_option(remote_option(set_option(location_options(wrapper))))
@@ -92,6 +94,16 @@ def selection_options(command: Callable[..., int]) -> Callable[..., int]:
     for option in reversed(_SELECTION_OPTIONS):
         decorated = option(decorated)
     return decorated
+
+
+@contextmanager
+def _interrupt_on_sigterm() -> Iterator[None]:
+    """Treat SIGTERM like Ctrl-C, so that temporary files are deleted and a replay ends its transaction."""
+    previous = signal.signal(signal.SIGTERM, signal.default_int_handler)
+    try:
+        yield
+    finally:
+        signal.signal(signal.SIGTERM, previous)
 
 
 def _parse_key(text: str | None, encoded: str | None) -> bytes | None:

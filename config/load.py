@@ -64,10 +64,18 @@ def load(options: CommandLineOptions, *, base: Path | None = None, need_data: bo
 
 
 def load_for_reading(options: CommandLineOptions) -> Settings:
-    """Like `load`, for a command that only reads the bucket and therefore needs no data or state directory."""
+    """Like `load`, for a command that only reads the bucket. Use only `remote` and `state_dir` of the result.
+
+    If the bucket's URL is given, the daemon's other settings need not work on this machine.
+    """
     draft = _read_draft(options, Path.cwd())
     if not draft.daemon.keys() & {"data", "state", "watch.kafka.config", "watch.log.dirs"}:
         draft.daemon["state"] = Path("/nonexistent")
+    if "remote.url" in draft.daemon:
+        daemon = SettingsDraft(dict(draft.daemon))
+        apply_mode_defaults(daemon, need_data=False)  # derives the state directory, which may have more settings
+        bucket = {path: value for path, value in draft.daemon.items() if path.startswith("remote.")}
+        draft = SettingsDraft(bucket | {"state": daemon.daemon["state"]}, problems=draft.problems)
     return _validate(draft, need_data=False)
 
 

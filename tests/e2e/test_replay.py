@@ -256,14 +256,40 @@ def test_missing_range_ends_its_partition_until_it_is_repaired(replay, source):
     assert replay.is_exact()
 
 
+def test_later_partitions_do_not_use_up_the_limit_before_a_gap_is_repaired(replay, source):
+    source.fill(3)
+    gap = source.fill(3, upload=False)
+    source.fill(3)
+    source.fill(9, 1)
+    source.commit({"limited": {1: 1}})
+    words = ("--limit", "11", "--groups")
+    first, second = replay(*words, code=1), replay(*words, code=1)
+    assert (first["records"], second["records"], second["groups"][0]["outcome"]) == (3, 0, "incomplete")
+    source.logs[0].upload(source.store, gap)
+    assert replay(*words)["groups"][0]["outcome"] == "set"
+    assert contents(replay.received()) == contents({0: source.records[0], 1: source.records[1][:2]})
+
+
+def test_group_offsets_cover_all_replays_of_the_topic_into_the_target(replay, source, target):
+    source.fill(10)
+    source.fill(4, 1)
+    groups = {"behind": {0: 2, 1: 3}, "ahead": {0: 7, 1: 4}}
+    source.commit(groups)
+    replay("--to-offset", "5")
+    replay("--from-offset", "5", "--append", "--groups")
+    received = replay.received()
+    for group, offsets in groups.items():
+        assert unread(received, target.committed(group, replay.topic)) == unread(source.records, offsets)
+
+
 def test_archive_that_ends_before_the_progress_is_reported(replay, source):
     source.fill(3)
     before = {info.key for info in source.store.list("")}
     source.fill(3)
-    replay()
+    replay("--key", "k0")
     for key in {info.key for info in source.store.list("")} - before:
         (source.folder / key).unlink()
-    assert replay()["records"] == 0
+    assert replay("--key", "k0")["records"] == 0
     assert "an earlier run reached offset 6" in replay.err
 
 

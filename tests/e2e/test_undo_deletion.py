@@ -92,6 +92,10 @@ def test_deletions_are_named_and_undone(tmp_path, capsys):
         assert (run().code, run("--include-deleted").code) == (0, 4)
         assert sum(len(path.read_bytes().splitlines()) for path in tmp_path.glob("files/part-*")) == 10
         daemon_ops.read_back(daemon, "copy", sent["k"])
+        run = partial(tierd, capsys, "replay", "--remote", url, "--bootstrap", daemon.address)
+        assert [run("k", "--to-topic", "part", *words).code for words in ((), ("--include-deleted",))] == [0, 4]
+        assert run("t", "--to-topic", "undeleted", "--include-deleted", "--groups").code == 0
+        assert traffic.committed_confluent(daemon.address, "undeleted", "g") == 10
 
         daemon_ops.create(daemon, "t")
         daemon_ops.until("the new topic file", lambda: f"t.{t.topic_id}" in listed())

@@ -173,11 +173,14 @@ def test_skipped_range_is_reported_by_every_later_run(setup):
     assert setup.offsets() == [*range(10), *range(20, 40)]
 
 
-def test_missing_range_is_still_reported_after_the_limit_is_reached(setup):
+def test_later_partitions_do_not_use_up_the_limit_before_a_gap_is_filled(setup):
     setup.upload((0, 10), (20, 30))
     upload(setup.bucket, replace(setup.log, partition=1), (0, 10))
     for _ in range(2):
         assert ranges(setup.summary("--limit=15", code=1)) == [(0, 10, 20, False)]
+    setup.upload((10, 20))
+    assert setup.summary("--limit=15")["complete"]
+    assert (setup.offsets(), setup.offsets(1)) == (list(range(15)), [])
 
 
 def test_records_that_expired_between_runs_are_missing(setup):

@@ -69,6 +69,22 @@ def test_run_that_left_out_deleted_records_is_not_resumed_with_them(built, tmp_p
             archive.check_resumable("t", Selection(), {0: 25})
 
 
+@pytest.mark.parametrize(
+    ("begun_at", "log_start", "position", "expected"),
+    [
+        (20, 20, 0, []),
+        (20, 30, 0, [(20, 30, "deleted")]),
+        (20, 20, 5, [(5, 20, "deleted")]),
+        (None, 20, 0, [(0, 20, "deleted")]),
+    ],
+)
+def test_resumed_read_does_not_miss_offsets_from_before_archiving_began(
+    built, read, begun_at, log_start, position, expected
+):
+    built.add(forty_records(), [(20, 30), (30, 40)], node=1, begun_at=begun_at, log_start=log_start)
+    assert read(include_deleted=False, resume_at={0: position}) == ([*range(log_start, 40)], expected)
+
+
 def test_many_partitions_share_one_notice(built, notices):
     topic_id = forty_records().topic_id
     for number in range(5):

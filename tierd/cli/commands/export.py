@@ -69,7 +69,7 @@ def export(
     archive.reader.read(topic, selection)  # an invalid selection must not create the directory
     with open_export_directory(PosixDisk(), to, job, dry_run=dry_run) as directory:
         reader = plan_remaining(archive.reader, directory, selection)
-        for notice in (*_resume_notices(directory, job, reader), *reader.notices()):
+        for notice in (*_resume_notices(directory, job), *reader.notices()):
             print_message("note", notice)
         is_resumed, files_before = directory.is_resumed, len(directory.committed.files)
         if not dry_run:
@@ -132,7 +132,7 @@ def _option_text(value: object) -> str | None:
     return None if value is None else value.text if isinstance(value, GivenTime) else str(value)
 
 
-def _resume_notices(directory: ExportDirectory, requested: ExportJob, reader: RecordReader) -> Iterator[str]:
+def _resume_notices(directory: ExportDirectory, requested: ExportJob) -> Iterator[str]:
     stored = directory.job
     for name, first_ms, now_ms in (
         ("--since", stored.since_ms, requested.since_ms),
@@ -140,13 +140,6 @@ def _resume_notices(directory: ExportDirectory, requested: ExportJob, reader: Re
     ):
         if first_ms is not None and first_ms != now_ms:
             yield f"{name} {stored.options[name]} means {format_utc(first_ms)}, as in the first run"
-    for plan in reader.plans:
-        log, position = plan.log, directory.committed.positions.get(plan.log.partition)
-        if position is not None and position.next_offset > max(log.log_end, reader.selection.from_offset or 0):
-            yield (
-                f"{log.topic}-{log.partition}: the archive now ends before offset {log.log_end}, but an earlier run "
-                f"reached offset {position.next_offset}; records that replace those offsets are not exported"
-            )
 
 
 def _run(exporter: Exporter, reader: RecordReader, topic: str, *, skip_missing: bool) -> None:

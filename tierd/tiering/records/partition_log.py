@@ -24,6 +24,8 @@ class PartitionLog:
     log_start: int
     log_end: int
     last_stable: int
+    archived_from: int
+    """The offset at which watch mode began to archive the partition, or 0 if that is not recorded."""
     rows: Sequence[CatalogSegment]
     """The readable segments, ascending. Those of different replicas may overlap with identical records."""
     lost_segments: Sequence[RemoteSegment]
@@ -52,6 +54,7 @@ def load_partition_log(contents: ArchiveContents, topic: ArchivedTopic, number: 
         log_end=log_end,
         # If the last segments are missing, an open transaction must not end the read before their gap.
         last_stable=view.last_stable if view.readable_to >= log_end else log_end,
+        archived_from=0 if head is None else head.begun_at or 0,
         rows=found.rows,
         lost_segments=_find_lost_segments(inventory, part, view.remote.lost),
         lost=evidence.lost,

@@ -43,8 +43,9 @@ class RecordReader:
     def events(self, *, skip_missing: bool = False) -> Generator[Event, None, None]:
         """Yield the records and the missing ranges, in order. Close the generator to stop early.
 
-        A missing range ends its partition unless *skip_missing* is set, so that a later run can resume there. The last
-        block of a complete partition has the end of the plan as its `next_offset`. Raises RemoteUnavailable.
+        A missing range ends its partition unless *skip_missing* is set, so that a later run can resume there. With a
+        limit it ends the read, because later partitions would use up the limit. The last block of a complete partition
+        has the end of the plan as its `next_offset`. Raises RemoteUnavailable.
         """
         remaining = self.selection.limit
         if remaining == 0:
@@ -63,6 +64,8 @@ class RecordReader:
                         remaining -= len(event.records)
                     yield event
                     if isinstance(event, MissingRecords) and not skip_missing:
+                        if remaining is not None:
+                            return
                         break
         finally:
             group.shutdown(wait=False, cancel_futures=True)
@@ -80,7 +83,7 @@ class RecordReader:
         """Yield messages about what the read leaves out by design, or reads in vain."""
         yield from self._topic_notices
         for plan in self.plans:
-            yield from _bound_notices(plan, self.selection)
+            yield from _bound_notices(plan, self.selection, self._resume_at.get(plan.log.partition, 0))
         if self.selection.until_ms is not None and self.selection.max_lateness_ms is None:
             segments = [size for plan in self.plans for size in _unbounded_sizes(plan, self.selection.until_ms)]
             if sum(segments) >= _NOTABLE_BYTES:
@@ -96,6 +99,8 @@ class RecordReader:
         log = plan.log
         if (resumed := self._resume_at.get(log.partition)) is not None:
             stop = log.log_start if self.selection.to_offset is None else min(log.log_start, self.selection.to_offset)
+            if resumed == (self.selection.from_offset or 0):  # the earlier run may have preceded the first upload
+                resumed = max(resumed, log.archived_from)
             if resumed < stop:
                 yield MissingRecords(log.topic, log.partition, resumed, stop, MissingCause.DELETED, _DELETED)
         transactions = TransactionOutcomes(self._bucket, group, log)
@@ -165,9 +170,14 @@ def _merge_missing(events: Iterator[Event]) -> Iterator[Event]:
     yield from filter(None, (pending, empty))
 
 
-def _bound_notices(plan: PartitionPlan, selection: Selection) -> Iterator[str]:
+def _bound_notices(plan: PartitionPlan, selection: Selection, resume_at: int) -> Iterator[str]:
     log = plan.log
     name = f"{log.topic}-{log.partition}"
+    if resume_at > max(log.log_end, selection.from_offset or 0):  # after an unclean election in the source cluster
+        yield (
+            f"{name}: the archive now ends before offset {log.log_end}, but an earlier run reached offset {resume_at}; "
+            "records that replace those offsets are left out"
+        )
     if selection.from_offset is not None and selection.from_offset < log.log_start:
         yield f"{name}: the archive starts at offset {log.log_start}, not {selection.from_offset}"
     if max(selection.to_offset or 0, selection.from_offset or 0) > log.log_end:

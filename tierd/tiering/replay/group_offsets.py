@@ -9,7 +9,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from contextlib import closing
 from dataclasses import dataclass, replace
 from enum import StrEnum
-from functools import lru_cache
+from functools import lru_cache, partial
 
 from confluent_kafka import KafkaError
 
@@ -17,7 +17,7 @@ from tierd.tiering.records.archive_reader import ArchiveReader
 from tierd.tiering.records.events import RecordBlock
 from tierd.tiering.records.selection import Selection
 from tierd.tiering.replay.offset_translation import SourceOffset, Translation, translate
-from tierd.tiering.replay.progress import Progress, Span
+from tierd.tiering.replay.progress import Progress, ReplayKey, Span
 from tierd.tiering.replay.target_cluster import TargetCluster, TargetError
 from tierd.tiering.replay.target_policy import TargetTopic
 
@@ -49,15 +49,17 @@ class GroupResult:
 def translate_offsets(
     archive: ArchiveReader,
     topic: str,
-    selection: Selection,
-    progress: Progress,
+    replays: Mapping[ReplayKey, Progress],
     offsets: Iterable[SourceOffset],
     target_starts: Mapping[int, int],
 ) -> dict[SourceOffset, Translation]:
-    """A partition without replayed records translates to its offset in *target_starts*."""
+    """*replays* are all replays of the topic into the target, so that a group skips the unread records of none.
 
-    @lru_cache(maxsize=1)
-    def read_offsets(span: Span) -> Sequence[int]:
+    A partition without replayed records translates to its offset in *target_starts*.
+    """
+
+    @lru_cache(maxsize=len(replays))
+    def read_offsets(selection: Selection, span: Span) -> Sequence[int]:
         bounded = replace(selection, from_offset=span.source_start, to_offset=span.source_stop)
         reader = archive.read(topic, replace(bounded, partitions=(span.partition,), limit=None))
         found = array("q")
@@ -66,13 +68,23 @@ def translate_offsets(
                 found.extend(event.records.offsets if isinstance(event, RecordBlock) else ())
         return found
 
-    spans = progress.spans_by_partition()
-    return {
-        entry: translate(entry.offset, spans[entry.partition], read_offsets)
-        if entry.partition in spans
-        else Translation(target_starts.get(entry.partition, 0), True)
-        for entry in sorted(offsets, key=lambda entry: (entry.partition, entry.offset))
-    }
+    by_partition: dict[int, list[tuple[Selection, list[Span]]]] = defaultdict(list)
+    for key, progress in replays.items():
+        for partition, spans in progress.spans_by_partition().items():
+            by_partition[partition].append((key.selection, spans))
+
+    def translate_entry(entry: SourceOffset) -> Translation:
+        replayed = by_partition[entry.partition]
+        first_unread = [
+            translate(entry.offset, spans, partial(read_offsets, selection))
+            for selection, spans in replayed
+            if entry.offset < spans[-1].source_stop
+        ]
+        end = max((spans[-1].target_stop for _, spans in replayed), default=target_starts.get(entry.partition, 0))
+        return min(first_unread, default=Translation(end, True))
+
+    ordered = sorted(offsets, key=lambda entry: (entry.partition, entry.offset))
+    return {entry: translate_entry(entry) for entry in ordered}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -119,7 +119,7 @@ class Replayer:
             replayed = counted(progress.records, "record is", "records are")
             raise StartRefused(f"{error}. So far, {replayed} replayed; the same command resumes") from None
         if offsets:
-            self._set_group_offsets(target, progress, offsets, stops)
+            self._set_group_offsets(target, history.replays | {self._key: progress}, offsets, stops)
         return result
 
     def _read_metadata(self, partitions: set[int]) -> tuple[list[SourceOffset], dict[str, str]]:
@@ -232,7 +232,7 @@ class Replayer:
         if selection.limit is not None:
             selection = replace(selection, limit=max(0, selection.limit - progress.records))
         reader = self._archive.read(request.topic, selection, dict(progress.positions))
-        for notice in (*reader.notices(), *resume_policy.rewind_warnings(reader.plans, progress)):
+        for notice in reader.notices():
             self._warn(notice)
         stops: dict[int, int] = {}
         passed: list[MissingRecords] = []
@@ -243,7 +243,7 @@ class Replayer:
                     if request.skip_missing and event.stop is not None:
                         passed.append(event)
                     elif not request.skip_missing:
-                        stops[event.partition] = event.start
+                        stops |= _find_stops(reader, event)
                     continue
                 if writer is not None and passed:
                     # The range and a position after it share a checkpoint, which precedes any later record.
@@ -272,7 +272,11 @@ class Replayer:
             result.altered += altered
 
     def _set_group_offsets(
-        self, target: TargetTopic, progress: Progress, offsets: Sequence[SourceOffset], stops: Mapping[int, int]
+        self,
+        target: TargetTopic,
+        replays: Mapping[ReplayKey, Progress],
+        offsets: Sequence[SourceOffset],
+        stops: Mapping[int, int],
     ) -> None:
         request, result = self._request, self._result
         # Such an offset would be too low once the missing records are replayed, and would then not be overwritten.
@@ -280,7 +284,8 @@ class Replayer:
         translations: dict[SourceOffset, Translation | None] = dict.fromkeys(set(offsets) - incomplete)
         known = [entry for entry in translations if not (request.dry_run and result.partition_records[entry.partition])]
         starts = self._cluster.start_offsets(target) if self._target_exists else {}
-        translations |= translate_offsets(self._archive, request.topic, request.selection, progress, known, starts)
+        of_topic = {key: progress for key, progress in replays.items() if key.topic_id == self._key.topic_id}
+        translations |= translate_offsets(self._archive, request.topic, of_topic, known, starts)
         committer = GroupCommitter(
             cluster=self._cluster,
             target=target,
@@ -293,3 +298,10 @@ class Replayer:
             *(GroupResult(item, None, Outcome.INCOMPLETE) for item in incomplete),
         ]
         result.groups = sorted(results, key=lambda item: item.source)
+
+
+def _find_stops(reader: RecordReader, missing: MissingRecords) -> dict[int, int]:
+    """Return the offsets at which *missing* ends partitions. With a limit, the later partitions are not read."""
+    unread = [] if reader.selection.limit is None else reader.plans
+    stops = {plan.log.partition: plan.start for plan in unread if plan.log.partition > missing.partition}
+    return stops | {missing.partition: missing.start}

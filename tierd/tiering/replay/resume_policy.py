@@ -1,12 +1,11 @@
 """Decides whether a run may write to a target, given the replays that the target has already received. No I/O."""
 
 from base64 import b64encode
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from datetime import UTC, datetime, timedelta
 
 from tierd.base.errors import StartRefused
 from tierd.base.text import counted
-from tierd.tiering.records.plan import PartitionPlan
 from tierd.tiering.records.selection import Selection
 from tierd.tiering.replay.progress import Progress, ReplayKey
 
@@ -38,7 +37,8 @@ def check_relative_times(key: ReplayKey, replays: Mapping[ReplayKey, Progress]) 
 def explain_not_empty(key: ReplayKey, replays: Mapping[ReplayKey, Progress], state: str) -> StartRefused:
     """*state* says what the target has, such as "has records"."""
     text = (
-        f"topic {key.target} {state}, and no progress of this replay; --append adds to it, and --to-topic names another"
+        f"topic {key.target} {state}, but the progress topic has no progress of this replay; --append adds all "
+        "selected records to it, even those that it already has, and --to-topic names another"
     )
     earlier = [other for other in replays if (other.archive_id, other.topic_id) == (key.archive_id, key.topic_id)]
     if earlier:
@@ -52,17 +52,6 @@ def overlap_warnings(key: ReplayKey, replays: Mapping[ReplayKey, Progress]) -> I
         if _may_repeat(key, other, progress):
             selection = format_selection(other.selection)
             yield f"{key.target} may get duplicates: an earlier replay of this topic selected with {selection}"
-
-
-def rewind_warnings(plans: Iterable[PartitionPlan], progress: Progress) -> Iterator[str]:
-    """An unclean election in the source cluster can lower the end of an archived partition."""
-    stops = {span.partition: span.source_stop for span in progress.spans}
-    for log in (plan.log for plan in plans):
-        if (stop := stops.get(log.partition, 0)) > log.log_end:
-            yield (
-                f"{log.topic}-{log.partition}: the archive now ends before offset {log.log_end}, but an earlier run "
-                f"reached offset {stop}; records that replace those offsets are not replayed"
-            )
 
 
 def format_selection(selection: Selection) -> str:

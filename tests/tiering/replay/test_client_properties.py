@@ -8,6 +8,7 @@ from cryptography.hazmat.primitives.serialization import BestAvailableEncryption
 from kit.builders.certificates import CertificateAuthority
 from kit.harnesses.cli import tierd
 from kit.harnesses.replay import SourceTopic
+from tierd.base.errors import UsageError
 from tierd.tiering.replay.client_properties import load_properties, redact
 
 SECRET = "hunter2"
@@ -79,3 +80,9 @@ def test_invalid_input_is_explained_without_secrets(capsys, tmp_path, text, word
     url = SourceTopic(tmp_path / "bucket").url
     done = tierd(capsys, "replay", "t", "--remote", url, "--bootstrap", "127.0.0.1:1", "--client-config", file, *words)
     assert (done.code, expected in done.err, SECRET in done.err + done.out) == (2, True, False), done
+
+
+@pytest.mark.parametrize("option", ["transaction.timeout.ms=60000ms", "batch.size=16k"])
+def test_number_with_a_unit_is_rejected(option):
+    with pytest.raises(UsageError, match="must be a number without a unit"):
+        load_properties(None, [option], print)

@@ -21,6 +21,8 @@ _RENAMED = {
     "ssl.keystore.certificate.chain": "ssl.certificate.pem",
     "ssl.keystore.key": "ssl.key.pem",
 }
+_NUMBERS = ("batch.size", "transaction.timeout.ms")
+"""The replay reads these too. librdkafka would ignore text after the digits."""
 _IGNORED = re.compile(
     # What exactly-once delivery depends on, or a command line option sets.
     r"bootstrap\.servers|metadata\.broker\.list|transactional\.id|enable\.idempotence|(request\.required\.)?acks"
@@ -45,6 +47,9 @@ def load_properties(file: Path | None, options: Iterable[str], warn: Callable[[s
         if _is_secret(name):
             raise UsageError(f"-X {name}: other users can see a command line; put it in a --client-config file")
         given[name] = value
+    for name in _NUMBERS:
+        if not re.fullmatch("[1-9][0-9]{0,9}", given.get(name, "1")):
+            raise UsageError(f"the client property {name} must be a number without a unit, and above 0")
     if ignored := sorted(filter(_IGNORED.fullmatch, given)):
         warn(f"ignoring client properties that do not apply to a replay: {', '.join(ignored)}")
     return _from_java({name: value for name, value in given.items() if name not in ignored})

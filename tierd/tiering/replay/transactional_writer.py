@@ -65,8 +65,7 @@ class TransactionalWriter:
         self._cluster, self._key, self._target, self._clock = cluster, key, target, clock
         defaults = {"transaction.timeout.ms": str(TRANSACTION_TIMEOUT_MS)}
         required = {**_REQUIRED, "transactional.id": key.transactional_id}
-        batch_bytes = cluster.properties.get("batch.size", "")
-        batch_limit = min(int(batch_bytes) if batch_bytes.isdecimal() else _MAX_BATCH_BYTES, target.max_message_bytes)
+        batch_limit = min(int(cluster.properties.get("batch.size", _MAX_BATCH_BYTES)), target.max_message_bytes)
         self._producer = cluster.new_client(Producer, defaults, required | {"batch.size": str(max(1, batch_limit))})
         timeout_ms = int(cluster.properties.get("transaction.timeout.ms", TRANSACTION_TIMEOUT_MS))
         self._timeout_s, self._interval_ms = timeout_ms / 1000, min(_COMMIT_INTERVAL_MS, timeout_ms // 10)

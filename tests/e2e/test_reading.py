@@ -228,4 +228,5 @@ def test_bucket_is_found_through_the_files_of_a_watch_mode_daemon(capsys, tmp_pa
     assert_found(capsys, tmp_path, "tiny", count, *locations)
     for name in ("kafka", "state"):
         shutil.rmtree(tmp_path / name)
+    properties.unlink()
     assert_found(capsys, tmp_path, "tiny", count, locations[0])

@@ -4,7 +4,6 @@ import json
 import shutil
 import signal
 from dataclasses import dataclass
-from fnmatch import fnmatch
 from itertools import count
 from random import Random
 
@@ -108,21 +107,15 @@ def test_generated_records_and_group_offsets_are_exact(replay, tmp_path, target)
     assert target.committed(group, replay.topic) == translated
 
 
-@pytest.mark.parametrize(
-    ("recording", "folder", "pattern"),
-    [
-        ("legacy", "data", "mixed"),
-        pytest.param("legacy", "data", "*", marks=pytest.mark.full),
-        pytest.param("kafka", "clean", "*", marks=pytest.mark.full),
-    ],
-)
-def test_golden_topics_equal_what_a_consumer_of_the_source_gets(replay, target, tmp_path, recording, folder, pattern):
+@pytest.mark.full
+@pytest.mark.parametrize(("recording", "folder"), [("legacy", "data"), ("kafka", "clean")])
+def test_golden_topics_equal_what_a_consumer_of_the_source_gets(replay, target, tmp_path, recording, folder):
     url, logs = f"file:{tmp_path / 'bucket'}", golden(recording) / folder
-    words = ("--from", logs, "--remote", url, "--state", tmp_path / "import", "--topic", pattern, "--active")
+    words = ("--from", logs, "--remote", url, "--state", tmp_path / "import", "--active")
     assert tierd(replay.capsys, "import", *words).code == 0
     with daemon.running(shutil.copytree(logs, tmp_path / "source")) as running:
         origin = Target(running.address)
-        topics = [name for name in origin.topics() if fnmatch(name, pattern) and not name.startswith("__")]
+        topics = [name for name in origin.topics() if not name.startswith("__")]
         assert topics
         for topic in topics:
             name = next(_NAMES)

@@ -59,6 +59,13 @@ def parse_location(url: str) -> BucketLocation:
     raise UsageError(f"{url!r} is not a bucket URL: use s3://BUCKET/PREFIX/ or file:DIR")
 
 
+def advise_on_empty_location(url: str) -> str:
+    """Return the remedy for a URL at which no archive was found."""
+    prefix = url.removeprefix("s3://").partition("/")[2] if url.startswith("s3://") else ""
+    hint = f"; a trailing slash is part of it, so try {url}/" if prefix and not prefix.endswith("/") else ""
+    return f"check --remote, including the prefix{hint}"
+
+
 def create_limits(settings: RemoteSettings, clock: Clock) -> RateLimits:
     limits = RateLimits(clock)
     update_limits(limits, settings)

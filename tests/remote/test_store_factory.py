@@ -9,7 +9,7 @@ from tierd.base.errors import UsageError
 from tierd.config.model import S3, RemoteSettings
 from tierd.remote.file.store import FileStore
 from tierd.remote.s3.store import S3Store
-from tierd.remote.store_factory import BucketLocation, open_store, parse_location
+from tierd.remote.store_factory import BucketLocation, advise_on_empty_location, open_store, parse_location
 from tierd.storage.fs.posix_disk import PosixDisk
 
 
@@ -43,3 +43,8 @@ def test_open_store_selects_the_backend_by_scheme(tmp_path: Path) -> None:
     assert isinstance(bucket.store, S3Store)
     assert (bucket.store.bucket, bucket.keys.prefix) == ("b", "tier/")
     bucket.store.client.close()
+
+
+@pytest.mark.parametrize(("url", "has_hint"), [("s3://b/logs", True), ("s3://b/logs/", False), ("file:/logs", False)])
+def test_advice_for_an_empty_location_suggests_a_missing_trailing_slash(url, has_hint):
+    assert (f"try {url}/" in advise_on_empty_location(url)) == has_hint

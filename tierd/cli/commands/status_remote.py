@@ -19,7 +19,7 @@ from tierd.config.load import CommandLineOptions, load
 from tierd.remote.metadata.archive_id import read_archive
 from tierd.remote.metadata.node_reports import read_nodes
 from tierd.remote.status.failures import printable
-from tierd.remote.store_factory import open_store, parse_location
+from tierd.remote.store_factory import advise_on_empty_location, open_store
 from tierd.remote.wrappers.read_only import ReadOnlyStore
 from tierd.storage.fs.posix_disk import PosixDisk
 from tierd.tiering.admin.fleet import build_fleet_rows, build_unreadable_rows
@@ -52,9 +52,7 @@ def read_remote_status(options: CommandLineOptions) -> dict[str, object]:
 
 
 def describe_unused_bucket(url: str) -> str:
-    prefix = parse_location(url).prefix
-    hint = f"; a trailing slash is part of it, so try {url}/" if prefix and not prefix.endswith("/") else ""
-    return f"no tierd has written to {url}: check --remote, including the prefix{hint}"
+    return f"no tierd has written to {url}: {advise_on_empty_location(url)}"
 
 
 def print_remote_status(document: Mapping[str, Any]) -> None:

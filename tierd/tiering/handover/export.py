@@ -10,7 +10,7 @@ from tierd.base.ids import PartitionId
 from tierd.config.topic_precedence import LOCAL_ONLY_TOPICS
 from tierd.remote.errors import NotFound
 from tierd.remote.segment.manifest import Manifest, parse_manifest
-from tierd.remote.store_factory import Bucket
+from tierd.remote.store_factory import Bucket, advise_on_empty_location
 from tierd.storage.format.batch import encode_batch
 from tierd.storage.format.records import Record
 from tierd.tiering.catalog.remote_segment import RemoteSegment
@@ -105,7 +105,8 @@ def plan_export(inventory: BucketInventory, wanted: Sequence[str]) -> ExportPlan
     """
     found = {topic.name: topic for topic in inventory.scan().values()}
     if not found and not inventory.deleted:
-        raise StartRefused(f"{inventory.bucket.url} contains no segments; check --remote")
+        url = inventory.bucket.url
+        raise StartRefused(f"{url} contains no segments; {advise_on_empty_location(url)}")
     found = {name: topic for name, topic in found.items() if name not in LOCAL_ONLY_TOPICS}
     for name in wanted:
         if name not in found:

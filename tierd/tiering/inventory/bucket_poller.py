@@ -13,7 +13,7 @@ from tierd.base.log_output import FailureLogThrottle
 from tierd.remote.features.bucket_config import lifecycle_warnings, read_bucket_config
 from tierd.remote.metadata.heads import HeadFields
 from tierd.remote.status.views import ArchivedTopic
-from tierd.remote.store_factory import Bucket
+from tierd.remote.store_factory import Bucket, advise_on_empty_location
 from tierd.remote.transfer.priority import Priority
 from tierd.tiering.inventory.bucket_inventory import BucketInventory
 
@@ -104,7 +104,8 @@ class BucketPoller:
         """
         await self._scan(Priority.METADATA)
         if not self._topics and not self._inventory.has_owner:
-            raise StartRefused(f"{self._inventory.bucket.url} contains no archived topics; check --remote")
+            url = self._inventory.bucket.url
+            raise StartRefused(f"{url} contains no archived topics; {advise_on_empty_location(url)}")
         self._pending = PendingTopicChanges()
         self._has_changes.clear()
         self._set_error(self._inventory.error)

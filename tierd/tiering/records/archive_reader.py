@@ -11,6 +11,7 @@ from tierd.base.text import counted
 from tierd.remote.metadata.kafka_topic_settings import read_kafka_topic_settings
 from tierd.remote.object_keys import TopicFileKey
 from tierd.remote.status.views import ArchivedTopic
+from tierd.remote.store_factory import advise_on_empty_location
 from tierd.tiering.inventory.archive_contents import ArchiveContents, find_topic
 from tierd.tiering.inventory.bucket_inventory import BucketInventory
 from tierd.tiering.inventory.deleted_records import DeletedRange, describe_deleted_records, describe_deleted_topic
@@ -121,7 +122,8 @@ class ArchiveReader:
 
     def _require_archive(self) -> None:
         if not self.inventory.has_owner:
-            raise StartRefused(f"{self.inventory.bucket.url} contains no archive; check the URL and its prefix")
+            url = self.inventory.bucket.url
+            raise StartRefused(f"{url} contains no archive; {advise_on_empty_location(url)}")
 
 
 def _deleted_namesakes(contents: ArchiveContents, topic: ArchivedTopic) -> list[ArchivedTopic]:

@@ -9,6 +9,7 @@ from tierd.base.ids import Uuid
 from tierd.remote.metadata.kafka_topic_settings import read_kafka_topic_settings
 from tierd.remote.metadata.topic_files import TopicFile
 from tierd.remote.status.views import ArchivedTopic
+from tierd.remote.store_factory import advise_on_empty_location
 from tierd.storage.format.file_names import is_topic
 from tierd.tiering.catalog.remote_segment import RemoteSegment
 from tierd.tiering.inventory.archive_contents import ArchiveContents
@@ -97,7 +98,7 @@ def _check_names(contents: ArchiveContents, request: RestoreRequest, found: Mapp
     deleted = next(explained, None)
     if contents.recoverable:
         raise StartRefused(f"{url} contains only deleted topics, which `tierd ls` lists: {deleted}")
-    raise StartRefused(f"{url} contains no topic to restore; {deleted or 'check --remote'}")
+    raise StartRefused(f"{url} contains no topic to restore; {deleted or advise_on_empty_location(url)}")
 
 
 def _explain_missing_topic(contents: ArchiveContents, name: str, found: Mapping[str, ArchivedTopic]) -> str:

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field, replace
 from tierd.base.clock import Clock
 from tierd.base.errors import RemoteUnavailable, StartRefused
 from tierd.base.ids import Uuid
-from tierd.remote.store_factory import Bucket
+from tierd.remote.store_factory import Bucket, advise_on_empty_location
 from tierd.remote.transfer.priority import Priority, use_priority
 from tierd.remote.transfer.task_group import TaskGroup
 from tierd.tiering.verify.checkpoint import Cursor, PartitionReport, VerifyCheckpoint
@@ -172,7 +172,8 @@ class Verifier:
         with use_priority(Priority.BACKGROUND):
             listing = self._listing = self._local.with_committed_partitions(self._list_bucket())
             if listing.archive is None and not listing.partitions and not listing.problems:
-                raise EmptyBucket(f"{self._bucket.url} contains no tierd archive and no segments; check the URL")
+                url = self._bucket.url
+                raise EmptyBucket(f"{url} contains no tierd archive and no segments; {advise_on_empty_location(url)}")
             try:
                 with stoppable_group(self._bucket, self._threads) as (self._bucket, group):
                     if self._verify_partitions(group):

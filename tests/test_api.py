@@ -42,6 +42,7 @@ def test_arguments_select_records(tmp_path):
             ({"since": since, "until": until_ms}, in_range),
             ({"since": since.isoformat(), "until": until_ms, "max_lateness": timedelta(seconds=11)}, in_range),
             ({"since": "2h"}, []),
+            ({"until": timedelta(hours=2)}, committed),
             ({"key": "k1"}, [r for r in committed if r.key == b"k1"]),
             ({"key": b""}, [r for r in committed if r.key == b""]),
         ):
@@ -69,6 +70,10 @@ def test_missing_records_raise_or_go_to_the_callback(archive_with_gap):
         ({"until": "soon"}, "until='soon'"),
         ({"from_offset": 3, "to_offset": 2}, "before its start"),
         ({"limit": -1}, "must not be negative"),
+        ({"key": 5}, "key must be"),
+        ({"partitions": "0"}, "partitions must be"),
+        ({"from_offset": "5"}, "from_offset must be"),
+        ({"max_lateness": 5, "until": T0_MS}, "max_lateness must be"),
         ({"isolation": "all"}, "isolation must be"),
     ],
 )

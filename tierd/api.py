@@ -7,6 +7,7 @@ from contextlib import ExitStack, closing
 from datetime import datetime, timedelta
 from itertools import repeat
 from pathlib import Path
+from types import UnionType
 from typing import Literal, NamedTuple, Self
 
 from tierd.base.clock import SystemClock
@@ -37,8 +38,8 @@ __all__ = [
     "open_archive",
 ]
 
-Time = datetime | int | str
-"""A datetime with a time zone, epoch milliseconds, or text as `--since` takes it."""
+Time = datetime | timedelta | int | str
+"""A datetime with a time zone, an age, epoch milliseconds, or text as `--since` takes it."""
 
 
 class Record(NamedTuple):
@@ -94,8 +95,11 @@ class Archive:
         """
         if isolation not in ("read_committed", "read_uncommitted"):
             raise UsageError(f"isolation must be read_committed or read_uncommitted, got {isolation!r}")
+        _check_types(int, "an int", from_offset=from_offset, to_offset=to_offset, limit=limit)
+        _check_types(bytes | str, "bytes or str", key=key)
+        _check_types(timedelta, "a timedelta", max_lateness=max_lateness)
         selection = Selection(
-            partitions=None if partitions is None else (partitions,) if isinstance(partitions, int) else (*partitions,),
+            partitions=None if partitions is None else _to_numbers(partitions),
             since_ms=_to_ms("since", since),
             until_ms=_to_ms("until", until),
             from_offset=from_offset,
@@ -166,9 +170,24 @@ def _setting_text(value: object) -> str:
     return str(value).lower() if isinstance(value, bool) else str(value)
 
 
+def _check_types(kind: type | UnionType, expected: str, **arguments: object) -> None:
+    for name, value in arguments.items():
+        if value is not None and not isinstance(value, kind):
+            raise UsageError(f"{name} must be {expected}, got {value!r}")
+
+
+def _to_numbers(partitions: int | Iterable[int]) -> tuple[int, ...]:
+    numbers = tuple(partitions) if isinstance(partitions, Iterable) else (partitions,)
+    if not all(isinstance(number, int) for number in numbers):
+        raise UsageError(f"partitions must be an int or a list of ints, got {partitions!r}")
+    return numbers
+
+
 def _to_ms(name: str, time: Time | None) -> int | None:
     if time is None or isinstance(time, int):
         return time
+    if isinstance(time, timedelta):
+        return SystemClock().now_ms() - time // timedelta(milliseconds=1)
     try:
         return parse_time_ms(time.isoformat() if isinstance(time, datetime) else str(time), SystemClock().now_ms())
     except ValueError as error:

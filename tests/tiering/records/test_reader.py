@@ -5,9 +5,11 @@ from random import Random
 
 import pytest
 
+import tierd
 from kit.builders import legacy
 from kit.builders.plugin_bucket import EPOCH, PartitionBuilder, bucket_of
 from kit.builders.small_partitions import RequestLog
+from kit.builders.watch_archive import WatchArchive
 from kit.harnesses.records import T0_MS, fill_randomly, open_reader, read_all
 from tierd.base.errors import RemoteUnavailable, UsageError
 from tierd.remote.crc import crc32c
@@ -231,3 +233,23 @@ def test_commit_time_of_a_marker_does_not_end_a_read_with_a_maximum_lateness(tmp
     with open_reader(bucket_of([(log, [(0, 4), (4, 8), (8, 12)])]), tmp_path) as archive:
         records, missing = read_all(archive, "t", until_ms=T0_MS + 4000, max_lateness_ms=0)
     assert (offsets(records), missing) == ([0, 2, 4, 6], [])
+
+
+def test_unknown_transactions_with_only_markers_between_them_are_one_missing_range(tmp_path):
+    log = PartitionBuilder("t")
+    for number in range(3):
+        log.data(T0_MS, producer=(7, 0))
+        log.marker(T0_MS, (7, 0), abort=number == 0)
+    bucket = bucket_of([(log, [(0, 6)])])
+    flip(bucket, key_of(bucket, 0, ".indexes"), -34)  # the version of the transaction index
+    with open_reader(bucket, tmp_path) as archive:
+        assert read_all(archive, "t") == ([], [(0, 5, "corrupt")])
+
+
+def test_topic_without_archived_records_gets_a_notice(tmp_path):
+    archive = WatchArchive(tmp_path / "bucket")
+    archive.add_topic("t")
+    with tierd.open_archive(archive.url) as opened:
+        assert list(opened.reader.read("t", Selection()).notices()) == [
+            "topic t has no archived records; records that are not uploaded yet cannot be read"
+        ]

@@ -102,7 +102,7 @@ def _from_manifest(
         info, raw = store.get_with_info(key)
         manifest = parse_manifest(raw, key)
         if not _matches_objects(manifest, name, log_info, indexes):
-            raise CorruptFile(key, 0, "the manifest does not match the segment's objects")
+            raise CorruptFile(key, 0, "the manifest does not match the segment's objects, which may be truncated")
         return info, raw, manifest
 
     try:
@@ -110,7 +110,7 @@ def _from_manifest(
     except NotFound:
         return None
     except CorruptFile as error:
-        log.error("treating a segment with a corrupt manifest as missing: %s", error)
+        log.error("treating a segment as missing: %s", error)
         return None
     extras = from_metadata(info.metadata)
     entry = HeadEntry(

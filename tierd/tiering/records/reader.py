@@ -16,7 +16,7 @@ from tierd.tiering.records.segment_reader import Event, SegmentReader
 from tierd.tiering.records.selection import Selection
 from tierd.tiering.records.transactions import TransactionOutcomes
 
-_GAP = "the bucket has no intact segment for them; `tierd gaps` and `tierd verify` have details"
+_GAP = "the bucket has no intact segment for them; `tierd verify` has details"
 _DELETED = "they were deleted after an earlier run had stopped there; --include-deleted reads what still exists"
 _NOTABLE_BYTES = 256 * 1024 * 1024
 
@@ -82,6 +82,9 @@ class RecordReader:
     def notices(self) -> Iterator[str]:
         """Yield messages about what the read leaves out by design, or reads in vain."""
         yield from self._topic_notices
+        if self.selection.partitions is None and self.plans and not any(plan.log.log_end for plan in self.plans):
+            topic = self.plans[0].log.topic
+            yield f"topic {topic} has no archived records; records that are not uploaded yet cannot be read"
         for plan in self.plans:
             yield from _bound_notices(plan, self.selection, self._resume_at.get(plan.log.partition, 0))
         if self.selection.until_ms is not None and self.selection.max_lateness_ms is None:
@@ -150,15 +153,16 @@ def _unknown_bounds(log: PartitionLog, selection: Selection) -> Iterator[Missing
 
 
 def _merge_missing(events: Iterator[Event]) -> Iterator[Event]:
-    """Join adjacent missing ranges that have the same cause. The result has the detail of the first."""
+    """Join consecutive missing ranges that have the same cause. The result has the detail of the first."""
     pending: MissingRecords | None = None
     empty: RecordBlock | None = None
     for event in events:
         if pending is not None:
-            if isinstance(event, RecordBlock) and not event.records and event.next_offset == pending.stop:
-                empty = event
-                continue
-            if isinstance(event, MissingRecords) and (event.start, event.cause) == (pending.stop, pending.cause):
+            if isinstance(event, RecordBlock) and not event.records:
+                if empty is None or empty.next_offset == pending.stop:
+                    empty = event
+                    continue
+            elif isinstance(event, MissingRecords) and _continues(pending, event):
                 pending, empty = replace(pending, stop=event.stop), None
                 continue
             yield from filter(None, (pending, empty))
@@ -168,6 +172,12 @@ def _merge_missing(events: Iterator[Event]) -> Iterator[Event]:
         else:
             yield event
     yield from filter(None, (pending, empty))
+
+
+def _continues(first: MissingRecords, second: MissingRecords) -> bool:
+    """Return whether two ranges, with no selected record between them, are adjacent or come from the same error."""
+    is_same_error = first.detail == second.detail and first.cause is not MissingCause.GAP
+    return first.cause is second.cause and (second.start == first.stop or is_same_error)
 
 
 def _bound_notices(plan: PartitionPlan, selection: Selection, resume_at: int) -> Iterator[str]:

@@ -2,7 +2,7 @@
 
 import threading
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from pathlib import Path
 from uuid import uuid4
@@ -77,12 +77,12 @@ class PartitionDeleter:
                     count += self._remove(directory)
         return count
 
-    def purge_topic(self, topic: str) -> None:
-        """Durably remove the topic's `-delete` directories now. Raises OSError."""
+    def purge_topic(self, topic: str, is_selected: Callable[[Path], bool] = lambda _: True) -> None:
+        """Durably remove the topic's selected `-delete` directories now. Raises OSError."""
         with self._purging:
             for directory in list(self._path.iterdir()):
                 marked = file_names.parse_marked_directory_of(directory.name, topic)
-                if marked is not None and marked.mark is file_names.DirectoryMark.DELETE:
+                if marked is not None and marked.mark is file_names.DirectoryMark.DELETE and is_selected(directory):
                     self._remove(directory)
             self._disk.fsync_dir(self._path)
 

@@ -4,7 +4,7 @@ import io
 
 import pytest
 
-from kit.harnesses.cli import tierd
+from kit.harnesses.cli import fake_daemon, tierd
 from tierd.cli.commands import erase
 from tierd.cli.common.control_client import Reply
 
@@ -34,3 +34,11 @@ def test_topic_name_must_be_typed(tmp_path, capsys, monkeypatch, dry_runs, is_te
     ended = tierd(capsys, "erase", "cards", "--data", tmp_path)
     assert (ended.code, dry_runs) == (code, expected)
     assert "\x1b" not in ended.out + ended.err
+
+
+@pytest.mark.parametrize(("option", "has_advice"), [("--yes", True), ("--dry-run", False)])
+def test_daemon_exit_explains_that_data_may_remain(tmp_path, capsys, option, has_advice):
+    with fake_daemon(tmp_path / "s"):
+        ended = tierd(capsys, "erase", "cards", option, "--state", tmp_path / "s")
+    assert (ended.code, "exited before it responded" in ended.err) == (1, True)
+    assert ("data may remain" in ended.err, "repeat the command" in ended.err) == (has_advice, has_advice)

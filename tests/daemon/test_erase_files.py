@@ -6,10 +6,11 @@ import pytest
 
 from broker.client import batch
 from tierd.base.errors import StartRefused
+from tierd.base.ids import Uuid
 from tierd.daemon.erase.journal import EraseJournal
 from tierd.daemon.erase.local_files import erase_state_files, find_unserved_directories
 from tierd.storage.fs.posix_disk import PosixDisk
-from tierd.tiering.model.erasure import Erasure
+from tierd.tiering.model.erasure import EraseTarget, Erasure
 
 
 def quarantine(state, name, raw, *, folder="t-0", mtime_s=0):
@@ -50,7 +51,7 @@ def test_stray_directories_and_unfinished_moves_are_failures(tmp_path):
     for name, base in (("t-0.{}-future", 9), ("t-1.{}-future", 10), ("t-2.{}-stray", 0), ("t2-0.{}-stray", 0)):
         (folder := tmp_path / name.format("0" * 32)).mkdir()
         (folder / f"{base:020}.log").touch()
-    found = find_unserved_directories(tmp_path, "t", {0: 10, 1: 10})
+    found = find_unserved_directories(tmp_path, EraseTarget("t"), {0: 10, 1: 10})
     assert [(os.path.basename(remainder.where)[:3], remainder.failed) for remainder in found] == [
         ("t-0", True),
         ("t-2", True),
@@ -61,3 +62,12 @@ def test_corrupt_journal_prevents_startup(tmp_path):
     (tmp_path / "erasures.json").write_text("{")
     with pytest.raises(StartRefused, match="repeat `tierd erase`"):
         EraseJournal(tmp_path / "erasures.json", PosixDisk())
+
+
+def test_journaled_erasure_of_one_topic_keeps_and_reports_quarantined_files(tmp_path):
+    path, journal = quarantine(tmp_path, f"{0:020}.log", batch()), tmp_path / "erasures.json"
+    erasure = Erasure(topic="t", topic_id=Uuid(b"i" * 16), before_ms=None, requested_ms=5_000, partitions=())
+    EraseJournal(journal, PosixDisk()).add(erasure)
+    (resumed,) = EraseJournal(journal, PosixDisk()).pending
+    (remainder,) = erase_state_files(PosixDisk(), tmp_path, resumed, {})
+    assert (remainder.where, remainder.failed, path.exists()) == (str(path), True, True)

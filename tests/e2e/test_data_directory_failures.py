@@ -55,6 +55,12 @@ def test_disk_failure_takes_only_its_partitions_offline(tmp_path: Path) -> None:
         assert all(any(reason.startswith(f"t-{number}: is offline") for reason in report["reasons"]) for number in bad)
         assert 'tierd_archiving_failures{operation="archive"} 2.0' in metrics
         assert "the partition is offline" in daemon.run_command("copy", "--wait", expect=3).stderr
+        with connect(daemon) as client:
+            client.create("erased")
+        report = daemon.run_command("erase", "erased", "--yes", expect=1).stdout
+        assert f"NOT ERASED: {disk.path / 'data'}: this data directory is offline" in report
+        assert "you must repeat the command" in report
+        daemon_ops.delete(daemon, "erased")
         assert daemon.stop() == 0
 
         daemon.start()  # the disk is still dead

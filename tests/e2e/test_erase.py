@@ -105,6 +105,36 @@ def test_erase_leaves_the_marker_nowhere(tmp_path, capsys):
         daemon_ops.read_back(recovered, "cards-eu", other)
 
 
+def test_topic_id_selects_one_topic_of_a_reused_name(tmp_path, capsys):
+    bucket = in_folder(tmp_path / "bucket")
+    with running(tmp_path / "data", bucket.url) as daemon:
+        names = []
+        for value in (MARKER, b"second topic", b"third topic"):
+            if names:
+                daemon_ops.delete(daemon, "cards")
+            daemon_ops.create(daemon, "cards", retention_ms="-1")
+            sent = produce(daemon, 0, 3, value=value)
+            daemon_ops.copy(daemon, roll=True)
+            names.append(f"cards.{(daemon.data / 'cards-0/partition.metadata').read_text().split()[-1]}")
+        first, second, live = names
+        plan = tierd(capsys, "erase", "cards", "--dry-run", *daemon.location_args).out.splitlines()
+        assert plan[0] == f"covers the LIVE topic {live}"
+        assert set(plan[1:3]) == {f"covers the deleted topic {name}" for name in (first, second)}
+
+        result = erase(capsys, daemon, "--yes", topic=first)
+        assert search_files(tmp_path) == []
+        assert {row["where"] for row in result["remaining"] if row["kind"] == "other_topic"} == {second, live}
+        daemon_ops.read_back(daemon, "cards", sent)
+        assert tierd(capsys, "erase", f"cards.{'A' * 22}", "--yes", *daemon.location_args).code == 2
+
+        daemon_ops.create(daemon, second)
+        assert erase(capsys, daemon, "--yes", topic=second)["topic"] == second
+        erase(capsys, daemon, "--yes", topic=live)
+        assert search_files(tmp_path, marker=b"third topic") == []
+        assert search_bucket(bucket, b"second topic")
+        assert search_files(daemon.data, marker=b"second topic")
+
+
 @pytest.mark.parametrize("has_bucket", [True, pytest.param(False, marks=pytest.mark.full)])
 def test_before_keeps_every_later_record(tmp_path, capsys, has_bucket):
     bucket = in_folder(tmp_path / "bucket")
@@ -155,7 +185,9 @@ def test_versions_are_purged_and_object_lock_is_reported(tmp_path, capsys, minio
         assert (ended.code, search_bucket(bucket), search_files(tmp_path)) == (1, [locked], [])
         assert f"locked until {until:%Y-%m-%dT%H:%M:%S}Z" in ended.out
         assert daemon.log.read_text().count("segment copied") == 2  # a lock would apply to the active segment too
-        assert "NOT completely erased" in ended.out
+        assert "NOT completely erased: found 4 segments" in ended.out
+        assert "erased 3 segments, could not delete 1" in ended.out
+        assert locked.rpartition("/")[2] in ended.out
         assert "erasure of topic cards is not complete" in daemon.status()["trouble"]
 
         store.client.put_object_retention(**version, Retention={}, BypassGovernanceRetention=True)

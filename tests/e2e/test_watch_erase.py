@@ -71,6 +71,9 @@ def test_no_node_uploads_erased_records_again(tmp_path, capsys, monkeypatch, min
         kafka_logs = read_kafka_logs(fleet)
         fleet.tierds[3].kill()
 
+        ended = tierd(capsys, "erase", old_name, "--yes", *fleet.tierds[1].location_args)
+        assert (ended.code, f"remains: cards.{topic_id}: this live topic" in ended.out) == (0, True), ended
+        assert [str(topic_id) in key for key in search_bucket(bucket)] == [True] * PARTITIONS
         ended = tierd(capsys, "erase", "cards", "--yes", "--json", *fleet.tierds[1].location_args)
         assert ended.code == 0, ended
         remaining = {row["where"]: row["kind"] for row in json.loads(ended.out)["remaining"]}

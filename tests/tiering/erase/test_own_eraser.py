@@ -7,14 +7,14 @@ from unittest.mock import AsyncMock
 from kit.harnesses.own_tierer import KEYS, no_report, run_identity, run_with_tierer
 from tierd.remote.metadata.heads import read_head
 from tierd.tiering.erase.own_eraser import OwnEraser
-from tierd.tiering.model.erasure import Erasure, LocalSegments
+from tierd.tiering.model.erasure import EraseTarget, Erasure, LocalSegments
 
 
 async def record(harness, view):
     tierer = harness.tierer
     eraser = OwnEraser(tierer.context, tierer.publisher, tierer.scheduler, AsyncMock())
     local = LocalSegments(part=view.id, segments=view.closed, stop=view.active_base)
-    plan = await eraser.plan(view.name.topic, None, [local])
+    plan = await eraser.plan(EraseTarget(view.name.topic), None, [local])
     erasure = Erasure(topic=view.name.topic, before_ms=None, requested_ms=0, partitions=plan.partitions)
     await eraser.record(erasure)
     return eraser, erasure

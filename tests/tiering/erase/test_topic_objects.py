@@ -64,3 +64,16 @@ def test_denied_abort_of_an_upload_does_not_keep_the_objects():
     (remainder,) = TopicObjects(bucket, "t").erase(PART, 9, (), ())
     assert (remainder.kind, remainder.failed, "AccessDenied" in remainder.detail) == ("delete_refused", True, True)
     assert list(bucket.store.list(KEYS.topic_folder("t", ID))) == []
+
+
+def test_refusal_names_a_bounded_number_of_objects():
+    class Store(MemoryStore):
+        def delete(self, keys):
+            return tuple(DeleteOutcome(key, "AccessDenied") for key in keys)
+
+    bucket = create_bucket(Store(FakeClock()))
+    for base in range(1, 9):
+        bucket.store.put(KEYS.segment(SegmentName("t", ID, 0, base, ID), ObjectKind.LOG), b"x", crc32c=crc32c(b"x"))
+    (remainder,) = TopicObjects(bucket, "t").erase(PART, 9, (), ())
+    assert f"{5:020}-{ID}.log and 3 more objects" in remainder.detail
+    assert remainder.segments == 9

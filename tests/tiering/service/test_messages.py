@@ -48,10 +48,12 @@ from tierd.tiering.model.erasure import (
     ErasedPartition,
     ErasePlan,
     EraseResult,
+    EraseTarget,
     Erasure,
     LocalSegments,
     Remainder,
     RemainderKind,
+    TopicLiveness,
 )
 from tierd.tiering.model.excluded_topics import ExcludedTopic
 from tierd.tiering.model.options import OpenReport, OpenRequest, RunIdentity, TiererOptions, TopicState
@@ -150,7 +152,10 @@ def samples() -> list[tuple[Any, ...]]:
         (m.ListKeys(), (KEY,)),
         (m.RotateKeys(), RESULT, PROGRESS),
         (m.SweepBucket(True), swept),
-        (m.PlanErasure("t", 4, (LOCAL,)), ErasePlan((ERASED,), (REMAINDER,))),
+        (
+            m.PlanErasure(EraseTarget("t", PART.topic_id), 4, (LOCAL,)),
+            ErasePlan((ERASED,), (REMAINDER,), {PART.topic_id: TopicLiveness.LIVE}),
+        ),
         (m.RecordErasure(ERASURE), None),
         (m.EraseObjects(ERASURE), EraseResult((REMAINDER,), is_settled=False), PROGRESS),
         (m.RecheckRange(PART, 4, 5), 1),

@@ -11,8 +11,9 @@ from kit.checkers.marker_search import MARKER, search_files
 from kit.harnesses.watched_replica import MAX_AGE_MS, WatchedReplica, create_fleet, fail_uploads, with_watched_replica
 from kit.servers.archive_daemon import tree
 from tierd.base.errors import RemoteUnavailable
+from tierd.base.ids import Uuid
 from tierd.remote.metadata.heads import read_head
-from tierd.tiering.model.erasure import ErasedPartition, Erasure
+from tierd.tiering.model.erasure import ErasedPartition, EraseTarget, Erasure
 from tierd.tiering.watch.unarchived_partitions import GRACE_MS
 from tierd.tiering.watch.watch_eraser import WatchEraser
 
@@ -25,7 +26,7 @@ def create_eraser(watched):
 
 async def record(watched, before_ms=None):
     eraser = create_eraser(watched)
-    plan = await eraser.plan("orders", before_ms)
+    plan = await eraser.plan(EraseTarget("orders"), before_ms)
     erasure = Erasure(topic="orders", before_ms=before_ms, requested_ms=0, partitions=plan.partitions)
     await eraser.record(erasure)
     return erasure, plan
@@ -137,7 +138,7 @@ async def test_pins_of_a_deleted_topic_are_erased_beyond_the_known_end(watched):
     watched.delete_topic()
     await watched.harness.pin()
     eraser = create_eraser(watched)
-    (planned,) = (await eraser.plan("orders", None)).partitions
+    (planned,) = (await eraser.plan(EraseTarget("orders"), None)).partitions
     assert (planned.stop, planned.erases_all) == (9, True)
     without_pins = ErasedPartition(topic_id=planned.topic_id, partition=0, stop=4, erases_all=True)
     await eraser.record(Erasure(topic="orders", before_ms=None, requested_ms=0, partitions=(without_pins,)))
@@ -316,3 +317,18 @@ def test_restart_completes_an_erasure_after_a_failure_of_each_write(tmp_path):
             await watched.stop()
 
     assert next(step for step in count(1) if not asyncio.run(fails_at(step))) > 3
+
+
+@with_watched_replica()
+async def test_plan_for_a_deleted_topic_leaves_out_the_live_one(watched):
+    await populate(watched)
+    watched.delete_topic()
+    await watched.harness.pin()
+    eraser, deleted_id, live_id = create_eraser(watched), watched.part.topic_id, Uuid(b"n" * 16)
+    watched.cluster.topic_ids["orders"] = live_id
+    watched.cluster.leaders[watched.replica.name] = 2
+    plan = await eraser.plan(EraseTarget("orders", deleted_id), None)
+    assert [(erased.part, erased.stop) for erased in plan.partitions] == [(watched.part, 9)]
+    assert plan.topics == {deleted_id: "deleted", live_id: "live"}
+    (remainder,) = plan.remainders
+    assert "file.delete.delay.ms" in remainder.detail

@@ -1,7 +1,7 @@
 """`tierd erase`: makes a running daemon delete a topic's records from every place in which tierd keeps them."""
 
 import sys
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from functools import partial
 from typing import Any
 
@@ -11,12 +11,13 @@ from tierd.base.clock import format_utc
 from tierd.base.errors import UsageError
 from tierd.base.exit_codes import Exit
 from tierd.base.text import counted
-from tierd.cli.common.control_client import send_request
+from tierd.cli.common.control_client import DaemonExited, RequestFailed, send_request
 from tierd.cli.common.options import dry_run_option, json_option, location_options
 from tierd.cli.common.output import format_lock, print_json, progress_bar, size
 from tierd.cli.common.parameter_types import TimeType
 from tierd.config.load import CommandLineOptions, load
 from tierd.remote.status.failures import printable
+from tierd.tiering.model.erasure import RemainderKind, TopicLiveness
 
 _MAX_LINE_CHARS = 2_000
 
@@ -39,8 +40,9 @@ def erase(
 ) -> int:
     """Permanently delete the records of TOPIC now: local segments, cache, quarantine, pins, objects and old versions.
 
-    This includes deleted topics of the same name. The topic itself is kept and accepts new records. The command ends
-    with a list of what remains where. If it is interrupted, the daemon completes the erasure.
+    A name covers the live topic and all deleted topics of that name; NAME.TOPIC_ID covers only that one. A live topic
+    is kept and accepts new records. The command ends with a list of what remains where. If it is interrupted, the
+    daemon completes the erasure.
 
     Exits with 1 if data that should have been erased remains, and with 5 if the bucket is unavailable.
     """
@@ -49,12 +51,18 @@ def erase(
         if not sys.stdin.isatty():
             raise UsageError("erasing cannot be undone; confirm with --yes, or preview with --dry-run")
         _print_report(request(dry_run=True).result, to_stderr=True)
-        prompt = "This cannot be undone. Type the topic name to continue"
+        prompt = f"This cannot be undone. Type {printable(topic, _MAX_LINE_CHARS)} to continue"
         if click.prompt(prompt, default="", show_default=False, err=True) != topic:
             click.echo("nothing was erased", err=True)
             return Exit.FAILED
-    with progress_bar("erase") as update_progress:
-        reply = request(dry_run=dry_run, on_progress=update_progress)
+    try:
+        with progress_bar("erase") as update_progress:
+            reply = request(dry_run=dry_run, on_progress=update_progress)
+    except DaemonExited as error:
+        if dry_run:
+            raise
+        advice = "data may remain until the daemon is restarted. Restart it, and repeat the command"
+        raise RequestFailed(f"{error}; {advice}", error.exit) from error
     if as_json:
         print_json(reply.result)
     else:
@@ -66,18 +74,43 @@ def _print_report(result: Mapping[str, Any], *, to_stderr: bool) -> None:
     def echo(line: str) -> None:
         click.echo(printable(line, _MAX_LINE_CHARS), err=to_stderr)
 
+    for line in _describe_topics(result):
+        echo(line)
     rows = [row for row in result["partitions"] if row["erased_to"] or row["segments"]]
     has_several_ids = len({row["topic_id"] for row in result["partitions"]}) > 1
     for row in rows:
         topic_id = f" (topic id {row['topic_id']})" if has_several_ids else ""
-        echo(f"{result['topic']}-{row['partition']}{topic_id}: offsets below {row['erased_to']}: {_format_sizes(row)}")
+        where = f"{result['topic']}-{row['partition']}{topic_id}"
+        echo(f"{where}: offsets below {row['erased_to']}: found {_format_sizes(row)}")
     totals = {name: sum(row[name] for row in rows) for name in ("segments", "bucket_bytes", "local_bytes")}
     label = "would be erased" if result["dry_run"] else "erased" if result["complete"] else "NOT completely erased"
     before = "" if result["before_ms"] is None else f" (before {format_utc(result['before_ms'])})"
-    echo(f"{label}{before}: {_format_sizes(totals)}")
+    if result["dry_run"] or result["complete"]:
+        echo(f"{label}{before}: {_format_sizes(totals)}")
+    else:
+        echo(f"{label}{before}: found {_format_sizes(totals)}; {_format_outcome(result, totals['segments'])}")
     for row in result["remaining"]:
         label = "NOT ERASED" if row["failed"] else "remains"
         echo(f"{label}: {row['where']}: {row['detail']}{format_lock(row['until_ms'])}")
+
+
+def _describe_topics(result: Mapping[str, Any]) -> Iterator[str]:
+    """Name each topic that the erasure covers, the live one first."""
+    states = {row["topic_id"]: row["topic_state"] for row in result["partitions"]}
+    labels = {TopicLiveness.LIVE: "the LIVE topic", TopicLiveness.DELETED: "the deleted topic"}
+    for topic_id in sorted(states, key=lambda topic_id: states[topic_id] != TopicLiveness.LIVE):
+        yield f"covers {labels.get(states[topic_id], 'the possibly LIVE topic')} {result['topic']}.{topic_id}"
+    if result["dry_run"] and len(states) > 1:
+        yield f"to erase only one of these {len(states)} topics, pass its name as shown above"
+
+
+def _format_outcome(result: Mapping[str, Any], segments: int) -> str:
+    """Count the erased segments only if refused deletes are the only failures, because only those have a count."""
+    failures = [row for row in result["remaining"] if row["failed"]]
+    if any(row["kind"] != RemainderKind.REFUSED for row in failures):
+        return "see below for what remains"
+    refused = sum(row["segments"] for row in failures)
+    return f"erased {counted(max(0, segments - refused), 'segment')}, could not delete {refused}"
 
 
 def _format_sizes(row: Mapping[str, int]) -> str:

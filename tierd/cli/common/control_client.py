@@ -35,6 +35,13 @@ class RequestFailed(TierdError):
         self.exit = code
 
 
+class DaemonExited(RequestFailed):
+    """The connection closed without a response, so the request may have been partly carried out."""
+
+    def __init__(self) -> None:
+        super().__init__("the daemon exited before it responded", Exit.FAILED)
+
+
 @dataclass(frozen=True, slots=True)
 class Reply:
     result: Any
@@ -59,7 +66,7 @@ def send_request(
                     return Reply(response["result"], response["exit"])
         except ConnectionError:
             pass  # handled like a connection that closes without a response
-    raise RequestFailed("the daemon exited before it responded", Exit.FAILED)
+    raise DaemonExited
 
 
 def _connect(path: Path) -> socket.socket:

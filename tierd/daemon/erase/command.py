@@ -23,7 +23,15 @@ from tierd.daemon.erase.local_logs import LocalLogs, plan_without_bucket, with_l
 from tierd.remote.status.failures import printable
 from tierd.storage.format.file_names import is_topic
 from tierd.tiering.model.command_results import ProgressCallback
-from tierd.tiering.model.erasure import ErasePlan, EraseResult, Erasure, Remainder, RemainderKind
+from tierd.tiering.model.erasure import (
+    ErasePlan,
+    EraseResult,
+    EraseTarget,
+    Erasure,
+    Remainder,
+    RemainderKind,
+    TopicLiveness,
+)
 from tierd.tiering.service import messages as m
 from tierd.tiering.service.client import TiererClient
 from tierd.web.control_socket import Progress, Request, Response
@@ -52,36 +60,56 @@ class EraseCommand:
             self._update_hold(erasure.topic)
 
     def list_warnings(self) -> list[str]:
-        topics = sorted({erasure.topic for erasure in self._journal.pending})
+        topics = sorted({str(erasure.target) for erasure in self._journal.pending})
         return [f"the erasure of topic {topic} is not complete; `tierd erase` shows what remains" for topic in topics]
 
     async def handle_request(self, request: Request, progress: Progress) -> Response:
         """Handle {topic, before_ms, dry_run}. The erasure continues if the client disconnects."""
-        topic, before_ms = str(request["topic"]), request.get("before_ms")
+        name, before_ms = str(request["topic"]), request.get("before_ms")
         if self._broker.settings.is_archive:
             raise UsageError(
                 "archive mode only reads the bucket; run `tierd erase` against the daemon that writes it, or against "
                 "`tierd serve --recover` if there is none"
             )
-        if not is_topic(topic):
-            raise UsageError(f"{printable(topic)!r} is not a topic name")
-        if self._local is not None and is_internal(topic):
-            raise UsageError(f"{topic} is an internal topic, which the broker needs; it cannot be erased")
+        target = await self._resolve(name)
+        if self._local is not None and is_internal(target.topic):
+            raise UsageError(f"{target.topic} is an internal topic, which the broker needs; it cannot be erased")
         if request.get("dry_run"):
-            plan = await self._plan(topic, before_ms, dry_run=True)
-            unreachable = () if self._local is None else self._local.find_unreachable(topic)
-            return self._respond(topic, before_ms, plan, unreachable, dry_run=True)
-        work = self._erase(topic, before_ms, lambda update: progress(asdict(update) | {"detail": ""}))
+            plan = await self._plan(target, before_ms, dry_run=True)
+            unreachable = () if self._local is None else self._local.find_unreachable(target)
+            return self._respond(target, before_ms, plan, unreachable, dry_run=True)
+        work = self._erase(target, before_ms, lambda update: progress(asdict(update) | {"detail": ""}))
         return await self._tasks.run_shielded(work)
 
-    async def _erase(self, topic: str, before_ms: int | None, report: ProgressCallback) -> Response:
+    async def _resolve(self, name: str) -> EraseTarget:
+        """Read *name* as `NAME.TOPIC_ID` if it has that form, unless a topic has had exactly this name."""
+        literal, with_id = EraseTarget(name), EraseTarget.parse_with_id(name)
+        if not is_topic(name):
+            if with_id is None:
+                raise UsageError(f"{printable(name)!r} is not a topic name")
+            return with_id
+        if with_id is None or await self._has_files(literal):
+            return literal
+        if self._tierer is not None and (await call_tierer(self._tierer, m.PlanErasure(literal, None, ()))).topics:
+            return literal
+        return with_id
+
+    async def _has_files(self, target: EraseTarget) -> bool:
+        return self._local is not None and await self._local.has_files(target)
+
+    async def _erase(self, target: EraseTarget, before_ms: int | None, report: ProgressCallback) -> Response:
+        topic = target.topic
         async with self._lock:
             try:
                 self._update_hold(topic, is_planning=True)
                 requested_ms = self._broker.partitions.clock.now_ms()
-                plan = await self._plan(topic, before_ms, dry_run=False)
+                plan = await self._plan(target, before_ms, dry_run=False)
                 erasure = Erasure(
-                    topic=topic, before_ms=before_ms, requested_ms=requested_ms, partitions=plan.partitions
+                    topic=topic,
+                    topic_id=target.topic_id,
+                    before_ms=before_ms,
+                    requested_ms=requested_ms,
+                    partitions=plan.partitions,
                 )
                 await asyncio.to_thread(self._journal.add, erasure)
                 self._unrecorded = {erasure, *self._unrecorded.intersection(self._journal.pending)}
@@ -94,24 +122,22 @@ class EraseCommand:
                 remainders = await self._complete(erasure, report)
             except (TierdError, OSError) as error:
                 detail = f"the erasure was interrupted, and the daemon will retry it: {printable(str(error))}"
-                failure = Remainder(kind=RemainderKind.UNCHECKED, where=topic, detail=detail, failed=True)
-                response = self._respond(topic, before_ms, plan, [failure], dry_run=False)
+                failure = Remainder(kind=RemainderKind.UNCHECKED, where=str(target), detail=detail, failed=True)
+                response = self._respond(target, before_ms, plan, [failure], dry_run=False)
                 return Response(response.result, exit_code_for(error) if isinstance(error, TierdError) else Exit.FAILED)
             finally:
                 self._has_pending.set()
-            return self._respond(topic, before_ms, plan, remainders, dry_run=False)
+            return self._respond(target, before_ms, plan, remainders, dry_run=False)
 
-    async def _plan(self, topic: str, before_ms: int | None, *, dry_run: bool) -> ErasePlan:
-        local = () if self._local is None else await self._local.prepare(topic, before_ms, dry_run=dry_run)
+    async def _plan(self, target: EraseTarget, before_ms: int | None, *, dry_run: bool) -> ErasePlan:
+        local = () if self._local is None else await self._local.prepare(target, before_ms, dry_run=dry_run)
         if self._tierer is None:
-            plan = plan_without_bucket(topic, before_ms, local)
+            plan = plan_without_bucket(target.topic, before_ms, local)
         else:
-            plan = await call_tierer(self._tierer, m.PlanErasure(topic, before_ms, local))
-        if not plan.partitions and not (self._local is not None and await self._local.has_files(topic)):
-            raise UsageError(
-                f"tierd has no data of a topic named {topic}; check the name with `tierd ls`, and omit any topic id"
-            )
-        return plan if self._local is None else with_local_bytes(plan, local)
+            plan = await call_tierer(self._tierer, m.PlanErasure(target, before_ms, local))
+        if not plan.partitions and not await self._has_files(target):
+            raise UsageError(f"tierd has no data of a topic named {target}; check the name with `tierd ls`")
+        return plan if self._local is None else self._local.with_live_topic(with_local_bytes(plan, local), target.topic)
 
     async def _complete(self, erasure: Erasure, report: ProgressCallback) -> list[Remainder]:
         """Run all steps of a journaled erasure, and return what remains. Raises TierdError, OSError."""
@@ -168,23 +194,27 @@ class EraseCommand:
 
     def _audit(self, event: str, erasure: Erasure) -> None:
         details = {"topic": erasure.topic, "before_ms": erasure.before_ms, "partitions": len(erasure.partitions)}
+        if erasure.topic_id is not None:
+            details["topic_id"] = str(erasure.topic_id)
         log.info(event, extra=details)
         if (audit := self._broker.components.audit) is not None:
             audit.control_command(event, details)
 
     def _respond(
-        self, topic: str, before_ms: int | None, plan: ErasePlan, found: Iterable[Remainder], *, dry_run: bool
+        self, target: EraseTarget, before_ms: int | None, plan: ErasePlan, found: Iterable[Remainder], *, dry_run: bool
     ) -> Response:
-        remainders = list(dict.fromkeys((*found, *plan.remainders, *self._describe_other_copies())))
+        others = *_describe_other_topics(target, plan), *self._describe_other_copies()
+        remainders = list(dict.fromkeys((*found, *plan.remainders, *others)))
         remainders.sort(key=lambda remainder: not remainder.failed)
         is_complete = not any(remainder.failed for remainder in remainders)
         partitions = [
             {"topic_id": str(p.topic_id), "partition": p.partition, "erased_to": p.stop, "segments": p.segments}
-            | {"bucket_bytes": p.bucket_bytes, "local_bytes": p.local_bytes}
+            | {"bucket_bytes": p.bucket_bytes, "local_bytes": p.local_bytes, "topic_state": plan.topics[p.topic_id]}
             for p in plan.partitions
         ]
         result: dict[str, object] = {
-            "topic": topic,
+            "topic": target.topic,
+            "topic_id": None if target.topic_id is None else str(target.topic_id),
             "before_ms": before_ms,
             "dry_run": dry_run,
             "complete": is_complete,
@@ -203,3 +233,14 @@ class EraseCommand:
             detail = "replicas and backups of the bucket are not changed"
             found.insert(1, Remainder(kind=RemainderKind.BACKUPS, where="other buckets", detail=detail))
         return found
+
+
+def _describe_other_topics(target: EraseTarget, plan: ErasePlan) -> list[Remainder]:
+    found = []
+    for topic_id, state in plan.topics.items():
+        if not target.covers(topic_id):
+            which = "other" if state is TopicLiveness.UNKNOWN else state
+            detail = f"this {which} topic of the same name is not erased, and keeps any records that it has"
+            where = str(EraseTarget(target.topic, topic_id))
+            found.append(Remainder(kind=RemainderKind.OTHER_TOPIC, where=where, detail=detail))
+    return found

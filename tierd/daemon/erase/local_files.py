@@ -6,9 +6,11 @@ from contextlib import suppress
 from pathlib import Path
 
 from tierd.base.disk import Disk
-from tierd.base.ids import PartitionId
+from tierd.base.errors import CorruptFile
+from tierd.base.ids import PartitionId, Uuid
 from tierd.config.state_files import IMPORT_STAGING, SET_ASIDE
 from tierd.storage.format.file_names import (
+    PARTITION_METADATA,
     DirectoryMark,
     Mark,
     Suffix,
@@ -16,8 +18,9 @@ from tierd.storage.format.file_names import (
     parse_partition_directory,
     parse_segment_file,
 )
+from tierd.storage.format.metadata_files import parse_partition_metadata
 from tierd.tiering.erase.batch_times import has_only_older_batches
-from tierd.tiering.model.erasure import Erasure, Remainder, RemainderKind
+from tierd.tiering.model.erasure import EraseTarget, Erasure, Remainder, RemainderKind
 
 _OFFSET_DIGITS = 20
 
@@ -42,10 +45,24 @@ def erase_partition_files(disk: Disk, directory: Path, stop: int, *, is_complete
     return found
 
 
-def find_unserved_directories(data_dir: Path, topic: str, stops: Mapping[int, int]) -> Iterator[Remainder]:
+def read_directory_topic_id(directory: Path) -> Uuid | None:
+    """Return the topic id of a partition directory, or None if it has no valid one. Raises OSError."""
+    try:
+        return parse_partition_metadata((directory / PARTITION_METADATA).read_bytes())
+    except (FileNotFoundError, NotADirectoryError, CorruptFile):
+        return None
+
+
+def may_belong_to(target: EraseTarget, directory: Path) -> bool:
+    """Return whether a partition directory with the target's name can be from one of its topics. Raises OSError."""
+    return target.topic_id is None or read_directory_topic_id(directory) in (None, target.topic_id)
+
+
+def find_unserved_directories(data_dir: Path, target: EraseTarget, stops: Mapping[int, int]) -> Iterator[Remainder]:
     """Report the topic's stray directories, and the copies of moving partitions that have offsets below *stops*."""
     for path in sorted(data_dir.iterdir()):
-        if (marked := parse_marked_directory_of(path.name, topic)) is None or marked.mark is DirectoryMark.DELETE:
+        marked = parse_marked_directory_of(path.name, target.topic)
+        if marked is None or marked.mark is DirectoryMark.DELETE or not may_belong_to(target, path):
             continue
         if marked.mark is DirectoryMark.STRAY:
             detail = "Kafka set this directory aside, and tierd never changes it; delete it yourself"
@@ -65,7 +82,8 @@ def erase_state_files(disk: Disk, state_dir: Path, erasure: Erasure, stops: Mapp
     """Unlink the topic's quarantined segments, and what an interrupted import has staged.
 
     *stops* has the erased offsets of the topic that now has the name. A quarantined file may be the only copy of its
-    records, so with a time limit it is kept unless all of them are older.
+    records, so with a time limit it is kept unless all of them are older. Nothing shows its topic id, so it is also
+    kept if only one topic of the name is erased.
     """
     found = []
     for folder, number in _list_quarantine_folders(state_dir / SET_ASIDE, erasure.topic):
@@ -75,13 +93,16 @@ def erase_state_files(disk: Disk, state_dir: Path, erasure: Erasure, stops: Mapp
             is_later = path.stat().st_mtime_ns // 1_000_000 > erasure.requested_ms
             if is_later and int(path.name[:_OFFSET_DIGITS]) >= stops.get(number, 0):
                 continue  # appended after the request
-            if erasure.before_ms is None:
+            if erasure.topic_id is not None:
+                detail = "this quarantined file may be from any topic of this name; review it, and delete or move it"
+                found.append(Remainder(kind=RemainderKind.LOCAL_FILE, where=str(path), detail=detail, failed=True))
+            elif erasure.before_ms is None:
                 disk.unlink(path)
             elif path.name[_OFFSET_DIGITS:].startswith(Suffix.LOG):
                 if has_only_older_batches(path, erasure.before_ms):
                     disk.unlink(path)
                 else:
-                    detail = "this quarantined file is damaged or has later records, so any older ones in it are kept"
+                    detail = "this quarantined file is damaged or has later timestamps, so its older records are kept"
                     found.append(Remainder(kind=RemainderKind.LOCAL_FILE, where=str(path), detail=detail))
         disk.fsync_dir(folder)
     for erased in erasure.partitions:

@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 
 from tierd.base.disk import Disk
 from tierd.base.errors import RemoteUnavailable, TierdError
@@ -13,15 +14,19 @@ from tierd.daemon.erase.local_files import (
     erase_state_files,
     find_unserved_directories,
     has_quarantined_files,
+    may_belong_to,
+    read_directory_topic_id,
 )
 from tierd.storage.format.file_names import parse_marked_directory_of
 from tierd.tiering.model.erasure import (
     ErasedPartition,
     ErasePlan,
+    EraseTarget,
     Erasure,
     LocalSegments,
     Remainder,
     RemainderKind,
+    TopicLiveness,
     describe_kept,
     find_stop,
     is_older,
@@ -42,12 +47,13 @@ class LocalLogs:
                 partition.are_uploads_held = is_held
                 partition.notify_tierer(self.broker.tier)
 
-    async def prepare(self, topic: str, before_ms: int | None, *, dry_run: bool) -> tuple[LocalSegments, ...]:
+    async def prepare(self, target: EraseTarget, before_ms: int | None, *, dry_run: bool) -> tuple[LocalSegments, ...]:
         """Close and flush the active segments that will be erased, and describe all segments.
 
         Only flushed offsets are erased, so that a power failure cannot make new records reuse them.
         """
-        partitions = self._partitions(topic)
+        topic = target.topic
+        partitions = [partition for partition in self._partitions(topic) if target.covers(partition.id.topic_id)]
         if any(partition.id in self.broker.partitions.waiting for partition in partitions):
             raise RemoteUnavailable(f"topic {topic} is waiting for the bucket; try again once it accepts writes")
         stops = {}
@@ -71,19 +77,29 @@ class LocalLogs:
             found.append(LocalSegments(part=partition.id, segments=tuple(segments), stop=stop))
         return tuple(found)
 
-    async def has_files(self, topic: str) -> bool:
-        """Return whether the topic exists, or has left files behind."""
+    async def has_files(self, target: EraseTarget) -> bool:
+        """Return whether one of the target's topics exists, or has left files behind."""
+        topic, live = target.topic, self.broker.partitions.topic(target.topic)
         paths = [directory.path for directory in self.broker.partitions.directories]
 
         def search() -> bool:
-            marked = (parse_marked_directory_of(child.name, topic) for path in paths for child in path.iterdir())
-            return any(marked) or has_quarantined_files(self.broker.settings.state_dir, topic)
+            marked = [d for path in paths for d in path.iterdir() if parse_marked_directory_of(d.name, topic)]
+            if target.topic_id is not None:
+                return target.topic_id in map(read_directory_topic_id, marked)
+            return bool(marked) or has_quarantined_files(self.broker.settings.state_dir, topic)
 
-        return self.broker.partitions.topic(topic) is not None or await asyncio.to_thread(search)
+        return (live is not None and target.covers(live.id)) or await asyncio.to_thread(search)
+
+    def with_live_topic(self, plan: ErasePlan, topic: str) -> ErasePlan:
+        live = self.broker.partitions.topic(topic)
+        if live is None or live.read_only:
+            return plan
+        return replace(plan, topics={**plan.topics, live.id: TopicLiveness.LIVE})
 
     async def erase(self, erasure: Erasure) -> list[Remainder]:
         """Move the log start offsets, and unlink everything below them now. Raises TierdError, OSError."""
-        manager, found = self.broker.partitions, list(self.find_unreachable(erasure.topic))
+        manager, target = self.broker.partitions, erasure.target
+        found = list(self.find_unreachable(target))
         stops = {partition: p.stop for p in erasure.partitions if (partition := manager.by_id(p.part)) and p.stop}
         for partition, error in (await manager.log_starts.move(stops)).items():
             raise TierdError(f"cannot move the log start offset of {partition}: {error}") from error
@@ -101,23 +117,24 @@ class LocalLogs:
         by_number = {partition.name.partition: stop for partition, stop in stops.items()}
         async with manager.changes.lock:  # a topic that is being deleted has its directories renamed by then
             for directory in manager.directories:
-                await asyncio.to_thread(directory.doomed.purge_topic, erasure.topic)
-                found += await asyncio.to_thread(
-                    list, find_unserved_directories(directory.path, erasure.topic, by_number)
-                )
+                await asyncio.to_thread(directory.doomed.purge_topic, target.topic, partial(may_belong_to, target))
+                found += await asyncio.to_thread(list, find_unserved_directories(directory.path, target, by_number))
         found += await asyncio.to_thread(
             erase_state_files, self.disk, self.broker.settings.state_dir, erasure, by_number
         )
-        return [*found, *(remainder for remainder in self.find_unreachable(erasure.topic) if remainder not in found)]
+        return [*found, *(remainder for remainder in self.find_unreachable(target) if remainder not in found)]
 
-    def find_unreachable(self, topic: str) -> Iterator[Remainder]:
+    def find_unreachable(self, target: EraseTarget) -> Iterator[Remainder]:
         """Report the local data that the broker cannot change."""
         manager = self.broker.partitions
         for data_dir in manager.data_dirs.offline:
-            detail = "this data directory is offline; repeat the command once it is back"
+            detail = (
+                "this data directory is offline, and its records that are not archived return with it; "
+                "you must repeat the command once it is back, even if `tierd status` shows no warning"
+            )
             yield Remainder(kind=RemainderKind.UNCHECKED, where=str(data_dir.path), detail=detail, failed=True)
-        for directory in manager.directories:
-            for path in (path for name, path in directory.unidentified.items() if name.topic == topic):
+        for directory in manager.directories if target.topic_id is None else ():
+            for path in (path for name, path in directory.unidentified.items() if name.topic == target.topic):
                 detail = "this partition has no topic id; run `tierd assign-ids`, then repeat the command"
                 yield Remainder(kind=RemainderKind.LOCAL_FILE, where=str(path), detail=detail, failed=True)
 

@@ -19,10 +19,12 @@ from tierd.tiering.model.erasure import (
     ErasedPartition,
     ErasePlan,
     EraseResult,
+    EraseTarget,
     Erasure,
     LocalSegments,
     Remainder,
     RemainderKind,
+    TopicLiveness,
     describe_kept,
     describe_offsets,
     find_stop,
@@ -43,14 +45,19 @@ class OwnEraser:
     scheduler: UploadScheduler
     purge_cache: Callable[[], Awaitable[None]]
 
-    async def plan(self, topic: str, before_ms: int | None, local: Sequence[LocalSegments]) -> ErasePlan:
-        """Choose the offsets to erase in every topic that has had this name. Nothing is changed."""
-        context = self.context
+    async def plan(self, target: EraseTarget, before_ms: int | None, local: Sequence[LocalSegments]) -> ErasePlan:
+        """Choose the offsets to erase in the target's topics. Nothing is changed.
+
+        Only the broker knows which topic is live, so the plan has all of them as deleted.
+        """
+        context, topic = self.context, target.topic
         await self._require_claim()
         objects = await context.blocking(partial(TopicObjects, context.bucket, topic))
         by_part = {segments.part: segments for segments in local}
         parts = await context.blocking(partial(find_partitions, context.bucket, topic))
         parts |= {*by_part, *(row.part for row in context.catalog.partitions() if row.topic == topic)}
+        topics = {part.topic_id: TopicLiveness.DELETED for part in sorted(parts)}
+        parts = {part for part in parts if target.covers(part.topic_id)}
         planned: dict[PartitionId, tuple[ErasedPartition, list[Remainder]]] = {}
 
         async def plan(part: PartitionId) -> None:
@@ -60,7 +67,7 @@ class OwnEraser:
         await context.bucket.transfers.for_each(parts, plan)
         results = [planned[part] for part in sorted(parts)]
         remainders = [*objects.remainders, *(remainder for _, found in results for remainder in found)]
-        return ErasePlan(tuple(erased for erased, _ in results), tuple(remainders))
+        return ErasePlan(tuple(erased for erased, _ in results), tuple(remainders), topics)
 
     def _plan_partition(
         self, objects: TopicObjects, topic: str, part: PartitionId, before_ms: int | None, local: LocalSegments | None

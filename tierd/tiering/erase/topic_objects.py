@@ -25,6 +25,7 @@ from tierd.tiering.model.erasure import Remainder, RemainderKind
 
 _MAX_PASSES = 3
 """An upload of another node may add objects while they are being deleted."""
+_MAX_REPORTED_KEYS = 6
 
 
 @dataclass(slots=True)
@@ -139,12 +140,17 @@ class TopicObjects:
         refusal = BatchRefusal.of(refused[key] for key in found.names if key in refused)
         segments, size_bytes = found.measure(is_selected)
         why = "they are still listed after their deletion" if refusal is None else printable(refusal.why)
+        names = sorted(key.rpartition("/")[2] for key in found.names)
+        listed = ", ".join(names[:_MAX_REPORTED_KEYS])
+        if unlisted := names[_MAX_REPORTED_KEYS:]:
+            listed += f" and {counted(len(unlisted), 'more object')}"
         remainder = Remainder(
             kind=RemainderKind.REFUSED,
             where=self._folder(part),
-            detail=f"{counted(segments, 'segment')} ({size_bytes} bytes) could not be deleted: {why}",
+            detail=f"{counted(segments, 'segment')} ({size_bytes} bytes in {listed}) could not be deleted: {why}",
             failed=True,
             until_ms=None if refusal is None else refusal.until_ms,
+            segments=segments,
         )
         return [remainder]
 

@@ -1,13 +1,14 @@
 """The plan and the result of `tierd erase`, and the choice of the offset up to which a partition is erased. No I/O."""
 
-from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
 from enum import StrEnum
 
-from tierd.base.ids import PartitionId
+from tierd.base.ids import PartitionId, Uuid
 from tierd.base.offset_ranges import Span, merge_spans, uncovered
 from tierd.base.text import counted
 from tierd.remote.metadata.json_document import Id
+from tierd.storage.format.file_names import is_topic
 from tierd.storage.view import SegmentView
 
 
@@ -23,8 +24,41 @@ class RemainderKind(StrEnum):
     LOCAL_FILE = "local_file"
     PIN = "pin"
     KAFKA = "kafka"
+    OTHER_TOPIC = "other_topic"
     OTHER_HOSTS = "other_hosts"
     BACKUPS = "backups"
+
+
+class TopicLiveness(StrEnum):
+    """Whether a topic still exists. The values appear in JSON output."""
+
+    LIVE = "live"
+    DELETED = "deleted"
+    UNKNOWN = "unknown"
+
+
+@dataclass(frozen=True, slots=True)
+class EraseTarget:
+    """The topics to erase: all that have had the name, or only the one with *topic_id*."""
+
+    topic: str
+    topic_id: Uuid | None = None
+
+    def __str__(self) -> str:
+        return self.topic if self.topic_id is None else f"{self.topic}.{self.topic_id}"
+
+    @classmethod
+    def parse_with_id(cls, name: str) -> "EraseTarget | None":
+        """Parse `NAME.TOPIC_ID`, or return None."""
+        topic, _, text = name.rpartition(".")
+        try:
+            target = cls(topic, Uuid.parse(text))
+        except ValueError:
+            return None
+        return target if is_topic(topic) and str(target) == name else None
+
+    def covers(self, topic_id: Uuid | None) -> bool:
+        return self.topic_id in (None, topic_id)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -38,6 +72,8 @@ class Remainder:
     """Whether tierd should have erased it. Otherwise it is out of tierd's reach, or stored with newer records."""
     until_ms: int | None = None
     """The end of the Object Lock, if the server reports it."""
+    segments: int = 0
+    """The number of segments in the bucket that could not be deleted."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -73,17 +109,25 @@ class Erasure:
     """None erases all records."""
     requested_ms: int
     partitions: tuple[ErasedPartition, ...]
+    topic_id: Id | None = None
+    """None erases every topic that has had the name."""
+
+    @property
+    def target(self) -> EraseTarget:
+        return EraseTarget(self.topic, self.topic_id)
 
     def includes(self, earlier: "Erasure") -> bool:
         """Return whether this erasure also completes *earlier*."""
         is_later = self.before_ms is None or (earlier.before_ms is not None and earlier.before_ms <= self.before_ms)
-        return self.topic == earlier.topic and is_later
+        return self.topic == earlier.topic and self.target.covers(earlier.topic_id) and is_later
 
 
 @dataclass(frozen=True, slots=True)
 class ErasePlan:
     partitions: tuple[ErasedPartition, ...]
     remainders: tuple[Remainder, ...]
+    topics: Mapping[Uuid, TopicLiveness] = field(default_factory=dict)
+    """The known topics that have had the name, including those that are not erased."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -132,7 +176,9 @@ def describe_kept(where: str, segments: Iterable[SegmentView], stop: int, before
     kept = sorted((s for s in segments if s.next_base > stop and s.size_bytes), key=lambda segment: segment.base)
     found = []
     if first := next((segment for segment in kept if not is_older(segment, before_ms)), None):
-        why = "has no timestamps" if first.largest_timestamp_ms is None else "has records at or after the time"
+        why = "has a record or a transaction marker at or after the time"
+        if first.largest_timestamp_ms is None:
+            why = "has no timestamps"
         offsets = describe_offsets(max(first.base, stop), first.next_base)
         detail = f"the segment with {offsets} {why}, so any older records in it are kept"
         found.append(Remainder(kind=RemainderKind.STRADDLING, where=where, detail=detail))

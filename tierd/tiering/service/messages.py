@@ -19,7 +19,7 @@ from tierd.tiering.core.upload_pause import Pause, PauseResult
 from tierd.tiering.gc.sweep_result import SweepResult
 from tierd.tiering.integrity.gap_manager import GapRow
 from tierd.tiering.model.command_results import CommandProgress, CommandResult, KeyUsage
-from tierd.tiering.model.erasure import ErasePlan, EraseResult, Erasure, LocalSegments
+from tierd.tiering.model.erasure import ErasePlan, EraseResult, EraseTarget, Erasure, LocalSegments
 from tierd.tiering.model.excluded_topics import ExcludedTopic
 from tierd.tiering.model.options import OpenReport, OpenRequest, TiererOptions, TopicState
 from tierd.tiering.model.pin_space import PinSpace
@@ -220,7 +220,7 @@ class SweepBucket(Request[SweepResult]):
 class PlanErasure(Request[ErasePlan]):
     """The first request of `tierd erase`: choose the offsets to erase. *local* is empty in watch mode."""
 
-    topic: str
+    target: EraseTarget
     before_ms: int | None
     local: tuple[LocalSegments, ...]
 

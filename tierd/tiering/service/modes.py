@@ -63,7 +63,7 @@ async def assemble_own_mode(process: TiererProcess, options: TiererOptions) -> N
     OwnModeHandlers(process, tierer).register()
     purge_cache = partial(reader.purge, resources.catalog.find_committed)
     eraser = OwnEraser(tierer.context, tierer.publisher, tierer.scheduler, purge_cache)
-    process.rpc.register(m.PlanErasure.handled_by(lambda plan, _: eraser.plan(plan.topic, plan.before_ms, plan.local)))
+    process.rpc.register(m.PlanErasure.handled_by(lambda plan, _: eraser.plan(plan.target, plan.before_ms, plan.local)))
     _register_erase_handlers(process, eraser)
 
 
@@ -97,7 +97,7 @@ async def assemble_watch_mode(process: TiererProcess, options: TiererOptions) ->
     eraser = WatchEraser(tierer, poller.rescan)
     poller.on_erased = eraser.observe
     process.spawn(eraser.run())
-    process.rpc.register(m.PlanErasure.handled_by(lambda plan, _: eraser.plan(plan.topic, plan.before_ms)))
+    process.rpc.register(m.PlanErasure.handled_by(lambda plan, _: eraser.plan(plan.target, plan.before_ms)))
     _register_erase_handlers(process, eraser)
 
 

@@ -19,8 +19,10 @@ from tierd.tiering.erase.topic_objects import PartitionObjects, TopicObjects, fi
 from tierd.tiering.model.erasure import (
     ErasedPartition,
     ErasePlan,
+    EraseTarget,
     Remainder,
     RemainderKind,
+    TopicLiveness,
     describe_kept,
     describe_offsets,
     find_stop,
@@ -48,6 +50,11 @@ class _ClusterState:
             return topic_id == self.topic_id
         return self.error is not None or self.lookup.topic_ids[self.assigned.topic] is not None
 
+    def state_of(self, topic_id: Uuid) -> TopicLiveness:
+        if topic_id == self.topic_id:
+            return TopicLiveness.LIVE
+        return TopicLiveness.DELETED if is_deleted(topic_id, self.assigned, self.lookup) else TopicLiveness.UNKNOWN
+
 
 @dataclass(slots=True)
 class ErasurePlanner:
@@ -55,16 +62,24 @@ class ErasurePlanner:
 
     bucket: Bucket
     pipeline: WatchPipeline
-    topic: str
+    target: EraseTarget
     before_ms: int | None
     _remainders: list[Remainder] = field(default_factory=list)
+
+    @property
+    def topic(self) -> str:
+        return self.target.topic
 
     def plan(self) -> ErasePlan:
         """The plan has no partitions if nothing of the topic is archived. Raises RemoteUnavailable, CorruptFile."""
         cluster, objects = self._query_cluster(), TopicObjects(self.bucket, self.topic)
         parts = sorted(self._find_partitions(cluster))
+        topics = {part.topic_id: cluster.state_of(part.topic_id) for part in parts}
+        if cluster.topic_id is not None:
+            topics[cluster.topic_id] = TopicLiveness.LIVE
+        parts = [part for part in parts if self.target.covers(part.topic_id)]
         if not parts:
-            return ErasePlan((), ())
+            return ErasePlan((), (), topics)
         # The objects are listed before the end offsets are read. One above the end is then from a truncated history.
         with self.bucket.transfers.group() as group:
             listed = dict(zip(parts, group.imap(objects.scan, parts), strict=True))
@@ -73,8 +88,9 @@ class ErasurePlanner:
                 group.imap(lambda p: self._plan_partition(p, cluster, ends.get(p), objects, listed[p]), parts)
             )
         remainders = [remainder for _, found in planned for remainder in found]
-        remainders = [*self._remainders, *objects.remainders, *remainders, *self._describe_other_copies(cluster)]
-        return ErasePlan(tuple(erased for erased, _ in planned), tuple(remainders))
+        remainders = [*self._remainders, *objects.remainders, *remainders]
+        remainders += self._describe_other_copies(cluster, {topics[part.topic_id] for part in parts})
+        return ErasePlan(tuple(erased for erased, _ in planned), tuple(remainders), topics)
 
     def _query_cluster(self) -> _ClusterState:
         assigned, _ = read_topic_ids(self.bucket.store, self.bucket.keys, self.topic)
@@ -117,8 +133,8 @@ class ErasurePlanner:
         return parts
 
     def _query_ends(self, cluster: _ClusterState) -> Mapping[PartitionId, EndOffsets]:
-        """Return the end offsets of Kafka's current topic."""
-        if cluster.topic_id is None:
+        """Return the end offsets of Kafka's current topic, if it is erased."""
+        if cluster.topic_id is None or not self.target.covers(cluster.topic_id):
             return {}
         names = [TopicPartition(self.topic, number) for number in range(cluster.partitions)]
         ends = self.pipeline.poller.cluster.ends(names)
@@ -193,12 +209,18 @@ class ErasurePlanner:
         on_corrupt = (lambda raw, why: None) if self.before_ms is None else None
         return load_head(self.bucket.store, self.bucket.keys, key, on_corrupt)[0]
 
-    def _describe_other_copies(self, cluster: _ClusterState) -> list[Remainder]:
-        if cluster.error is None and cluster.lookup.topic_ids[self.topic] is None:
-            detail = "the topic is deleted; a broker that is offline still has its files"
-        else:
-            detail = "tierd never changes Kafka's own segments; delete the records or the topic in Kafka"
-        found = [Remainder(kind=RemainderKind.KAFKA, where="Kafka", detail=detail)]
+    def _describe_other_copies(self, cluster: _ClusterState, states: set[TopicLiveness]) -> list[Remainder]:
+        """*states* are those of the erased topics."""
+        is_absent = cluster.error is None and cluster.lookup.topic_ids[self.topic] is None
+        details = []
+        if not is_absent and (self.target.topic_id is None or states != {TopicLiveness.DELETED}):
+            details.append("tierd never changes Kafka's own segments; delete the records or the topic in Kafka")
+        if is_absent or TopicLiveness.DELETED in states:
+            details.append(
+                "running brokers keep the files of a deleted topic for file.delete.delay.ms (1 minute by default), "
+                "and a broker that is offline still has them"
+            )
+        found = [Remainder(kind=RemainderKind.KAFKA, where="Kafka", detail=detail) for detail in details]
         reports = read_nodes(self.bucket.store, self.bucket.keys, lambda node, why: None)
         if others := [f"{r.node} ({printable(r.host)})" for r in reports if r.node != self.pipeline.broker.node]:
             detail = (

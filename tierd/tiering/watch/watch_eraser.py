@@ -27,6 +27,7 @@ from tierd.tiering.model.erasure import (
     ErasedPartition,
     ErasePlan,
     EraseResult,
+    EraseTarget,
     Erasure,
     Remainder,
     RemainderKind,
@@ -54,12 +55,12 @@ class WatchEraser:
     _lock: asyncio.Lock = field(default_factory=asyncio.Lock)
 
     # --- the command --------------------------------------------------------------------------------------------------
-    async def plan(self, topic: str, before_ms: int | None) -> ErasePlan:
+    async def plan(self, target: EraseTarget, before_ms: int | None) -> ErasePlan:
         """Raises RemoteUnavailable, CorruptFile."""
         context, pipeline = self.tierer.context, self.tierer.pipeline
         self._require_open()
         await pipeline.update_pins()
-        return await context.blocking(ErasurePlanner(context.bucket, pipeline, topic, before_ms).plan)
+        return await context.blocking(ErasurePlanner(context.bucket, pipeline, target, before_ms).plan)
 
     async def record(self, erasure: Erasure) -> None:
         """Record the erased offsets in the heads, whichever node leads the partitions. Raises TierdError."""

@@ -229,6 +229,23 @@ def test_different_selection_is_refused(setup, option):
     setup.assert_fails(4, f"not {option.partition('=')[0]}", option)
 
 
+def test_refusal_describes_an_omitted_option(setup):
+    setup.upload((0, 10))
+    setup.run("--limit=5")
+    setup.assert_fails(4, "(--limit 5, which this command omits)")
+    setup.assert_fails(4, "(--format jsonl, not --format parquet)", "--limit=5", file_format="parquet")
+
+
+@pytest.mark.parametrize("url", ["s3://own/out/", "HTTPS://user:secret@host/out", "file:out", "file:///out"])
+@pytest.mark.parametrize("command", [("export", "t", "--format=jsonl"), ("restore",)])
+def test_url_is_not_taken_for_a_directory(setup, monkeypatch, tmp_path, command, url):
+    setup.upload((0, 10))
+    monkeypatch.chdir(tmp_path)
+    result = tierd(setup.capsys, *command, f"--remote=file:{setup.bucket}", "--to", url)
+    assert (result.code, "takes a local path" in result.err, "secret" in result.err) == (2, True, False)
+    assert os.listdir() == ["bucket"]
+
+
 def test_different_topic_is_refused(setup):
     setup.upload((0, 10))
     setup.run()

@@ -10,13 +10,14 @@ import click
 
 from tierd.base.errors import UsageError
 from tierd.cli.common.control_client import NoStateDirectory
+from tierd.cli.common.parameter_types import LocalPathType
 from tierd.config.load import CommandLineOptions
 from tierd.config.model import Settings
 from tierd.config.state_files import REGISTRY
 
-PATH = click.Path(path_type=Path, readable=False)
+PATH = LocalPathType(path_type=Path, readable=False)
 """Readability is checked on open: click would use access(2), which ignores capabilities."""
-READABLE_PATH = click.Path(path_type=Path)
+READABLE_PATH = LocalPathType(path_type=Path)
 """An existing path that cannot be read is a usage error (exit code 2)."""
 
 config_option = click.option("-c", "--config", metavar="FILE", type=PATH, help="Configuration file (tierd.toml).")

@@ -1,4 +1,4 @@
-"""Click parameter types: partitions, offset ranges, percentages, sizes, durations, times and months."""
+"""Click parameter types: paths, partitions, offset ranges, percentages, sizes, durations, times and months."""
 
 import re
 from typing import Any
@@ -12,6 +12,17 @@ from tierd.config.units import parse_bytes, parse_ms
 _PARTITION = re.compile(r"(?P<topic>.+)-(?P<partition>[0-9]{1,10})")
 _OFFSETS = re.compile(r"(?P<first>[0-9]{1,18})(-(?P<last>[0-9]{1,18}))?")
 _MONTH = re.compile(r"[0-9]{4}-(0[1-9]|1[0-2])")
+_URL = re.compile(r"[a-z][a-z0-9+.-]*://|file:|s3:", re.IGNORECASE)
+
+
+class LocalPathType(click.Path):
+    """A path. A URL is rejected, because it would be a valid relative path such as `s3:/bucket`."""
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        if isinstance(value, str) and (scheme := _URL.match(value)):
+            remedy = "omit the prefix" if scheme[0].lower().startswith("file:") else "only the bucket is given as a URL"
+            self.fail(f"it takes a local path, not a URL ({scheme[0]}...); {remedy}", param, ctx)
+        return super().convert(value, param, ctx)
 
 
 class PartitionType(click.ParamType[tuple[str, int]]):

@@ -36,8 +36,12 @@ class ExportJob:
             yield f"topic id {self.topic_id}, not {other.topic_id}"
         same_times = {"--since": self.since_ms == other.since_ms, "--until": self.until_ms == other.until_ms}
         for name, value in other.options.items():
-            if (stored := self.options.get(name)) != value and not same_times.get(name):
-                yield f"{_describe(name, stored)}, not {_describe(name, value)}"
+            if (stored := self.options.get(name)) == value or same_times.get(name):
+                continue
+            if name == "--encoding" and None in (stored, value):  # implied by the difference in --format
+                continue
+            requested = "which this command omits" if value is None else f"not {_describe(name, value)}"
+            yield f"{_describe(name, stored)}, {requested}"
 
 
 def _describe(name: str, value: str | None) -> str:

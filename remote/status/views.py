@@ -131,3 +131,8 @@ class ArchivedTopic:
     config: Mapping[str, str]
     partitions: tuple[ArchivedPartition, ...]
     """Indexed by partition number."""
+
+    @property
+    def original_name(self) -> str:
+        """The name that the topic had in its cluster."""
+        return self.name.removesuffix(f".{self.topic_id}")

@@ -11,6 +11,7 @@ from confluent_kafka.admin import AdminClient
 from kit.clients import traffic
 from kit.harnesses import daemon_ops
 from kit.harnesses.cli import tierd
+from kit.harnesses.replay import Target, contents
 from kit.servers.daemon import running
 from tierd import open_archive
 from tierd.base.clock import format_utc
@@ -97,7 +98,7 @@ def test_deletions_are_named_and_undone(tmp_path, capsys):
         assert run("t", "--to-topic", "undeleted", "--include-deleted", "--groups").code == 0
         assert traffic.committed_confluent(daemon.address, "undeleted", "g") == 10
 
-        daemon_ops.create(daemon, "t")
+        assert run("t", "--include-deleted", "--limit", "4").code == 0
         daemon_ops.until("the new topic file", lambda: f"t.{t.topic_id}" in listed())
         empty = json.loads(restore("empty", "--topic", "t", *until, "--json").out)
         assert [(row["topic"], row["source_id"]) for row in empty["left_out"]] == [("t", t.topic_id)]
@@ -105,6 +106,19 @@ def test_deletions_are_named_and_undone(tmp_path, capsys):
         assert [(row["topic"], row["source_id"], row["log_end"]) for row in recovered["partitions"]] == [
             ("t", t.topic_id, 10)
         ]
+
+        resumed = run("t", "--include-deleted", "--limit", "4")
+        assert "into t, after 4 in earlier runs" in resumed.out
+        assert f"the source is t.{t.topic_id}" in resumed.err
+        assert "add --include-deleted" in run("t", "--append").err
+        itself = run(f"t.{listed()['t'].topic_id}", "--append")
+        assert itself.code == 4
+        assert f"`tierd replay t.{t.topic_id} --include-deleted`" in itself.err
+        assert run(f"t.{t.topic_id}", "--include-deleted", "--append", "--from-offset", "4").code == 0
+        assert contents(Target(daemon.address).read("t")) == contents(Target(daemon.address).read("undeleted"))
+        for future in admin.delete_records([TopicPartition("t", 0, 2)]).values():
+            future.result(60)
+        assert "t-0 starts at offset 2" in run("t", "--include-deleted", "--limit", "4").err
 
     with running(tmp_path / "all") as restored:
         for name, messages in sent.items():

@@ -73,6 +73,12 @@ def test_truncated_target_is_refused():
         resume_policy.check_not_truncated(KEY, STEP, {0: 4})
 
 
+def test_deleted_replayed_records_are_reported():
+    progress = Progress(spans=[Span(0, 10, 20, 3, 8, 5, 500)])
+    assert not any(resume_policy.deletion_warnings(KEY, progress, {0: 3, 1: 9}))
+    assert "copy-0 starts at offset 4" in next(resume_policy.deletion_warnings(KEY, progress, {0: 4}))
+
+
 def test_relative_times_are_refused_only_if_they_may_repeat_records():
     replays = {selecting(until_ms=5000): STEP}
     resume_policy.check_relative_times(selecting(since_ms=5000, until_ms=9000), replays)

@@ -2,7 +2,7 @@
 
 import re
 from collections.abc import Iterator
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from itertools import groupby
 from math import isnan
 from typing import Any
@@ -29,6 +29,8 @@ from tierd.tiering.replay.client_properties import load_properties
 from tierd.tiering.replay.group_offsets import GroupResult, Outcome
 from tierd.tiering.replay.record_checker import ALTERATIONS
 from tierd.tiering.replay.replayer import Replayer, ReplayRequest, ReplayResult
+from tierd.tiering.replay.source_policy import default_target
+from tierd.tiering.replay.source_resolver import resolve_source
 from tierd.tiering.replay.target_cluster import TargetCluster
 
 _SERVER = re.compile(r"(\w+://)?([\w.-]+|\[[\w:.%]+\])(:\d{1,5})?", re.ASCII)
@@ -46,7 +48,7 @@ _GROUP_OUTCOMES = {
 @click.command(epilog="Example: tierd replay orders -c tierd.toml --bootstrap kafka:9092")
 @click.argument("topic")
 @click.option("--bootstrap", "servers", metavar="HOST:PORT", required=True, help="Brokers of the target, with commas.")
-@click.option("--to-topic", metavar="NAME", help="Target topic; created if needed. Default: TOPIC.")
+@click.option("--to-topic", metavar="NAME", help="Target topic; created if needed. Default: TOPIC without an id.")
 @selection_options
 @click.option("--append", is_flag=True, help="Add to a target that has other records.")
 @click.option("--skip-missing", is_flag=True, help="Continue after records that cannot be read; still exits with 1.")
@@ -88,6 +90,9 @@ def replay(archive: Archive, /, *, topic: str, selection: Selection, as_json: bo
         raise UsageError("--timeout must be from 1ms to 30m")
     properties = load_properties(values["client_config"], values["properties"], _warn)
     cluster = TargetCluster(",".join(servers), properties, values["timeout_ms"] / 1000, clock)
+    if values["to_topic"] is None:  # the options are validated before the bucket is read
+        request = _build_request(topic, selection, values | {"to_topic": default_target(archive.reader.topic(topic))})
+    request = replace(request, topic=resolve_source(archive.reader, cluster, request, _warn))
     with progress_bars() as bars:
         task = bars.add_task("checking" if request.dry_run else "replaying", total=None, detail="")
 

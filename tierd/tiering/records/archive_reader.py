@@ -49,6 +49,12 @@ class ArchiveReader:
         contents = self._scan(stored_names(name))
         return self._find(contents, contents.readable, name)
 
+    def namesakes(self, name: str) -> list[ArchivedTopic]:
+        """Return the other live and recoverable topics with the same original name. Raises like `topic`."""
+        topic, contents = self.topic(name), self._scan(stored_names(name))
+        topics = (*contents.live.values(), *contents.recoverable.values())
+        return [item for item in topics if item.original_name == topic.original_name and item is not topic]
+
     def listing(self, name: str | None = None) -> ArchiveListing:
         """Scan again, and describe the live and the recoverable topics, or one of them. Raises like `topic`."""
         self._contents, self.inventory.reads_history = None, False

@@ -20,7 +20,7 @@ from tierd.tiering.replay import resume_policy, target_policy
 from tierd.tiering.replay.group_offsets import GroupCommitter, GroupResult, Outcome, translate_offsets
 from tierd.tiering.replay.offset_translation import SourceOffset, Translation, cut_points, select_offsets
 from tierd.tiering.replay.pacing import RateLimit, split
-from tierd.tiering.replay.progress import Progress, ReplayKey, TargetHistory, key_prefix, parse_history
+from tierd.tiering.replay.progress import Progress, ReplayKey, TargetHistory, parse_history
 from tierd.tiering.replay.record_checker import RecordChecker, measure
 from tierd.tiering.replay.target_cluster import TargetCluster
 from tierd.tiering.replay.target_policy import TargetTopic
@@ -67,6 +67,8 @@ class ReplayResult:
 
 
 class Replayer:
+    """The request's topic must be the result of `resolve_source`."""
+
     def __init__(
         self,
         archive: ArchiveReader,
@@ -89,7 +91,6 @@ class Replayer:
         """Raises StartRefused for an unsuitable target, TargetError, UsageError and RemoteUnavailable."""
         request, result = self._request, self._result
         whole = self._archive.read(request.topic, request.selection)
-        self._cluster.connect()
         offsets, settings = self._read_metadata({plan.log.partition for plan in whole.plans})
         self._cuts = cut_points(offsets)
         target = self._find_or_create_target(settings)
@@ -167,7 +168,10 @@ class Replayer:
         ends = self._cluster.end_offsets(target)
         history = parse_history(records, target.name, target.topic_id, is_unwritten=not any(ends.values()))
         if self._key in history.replays:
-            resume_policy.check_not_truncated(self._key, history.replays[self._key], ends)
+            progress = history.replays[self._key]
+            resume_policy.check_not_truncated(self._key, progress, ends)
+            for warning in resume_policy.deletion_warnings(self._key, progress, self._cluster.start_offsets(target)):
+                self._warn(warning)
             return history
         if self._request.has_relative_time:
             resume_policy.check_relative_times(self._key, history.replays)
@@ -187,9 +191,7 @@ class Replayer:
                 self._warn(f"waiting for the open transaction of another replay in {topic.name}")
                 if not cluster.await_transactions(topic, ends, _FOREIGN_TRANSACTION_WAIT_S):
                     raise StartRefused(f"an open transaction in {topic.name} hides the progress; retry after it ends")
-        prefix = key_prefix(self._request.target)
-        with closing(cluster.read_committed(topic)) as messages:
-            return [(key, item.value()) for item in messages if (key := item.key() or b"").startswith(prefix)]
+        return cluster.read_checkpoints(topic, self._request.target)
 
     def _require_empty(self, target: TargetTopic, ends: Mapping[int, int], history: TargetHistory) -> None:
         """Aborted records do not count: a run that was killed before its first commit leaves them."""

@@ -23,6 +23,17 @@ def check_not_truncated(key: ReplayKey, progress: Progress, end_offsets: Mapping
             )
 
 
+def deletion_warnings(key: ReplayKey, progress: Progress, start_offsets: Mapping[int, int]) -> Iterator[str]:
+    """Report that the target's log start offset has passed replayed records."""
+    passed = {span.partition for span in progress.spans if span.target_start < start_offsets.get(span.partition, 0)}
+    if passed:
+        first = min(passed)
+        yield (
+            f"replayed records were deleted from {counted(len(passed), 'partition')} ({key.target}-{first} starts at "
+            f"offset {start_offsets[first]}) and are not sent again; to start over, delete the topic, or use --to-topic"
+        )
+
+
 def check_relative_times(key: ReplayKey, replays: Mapping[ReplayKey, Progress]) -> None:
     """Raise StartRefused if *key*, whose times are relative, looks like a repetition of an earlier command."""
     for other, progress in reversed(list(replays.items())):

@@ -25,6 +25,7 @@ from tierd.base.errors import StartRefused, TierdError, UsageError
 from tierd.base.ids import NO_ID, Uuid
 from tierd.remote.status.failures import printable
 from tierd.tiering.replay.client_properties import redact
+from tierd.tiering.replay.progress import key_prefix
 from tierd.tiering.replay.target_policy import TargetTopic
 
 T = TypeVar("T")
@@ -106,7 +107,7 @@ class TargetCluster:
     def explain(self, action: str, error: KafkaError) -> TargetError:
         text = f"cannot {action} at {printable(self.servers)}: {self._text(error)}"
         if error.code() in _DENIED:
-            text += "; docs/replay.md lists the required ACLs"
+            text += "; docs/replay.md lists the required ACLs, and a tierd in watch or archive mode is read-only"
         elif error.code() in (KafkaError._TIMED_OUT, KafkaError._MSG_TIMED_OUT, KafkaError._TRANSPORT):
             self._admin.poll(0)
             if self._connection_error is not None:
@@ -114,17 +115,17 @@ class TargetCluster:
         return TargetError(text, error.code())
 
     def _text(self, error: KafkaError) -> str:
-        return printable(redact(error.str(), self.properties).strip(), _MAX_ERROR_CHARS)
+        return printable(redact(error.str(), self.properties).strip().removesuffix("."), _MAX_ERROR_CHARS)
 
-    def connect(self) -> None:
-        """Wait for a first response. A failed TLS handshake or authentication ends the wait at once."""
+    def connect(self) -> str:
+        """Wait for a response and return the cluster id. A failed TLS handshake or authentication ends the wait."""
         response = self._admin.describe_cluster(request_timeout=self.timeout_s)
         while not wait([response], _POLL_S).done:
             self._admin.poll(0)
             if self._connection_error is not None and self._connection_error.code() in _MISCONFIGURED:
                 raise self.explain("connect to the cluster", self._connection_error)
         try:
-            response.result()
+            cluster_id = str(response.result().cluster_id)
         except KafkaException as error:
             failure = self.explain("connect to the cluster", error.args[0])
             if self._connection_error is not None:
@@ -134,6 +135,7 @@ class TargetCluster:
             hint = f"check that this is a Kafka listener for security.protocol={protocol}; -X debug=broker has details"
             raise TargetError(f"{failure}; {hint}", failure.code) from None
         self._connection_error = None
+        return cluster_id
 
     def _call(self, action: str, request: Callable[[], T], final: Collection[int] = ()) -> T:
         """Repeat *request* while it fails with a transient error that is not in *final*, until the timeout."""
@@ -243,6 +245,12 @@ class TargetCluster:
                     if positions == before:
                         raise self.explain(action, KafkaError(KafkaError._TIMED_OUT))
                     deadline_ms = self._deadline_ms(self.timeout_s)
+
+    def read_checkpoints(self, topic: TargetTopic, target: str) -> list[tuple[bytes, bytes | None]]:
+        """Return the keys and values of the committed checkpoints for *target* in the progress topic."""
+        prefix = key_prefix(target)
+        with closing(self.read_committed(topic)) as messages:
+            return [(key, item.value()) for item in messages if (key := item.key() or b"").startswith(prefix)]
 
     def group_offsets(self, group: str, topic: str, partitions: Iterable[int]) -> dict[int, int]:
         """Return the offsets that the group has committed in these partitions."""

@@ -5,6 +5,7 @@ import shutil
 import pytest
 from confluent_kafka import admin
 
+import tierd
 from compat.installation import GROUP, LOGIN, read_records, unpack
 from kit.clients import transactions
 from kit.harnesses.daemon_ops import until
@@ -83,6 +84,17 @@ def test_bucket_is_served_by_archive_and_restored(release, expected, mode, tmp_p
         assert read_records(daemon.address, archived) == archived
         if "group_offset" in expected[mode]:
             assert transactions.committed_offset(daemon.address, "plain", GROUP) == expected[mode]["group_offset"]
+
+
+@pytest.mark.parametrize("mode", ["own", "watch"])
+def test_bucket_is_read_without_a_broker(release, expected, mode, tmp_path, capsys):
+    installation, archived = unpack(release, mode, tmp_path, capsys), expected[mode]["archived"]
+    missing = []
+    with tierd.open_archive(config=installation.root / "tierd.toml", include_deleted=True) as archive:
+        for topic, records in archived.items():
+            found = archive.read(topic, since=1, on_missing=missing.append)
+            assert [[record.offset, record.value.decode()] for record in found] == records
+    assert [(item.topic, item.cause) for item in missing] == [("gap", "gap")]
 
 
 @pytest.mark.kafka

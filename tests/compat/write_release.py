@@ -164,6 +164,16 @@ def _accept_gap(installation, workload):
     workload.records["gap"] = [record for record in workload.records["gap"] if not 10 <= record[0] < 20]
 
 
+def _write_and_erase(installation, workload):
+    """Erase the archived offsets 0 to 9 of a new topic, and write ten more records."""
+    workload.create("erased", {"max.message.bytes": "2000000"})
+    workload.write("erased", 10)
+    installation.json("copy", "--wait", "--roll")
+    installation.json("erase", "erased", "--yes")
+    workload.records["erased"] = []
+    workload.write("erased", 10)
+
+
 def write_own(checkout):
     """Plain and transformed segments in the bucket only, in both tiers and on disk only; a group, a user and an ACL."""
     installation = _install("own", checkout, OWN)
@@ -173,6 +183,7 @@ def write_own(checkout):
         for topic in ("plain", "transactions", "gap", "no-max-timestamp"):
             workload.create(topic, {"max.message.bytes": "2000000"})
         workload.write_without_max_timestamp("no-max-timestamp")
+        _write_and_erase(installation, workload)
         for _ in range(2):
             _write_round(workload, ("plain", "gap"))
             installation.json("copy", "--wait", "--roll")

@@ -21,7 +21,8 @@ def lowest(requirement: str) -> str:
 
 
 def main() -> int:
-    declared = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["dependencies"]
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+    declared = [*project["dependencies"], *project["optional-dependencies"]["parquet"]]
     pinned = [lowest(requirement) for requirement in declared]
     print(*pinned, flush=True)
     with tempfile.TemporaryDirectory(prefix="tierd-lowest-") as directory:

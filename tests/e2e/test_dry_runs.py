@@ -31,7 +31,7 @@ def dry_run_commands(command=group, path=()):
         yield " ".join(path)
 
 
-def arguments(root):
+def arguments(root, address):
     """Argument lists by command. A command that is not listed gets --data only."""
     place, remote = ("--data", root / "data"), ("--remote", f"file:{root / 'bucket'}")
     return place, {
@@ -43,6 +43,9 @@ def arguments(root):
         "restore": [(*remote, "--to", root / "restored")],
         "import": [("--from", root / "kafka", "--state", root / "import", *remote)],
         "export-metadata": [(*remote, "--to", root / "exported", "--partitions", "1")],
+        "export": [("orders", *remote, "--format", "jsonl", "--to", root / "records")],
+        "replay": [("orders", *remote, "--bootstrap", address, "--to-topic", "replayed")] if address else [],
+        "erase": [("orders", *place)],
         "users add": [("bob", "--password-file", root / "password", *place)],
         "users remove": [("alice", *place)],
     }
@@ -65,13 +68,14 @@ def snapshot(root):
     return found
 
 
-def run_all(capsys, root):
-    """Return the results of each command."""
-    default, listed = arguments(root)
+def run_all(capsys, root, address=None):
+    """Return the results of each command. *address* is that of the daemon, if it is running."""
+    default, listed = arguments(root, address)
     results, before = {}, snapshot(root)
     for command in dry_run_commands():
+        results[command] = []
         for words in listed.get(command, [default]):
-            results.setdefault(command, []).append(tierd(capsys, *command.split(), *words, "--dry-run"))
+            results[command].append(tierd(capsys, *command.split(), *words, "--dry-run"))
             assert snapshot(root) == before, f"`tierd {command} --dry-run` wrote something"
     return results
 
@@ -114,7 +118,7 @@ def test_dry_runs_write_nothing(tmp_path, capsys):
         daemon.extra = [*sets, *(word for setting in encryption for word in ("--set", setting))]
         daemon.start()
         daemon_ops.copy(daemon)
-        rounds.append(run_all(capsys, tmp_path))
+        rounds.append(run_all(capsys, tmp_path, daemon.address))
 
         damage(bucket)
         rounds.append(run_all(capsys, tmp_path))

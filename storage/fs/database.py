@@ -6,6 +6,7 @@ import sqlite3
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
+from typing import NamedTuple
 
 from tierd.base.errors import DiskFull, StartRefused, TierdError
 from tierd.storage.fs import ballast
@@ -23,7 +24,17 @@ class DatabaseDamaged(TierdError):
     """The file is corrupt or is not a tierd database. Retrying does not help."""
 
 
-def open_database(path: Path, steps: Sequence[str], what: str) -> sqlite3.Connection:
+class OptionalColumn(NamedTuple):
+    """A nullable column that earlier releases can ignore. It has no schema version, so a downgrade stays possible."""
+
+    table: str
+    name: str
+    sql_type: str
+
+
+def open_database(
+    path: Path, steps: Sequence[str], what: str, optional: Sequence[OptionalColumn] = ()
+) -> sqlite3.Connection:
     """Open or create *path* in WAL mode with durable commits. Any thread may use it under the caller's lock.
 
     Each of *steps* migrates the schema by one version. Raises DatabaseDamaged, DiskFull, OSError, and StartRefused if
@@ -33,6 +44,8 @@ def open_database(path: Path, steps: Sequence[str], what: str) -> sqlite3.Connec
         db = sqlite3.connect(path, timeout=BUSY_TIMEOUT_S, isolation_level=None, check_same_thread=False)
         try:
             _migrate(db, path, steps, what)
+            for column in optional:
+                _add_column(db, column)
         except BaseException:
             db.close()
             raise
@@ -54,6 +67,15 @@ def _migrate(db: sqlite3.Connection, path: Path, steps: Sequence[str], what: str
             if statement.strip():
                 db.execute(statement)
         db.execute(f"PRAGMA user_version = {len(steps)}")
+        db.execute("COMMIT")
+
+
+def _add_column(db: sqlite3.Connection, column: OptionalColumn) -> None:
+    query, values = "SELECT 1 FROM pragma_table_info(?) WHERE name = ?", (column.table, column.name)
+    if not db.execute(query, values).fetchall():
+        db.execute("BEGIN IMMEDIATE")
+        if not db.execute(query, values).fetchall():  # another process may have added it meanwhile
+            db.execute(f"ALTER TABLE {column.table} ADD COLUMN {column.name} {column.sql_type}")
         db.execute("COMMIT")
 
 

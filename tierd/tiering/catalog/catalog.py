@@ -31,8 +31,8 @@ from tierd.tiering.catalog.remote_segment import RemoteSegment
 from tierd.tiering.catalog.schema import (
     ADOPTED,
     COLUMNS,
+    OPTIONAL_COLUMNS,
     SCHEMA,
-    SMALLEST_TIMESTAMP,
     TRANSFORMS,
     CatalogPartition,
     CatalogSegment,
@@ -98,7 +98,7 @@ class Catalog:
     @classmethod
     def open(cls, path: Path) -> Self:
         """Open or create the catalog. Raises DatabaseDamaged, DiskFull, OSError, StartRefused (see `open_database`)."""
-        return cls(open_database(path, (SCHEMA, TRANSFORMS, ADOPTED, SMALLEST_TIMESTAMP), "catalog"), path)
+        return cls(open_database(path, (SCHEMA, TRANSFORMS, ADOPTED), "catalog", OPTIONAL_COLUMNS), path)
 
     @property
     def directory(self) -> Path | None:

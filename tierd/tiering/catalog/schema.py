@@ -8,6 +8,7 @@ from tierd.base.ids import PartitionId, Uuid
 from tierd.remote.byte_range import ByteRange
 from tierd.remote.segment.index_bundle import IndexLayout
 from tierd.remote.segment.manifest import EpochStart
+from tierd.storage.fs.database import OptionalColumn
 from tierd.tiering.catalog.remote_segment import RemoteSegment
 from tierd.tiering.catalog.segment_lifecycle import CopyState
 
@@ -52,9 +53,7 @@ ADOPTED = """
 ALTER TABLE topics ADD COLUMN adopted INTEGER;
 """
 
-SMALLEST_TIMESTAMP = """
-ALTER TABLE segments ADD COLUMN smallest_timestamp_ms INTEGER;
-"""
+OPTIONAL_COLUMNS = (OptionalColumn("segments", "smallest_timestamp_ms", "INTEGER"),)
 
 COLUMNS = (
     "topic_id, partition, base, segment_id, state, next_base, topic, stem, size_bytes, indexes_bytes, manifest_bytes,"

@@ -53,13 +53,14 @@ def find_partitions(bucket: Bucket, topic: str) -> set[PartitionId]:
     """Return the partitions of every topic that has had this name, if the bucket has any trace of them."""
     store, keys = bucket.store, bucket.keys
     found: set[PartitionId] = set()
-    listed = chain(store.list(f"{keys.topics_folder}{topic}-"), store.list(f"{keys.partitions_folder}{topic}-"))
+    prefixes = (keys.name_prefix(folder, topic) for folder in (keys.topics_folder, keys.partitions_folder))
+    listed = chain.from_iterable(map(store.list, prefixes))
     for key in (keys.parse(info.key) for info in listed):
         if isinstance(key, HeadKey) and key.topic == topic:
             found.add(PartitionId(key.topic_id, key.partition))
         elif isinstance(key, TopicFileKey) and key.topic == topic:
             found.update(PartitionId(key.topic_id, number) for number in range(_count_partitions(bucket, key)))
-    for folder in list(store.list_folders(f"{keys.prefix}{topic}-")):
+    for folder in list(store.list_folders(keys.name_prefix(keys.prefix, topic))):
         if (named := keys.parse_topic_folder(folder)) is not None and named[0] == topic:
             numbers = (child[len(folder) : -1] for child in store.list_folders(folder))
             found.update(PartitionId(named[1], int(n)) for n in numbers if n.isascii() and n.isdigit() and len(n) < 10)
@@ -88,7 +89,7 @@ class TopicObjects:
         self._versioned = self._find_versioned_store()
         self._uploads: defaultdict[str, list[UploadInfo]] = defaultdict(list)
         try:
-            for upload in bucket.store.list_uploads(f"{bucket.keys.prefix}{topic}-"):
+            for upload in bucket.store.list_uploads(bucket.keys.name_prefix(bucket.keys.prefix, topic)):
                 self._uploads[upload.key.rpartition("/")[0] + "/"].append(upload)
         except (AccessRefused, RequestRefused) as error:
             self._record_denial("multipart uploads (s3:ListBucketMultipartUploads)", error)

@@ -12,13 +12,12 @@ from typing import Any, NamedTuple
 
 from tierd.base.clock import Clock
 from tierd.base.errors import StartRefused
-from tierd.storage.format.batch_header import HEADER_BYTES
+from tierd.storage.format.batch_header import HEADER_BYTES, NO_TIMESTAMP
 from tierd.storage.format.record_columns import Headers, RecordColumns
 from tierd.tiering.replay.progress import Span
 from tierd.tiering.replay.target_policy import TargetTopic, check_size
 
 _UNSENDABLE = re.compile("[\0\ud800-\udfff]")
-_NO_TIMESTAMP = -1
 _MIN_RECORD_BYTES = 7
 _MAX_RECORD_OVERHEAD_BYTES = 32
 _MAX_LENGTH_BYTES = 5
@@ -108,11 +107,9 @@ class RecordChecker:
     def check_timestamps(self, partition: int, records: RecordColumns) -> None:
         """Raise StartRefused if the target would reject a record for its timestamp, or delete it at once."""
         now_ms, target, times = self._clock.now_ms(), self._target, records.timestamps
-        if _NO_TIMESTAMP in times:  # brokers exempt it from all limits
-            self._warn_once(
-                partition, records, times.index(_NO_TIMESTAMP), "no timestamp (-1), and is sent without one"
-            )
-            times = [time_ms for time_ms in times if time_ms != _NO_TIMESTAMP] or [now_ms]
+        if NO_TIMESTAMP in times:  # brokers exempt it from all limits
+            self._warn_once(partition, records, times.index(NO_TIMESTAMP), "no timestamp (-1), and is sent without one")
+            times = [time_ms for time_ms in times if time_ms != NO_TIMESTAMP] or [now_ms]
         for limit, extreme, sign in ((target.max_age, min, -1), (target.max_lead, max, 1)):
             if limit is None or sign * ((time_ms := extreme(times)) - now_ms) <= limit[0]:
                 continue

@@ -98,7 +98,7 @@ def _find_deleted(
     current = {point.topic: point.topic_id for point in sorted(points, key=lambda point: point.time_ms)}
     for planned in plan.topics:
         name, topic_id = planned.topic.name, planned.topic.topic_id
-        original = name.removesuffix(f".{topic_id}")
+        original = planned.topic.original_name
         is_replaced = original != name and current.get(original, topic_id) != topic_id
         if is_replaced or planned.tombstone or (topic_id in described and described[topic_id].deleted_ms is not None):
             yield planned

@@ -87,8 +87,7 @@ def _choose_settings(
         except TopicConfigError:
             skipped.append(SkippedSetting(name, value, "this version of tierd does not accept it"))
     is_known = bool(own.keys() - _WATCHED_COMPACTED.keys()) if source is None else source.overrides is not None
-    original_name = topic.name.removesuffix(f".{topic.topic_id}")
-    is_replaced = original_name != topic.name and not is_internal(original_name)
+    is_replaced = topic.original_name != topic.name and not is_internal(topic.original_name)
     is_deleted = is_replaced or planned.tombstone is not None or (source is not None and source.deleted_ms is not None)
     return RestoredSettings(
         applied=applied,

@@ -1,4 +1,4 @@
-"""Whatever is damaged, each selected record is returned once and in order, or lies in a reported range."""
+"""Whatever is damaged, each selected record is returned once and in order, or is in a reported range."""
 
 from dataclasses import replace
 from functools import cache

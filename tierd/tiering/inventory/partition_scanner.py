@@ -60,7 +60,7 @@ class PartitionInventory:
     is_provisional: bool = False
     """Whether something could not be read, so that the next scan must retry even if the listing is unchanged."""
     broken_outer_segments: tuple[SegmentName, ...] = ()
-    """The committed segments that cannot be loaded and lie outside the view's offsets, so that no gap shows them."""
+    """Unloadable committed segments before or after the view's offset range. They are not reported as gaps."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -13,7 +13,7 @@ UNREADABLE = (CorruptFile, KeyMissing, NotFound, RequestRefused)
 
 @dataclass(frozen=True, slots=True)
 class RecordBlock:
-    """Consecutive selected records of one partition, from about 1 MiB of batches. It may have none."""
+    """Consecutive selected records of one partition, typically about 512 KiB. It may have none."""
 
     partition: int
     records: RecordColumns

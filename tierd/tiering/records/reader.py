@@ -140,7 +140,7 @@ def _check_unstable_end(
 
 
 def _unknown_bounds(log: PartitionLog, selection: Selection) -> Iterator[MissingRecords]:
-    """Report corrupt metadata if selected offsets may lie outside the known bounds of the partition."""
+    """Report corrupt metadata if the selection may extend past the known start or end of the partition."""
     is_end_inside = selection.to_offset is not None and selection.to_offset <= log.log_end
     is_start_inside = (selection.from_offset or 0) >= log.log_start
     if log.corrupt_head is not None and not (is_start_inside and is_end_inside):

@@ -23,12 +23,17 @@ PART = PartitionId(TOPIC_ID, 0)
 
 
 def test_memory_of_a_leader_does_not_grow_with_the_segments(tmp_path: Path) -> None:
-    """A leader has everything that a follower has. An entry takes over 600 bytes, and a listed object over 300."""
+    """A leader has everything that a follower has. An entry takes over 600 bytes, and a listed object over 300.
+
+    Bounded caches in the libraries count too: the JSON parser keeps up to 71 bytes for each segment id, and sqlite3
+    keeps up to 200 references to cursors. The archive must be long enough for the latter to be negligible.
+    """
+    segments = 1_800  # one page, and 800 entries in the head itself
     _, short, long = (
-        asyncio.run(measure_node(tmp_path / str(segments), LongArchive(1, segments), is_leader=True)).retained_bytes
-        for segments in (1, 2, 300)  # the first fills caches
+        asyncio.run(measure_node(tmp_path / str(count), LongArchive(1, count), is_leader=True)).retained_bytes
+        for count in (1, 2, segments)  # the first fills caches
     )
-    assert long - short < 300 * 150
+    assert long - short < segments * 150
 
 
 @pytest.mark.parametrize("segments", [8, 10])

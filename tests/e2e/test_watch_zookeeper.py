@@ -171,31 +171,33 @@ def test_two_brokers_agree_on_ids(broker, remote_bucket, tmp_path):
             stack.enter_context(running_watcher(node, node.home / "watch", remote_bucket)) for node in (broker, other)
         ]
 
-        def copy_all(watchers):
+        def copy_all():
             for watcher in watchers:
                 watcher.run_command("copy", "--wait")
 
         first = fill(TopicWriter(broker.address, "t", 2), "first")
-        copy_all(watchers)
+        copy_all()
         _, second = recreate(broker, "second")
         replicated = TopicWriter(broker.address, "replicated", 2, replicas=2)
         fill(replicated, "before the election")
-        copy_all(watchers)
+        copy_all()
         TopicWriter(broker.address, "empty", 2)
-        copy_all(watchers)
+        copy_all()
         for watcher in watchers:  # each has a replica of only one partition
             assert read_to_end(watcher.address, "empty", 2) == []
         other.stop()
         records = fill(replicated, "after the election")
-        copy_all(watchers[:1])
+        copy_all()  # the stopped broker's watcher uploads the active segment that now has no leader
 
     ids = list_ids(remote_bucket)
     assert (len(ids), len(list_ids(remote_bucket, "replicated"))) == (2, 1)
     cluster_workload.verify(remote_bucket)
     with cluster_workload.archive(tmp_path, remote_bucket) as archive:
         assert read_to_end(archive.address, f"t.{ids[0]}", 2) == first
-        for name, written in {"t": second, "replicated": records}.items():
-            assert read_to_end(archive.address, name, 2) == without_last_offset(written), name
+        assert read_to_end(archive.address, "replicated", 2) == without_last_offset(records)
+        online = 0 if (broker.data / "t-0").exists() else 1
+        active = (online, second[-1][1])
+        assert read_to_end(archive.address, "t", 2) == [record for record in second if record[:2] != active]
 
 
 @pytest.mark.full

@@ -114,8 +114,8 @@ class StepInterceptor:
     def _kill(self, kill_point: KillPoint, what: str) -> None:
         fresh = self._file.with_suffix(".done")
         fresh.write_text(f"{self._role} {'after' if kill_point.after else 'before'} {what}")
+        self._file.unlink(missing_ok=True)  # first, because the test may kill this process as soon as it sees the hit
         fresh.replace(hit_file(self._file))
-        self._file.unlink(missing_ok=True)
         for role in sorted(kill_point.victims, key=lambda role: role == self._role):  # this process last
             for pid in self._pids(role):
                 os.kill(pid, signal.SIGKILL)

@@ -5,7 +5,7 @@ Import, watch mode and own mode all call `resolve_topic_id`, so they agree on th
 
 import logging
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -22,6 +22,10 @@ log = logging.getLogger(__name__)
 
 _ATTEMPTS = 20
 """Every failed attempt means that another writer succeeded, so this many can start at the same moment."""
+
+
+class FollowerLagging(Exception):
+    """The topic id cannot be decided until a follower has caught up, or the leader has started a new history."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,6 +48,7 @@ def resolve_topic_id(
     cluster_id: str | None = None,
     kafka_topic_id: Uuid | None = None,
     watched: bool = False,
+    followers: Collection[int] = (),
     dry_run: bool = False,
 ) -> TopicIdResolution:
     """Return the id of the history that the partition *directories* of *topic* continue, recording it if necessary.
@@ -52,16 +57,22 @@ def resolve_topic_id(
     `partition.metadata` too (*kafka_topic_id*): they may have been archived under an assigned id before Kafka added
     its own. If the name has no assigned ids, that costs one GET and returns *kafka_topic_id*.
 
-    *watched* means that the directories are in-sync replicas of a running cluster. Raises RemoteUnavailable,
+    *watched* means that the directories are in-sync replicas of a running cluster. *followers* are the partitions
+    among them that may lag behind their leaders. Raises FollowerLagging (only with *followers*), RemoteUnavailable,
     CorruptFile (the topic id file is damaged; it is never overwritten) and OSError.
     """
     for _ in range(_ATTEMPTS):
         file, etag = read_topic_ids(bucket.store, bucket.keys, topic)
         if kafka_topic_id is not None and _keeps_kafka_id(bucket, topic, file.histories, kafka_topic_id):
             return TopicIdResolution(kafka_topic_id, etag=etag)
-        logs = [_observe_log(number, path, file.histories, watched=watched) for number, path in directories.items()]
+        logs = [
+            _observe_log(number, path, file.histories, watched=watched, may_lag=number in followers)
+            for number, path in directories.items()
+        ]
         observed = ObservedTopic(logs=logs, cluster_id=cluster_id, kafka_topic_id=kafka_topic_id, watched=watched)
         decision = decide_topic_id(file.histories, observed, _generate_id(), now_ms)
+        if decision is None:
+            raise FollowerLagging(topic)
         if decision.histories != file.histories and not dry_run:
             try:
                 etag = write_topic_ids(bucket.store, bucket.keys, replace(file, histories=decision.histories), etag)
@@ -85,7 +96,9 @@ def _keeps_kafka_id(bucket: Bucket, topic: str, histories: Sequence[TopicHistory
     return any(True for _ in bucket.store.list(bucket.keys.heads_folder(topic, kafka_topic_id)))
 
 
-def _observe_log(partition: int, directory: Path, histories: Sequence[TopicHistory], *, watched: bool) -> ObservedLog:
+def _observe_log(
+    partition: int, directory: Path, histories: Sequence[TopicHistory], *, watched: bool, may_lag: bool
+) -> ObservedLog:
     identity = identify_directory(directory)
     reader = FingerprintReader(directory)
     recorded = (history.partitions[partition] for history in histories if partition in history.partitions)
@@ -96,6 +109,7 @@ def _observe_log(partition: int, directory: Path, histories: Sequence[TopicHisto
         # The last batch of a running log changes constantly, and recording it would rewrite the file every time.
         sample=reader.sample(include_last_batch=not watched),
         batches_at={offset: batch for offset in offsets if (batch := reader.find(offset)) is not None},
+        may_lag=may_lag,
     )
     if identify_directory(directory) != identity:
         raise FileNotFoundError(f"{directory} was replaced while it was being read")

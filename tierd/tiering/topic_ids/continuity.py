@@ -27,6 +27,8 @@ class ObservedLog:
     """Batches to record as evidence. Empty if the log has no records."""
     batches_at: Mapping[int, BatchFingerprint] = field(default_factory=dict)
     """The local batch that contains the last offset of each recorded batch, if there is one."""
+    may_lag: bool = False
+    """Whether it is a follower, which may not have fetched the batches that its leader has recorded."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -48,6 +50,8 @@ class Continuity(Enum):
     SAME = auto()
     UNPROVEN = auto()
     """The history has records in these partitions, and nothing connects them with the logs."""
+    PENDING = auto()
+    """Like UNPROVEN, but the logs are followers, and the recorded batches may still arrive."""
     NO_RECORDS = auto()
     """The history has no records in these partitions, so the logs cannot contradict it."""
 
@@ -56,7 +60,7 @@ class Continuity(Enum):
 class Comparison:
     continuity: Continuity
     reason: str = ""
-    """For DIFFERENT and UNPROVEN."""
+    """For DIFFERENT, UNPROVEN and PENDING."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,8 +73,13 @@ class Decision:
     """Why a new history was started although the name had one."""
 
 
-def decide_topic_id(histories: Sequence[TopicHistory], topic: ObservedTopic, new_id: Uuid, now_ms: int) -> Decision:
-    """Choose the history that *topic* continues, or start one with *new_id* or the id that Kafka has assigned."""
+def decide_topic_id(
+    histories: Sequence[TopicHistory], topic: ObservedTopic, new_id: Uuid, now_ms: int
+) -> Decision | None:
+    """Choose the history that *topic* continues, or start one with *new_id* or the id that Kafka has assigned.
+
+    Return None if the choice depends on batches that a follower may still fetch.
+    """
     comparisons = [compare_topic(history, topic) for history in histories]
     index = _choose_history(histories, comparisons, topic)
     if index is not None:
@@ -83,6 +92,8 @@ def decide_topic_id(histories: Sequence[TopicHistory], topic: ObservedTopic, new
         superseded = any(history.kafka_topic_id is not None for history in histories[-1:])
         if not rejected or superseded:
             return Decision(tuple(histories), new_id)
+    if any(result.continuity is Continuity.PENDING for _, result in rejected):
+        return None
     reason = f"it does not continue topic id {rejected[-1][0].topic_id}: {rejected[-1][1].reason}" if rejected else None
     started = _add_evidence(TopicHistory(topic_id=new_id, created_ms=now_ms, reason=reason), topic)
     return Decision((*histories, started), new_id, is_new=True, reason=reason)
@@ -135,7 +146,7 @@ def _compare_log(evidence: PartitionEvidence, log: ObservedLog) -> Comparison:
         return Comparison(Continuity.SAME)
     if evidence.batches:
         reason = f"partition {log.partition} is in another directory and has none of the recorded batches"
-        return Comparison(Continuity.UNPROVEN, reason)
+        return Comparison(Continuity.PENDING if log.may_lag else Continuity.UNPROVEN, reason)
     return Comparison(Continuity.NO_RECORDS)
 
 

@@ -8,7 +8,7 @@ The mapping is saved in the catalog, so that these partitions can be served afte
 import asyncio
 import json
 import logging
-from collections.abc import Hashable, Iterator, Sequence
+from collections.abc import Collection, Hashable, Iterator, Sequence
 from dataclasses import dataclass, field
 
 from tierd.base.errors import RemoteUnavailable, TierdError
@@ -20,7 +20,7 @@ from tierd.storage.fs.node_and_topic_ids import read_topic_id
 from tierd.tiering.catalog.catalog import Catalog
 from tierd.tiering.core.context import TiererContext
 from tierd.tiering.inventory.bucket_inventory import BucketInventory
-from tierd.tiering.topic_ids.assignment import TopicIdResolution, resolve_topic_id
+from tierd.tiering.topic_ids.assignment import FollowerLagging, TopicIdResolution, resolve_topic_id
 from tierd.tiering.topic_ids.fingerprints import FingerprintReader
 from tierd.tiering.watch.broker_state import BrokerState
 from tierd.tiering.watch.change_feed import Subscription
@@ -31,6 +31,8 @@ log = logging.getLogger(__name__)
 
 METADATA_WAIT_MS = 10_000
 """How long to wait for Kafka to write `partition.metadata` into a new, empty directory."""
+FOLLOWER_WAIT_MS = 60_000
+"""How long a follower waits for recorded batches. By default, Kafka considers it out of sync after 30 to 45 s."""
 _PRUNE_INTERVAL_MS = 300_000
 _CATALOG_KEY = "assigned_topic_ids"
 
@@ -68,6 +70,8 @@ class TopicIdResolver:
     _resolved: dict[str, _Resolved] = field(default_factory=dict)
     _confirmed: set[tuple[Uuid, ...]] = field(default_factory=set)
     _first_seen_ms: dict[Uuid, int] = field(default_factory=dict)
+    _lagging_since_ms: dict[str, int] = field(default_factory=dict)
+    """When each topic began to wait for a follower, by the monotonic clock."""
     _absent: set[Uuid] = field(default_factory=set)
     _prune_at_ms: int = 0
     _new_histories: dict[str, str] = field(default_factory=dict)
@@ -107,6 +111,7 @@ class TopicIdResolver:
         assigned, topics = self._prune(dict(self.broker.assigned_ids)), self._groups
         self.errors = {topic: error for topic, error in self.errors.items() if topic in topics}
         self._resolved = {topic: resolved for topic, resolved in self._resolved.items() if topic in topics}
+        self._lagging_since_ms = {topic: ms for topic, ms in self._lagging_since_ms.items() if topic in topics}
         due = [topic for topic in topics if topic in self._unsettled or not self._has_current_file(topic)]
         try:
             await self.context.bucket.transfers.for_each(
@@ -182,8 +187,13 @@ class TopicIdResolver:
             inputs = _describe_inputs(replicas, newest)
             if self._is_up_to_date(topic, inputs) or self._is_metadata_pending(topic, replicas, newest):
                 return
-            kafka_id = self._choose_kafka_id(topic, replicas)
-            result = await self.context.blocking(lambda: self._query_bucket(topic, replicas, kafka_id))
+            kafka_id, followers = self._choose_kafka_id(topic, replicas), self._list_followers(topic, replicas)
+            result = await self.context.blocking(lambda: self._query_bucket(topic, replicas, kafka_id, followers))
+        except FollowerLagging:
+            self._lagging_since_ms.setdefault(topic, self.context.clock.monotonic_ms())
+            self._resolved.pop(topic, None)
+            self.errors.pop(topic, None)
+            return
         except FileNotFoundError:
             return  # Kafka changed a directory; the next scan shows how
         except (TierdError, OSError) as error:
@@ -230,10 +240,26 @@ class TopicIdResolver:
             return cluster_topic.id
         return on_disk
 
-    def _query_bucket(self, topic: str, replicas: Sequence[Replica], kafka_id: Uuid | None) -> TopicIdResolution:
+    def _list_followers(self, topic: str, replicas: Sequence[Replica]) -> list[int]:
+        """Return the partitions that have another leader, or none once the topic has waited long enough for them.
+
+        If the topic was created again, the recorded batches never arrive, and the leader's tierd may be down.
+        """
+        now_ms = self.context.clock.monotonic_ms()
+        if now_ms - self._lagging_since_ms.get(topic, now_ms) >= FOLLOWER_WAIT_MS:
+            return []
+        return [
+            replica.name.partition
+            for replica in replicas
+            if (placement := self.broker.get_placement(replica)) and placement.leader not in (None, self.broker.node)
+        ]
+
+    def _query_bucket(
+        self, topic: str, replicas: Sequence[Replica], kafka_id: Uuid | None, followers: Collection[int]
+    ) -> TopicIdResolution:
         """Find or assign the topic's id in the bucket.
 
-        Blocking. Raises FileNotFoundError if a directory is no longer what the scan found.
+        Blocking. Raises FollowerLagging, and FileNotFoundError if a directory is no longer what the scan found.
         """
         for replica in replicas:
             if not replica.is_same_directory() or read_topic_id(replica.directory) != replica.kafka_topic_id:
@@ -246,6 +272,7 @@ class TopicIdResolver:
             cluster_id=self.log_dirs.cluster_id or None,
             kafka_topic_id=kafka_id,
             watched=True,
+            followers=followers,
         )
 
     def _apply(
@@ -264,6 +291,7 @@ class TopicIdResolver:
                 f"topic {topic} is archived under the new id {result.topic_id} because {reason}"
             )
         self.errors.pop(topic, None)
+        self._lagging_since_ms.pop(topic, None)
         self._log_throttle.well(topic)
 
     def _log_failure(self, subject: str, error: Exception) -> None:

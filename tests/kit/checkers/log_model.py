@@ -234,7 +234,7 @@ class Model:
         }  # a later snapshot may still know the producer of a lost batch
         inside = {sent.producer for sent in self.sent if sent.first < log.log_end and sent.first not in lasting_offsets}
         self.uncertain_producers |= inside - {None}
-        if lost and log.log_end == log.log_start:  # as in Kafka, a log that restarts there may forget deleted batches
+        if lost and log.log_end <= log.log_start:  # as in Kafka, a log that restarts there may forget deleted batches
             self.uncertain_producers |= {sent.producer for sent in self.sent} - {None}
         self.sent = lasting
         self.end, self.maybe_compacted = log.log_end, frozenset()

@@ -56,7 +56,8 @@ def _cut(work: Work, step: int, folder: Path) -> None:
         disk.lose_unsynced()
         os.kill(os.getpid(), signal.SIGKILL)
 
-    disk = PowerCutDisk(folder)
+    # A directory bucket creates its lock files without the disk, and other threads may do so during `lose_unsynced`.
+    disk = PowerCutDisk(folder, foreign=lambda path: path.parent.name == "locks")
     work(disk, lambda: disk.power_on(step, off))
     disk.lose_unsynced()
 

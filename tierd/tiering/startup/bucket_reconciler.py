@@ -19,6 +19,7 @@ from tierd.base.errors import CorruptFile, StartRefused
 from tierd.base.ids import PartitionId, Uuid
 from tierd.config.topic_definitions import TopicConfigError
 from tierd.config.topic_precedence import TopicDefaults
+from tierd.config.topic_settings import MAX_PARTITIONS
 from tierd.remote.errors import WrongBucket
 from tierd.remote.metadata.archive_id import Archive, check_archive, create_archive, read_archive
 from tierd.remote.metadata.claims import OwnerClaim, is_foreign, list_claimed_epochs, read_claim
@@ -462,7 +463,9 @@ def recover_topics(catalog: Catalog) -> list[TopicState]:
 
     A topic without a topic file is marked as adopted, so that its lost settings default to unlimited retention.
     """
-    topics = {topic.topic_id: topic for topic in catalog.topics()}
+    topics = {  # the count in a topic file may be corrupt, and the broker creates every partition
+        topic.topic_id: replace(topic, partitions=min(topic.partitions, MAX_PARTITIONS)) for topic in catalog.topics()
+    }
     for row in catalog.partitions():
         topic_id = row.part.topic_id
         known = topics.get(topic_id) or TopicState(

@@ -1,5 +1,6 @@
 """DeleteRecords, CreatePartitions and the config APIs."""
 
+import tracemalloc
 from pathlib import Path
 from typing import Any
 
@@ -117,6 +118,20 @@ def test_added_partitions_survive_restart(tmp_path: Path) -> None:
         assert client.produce("t", batch(), 4).error_code == ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
     with running(tmp_path) as broker, Client(broker.address) as client:
         assert offsets_of(client.fetch("t", 0, 3).records) == [0, 1, 2]
+
+
+@pytest.mark.parametrize("check", [False, True])
+def test_excessive_partition_count_is_rejected_in_bounded_memory(tmp_path: Path, check: bool) -> None:
+    count = 5_000_000  # a list of this many numbers takes 200 MB
+    with running(tmp_path) as broker, Client(broker.address) as client:
+        client.create("t", 1)
+        tracemalloc.start()
+        try:
+            assert grow(client, count, check=check) == ErrorCode.INVALID_PARTITIONS
+            _, peak_bytes = tracemalloc.get_traced_memory()
+        finally:
+            tracemalloc.stop()
+    assert peak_bytes < 20_000_000
 
 
 @pytest.mark.parametrize("count", [3, 5])

@@ -201,12 +201,12 @@ class TopicManager:
             if topic is None:
                 raise TopicError(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, f"The topic '{name}' does not exist.")
             _check_writable(topic)
-            old_count = topic.row.partitions
-            numbers = [*_missing_partitions(topic), *range(old_count, partitions)]
             if (reason := _growth_problem(topic, partitions)) is not None:
                 raise TopicError(ErrorCode.INVALID_PARTITIONS, reason)
             if check_only:
                 return
+            old_count = topic.row.partitions
+            numbers = [*_missing_partitions(topic), *range(old_count, partitions)]
             # Update the registry first: after a crash, startup creates the missing partitions.
             await self._changes.in_thread(self._partitions.registry.set_partitions, topic.id, partitions)
             topic.row = replace(topic.row, partitions=partitions)

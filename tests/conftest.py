@@ -34,6 +34,7 @@ def pytest_collection_modifyitems(items):
         markers = {mark.name for mark in item.iter_markers()}
         if markers & INTEGRATION and "main_path" not in markers:
             item.add_marker("integration")
+    items.sort(key=lambda item: item.get_closest_marker("run_first") is None)
 
 
 @pytest.hookimpl(wrapper=True)

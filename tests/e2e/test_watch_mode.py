@@ -104,6 +104,7 @@ def test_archive_has_every_record_exactly_once(
 
 
 @pytest.mark.chaos
+@pytest.mark.run_first
 @pytest.mark.timeout(0)
 def test_archive_survives_an_hour_of_random_faults(
     faults: ClusterFaults, tmp_path: Path, report_figure: Callable[[str], None]

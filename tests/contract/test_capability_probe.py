@@ -11,6 +11,7 @@ from tierd.base.clock import SystemClock
 from tierd.remote import crc
 from tierd.remote.errors import AccessRefused, RemoteUnavailable
 from tierd.remote.s3.capability_probe import ProbeReport, probe
+from tierd.remote.s3.retry import RetryPolicy
 from tierd.remote.s3.store import S3Options, S3Store
 from tierd.remote.store import ObjectStore
 
@@ -47,9 +48,9 @@ class LimitedStore(S3Store):
 
 def limited_store(endpoint: str, *lacks: str) -> LimitedStore:
     options = S3Options(
-        endpoint=endpoint, region="us-east-1", path_style=True, access_key_id="a", secret_access_key="s", timeout_ms=200
+        endpoint=endpoint, region="us-east-1", path_style=True, access_key_id="a", secret_access_key="s"
     )
-    store = LimitedStore("older", options, clock=SystemClock())
+    store = LimitedStore("older", options, clock=SystemClock(), policy=RetryPolicy(first_ms=1))
     store.lacks = lacks
     store.client.create_bucket(Bucket="older")
     return store

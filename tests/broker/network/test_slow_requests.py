@@ -9,8 +9,8 @@ import pytest
 
 from broker.client import Client, batch
 from broker.running import RunningBroker, settings
+from kit.fakes.blocking_disk import BlockingDisk
 from kit.fakes.clock import FakeClock
-from kit.fakes.slow_disk import SlowDisk
 from tierd.broker.network.slow_requests import SLOW_REQUEST_S, PendingRequest, SlowRequestLog, describe_await_chain
 from tierd.wire.api_versions import ApiKey
 from tierd.wire.errors import ErrorCode
@@ -25,12 +25,12 @@ def logged_lines(caplog: pytest.LogCaptureFixture) -> list[tuple[str, int, int]]
 
 
 @pytest.fixture
-def disk() -> SlowDisk:
-    return SlowDisk("commit")
+def disk() -> BlockingDisk:
+    return BlockingDisk("commit")
 
 
 @pytest.fixture
-def broker(tmp_path: Path, disk: SlowDisk) -> Iterator[RunningBroker]:
+def broker(tmp_path: Path, disk: BlockingDisk) -> Iterator[RunningBroker]:
     started = RunningBroker(settings(tmp_path), None, FakeClock())
     started.disk = disk
     started.start()
@@ -46,7 +46,7 @@ def sweep(broker: RunningBroker, *, after_s: float) -> None:
 
 
 def test_produce_blocked_on_the_disk_is_logged_at_doubling_intervals(
-    broker: RunningBroker, disk: SlowDisk, caplog: pytest.LogCaptureFixture
+    broker: RunningBroker, disk: BlockingDisk, caplog: pytest.LogCaptureFixture
 ) -> None:
     with Client(broker.address) as first, Client(broker.address) as second, Client(broker.address) as reader:
         first.create("t", tierd_acks_durability="disk")

@@ -10,8 +10,8 @@ import pytest
 from broker.client import Client, batch, offsets_of
 from broker.file_tier import FileTier
 from broker.running import RunningBroker, running, settings
+from kit.fakes.blocking_disk import BlockingDisk
 from kit.fakes.clock import FakeClock
-from kit.fakes.slow_disk import SlowDisk
 from kit.harnesses.daemon_ops import until
 from tierd.base.clock import SystemClock
 from tierd.broker.maintenance import housekeeping
@@ -25,13 +25,13 @@ BATCHES = 24
 
 
 @pytest.fixture
-def disk() -> SlowDisk:
-    return SlowDisk("repairs", open_files=True)
+def disk() -> BlockingDisk:
+    return BlockingDisk("repairs", open_files=True)
 
 
 @pytest.fixture
-def broker(tmp_path: Path, disk: SlowDisk) -> Iterator[RunningBroker]:
-    with_disk = start_broker(tmp_path, SlowDisk())
+def broker(tmp_path: Path, disk: BlockingDisk) -> Iterator[RunningBroker]:
+    with_disk = start_broker(tmp_path, BlockingDisk())
     with Client(with_disk.address) as client:
         client.create("t", segment_bytes=str(16 * _MIB + 1000))
         client.create("other")
@@ -48,7 +48,7 @@ def broker(tmp_path: Path, disk: SlowDisk) -> Iterator[RunningBroker]:
         damaged.stop()
 
 
-def start_broker(root: Path, disk: SlowDisk) -> RunningBroker:
+def start_broker(root: Path, disk: BlockingDisk) -> RunningBroker:
     running = RunningBroker(settings(root, data_dirs=(root / "data", root / "data2")), None, SystemClock())
     running.disk = disk
     running.start()
@@ -59,7 +59,7 @@ def first_log(root: Path) -> Path:
     return root / "data" / "t-0" / f"{0:020d}.log"
 
 
-def start_repair(client: Client, disk: SlowDisk) -> None:
+def start_repair(client: Client, disk: BlockingDisk) -> None:
     """Fetch the damaged segment, and wait until its repair is blocked on the disk."""
     disk.threads.clear()
     disk.gate.clear()
@@ -81,7 +81,7 @@ def kept(end: int) -> list[int]:
     return [offset for offset in range(end) if not 240 <= offset < 256]
 
 
-def test_other_requests_are_served_during_a_repair(broker: RunningBroker, disk: SlowDisk, tmp_path: Path) -> None:
+def test_other_requests_are_served_during_a_repair(broker: RunningBroker, disk: BlockingDisk, tmp_path: Path) -> None:
     with Client(broker.address) as first, Client(broker.address) as other:
         start_repair(first, disk)
         assert other.produce("other", batch(3)).error_code == ErrorCode.NONE
@@ -101,7 +101,7 @@ def test_other_requests_are_served_during_a_repair(broker: RunningBroker, disk: 
     assert first_log(tmp_path).stat().st_size == broker.log("t").closed()[0].size_bytes
 
 
-def test_timestamp_lookup_waits_for_the_repair(broker: RunningBroker, disk: SlowDisk) -> None:
+def test_timestamp_lookup_waits_for_the_repair(broker: RunningBroker, disk: BlockingDisk) -> None:
     with Client(broker.address) as first, Client(broker.address) as other:
         start_repair(first, disk)
         request = {"partition_index": 0, "timestamp": 1, "current_leader_epoch": -1}
@@ -114,7 +114,7 @@ def test_timestamp_lookup_waits_for_the_repair(broker: RunningBroker, disk: Slow
         first.fetched()
 
 
-def test_topic_can_be_deleted_during_a_repair(broker: RunningBroker, disk: SlowDisk, tmp_path: Path) -> None:
+def test_topic_can_be_deleted_during_a_repair(broker: RunningBroker, disk: BlockingDisk, tmp_path: Path) -> None:
     with Client(broker.address) as first, Client(broker.address) as other:
         start_repair(first, disk)
         other.send(int(ApiKey.DELETE_TOPICS), 5, topic_names=["t"], timeout=60_000)
@@ -128,7 +128,7 @@ def test_topic_can_be_deleted_during_a_repair(broker: RunningBroker, disk: SlowD
     assert not list((tmp_path / "data" / "t-0").glob("*.tmp"))
 
 
-def test_partition_can_be_moved_during_a_repair(broker: RunningBroker, disk: SlowDisk, tmp_path: Path) -> None:
+def test_partition_can_be_moved_during_a_repair(broker: RunningBroker, disk: BlockingDisk, tmp_path: Path) -> None:
     target = tmp_path / "data2"
     request = [{"path": str(target), "topics": [{"name": "t", "partitions": (0,)}]}]
     with Client(broker.address) as first, Client(broker.address) as other:
@@ -144,7 +144,7 @@ def test_partition_can_be_moved_during_a_repair(broker: RunningBroker, disk: Slo
     assert broker.log("t").gaps == ((240, 256),)
 
 
-def test_shutdown_waits_for_the_repair(broker: RunningBroker, disk: SlowDisk, tmp_path: Path) -> None:
+def test_shutdown_waits_for_the_repair(broker: RunningBroker, disk: BlockingDisk, tmp_path: Path) -> None:
     with Client(broker.address) as first:
         start_repair(first, disk)
         stopping = asyncio.run_coroutine_threadsafe(broker.broker.stop(quick=True), broker._loop)

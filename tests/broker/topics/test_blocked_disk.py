@@ -1,8 +1,7 @@
-"""Other clients are served while topic changes and retention wait for a slow or blocked disk."""
+"""Other clients are served while topic changes and retention wait for a blocked disk."""
 
 import asyncio
 import threading
-import time
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any
@@ -11,7 +10,7 @@ import pytest
 
 from broker.client import Client, batch, offsets_of
 from broker.running import RunningBroker, settings
-from kit.fakes.slow_disk import SlowDisk
+from kit.fakes.blocking_disk import BlockingDisk
 from tierd.base.clock import SystemClock
 from tierd.base.errors import DiskFull
 from tierd.wire.api_versions import ApiKey
@@ -19,12 +18,12 @@ from tierd.wire.errors import ErrorCode
 
 
 @pytest.fixture
-def disk() -> SlowDisk:
-    return SlowDisk("topics")
+def disk() -> BlockingDisk:
+    return BlockingDisk("topics")
 
 
 @pytest.fixture
-def broker(tmp_path: Path, disk: SlowDisk) -> Iterator[RunningBroker]:
+def broker(tmp_path: Path, disk: BlockingDisk) -> Iterator[RunningBroker]:
     with_disk = RunningBroker(settings(tmp_path), None, SystemClock())
     with_disk.disk = disk
     with_disk.start()
@@ -52,14 +51,15 @@ def send_delete(client: Client, topic: str) -> None:
     client.send(int(ApiKey.DELETE_TOPICS), 5, topic_names=[topic], timeout=5000)
 
 
-def block_disk(disk: SlowDisk, thread_prefix: str = "topics") -> None:
+def block_disk(disk: BlockingDisk, thread_prefix: str = "topics") -> None:
     disk.thread_prefix = thread_prefix
     disk.blocked.clear()
     disk.gate.clear()
 
 
-def test_others_are_served_while_1000_partitions_are_created_and_deleted(broker: RunningBroker, disk: SlowDisk) -> None:
-    disk.delay_s = 0.004
+def test_others_are_served_while_1000_partitions_are_created_and_deleted(
+    broker: RunningBroker, disk: BlockingDisk
+) -> None:
     with Client(broker.address) as admin, Client(broker.address) as other:
         other.create("t")
         disk.threads.clear()
@@ -67,17 +67,14 @@ def test_others_are_served_while_1000_partitions_are_created_and_deleted(broker:
             (lambda: send_create(admin, "many", 1000), created),
             (lambda: send_delete(admin, "many"), deleted_topic),
         ):
-            slowest, requests, busy, begun = 0.0, 0, True, time.monotonic()
+            block_disk(disk)
             send()
-            while busy:
-                at = time.monotonic()
-                ping(other)
-                assert other.produce("t", batch(1)).error_code == ErrorCode.NONE
-                busy = broker.call(broker.partitions.changes.lock.locked)
-                slowest, requests = max(slowest, time.monotonic() - at), requests + 1
+            assert disk.blocked.wait(60)
+            ping(other)
+            assert other.produce("t", batch(1)).error_code == ErrorCode.NONE
+            assert broker.call(broker.partitions.changes.lock.locked), "the change is still in progress"
+            disk.gate.set()
             assert done(admin).error_code == ErrorCode.NONE
-            assert requests > 4
-            assert slowest < max((time.monotonic() - begun) / 2, 1), "1000 fsyncs are 4 s"
     assert len(list((broker.directories[0].path).glob("many*-delete"))) == 1000
     assert broker._thread.ident not in disk.threads
 
@@ -86,7 +83,7 @@ def deleted_topic(client: Client) -> Any:
     return client.receive(int(ApiKey.DELETE_TOPICS), 5).responses[0]
 
 
-def test_others_are_served_during_delete_records(broker: RunningBroker, disk: SlowDisk) -> None:
+def test_others_are_served_during_delete_records(broker: RunningBroker, disk: BlockingDisk) -> None:
     with Client(broker.address) as first, Client(broker.address) as other:
         first.create("t", partitions=50)
         for number in range(50):
@@ -110,7 +107,7 @@ RETENTION_KINDS = ("total retention", "total retention of a tiered partition", "
 
 
 @pytest.mark.parametrize("way", RETENTION_KINDS)
-def test_others_are_served_during_retention(broker: RunningBroker, disk: SlowDisk, way: str) -> None:
+def test_others_are_served_during_retention(broker: RunningBroker, disk: BlockingDisk, way: str) -> None:
     with Client(broker.address) as client:
         client.create("t", internal_segment_bytes="1000", retention_bytes="0")
         for _ in range(20):
@@ -138,7 +135,7 @@ def test_others_are_served_during_retention(broker: RunningBroker, disk: SlowDis
         assert broker._thread.ident not in disk.threads
 
 
-def test_topic_deleted_during_delete_records(broker: RunningBroker, disk: SlowDisk) -> None:
+def test_topic_deleted_during_delete_records(broker: RunningBroker, disk: BlockingDisk) -> None:
     """A new topic with the same name keeps all its records."""
     with Client(broker.address) as first, Client(broker.address) as other:
         first.create("t")
@@ -158,7 +155,7 @@ def test_topic_deleted_during_delete_records(broker: RunningBroker, disk: SlowDi
     assert "t 0" not in (broker.directories[0].path / "log-start-offset-checkpoint").read_text()
 
 
-def test_concurrent_checkpoint_does_not_revert_the_log_start(broker: RunningBroker, disk: SlowDisk) -> None:
+def test_concurrent_checkpoint_does_not_revert_the_log_start(broker: RunningBroker, disk: BlockingDisk) -> None:
     with Client(broker.address) as first:
         first.create("t")
         first.produce("t", batch(3))
@@ -278,7 +275,7 @@ def deleted_records(client: Client) -> list[tuple[int, int]]:
     return [(row.error_code, row.low_watermark) for row in rows]
 
 
-def test_blocked_topic_creation_and_deletion_do_not_block_others(broker: RunningBroker, disk: SlowDisk) -> None:
+def test_blocked_topic_creation_and_deletion_do_not_block_others(broker: RunningBroker, disk: BlockingDisk) -> None:
     with Client(broker.address) as first, Client(broker.address) as second, Client(broker.address) as other:
         other.create("t")
         block_disk(disk)
@@ -302,7 +299,9 @@ def test_blocked_topic_creation_and_deletion_do_not_block_others(broker: Running
         assert other.create("new").error_code == ErrorCode.NONE
 
 
-def test_auto_creation_is_limited_per_request_and_does_not_block_others(broker: RunningBroker, disk: SlowDisk) -> None:
+def test_auto_creation_is_limited_per_request_and_does_not_block_others(
+    broker: RunningBroker, disk: BlockingDisk
+) -> None:
     with Client(broker.address) as first, Client(broker.address) as other:
         block_disk(disk)
         names = [{"name": f"t{n}"} for n in range(150)]
@@ -316,7 +315,7 @@ def test_auto_creation_is_limited_per_request_and_does_not_block_others(broker: 
         assert {row.error_code for row in again.topics} == {ErrorCode.NONE}
 
 
-def test_disconnect_does_not_leave_a_half_created_topic(broker: RunningBroker, disk: SlowDisk) -> None:
+def test_disconnect_does_not_leave_a_half_created_topic(broker: RunningBroker, disk: BlockingDisk) -> None:
     with Client(broker.address) as first, Client(broker.address) as other:
         block_disk(disk)
         send_create(first, "new", 200)
@@ -327,7 +326,7 @@ def test_disconnect_does_not_leave_a_half_created_topic(broker: RunningBroker, d
         assert other.produce("new", batch(1), partition=199).base_offset == 0
 
 
-def test_existing_topic_is_found_while_another_is_being_created(broker: RunningBroker, disk: SlowDisk) -> None:
+def test_existing_topic_is_found_while_another_is_being_created(broker: RunningBroker, disk: BlockingDisk) -> None:
     with Client(broker.address) as first, Client(broker.address) as other:
         other.create("t")
         block_disk(disk)
@@ -340,7 +339,7 @@ def test_existing_topic_is_found_while_another_is_being_created(broker: RunningB
         assert created(first).error_code == ErrorCode.NONE
 
 
-def test_shutdown_waits_for_topic_creation(tmp_path: Path, disk: SlowDisk) -> None:
+def test_shutdown_waits_for_topic_creation(tmp_path: Path, disk: BlockingDisk) -> None:
     broker = RunningBroker(settings(tmp_path), None, SystemClock())
     broker.disk = disk
     broker.start()

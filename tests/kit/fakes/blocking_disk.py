@@ -1,15 +1,14 @@
-"""A disk whose fsync is slow or blocks."""
+"""A disk whose fsync blocks on demand."""
 
 import os
 import threading
-import time
 from collections.abc import Callable
 from pathlib import Path
 
 from tierd.storage.fs.posix_disk import PosixDisk, PosixFile
 
 
-class _SlowFile(PosixFile):
+class _BlockingFile(PosixFile):
     __slots__ = ("before",)
     before: Callable[[], None]
 
@@ -18,8 +17,8 @@ class _SlowFile(PosixFile):
         super().fsync()
 
 
-class SlowDisk(PosixDisk):
-    """Every fsync of a path takes `delay_s` longer, and blocks while `gate` is cleared."""
+class BlockingDisk(PosixDisk):
+    """Every fsync of a path blocks while `gate` is cleared."""
 
     def __init__(self, thread_prefix: str = "", *, open_files: bool = False) -> None:
         """Only threads whose names start with *thread_prefix* set `blocked`.
@@ -27,7 +26,6 @@ class SlowDisk(PosixDisk):
         With *open_files*, DiskFile.fsync is affected too.
         """
         self._open_files = open_files
-        self.delay_s = 0.0
         self.thread_prefix = thread_prefix
         self.gate = threading.Event()
         self.gate.set()
@@ -41,16 +39,15 @@ class SlowDisk(PosixDisk):
         if not self.gate.is_set() and threading.current_thread().name.startswith(self.thread_prefix):
             self.blocked.set()
         self.gate.wait()
-        time.sleep(self.delay_s)
 
     def open(self, path: Path, *, create: bool = False) -> PosixFile:
         file = super().open(path, create=create)
         if not self._open_files:
             return file
-        slow = _SlowFile(os.dup(file.fd), path)
-        slow.before = self._wait
+        blocking = _BlockingFile(os.dup(file.fd), path)
+        blocking.before = self._wait
         file.close()
-        return slow
+        return blocking
 
     def fsync_file(self, path: Path) -> None:
         self._wait()

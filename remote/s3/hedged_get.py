@@ -94,7 +94,10 @@ class HedgedGet(io.RawIOBase):
             raise ValueError("the response body is closed")
         filled = 0
         while filled < size:
-            count = self._connections[0].receive_into(memoryview(buffer).cast("B")[filled:size])
+            # Release the view even on an error: CPython 3.12 can crash when it collects a traceback that refers to a
+            # view of a BytesIO (python/cpython#111049).
+            with memoryview(buffer).cast("B")[filled:size] as view:
+                count = self._connections[0].receive_into(view)
             filled += count
             self._position += count
             self._remaining -= count

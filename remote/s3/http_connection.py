@@ -142,7 +142,8 @@ class Connection:
         filled = 0
         try:
             while True:
-                count = self.sock.recv_into(view[filled:], 0, 0 if self._is_tls else socket.MSG_WAITALL)
+                with view[filled:] as rest:  # a traceback must not keep the caller's buffer exported
+                    count = self.sock.recv_into(rest, 0, 0 if self._is_tls else socket.MSG_WAITALL)
                 if not count:
                     raise _ClosedError
                 filled += count

@@ -1,5 +1,6 @@
 """The direct request path: its equivalence with botocore, and its handling of connections."""
 
+import io
 import socket
 import ssl
 import threading
@@ -315,6 +316,30 @@ def test_truncated_body_is_an_error(scripted, connect):
     scripted.default = lambda exchange: (exchange.respond(206, LARGE, sent_bytes=100), exchange.hang_up())
     with pytest.raises(RemoteUnavailable, match="closed before the end"):
         connect().get("k", 0, len(LARGE))
+
+
+def test_failed_read_releases_its_buffer(scripted, connect, monkeypatch):
+    """CPython 3.12 can crash when it collects a traceback that refers to a view of a BytesIO."""
+    buffers = []
+
+    class RecordedBuffer(io.BytesIO):
+        def getbuffer(self):
+            buffers.append(self)
+            return super().getbuffer()
+
+    def fail(sock, view, *_):
+        views.append(view)  # as the frame of a TLS socket's method does
+        raise ConnectionResetError
+
+    views = []
+    scripted.default = lambda exchange: (exchange.respond(206, LARGE, sent_bytes=100), exchange.stall())
+    body = connect()._direct.send("get_object", {"Key": "k"})["Body"]._raw_stream
+    monkeypatch.setattr(io, "BytesIO", RecordedBuffer)
+    monkeypatch.setattr(type(body._connections[0].sock), "recv_into", fail)
+    with body, pytest.raises(ConnectionResetError) as _keeps_the_traceback:
+        body.read()
+    assert views
+    buffers[0].close()  # raises BufferError while a view exists
 
 
 def test_success_before_the_body_was_sent_is_an_error(scripted, connect):

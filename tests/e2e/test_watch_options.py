@@ -257,4 +257,5 @@ def test_log_directory_goes_offline_and_returns(kafka: Kafka, tmp_path: Path) ->
         kafka.start()
         goes.fill().must_be_archived(watcher)
         assert "cannot use log directory" not in json.dumps(watcher.status())
+        watcher.run_command("copy", "--wait")  # uploads during Kafka's restart may have left a gap to fill
         watcher.run_command("verify", "--deep")

@@ -4,12 +4,16 @@ import asyncio
 from collections.abc import Mapping
 from dataclasses import replace
 from itertools import pairwise
+from pathlib import Path
 from unittest.mock import AsyncMock
 
+from kit.builders.kafka_log_dirs import write_partition
+from kit.fakes.kafka_cluster import FakeClusterClient
 from tierd.base.clock import SystemClock
-from tierd.base.ids import PartitionId
+from tierd.base.ids import PartitionId, TopicPartition
 from tierd.config.model import RemoteSettings
 from tierd.config.topic_precedence import TopicDefaults
+from tierd.remote.memory_store import MemoryStore
 from tierd.remote.object_keys import Keys
 from tierd.remote.store_factory import Bucket
 from tierd.storage.format.batch import iter_batches
@@ -99,3 +103,18 @@ class WatchTiererHarness:
                     assert record.offset not in found
                     found[record.offset] = record.value or b""
         return found
+
+
+async def start_node(
+    root: Path, store: MemoryStore, node: int, name: TopicPartition, bounds: tuple[int, ...]
+) -> WatchTiererHarness:
+    """Start a node whose broker has one partition with the segments between *bounds*. Broker 1 is the leader."""
+    log_dir = root / f"data-{node}"
+    write_partition(log_dir, str(name), bounds)
+    meta = log_dir / "meta.properties"
+    meta.write_text(meta.read_text().replace("broker.id=1", f"broker.id={node}"))
+    harness, cluster = WatchTiererHarness(root, store, log_dir, node, "127.0.0.1:1", "*"), FakeClusterClient()
+    cluster.lead(name, bounds[-1])
+    harness.tierer.pipeline.poller.cluster = cluster
+    await harness.tierer.join_archive()
+    return harness

@@ -8,8 +8,7 @@ from pathlib import Path
 import pytest
 
 from kit.builders.kafka_log_dirs import write_partition
-from kit.fakes.kafka_cluster import FakeClusterClient
-from kit.harnesses.watch_tierer import KEYS, WatchTiererHarness
+from kit.harnesses.watch_tierer import KEYS, start_node
 from tierd.base.clock import SystemClock
 from tierd.base.ids import TopicPartition
 from tierd.remote.memory_store import MemoryStore
@@ -21,24 +20,11 @@ from tierd.tiering.watch import held_ranges
 NAME = TopicPartition("orders", 0)
 
 
-async def start_node(root: Path, store: MemoryStore, node: int, bounds: tuple[int, ...]) -> WatchTiererHarness:
-    """Start a node whose broker has the segments between *bounds*. Broker 1 is the leader."""
-    log_dir = root / f"data-{node}"
-    write_partition(log_dir, str(NAME), bounds)
-    meta = log_dir / "meta.properties"
-    meta.write_text(meta.read_text().replace("broker.id=1", f"broker.id={node}"))
-    harness, cluster = WatchTiererHarness(root, store, log_dir, node, "127.0.0.1:1", "*"), FakeClusterClient()
-    cluster.lead(NAME, bounds[-1])
-    harness.tierer.pipeline.poller.cluster = cluster  # type: ignore[assignment]
-    await harness.tierer.join_archive()
-    return harness
-
-
 def test_gap_names_the_node_that_holds_it_until_it_is_filled(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def run() -> None:
         store = MemoryStore(SystemClock())
-        leader = await start_node(tmp_path, store, 1, (0, 4, 4))
-        holder = await start_node(tmp_path, store, 2, (0, 4, 8, 8))
+        leader = await start_node(tmp_path, store, 1, NAME, (0, 4, 4))
+        holder = await start_node(tmp_path, store, 2, NAME, (0, 4, 8, 8))
         try:
             await leader.run_cycle()
             await holder.pin()

@@ -8,7 +8,7 @@ import asyncio
 import logging
 import os
 import random
-from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing
 from dataclasses import dataclass, field, replace
 from enum import Enum
@@ -17,7 +17,7 @@ from pathlib import Path
 
 from tierd.base.errors import TierdError
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
-from tierd.base.offset_ranges import Span
+from tierd.base.offset_ranges import Span, merge_spans, uncovered
 from tierd.base.text import counted
 from tierd.config.topic_settings import MIB
 from tierd.remote.errors import ClaimLost
@@ -241,14 +241,38 @@ class GapFillScheduler:
         self.context.failures.failed(Operation.UPLOAD, error, gap_key, topic=topic, partition=part.partition)
 
     async def fill_now(self) -> None:
-        """Fill all gaps without the delay, for `tierd copy --wait`. Raises TierdError, OSError."""
+        """Fill the gaps that the last bucket scan found, without the delay. Raises TierdError, OSError."""
+        await self._fill_without_delay(self._to_fill() if self.context.held else {})
 
+    async def fill_owned_now(self, parts: Iterable[PartitionId]) -> None:
+        """Fill the gaps that the catalog shows in *parts*, which this instance owns. Raises TierdError, OSError.
+
+        A takeover leaves such a gap if a segment loses an overlap to a shorter one. The last bucket scan may be older.
+        """
+        found: dict[_GapKey, _Work] = {}
+        for part in parts:
+            name, pinned = self.pins.name_of(part), self.pins.segments(part)
+            if name is not None and pinned is not None and (missing := self._uncommitted(part, pinned.stable.spans)):
+                fill = partial(self.filler(name, part).fill, pinned.stable, beyond_end=False)
+                found[part, missing[0][0], _Delay.TO_FILL] = fill
+        await self._fill_without_delay(found)
+
+    def _uncommitted(self, part: PartitionId, spans: Iterable[Span]) -> list[Span]:
+        """Return the parts of *spans* below the remote end offset that no committed segment in the catalog has."""
+        catalog, missing = self.context.catalog, []
+        end = 0 if (row := catalog.partition(part)) is None else row.copied_to or 0
+        for start, stop in merge_spans(spans):
+            committed = [(segment.base, segment.next_base) for segment in catalog.in_range(part, start, stop)]
+            missing += uncovered(committed, start, min(stop, end))
+        return missing
+
+    async def _fill_without_delay(self, gaps: Mapping[_GapKey, _Work]) -> None:
         async def attempt(_: _GapKey, work: _Work) -> None:
             if not self._may_copy:
                 raise TierdError(f"cannot upload pinned records: {self.context.paused}")
             await self.context.blocking(work, Priority.BULK)
 
-        await self._run_all(self._to_fill() if self.context.held else {}, attempt)
+        await self._run_all(gaps, attempt)
 
     async def wait_until_idle(self) -> None:
         """Wait for the uploads in progress."""

@@ -8,8 +8,11 @@ from tierd.base.ids import PartitionId
 from tierd.remote.metadata.node_reports import MAX_CLOCK_SKEW_MS
 from tierd.remote.status.views import Waiting, WaitReason
 from tierd.tiering.model.command_results import CommandResult, Outcome, ProgressCallback, UnfinishedPartition
+from tierd.tiering.watch.replicas import Replica
 from tierd.tiering.watch.watch_tierer import WatchTierer
 
+_TAKEOVER_ATTEMPTS = 3
+"""How often a partition is loaded again because another instance has written its head during the command."""
 _STABLE_ATTEMPTS = 8
 _STABLE_PAUSE_S = 0.25
 """`--roll` waits this long between polls for the transactions that are open when it starts."""
@@ -45,7 +48,7 @@ class WatchCopy:
         await pipeline.gap_filler.fill_now()
         deadline_ms = None if timeout_ms is None else started_ms + timeout_ms
         targets = self._find_closed_ends() | committed
-        result = await self._copy_until(targets, deadline_ms, report)
+        result = await self._archive(targets, deadline_ms, report)
         if result.outcome is Outcome.DONE:
             result = self._with_unarchived(result, targets, roll=roll)
         result = await tierer.kafka_metadata.complete_copy(result, self._time_left_ms(deadline_ms), required=roll)
@@ -77,6 +80,29 @@ class WatchCopy:
             if (pinned := pins.segments(part)) is not None and pinned.stable.closed:
                 ends[part] = pinned.stable.closed[-1].next_base
         return ends
+
+    async def _archive(
+        self, targets: Mapping[PartitionId, int], deadline_ms: int | None, report: ProgressCallback
+    ) -> CommandResult:
+        """Like `_copy_until`, but also recover from another instance's write to a head, which fences this one."""
+        pipeline = self.tierer.pipeline
+        terms = pipeline.leadership.ownership.terms
+        fenced: list[Replica] = []
+        for _ in range(_TAKEOVER_ATTEMPTS):
+            await pipeline.leadership.acquire_led()
+            watched = {replica.id: terms.get(replica.id) for replica in fenced}
+            watched |= {part: terms[part] for part in targets if part in terms}
+            result = await self._copy_until(targets, deadline_ms, report)
+            if result.outcome not in (Outcome.DONE, Outcome.PINNED):
+                return result
+            lost = {part for part, term in watched.items() if term is None or terms.get(part) is not term}
+            fenced = [replica for replica in pipeline.broker.find_led() if replica.id in lost]
+            if not fenced:
+                if result.outcome is Outcome.DONE:
+                    await pipeline.gap_filler.fill_owned_now(watched.keys() - lost)
+                return result
+        detail = f"{fenced[0].name}: another instance has written the partition's head; try again"
+        return replace(result, outcome=Outcome.PINNED, detail=detail)
 
     async def _copy_until(
         self, targets: Mapping[PartitionId, int], deadline_ms: int | None, report: ProgressCallback

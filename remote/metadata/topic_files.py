@@ -49,11 +49,15 @@ def read_topic(store: ObjectStore, keys: Keys, topic: str, topic_id: Uuid) -> To
         return None
 
 
+class NewerTopicFile(ClaimLost):
+    """The stored topic file has a later epoch than its writer."""
+
+
 def put_topic(store: ObjectStore, keys: Keys, file: TopicFile, on_rotten: OnCorrupt | None = None) -> TopicFile:
     """Create or update the file by compare-and-swap, and return what is stored. An unchanged file costs one GET.
 
     A stored tombstone is kept, and the partition count never decreases. A corrupt file is replaced after *on_rotten*
-    returns (see `DocumentCodec.now`). Raise ClaimLost if a later epoch wrote the file.
+    returns (see `DocumentCodec.now`). Raise NewerTopicFile if a later epoch wrote the file.
     """
     key = keys.topic_file(file.topic, file.topic_id)
     for _ in range(_TRIES):
@@ -73,7 +77,9 @@ def _merge(stored: TopicFile | None, file: TopicFile, key: str) -> TopicFile:
     if stored is None:
         return file
     if stored.epoch > file.epoch:
-        raise ClaimLost(f"{key} was written by epoch {stored.epoch}, which fences this writer's epoch {file.epoch}")
+        raise NewerTopicFile(
+            f"{key} was written by epoch {stored.epoch}, which fences this writer's epoch {file.epoch}"
+        )
     if stored.deleted_ms is not None:
         return stored
     return replace(file, partitions=max(file.partitions, stored.partitions))

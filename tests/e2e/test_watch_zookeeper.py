@@ -85,6 +85,7 @@ def test_history_of_a_topic_name(broker, remote_bucket, tmp_path):
         commit(broker.address, "g", {"t": 2})
         watcher.run_command("copy", "--wait")
         assert list_ids(remote_bucket) == [imported_id]
+        assert 'why="tierd/topics/' not in watcher.log.read_text(), "the imported topic file does not fence the leader"
         assert [(entry.topic_id, entry.offset) for entry in archived.entries("g")] == [(imported_id, 2)]
         assert read_to_end(watcher.address, "t", 2) == first
 

@@ -11,7 +11,7 @@ from tierd.base.errors import DiskFull, RemoteUnavailable, TierdError
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.remote.errors import BucketFull, ClaimLost, RequestRefused
 from tierd.remote.metadata.heads import Gap, StoredHead
-from tierd.remote.metadata.topic_files import TopicFile, put_topic
+from tierd.remote.metadata.topic_files import NewerTopicFile, TopicFile, put_topic
 from tierd.remote.status.failures import Operation
 from tierd.storage.state.quarantine import Quarantine
 from tierd.tiering.catalog.catalog import HEADS_MS
@@ -237,6 +237,11 @@ class MetadataPublisher:
         on_corrupt = partial(self._quarantine_once, TopicPartition(topic.topic, 0), "topic.json")
         try:
             put_topic(bucket.store, bucket.keys, with_deadline(file, self._context.catalog), on_corrupt)
+        except NewerTopicFile as error:
+            if self._context.options.watch is None:
+                raise
+            # In watch mode only the head fences a leader. This epoch may be that of an import, not one of Kafka's.
+            log.info("keeping the stored topic file: %s", error)
         except RequestRefused as error:
             if not is_obsolete(self._context.catalog, topic.topic_id, error):
                 raise

@@ -371,6 +371,9 @@ class Log:
     def _skip_lost_offsets(self) -> None:
         """Start a segment after the lost offsets. Consumers may have seen them, so they are never assigned again."""
         end = self._gaps.reserved_end
+        # Recovery has removed the empty segments in this range, and keeps any that it finds in a recorded gap. If a
+        # power failure brought them back, their snapshots would add the lost batches to the producer state.
+        self._context.disk.fsync_dir(self.directory)
         self._gaps.lose_reserved(self.log_end)
         log.error("offsets are lost", extra={"partition": self._where, "start": self.log_end, "stop": end})
         self._roll_to(end)

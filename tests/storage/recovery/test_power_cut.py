@@ -4,7 +4,9 @@ Each cut is tested three ways: the page cache survives (kill -9), all unsynced d
 """
 
 import shutil
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
+from itertools import count
 from pathlib import Path
 from random import Random
 
@@ -354,3 +356,50 @@ def test_disk_model_loses_unsynced_writes(tmp_path: Path) -> None:
 
 def test_batch_helper_sets_the_base_sequence() -> None:
     assert parse_header(batch(2, producer=(PRODUCER, 0, 4))).base_sequence == 4
+
+
+def lose_newest_segments(root: Path) -> int:
+    """Write a log and empty all segments but the first, keeping their snapshots. Return the end offset of the first."""
+    data_dir = DataDirectory(root, TIERED, disk=PowerCutDisk(root))
+    directory = data_dir.open()
+    log = data_dir.new_log(directory)
+    Promise().append(log, 12)
+    directory.close(clean=False)
+    _, *lost = sorted(log.directory.glob("*.log"))
+    assert len(lost) > 1
+    for path in lost:
+        path.write_bytes(b"")
+    return int(lost[0].stem)
+
+
+@pytest.mark.parametrize("killed_first", [False, True])
+def test_producer_state_omits_lost_segments_after_a_power_cut_in_recovery(killed_first: bool, tmp_path: Path) -> None:
+    for dies_at in count(1):
+        root = tmp_path / str(dies_at)
+        root.mkdir()
+        end = lose_newest_segments(root)
+        disk = PowerCutDisk(root)
+        if killed_first:  # the next recovery finds the lost segments removed, but not durably
+            DataDirectory(root, TIERED, disk=disk).open().close(clean=False)
+        disk.power_on(dies_at)
+        with suppress(PowerCut):
+            directory = DataDirectory(root, TIERED, disk=disk).open()
+            try:
+                directory.logs[TP].begin(1, 0)
+            finally:
+                directory.close(clean=False)
+        disk.lose_unsynced()
+
+        directory = DataDirectory(root, TIERED, disk=PowerCutDisk(root)).open()
+        log = directory.logs[TP]
+        log.begin(2, 0)
+        resumed = log.log_end
+        assert log.gaps == ((end, resumed),)
+        again = log.append(batch(2, size=60, producer=(PRODUCER, 0, end - 2)), now_ms=T0)
+        assert (again.first_offset, again.duplicate) == (end - 2, True)
+        resent = log.append(batch(2, size=60, producer=(PRODUCER, 0, end)), now_ms=T0)
+        assert (resent.first_offset, resent.duplicate) == (resumed, False)
+        directory.close(clean=False)
+        if disk.steps < dies_at:
+            break
+    assert dies_at > 10

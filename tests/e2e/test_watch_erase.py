@@ -57,7 +57,7 @@ def test_no_node_uploads_erased_records_again(tmp_path, capsys, monkeypatch, min
         produce(fleet, "cards", MARKER)
         archive_everything(fleet)
         fleet.kafka.delete("cards")
-        until("Kafka has deleted its files", lambda: not read_kafka_logs(fleet), timeout_s=WAIT_S)
+        until("Kafka has deleted its files", lambda: not any(tmp_path.glob("node-*/data/cards-*")), timeout_s=WAIT_S)
         topic_id = fleet.kafka.create("cards", PARTITIONS)
         produce(fleet, "cards", MARKER)
         archive_everything(fleet)

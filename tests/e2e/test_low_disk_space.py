@@ -1,6 +1,7 @@
 """Early eviction and emergency drops on a real, small file system that runs low on space."""
 
 import json
+import shutil
 from collections.abc import Callable
 from pathlib import Path
 
@@ -79,10 +80,11 @@ def test_outage_drops_the_oldest_records_only_if_configured(
             return end
 
         produce(3 * MIB)
-        first = until("a copy", lambda: daemon.partition("t")["copied_to"])
+        until("a copy", lambda: daemon.partition("t")["copied_to"])
         start_outage()
         end = produce(14 * MIB)
-        until("free space", lambda: daemon.partition("t")["local_start"] > first or None)
+        # Evicting the uploaded segments does not free this much, and nothing more is dropped above the limit.
+        until("free space", lambda: shutil.disk_usage(disk).free >= 20 * MIB)
         (gap,) = json.loads(daemon.run_command("gaps", "list", "--json").stdout)
         assert (gap["accepted"], gap["who"]) == (True, "tierd.disk.drop.bytes")
         assert any("dropped before upload" in note for note in daemon.status()["bucket"]["notes"])

@@ -5,6 +5,7 @@ import threading
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -13,8 +14,15 @@ from broker.running import RunningBroker, settings
 from kit.fakes.blocking_disk import BlockingDisk
 from tierd.base.clock import SystemClock
 from tierd.base.errors import DiskFull
+from tierd.broker.maintenance.housekeeping import Housekeeping
 from tierd.wire.api_versions import ApiKey
 from tierd.wire.errors import ErrorCode
+
+
+@pytest.fixture(autouse=True)
+def no_periodic_work(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A periodic checkpoint could block first, holding the lock that the operation under test needs."""
+    monkeypatch.setattr(Housekeeping, "step", AsyncMock())
 
 
 @pytest.fixture

@@ -4,7 +4,7 @@ They make the bucket self-describing, but the registry is authoritative as long 
 because topic ids are never reused.
 """
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 
 from tierd.base.ids import Uuid
@@ -53,16 +53,28 @@ class NewerTopicFile(ClaimLost):
     """The stored topic file has a later epoch than its writer."""
 
 
-def put_topic(store: ObjectStore, keys: Keys, file: TopicFile, on_rotten: OnCorrupt | None = None) -> TopicFile:
+def put_topic(
+    store: ObjectStore,
+    keys: Keys,
+    file: TopicFile,
+    on_rotten: OnCorrupt | None = None,
+    *,
+    is_current_leader: Callable[[], bool] = lambda: False,
+) -> TopicFile:
     """Create or update the file by compare-and-swap, and return what is stored. An unchanged file costs one GET.
 
     A stored tombstone is kept, and the partition count never decreases. A corrupt file is replaced after *on_rotten*
-    returns (see `DocumentCodec.now`). Raise NewerTopicFile if a later epoch wrote the file.
+    returns (see `DocumentCodec.now`). Raise NewerTopicFile if the stored file has a higher epoch, unless
+    *is_current_leader*, which is called after each such read, confirms that the writer has no successor.
     """
     key = keys.topic_file(file.topic, file.topic_id)
     for _ in range(_TRIES):
         stored, etag = TOPIC.now(store, key, on_rotten)
-        merged = _merge(stored, file, key)
+        if stored is not None and stored.epoch > file.epoch and not is_current_leader():
+            raise NewerTopicFile(
+                f"{key} was written by epoch {stored.epoch}, which fences this writer's epoch {file.epoch}"
+            )
+        merged = _merge(stored, file)
         if merged == stored:
             return merged
         try:
@@ -73,13 +85,9 @@ def put_topic(store: ObjectStore, keys: Keys, file: TopicFile, on_rotten: OnCorr
     raise ClaimLost(f"{key}: another writer keeps changing this object")
 
 
-def _merge(stored: TopicFile | None, file: TopicFile, key: str) -> TopicFile:
+def _merge(stored: TopicFile | None, file: TopicFile) -> TopicFile:
     if stored is None:
         return file
-    if stored.epoch > file.epoch:
-        raise NewerTopicFile(
-            f"{key} was written by epoch {stored.epoch}, which fences this writer's epoch {file.epoch}"
-        )
     if stored.deleted_ms is not None:
         return stored
     return replace(file, partitions=max(file.partitions, stored.partitions))

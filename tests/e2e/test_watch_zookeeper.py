@@ -14,6 +14,8 @@ from kit.harnesses.kafka_metadata import ArchivedMetadata, commit
 from kit.servers import kafka
 from kit.workloads import cluster_workload
 from tierd.remote.metadata.archive_id import read_archive
+from tierd.remote.metadata.heads import read_head
+from tierd.remote.metadata.topic_files import read_topic
 from tierd.remote.metadata.topic_ids import read_topic_ids
 from tierd.storage.format.batch_header import MAGIC_AT
 from tierd.storage.format.file_names import log_file
@@ -86,6 +88,8 @@ def test_history_of_a_topic_name(broker, remote_bucket, tmp_path):
         watcher.run_command("copy", "--wait")
         assert list_ids(remote_bucket) == [imported_id]
         assert 'why="tierd/topics/' not in watcher.log.read_text(), "the imported topic file does not fence the leader"
+        location = remote_bucket.bucket.store, remote_bucket.bucket.keys, "t", imported_id
+        assert read_topic(*location).epoch == read_head(*location, 0).head.epoch
         assert [(entry.topic_id, entry.offset) for entry in archived.entries("g")] == [(imported_id, 2)]
         assert read_to_end(watcher.address, "t", 2) == first
 

@@ -68,6 +68,10 @@ class BucketClaimOwnership(Ownership):
     def leader_epoch(self, part: PartitionId) -> int:
         return self.context.claim.epoch
 
+    def is_current_leader(self, topic: str, part: PartitionId, epoch: int) -> bool:
+        """Always False, because own mode has no Kafka leaders."""
+        return False
+
     def is_log_reconciled(self, view: PartitionView) -> bool:
         return self.context.held and view.leader_epoch == self.context.claim.epoch
 

@@ -54,6 +54,12 @@ class Ownership(Protocol):
     def leader_epoch(self, part: PartitionId) -> int:
         """Return the epoch under which the partition's segments, head and topic file are written."""
 
+    def is_current_leader(self, topic: str, part: PartitionId, epoch: int) -> bool:
+        """Return whether the bucket shows that this node is Kafka's latest leader of the partition, in *epoch*.
+
+        A higher epoch in a topic file is then that of an import, and does not fence. Runs in a thread.
+        """
+
     def is_log_reconciled(self, view: PartitionView) -> bool:
         """Return whether the local log is known to continue the remote log. Until then the two may have diverged."""
 

@@ -11,7 +11,7 @@ from tierd.base.errors import DiskFull, RemoteUnavailable, TierdError
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.remote.errors import BucketFull, ClaimLost, RequestRefused
 from tierd.remote.metadata.heads import Gap, StoredHead
-from tierd.remote.metadata.topic_files import NewerTopicFile, TopicFile, put_topic
+from tierd.remote.metadata.topic_files import TopicFile, put_topic
 from tierd.remote.status.failures import Operation
 from tierd.storage.state.quarantine import Quarantine
 from tierd.tiering.catalog.catalog import HEADS_MS
@@ -223,7 +223,7 @@ class MetadataPublisher:
 
     def _write_topic(self, topic: TopicState) -> None:
         """Blocking."""
-        bucket = self._context.bucket
+        bucket, ownership, first = self._context.bucket, self._context.ownership, PartitionId(topic.topic_id, 0)
         file = TopicFile(
             topic=topic.topic,
             topic_id=topic.topic_id,
@@ -231,17 +231,18 @@ class MetadataPublisher:
             config=topic.config,
             created_ms=topic.created_ms,
             deleted_ms=topic.deleted_ms,
-            epoch=self._context.ownership.leader_epoch(PartitionId(topic.topic_id, 0)),
+            epoch=ownership.leader_epoch(first),
             adopted=topic.adopted,
         )
         on_corrupt = partial(self._quarantine_once, TopicPartition(topic.topic, 0), "topic.json")
         try:
-            put_topic(bucket.store, bucket.keys, with_deadline(file, self._context.catalog), on_corrupt)
-        except NewerTopicFile as error:
-            if self._context.options.watch is None:
-                raise
-            # In watch mode only the head fences a leader. This epoch may be that of an import, not one of Kafka's.
-            log.info("keeping the stored topic file: %s", error)
+            put_topic(
+                bucket.store,
+                bucket.keys,
+                with_deadline(file, self._context.catalog),
+                on_corrupt,
+                is_current_leader=partial(ownership.is_current_leader, topic.topic, first, file.epoch),
+            )
         except RequestRefused as error:
             if not is_obsolete(self._context.catalog, topic.topic_id, error):
                 raise

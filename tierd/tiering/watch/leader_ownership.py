@@ -10,7 +10,7 @@ from dataclasses import dataclass, field, replace
 
 from tierd.base.ids import PartitionId, Uuid
 from tierd.remote.errors import ClaimLost
-from tierd.remote.metadata.heads import Head
+from tierd.remote.metadata.heads import Head, read_head
 from tierd.remote.segment.manifest import EpochStart
 from tierd.storage.view import PartitionView
 from tierd.tiering.core.context import TiererContext
@@ -82,6 +82,12 @@ class LeaderOwnership(Ownership):
     def leader_epoch(self, part: PartitionId) -> int:
         term = self.terms.get(part)
         return -1 if term is None else term.epoch
+
+    def is_current_leader(self, topic: str, part: PartitionId, epoch: int) -> bool:
+        """Check the head, which a new leader writes before anything else."""
+        bucket = self.context.bucket
+        stored = read_head(bucket.store, bucket.keys, topic, part.topic_id, part.partition)
+        return stored is not None and (stored.head.epoch, stored.head.node) == (epoch, self.context.node)
 
     def is_log_reconciled(self, view: PartitionView) -> bool:
         """Always False, because Kafka manages its own local log."""

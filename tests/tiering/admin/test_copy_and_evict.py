@@ -164,6 +164,27 @@ def test_segment_deleted_by_retention_during_its_upload_does_not_block_copy(tmp_
     run_with_tierer(tmp_path, work)
 
 
+def test_uploads_continue_if_the_deletion_of_a_segment_is_reported_before_its_upload_fails(tmp_path: Path) -> None:
+    async def work(harness: TiererHarness) -> None:
+        view = harness.adopt("codec-none-0")
+        gone, *left = view.closed
+        loop, send = asyncio.get_running_loop(), harness.tierer.scheduler.runner.stage
+
+        def send_after_deletion(current, segment, *arguments, **options):
+            if segment == gone:
+                asyncio.run_coroutine_threadsafe(harness.local.move_log_start(view.id, gone.next_base), loop).result()
+            return send(current, segment, *arguments, **options)
+
+        harness.tierer.scheduler.runner.stage = send_after_deletion
+        await harness.open(run_identity())
+        result = await harness.tierer.commands.copy(wait=True, timeout_ms=20_000, report=no_report)
+        assert result.outcome is Outcome.DONE
+        committed = harness.catalog.committed(view.id, 0, view.active_base)
+        assert [row.remote.base for row in committed] == [segment.base for segment in left]
+
+    run_with_tierer(tmp_path, work)
+
+
 def test_evict_during_an_upload_succeeds_and_lists_the_remaining_segments(tmp_path: Path) -> None:
     async def work(harness: TiererHarness) -> None:
         harness.adopt("codec-none-0")

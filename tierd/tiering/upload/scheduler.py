@@ -136,8 +136,15 @@ class UploadScheduler:
         if attempt is None or view is None or attempt.timer is None:
             return
         if all(segment.base != attempt.failed_base for segment in view.closed):
+            self._end_backoff(part, attempt)
+            attempt.failures, attempt.error, attempt.failed_base = 0, None, None
+
+    def _end_backoff(self, part: PartitionId, attempt: PartitionUploadState) -> None:
+        """Cancel the retry timer, if there is one, and queue the partition in its place."""
+        if attempt.timer is not None:
             attempt.timer.cancel()
-            attempt.failures, attempt.error, attempt.failed_base, attempt.timer = 0, None, None, None
+            attempt.timer = None
+            self._queue[part] = None
 
     def wake_all(self) -> None:
         self._queue.update(dict.fromkeys(self._context.views))
@@ -148,10 +155,7 @@ class UploadScheduler:
     def retry_now(self) -> None:
         """Cancel all backoff delays, for `tierd copy`."""
         for part, attempt in self._attempts.items():
-            if attempt.timer is not None:
-                attempt.timer.cancel()
-                attempt.timer = None
-                self._queue[part] = None
+            self._end_backoff(part, attempt)
         self.wake_all()
 
     def forget(self, part: PartitionId) -> None:

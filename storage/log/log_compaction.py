@@ -74,7 +74,10 @@ class LogCompaction:
     def job(
         self, plan: CleanPlan, *, now_ms: int, keep_deletes: bool, memory_bytes: int, reserve_bytes: int
     ) -> CleanJob:
-        """Collect the cleaner's inputs for *plan*. Raises CorruptFile, OSError."""
+        """Collect the cleaner's inputs for *plan*. Raises CorruptFile, OSError.
+
+        They depend on transaction markers up to the log end offset, so flush the log to its end before `swap_in`.
+        """
         settings = self._log.settings
         sources = tuple(
             SourceSegment(

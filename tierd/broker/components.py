@@ -122,8 +122,9 @@ class BrokerComponents:
             reserve_bytes=self.settings.disk_reserve_bytes,
             backoff_ms=cleaner.backoff_ms,
         )
+        flusher, changed = self.housekeeping.flusher, self.housekeeping.appended
         return LogCleaner(
-            self.partitions, worker, self.tier, self._clock, self.counters, limits, changed=self.housekeeping.appended
+            self.partitions, worker, flusher, self.tier, self._clock, self.counters, limits, changed=changed
         )
 
     def _authorizer(self, registry: Registry) -> Authorizer | None:

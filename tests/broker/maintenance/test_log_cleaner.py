@@ -1,6 +1,7 @@
 """Scheduling of log compaction, with a worker that runs in a thread."""
 
 import asyncio
+import errno
 import itertools
 from collections.abc import Awaitable, Callable, Iterator
 from dataclasses import replace
@@ -8,14 +9,20 @@ from pathlib import Path
 from random import Random
 from typing import Any
 
-from kit.builders.logs import DataDirectory
+import pytest
+
+from kit.builders.logs import T0, TP, DataDirectory
+from kit.checkers.log_model import client_batch
 from kit.fakes.clock import FakeClock
+from kit.fakes.power_cut_disk import PowerCutDisk
 from kit.harnesses.compaction import COMPACTED, flush, records
 from kit.workloads.keyed_records import KeyedWorkload
+from tierd.base.disk import Disk
 from tierd.base.errors import CorruptFile, RemoteUnavailable
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.broker.common.counters import Counters
 from tierd.broker.maintenance.log_cleaner import CleanerLimits, LogCleaner
+from tierd.broker.maintenance.log_flusher import LogFlusher
 from tierd.broker.partitions.partition import Partition
 from tierd.config.topic_settings import TopicSettings
 from tierd.remote.status.views import Claim, ClaimState, RemotePartition
@@ -23,6 +30,7 @@ from tierd.storage.compaction.cleaner import Cleaner
 from tierd.storage.compaction.job import CleanedGroup, CleanJob, CleanReport
 from tierd.storage.format.file_names import Suffix
 from tierd.storage.fs.posix_disk import PosixDisk
+from tierd.storage.log.log import Log
 from tierd.storage.logdir.log_directory import LogDirectory
 from tierd.storage.view import PartitionView
 
@@ -32,7 +40,8 @@ TOPIC = Uuid(bytes(range(16)))
 class ThreadWorker:
     """Cleans in a thread. `before` is called with each job first."""
 
-    def __init__(self) -> None:
+    def __init__(self, disk: Disk) -> None:
+        self.disk = disk
         self.jobs: list[CleanJob] = []
         self.before: Callable[[CleanJob], None] = lambda _: None
         self.closed = False
@@ -41,7 +50,7 @@ class ThreadWorker:
         self.jobs.append(job)
         self.before(job)
         groups: list[CleanedGroup] = []
-        report = await asyncio.to_thread(Cleaner(job, PosixDisk(), groups.append, lambda: False).run)
+        report = await asyncio.to_thread(Cleaner(job, self.disk, groups.append, lambda: False).run)
         for group in groups:
             if not take(group):
                 break
@@ -73,8 +82,10 @@ class Tier:
 class Harness:
     """Partitions filled with random histories, and a LogCleaner for them."""
 
-    def __init__(self, root: Path, *settings: TopicSettings, tier: Tier | None = None) -> None:
-        data_dir = DataDirectory(root)
+    def __init__(
+        self, root: Path, *settings: TopicSettings, tier: Tier | None = None, disk: Disk | None = None
+    ) -> None:
+        data_dir = DataDirectory(root, disk=disk or PosixDisk())
         self.clock = FakeClock()
         self.directory: LogDirectory = data_dir.open()
         self.partitions: list[Partition] = []
@@ -89,13 +100,15 @@ class Harness:
             flush(log)
             self.partitions.append(Partition(log, PartitionId(TOPIC, number), internal=False))
             self.histories.append(history)
-        self.worker, self.counters, self.tier = ThreadWorker(), Counters(), tier
+        self.worker, self.counters, self.tier = ThreadWorker(data_dir.disk), Counters(), tier
+        self.flusher = LogFlusher(None, self.clock, lambda _: None)
         self.generations: Iterator[int] = itertools.count()
         self.changed: list[Partition] = []
         self._until: Callable[[], bool] = lambda: False
         self.cleaning = LogCleaner(
             self,  # type: ignore[arg-type]
             self.worker,
+            self.flusher,
             tier,  # type: ignore[arg-type]
             self.clock,
             self.counters,
@@ -118,8 +131,8 @@ class Harness:
     def note(self, partition: Partition, error: BaseException) -> None:
         raise AssertionError(error)
 
-    def drive(self, until: Callable[[], bool] = lambda: False) -> None:
-        """Run the cleaner until *until* holds at the start of a scan, or until it is stopped."""
+    def drive(self, until: Callable[[], bool] = lambda: False, *, crash: bool = False) -> None:
+        """Run the cleaner until *until* holds at the start of a scan, or until it is stopped. Then close the logs."""
         self._until = until
 
         async def run() -> None:
@@ -129,7 +142,8 @@ class Harness:
         asyncio.run(run())
         assert self.worker.closed
         assert not any(partition.log.compaction.running for partition in self.partitions)
-        self.directory.close(clean=True)
+        self.flusher.close()
+        self.directory.close(clean=not crash)
 
 
 def cleaned(partition: Partition) -> bool:
@@ -200,6 +214,48 @@ def test_partition_deleted_during_cleaning_is_not_swapped(tmp_path: Path) -> Non
     harness.drive(lambda: bool(harness.worker.jobs) and not partition.log.compaction.running)
     assert partition.log.compaction.cleaned_to is None
     assert harness.counters.cleanings == 0
+
+
+def write_transaction_with_unflushed_marker(log: Log, *, commit: bool) -> None:
+    """Write a record, then a transaction that overwrites it. Only the marker is left in the active segment."""
+    for producer in (None, 900):
+        raw = client_batch([0], size=1, at_ms=T0, codec=0, producer=producer, sequence=0, transactional=True)
+        log.append(memoryview(bytearray(raw)), now_ms=T0, in_transaction=producer is not None)
+    log.roll()
+    flush(log)
+    assert log.end_transaction(900, 0, 0, commit=commit, now_ms=T0)
+
+
+@pytest.mark.parametrize("commit", [True, False])
+def test_marker_that_compaction_has_acted_on_survives_a_power_cut(tmp_path: Path, commit: bool) -> None:
+    """Otherwise a committed transaction could be aborted after the records that it superseded were removed."""
+    disk = PowerCutDisk(tmp_path)
+    harness = Harness(tmp_path, COMPACTED, disk=disk)
+    [partition] = harness.partitions
+    write_transaction_with_unflushed_marker(partition.log, commit=commit)
+    end = partition.log.log_end
+    harness.drive(lambda: cleaned(partition), crash=True)
+    disk.lose_unsynced()
+    directory = DataDirectory(tmp_path, COMPACTED).open()
+    log = directory.logs[TP]
+    directory.close(clean=False)
+    assert (log.log_end, log.first_open) == (end, None)
+
+
+@pytest.mark.parametrize("code", [errno.EIO, errno.EMFILE])
+def test_nothing_is_cleaned_if_the_log_cannot_be_flushed(tmp_path: Path, code: int) -> None:
+    disk = PowerCutDisk(tmp_path)
+    harness = Harness(tmp_path, COMPACTED, disk=disk)
+    [partition] = harness.partitions
+    write_transaction_with_unflushed_marker(partition.log, commit=True)
+
+    def fail(path: Path) -> None:
+        raise OSError(code, "injected")
+
+    disk.fsync_file = fail
+    harness.drive(lambda: bool(harness.counters.cleanings_failed or harness.worker.jobs), crash=True)
+    assert not harness.worker.jobs
+    assert "flush" in partition.log.compaction.problem
 
 
 TIERED = replace(COMPACTED, remote_storage_enable=True)

@@ -31,9 +31,9 @@ def run_job(job: CleanJob, disk: Disk | None = None) -> tuple[CleanReport, list[
     return Cleaner(job, disk or PosixDisk(), groups.append, lambda: False).run(), groups
 
 
-def flush(log: Log) -> None:
+def flush(log: Log, *, active: bool = False) -> None:
     """Flush the log, because only flushed segments can be compacted."""
-    job = log.unflushed()
+    job = log.unflushed(active=active)
     if job is not None:
         job.run()
         log.flushed(job)
@@ -60,6 +60,7 @@ def clean(
     job = log.compaction.job(
         planned, now_ms=now_ms, keep_deletes=keep_deletes, memory_bytes=memory_bytes, reserve_bytes=0
     )
+    flush(log, active=True)
     report, groups = run_job(job, disk)
     for group in groups:
         assert log.compaction.swap_in(group)

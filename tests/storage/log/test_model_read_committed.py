@@ -9,7 +9,14 @@ from hypothesis.stateful import precondition, rule
 
 from kit.builders.logs import T0, slice_bytes
 from kit.checkers.log_model import client_batch
-from kit.checkers.log_state_machine import BOUNDED, PART, CompactedLogStateMachine, LogStateMachine, reboot_on_power_cut
+from kit.checkers.log_state_machine import (
+    BOUNDED,
+    NOTHING,
+    PART,
+    CompactedLogStateMachine,
+    LogStateMachine,
+    reboot_on_power_cut,
+)
 from tierd.storage.format.batch import ControlType, encode_control_batch, iter_batches, parse_control
 from tierd.storage.format.records import Record, iter_records
 from tierd.storage.view import AbortedTxn
@@ -118,6 +125,21 @@ def shown(raw: bytes, aborted: tuple[AbortedTxn, ...]) -> tuple[list[Record], in
 
 class TransactionalCompacted(Transactional, CompactedLogStateMachine):
     """Adds compaction, which removes aborted records."""
+
+
+def test_power_cut_after_compaction_does_not_reopen_an_aborted_transaction() -> None:
+    state = TransactionalCompacted()
+    try:
+        for _ in range(2):
+            state.write_in_a_transaction(codec=0, keys=[0], producer=6, size=0)
+        state.roll()
+        state.end_a_transaction(commit=False, which=0)
+        state.clean()
+        state.schedule_power_cut(how=NOTHING, seed=0, steps=1)
+        state.purge()
+        assert (state.epoch, state.log.last_stable) == (1, 3)
+    finally:
+        state.teardown()
 
 
 TestTransactional, TestTransactionalCompacted = Transactional.TestCase, TransactionalCompacted.TestCase

@@ -56,7 +56,7 @@ class Housekeeping:
         self._retention_check_ms = retention_check_ms
         self._producer_expiry_ms = producer_expiry_ms
         self._thread = ThreadPoolExecutor(1, "flush")
-        self._flusher = LogFlusher(tier, clock, lambda partition: self._dirty.setdefault(partition))
+        self.flusher = LogFlusher(tier, clock, lambda partition: self._dirty.setdefault(partition))
         self._dirty: dict[Partition, None] = {}
         self._stopped = asyncio.Event()
         self._wakeup = asyncio.Event()
@@ -100,7 +100,7 @@ class Housekeeping:
                     await _wait(self._stopped, BUSY_TICK_S)
         finally:
             await self._partitions.log_starts.drain()
-            self._flusher.close()
+            self.flusher.close()
             self._thread.shutdown(wait=True)
         if self._fatal is not None:
             raise self._fatal
@@ -159,7 +159,7 @@ class Housekeeping:
 
     async def flush(self, partitions: Iterable[Partition]) -> None:
         """Flush closed segments, and active ones as flush.ms and flush.messages require; then notify the tierer."""
-        await self._flusher.flush(list(partitions))
+        await self.flusher.flush(list(partitions))
 
     async def _roll_old(self, partitions: Iterable[Partition]) -> None:
         now_ms = self._clock.now_ms()

@@ -1,7 +1,8 @@
 """Log compaction: picks the dirtiest partition, has the worker process clean it, and swaps in the result.
 
 The worker writes `.cleaned` files next to the segments; they replace the originals on the event loop. Before a
-partition is cleaned, the tierer suspends its uploads, and the upload in progress is awaited.
+partition is cleaned, the tierer suspends its uploads, and the upload in progress is awaited. The log is flushed too,
+because the job depends on transaction markers that a power failure could otherwise remove.
 """
 
 import asyncio
@@ -16,6 +17,7 @@ from tierd.base.ids import PartitionId
 from tierd.broker.common.counters import Counters
 from tierd.broker.common.ports import RemoteTier, Worker
 from tierd.broker.common.tasks import iter_yielding
+from tierd.broker.maintenance.log_flusher import LogFlusher
 from tierd.broker.partitions.manager import PartitionManager
 from tierd.broker.partitions.partition import Partition
 from tierd.remote.status.views import ClaimState, RemotePartition
@@ -53,6 +55,7 @@ class LogCleaner:
         self,
         partitions: PartitionManager,
         worker: Worker,
+        flusher: LogFlusher,
         tier: RemoteTier | None,
         clock: Clock,
         counters: Counters,
@@ -62,6 +65,7 @@ class LogCleaner:
     ) -> None:
         self._partitions = partitions
         self._worker = worker
+        self._flusher = flusher
         self._tier = tier
         self._clock = clock
         self._counters = counters
@@ -175,6 +179,11 @@ class LogCleaner:
             memory_bytes=self._limits.memory_bytes,
             reserve_bytes=self._limits.reserve_bytes,
         )
+        is_durable = await self._flusher.flush_to_end(partition)
+        if partition.deleted or partition.offline:
+            return
+        if not is_durable:
+            raise StorageFailed(f"cannot flush {partition.log.directory} before compacting it")
         rejected: list[CleanedGroup] = []
 
         def on_group(group: CleanedGroup) -> bool:

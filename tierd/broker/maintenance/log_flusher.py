@@ -39,17 +39,23 @@ class LogFlusher:
 
         await asyncio.gather(*(work() for _ in range(min(FLUSH_THREADS, len(partitions)))))
 
+    async def flush_to_end(self, partition: Partition) -> bool:
+        """Flush the log up to its current end offset, and return whether all of that is durable."""
+        end = partition.log.log_end
+        await self._flush(partition, force_active=True)
+        return partition.log.recovery_point >= end
+
     def close(self) -> None:
         """Wait for the fsync calls in progress."""
         self._threads.shutdown(wait=True)
 
-    async def _flush(self, partition: Partition) -> None:
+    async def _flush(self, partition: Partition, *, force_active: bool = False) -> None:
         while (running := self._running.get(partition)) is not None:
             await asyncio.wait([running])
         if partition.deleted or partition.offline:
             return
         local_log = partition.log
-        job = local_log.unflushed(active=local_log.flush_due(self._clock.monotonic_ms()))
+        job = local_log.unflushed(active=force_active or local_log.flush_due(self._clock.monotonic_ms()))
         if job is not None:
             task = self._running[partition] = asyncio.create_task(self._run(partition, job))
             await asyncio.shield(task)  # a cancelled caller must not lose the outcome of an fsync

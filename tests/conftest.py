@@ -7,6 +7,7 @@ from collections.abc import Callable, Generator, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+import hypothesis
 import pytest
 
 if TYPE_CHECKING:
@@ -24,6 +25,11 @@ os.environ.update(AWS_ENDPOINT_URL="http://127.0.0.1:1", AWS_EC2_METADATA_DISABL
 for _name in [name for name in os.environ if name.upper().startswith("TIERD_") and name != "TIERD_KAFKA_HOME"]:
     del os.environ[_name]
 os.environ["TIERD_CONFIG"] = ""
+# Property tests use the same examples in every run, and do not depend on the speed of the machine.
+hypothesis.settings.register_profile(
+    "seeded", derandomize=True, deadline=None, suppress_health_check=[hypothesis.HealthCheck.too_slow]
+)
+hypothesis.settings.load_profile("seeded")
 NEED_PROGRAMS = {"kafka", "s3", "e2e", "programs"}
 INTEGRATION = {*NEED_PROGRAMS, "extra", "slow"}
 

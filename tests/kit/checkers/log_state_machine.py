@@ -34,6 +34,8 @@ KILLED, NOTHING, SOME = "killed", "all unsynced data is lost", "some unsynced da
 PRODUCERS = st.sampled_from([None, 3, 4, 5])
 PART = st.floats(0, 1)
 BOUNDED = settings(max_examples=25, stateful_step_count=40, deadline=None)
+EXPLORING = settings(BOUNDED, max_examples=2000, stateful_step_count=80, derandomize=False)
+"""For `make full`, which tries new examples in every run."""
 
 
 def reboot_on_power_cut(work: Callable[..., None]) -> Callable[..., None]:

@@ -1,9 +1,8 @@
 """Model-based tests: a log and a plain list get the same operations, with power cuts, and must agree."""
 
 import pytest
-from hypothesis import settings
 
-from kit.checkers.log_state_machine import BOUNDED, CompactedLogStateMachine, LogStateMachine
+from kit.checkers.log_state_machine import BOUNDED, EXPLORING, CompactedLogStateMachine, LogStateMachine
 
 TestLog, TestCompactedLog = LogStateMachine.TestCase, CompactedLogStateMachine.TestCase
 TestLog.settings = TestCompactedLog.settings = BOUNDED
@@ -12,10 +11,10 @@ TestLog.settings = TestCompactedLog.settings = BOUNDED
 @pytest.mark.full
 @pytest.mark.timeout(3600)
 class TestLogForLong(LogStateMachine.TestCase):  # type: ignore[misc, valid-type]
-    settings = settings(BOUNDED, max_examples=2000, stateful_step_count=80)
+    settings = EXPLORING
 
 
 @pytest.mark.full
 @pytest.mark.timeout(3600)
 class TestCompactedLogForLong(CompactedLogStateMachine.TestCase):  # type: ignore[misc, valid-type]
-    settings = settings(BOUNDED, max_examples=2000, stateful_step_count=80)
+    settings = EXPLORING

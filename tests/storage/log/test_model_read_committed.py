@@ -4,13 +4,13 @@ from typing import Any
 
 import hypothesis.strategies as st
 import pytest
-from hypothesis import settings
 from hypothesis.stateful import precondition, rule
 
 from kit.builders.logs import T0, slice_bytes
 from kit.checkers.log_model import client_batch
 from kit.checkers.log_state_machine import (
     BOUNDED,
+    EXPLORING,
     NOTHING,
     PART,
     CompactedLogStateMachine,
@@ -149,10 +149,10 @@ TestTransactional.settings = TestTransactionalCompacted.settings = BOUNDED
 @pytest.mark.full
 @pytest.mark.timeout(3600)
 class TestTransactionalForLong(Transactional.TestCase):  # type: ignore[misc, valid-type]
-    settings = settings(BOUNDED, max_examples=2000, stateful_step_count=80)
+    settings = EXPLORING
 
 
 @pytest.mark.full
 @pytest.mark.timeout(3600)
 class TestTransactionalCompactedForLong(TransactionalCompacted.TestCase):  # type: ignore[misc, valid-type]
-    settings = settings(BOUNDED, max_examples=2000, stateful_step_count=80)
+    settings = EXPLORING

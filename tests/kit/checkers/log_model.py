@@ -110,6 +110,8 @@ class Model:
     """The target of a log start offset change that is in progress."""
     maybe_compacted: frozenset[int] = frozenset()
     """Records that a compaction in progress may have removed."""
+    surely_compacted: frozenset[int] = frozenset()
+    """Those of them that it must remove."""
     _known: tuple[object, Transactions] | None = None
     """Caches the result of `transactions`, with the inputs that it was computed from."""
 
@@ -141,16 +143,29 @@ class Model:
         """Keys are taken from [first_dirty, stop), records out of [start, stop)."""
         markers, aborted = self.markers(), self.transactions().aborted_offsets()
         data = {offset: record for offset, record in self.records.items() if offset not in markers}
-        kept = {offset: record for offset, record in data.items() if offset not in aborted}
-        latest = {record.key: offset for offset, record in kept.items() if first_dirty <= offset < stop}
-        self.maybe_compacted = frozenset(
+        uncertain = {
             offset
-            for offset, record in data.items()
-            if start <= offset < (stop if offset in aborted else latest.get(record.key, -1))
-        )
+            for sent in self.sent
+            if sent.transactional and sent.producer in self.uncertain_producers
+            for offset in range(max(sent.first, start), sent.next_offset)
+        }
 
-    def cleaned(self) -> None:
-        self.records = {offset: record for offset, record in self.records.items() if offset not in self.maybe_compacted}
+        def removed(not_committed: set[int]) -> frozenset[int]:
+            committed = ((offset, record) for offset, record in data.items() if offset not in not_committed)
+            latest = {record.key: offset for offset, record in committed if first_dirty <= offset < stop}
+            return frozenset(
+                offset
+                for offset, record in data.items()
+                if start <= offset < (stop if offset in aborted else latest.get(record.key, -1))
+            )
+
+        # The model does not know the outcome of an uncertain producer's transactions, but the log may.
+        self.surely_compacted = removed(aborted | uncertain)
+        self.maybe_compacted = removed(aborted) | uncertain
+
+    def cleaned(self, log: Log) -> None:
+        removed = self.surely_compacted | (self.maybe_compacted - {record.offset for record in stored(log)})
+        self.records = {offset: record for offset, record in self.records.items() if offset not in removed}
         self.maybe_compacted = frozenset()
 
     def moved(self, log_start: int) -> None:

@@ -15,7 +15,7 @@ from hypothesis import settings
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
 from kit.builders.logs import SMALL, T0, TOPIC_ID, TP, DataDirectory, by_time, largest_timestamp, slice_bytes
-from kit.checkers.log_model import Model, client_batch, stored
+from kit.checkers.log_model import Model, client_batch
 from kit.fakes.power_cut_disk import PowerCut, PowerCutDisk
 from kit.harnesses import compaction
 from tierd.broker.maintenance.untiered_retention import log_start_after_retention
@@ -300,12 +300,4 @@ class CompactedLogStateMachine(LogStateMachine):
             report = compaction.clean(self.log, T0, copied_to=copied_to, disk=self.disk)
             assert report is not None
             assert report.cleaned_to == plan.stop
-            # The transaction index may still know of an abort whose marker was lost; the model does not.
-            uncertain = {
-                offset
-                for sent in self.model.sent
-                if sent.transactional and sent.producer in self.model.uncertain_producers
-                for offset in range(max(sent.first, plan.start), sent.next_offset)
-            }
-            self.model.maybe_compacted |= uncertain - {record.offset for record in stored(self.log)}
-            self.model.cleaned()
+            self.model.cleaned(self.log)

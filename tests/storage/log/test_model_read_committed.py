@@ -142,6 +142,17 @@ def test_power_cut_after_compaction_does_not_reopen_an_aborted_transaction() -> 
         state.teardown()
 
 
+def test_aborted_records_of_an_uncertain_producer_supersede_nothing() -> None:
+    state = TransactionalCompacted()
+    try:
+        state.write_a_segment(commits=[True, False], keys=[0])
+        state.model.uncertain_producers.add(7)
+        state.clean()
+        assert list(state.model.records) == [0, 1, 3]
+    finally:
+        state.teardown()
+
+
 TestTransactional, TestTransactionalCompacted = Transactional.TestCase, TransactionalCompacted.TestCase
 TestTransactional.settings = TestTransactionalCompacted.settings = BOUNDED
 

@@ -200,7 +200,7 @@ class MachineRun:
         self._opened.open()
         try:
             return self.run(self._start())
-        except (StartRefused, ProcessLookupError):
+        except (StartRefused, ProcessLookupError, RemoteUnavailable):
             if self._tierer_dies:
                 self.cut()
             if self.is_off:
@@ -231,7 +231,8 @@ class MachineRun:
 
         future = asyncio.run_coroutine_threadsafe(done(), self._loop)
         wait(_any(future, self._off), HANG_S, FIRST_COMPLETED)
-        if self.is_off or (self._tierer_dies and future.done() and isinstance(future.exception(), RemoteUnavailable)):
+        will_cut = self._tierer_dies and self._watched is not None  # during startup, `start` cuts the power instead
+        if self.is_off or (will_cut and future.done() and isinstance(future.exception(), RemoteUnavailable)):
             self._off.result(HANG_S)
             raise PowerCut("meanwhile")
         return future.result(0)

@@ -24,6 +24,7 @@ from tierd.base.clock import Clock
 from tierd.base.errors import StartRefused, TierdError, UsageError
 from tierd.base.ids import NO_ID, Uuid
 from tierd.remote.status.failures import printable
+from tierd.tiering.group_offset_client import GroupOffset, GroupOffsetClient
 from tierd.tiering.replay.client_properties import redact
 from tierd.tiering.replay.progress import key_prefix
 from tierd.tiering.replay.target_policy import TargetTopic
@@ -82,19 +83,15 @@ class TargetCluster:
         self.servers, self.properties, self.timeout_s, self._clock = servers, properties, timeout_s, clock
         self._connection_error: KafkaError | None = None
         self._admin = self.new_client(AdminClient, {}, {})
+        self._offsets = GroupOffsetClient(self._settings({}, {}), timeout_s)
+
+    def _settings(self, defaults: Mapping[str, str], required: Mapping[str, str]) -> dict[str, str]:
+        logging = {} if "debug" in self.properties else _SILENT
+        return {**_DEFAULTS, **logging, **defaults, **self.properties, **required, "bootstrap.servers": self.servers}
 
     def new_client(self, kind: Callable[[Any], T], defaults: Mapping[str, str], required: Mapping[str, str]) -> T:
-        logging = {} if "debug" in self.properties else _SILENT
-        settings = {
-            **_DEFAULTS,
-            **logging,
-            **defaults,
-            **self.properties,
-            **required,
-            "bootstrap.servers": self.servers,
-        }
         try:
-            return kind({**settings, "error_cb": self._on_error})
+            return kind({**self._settings(defaults, required), "error_cb": self._on_error})
         except KafkaException as error:
             raise UsageError(f"invalid client properties: {self._text(error.args[0])}") from None
         except (TypeError, ValueError, AttributeError):
@@ -254,11 +251,8 @@ class TargetCluster:
 
     def group_offsets(self, group: str, topic: str, partitions: Iterable[int]) -> dict[int, int]:
         """Return the offsets that the group has committed in these partitions."""
-        request = [ConsumerGroupTopicPartitions(group, [TopicPartition(topic, number) for number in partitions])]
-        found = self._call(
-            "read the offsets",
-            lambda: _partitions(self._admin.list_consumer_group_offsets(request, request_timeout=self.timeout_s)),
-        )
+        names = [(topic, number) for number in partitions]
+        found = self._call("read the offsets", lambda: _without_errors(self._offsets.fetch([group], names)[group]))
         return {item.partition: item.offset for item in found if item.offset >= 0}
 
     def has_members(self, group: str) -> bool:
@@ -279,7 +273,11 @@ class TargetCluster:
         request = [ConsumerGroupTopicPartitions(group, partitions)]
         self._call(
             "commit the offsets",
-            lambda: _partitions(self._admin.alter_consumer_group_offsets(request, request_timeout=self.timeout_s)),
+            lambda: _without_errors(
+                _only(
+                    self._admin.alter_consumer_group_offsets(request, request_timeout=self.timeout_s)
+                ).topic_partitions
+            ),
         )
 
 
@@ -288,9 +286,13 @@ def _only(responses: Mapping[Any, Future[Any]]) -> Any:
     return response.result()
 
 
-def _partitions(responses: Mapping[Any, Future[Any]]) -> list[TopicPartition]:
-    partitions: list[TopicPartition] = _only(responses).topic_partitions
-    for item in partitions:
+def _without_errors(
+    result: Sequence[GroupOffset | TopicPartition] | KafkaError,
+) -> Sequence[GroupOffset | TopicPartition]:
+    """Return the partitions of a group. Raise KafkaException if the group or one of them has an error."""
+    if isinstance(result, KafkaError):
+        raise KafkaException(result)
+    for item in result:
         if item.error is not None:
             raise KafkaException(item.error)
-    return partitions
+    return result

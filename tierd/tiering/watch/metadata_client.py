@@ -9,10 +9,11 @@ from dataclasses import dataclass
 from enum import Enum, auto
 from typing import Any, Final, NamedTuple
 
-from confluent_kafka import ConsumerGroupTopicPartitions, KafkaError, KafkaException, TopicCollection
+from confluent_kafka import KafkaError, KafkaException, TopicCollection
 from confluent_kafka.admin import AclOperation, AdminClient, ConfigEntry, ConfigResource, ConfigSource
 
 from tierd.base.ids import NO_ID, TopicPartition, Uuid
+from tierd.tiering.group_offset_client import GroupOffsetClient, GroupResult
 from tierd.tiering.watch.cluster_client import DEFAULT_PROPERTIES, TIMEOUT_S, ClusterUnavailable
 
 _ALWAYS_RECORDED: Final = ("cleanup.policy", "retention.ms", "retention.bytes")
@@ -68,6 +69,7 @@ class MetadataClient:
         self._properties: dict[str, Any] = {**DEFAULT_PROPERTIES, **properties}
         self._timeout_s = timeout_s
         self._admin: AdminClient | None = None
+        self._offsets = GroupOffsetClient(self._properties, timeout_s)
 
     @property
     def _client(self) -> AdminClient:
@@ -83,6 +85,7 @@ class MetadataClient:
         """
         if reconnect:
             self._admin = None
+            self._offsets.close()
         try:
             self._client.poll(0)  # discards queued connection errors
             metadata = self._client.list_topics(timeout=self._timeout_s)
@@ -132,17 +135,7 @@ class MetadataClient:
 
         Kafka omits the offsets of topics that the user may not describe, and those of open transactions.
         """
-        futures: dict[str, Any] = {}
-        for group in groups:  # librdkafka accepts one group per call
-            request = [ConsumerGroupTopicPartitions(group)]
-            futures |= self._client.list_consumer_group_offsets(request, request_timeout=self._timeout_s)
-        found: dict[str, Commits | Unreadable] = {}
-        for group, future in futures.items():
-            try:
-                found[group] = _to_commits(future.result().topic_partitions or ())
-            except KafkaException as error:
-                found[group] = {} if _code(error) == KafkaError.GROUP_ID_NOT_FOUND else _classify(error)
-        return found
+        return {group: _to_commits(result) for group, result in self._offsets.fetch(groups).items()}
 
 
 def to_topic_config(entries: Collection[ConfigEntry]) -> TopicConfig:
@@ -158,12 +151,14 @@ def to_topic_config(entries: Collection[ConfigEntry]) -> TopicConfig:
     return TopicConfig(overrides, inherited)
 
 
-def _to_commits(partitions: Collection[Any]) -> Commits | Unreadable:
-    if any(partition.error is not None for partition in partitions):
+def _to_commits(result: GroupResult) -> Commits | Unreadable:
+    if isinstance(result, KafkaError):
+        return {} if result.code() == KafkaError.GROUP_ID_NOT_FOUND else _classify(KafkaException(result))
+    if any(entry.error is not None for entry in result):
         return Unreadable.FAILED
     return {
         TopicPartition(entry.topic, entry.partition): Commit(entry.offset, entry.leader_epoch, entry.metadata or "")
-        for entry in partitions
+        for entry in result
         if entry.offset >= 0
     }
 

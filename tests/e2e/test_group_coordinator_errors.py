@@ -1,0 +1,59 @@
+"""A coordinator error in OffsetFetch crashes librdkafka, but affects neither the caller nor other groups."""
+
+import pytest
+from confluent_kafka import KafkaError
+
+from kit.clients import traffic
+from kit.harnesses.bucket import in_folder
+from kit.harnesses.kafka_metadata import commit
+from kit.servers.daemon import Daemon
+from tierd.base.clock import SystemClock
+from tierd.base.ids import TopicPartition
+from tierd.tiering.replay.target_cluster import TargetCluster, TargetError
+from tierd.tiering.watch.metadata_client import MetadataClient, Unreadable
+
+pytestmark = pytest.mark.e2e
+
+# The first request for the group "moved" fails, and so do all for a group that is named after an error code.
+FAILING_DAEMON = """
+import runpy
+import tierd.broker.groups.offset_handlers as handlers
+from tierd.wire.errors import ErrorCode
+
+fetch, once = handlers.OffsetHandlers._fetch_group, {"moved": ErrorCode.NOT_COORDINATOR}
+
+async def fetch_or_fail(self, request, **options):
+    error = once.pop(request.group_id, None) or ErrorCode.__members__.get(request.group_id)
+    return handlers._group_row(request.group_id, {}, error) if error else await fetch(self, request, **options)
+
+handlers.OffsetHandlers._fetch_group = fetch_or_fail
+runpy.run_module("tierd", run_name="__main__")
+"""
+
+
+@pytest.fixture
+def address(tmp_path):
+    daemon = Daemon(tmp_path / "data", in_folder(tmp_path / "bucket").url, program=("-c", FAILING_DAEMON))
+    try:
+        daemon.start()
+        traffic.produce_confluent(daemon.address, "t", list(traffic.stream("t", 0, 10, 10)))
+        commit(daemon.address, "moved", {"t": 3})
+        commit(daemon.address, "stable", {"t": 7})
+        yield daemon.address
+    finally:
+        daemon.kill()
+
+
+def test_watch_mode_reads_the_other_groups(address):
+    failing = ["COORDINATOR_NOT_AVAILABLE", "NOT_COORDINATOR"]
+    found = MetadataClient({"bootstrap.servers": address}).fetch_offsets(["moved", *failing, "stable", "unknown"])
+    assert [found[group] for group in failing] == [Unreadable.FAILED] * 2
+    assert [found[group][TopicPartition("t", 0)].offset for group in ("moved", "stable")] == [3, 7]
+    assert found["unknown"] == {}
+
+
+def test_replay_retries_and_then_reports_the_error(address):
+    assert TargetCluster(address, {}, 30, SystemClock()).group_offsets("moved", "t", [0]) == {0: 3}
+    with pytest.raises(TargetError, match="cannot read the offsets") as caught:
+        TargetCluster(address, {}, 3, SystemClock()).group_offsets("NOT_COORDINATOR", "t", [0])
+    assert caught.value.code == KafkaError.NOT_COORDINATOR

@@ -1,5 +1,7 @@
 """A coordinator error in OffsetFetch crashes librdkafka, but affects neither the caller nor other groups."""
 
+import signal
+
 import pytest
 from confluent_kafka import KafkaError
 
@@ -9,6 +11,7 @@ from kit.harnesses.kafka_metadata import commit
 from kit.servers.daemon import Daemon
 from tierd.base.clock import SystemClock
 from tierd.base.ids import TopicPartition
+from tierd.tiering.group_offset_client import GroupOffsetClient
 from tierd.tiering.replay.target_cluster import TargetCluster, TargetError
 from tierd.tiering.watch.metadata_client import MetadataClient, Unreadable
 
@@ -57,3 +60,12 @@ def test_replay_retries_and_then_reports_the_error(address):
     with pytest.raises(TargetError, match="cannot read the offsets") as caught:
         TargetCluster(address, {}, 3, SystemClock()).group_offsets("NOT_COORDINATOR", "t", [0])
     assert caught.value.code == KafkaError.NOT_COORDINATOR
+
+
+def test_signals_sent_to_the_process_group_do_not_fail_a_read(address):
+    client = GroupOffsetClient({"bootstrap.servers": address}, 30)
+    before = client.fetch(["stable"])
+    assert [entry.offset for entry in before["stable"]] == [7]
+    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+        client._child.process.send_signal(number)
+    assert client.fetch(["stable"]) == before

@@ -4,6 +4,7 @@ librdkafka's admin client crashes with SIGSEGV if OffsetFetch returns NOT_COORDI
 it does after a group's coordinator has moved. That must not end the caller, which may be uploading segments.
 
 The processes exchange JSON lines over a socket: first the client properties, then requests and responses.
+`tierd.ipc` is not used because it requires an event loop, which the callers do not have.
 """
 
 import json
@@ -57,7 +58,9 @@ class GroupOffsetClient:
         coordinator does not hide the others. That ends at the first client-side error, such as a timeout."""
         if (together := self._request(groups, partitions)) is not None:
             return together
-        log.info("a group coordinator has moved or is unavailable; reading the offsets of each group separately")
+        log.info(
+            "the offset reader process crashed, probably after a coordinator change; reading each group separately"
+        )
         found: dict[str, GroupResult] = {}
         for group in groups:
             alone = self._request([group], partitions)
@@ -153,7 +156,8 @@ def _read_offsets(admin: AdminClient, groups: list[str], partitions: Partitions,
 
 def _serve() -> None:
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))  # a core dump would contain the Kafka credentials
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # the parent handles it
+    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):  # the parent handles them
+        signal.signal(number, signal.SIG_IGN)
     with socket.socket(fileno=0) as parent, suppress(ConnectionError), parent.makefile("rb") as lines:
         messages = (json.loads(line) for line in lines if line.endswith(b"\n"))
         if (properties := next(messages, None)) is not None:

@@ -271,14 +271,12 @@ class TargetCluster:
         """Commit an offset and its metadata for each partition. The cluster refuses this if the group has members."""
         partitions = [TopicPartition(topic, number, *committed) for number, committed in offsets.items()]
         request = [ConsumerGroupTopicPartitions(group, partitions)]
-        self._call(
-            "commit the offsets",
-            lambda: _without_errors(
-                _only(
-                    self._admin.alter_consumer_group_offsets(request, request_timeout=self.timeout_s)
-                ).topic_partitions
-            ),
-        )
+
+        def commit() -> None:
+            responses = self._admin.alter_consumer_group_offsets(request, request_timeout=self.timeout_s)
+            _without_errors(_only(responses).topic_partitions)
+
+        self._call("commit the offsets", commit)
 
 
 def _only(responses: Mapping[Any, Future[Any]]) -> Any:

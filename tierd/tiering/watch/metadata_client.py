@@ -112,7 +112,8 @@ class MetadataClient:
             try:
                 topic = future.result()
             except KafkaException as error:
-                found[name] = None if _code(error) == KafkaError.UNKNOWN_TOPIC_OR_PART else _classify(error)
+                code = _code(error)
+                found[name] = None if code == KafkaError.UNKNOWN_TOPIC_OR_PART else _classify(code)
                 continue
             kafka_id = Uuid.parse(str(topic.topic_id))
             # During a reassignment, a partition has both its old and its new replicas.
@@ -127,7 +128,7 @@ class MetadataClient:
             try:
                 found[resource.name] = to_topic_config(future.result().values())
             except KafkaException as error:
-                found[resource.name] = _classify(error)
+                found[resource.name] = _classify(_code(error))
         return found
 
     def fetch_offsets(self, groups: Collection[str]) -> dict[str, Commits | Unreadable]:
@@ -153,7 +154,7 @@ def to_topic_config(entries: Collection[ConfigEntry]) -> TopicConfig:
 
 def _to_commits(result: GroupResult) -> Commits | Unreadable:
     if isinstance(result, KafkaError):
-        return {} if result.code() == KafkaError.GROUP_ID_NOT_FOUND else _classify(KafkaException(result))
+        return {} if result.code() == KafkaError.GROUP_ID_NOT_FOUND else _classify(result.code())
     if any(entry.error is not None for entry in result):
         return Unreadable.FAILED
     return {
@@ -167,5 +168,5 @@ def _code(error: KafkaException) -> int:
     return int(error.args[0].code())
 
 
-def _classify(error: KafkaException) -> Unreadable:
-    return Unreadable.DENIED if _code(error) in _DENIED else Unreadable.FAILED
+def _classify(code: int) -> Unreadable:
+    return Unreadable.DENIED if code in _DENIED else Unreadable.FAILED

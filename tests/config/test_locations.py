@@ -36,7 +36,7 @@ def test_parses_lists_of_addresses(raw):
     assert Addresses().read(raw) == (HostPort("::1", 1), HostPort("h", 2))
 
 
-@settings(derandomize=True, deadline=None, max_examples=50)
+@settings(max_examples=50)
 @given(st.lists(st.builds(HostPort, st.ip_addresses().map(str), st.integers(0, 65535)), max_size=3).map(tuple))
 def test_printed_addresses_parse_back(addresses):
     assert Addresses().read(Addresses().show(addresses)) == addresses

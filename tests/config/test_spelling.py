@@ -5,7 +5,7 @@ import re
 from pathlib import Path
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from tierd.config.load import CommandLineOptions, SettingsError, load
@@ -55,7 +55,6 @@ def test_long_list_is_parsed_without_recursion_or_backtracking(unit):
     assert len(parse_list(unit * 100_000, patterns=True)) <= 100_000
 
 
-@settings(derandomize=True, deadline=None, max_examples=100)
 @given(st.lists(st.text("ab,[]'\"\\* \u00e9", min_size=1).map(str.strip).filter(bool), max_size=4))
 def test_json_array_parses_back(items):
     assert parse_list(json.dumps(items), patterns=True) == items

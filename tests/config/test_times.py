@@ -3,7 +3,7 @@
 from datetime import UTC, datetime, timedelta
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from tierd.base.clock import format_utc
@@ -122,7 +122,6 @@ def test_age_takes_every_spelling_of_a_duration(text):
     assert parse_time_ms(text, 10**12) == 10**12 - 5_400_000
 
 
-@settings(derandomize=True, deadline=None, max_examples=100)
 @given(st.integers(10**11, 10**13 - 1))
 def test_printed_times_parse_back(time_ms):
     time = datetime(1970, 1, 1, tzinfo=UTC) + timedelta(milliseconds=time_ms)

@@ -3,14 +3,13 @@
 from contextlib import suppress
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from tierd.cli.common.output import age, size
 from tierd.config.units import parse_byte_rate, parse_bytes, parse_integer, parse_ms, parse_rate, show_bytes, show_ms
 
 HOUR_MS, DAY_MS, GIB = 3_600_000, 86_400_000, 1 << 30
-seeded = settings(derandomize=True, deadline=None, max_examples=100)
 
 
 def cases(table):
@@ -97,21 +96,18 @@ def test_huge_value_is_refused(parse, text: str) -> None:
         parse(text)
 
 
-@seeded
 @given(st.integers(-(2**63), 2**63 - 1))
 def test_formatted_values_parse_back(number: int) -> None:
     assert parse_bytes(show_bytes(number)) == number
     assert parse_ms(show_ms(number)) == number
 
 
-@seeded
 @given(st.integers(0, 2**62))
 def test_rounded_values_in_reports_parse_back(number: int) -> None:
     assert parse_bytes(size(number)) == pytest.approx(number, rel=0.05)
     assert parse_ms(age(number)) == pytest.approx(number, rel=0.05, abs=1000)
 
 
-@seeded
 @given(
     st.lists(st.sampled_from([*"0159.,_ -+:/eEPTMhmsdB\u0663\u00b2", "GiB", "000", " per "]), max_size=9).map("".join)
 )

@@ -77,11 +77,12 @@ class _ProducerThread(threading.Thread):
 
 
 class IdempotentProducerThread(_ProducerThread):
-    """An idempotent producer with acks=all."""
+    """An idempotent producer with acks=all. It retries until `finish`, because the length of a Kafka outage depends on
+    the speed of the machine."""
 
     def __init__(self, bootstrap: str, ledger: Ledger, parts: list[Part]) -> None:
         super().__init__("steady", ledger, parts)
-        config = {"bootstrap.servers": bootstrap, "enable.idempotence": True}
+        config = {"bootstrap.servers": bootstrap, "enable.idempotence": True, "message.timeout.ms": 0}
         self._producer = confluent_kafka.Producer({**_PRODUCER, **config})
         self.start()
 

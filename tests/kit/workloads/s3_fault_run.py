@@ -42,6 +42,8 @@ SETTINGS = {
     "remote.sweep.interval.ms": "0",
 }
 LIMIT_S = 3_600
+_START_S = 300
+"""Startup scans the bucket through the proxy, which may be injecting faults."""
 _REST_S = 0.25
 _LATER = timedelta(hours=50)
 """Longer than the sweep's minimum age, plus the delay that a wrong Date can add to deleting a failed upload."""
@@ -152,7 +154,7 @@ class S3FaultRun:
         with s3_fault_proxy(self.server.endpoint, self.plan) as proxy:
             daemon = self._daemon(proxy)
             try:
-                daemon.start()
+                daemon.start(timeout_s=_START_S)
                 for topic in self.ledgers:
                     daemon_ops.create(daemon, topic)
                 self._run_clients(daemon, proxy)
@@ -223,7 +225,7 @@ class S3FaultRun:
         assert len(bucket.find_orphans(self.remote_bucket, daemon_ops.state_dir_of(daemon))) == len(late)
         assert daemon.stop() == 0
         proxy.date_offset, daemon.env["CLOCK_SKEW_S"] = _LATER, f"{_LATER.total_seconds():.0f}"
-        daemon.start()
+        daemon.start(timeout_s=_START_S)
         swept = send_request(daemon.control, "sweep")
         assert (swept.exit, swept.result["deleted"]) == (0, swept.result["found"]), swept
         assert {one["keys"][0] for one in swept.result["leftovers"]} >= set(late), swept

@@ -6,6 +6,7 @@ import statistics
 import sys
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from pathlib import Path
@@ -19,6 +20,15 @@ _CPU_CLOCK = 2
 def cpu_seconds(pid: int) -> float:
     """Return the user and system time of a process, including its terminated threads."""
     return time.clock_gettime((~pid << 3) | _CPU_CLOCK)
+
+
+def child_pids(pid: int) -> list[int]:
+    """Return the children of a process. Linux lists each child only under the thread that started it."""
+    children: list[int] = []
+    for thread in Path(f"/proc/{pid}/task").iterdir():
+        with suppress(FileNotFoundError, ProcessLookupError):  # the thread has exited
+            children += map(int, (thread / "children").read_text().split())
+    return children
 
 
 class BackgroundLoad:

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from bench.measure import cpu_seconds
+from bench.measure import child_pids, cpu_seconds
 
 _SAMPLE_INTERVAL_S = 0.05
 
@@ -48,7 +48,7 @@ class ProcessTreeMonitor:
             with suppress(OSError, IndexError):  # the process has exited
                 self._cpu_s[pid] = cpu_seconds(pid)
                 total_kib += int(Path(f"/proc/{pid}/status").read_text().split("RssAnon:")[1].split()[0])
-                pending += map(int, Path(f"/proc/{pid}/task/{pid}/children").read_text().split())
+                pending += child_pids(pid)
         self.peak_mib = max(self.peak_mib, total_kib / 1024)
 
 

@@ -20,6 +20,7 @@ from bench.archive.results import Comparison, Figure, Measurement, TablePrinter
 from bench.archive.scenario import VARIANTS, Scenario
 from bench.archive.stores import BUCKET, S3Store, open_store
 from bench.archive.transfer_rows import LIFECYCLE_ROWS
+from bench.archive.usage import ProcessTreeMonitor
 from bench.archive.workload import Payload, Shape, Workload
 from bench.measure import MIB
 from kit.servers import minio
@@ -160,6 +161,21 @@ def test_default_run_has_every_row_and_variant() -> None:
     jobs = plan_jobs((), (), (), lambda shape: Scenario(shape=shape))
     assert {row for job in jobs for row in job.rows} == set(ROWS)
     assert {job.scenario.variant for job in jobs} == {None, *VARIANTS}
+
+
+def test_monitor_counts_a_process_that_another_thread_started() -> None:
+    """tierd starts the offset reader process in this way."""
+    allocate = "import sys; data = b'x' * (64 << 20); print(flush=True); sys.stdin.read()"
+    start = (
+        "import subprocess, sys, threading\n"
+        "threading.Thread(target=subprocess.run, args=([sys.executable, '-c', sys.argv[1]],)).start()"
+    )
+    command = [sys.executable, "-c", start, allocate]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as parent:
+        parent.stdout.readline()
+        monitor = ProcessTreeMonitor(parent.pid)
+        monitor.close()
+    assert monitor.peak_mib > 64
 
 
 def test_tables_mark_missed_targets() -> None:

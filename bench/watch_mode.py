@@ -11,17 +11,27 @@ import os
 import shutil
 import tempfile
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing, contextmanager
 from itertools import product
 from pathlib import Path
 
 import click
-from confluent_kafka import Producer
+from confluent_kafka import Consumer, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, NewTopic
 
 from bench import raw_client, servers
-from bench.measure import MIB, BackgroundLoad, Sample, describe_machine, interleaved, private_mib, spread, timed
+from bench.measure import (
+    MIB,
+    BackgroundLoad,
+    Sample,
+    child_pids,
+    describe_machine,
+    interleaved,
+    private_mib,
+    spread,
+    timed,
+)
 from bench.produce_fetch import batch_of
 from kit.harnesses.daemon_ops import until
 from kit.harnesses.long_archive import LongArchive, measure_node
@@ -124,15 +134,28 @@ def _memory(directory: Path, segments: int) -> list[str]:
 
 
 @contextmanager
-def _watching(kafka: kafka_kit.Kafka, home: Path) -> Iterator[tuple[WatchDaemon, Mapping[str, int]]]:
-    """Start a watch-mode tierd with a new bucket. Yield it and the pids to measure."""
+def _watching(kafka: kafka_kit.Kafka, home: Path) -> Iterator[WatchDaemon]:
+    """Start a watch-mode tierd with a new bucket."""
     defaults = RemoteSettings()  # `watching` shortens these intervals for tests
     refresh, head = defaults.refresh_interval_ms, defaults.head_interval_ms
     with watching(kafka, home, f"remote.refresh.interval.ms={refresh}", f"remote.head.interval.ms={head}") as watcher:
-        (tierer,) = watcher.tierer_pids()
-        yield watcher, {"kafka": kafka.pid, "broker": watcher.pid, "tierer": tierer}
+        yield watcher
         watcher.stop()
     shutil.rmtree(home)
+
+
+def _commit_offsets(kafka: kafka_kit.Kafka, topic: str, partitions: int) -> None:
+    """Create a consumer group with an offset in every partition. Without a group, tierd starts no offset reader."""
+    with closing(Consumer({"bootstrap.servers": kafka.address, "group.id": "bench"})) as consumer:
+        consumer.commit(offsets=[TopicPartition(topic, number, 0) for number in range(partitions)], asynchronous=False)
+
+
+def _find_processes(kafka: kafka_kit.Kafka, watcher: WatchDaemon) -> dict[str, int]:
+    """Return the pids to measure, by name. The tierer starts the offset reader when it first reads group offsets."""
+    (tierer,) = watcher.tierer_pids()
+    until("the offset reader runs", lambda: bool(child_pids(tierer)), timeout_s=120)
+    (offset_reader,) = child_pids(tierer)
+    return {"kafka": kafka.pid, "broker": watcher.pid, "tierer": tierer, "offset reader": offset_reader}
 
 
 def _idle(kafka: kafka_kit.Kafka, home: Path, partitions: int, seconds: int) -> list[str]:
@@ -143,6 +166,7 @@ def _idle(kafka: kafka_kit.Kafka, home: Path, partitions: int, seconds: int) -> 
         producer.produce(MANY, b"one", partition=partition)
     if producer.flush(600):
         raise RuntimeError("Kafka did not accept one record per partition")
+    _commit_offsets(kafka, MANY, partitions)
 
     def idle() -> int:
         time.sleep(seconds)
@@ -150,11 +174,12 @@ def _idle(kafka: kafka_kit.Kafka, home: Path, partitions: int, seconds: int) -> 
 
     click.echo(f"{partitions} partitions, {seconds} s without tierd, then as long with it", err=True)
     rows = [(ALONE, timed(idle, {"kafka": kafka.pid}), {"kafka": private_mib(kafka.pid)})]
-    with _watching(kafka, home) as (watcher, pids):
+    with _watching(kafka, home) as watcher:
         until("status lists all partitions", lambda: len(watcher.status()["partitions"]) >= partitions, timeout_s=600)
         watcher.run_command("copy", "--wait", "--roll", timeout_s=1_200)  # the state after the age limit has passed
         pins = kafka.data.with_name(f"{kafka.data.name}.tierd-pins")
         until("all pins are released", lambda: not (pins / MANY).exists(), timeout_s=1_200)
+        pids = _find_processes(kafka, watcher)
         sample = timed(idle, pids)
         rows.append((WITH_TIERD, sample, {name: private_mib(pid) for name, pid in pids.items()}))
     lines = [f"| {partitions:,} idle partitions | CPU, % of a core | private MiB |", "| --- | --- | --- |"]
@@ -172,15 +197,16 @@ def _busy(kafka: kafka_kit.Kafka, home: Path, rounds: int, total_bytes: int) -> 
     admin = AdminClient({"bootstrap.servers": kafka.address})
     admin.create_topics([NewTopic("busy", 1, 1, config={"retention.bytes": str(total_bytes)})])["busy"].result(60)
     raw_client.wait_served(kafka.address, "busy")
+    _commit_offsets(kafka, "busy", 1)
     batch = batch_of(64 * 1024)
 
     def write() -> int:
         return raw_client.produce(kafka.address, "busy", batch, total_bytes)
 
     def with_tierd() -> Sample:
-        with _watching(kafka, home) as (watcher, pids):
+        with _watching(kafka, home) as watcher:
             watcher.run_command("copy", "--wait", timeout_s=600)  # upload the backlog first
-            return timed(write, pids)
+            return timed(write, _find_processes(kafka, watcher))
 
     runs: dict[str, Callable[[], Sample]] = {ALONE: lambda: timed(write, {"kafka": kafka.pid}), WITH_TIERD: with_tierd}
     results = interleaved(runs, rounds, lambda text: click.echo(f"produce, {text}", err=True))

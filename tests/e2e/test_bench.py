@@ -72,6 +72,18 @@ def test_startup_and_compaction_benchmarks_run(tmp_path: Path) -> None:
     assert many["read_mib"] - single["read_mib"] < 1
 
 
+@pytest.mark.kafka
+@pytest.mark.full
+def test_watch_mode_benchmark_measures_every_process() -> None:
+    command = [sys.executable, "-m", "bench.watch_mode", "idle", "--partitions", "2", "--seconds", "1"]
+    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr
+    memory = done.stdout.strip().splitlines()[-1].split("|")[3]
+    private_mib = dict(entry.strip().rsplit(" ", 1) for entry in memory.split(","))
+    assert list(private_mib) == ["kafka", "broker", "tierer", "offset reader"]
+    assert all(int(mib) > 0 for mib in private_mib.values())
+
+
 def test_a_failed_row_keeps_the_other_results(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def measure(name: str) -> StartupResult:
         if name == "start":

@@ -15,12 +15,12 @@ from tierd.remote.wrappers.read_only import ReadOnlyStore
 from tierd.storage.fs.posix_disk import PosixDisk
 from tierd.tiering.catalog.catalog import Catalog
 from tierd.tiering.inventory.bucket_inventory import BucketInventory
-from tierd.tiering.inventory.segment_cache import SegmentCache
 from tierd.tiering.restore.journal import RestoreJournal, RestoreRequest
 from tierd.tiering.restore.partition_directory import RestoredPartition
 from tierd.tiering.restore.plan import RestorePlan, make_plan
 from tierd.tiering.restore.point_in_time import CutPointFinder, CutTarget
 from tierd.tiering.restore.restorer import RestoreProgress, Restorer
+from tierd.tiering.segments.segment_cache import SegmentCache
 
 
 @dataclass

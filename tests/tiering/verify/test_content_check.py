@@ -21,11 +21,11 @@ from tierd.storage.format.records import Record
 from tierd.storage.format.snapshot_file import HEAD_BYTES
 from tierd.storage.format.time_index import ENTRY_BYTES as TIME_BYTES
 from tierd.storage.segment.sparse_index import IndexBuilder
+from tierd.tiering.segments.forward_reader import ForwardReader
 from tierd.tiering.verify import content_check
 from tierd.tiering.verify.batch_scan import BatchTable, FastScan
 from tierd.tiering.verify.content_check import ExpectedSegment, check_content
 from tierd.tiering.verify.findings import Finding, Verdict
-from tierd.tiering.verify.forward_reader import ForwardReader
 
 RECORDED = partitions("kafka", "clean")
 CHUNK = 5_000

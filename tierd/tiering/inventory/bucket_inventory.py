@@ -27,10 +27,10 @@ from tierd.tiering.inventory.head_summary import HeadSummary, load_summary
 from tierd.tiering.inventory.holder_index import HolderIndex
 from tierd.tiering.inventory.object_lister import ObjectLister, PartitionListing
 from tierd.tiering.inventory.partition_scanner import PartitionInventory, PartitionScanner
-from tierd.tiering.inventory.segment_cache import NO_CACHE, SegmentCache
 from tierd.tiering.inventory.spill_file import SpillFile
 from tierd.tiering.inventory.tail_scan import TailScan, plan_tail_scan
-from tierd.tiering.verify.stoppable_group import stoppable_group
+from tierd.tiering.segments.segment_cache import NO_CACHE, SegmentCache
+from tierd.tiering.segments.stoppable_group import stoppable_group
 
 
 @dataclass(frozen=True, slots=True)

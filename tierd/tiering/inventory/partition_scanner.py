@@ -39,7 +39,7 @@ from tierd.tiering.inventory.epoch_history import (
 )
 from tierd.tiering.inventory.head_summary import HeadSummary
 from tierd.tiering.inventory.producer_state import load_seed
-from tierd.tiering.inventory.segment_cache import NO_CACHE, SegmentCache
+from tierd.tiering.segments.segment_cache import NO_CACHE, SegmentCache
 
 log = logging.getLogger(__name__)
 

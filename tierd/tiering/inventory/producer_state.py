@@ -14,8 +14,8 @@ from tierd.storage.format.snapshot_file import ProducerEntry, encode_snapshot, p
 from tierd.storage.state.producer_state import ProducerStateManager
 from tierd.storage.view import LogSeed
 from tierd.tiering.catalog.remote_segment import RemoteSegment
-from tierd.tiering.inventory.remote_batches import remote_batches, replay_producers
-from tierd.tiering.inventory.segment_cache import NO_CACHE, CachedSegment, SegmentCache, open_segment
+from tierd.tiering.segments.remote_batches import remote_batches, replay_producers
+from tierd.tiering.segments.segment_cache import NO_CACHE, CachedSegment, SegmentCache, open_segment
 
 log = logging.getLogger(__name__)
 

@@ -22,7 +22,7 @@ from tierd.tiering.records.partition_log import load_partition_log
 from tierd.tiering.records.plan import may_match
 from tierd.tiering.records.reader import RecordReader
 from tierd.tiering.records.selection import Selection
-from tierd.tiering.verify.stoppable_group import stoppable_group
+from tierd.tiering.segments.stoppable_group import stoppable_group
 
 
 class ArchiveReader:

@@ -11,10 +11,10 @@ from tierd.remote.byte_range import ByteRange
 from tierd.remote.segment.chunk_decoder import ChunkDecoder
 from tierd.remote.store_factory import Bucket
 from tierd.remote.transfer.task_group import TaskGroup
-from tierd.tiering.inventory.segment_cache import open_segment
 from tierd.tiering.records.batch_splitter import CorruptRange
 from tierd.tiering.records.plan import SegmentRead
 from tierd.tiering.records.segment_indexes import Seek, find_start
+from tierd.tiering.segments.segment_cache import open_segment
 
 _RANGE_BYTES = 4 * MIB
 _FIRST_WINDOW_BYTES = 2 * MIB

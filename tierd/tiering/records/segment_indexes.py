@@ -14,8 +14,8 @@ from tierd.storage.format.batch_header import BatchHeader
 from tierd.storage.format.txn_index import AbortedEntry, parse_txn_index
 from tierd.storage.segment.sparse_index import OffsetEntries, TimeEntries
 from tierd.tiering.catalog.remote_segment import RemoteSegment
-from tierd.tiering.inventory.segment_cache import open_segment
 from tierd.tiering.records.plan import SegmentRead
+from tierd.tiering.segments.segment_cache import open_segment
 
 log = logging.getLogger(__name__)
 

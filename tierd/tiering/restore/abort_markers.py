@@ -19,9 +19,9 @@ from tierd.storage.format.snapshot_file import ProducerEntry, encode_snapshot, o
 from tierd.storage.format.txn_index import AbortedEntry, encode_txn_index, parse_txn_index
 from tierd.storage.segment.sparse_index import IndexBuilder
 from tierd.storage.state.producer_state import ProducerStateManager, aborted_entry, apply_batch
-from tierd.tiering.inventory.remote_batches import iter_batches, replay_producers
 from tierd.tiering.restore.plan import PartitionPlan
 from tierd.tiering.restore.segment_prefix import SegmentPrefix
+from tierd.tiering.segments.remote_batches import iter_batches, replay_producers
 
 _INDEX_INTERVAL_BYTES = 4096
 

@@ -16,7 +16,6 @@ from tierd.remote.metadata.node_reports import MAX_CLOCK_SKEW_MS
 from tierd.remote.store_factory import Bucket
 from tierd.remote.transfer.priority import Priority, use_priority
 from tierd.storage.format.snapshot_file import ProducerEntry
-from tierd.tiering.inventory.remote_batches import remote_batches
 from tierd.tiering.restore.commit_boundaries import MAX_SEARCH_MS, Marker, TransactionPart, find_commit_cuts
 from tierd.tiering.restore.journal import ConsistentTime
 from tierd.tiering.restore.plan import PartitionPlan, RestorePlan
@@ -25,7 +24,8 @@ from tierd.tiering.restore.restorer import RestoreProgress
 from tierd.tiering.restore.segment_prefix import SegmentPrefix, producers_after, producers_before
 from tierd.tiering.restore.segment_timeline import MAX_DELAY_MS, SegmentTimeline
 from tierd.tiering.restore.transaction_boundaries import SPREAD_MS
-from tierd.tiering.verify.stoppable_group import stoppable_group
+from tierd.tiering.segments.remote_batches import remote_batches
+from tierd.tiering.segments.stoppable_group import stoppable_group
 
 _CONTEXT_MS = MAX_SEARCH_MS + SPREAD_MS
 

@@ -5,8 +5,8 @@ from contextlib import suppress
 from tierd.base.errors import CorruptFile
 from tierd.remote.errors import KeyMissing, NotFound, ObjectArchived
 from tierd.remote.store_factory import Bucket
-from tierd.tiering.inventory.segment_cache import open_segment
 from tierd.tiering.restore.plan import RestorePlan
+from tierd.tiering.segments.segment_cache import open_segment
 
 
 def check_keys(bucket: Bucket, plan: RestorePlan) -> None:

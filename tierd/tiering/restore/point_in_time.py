@@ -23,13 +23,13 @@ from tierd.storage.format.batch_header import BatchHeader
 from tierd.storage.format.records import iter_records
 from tierd.storage.format.snapshot_file import ProducerEntry
 from tierd.storage.log.hidden_timestamps import decode_max_timestamp
-from tierd.tiering.inventory.remote_batches import Batches, remote_batches
 from tierd.tiering.reader.timestamp_lookup import remote_checks
 from tierd.tiering.restore.plan import PartitionPlan
 from tierd.tiering.restore.restorer import RestoreProgress
 from tierd.tiering.restore.segment_prefix import SegmentPrefix, producers_before, snapshot_at_end
 from tierd.tiering.restore.transaction_boundaries import SPREAD_MS, Transaction, find_consistent_cuts
-from tierd.tiering.verify.stoppable_group import stoppable_group
+from tierd.tiering.segments.remote_batches import Batches, remote_batches
+from tierd.tiering.segments.stoppable_group import stoppable_group
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

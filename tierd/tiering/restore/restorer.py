@@ -17,12 +17,12 @@ from tierd.storage.format import file_names
 from tierd.storage.format.checkpoint_files import encode_checkpoint
 from tierd.storage.format.metadata_files import encode_clean_shutdown
 from tierd.storage.fs.node_and_topic_ids import read_topic_id
-from tierd.tiering.inventory.segment_cache import NO_CACHE, SegmentCache
 from tierd.tiering.restore.journal import RestoreJournal
 from tierd.tiering.restore.partition_directory import PartitionDirectory, RestoredPartition, find_missing_offsets
 from tierd.tiering.restore.plan import PartitionPlan, RestorePlan
 from tierd.tiering.restore.segment_download import fetch_segment, is_restored
-from tierd.tiering.verify.stoppable_group import stoppable_group
+from tierd.tiering.segments.segment_cache import NO_CACHE, SegmentCache
+from tierd.tiering.segments.stoppable_group import stoppable_group
 
 log = logging.getLogger(__name__)
 

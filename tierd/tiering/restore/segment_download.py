@@ -18,11 +18,11 @@ from tierd.storage.format.txn_index import encode_txn_index, parse_txn_index
 from tierd.storage.segment.sparse_index import OffsetEntries, TimeEntries
 from tierd.storage.state.producer_state import ProducerStateManager, apply_batch
 from tierd.tiering.catalog.remote_segment import RemoteSegment
-from tierd.tiering.inventory.remote_batches import iter_batches
-from tierd.tiering.inventory.segment_cache import NO_CACHE, SegmentCache, open_segment
 from tierd.tiering.restore.abort_markers import read_txn_index
 from tierd.tiering.restore.background_sync import BackgroundSyncWriter
 from tierd.tiering.restore.segment_prefix import SegmentPrefix, producers_before
+from tierd.tiering.segments.remote_batches import iter_batches
+from tierd.tiering.segments.segment_cache import NO_CACHE, SegmentCache, open_segment
 from tierd.tiering.verify.content_check import check_content
 from tierd.tiering.verify.findings import Verdict
 from tierd.tiering.verify.segment_check import describe_crc_mismatch, expected_segment, index_files, open_log

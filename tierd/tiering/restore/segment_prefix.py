@@ -9,7 +9,7 @@ from tierd.storage.format.snapshot_file import ProducerEntry, parse_snapshot
 from tierd.storage.state.producer_state import ProducerStateManager
 from tierd.tiering.catalog.remote_segment import RemoteSegment
 from tierd.tiering.inventory.producer_state import read_seed
-from tierd.tiering.inventory.remote_batches import remote_batches, replay_producers
+from tierd.tiering.segments.remote_batches import remote_batches, replay_producers
 
 
 @dataclass(frozen=True, slots=True)

@@ -14,8 +14,8 @@ from tierd.storage.format.batch_header import BatchHeader
 from tierd.storage.format.records import iter_records
 from tierd.storage.format.snapshot_file import ProducerEntry
 from tierd.tiering.catalog.remote_segment import RemoteSegment
-from tierd.tiering.inventory.remote_batches import Batches
 from tierd.tiering.restore.commit_boundaries import Marker, TransactionPart
+from tierd.tiering.segments.remote_batches import Batches
 
 MAX_DELAY_MS = 15 * 60_000
 """How long a transaction is assumed to stay open at most: Kafka's longest transaction timeout."""

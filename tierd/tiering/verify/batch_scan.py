@@ -22,7 +22,7 @@ from tierd.storage.format.batch_header import (
 )
 from tierd.storage.format.offset_index import MAX_RELATIVE
 from tierd.storage.format.segment_scan import WINDOW_BYTES
-from tierd.tiering.verify.forward_reader import ForwardReader
+from tierd.tiering.segments.forward_reader import ForwardReader
 
 _HEADER = struct.Struct(">qiibIhi8xqq6xi")
 """Base offset, length, leader epoch, magic, CRC, attributes, last offset delta, max timestamp, producer id, count."""

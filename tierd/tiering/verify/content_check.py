@@ -20,9 +20,9 @@ from tierd.storage.format.segment_scan import SegmentScan
 from tierd.storage.format.snapshot_file import parse_snapshot
 from tierd.storage.format.txn_index import AbortedEntry, parse_txn_index
 from tierd.storage.segment.sparse_index import OffsetEntries, TimeEntries
+from tierd.tiering.segments.forward_reader import ForwardReader
 from tierd.tiering.verify.batch_scan import BatchTable, FastScan
 from tierd.tiering.verify.findings import Finding, Verdict
-from tierd.tiering.verify.forward_reader import ForwardReader
 from tierd.tiering.verify.missing_offsets import Coverage, indexed_offsets
 
 _MAX_TABLE_ROWS = 4096

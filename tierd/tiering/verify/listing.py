@@ -16,16 +16,17 @@ from tierd.remote.metadata.head_pages import MAX_PAGE_ENTRIES, HeadEntry
 from tierd.remote.metadata.heads import Head, read_head
 from tierd.remote.metadata.topic_files import TopicFile, list_topic_keys, read_topic
 from tierd.remote.object_keys import HeadKey, ObjectKind, PageKey, SegmentName
-from tierd.remote.segment.manifest import Manifest, parse_manifest
-from tierd.remote.segment.user_metadata import SegmentExtras, from_metadata
+from tierd.remote.segment.manifest import Manifest
+from tierd.remote.segment.user_metadata import SegmentExtras
 from tierd.remote.store import ObjectInfo
 from tierd.remote.store_factory import Bucket
 from tierd.tiering.catalog.overlap_resolution import RunStart
 from tierd.tiering.catalog.segment_loader import ListedSegment, list_segments, row_from_head
+from tierd.tiering.segments.segment_cache import read_manifest
+from tierd.tiering.segments.stoppable_group import stoppable_group
 from tierd.tiering.verify.metadata_check import Unchecked, list_checks, metadata_folders
 from tierd.tiering.verify.partition_check import CorruptManifest, PartitionListing, SegmentToVerify
 from tierd.tiering.verify.partition_objects import PartitionObjects, group_by_partition
-from tierd.tiering.verify.stoppable_group import stoppable_group
 
 T = TypeVar("T")
 
@@ -254,13 +255,6 @@ def _describe_segment(
     manifest_entry = entry_of_manifest(manifest, extras)
     row = replace(row_from_head(bucket.keys, name, manifest_entry), owner_epoch=extras.epoch)
     return SegmentToVerify(name=name, stem=stem, row=row, objects=objects, manifest=(manifest, extras))
-
-
-def read_manifest(bucket: Bucket, stem: str) -> tuple[Manifest, SegmentExtras]:
-    """Raises NotFound, CorruptFile, RemoteUnavailable."""
-    key = stem + ObjectKind.MANIFEST
-    info, raw = bucket.store.get_with_info(key)
-    return parse_manifest(raw, key), from_metadata(info.metadata)
 
 
 def entry_of_manifest(manifest: Manifest, extras: SegmentExtras) -> HeadEntry:

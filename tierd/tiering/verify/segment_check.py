@@ -12,10 +12,10 @@ from tierd.remote.segment.manifest import Manifest
 from tierd.remote.segment.user_metadata import SegmentExtras
 from tierd.remote.store_factory import Bucket
 from tierd.storage.segment.sparse_index import TimeEntries
+from tierd.tiering.segments.log_stream import RANGE_BYTES, LogStream
+from tierd.tiering.segments.segment_cache import read_manifest
 from tierd.tiering.verify.content_check import ExpectedSegment, check_content
 from tierd.tiering.verify.findings import NOT_CHECKED, Finding, Verdict
-from tierd.tiering.verify.listing import read_manifest
-from tierd.tiering.verify.log_stream import RANGE_BYTES, LogStream
 from tierd.tiering.verify.missing_offsets import Coverage, LossEvidence, check_coverage, check_record_count
 from tierd.tiering.verify.partition_check import SegmentToVerify
 from tierd.tiering.verify.request_budget import Cost

@@ -14,6 +14,7 @@ from tierd.base.ids import Uuid
 from tierd.remote.store_factory import Bucket, advise_on_empty_location
 from tierd.remote.transfer.priority import Priority, use_priority
 from tierd.remote.transfer.task_group import TaskGroup
+from tierd.tiering.segments.stoppable_group import stoppable_group
 from tierd.tiering.verify.checkpoint import Cursor, PartitionReport, VerifyCheckpoint
 from tierd.tiering.verify.findings import NOT_CHECKED, Finding, Verdict, is_in_sample, range_verdicts, worst_verdict
 from tierd.tiering.verify.listing import (
@@ -34,7 +35,6 @@ from tierd.tiering.verify.partition_check import (
 )
 from tierd.tiering.verify.request_budget import Budget, Cost, CountedStore
 from tierd.tiering.verify.segment_check import check_count, check_segment, estimate_cost
-from tierd.tiering.verify.stoppable_group import stoppable_group
 from tierd.tiering.verify.topic_file_check import check_topic_files
 
 _SAVE_INTERVAL_MS = 5_000

@@ -57,7 +57,6 @@ from tierd.storage.format import file_names
 from tierd.storage.fs.directory_lock import DirectoryLock
 from tierd.storage.fs.posix_disk import PosixDisk, make_directory
 from tierd.tiering.inventory.bucket_inventory import BucketInventory
-from tierd.tiering.inventory.segment_cache import SegmentCache
 from tierd.tiering.restore import journal
 from tierd.tiering.restore.archived_metadata import add_deleted_offsets, read_metadata
 from tierd.tiering.restore.consistent_cut import cut_plan
@@ -73,7 +72,8 @@ from tierd.tiering.restore.recovery_point import choose_time
 from tierd.tiering.restore.restorer import RestoreProgress, Restorer, check_free_space
 from tierd.tiering.restore.topic_settings import plan_settings
 from tierd.tiering.restore.zookeeper_commands import format_commands
-from tierd.tiering.verify.stoppable_group import stoppable_group
+from tierd.tiering.segments.segment_cache import SegmentCache
+from tierd.tiering.segments.stoppable_group import stoppable_group
 
 ZOOKEEPER_COMMANDS = "zookeeper-commands.txt"
 _SEGMENT_CACHE_BYTES = 16 * 1024 * 1024

@@ -15,9 +15,9 @@ from tierd.remote.segment.chunk_index import plain_chunks, variable_chunks
 from tierd.remote.segment.transform import SegmentCipher, Transform
 from tierd.remote.store_factory import Bucket
 from tierd.remote.transfer.scheduler import TransferScheduler
-from tierd.tiering.verify import log_stream
-from tierd.tiering.verify.log_stream import LogStream
-from tierd.tiering.verify.stoppable_group import stoppable_group
+from tierd.tiering.segments import log_stream
+from tierd.tiering.segments.log_stream import LogStream
+from tierd.tiering.segments.stoppable_group import stoppable_group
 
 RANGE_BYTES = 1000
 DATA = Random(1).randbytes(7500)

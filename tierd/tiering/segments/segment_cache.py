@@ -3,12 +3,12 @@
 import threading
 from dataclasses import dataclass
 
+from tierd.remote.object_keys import ObjectKind
 from tierd.remote.segment.chunk_decoder import ChunkDecoder, create_chunk_decoder
-from tierd.remote.segment.manifest import Manifest
-from tierd.remote.segment.user_metadata import SegmentExtras
+from tierd.remote.segment.manifest import Manifest, parse_manifest
+from tierd.remote.segment.user_metadata import SegmentExtras, from_metadata
 from tierd.remote.store_factory import Bucket
 from tierd.tiering.catalog.remote_segment import RemoteSegment
-from tierd.tiering.verify.listing import read_manifest
 
 _MAX_INDEXES_BYTES = 256 * 1024
 """Up to this size, reading a whole `.indexes` object takes about as long as reading a part."""
@@ -23,6 +23,13 @@ class OpenedSegment:
     manifest: Manifest
     extras: SegmentExtras
     decoder: ChunkDecoder
+
+
+def read_manifest(bucket: Bucket, stem: str) -> tuple[Manifest, SegmentExtras]:
+    """Raises NotFound, CorruptFile, RemoteUnavailable."""
+    key = stem + ObjectKind.MANIFEST
+    info, raw = bucket.store.get_with_info(key)
+    return parse_manifest(raw, key), from_metadata(info.metadata)
 
 
 def open_segment(bucket: Bucket, segment: RemoteSegment) -> OpenedSegment:

@@ -8,9 +8,9 @@ from tierd.storage.format.batch_header import BatchHeader
 from tierd.storage.format.segment_scan import WINDOW_BYTES, SegmentScan
 from tierd.storage.state.producer_state import ProducerStateManager, apply_batch
 from tierd.tiering.catalog.remote_segment import RemoteSegment
-from tierd.tiering.inventory.segment_cache import open_segment
-from tierd.tiering.verify.forward_reader import ForwardReader
-from tierd.tiering.verify.log_stream import LogStream
+from tierd.tiering.segments.forward_reader import ForwardReader
+from tierd.tiering.segments.log_stream import LogStream
+from tierd.tiering.segments.segment_cache import open_segment
 
 Batches = Iterable[tuple[int, BatchHeader, bytes | memoryview]]
 """Tuples of position, header and bytes. The bytes are empty for a batch larger than the scan window, unless it is a

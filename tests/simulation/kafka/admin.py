@@ -1,0 +1,118 @@
+"""A replacement for `confluent_kafka.admin.AdminClient` that answers from the model. There are no consumer groups."""
+
+from collections.abc import Callable
+from types import SimpleNamespace
+from typing import Any
+
+from confluent_kafka import IsolationLevel, KafkaError, KafkaException
+from confluent_kafka.admin import AclOperation, ConfigSource
+
+from simulation.kafka.cluster import Broker, Cluster, Topic
+
+
+class _Response:
+    """A completed future."""
+
+    def __init__(self, read: Callable[..., Any], *arguments: Any) -> None:
+        self._value = self._error = None
+        try:
+            self._value = read(*arguments)
+        except KafkaException as error:
+            self._error = error
+
+    def result(self) -> Any:
+        if self._error is not None:
+            raise self._error
+        return self._value
+
+    def exception(self) -> KafkaException | None:
+        return self._error
+
+
+class AdminClient:
+    """A client on the host of broker *host*. If that broker is isolated, the client reaches no other.
+
+    *wait* is called before each request takes effect and before its response arrives.
+    """
+
+    def __init__(self, cluster: Cluster, host: int, wait: Callable[[], None] = lambda: None) -> None:
+        self._cluster, self._host, self._wait = cluster, cluster.brokers[host], wait
+
+    def poll(self, timeout: float) -> None:
+        pass
+
+    def list_topics(self, timeout: float) -> Any:
+        return self._request(lambda: _Response(self._read_metadata)).result()
+
+    def describe_cluster(self, **_: Any) -> _Response:
+        return self._request(lambda: _Response(self._describe_cluster))
+
+    def list_consumer_groups(self, **_: Any) -> _Response:
+        return _Response(lambda: SimpleNamespace(valid=[], errors=[]))
+
+    def describe_topics(self, topics: Any, **_: Any) -> dict[str, _Response]:
+        return self._request(lambda: {name: _Response(self._describe_topic, name) for name in topics.topic_names})
+
+    def describe_configs(self, resources: Any, **_: Any) -> dict[Any, _Response]:
+        return self._request(lambda: {item: _Response(self._describe_config, item.name) for item in resources})
+
+    def list_offsets(self, specs: Any, isolation_level: IsolationLevel, **_: Any) -> dict[Any, _Response]:
+        return self._request(lambda: {name: _Response(self._find_end, name, isolation_level) for name in specs})
+
+    def _request(self, respond: Callable[[], Any]) -> Any:
+        self._wait()
+        response = respond()
+        self._wait()
+        return response
+
+    def _list_reachable(self) -> list[Broker]:
+        if self._host.is_isolated:
+            return [self._host] if self._host.is_running else []
+        return [broker for broker in self._cluster.brokers.values() if broker.is_connected]
+
+    def _connect(self) -> Broker:
+        if not (reachable := self._list_reachable()):
+            raise KafkaException(KafkaError(KafkaError._TRANSPORT))
+        return reachable[0]
+
+    def _find_topic(self, name: str) -> Topic:
+        if (topic := self._connect().topics.get(name)) is None:
+            raise KafkaException(KafkaError(KafkaError.UNKNOWN_TOPIC_OR_PART))
+        return topic
+
+    def _read_metadata(self) -> Any:
+        broker, brokers, topics = self._connect(), self._cluster.brokers, {}
+        for topic in broker.topics.values():
+            topics[topic.name] = SimpleNamespace(error=None, partitions={})
+            for partition in topic.partitions:
+                leader, _, in_sync = partition.known[broker.id]
+                leader = leader if brokers[leader].is_running or broker.is_isolated else -1
+                topics[topic.name].partitions[partition.number] = SimpleNamespace(leader=leader, isrs=sorted(in_sync))
+        return SimpleNamespace(cluster_id=self._cluster.id, brokers=dict.fromkeys(brokers), topics=topics)
+
+    def _describe_cluster(self) -> Any:
+        self._connect()
+        return SimpleNamespace(cluster_id=self._cluster.id, authorized_operations=[AclOperation.DESCRIBE])
+
+    def _describe_topic(self, name: str) -> Any:
+        topic, placement = self._find_topic(name), SimpleNamespace(replicas=list(self._cluster.brokers))
+        return SimpleNamespace(topic_id=topic.id, partitions=[placement] * len(topic.partitions))
+
+    def _describe_config(self, name: str) -> Any:
+        settings = {
+            "cleanup.policy": "compact" if self._find_topic(name).is_compacted else "delete",
+            "file.delete.delay.ms": str(self._cluster.delete_delay_ms),
+        }
+        source = ConfigSource.DYNAMIC_TOPIC_CONFIG.value
+        return {k: SimpleNamespace(name=k, value=v, source=source, is_sensitive=False) for k, v in settings.items()}
+
+    def _find_end(self, name: Any, isolation: IsolationLevel) -> Any:
+        partition = self._find_topic(name.topic).partitions[name.partition]
+        state = partition.known[self._connect().id]
+        if self._cluster.brokers[state.leader] not in self._list_reachable():
+            raise KafkaException(KafkaError(KafkaError._TRANSPORT))
+        replica = partition.replicas[state.leader]
+        if replica.high_watermark < replica.epochs[-1][1]:  # KIP-207
+            raise KafkaException(KafkaError(KafkaError.OFFSET_NOT_AVAILABLE))
+        offset = replica.last_stable if isolation == IsolationLevel.READ_COMMITTED else replica.high_watermark
+        return SimpleNamespace(offset=offset, leader_epoch=state.epoch)

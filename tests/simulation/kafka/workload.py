@@ -1,0 +1,190 @@
+"""Random operations on a cluster. Each seed leaves out some kinds, so that the others get deep enough to matter."""
+
+import random
+from collections.abc import Callable
+
+from simulation.kafka.cluster import Broker, Cluster, Partition, Transaction
+
+_KEYS = (b"a", b"b", b"c", b"d")
+_CHECKPOINT_INTERVAL_MS = 5_000
+
+
+class Workload:
+    """*log* receives a line for each operation. *pause* is called between the renames of a segment swap."""
+
+    def __init__(
+        self,
+        cluster: Cluster,
+        rng: random.Random,
+        log: Callable[[str], None] = lambda _: None,
+        pause: Callable[[], None] = lambda: None,
+    ) -> None:
+        self.cluster, self._rng, self._log, self._pause = cluster, rng, log, pause
+        self._roll_bytes = {broker: rng.choice((150, 300, 600)) for broker in cluster.brokers}
+        self._delete_retention_ms = rng.choice((0, 10_000, 86_400_000))
+        self._is_lagging = rng.random() < 0.5
+        self._transactions = [Transaction(n, 0, bumps_epoch=rng.random() < 0.5) for n in range(rng.randint(1, 3))]
+        self._checkpointed_ms = 0
+        optional = {
+            self._produce_in_transaction: 12,
+            self._clean: 5,
+            self._apply_retention: 2,
+            self._delete_records: 0.5,
+            self._elect: 2,
+            self._elect_unclean: 1,
+            self._disconnect: 1,
+            self._replace_replica: 0.3,
+            self._recreate_topic: 0.3,
+            self._expire_producers: 0.5,
+        }
+        self._weights = {self._produce: 6, self._end_transaction: 6, self._fetch: 8, self._recover: 2}
+        self._weights |= {step: weight for step, weight in optional.items() if rng.random() < 0.6 + weight / 40}
+
+    def step(self) -> None:
+        (operation,) = self._rng.choices(list(self._weights), list(self._weights.values()))
+        operation(partition := self._rng.choice(self.cluster.partitions))
+        if not partition.topic.is_deleted and not (self._is_lagging and self._rng.random() < 0.7):
+            self._replicate(partition)
+        self.checkpoint_if_due()
+
+    def checkpoint_if_due(self) -> None:
+        if (now_ms := self.cluster.now_ms()) >= self._checkpointed_ms + _CHECKPOINT_INTERVAL_MS:
+            self._checkpointed_ms = now_ms
+            for broker in filter(lambda broker: broker.is_running, self.cluster.brokers.values()):
+                self.cluster.checkpoint(broker)
+
+    def settle(self) -> None:
+        """Reconnect all brokers, end all transactions, and bring all replicas up to date."""
+        for broker in self.cluster.brokers.values():
+            self.cluster.reconnect(broker)
+        for transaction in list(self._transactions):
+            self._finish(transaction)
+        for partition in self.cluster.partitions:
+            self._replicate(partition)
+
+    # --- producers ---------------------------------------------------------------------------------------------------
+    def _produce(self, partition: Partition) -> None:
+        believers = [n for n, state in partition.known.items() if state.leader == n and n in partition.replicas]
+        self._write(partition, self._rng.choice(believers), None)
+
+    def _produce_in_transaction(self, partition: Partition) -> None:
+        self._write(partition, partition.state.leader, self._rng.choice(self._transactions))
+
+    def _write(self, partition: Partition, leader: int, transaction: Transaction | None) -> None:
+        rng, replica = self._rng, partition.replicas[leader]
+        start, keys = replica.end, rng.choices(_KEYS, k=rng.choice((1, 1, 2, 3)))
+        is_tombstone = partition.topic.is_compacted and rng.random() < 0.1
+        self.cluster.produce(
+            partition, keys, transaction, is_tombstone=is_tombstone, leader=leader, roll_bytes=self._roll_bytes[leader]
+        )
+        if replica.end > start:
+            by = "" if transaction is None else f" by producer {transaction.producer_id}"
+            self._log(f"{partition}: broker {leader} appends [{start}, {replica.end}){by}")
+
+    def _end_transaction(self, _: Partition) -> None:
+        self._finish(self._rng.choice(self._transactions))
+
+    def _finish(self, transaction: Transaction) -> None:
+        if transaction.partitions:
+            self.cluster.end_transaction(transaction, commit=self._rng.random() < 0.5)
+            producer_id, bumps_epoch = transaction.producer_id, transaction.bumps_epoch
+            ends = ", ".join(f"{p} ends at {p.leader.end}" for p in transaction.partitions if not p.topic.is_deleted)
+            self._log(f"producer {producer_id} {'commits' if transaction.is_committed else 'aborts'}; {ends}")
+            following = Transaction(producer_id, transaction.producer_epoch + bumps_epoch, bumps_epoch)
+            if self._rng.random() < 0.15:  # the producer is replaced, and its last batch stays its last
+                following = Transaction(producer_id + len(self._transactions), 0, bumps_epoch)
+            self._transactions[self._transactions.index(transaction)] = following
+
+    def _expire_producers(self, partition: Partition) -> None:
+        for broker in self._list_running(partition):
+            partition.replicas[broker].expire_producers()
+
+    # --- replication -------------------------------------------------------------------------------------------------
+    def _fetch(self, partition: Partition) -> None:
+        follower = self._rng.choice(list(self.cluster.brokers))
+        self.cluster.fetch(partition, follower, self._rng.choice((1, 3, None)), self._roll_bytes[follower])
+
+    def _replicate(self, partition: Partition) -> None:
+        for follower in [*self.cluster.brokers] * 2:
+            self.cluster.fetch(partition, follower, roll_bytes=self._roll_bytes[follower])
+
+    def _elect(self, partition: Partition) -> None:
+        self._elect_one_of(partition, partition.state.in_sync)
+
+    def _elect_unclean(self, partition: Partition) -> None:
+        """Elect a replica that is out of sync. If there is none, let a follower drop out."""
+        if not self._elect_one_of(partition, self.cluster.brokers.keys() - partition.state.in_sync):
+            self._is_lagging = True
+            if followers := sorted(partition.state.in_sync - {partition.state.leader}):
+                self.cluster.shrink_in_sync(partition, self._rng.choice(followers))
+
+    def _elect_one_of(self, partition: Partition, brokers: set[int] | frozenset[int]) -> bool:
+        if candidates := [n for n in sorted(brokers) if self.cluster.brokers[n].is_connected]:
+            leader = self._rng.choice(candidates)
+            kind, end = "clean" if leader in partition.state.in_sync else "UNCLEAN", partition.replicas[leader].end
+            self.cluster.elect(partition, leader)
+            self._log(f"{partition}: {kind} election of broker {leader}, epoch {partition.state.epoch} from {end}")
+        return bool(candidates)
+
+    def _disconnect(self, _: Partition) -> None:
+        connected = [broker for broker in self.cluster.brokers.values() if broker.is_connected]
+        if len(connected) > 1:
+            self.disconnect(self._rng.choice(connected), self._rng.choice(("isolated", "killed", "stopped")))
+
+    def disconnect(self, broker: Broker, how: str) -> None:
+        """Make a broker "isolated", "killed" or "stopped", and fail over where another replica is in sync."""
+        self._log(f"broker {broker.id} is {how}")
+        if how == "isolated":
+            broker.is_isolated = True
+        else:
+            self.cluster.stop(broker, is_clean=how == "stopped")
+        for partition in self.cluster.partitions:
+            if partition.state.leader == broker.id:
+                self._elect(partition)
+            else:
+                self.cluster.shrink_in_sync(partition, broker.id)
+
+    def _recover(self, _: Partition) -> None:
+        if not (broker := self._rng.choice(list(self.cluster.brokers.values()))).is_connected:
+            self._log(f"broker {broker.id} returns")
+            self.cluster.reconnect(broker)
+
+    def _replace_replica(self, partition: Partition) -> None:
+        broker = self._rng.choice(list(self.cluster.brokers.values()))
+        if broker.is_connected and broker.id != partition.state.leader:
+            self._log(f"{partition}: broker {broker.id} gets a new, empty replica")
+            self.cluster.replace_replica(partition, broker)
+
+    # --- removal -----------------------------------------------------------------------------------------------------
+    def _clean(self, partition: Partition) -> None:
+        if partition.topic.is_compacted:
+            broker = self._rng.choice(self._list_running(partition))
+            self.cluster.clean(
+                partition,
+                broker,
+                segment_bytes=self._roll_bytes[broker],
+                delete_retention_ms=self._delete_retention_ms,
+                pause=self._pause,
+            )
+            segments = partition.replicas[broker].segments
+            self._log(f"{partition}: broker {broker} compacts; its segments start at {[s.base for s in segments]}")
+
+    def _apply_retention(self, partition: Partition) -> None:
+        replica = partition.replicas[broker := self._rng.choice(self._list_running(partition))]
+        stop = 0 if partition.topic.is_compacted else self._rng.randint(replica.log_start, replica.end)
+        self.cluster.apply_retention(partition, broker, stop)
+        self._log(f"{partition}: after retention, broker {broker} starts at {replica.segments[0].base}")
+
+    def _delete_records(self, partition: Partition) -> None:
+        if not partition.topic.is_compacted and self.cluster.brokers[partition.state.leader].is_running:
+            self.cluster.delete_records(partition, self._rng.randint(0, partition.leader.high_watermark))
+            self._log(f"{partition}: DeleteRecords; the log starts at {partition.leader.log_start}")
+
+    def _recreate_topic(self, partition: Partition) -> None:
+        old = partition.topic
+        self.cluster.delete_topic(old)
+        new = self.cluster.create_topic(old.name, len(old.partitions), is_compacted=old.is_compacted)
+        self._log(f"{old.name} is deleted, and created again with id {new.id}")
+
+    def _list_running(self, partition: Partition) -> list[int]:
+        return [n for n in sorted(partition.replicas) if self.cluster.brokers[n].is_running]

@@ -1,12 +1,15 @@
 """Streaming a `.log` object in parallel ranges, within the memory budget."""
 
 import threading
+from dataclasses import replace
 from random import Random
 
 import pytest
 
+from kit.builders.remote_log import bare_segment
 from kit.fakes.clock import FakeClock
 from tierd.base.errors import CorruptFile, RemoteUnavailable
+from tierd.base.ids import Uuid
 from tierd.remote.crc import crc32c
 from tierd.remote.memory_store import MemoryStore
 from tierd.remote.object_keys import Keys
@@ -17,6 +20,8 @@ from tierd.remote.store_factory import Bucket
 from tierd.remote.transfer.scheduler import TransferScheduler
 from tierd.tiering.segments import log_stream
 from tierd.tiering.segments.log_stream import LogStream
+from tierd.tiering.segments.segment_cache import CachedSegment
+from tierd.tiering.segments.segment_objects import SegmentObjects
 from tierd.tiering.segments.stoppable_group import stoppable_group
 
 RANGE_BYTES = 1000
@@ -35,8 +40,14 @@ def bucket_with(stored: bytes, memory_bytes: int = 1 << 20) -> tuple[Bucket, Mem
     return Bucket(store, Keys(), "memory:", transfers=TransferScheduler(memory_bytes=memory_bytes)), store
 
 
+def objects_of(bucket, decoder=PLAIN):
+    stored_bytes = None if decoder is PLAIN else decoder.chunks.stored_bytes
+    segment = replace(bare_segment(0, 1, Uuid(bytes(16))), stem="s", size_bytes=len(DATA), stored_bytes=stored_bytes)
+    return SegmentObjects(bucket, segment, CachedSegment(decoder=decoder))
+
+
 def read(bucket: Bucket, decoder: ChunkDecoder = PLAIN) -> tuple[bytes, int]:
-    with LogStream(bucket, "s", decoder) as stream:
+    with LogStream(bucket, objects_of(bucket, decoder)) as stream:
         return b"".join(stream.pieces()), stream.crc
 
 
@@ -68,7 +79,7 @@ def test_streams_share_a_small_budget_without_deadlock() -> None:
 @pytest.mark.parametrize("limit", [{"max_ranges": 2}, {"size_bytes": 1500}], ids=str)
 def test_read_ahead_is_limited_and_released_by_an_early_exit(limit: dict[str, int]) -> None:
     bucket, _ = bucket_with(DATA)
-    with LogStream(bucket, "s", PLAIN, **limit) as stream:
+    with LogStream(bucket, objects_of(bucket), **limit) as stream:
         assert next(stream.pieces()) == DATA[:RANGE_BYTES]
         assert bucket.transfers.memory.used_bytes == 2 * RANGE_BYTES
     assert (bucket.transfers.memory.used_bytes, stream.ended) == (0, False)

@@ -15,7 +15,8 @@ from tierd.storage.state.producer_state import ProducerStateManager
 from tierd.storage.view import LogSeed
 from tierd.tiering.catalog.remote_segment import RemoteSegment
 from tierd.tiering.segments.remote_batches import remote_batches, replay_producers
-from tierd.tiering.segments.segment_cache import NO_CACHE, CachedSegment, SegmentCache, open_segment
+from tierd.tiering.segments.segment_cache import NO_CACHE, SegmentCache
+from tierd.tiering.segments.segment_objects import IndexKind, SegmentObjects
 
 log = logging.getLogger(__name__)
 
@@ -74,28 +75,15 @@ def _replay_segment(bucket: Bucket, segment: RemoteSegment, before: Iterable[Pro
 
 def read_seed(bucket: Bucket, last: RemoteSegment, cache: SegmentCache = NO_CACHE) -> LogSeed:
     """Read the seed in the `.indexes` object of *last*. Raises CorruptFile, KeyMissing and the store's errors."""
-    return retry_if_corrupt(partial(_read_once, bucket, last, cache))
 
+    def parse(files: list[bytes]) -> LogSeed:
+        parse_snapshot(files[0], last.indexes_key)
+        parse_epochs(files[1], last.indexes_key)
+        return LogSeed(snapshot=files[0], leader_epochs=files[1])
 
-def _read_once(bucket: Bucket, last: RemoteSegment, cache: SegmentCache) -> LogSeed:
-    snapshot, epochs = last.layout.producer_snapshot, last.layout.leader_epoch
-    indexes = bucket.store.get(last.indexes_key) if cache.wants_indexes(last) else None
-    if indexes is None:
-        raw = bucket.store.get(last.indexes_key, snapshot.start, epochs.stop)
-    else:
-        raw = indexes[snapshot.start : epochs.stop]
-    if len(raw) != epochs.stop - snapshot.start:
-        reason = f"object is truncated; expected at least {epochs.stop} bytes"
-        raise CorruptFile(last.indexes_key, snapshot.start + len(raw), reason)
-    found = LogSeed(snapshot=raw[: snapshot.length], leader_epochs=raw[epochs.start - snapshot.start :])
-    opened = None if last.key_id is None else open_segment(bucket, last)
-    if opened is not None:
-        decrypt = opened.decoder.transform.restore_index
-        found = LogSeed(
-            snapshot=decrypt(found.snapshot, last.indexes_key, snapshot.start),
-            leader_epochs=decrypt(found.leader_epochs, last.indexes_key, epochs.start),
-        )
-    parse_snapshot(found.snapshot, last.indexes_key)
-    parse_epochs(found.leader_epochs, last.indexes_key)
-    cache.put(last, CachedSegment(opened, indexes))
-    return found
+    objects = SegmentObjects(bucket, last)
+    if cache.wants_indexes(last):
+        objects.retry(objects.prefetch_indexes)
+    seed = objects.indexes([IndexKind.PRODUCERS, IndexKind.EPOCHS], parse)
+    cache.put(last, objects.cached)
+    return seed

@@ -11,7 +11,6 @@ import os
 from collections import OrderedDict
 from collections.abc import Callable
 from dataclasses import dataclass
-from enum import StrEnum
 from functools import partial
 from typing import Any
 
@@ -30,6 +29,7 @@ from tierd.tiering.reader.download_queue import Download, DownloadQueue
 from tierd.tiering.reader.extents import BatchBoundaries
 from tierd.tiering.reader.options import ReaderOptions
 from tierd.tiering.reader.range_fetcher import RangeFetcher, SegmentGone
+from tierd.tiering.segments.segment_objects import IndexKind, index_range, needs_whole_indexes
 
 log = logging.getLogger(__name__)
 
@@ -38,13 +38,8 @@ _OBJECT_OVERHEAD_BYTES = 400
 _MAX_WINDOWS = 64
 _COPIES_IN_DOWNLOAD = 4
 """A download holds its bytes as received, as the requested span, as index files, and parsed."""
-
-
-class IndexKind(StrEnum):
-    OFFSET = "offset"
-    TIMESTAMP = "timestamp"
-    TRANSACTION = "transaction"
-    PRODUCERS = "producers"
+_LOOKUP_KINDS = (IndexKind.OFFSET, IndexKind.TIMESTAMP, IndexKind.TRANSACTION)
+"""The files that are cached together if the whole object is fetched."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,7 +98,7 @@ class RemoteIndexCache:
     async def boundaries(self, segment: RemoteSegment, *, urgent: bool = True) -> BatchBoundaries:
         """Return the batch boundaries. A corrupt offset index yields none, which is slower but still correct."""
         cached = self.cached_boundaries(segment)
-        return cached or await self._load(segment, IndexKind.OFFSET, segment.layout.offset, urgent=urgent)
+        return cached or await self._load(segment, IndexKind.OFFSET, urgent=urgent)
 
     async def boundaries_near(self, segment: RemoteSegment, offset: int) -> BatchBoundaries:
         """Return at least the batch boundaries around *offset*. They may be corrupt, so check them against the data.
@@ -126,29 +121,23 @@ class RemoteIndexCache:
         """Return the time index. If it is missing or corrupt, the result is empty and searches scan from the start."""
         if not segment.layout.timestamp.length:
             return TimeEntries(segment.base)
-        times: TimeEntries = await self._load(segment, IndexKind.TIMESTAMP, segment.layout.timestamp)
+        times: TimeEntries = await self._load(segment, IndexKind.TIMESTAMP)
         return times
 
     async def times_and_boundaries(self, segment: RemoteSegment) -> tuple[TimeEntries, BatchBoundaries]:
         """Return the time index and the batch boundaries, with one request or two concurrent ones."""
-        if self._is_fetched_whole(segment):
+        if self._is_fetched_whole(segment, IndexKind.TIMESTAMP):
             return await self.times(segment), await self.boundaries(segment)
         times, boundaries = await asyncio.gather(self.times(segment), self.boundaries(segment))
         return times, boundaries
 
     async def aborted(self, segment: RemoteSegment) -> list[AbortedEntry]:
         """Return the transaction index. Raises CorruptFile if it is corrupt, because there is no safe fallback."""
-        where = segment.layout.transaction
-        if where is None or not where.length:
-            return []
-        entries: list[AbortedEntry] = await self._load(segment, IndexKind.TRANSACTION, where)
-        return entries
+        return await self._load_aborted(segment, IndexKind.TRANSACTION)
 
     async def aborted_by_gap(self, segment: RemoteSegment) -> list[AbortedEntry]:
         """Return abort entries for the transactions that are open at the end of a segment that precedes a gap."""
-        where = segment.layout.producer_snapshot
-        entries: list[AbortedEntry] = await self._load(segment, IndexKind.PRODUCERS, where) if where.length else []
-        return entries
+        return await self._load_aborted(segment, IndexKind.PRODUCERS)
 
     def forget(self, segment_id: Uuid) -> None:
         self._windows.pop(segment_id, None)
@@ -189,7 +178,7 @@ class RemoteIndexCache:
         known = parse(b"").value
         try:
             if count:
-                known = self._fetcher.indexes(segment, [part], lambda raws: parse(raws[0]), checked=False)[1].value
+                known = parse(self._fetcher.objects(segment).index_hint(part)).value
         except SegmentGone:
             raise
         except CorruptFile:
@@ -205,7 +194,10 @@ class RemoteIndexCache:
         if segment.stored_bytes is not None:
             self._downloads.start(Download(partial(self._fetcher.prepare, segment), urgent=urgent))
 
-    async def _load(self, segment: RemoteSegment, kind: IndexKind, where: ByteRange, *, urgent: bool = True) -> Any:
+    async def _load_aborted(self, segment: RemoteSegment, kind: IndexKind) -> list[AbortedEntry]:
+        return await self._load(segment, kind) if index_range(segment, kind).length else []
+
+    async def _load(self, segment: RemoteSegment, kind: IndexKind, *, urgent: bool = True) -> Any:
         key = (segment.segment_id, kind)
         loaded = self._loaded.get(key)
         if loaded is not None:
@@ -213,8 +205,8 @@ class RemoteIndexCache:
             return loaded.value
         load = self._loading.get(key)
         if load is None:
-            fetch = partial(self._fetch, segment, kind, where, _parser(segment, kind))
-            download = Download(fetch, urgent=urgent, memory_bytes=partial(self._download_bytes, segment, kind, where))
+            memory_bytes = partial(self._download_bytes, segment, kind)
+            download = Download(partial(self._fetch, segment, kind), urgent=urgent, memory_bytes=memory_bytes)
             load = self._loading[key] = _Load(
                 asyncio.create_task(self._read_or_fetch(segment, kind, download)), download
             )
@@ -267,52 +259,37 @@ class RemoteIndexCache:
             self._cache.drop(file)
         return found
 
-    def _is_fetched_whole(self, segment: RemoteSegment) -> bool:
-        return _needs_whole_for_crc(segment) or segment.indexes_bytes <= self._whole_bytes
+    def _is_fetched_whole(self, segment: RemoteSegment, kind: IndexKind) -> bool:
+        is_small = segment.indexes_bytes <= self._whole_bytes
+        return needs_whole_indexes(segment, kind) or (is_small and kind in _LOOKUP_KINDS)
 
-    def _download_bytes(self, segment: RemoteSegment, kind: IndexKind, where: ByteRange) -> int:
+    def _download_bytes(self, segment: RemoteSegment, kind: IndexKind) -> int:
         """Return the memory to reserve for `_fetch`. Small indexes need none, like a piece of a plain extent."""
         if segment.indexes_bytes <= self._whole_bytes:
             return 0
-        is_whole = self._is_fetched_whole(segment) and kind is not IndexKind.PRODUCERS
-        return _COPIES_IN_DOWNLOAD * (segment.indexes_bytes if is_whole else where.length)
+        is_whole = self._is_fetched_whole(segment, kind)
+        return _COPIES_IN_DOWNLOAD * (segment.indexes_bytes if is_whole else index_range(segment, kind).length)
 
-    def _fetch(
-        self, segment: RemoteSegment, kind: IndexKind, where: ByteRange, parse: Callable[[bytes], _Loaded]
-    ) -> _Fetched:
-        is_essential = kind is IndexKind.TRANSACTION
-        if self._is_fetched_whole(segment) and kind is not IndexKind.PRODUCERS:
+    def _fetch(self, segment: RemoteSegment, kind: IndexKind) -> _Fetched:
+        if self._is_fetched_whole(segment, kind):
             try:
-                return self._fetch_whole(segment, where, parse)
+                return self._fetch_files(segment, kind, [at for at in _LOOKUP_KINDS if index_range(segment, at).length])
             except CorruptFile as error:  # a sparse index is only a hint, and this part may be intact
-                if is_essential or _needs_whole_for_crc(segment) or isinstance(error, SegmentGone):
+                is_essential = kind is IndexKind.TRANSACTION
+                if is_essential or needs_whole_indexes(segment, kind) or isinstance(error, SegmentGone):
                     raise
-        (raw,), loaded = self._fetcher.indexes(segment, [where], lambda raws: parse(raws[0]), checked=is_essential)
-        return [self._write(segment, kind, raw)], loaded
+        return self._fetch_files(segment, kind, [kind])
 
-    def _fetch_whole(self, segment: RemoteSegment, where: ByteRange, parse: Callable[[bytes], _Loaded]) -> _Fetched:
-        layout = segment.layout
-        ranges = {
-            IndexKind.OFFSET: layout.offset,
-            IndexKind.TIMESTAMP: layout.timestamp,
-            IndexKind.TRANSACTION: layout.transaction,
-        }
-        parts = [(kind, at) for kind, at in ranges.items() if at is not None and at.length]
-        number = [at for _, at in parts].index(where)
-        raws, loaded = self._fetcher.indexes(
-            segment, [at for _, at in parts], lambda raws: parse(raws[number]), checked=True
-        )
-        return [self._write(segment, kind, raw) for (kind, _), raw in zip(parts, raws, strict=True)], loaded
+    def _fetch_files(self, segment: RemoteSegment, wanted: IndexKind, kinds: list[IndexKind]) -> _Fetched:
+        """Download and cache the files of *kinds*, and parse the *wanted* one."""
+        parse, number = _parser(segment, wanted), kinds.index(wanted)
+        raws, loaded = self._fetcher.objects(segment).indexes(kinds, lambda raws: (raws, parse(raws[number])))
+        return [self._write(segment, kind, raw) for kind, raw in zip(kinds, raws, strict=True)], loaded
 
     def _write(self, segment: RemoteSegment, kind: IndexKind, raw: bytes) -> tuple[str, int]:
         name = _name(segment.segment_id, kind)
         self._cache.write(name, [crc32c(raw).to_bytes(_CRC_BYTES, "big") + raw])
         return name, _CRC_BYTES + len(raw)
-
-
-def _needs_whole_for_crc(segment: RemoteSegment) -> bool:
-    """Whether only the object's CRC-32C can detect a flipped bit in an entry, which would make lookups skip records."""
-    return segment.key_id is None and segment.indexes_crc is not None
 
 
 def is_index_name(name: str) -> bool:

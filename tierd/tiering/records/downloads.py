@@ -14,7 +14,7 @@ from tierd.remote.transfer.task_group import TaskGroup
 from tierd.tiering.records.batch_splitter import CorruptRange
 from tierd.tiering.records.plan import SegmentRead
 from tierd.tiering.records.segment_indexes import Seek, find_start
-from tierd.tiering.segments.segment_cache import open_segment
+from tierd.tiering.segments.segment_objects import SegmentObjects
 
 _RANGE_BYTES = 4 * MIB
 _FIRST_WINDOW_BYTES = 2 * MIB
@@ -25,8 +25,7 @@ _MIN_COST_BYTES = MIB // 4
 
 @dataclass(frozen=True, slots=True)
 class OpenedDownload:
-    decoder: ChunkDecoder | None
-    """None if the segment is stored unchanged."""
+    decoder: ChunkDecoder
     seek: Seek | None
 
 
@@ -36,6 +35,7 @@ class SegmentDownload:
     def __init__(self, bucket: Bucket, group: TaskGroup, read: SegmentRead, first_bytes: int) -> None:
         self.read = read
         self._bucket, self._group, self._segment = bucket, group, read.row.remote
+        self._objects = SegmentObjects(bucket, self._segment)
         self._ranges: deque[tuple[ByteRange, Future[bytes]]] = deque()
         self._requested_to = 0
         self._opening = group.submit(self._open, first_bytes)
@@ -50,7 +50,7 @@ class SegmentDownload:
             return min(self._segment.size_bytes, 2 * _RANGE_BYTES) + self._segment.indexes_bytes
         pending_bytes = sum(part.length for part, _ in self._ranges)
         while pending_bytes < window_bytes and self._requested_to < self._segment.size_bytes:
-            pending_bytes += self._request(self._opening.result().decoder, range_bytes)
+            pending_bytes += self._request(range_bytes)
         return pending_bytes
 
     def next_range(self) -> bytes | CorruptRange | None:
@@ -77,30 +77,20 @@ class SegmentDownload:
 
     def _open(self, first_bytes: int) -> OpenedDownload:
         """Runs in a task. The other methods use the ranges only after it has finished."""
-        segment = self._segment
-        decoder = None if segment.stored_bytes is None else open_segment(self._bucket, segment).decoder
-        if decoder is not None and decoder.chunks.original_file_bytes != segment.size_bytes:
-            raise CorruptFile(segment.manifest_key, 0, "the manifest does not match the segment's size")
+        decoder = self._objects.retry(self._objects.decoder)
         seek = find_start(self._bucket, self.read, decoder)
         self._requested_to = 0 if seek is None else seek.position
-        self._request(decoder, first_bytes)
+        self._request(first_bytes)
         return OpenedDownload(decoder, seek)
 
-    def _request(self, decoder: ChunkDecoder | None, range_bytes: int) -> int:
+    def _request(self, range_bytes: int) -> int:
         stop = self._requested_to + range_bytes
-        if decoder is not None:
-            stop += -stop % decoder.chunks.original_chunk_bytes  # so that no chunk is downloaded twice
+        if self._segment.stored_bytes is not None:
+            stop += -stop % self._objects.decoder().chunks.original_chunk_bytes  # so that no chunk is downloaded twice
         part = ByteRange(self._requested_to, min(stop, self._segment.size_bytes))
-        self._ranges.append((part, self._group.submit(self._download, decoder, part)))
+        self._ranges.append((part, self._group.submit(self._objects.log_range, part)))
         self._requested_to = part.stop
         return part.length
-
-    def _download(self, decoder: ChunkDecoder | None, part: ByteRange) -> bytes:
-        key, stored = self._segment.log_key, part if decoder is None else decoder.stored_range(part)
-        raw = self._bucket.store.get(key, stored.start, stored.stop)
-        if len(raw) != stored.length:
-            raise CorruptFile(key, stored.start + len(raw), f"the object is shorter than {stored.stop} bytes")
-        return raw if decoder is None else bytes(decoder.restore(raw, part, key))
 
 
 class ReadAhead:

@@ -5,17 +5,15 @@ from dataclasses import dataclass
 from functools import partial
 
 from tierd.base.errors import CorruptFile
-from tierd.remote.crc import crc32c
-from tierd.remote.metadata.corrupt_read_retry import retry_if_corrupt
 from tierd.remote.segment.chunk_decoder import ChunkDecoder
-from tierd.remote.segment.index_bundle import split_indexes
 from tierd.remote.store_factory import Bucket
 from tierd.storage.format.batch_header import BatchHeader
 from tierd.storage.format.txn_index import AbortedEntry, parse_txn_index
 from tierd.storage.segment.sparse_index import OffsetEntries, TimeEntries
 from tierd.tiering.catalog.remote_segment import RemoteSegment
 from tierd.tiering.records.plan import SegmentRead
-from tierd.tiering.segments.segment_cache import open_segment
+from tierd.tiering.segments.segment_cache import CachedSegment
+from tierd.tiering.segments.segment_objects import IndexKind, SegmentObjects
 
 log = logging.getLogger(__name__)
 
@@ -37,7 +35,7 @@ class Seek:
         return header.base_offset <= self.offset and self.timestamp_ms in (None, header.max_timestamp_ms)
 
 
-def find_start(bucket: Bucket, read: SegmentRead, decoder: ChunkDecoder | None) -> Seek | None:
+def find_start(bucket: Bucket, read: SegmentRead, decoder: ChunkDecoder) -> Seek | None:
     """Return where to start, or None for the first byte. Raises the store's errors."""
     segment = read.row.remote
     is_in_range = read.seek_ms is None or (segment.smallest_timestamp_ms or 0) >= read.seek_ms
@@ -53,20 +51,19 @@ def find_start(bucket: Bucket, read: SegmentRead, decoder: ChunkDecoder | None) 
 
 
 def load_sparse_indexes(
-    bucket: Bucket, segment: RemoteSegment, decoder: ChunkDecoder | None
+    bucket: Bucket, segment: RemoteSegment, decoder: ChunkDecoder
 ) -> tuple[OffsetEntries, TimeEntries]:
     """Return the offset and time index. Corrupt ones are returned empty, which only makes the read slower."""
-    key, layout = segment.indexes_key, segment.layout
-    try:
-        files = split_indexes(_get_checked(bucket, segment), layout, key)
-        offsets, times = files.offset, files.timestamp
-        if decoder is not None:
-            offsets = decoder.transform.restore_index(offsets, key, layout.offset.start)
-            times = decoder.transform.restore_index(times, key, layout.timestamp.start)
+
+    def parse(files: list[bytes]) -> tuple[OffsetEntries, TimeEntries]:
         return (
-            OffsetEntries.from_bytes(offsets, segment.base, key, segment.size_bytes),
-            TimeEntries.from_bytes(times, segment.base, key, segment.next_base),
+            OffsetEntries.from_bytes(files[0], segment.base, segment.indexes_key, segment.size_bytes),
+            TimeEntries.from_bytes(files[1], segment.base, segment.indexes_key, segment.next_base),
         )
+
+    objects = SegmentObjects(bucket, segment, CachedSegment(decoder=decoder))
+    try:
+        return objects.indexes([IndexKind.OFFSET, IndexKind.TIMESTAMP], parse)
     except CorruptFile as error:
         log.warning("ignoring a corrupt remote index: %s", error)
         return OffsetEntries(segment.base), TimeEntries(segment.base)
@@ -74,25 +71,5 @@ def load_sparse_indexes(
 
 def load_aborted(bucket: Bucket, segment: RemoteSegment) -> list[AbortedEntry]:
     """Return the transaction index. Raises CorruptFile, KeyMissing and the store's errors."""
-    return retry_if_corrupt(partial(_load_aborted_once, bucket, segment))
-
-
-def _load_aborted_once(bucket: Bucket, segment: RemoteSegment) -> list[AbortedEntry]:
-    key, where = segment.indexes_key, segment.layout.transaction
-    if where is None or not where.length:
-        return []
-    if segment.key_id is None and segment.indexes_crc is not None:  # nothing else detects a flipped bit
-        return parse_txn_index(_get_checked(bucket, segment)[where.start : where.stop], key)
-    raw = bucket.store.get(key, where.start, where.stop)
-    if len(raw) != where.length:
-        raise CorruptFile(key, where.start + len(raw), f"the object is shorter than {where.stop} bytes")
-    if segment.key_id is not None:
-        raw = open_segment(bucket, segment).decoder.transform.restore_index(raw, key, where.start)
-    return parse_txn_index(raw, key)
-
-
-def _get_checked(bucket: Bucket, segment: RemoteSegment) -> bytes:
-    raw = bucket.store.get(segment.indexes_key)
-    if segment.indexes_crc is not None and crc32c(raw) != segment.indexes_crc:
-        raise CorruptFile(segment.indexes_key, 0, "the object does not match its CRC-32C")
-    return raw
+    parse = partial(parse_txn_index, where=segment.indexes_key)
+    return SegmentObjects(bucket, segment).index(IndexKind.TRANSACTION, parse)

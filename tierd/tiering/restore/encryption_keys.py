@@ -6,7 +6,7 @@ from tierd.base.errors import CorruptFile
 from tierd.remote.errors import KeyMissing, NotFound, ObjectArchived
 from tierd.remote.store_factory import Bucket
 from tierd.tiering.restore.plan import RestorePlan
-from tierd.tiering.segments.segment_cache import open_segment
+from tierd.tiering.segments.segment_objects import SegmentObjects
 
 
 def check_keys(bucket: Bucket, plan: RestorePlan) -> None:
@@ -22,4 +22,4 @@ def check_keys(bucket: Bucket, plan: RestorePlan) -> None:
         )
     for segment in by_key.values():
         with suppress(NotFound, CorruptFile, ObjectArchived):  # the download reports these
-            open_segment(bucket, segment)
+            SegmentObjects(bucket, segment).decoder()

@@ -7,9 +7,8 @@ from pathlib import Path
 
 from tierd.base.disk import Disk
 from tierd.base.errors import CorruptFile
-from tierd.remote.crc import crc32c
+from tierd.remote.object_keys import ObjectKind
 from tierd.remote.segment.index_bundle import IndexFiles
-from tierd.remote.segment.manifest import Manifest
 from tierd.remote.store_factory import Bucket
 from tierd.storage.format.file_names import TMP, Suffix, log_file, segment_file
 from tierd.storage.format.segment_scan import SegmentScan, pread
@@ -17,15 +16,16 @@ from tierd.storage.format.snapshot_file import encode_snapshot
 from tierd.storage.format.txn_index import encode_txn_index, parse_txn_index
 from tierd.storage.segment.sparse_index import OffsetEntries, TimeEntries
 from tierd.storage.state.producer_state import ProducerStateManager, apply_batch
-from tierd.tiering.catalog.remote_segment import RemoteSegment
 from tierd.tiering.restore.abort_markers import read_txn_index
 from tierd.tiering.restore.background_sync import BackgroundSyncWriter
 from tierd.tiering.restore.segment_prefix import SegmentPrefix, producers_before
+from tierd.tiering.segments.log_stream import open_whole_log
 from tierd.tiering.segments.remote_batches import iter_batches
-from tierd.tiering.segments.segment_cache import NO_CACHE, SegmentCache, open_segment
+from tierd.tiering.segments.segment_cache import NO_CACHE, SegmentCache
+from tierd.tiering.segments.segment_objects import SegmentObjects
 from tierd.tiering.verify.content_check import check_content
 from tierd.tiering.verify.findings import Verdict
-from tierd.tiering.verify.segment_check import describe_crc_mismatch, expected_segment, index_files, open_log
+from tierd.tiering.verify.segment_check import expected_segment
 
 
 def truncate_segment(
@@ -108,42 +108,24 @@ def fetch_segment(
             disk, path, prefix, _write_files(disk, folder, prefix, {Suffix.INDEX: b"", Suffix.TIME_INDEX: b""})
         )
         return
-    cached = cache.take(segment)
-    opened = cached.opened or open_segment(bucket, segment)
-    manifest, extras, decoder = opened.manifest, opened.extras, opened.decoder
-    _check_manifest(segment, manifest)
-    with open_log(bucket, segment.stem, manifest, decoder, max_ranges) as stream:
-        raw = cached.indexes or bucket.store.get(segment.indexes_key)
-        _check_crc(segment.indexes_key, crc32c(raw), segment.indexes_crc, extras.indexes_crc)
-        files = index_files(raw, manifest, decoder, segment.indexes_key)
+    objects = SegmentObjects(bucket, segment, cache.take(segment))
+    manifest = objects.manifest()
+    with open_whole_log(bucket, objects, max_ranges) as stream:
+        files = objects.index_files()
         disk.write_new(path, b"")
         with closing(disk.open(path)) as file, BackgroundSyncWriter(file, bucket.transfers.group()) as writer:
             pieces = _write_through(writer, stream.pieces(), report)
             for finding in check_content(expected_segment(segment.stem, manifest), pieces, files):
                 if finding.verdict is Verdict.FAILURE:
                     raise CorruptFile(segment.stem, 0, finding.reason)
-    _check_crc(stream.key, stream.crc, segment.log_crc, extras.log_crc)
+    objects.check_crc(ObjectKind.LOG, stream.crc)
     if prefix.is_whole:
         contents = _contents(files)
     else:
         contents = truncate_segment(disk, path, prefix, files, producers_before(bucket, prefixes, at))
     written = _write_files(disk, folder, prefix, contents)
-    del raw, files, contents  # they are not reserved any more, and syncing may take long
+    del objects, stream, files, contents  # they are not reserved any more, and syncing may take long
     _install_files(disk, path, prefix, written)
-
-
-def _check_manifest(segment: RemoteSegment, manifest: Manifest) -> None:
-    found = (manifest.segment_id, manifest.base, manifest.next_base, manifest.size_bytes)
-    expected = (segment.segment_id, segment.base, segment.next_base, segment.size_bytes)
-    if found != expected:
-        raise CorruptFile(segment.manifest_key, 0, f"the manifest describes segment {found}, expected {expected}")
-
-
-def _check_crc(key: str, actual: int, *recorded: int | None) -> None:
-    """Compare *actual* with the first of the *recorded* checksums that is not None."""
-    expected = next((crc for crc in recorded if crc is not None), None)
-    if expected is not None and actual != expected:
-        raise CorruptFile(key, 0, describe_crc_mismatch(key, actual, expected))
 
 
 def _write_through(

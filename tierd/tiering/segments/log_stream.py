@@ -3,17 +3,15 @@
 from collections import deque
 from collections.abc import Iterator
 from concurrent.futures import Future
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Self
 
-from tierd.base.errors import CorruptFile
 from tierd.remote.byte_range import ByteRange
 from tierd.remote.crc import combine, crc32c
-from tierd.remote.object_keys import ObjectKind
 from tierd.remote.segment.chunk_decoder import ChunkDecoder
-from tierd.remote.segment.chunk_index import find_chunks
 from tierd.remote.store_factory import Bucket
 from tierd.remote.transfer.memory import Reservation
+from tierd.tiering.segments.segment_objects import SegmentObjects
 
 RANGE_BYTES = 4 * 1024 * 1024
 """The number of decoded bytes per GET. A compressed or encrypted segment is read in whole chunks."""
@@ -38,8 +36,7 @@ class LogStream:
     def __init__(
         self,
         bucket: Bucket,
-        stem: str,
-        decoder: ChunkDecoder,
+        objects: SegmentObjects,
         *,
         size_bytes: int | None = None,
         extra_bytes: int = 0,
@@ -49,14 +46,13 @@ class LogStream:
 
         *extra_bytes* are reserved for the caller's own buffers, such as the indexes.
         """
-        self.key = stem + ObjectKind.LOG
         self.crc = 0
         self.ended = False
         """Whether the stream is complete. Until then, `crc` covers only a part."""
         self._bucket = bucket
-        self._decoder = decoder
+        self._objects = objects
         self._extra_bytes = extra_bytes
-        self._ranges = _split(decoder, size_bytes)
+        self._ranges = _split(objects.decoder(), size_bytes)
         self._group = bucket.transfers.group(max_running=max_ranges)
         self._own: Reservation | None = None
         self._ahead: deque[tuple[Future[_Download], Reservation | None]] = deque()
@@ -115,25 +111,18 @@ class LogStream:
             self._ahead.append((self._group.submit(self._download, part), reservation))
 
     def _memory_bytes(self, part: ByteRange) -> int:
-        return part.length if self._decoder.transform.nothing else part.length + self._stored_range(part).length
-
-    def _stored_range(self, part: ByteRange) -> ByteRange:
-        return part if self._decoder.transform.nothing else self._decoder.stored_range(part)
+        is_plain = self._objects.segment.stored_bytes is None
+        return part.length + (0 if is_plain else self._objects.stored_range(part).length)
 
     def _download(self, part: ByteRange) -> _Download:
-        stored = self._stored_range(part)
-        download = self._bucket.store.pieces(self.key, stored.start, stored.stop, _collect)
-        if download.stored_bytes != stored.length:
-            at = stored.start + download.stored_bytes
-            raise CorruptFile(self.key, at, f"the object is shorter than {stored.stop} bytes")
-        if not self._decoder.transform.nothing:
-            raw = memoryview(b"".join(download.pieces))
-            download.pieces.clear()
-            for chunk in find_chunks(self._decoder.chunks, part.start, part.stop):
-                data = raw[chunk.stored.start - stored.start : chunk.stored.stop - stored.start]
-                restore = self._decoder.transform.restore
-                download.pieces.append(restore(data, chunk.original.length, self.key, chunk.stored.start))
-        return download
+        """Decode after the request has ended, so that it holds its slot of the concurrency limit only briefly."""
+        download = self._objects.stream_log(part, _collect)
+        return replace(download, pieces=deque(map(bytes, self._objects.decode(part, iter(download.pieces)))))
+
+
+def open_whole_log(bucket: Bucket, objects: SegmentObjects, max_ranges: int | None) -> LogStream:
+    """Return a stream of the whole log that also reserves memory for the stored, split and parsed indexes."""
+    return LogStream(bucket, objects, extra_bytes=3 * objects.segment.layout.size_bytes, max_ranges=max_ranges)
 
 
 def _split(decoder: ChunkDecoder, size_bytes: int | None) -> list[ByteRange]:

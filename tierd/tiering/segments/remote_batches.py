@@ -10,7 +10,7 @@ from tierd.storage.state.producer_state import ProducerStateManager, apply_batch
 from tierd.tiering.catalog.remote_segment import RemoteSegment
 from tierd.tiering.segments.forward_reader import ForwardReader
 from tierd.tiering.segments.log_stream import LogStream
-from tierd.tiering.segments.segment_cache import open_segment
+from tierd.tiering.segments.segment_objects import SegmentObjects
 
 Batches = Iterable[tuple[int, BatchHeader, bytes | memoryview]]
 """Tuples of position, header and bytes. The bytes are empty for a batch larger than the scan window, unless it is a
@@ -37,9 +37,10 @@ def remote_batches(bucket: Bucket, segment: RemoteSegment, size_bytes: int | Non
     if not segment.size_bytes:
         yield ()
         return
-    decoder = open_segment(bucket, segment).decoder
+    objects = SegmentObjects(bucket, segment)
+    objects.manifest()
     size = segment.size_bytes if size_bytes is None else size_bytes
-    with LogStream(bucket, segment.stem, decoder, size_bytes=size, extra_bytes=min(size, WINDOW_BYTES)) as stream:
+    with LogStream(bucket, objects, size_bytes=size, extra_bytes=min(size, WINDOW_BYTES)) as stream:
         yield iter_batches(SegmentScan(ForwardReader(stream.pieces()).read, size, segment.base, segment.stem))
 
 

@@ -1,13 +1,15 @@
-"""Keeps what a bucket scan has read of each partition's last segment, so that a restore does not request it again."""
+"""Reads manifests, and keeps what has been read of a segment so that it is not requested again."""
 
 import threading
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from typing import Protocol
 
 from tierd.remote.object_keys import ObjectKind
-from tierd.remote.segment.chunk_decoder import ChunkDecoder, create_chunk_decoder
+from tierd.remote.segment.chunk_decoder import ChunkDecoder
+from tierd.remote.segment.keyring import KeyRing
 from tierd.remote.segment.manifest import Manifest, parse_manifest
 from tierd.remote.segment.user_metadata import SegmentExtras, from_metadata
-from tierd.remote.store_factory import Bucket
+from tierd.remote.store import ObjectStore
 from tierd.tiering.catalog.remote_segment import RemoteSegment
 
 _MAX_INDEXES_BYTES = 256 * 1024
@@ -16,41 +18,42 @@ _ENTRY_BYTES = 2048
 """The estimated memory for an entry without its indexes."""
 
 
-@dataclass(frozen=True, slots=True)
-class OpenedSegment:
-    """A segment's manifest, and the decoder with its unwrapped data key."""
+class ObjectSource(Protocol):
+    """The part of a `Bucket` that reading needs."""
 
-    manifest: Manifest
-    extras: SegmentExtras
-    decoder: ChunkDecoder
+    @property
+    def store(self) -> ObjectStore: ...
+
+    @property
+    def ring(self) -> KeyRing: ...
 
 
-def read_manifest(bucket: Bucket, stem: str) -> tuple[Manifest, SegmentExtras]:
-    """Raises NotFound, CorruptFile, RemoteUnavailable."""
+def read_manifest(bucket: ObjectSource, stem: str) -> tuple[Manifest, SegmentExtras]:
+    """Read the manifest of a segment that is known only by its key. Raises CorruptFile and the store's errors."""
     key = stem + ObjectKind.MANIFEST
     info, raw = bucket.store.get_with_info(key)
     return parse_manifest(raw, key), from_metadata(info.metadata)
-
-
-def open_segment(bucket: Bucket, segment: RemoteSegment) -> OpenedSegment:
-    """Read the manifest. Raises NotFound, CorruptFile, KeyMissing, RemoteUnavailable."""
-    manifest, extras = read_manifest(bucket, segment.stem)
-    return OpenedSegment(manifest, extras, create_chunk_decoder(manifest, bucket.ring, segment.manifest_key))
 
 
 @dataclass(frozen=True, slots=True)
 class CachedSegment:
     """The parts of a segment that have been read already."""
 
-    opened: OpenedSegment | None = None
+    manifest: Manifest | None = None
+    extras: SegmentExtras = field(default_factory=SegmentExtras)
+    decoder: ChunkDecoder | None = None
     indexes: bytes | None = None
     """The stored `.indexes` object. Its checksum has not been compared yet."""
 
 
-class SegmentCache:
-    """Accepts entries until *limit_bytes* are used. Thread-safe.
+NOTHING_READ = CachedSegment()
 
-    An entry is returned only once, so a retry after a failed check reads from the bucket.
+
+class SegmentCache:
+    """Keeps what a bucket scan has read of each partition's last segment for a restore. Thread-safe.
+
+    It accepts entries until *limit_bytes* are used. An entry is returned only once, so a retry after a failed check
+    reads from the bucket.
     """
 
     def __init__(self, limit_bytes: int) -> None:
@@ -69,7 +72,7 @@ class SegmentCache:
                 self._entries[segment.stem] = entry
 
     def take(self, segment: RemoteSegment) -> CachedSegment:
-        return self._entries.pop(segment.stem, CachedSegment())
+        return self._entries.pop(segment.stem, NOTHING_READ)
 
 
 NO_CACHE = SegmentCache(0)

@@ -1,19 +1,19 @@
 """Checks one segment: its manifest and object metadata or, with `--deep`, all of its bytes. Blocking."""
 
-from dataclasses import dataclass
+from dataclasses import replace
 
 from tierd.base.errors import CorruptFile
-from tierd.remote.crc import crc32c
 from tierd.remote.errors import KeyMissing, NotFound, ObjectArchived, RequestRefused
 from tierd.remote.object_keys import ObjectKind
-from tierd.remote.segment.chunk_decoder import ChunkDecoder, create_chunk_decoder
-from tierd.remote.segment.index_bundle import IndexFiles, split_indexes
+from tierd.remote.segment.index_bundle import IndexFiles
 from tierd.remote.segment.manifest import Manifest
 from tierd.remote.segment.user_metadata import SegmentExtras
 from tierd.remote.store_factory import Bucket
 from tierd.storage.segment.sparse_index import TimeEntries
-from tierd.tiering.segments.log_stream import RANGE_BYTES, LogStream
-from tierd.tiering.segments.segment_cache import read_manifest
+from tierd.tiering.catalog.etag_check import DATA_KINDS
+from tierd.tiering.segments.log_stream import RANGE_BYTES, open_whole_log
+from tierd.tiering.segments.segment_cache import CachedSegment, read_manifest
+from tierd.tiering.segments.segment_objects import IndexKind, SegmentObjects, index_range, is_read_twice
 from tierd.tiering.verify.content_check import ExpectedSegment, check_content
 from tierd.tiering.verify.findings import NOT_CHECKED, Finding, Verdict
 from tierd.tiering.verify.missing_offsets import Coverage, LossEvidence, check_coverage, check_record_count
@@ -30,7 +30,9 @@ def estimate_cost(segment: SegmentToVerify, *, deep: bool) -> Cost:
     if not deep:
         cost = Cost(_SHALLOW_REQUESTS, sizes.get(ObjectKind.MANIFEST, 0))
         return cost.plus(Cost(1, segment.row.remote.layout.timestamp.length)) if _lacks_records(segment) else cost
-    return Cost(2 + -(-segment.row.remote.size_bytes // RANGE_BYTES), sum(sizes.values()))
+    remote = segment.row.remote
+    cost = Cost(2 + -(-remote.size_bytes // RANGE_BYTES), sum(sizes.values()))
+    return cost.plus(Cost(1, index_range(remote, IndexKind.TRANSACTION).length)) if is_read_twice(remote) else cost
 
 
 def check_segment(
@@ -56,16 +58,16 @@ def check_segment(
     findings = compare_with_manifest(segment, manifest)
     if findings:
         return findings  # it is unknown which description the objects should match
-    crcs = recorded_crcs(segment, extras)
-    if crc_expected and None in (crcs.log, crcs.indexes):
+    objects = _objects_of(bucket, segment, manifest, extras)
+    if crc_expected and None in map(objects.recorded_crc, DATA_KINDS):
         findings.append(_warning(segment, "the CRC-32C of the uploaded objects is not recorded"))
     if not deep:
-        findings += _check_object_checksums(bucket, segment, crcs)
-        proven = evidence is not None and _lacks_records(segment) and _index_proves_loss(bucket, segment, manifest)
+        findings += _check_object_checksums(bucket, segment, objects)
+        proven = evidence is not None and _lacks_records(segment) and _index_proves_loss(objects, manifest)
         return findings + check_count(segment, evidence, index_proves_loss=proven)
-    found, coverage = _check_bytes(bucket, segment, manifest, crcs, max_ranges)
+    found, coverage = _check_bytes(bucket, segment, objects, max_ranges)
     if _has_failure(found):
-        found, coverage = _check_bytes(bucket, segment, manifest, crcs, max_ranges)  # perhaps damaged in transit
+        found, coverage = _check_bytes(bucket, segment, objects, max_ranges)  # perhaps damaged in transit
     if evidence is None or _has_failure(found) or coverage is None:
         return findings + found + check_count(segment, evidence)
     return findings + found + check_coverage(coverage, evidence, segment.name.segment_id)
@@ -85,16 +87,14 @@ def _lacks_records(segment: SegmentToVerify) -> bool:
     return segment.records is not None and segment.records < segment.next_base - segment.base
 
 
-def _index_proves_loss(bucket: Bucket, segment: SegmentToVerify, manifest: Manifest) -> bool:
+def _index_proves_loss(objects: SegmentObjects, manifest: Manifest) -> bool:
     """Whether the time index ends with a later timestamp than any batch has, as after a truncation of the source. The
     index is the source's file, whereas the uploader took the manifest's timestamp from the batches."""
-    key, part = segment.stem + ObjectKind.INDEXES, manifest.layout.timestamp
+    key, part = objects.segment.indexes_key, manifest.layout.timestamp
     if not part.length or manifest.largest_timestamp_ms is None:
         return False
     try:
-        transform = create_chunk_decoder(manifest, bucket.ring, segment.stem + ObjectKind.MANIFEST).transform
-        raw = transform.restore_index(bucket.store.get(key, part.start, part.stop), key, part.start)
-        last = TimeEntries.from_bytes(raw, manifest.base, key, manifest.next_base).last
+        last = TimeEntries.from_bytes(objects.index_hint(part), manifest.base, key, manifest.next_base).last
     except (KeyMissing, NotFound, RequestRefused, CorruptFile):
         return False  # no proof; the record count is still reported
     return last is not None and last[0] > manifest.largest_timestamp_ms
@@ -122,95 +122,54 @@ def compare_with_manifest(segment: SegmentToVerify, manifest: Manifest) -> list[
     ]
 
 
-@dataclass(frozen=True, slots=True)
-class _Crcs:
-    log: int | None
-    indexes: int | None
-
-
-def recorded_crcs(segment: SegmentToVerify, extras: SegmentExtras) -> _Crcs:
-    """Return the CRCs from the head or, failing that, from the manifest's user metadata."""
-    entry = segment.entry
-    log_crc, indexes_crc = (entry.log_crc, entry.indexes_crc) if entry is not None else (None, None)
-    return _Crcs(
-        extras.log_crc if log_crc is None else log_crc, extras.indexes_crc if indexes_crc is None else indexes_crc
+def _objects_of(bucket: Bucket, segment: SegmentToVerify, manifest: Manifest, extras: SegmentExtras) -> SegmentObjects:
+    """Return the objects as the manifest describes them. A head entry may lack their encoding and checksums."""
+    remote = replace(
+        segment.row.remote,
+        layout=manifest.layout,
+        stored_bytes=manifest.stored_bytes,
+        key_id=None if manifest.encryption is None else manifest.encryption.key_id,
     )
+    return SegmentObjects(bucket, remote, CachedSegment(manifest, extras))
 
 
-def _check_object_checksums(bucket: Bucket, segment: SegmentToVerify, crcs: _Crcs) -> list[Finding]:
+def _check_object_checksums(bucket: Bucket, segment: SegmentToVerify, objects: SegmentObjects) -> list[Finding]:
     """Compare the checksums from HEAD requests with the recorded ones."""
-    found = []
-    for kind, expected in ((ObjectKind.LOG, crcs.log), (ObjectKind.INDEXES, crcs.indexes)):
-        key = segment.stem + kind
+    reasons = []
+    for kind in DATA_KINDS:
         try:
-            info = bucket.store.head(key)
+            reasons.append(objects.crc_mismatch(kind, bucket.store.head(segment.stem + kind).crc32c))
         except NotFound as error:
-            found.append(_failure(segment, str(error)))
-            continue
-        if None not in (info.crc32c, expected) and info.crc32c != expected:
-            found.append(_failure(segment, describe_crc_mismatch(key, info.crc32c or 0, expected or 0)))
-    return found
+            reasons.append(str(error))
+    return [_failure(segment, reason) for reason in reasons if reason is not None]
 
 
 def _check_bytes(
-    bucket: Bucket, segment: SegmentToVerify, manifest: Manifest, crcs: _Crcs, max_ranges: int | None
+    bucket: Bucket, segment: SegmentToVerify, objects: SegmentObjects, max_ranges: int | None
 ) -> tuple[list[Finding], Coverage | None]:
     """Check every byte of both objects. The coverage is None if the log could not be read."""
     findings: list[Finding] = []
+    manifest = objects.manifest()
     coverage = Coverage(manifest.base, manifest.next_base)
     try:
-        decoder = create_chunk_decoder(manifest, bucket.ring, segment.stem + ObjectKind.MANIFEST)
-        with open_log(bucket, segment.stem, manifest, decoder, max_ranges) as stream:
-            files = _read_indexes(bucket, segment, manifest, decoder, crcs, findings)
+        with open_whole_log(bucket, objects, max_ranges) as stream:
+            files = _read_indexes(segment, objects, findings)
             findings += check_content(expected_segment(segment.stem, manifest), stream.pieces(), files, coverage)
     except (KeyMissing, ObjectArchived) as error:
         return [_warning(segment, f"{NOT_CHECKED}: {error}")], None
     except (NotFound, RequestRefused, CorruptFile) as error:
         return [*findings, _failure(segment, str(error))], None
-    if crcs.log is not None and stream.ended and stream.crc != crcs.log:
-        findings.append(_failure(segment, describe_crc_mismatch(stream.key, stream.crc, crcs.log)))
+    if stream.ended and (reason := objects.crc_mismatch(ObjectKind.LOG, stream.crc)) is not None:
+        findings.append(_failure(segment, reason))
     return findings, coverage
 
 
-def _read_indexes(
-    bucket: Bucket,
-    segment: SegmentToVerify,
-    manifest: Manifest,
-    decoder: ChunkDecoder,
-    crcs: _Crcs,
-    findings: list[Finding],
-) -> IndexFiles | None:
-    key = segment.stem + ObjectKind.INDEXES
-    raw = bucket.store.get(key)
-    found = crc32c(raw)
-    if crcs.indexes is not None and found != crcs.indexes:
-        findings.append(_failure(segment, describe_crc_mismatch(key, found, crcs.indexes)))
+def _read_indexes(segment: SegmentToVerify, objects: SegmentObjects, findings: list[Finding]) -> IndexFiles | None:
     try:
-        return index_files(raw, manifest, decoder, key)
+        return objects.index_files(lambda reason: findings.append(_failure(segment, reason)))
     except CorruptFile as error:
         findings.append(_failure(segment, str(error)))
         return None
-
-
-def index_files(raw: bytes, manifest: Manifest, decoder: ChunkDecoder, key: str) -> IndexFiles:
-    """Split and decode an `.indexes` object into its files. Raises CorruptFile."""
-    split_indexes(raw, manifest.layout, key)  # checks the size
-    offset, timestamp, snapshot, epochs, *transaction = (
-        decoder.transform.restore_index(raw[part.start : part.stop], key, part.start)
-        for part in manifest.layout.parts()
-    )
-    return IndexFiles(
-        offset=offset,
-        timestamp=timestamp,
-        producer_snapshot=snapshot,
-        leader_epoch=epochs,
-        transaction=transaction[0] if transaction else None,
-    )
-
-
-def open_log(bucket: Bucket, stem: str, manifest: Manifest, decoder: ChunkDecoder, max_ranges: int | None) -> LogStream:
-    """Return a stream of the whole log that also reserves memory for the stored, split and parsed indexes."""
-    return LogStream(bucket, stem, decoder, extra_bytes=3 * manifest.layout.size_bytes, max_ranges=max_ranges)
 
 
 def expected_segment(stem: str, manifest: Manifest) -> ExpectedSegment:
@@ -224,10 +183,6 @@ def expected_segment(stem: str, manifest: Manifest) -> ExpectedSegment:
         largest_timestamp_ms=manifest.largest_timestamp_ms,
         epochs=manifest.epochs,
     )
-
-
-def describe_crc_mismatch(key: str, found: int, expected: int) -> str:
-    return f"{key} has CRC-32C {found:08x}, but {expected:08x} was recorded at upload"
 
 
 def _failure(segment: SegmentToVerify, reason: str) -> Finding:

@@ -11,10 +11,10 @@ from tierd.base.errors import CorruptFile, RemoteUnavailable
 from tierd.remote.byte_range import ByteRange
 from tierd.remote.segment.chunk_decoder import ChunkDecoder
 from tierd.remote.segment.chunk_index import variable_chunks
-from tierd.remote.segment.keyring import NO_KEYS
 from tierd.remote.segment.transform import SegmentCipher, Transform
 from tierd.tiering.catalog.remote_segment import RemoteSegment
-from tierd.tiering.reader.chunk_decoding import DecoderCache, decode_pieces
+from tierd.tiering.reader.decoder_cache import DecoderCache
+from tierd.tiering.segments.segment_objects import decode_chunks
 
 DATA = random.Random(1).randbytes(950)
 TRANSFORM = Transform(compressed=True, secret=SegmentCipher(bytes(32), bytes(32)))
@@ -28,20 +28,20 @@ def test_ranges_are_decoded_across_piece_and_chunk_boundaries(piece_bytes: int) 
         stored = DECODER.stored_range(ByteRange(start, stop))
         raw = b"".join(CHUNKS)[stored.start : stored.stop]
         pieces = (raw[at : at + piece_bytes] for at in range(0, len(raw), piece_bytes))
-        assert b"".join(decode_pieces(DECODER, pieces, ByteRange(start, stop), "key")) == DATA[start:stop]
+        assert b"".join(decode_chunks(DECODER, pieces, ByteRange(start, stop), "key")) == DATA[start:stop]
 
 
 def test_truncated_object_is_corrupt() -> None:
     with pytest.raises(CorruptFile, match="shorter"):
-        list(decode_pieces(DECODER, iter([b"".join(CHUNKS)[:-1]]), ByteRange(0, 950), "key"))
+        list(decode_chunks(DECODER, iter([b"".join(CHUNKS)[:-1]]), ByteRange(0, 950), "key"))
 
 
-def test_concurrent_misses_share_one_load_and_a_failure_is_not_cached(monkeypatch: pytest.MonkeyPatch) -> None:
-    segment, cache = synthetic(1, 1).rows.segments[0], DecoderCache(lambda _: b"", NO_KEYS)
+def test_concurrent_misses_share_one_load_and_a_failure_is_not_cached() -> None:
+    segment, cache = synthetic(1, 1).rows.segments[0], DecoderCache()
     loads, repeated = list[RemoteSegment](), threading.Event()
 
-    def load(loaded: RemoteSegment) -> ChunkDecoder:
-        loads.append(loaded)
+    def load() -> ChunkDecoder:
+        loads.append(segment)
         if len(loads) == 1:
             raise RemoteUnavailable("unavailable")
         if len(loads) > 2:
@@ -49,9 +49,8 @@ def test_concurrent_misses_share_one_load_and_a_failure_is_not_cached(monkeypatc
         repeated.wait(0.05)  # lets the other threads miss the cache
         return DECODER
 
-    monkeypatch.setattr(cache, "_load", load)
     with pytest.raises(RemoteUnavailable):
-        cache.get(segment)
+        cache.get(segment.segment_id, load)
     with ThreadPoolExecutor(4) as threads:
-        assert list(threads.map(cache.get, [segment] * 4)) == [DECODER] * 4
+        assert list(threads.map(cache.get, [segment.segment_id] * 4, [load] * 4)) == [DECODER] * 4
     assert len(loads) == 2

@@ -1,0 +1,13 @@
+"""A deterministic simulation of several tierd processes that share a bucket. See "Simulation" in CONTRIBUTING.md.
+
+| Module | Job |
+|---|---|
+| `kernel`, `runtime` | Virtual time and tasks, and their use by the standard library, so that tierd runs unchanged |
+| `bucket`, `programs` | The bucket with its faults; the real commands and daemons as simulated processes |
+| `ledger`, `readers`, `checker`, `kafka_client` | What was written, and the guarantees. They import nothing of tierd |
+| `own_scenario`, `watch_scenario` | The actors of each mode. A scenario is a function `run(rng, root)` |
+| `mutations` | Safety rules that can be disabled, to show that the simulation needs them |
+
+Scenario code is blocking code in kernel tasks. It must not iterate over a set of objects that are hashed by address.
+Run it with `PYTHONPATH=tests python -m simulation --help`.
+"""

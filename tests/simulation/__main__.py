@@ -1,0 +1,133 @@
+"""Runs seeds, each in a forked process. Exits with 1 if one fails."""
+
+import argparse
+import hashlib
+import importlib
+import json
+import os
+import random
+import shutil
+import signal
+import sys
+import tempfile
+import traceback
+from itertools import count
+from pathlib import Path
+
+from simulation import runtime
+from simulation.kernel import kernel
+
+SCENARIOS = [path.stem.removesuffix("_scenario") for path in sorted(Path(__file__).parent.glob("*_scenario.py"))]
+_SEED_LIMIT_S = 240
+"""Real seconds. A seed takes one or two, unless a task loops without waiting."""
+_TRACE_LINES = 40
+
+
+def parse_arguments():
+    parser = argparse.ArgumentParser("python -m simulation", description=__doc__)
+    parser.add_argument("seeds", nargs="*", help="such as own:17, or own:1-50 for a range. Default: new ones")
+    parser.add_argument("--minutes", type=float, default=1, help="how long to run new seeds")
+    parser.add_argument("--scenario", choices=SCENARIOS, help="run new seeds of this scenario only")
+    parser.add_argument("--disable", metavar="RULE", help="disable a safety rule of mutations.py")
+    parser.add_argument("--first", action="store_true", help="stop at the first failure")
+    parser.add_argument("--trace", action="store_true", help="print every step, request and log line")
+    parser.add_argument("--json", action="store_true", help="print one result for each seed")
+    return parser.parse_args()
+
+
+def choose_seeds(arguments):
+    for word in arguments.seeds:
+        scenario, _, numbers = word.partition(":")
+        first, _, last = numbers.partition("-")
+        yield from ((scenario, seed) for seed in range(int(first), int(last or first) + 1))
+    deadline_s = runtime.real_seconds() + 60 * arguments.minutes
+    scenarios = [arguments.scenario] if arguments.scenario else SCENARIOS
+    for seed in () if arguments.seeds else count(random.Random().randrange(10**9)):
+        if runtime.real_seconds() > deadline_s:
+            return
+        yield scenarios[seed % len(scenarios)], seed
+
+
+def format_trace(root, *, is_full):
+    """The short trace has the last steps of the scenario and the last writes to the bucket."""
+    from tierd.base.log_output import KeyValueFormatter
+
+    lines = []
+    for at_us, actor, text, kind in kernel.trace:
+        if kind == "log" and (is_full or text.exc_info):
+            text = "| " + KeyValueFormatter().format(text).partition(" ")[2]
+        elif not is_full and (kind == "log" or text.startswith(("get", "list", "head", "acknowledged"))):
+            continue
+        lines.append(f"{kernel.format_time(at_us):>12} {actor:<10} {text}".replace(str(root), ""))
+    return lines if is_full else lines[-_TRACE_LINES:]
+
+
+def simulate(scenario, seed, root, arguments):
+    runtime.start_seed(seed, root)
+    run = importlib.import_module(f"simulation.{scenario}_scenario").run
+    kernel.run(lambda: run(random.Random(seed), root))
+    requests = [(at_us, actor, text) for at_us, actor, text, kind in kernel.trace if kind == "request"]
+    return {
+        "failure": kernel.failure,
+        "requests": len(requests),
+        "digest": hashlib.sha256(repr(requests).encode()).hexdigest()[:16],
+        "trace": format_trace(root, is_full=arguments.trace) if kernel.failure or arguments.trace else [],
+    }
+
+
+def run_forked(scenario, seed, arguments):
+    root = Path(tempfile.mkdtemp(prefix="tierd-sim-", dir="/dev/shm" if os.access("/dev/shm", os.W_OK) else None))
+    reader, writer = os.pipe()
+    if (pid := os.fork()) == 0:
+        try:
+            signal.alarm(_SEED_LIMIT_S)
+            tempfile.tempdir = str(root)
+            with open(writer, "w") as pipe:
+                json.dump(simulate(scenario, seed, root, arguments), pipe)
+        except BaseException:  # noqa: BLE001 (the child must not return)
+            traceback.print_exc()
+        runtime.exit_now(0)
+    os.close(writer)
+    with open(reader) as pipe:
+        text = pipe.read()
+    status = os.waitpid(pid, 0)[1]
+    shutil.rmtree(root)
+    result = json.loads(text) if text else {"failure": f"no result, wait status {status}", "requests": 0, "trace": []}
+    return {"seed": f"{scenario}:{seed}", **result}
+
+
+def main():
+    arguments = parse_arguments()
+    runtime.install()
+    from simulation import mutations, programs
+
+    programs.install()
+    for scenario in SCENARIOS:
+        importlib.import_module(f"simulation.{scenario}_scenario")
+    if arguments.disable:
+        mutations.MUTATIONS[arguments.disable]()
+    seeds = requests = failures = 0
+    for scenario, seed in choose_seeds(arguments):
+        result = run_forked(scenario, seed, arguments)
+        seeds, requests, failures = seeds + 1, requests + result["requests"], failures + bool(result["failure"])
+        if arguments.json:
+            print(json.dumps(result), flush=True)
+        elif result["trace"] or result["failure"]:
+            print(*result["trace"], f"{result['seed']}: {result['failure'] or 'passed'}\n", sep="\n", flush=True)
+        if seeds % 100 == 0:
+            print(f"{seeds} seeds so far, {failures} failed", file=sys.stderr, flush=True)
+        if failures and arguments.first:
+            break
+    print(f"{seeds} seeds, {requests} bucket requests, {failures} failed", file=sys.stderr)
+    return int(failures > 0)
+
+
+if __name__ == "__main__":
+    if os.environ.get("PYTHONHASHSEED") != "0":  # the order of sets and of the tasks that they start depends on it
+        environment = {name: value for name, value in os.environ.items() if not name.upper().startswith("TIERD_")}
+        fixed = {"AWS_ENDPOINT_URL": "http://127.0.0.1:1", "AWS_EC2_METADATA_DISABLED": "true", "TIERD_CONFIG": ""}
+        command = [sys.executable, "-m", "simulation", *sys.argv[1:]]
+        os.execve(sys.executable, command, {**environment, **fixed, "PYTHONHASHSEED": "0"})
+    code = main()
+    sys.stdout.flush()
+    runtime.exit_now(code)

@@ -1,0 +1,105 @@
+"""The guarantees, checked against the ledger.
+
+1. A record that was reported as archived stays readable, unless something was allowed to remove it.
+2. No reader returns an aborted record as committed, a record at a wrong offset, or an erased record.
+3. Once faults stop, everything reaches the bucket, and all readers agree.
+4. `verify --deep` reports FAILURE exactly if a range is unreadable and its loss was not accepted.
+"""
+
+from simulation import readers
+from simulation.kernel import Violation
+
+
+class Checker:
+    def __init__(self, ledger, bucket, topic_of=lambda name, topic_id: name):
+        self.ledger = ledger
+        self.bucket = bucket
+        self._topic_of = topic_of
+
+    def check(self, read, *, is_current=True):
+        """Call *read*, check the `Reading` that it returns, and return that. Faults may continue meanwhile.
+
+        Without *is_current*, it reads from a daemon that may have been replaced, whose log is not the archive's.
+        """
+        ledger = self.ledger
+        expected = {committed: ledger.expected(committed=committed) for committed in (False, True)}
+        erased = {entry.value for entry in ledger.entries.values() if entry.is_erased and is_current}
+        reading = read()
+        for place, value in reading.records.items():
+            entry = ledger.entries.get(value)
+            if entry is None or place[:2] != (entry.topic, entry.partition) or entry.offset not in (None, place[2]):
+                raise Violation(f"2: {reading.reader} returned {entry or value} at {place}")
+            if reading.is_committed and not entry.may_be_committed:
+                raise Violation(f"2: {reading.reader} returned {entry} as committed, but it is not")
+            if value in erased:
+                raise Violation(f"2: {reading.reader} returned {entry}, which was erased")
+        if is_current and not reading.errors:
+            self._require(expected[reading.is_committed], reading)
+        return reading
+
+    def _require(self, entries, reading):
+        found = set(reading.records.values())
+        if lost := [entry for entry in entries if entry.value not in found and not self.ledger.is_removable(entry)]:
+            raise Violation(
+                f"1: {reading.reader} lacks {len(lost)} archived records, such as {lost[0]}, which was reported by "
+                f"{lost[0].archived_by}. Its errors: {reading.errors or 'none'}"
+            )
+
+    def check_reader(self, rng):
+        """Run one reader against the live bucket."""
+        topics = list(self.ledger.topics)
+        flags = rng.choice([(), ("--isolation", "read_uncommitted"), None])
+        if flags is None:
+            self.check(lambda: readers.restore(self.bucket, self._topic_of))
+        else:
+            self.check(lambda: readers.cat(self.bucket, topics, *flags))
+
+    def check_snapshot(self):
+        """Check the bucket as it is now, without faults. Return the committed reading and the report of `verify`."""
+        snapshot, topics = self.bucket.snapshot(), list(self.ledger.topics)
+        expected = {committed: self.ledger.expected(committed=committed) for committed in (False, True)}
+        frozen = Checker(_Frozen(self.ledger, expected), snapshot)
+        everything = frozen.check(lambda: readers.cat(snapshot, topics, "--isolation", "read_uncommitted"))
+        committed = frozen.check(lambda: readers.cat(snapshot, topics))
+        if any(entry.is_erased for entry in self.ledger.entries.values()):
+            frozen.check(lambda: readers.cat(snapshot, topics, "--include-deleted"))
+        self._require(expected[False], everything)
+        self._require(expected[True], committed)
+        report, accepted = readers.verify(snapshot), self.ledger.accepted_losses
+        errors = [line for line in everything.errors + committed.errors if line.split(": ")[1] not in accepted]
+        if report is not None and (report["verdict"] == "FAILURE") != bool(errors):
+            failures = [
+                (row["topic"], row["partition"], found)
+                for row in report["partitions"]
+                for found in row["ranges"]
+                if found["verdict"] == "FAILURE"
+            ]
+            raise Violation(f"4: verify says {report['verdict']} {report['problems'] or failures}; cat says {errors}")
+        return committed, report
+
+    def check_agreement(self, *reads):
+        """Check that `cat`, `restore`, `verify` and all of *reads* have the same records. Nothing may be changing."""
+        reference, report = self.check_snapshot()
+        for read in (lambda: reference, lambda: readers.restore(self.bucket, self._topic_of), *reads):
+            reading = self.check(read)
+            if reading.errors:
+                raise Violation(f"3: {reading.reader} fails after the faults have stopped: {reading.errors}")
+            if different := sorted(reference.records.items() ^ reading.records.items()):
+                reader = "cat" if different[0] in reference.records.items() else reading.reader
+                raise Violation(f"3: cat and {reading.reader} disagree; only {reader} has {different[0]}")
+        verified = {
+            (self._topic_of(row["topic"], row["topic_id"]), row["partition"]): row["ranges"]
+            for row in (report["partitions"] if report else ())
+        }
+        for topic, partition, offset in reference.records:
+            if not any(found["start"] <= offset < found["stop"] for found in verified.get((topic, partition), ())):
+                raise Violation(f"3: verify did not check offset {offset} of {topic}-{partition}, which cat returns")
+        return reference
+
+
+class _Frozen:
+    """The ledger, without the reports that are newer than a snapshot of the bucket."""
+
+    def __init__(self, ledger, expected):
+        self.entries, self.is_removable = ledger.entries, ledger.is_removable
+        self.expected = lambda *, committed: expected[committed]

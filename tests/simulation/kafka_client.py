@@ -1,0 +1,115 @@
+"""A minimal blocking Kafka client for a simulated daemon. It uses protocol versions without tagged fields."""
+
+import struct
+from contextlib import closing
+from io import BytesIO
+
+from simulation.kafka.formats import decode_batches
+from simulation.kernel import kernel
+
+_PRODUCE, _FETCH, _LIST_OFFSETS, _FIND_COORDINATOR = 0, 1, 2, 10
+_DELETE_RECORDS, _INIT_PRODUCER_ID, _ADD_PARTITIONS, _END_TRANSACTION = 21, 22, 24, 26
+_TIMEOUT_MS = 20_000
+
+
+class KafkaError(OSError):
+    """An error code in a response. Like a closed connection, it leaves the outcome of a write unknown."""
+
+
+def _string(text):
+    return struct.pack(">h", -1) if text is None else struct.pack(">h", len(text)) + text.encode()
+
+
+def _partition(topic, partition):
+    """An array of one topic with an array of one partition, up to the partition's number."""
+    return struct.pack(">i", 1) + _string(topic) + struct.pack(">ii", 1, partition)
+
+
+class _Response(BytesIO):
+    def take(self, layout):
+        return struct.unpack(">" + layout, self.read(struct.calcsize(">" + layout)))
+
+    def check(self):
+        if (code := self.take("h")[0]) != 0:
+            raise KafkaError(f"error code {code}")
+        return self
+
+    def skip_to_partition(self):
+        self.read(self.take("ih")[1] + 8)
+        return self
+
+
+def _call(node, api, version, body):
+    """Send one request on a new connection. Raise OSError."""
+    request = struct.pack(">hhi", api, version, 0) + _string("simulation") + body
+    with closing(node.connect()) as connection:
+        connection.sendall(struct.pack(">i", len(request)) + request)
+        connection.setblocking(False)
+        raw = b""
+        while len(raw) < 4 or len(raw) < 4 + int.from_bytes(raw[:4], "big"):
+            kernel.wait(2 * _TIMEOUT_MS / 1000, readable=connection.fileno())
+            if not (piece := connection.recv(1 << 20)):
+                raise ConnectionResetError(node.name)
+            raw += piece
+    return _Response(raw[8:])
+
+
+def produce(node, topic, partition, batch, transactional_id=None):
+    """Return the base offset."""
+    head = _string(transactional_id) + struct.pack(">hi", -1, _TIMEOUT_MS)
+    body = head + _partition(topic, partition) + struct.pack(">i", len(batch.raw)) + batch.raw
+    return _call(node, _PRODUCE, 3, body).skip_to_partition().check().take("q")[0]
+
+
+def init_producer(node, transactional_id):
+    """Return the producer id and epoch. An open transaction of *transactional_id* is aborted."""
+    _call(node, _FIND_COORDINATOR, 1, _string(transactional_id) + b"\1")
+    response = _call(node, _INIT_PRODUCER_ID, 0, _string(transactional_id) + struct.pack(">i", 10_000))
+    response.take("i")
+    return response.check().take("qh")
+
+
+def add_partition(node, transactional_id, producer, topic, partition):
+    body = _string(transactional_id) + struct.pack(">qh", *producer) + _partition(topic, partition)
+    response = _call(node, _ADD_PARTITIONS, 0, body)
+    response.take("i")
+    response.skip_to_partition().check()
+
+
+def end_transaction(node, transactional_id, producer, *, commit):
+    response = _call(node, _END_TRANSACTION, 0, _string(transactional_id) + struct.pack(">qh?", *producer, commit))
+    response.take("i")
+    response.check()
+
+
+def delete_records(node, topic, partition, offset):
+    _call(node, _DELETE_RECORDS, 0, _partition(topic, partition) + struct.pack(">qi", offset, _TIMEOUT_MS))
+
+
+def earliest_offset(node, topic, partition):
+    body = struct.pack(">i", -1) + _partition(topic, partition) + struct.pack(">q", -2)
+    return _call(node, _LIST_OFFSETS, 1, body).skip_to_partition().check().take("qq")[1]
+
+
+def fetch_committed(node, topic, partition, offset):
+    """Return the committed records of one response, the next offset, and the last stable offset."""
+    head = struct.pack(">iiiib", -1, 500, 1, 1 << 16, 1)
+    response = _call(node, _FETCH, 4, head + _partition(topic, partition) + struct.pack(">qi", offset, 1 << 16))
+    response.take("i")
+    _, last_stable, count = response.skip_to_partition().check().take("qqi")
+    aborted = [response.take("qq") for _ in range(count)]
+    batches = list(decode_batches(response.read(max(0, response.take("i")[0]))))
+    records = [record for record in committed_records(batches, aborted) if record.offset >= offset]
+    return records, batches[-1].stop if batches else offset, last_stable
+
+
+def committed_records(batches, aborted):
+    """Filter as Kafka's consumer does. *aborted* has pairs of a producer id and a transaction's first offset."""
+    pending, aborting = sorted(aborted, key=lambda pair: pair[1]), set()
+    for batch in batches:
+        while pending and pending[0][1] < batch.stop:
+            aborting.add(pending.pop(0)[0])
+        if batch.is_abort:
+            aborting.discard(batch.producer_id)
+        elif not batch.is_control and not (batch.is_transactional and batch.producer_id in aborting):
+            yield from batch.records

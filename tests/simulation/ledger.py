@@ -1,0 +1,81 @@
+"""What the clients have written, what tierd has reported about it, and what may have been removed."""
+
+from collections import defaultdict
+from dataclasses import dataclass
+
+from simulation.kernel import kernel
+
+
+@dataclass(eq=False)
+class Entry:
+    """A data record. Its value is unique."""
+
+    topic: str
+    partition: int
+    key: bytes
+    value: bytes
+    timestamp_ms: int
+    offset: int | None = None
+    """None if the write was not acknowledged."""
+    is_transactional: bool = False
+    may_be_committed: bool = True
+    """False until a client has asked to commit its transaction."""
+    archived_by: str | None = None
+    """The first report that it is in the bucket."""
+    is_stable: bool = False
+    """Whether it is committed, and a report covers the markers of all transactions that began up to its offset."""
+    removed_by: str | None = None
+    """Why it need not be readable."""
+    is_erased: bool = False
+    """Whether a completed erasure covers it, so that it must not be readable."""
+
+    def __str__(self):
+        return f"{self.value.decode()} ({self.topic}-{self.partition} offset {self.offset})"
+
+
+class Ledger:
+    def __init__(self):
+        self.entries = {}
+        """By value."""
+        self.topics = {}
+        """The partition count of each topic, by the name under which `tierd cat` finds it."""
+        self.retention_ms = {}
+        self.deleted_topics = set()
+        self.accepted_losses = set()
+        """The partitions, as `topic-0`, that have an accepted gap."""
+        self.deleted_below = defaultdict(int)
+        """The highest offset that a deletion or an erasure has named, by topic and partition."""
+
+    def add(self, entry):
+        assert entry.value not in self.entries
+        self.entries[entry.value] = entry
+        return entry
+
+    def of(self, topic, partition):
+        return [entry for entry in self.entries.values() if (entry.topic, entry.partition) == (topic, partition)]
+
+    def report_archived(self, entries, reporter):
+        for entry in entries:
+            if entry.archived_by is None:
+                entry.archived_by = f"{reporter} at {kernel.format_time()}"
+
+    def is_removable(self, entry):
+        retention_ms = self.retention_ms.get(entry.topic)
+        return (
+            entry.removed_by is not None
+            or entry.topic in self.deleted_topics
+            or entry.offset < self.deleted_below[entry.topic, entry.partition]
+            or (retention_ms is not None and entry.timestamp_ms + retention_ms < kernel.now_ms)
+        )
+
+    def expected(self, *, committed):
+        """Return the entries that a reader must find, unless they are removable by the time it has finished."""
+        entries = self.entries.values()
+        with_transactions = {
+            (entry.topic, entry.partition) for entry in entries if committed and entry.is_transactional
+        }
+        return [
+            entry
+            for entry in entries
+            if entry.archived_by and (entry.is_stable or (entry.topic, entry.partition) not in with_transactions)
+        ]

@@ -1,0 +1,452 @@
+"""Own mode: up to three hosts own the bucket in turn, while clients write to each one that is running."""
+
+import shutil
+from contextlib import suppress
+from itertools import count
+
+from simulation import kafka_client, readers
+from simulation.bucket import MAX_DELAY_S, Bucket, Faults
+from simulation.checker import Checker
+from simulation.kafka.formats import Batch, Record
+from simulation.kernel import Violation, kernel
+from simulation.ledger import Entry, Ledger
+from simulation.programs import Node
+
+_DAY_S = 86_400
+
+
+class Owner(Node):
+    """A host, and the records that its running daemon has in its log."""
+
+    def __init__(self, name, root, bucket, settings, ledger):
+        super().__init__(name, root, bucket, settings)
+        self.ledger = ledger
+        self._held = None
+
+    @property
+    def held(self):
+        """The entries by value. A startup may discard records, so they are read from the disk once it is ready."""
+        if self._held is None and self.is_ready:
+            self._held = self._read_disk()
+        return {} if self._held is None else self._held
+
+    def _read_disk(self):
+        found = {}
+        for topic, partitions in self.ledger.topics.items():
+            for partition in range(partitions):
+                for batch in readers.read_log(self.data / f"{topic}-{partition}"):
+                    for record in () if batch.is_control else batch.records:
+                        entry = found[record.value] = self.ledger.entries[record.value]
+                        entry.offset = record.offset if entry.offset is None else entry.offset
+        return found
+
+    def note_evictions(self):
+        if self._held:
+            on_disk = self._read_disk()
+            evicted = [entry for value, entry in self._held.items() if value not in on_disk]
+            self.ledger.report_archived(evicted, f"an eviction on {self.name}")
+
+    def crash(self):
+        super().crash()
+        self.note_evictions()
+        self._held = None
+
+    def wipe(self):
+        self.crash()
+        shutil.rmtree(self.data.parent, ignore_errors=True)
+
+    def observe(self):
+        """Record what `tierd status` and the data directory show to be archived."""
+        daemon, held = self.daemon, list(self.held.values())
+        self.note_evictions()
+        _, status = self.command("status")
+        if status and status["claim"] == "held" and self.daemon is daemon:
+            copied_to = {(row["topic"], row["partition"]): row["copied_to"] or 0 for row in status["partitions"]}
+            copied = [entry for entry in held if entry.offset < copied_to.get((entry.topic, entry.partition), 0)]
+            self.ledger.report_archived(copied, f"`tierd status` on {self.name}")
+        return status
+
+    def copy(self, committed=()):
+        """Run `copy --roll --wait`. *committed* has the entries whose commit this daemon has acknowledged."""
+        daemon, held, committed = self.daemon, list(self.held.values()), list(committed)
+        code, result = self.command("copy", "--roll", "--wait", "--timeout", "30s")
+        if code == 0 and self.daemon is daemon:
+            self.ledger.report_archived(held, f"`tierd copy` on {self.name}")
+            for entry in [*committed, *(entry for entry in held if not entry.is_transactional)]:
+                entry.is_stable = True
+        return code, result
+
+
+class Scenario:
+    def __init__(self, rng, root):
+        self.rng = rng
+        self.ledger = Ledger()
+        self.bucket = Bucket(rng, root)
+        self.bucket.page_keys = rng.choice([1000, 1000, 20])
+        self.checker = Checker(self.ledger, self.bucket)
+        settings = {
+            "auto.create.topics.enable": "false",
+            "log.retention.check.interval.ms": rng.choice([2_000, 10_000]),
+            "log.cleaner.backoff.ms": 3_000,
+            "log.cleaner.dedupe.buffer.size": "1MiB",
+            "remote.head.interval.ms": rng.choice([1_000, 10_000, 60_000]),
+        }
+        self.nodes = [Owner(name, root, self.bucket, settings, self.ledger) for name in "abc"[: rng.choice([2, 2, 3])]]
+        self.compacted = set()
+        self.committed = {}
+        """By daemon: the entries whose commit it has acknowledged."""
+        self.is_stopping = False
+        self._serial = count()
+        self._interruption_rate = rng.choice([0, 0.002, 0.01])
+
+    def run(self):
+        rng, first = self.rng, self.nodes[0]
+        first.start()
+        first.wait_until_ready()
+        for _ in range(rng.randint(1, 2)):
+            self.create_topic(first)
+        self.bucket.faults = Faults.choose(rng)
+        self.bucket.before_send = self._interrupt
+        events = [event for event in EVENTS if rng.random() < 0.6] or EVENTS
+        actors = [self._repeat(0.5, self.produce, node) for node in self.nodes]
+        actors += [self._repeat(rng.choice([1, 4]), self.operate, node) for node in self.nodes]
+        actors += [self._repeat(2, self.transact, node) for node in self.nodes if rng.random() < 0.4]
+        actors.append(self._repeat(25, self.read))
+        for _ in range(rng.randint(4, 14)):
+            kernel.sleep(rng.choice([0.1, 1, 3, 10]) * rng.random())
+            rng.choice(events)(self, rng.choice(self.nodes))
+            if rng.random() < 0.15:
+                self.checker.check_snapshot()
+        kernel.sleep(rng.uniform(0, 10))
+        self._stop_faults(actors)
+        owner = self._converge()
+        self._lose_object(owner)
+
+    def _repeat(self, interval_s, action, *nodes):
+        def act():
+            while not self.is_stopping:
+                kernel.sleep(self.rng.uniform(0.02, 2) * interval_s)
+                if not self.is_stopping and all(node.is_ready for node in nodes):
+                    with suppress(OSError):
+                        action(*nodes)
+
+        return kernel.spawn(act)
+
+    def _interrupt(self, process, operation, key, weight):
+        """Freeze a host just before it sends a request, or crash it just afterwards."""
+        node = next((node for node in self.nodes if process in node.processes), None)
+        if node is None or self.rng.random() >= self._interruption_rate * weight:
+            return
+        if self.rng.random() < 0.6:
+            node.freeze(self.rng.uniform(1, 20))
+        else:
+            kernel.call_later(1e-4, process.kill if self.rng.random() < 0.5 else node.crash)
+
+    # --- clients -----------------------------------------------------------------------------------------------------
+    def _choose_partition(self):
+        topic = self.rng.choice(list(self.ledger.topics))
+        return topic, self.rng.randrange(self.ledger.topics[topic])
+
+    def produce(self, node, place=None, transaction=None):
+        topic, partition = place or self._choose_partition()
+        daemon, held, entries = node.daemon, node.held, []
+        for _ in range(self.rng.randint(1, 3)):
+            key, value = b"k%d" % self.rng.randrange(6), f"{node.name}{next(self._serial)}".encode()
+            entry = Entry(topic, partition, key, value, kernel.now_ms, None, bool(transaction), not transaction)
+            entries.append(self.ledger.add(entry))
+            if topic in self.compacted:
+                self._supersede(entry)
+        records = tuple(Record(at, entry.timestamp_ms, entry.key, entry.value) for at, entry in enumerate(entries))
+        name, fields = transaction.begin_batch(topic, partition, entries) if transaction else (None, {})
+        batch = Batch(
+            base=0, stop=len(records), leader_epoch=0, records=records, max_timestamp_ms=kernel.now_ms, **fields
+        )
+        base = kafka_client.produce(node, topic, partition, batch, name)
+        kernel.record(node.name, f"acknowledged {topic}-{partition} [{base}, {base + len(entries)}) {entries[0].value}")
+        for offset, entry in enumerate(entries, base):
+            if entry.offset not in (None, offset):
+                raise Violation(f"2: {entry} was acknowledged at offset {offset}")
+            entry.offset = offset
+            if node.daemon is daemon:
+                held[entry.value] = entry
+
+    def _supersede(self, new):
+        """Compaction may remove the earlier records with the key of *new*, and aborted ones."""
+        for entry in self.ledger.of(new.topic, new.partition):
+            if entry.key == new.key and (entry is not new or new.is_transactional):
+                entry.removed_by = "compaction"
+
+    def transact(self, node):
+        daemon, transaction = node.daemon, _Transaction(node)
+        for _ in range(self.rng.randint(1, 3)):
+            self.produce(node, transaction=transaction)
+            kernel.sleep(self.rng.uniform(0, 1.5))
+        if transaction.end(commit=self.rng.random() < 0.5) and node.daemon is daemon:
+            kernel.sleep(1)  # the markers follow the response
+            self.committed.setdefault(daemon, []).extend(transaction.entries)
+
+    def read(self):
+        node = self.rng.choice(self.nodes)
+        if node.is_ready and self.rng.random() < 0.4:
+            self.checker.check(lambda: readers.fetch(node, dict(self.ledger.topics)), is_current=False)
+        else:
+            self.checker.check_reader(self.rng)
+
+    def operate(self, node):
+        if self.rng.random() < 0.7:
+            node.copy(self.committed.get(node.daemon, ()))
+        if self.rng.random() < 0.5:
+            node.command("evict")
+        if self.rng.random() < 0.05:
+            node.command("sweep")
+        node.observe()
+
+    # --- events ------------------------------------------------------------------------------------------------------
+    def create_topic(self, node):
+        rng, name = self.rng, f"t{next(self._serial)}"
+        settings = {
+            "internal.segment.bytes": rng.choice([300, 1000]),
+            "tierd.archive.max.age.ms": rng.choice([2_000, 3_600_000]),
+            "tierd.delete.delay.ms": rng.choice([0, 5_000, 3_600_000]),
+            "local.retention.ms": rng.choice([1, 10_000]),
+            "file.delete.delay.ms": 1_000,
+        }
+        if rng.random() < 0.3:
+            settings["retention.ms"] = self.ledger.retention_ms[name] = rng.choice([15_000, 60_000])
+        elif rng.random() < 0.2:
+            settings |= {"cleanup.policy": "compact", "min.cleanable.dirty.ratio": 0.01, "delete.retention.ms": 2_000}
+            self.compacted.add(name)
+        partitions = rng.randint(1, 2)
+        words = [word for key, value in settings.items() for word in ("--set", f"{key}={value}")]
+        if node.is_ready and node.command("topics", "create", name, "--partitions", partitions, *words)[0] == 0:
+            self.ledger.topics[name] = partitions
+
+    def take_over(self, node):
+        """Start on the host's own data, or from the bucket if it has none."""
+        has_data = any(node.data.glob("t*")) and self.rng.random() < 0.9
+        node.start("--take-over", *([] if has_data else ["--recover"]))
+
+    def recover(self, node):
+        node.wipe()
+        node.start("--recover", "--take-over")
+
+    def restore_copy(self, node):
+        """Start on a copy of another host's disk, which is a backup by the time it is used."""
+        source = self.rng.choice([other for other in self.nodes if other is not node])
+        if source.data.exists():
+            node.wipe()
+            shutil.copytree(source.data.parent, node.data.parent, ignore=shutil.ignore_patterns("*.sock", "*-shm"))
+            kernel.record(node.name, f"has a copy of the disk of {source.name}")
+            kernel.sleep(self.rng.uniform(0, 5))
+            node.start("--take-over")
+
+    def restart(self, node):
+        node.stop() if self.rng.random() < 0.4 else node.crash()
+        kernel.sleep(self.rng.choice([0, 3]))
+        if node.data.exists():
+            node.start()
+
+    def lose_state(self, node):
+        node.crash()
+        pattern = self.rng.choice(["*", "catalog.sqlite*"])
+        kernel.record(node.name, f"loses state/{pattern}")
+        for path in node.state.glob(pattern):
+            shutil.rmtree(path) if path.is_dir() else path.unlink()
+        self.restart(node)
+
+    def kill_tierer(self, node):
+        kernel.record(node.name, "its child processes are killed")
+        for process in node.processes[1:]:
+            process.kill()
+
+    def freeze(self, node):
+        node.freeze(self.rng.uniform(1, 30))
+
+    def disconnect(self, node):
+        duration_s = self.rng.uniform(1, 30)
+        kernel.record(node.name, f"cannot reach the bucket for {duration_s:.1f} s")
+        self.bucket.unreachable.add(node.name)
+        kernel.call_later(duration_s, lambda: self.bucket.unreachable.discard(node.name))
+
+    def pass_day(self, node=None):
+        """Let the age guard and the delete delay elapse. Frozen hosts still hold back their requests."""
+        self.bucket.drain()
+        kernel.record("", "a day passes")
+        kernel.skip(_DAY_S + 3_700)
+
+    def delete_records(self, node):
+        topic, partition = self._choose_partition()
+        offsets = [entry.offset for entry in node.held.values() if (entry.topic, entry.partition) == (topic, partition)]
+        if offsets:
+            offset = self.rng.choice(offsets)
+            kernel.record(node.name, f"DeleteRecords {topic}-{partition} below {offset}")
+            self.ledger.deleted_below[topic, partition] = max(self.ledger.deleted_below[topic, partition], offset)
+            with suppress(OSError):
+                kafka_client.delete_records(node, topic, partition, offset)
+
+    def delete_topic(self, node):
+        topic, _ = self._choose_partition()
+        if node.is_ready and len(self.ledger.topics) - len(self.ledger.deleted_topics) > 1:
+            self.ledger.deleted_topics.add(topic)
+            node.command("topics", "delete", topic, "--yes")
+
+    def erase(self, node):
+        if not node.is_ready:
+            return
+        ledger, (topic, _), held = self.ledger, self._choose_partition(), list(node.held.values())
+        places = [(topic, partition) for partition in range(ledger.topics[topic])]
+        before = {place: ledger.deleted_below[place] for place in places}
+        ledger.deleted_below.update(dict.fromkeys(places, 2**63))
+        code, result = node.command("erase", topic, "--yes", timeout_s=30)
+        if code != 0:  # the daemon may complete it later, up to offsets that it has not reported
+            before = dict.fromkeys(places, 2**63 if code is None or code < 0 else 0) | {
+                place: max([before[place], *((entry.offset or 0) + 10 for entry in ledger.of(*place))])
+                for place in places
+            }
+        ledger.deleted_below.update(before)
+        for row in result["partitions"] if code == 0 else ():
+            place = topic, row["partition"]
+            ledger.deleted_below[place] = max(before[place], row["erased_to"])
+            for entry in held:
+                entry.is_erased |= (entry.topic, entry.partition) == place and entry.offset < row["erased_to"]
+
+    # --- after the faults --------------------------------------------------------------------------------------------
+    def _stop_faults(self, actors):
+        kernel.record("", "faults stop")
+        self.is_stopping = True
+        self.bucket.faults, self.bucket.before_send = Faults(), lambda *_: None
+        self.bucket.unreachable.clear()
+        for node in self.nodes:
+            node.thaw()
+        for actor in actors:
+            actor.join()
+        kernel.sleep(MAX_DELAY_S)
+        self.checker.check_snapshot()
+
+    def _find_owner(self):
+        """Return a host whose daemon holds the claim. If there is none, one takes the bucket over."""
+        for node in self.nodes:
+            if node.wait_until_ready() and node.observe()["claim"] == "held":
+                return node
+        node = self.rng.choice(self.nodes)
+        for start in (self.take_over, self.recover):
+            start(node)
+            if node.wait_until_ready():
+                return node
+        raise Violation(f"3: {node.name} cannot recover from the bucket: {node.daemon.err}")
+
+    def _upload_everything(self, owner):
+        for _ in range(10):
+            code, result = owner.copy(self.committed.get(owner.daemon, ()))
+            if code == 0:
+                return
+            kernel.sleep(5)
+        raise Violation(f"3: {owner.name} does not upload its records: {result}")
+
+    def _converge(self):
+        """Check that the final owner archives everything, and that the archive outlasts the cleanup of leftovers."""
+        owner = self._find_owner()
+        topics = {}
+        for row in owner.observe()["partitions"]:
+            if row["topic"] in self.ledger.topics:
+                topics[row["topic"]] = row["partition"] + 1
+                try:
+                    self.produce(owner, (row["topic"], row["partition"]))
+                except OSError as error:
+                    raise Violation(f"3: {owner.name} rejects writes to {row['topic']}: {error}") from error
+        self._upload_everything(owner)
+        self.checker.check_snapshot()
+        self.pass_day()
+        kernel.sleep(12)
+        for node in self.nodes:
+            if node.is_ready:
+                node.command("sweep")
+        self._upload_everything(owner)
+        owner.command("evict")
+
+        def rebuild_and_fetch():
+            owner.stop()
+            if (code := owner.command("rebuild")[0]) != 0:
+                raise Violation(f"3: rebuild exited with {code}")
+            owner.start()
+            if not owner.wait_until_ready():
+                raise Violation(f"3: {owner.name} does not start after a rebuild: {owner.daemon.err}")
+            return readers.fetch(owner, topics)
+
+        self.checker.check_agreement(lambda: readers.fetch(owner, topics), rebuild_and_fetch)
+        return owner
+
+    def _lose_object(self, owner):
+        """Delete or corrupt a segment's data. `verify` must fail until that loss is accepted, and not afterwards."""
+        if keys := self.bucket.keys(".log"):
+            key, store = self.rng.choice(keys), self.bucket.store
+            raw, info = store.get(key), store.head(key)
+            for batch in readers.decode_batches(raw):
+                for record in () if batch.is_control else batch.records:
+                    self.ledger.entries[record.value].removed_by = "the loss of its object"
+            kernel.record("", f"{key} is damaged")
+            store.delete([key])
+            if self.rng.random() < 0.5:
+                store.keep(key, raw[:-1] + bytes([raw[-1] ^ 1]), info.metadata)
+            topic, partition = key.split("/")[0][:-23], key.split("/")[1]
+            for entry in self.ledger.of(topic, int(partition)):
+                entry.is_stable = False  # the marker may be in that segment
+            self.checker.check_snapshot()
+            owner.command("verify", "--deep", "--heal")
+            kernel.sleep(1)
+            if owner.command("gaps", "list")[1]:
+                owner.command("gaps", "accept", f"{topic}-{partition}", "--why", "simulated")
+                self.ledger.accepted_losses.add(f"{topic}-{partition}")
+                owner.command("copy", "--wait")
+            _, report = self.checker.check_snapshot()
+            if report["verdict"] == "FAILURE":
+                raise Violation(f"4: verify still fails after the loss was accepted: {report}")
+
+
+class _Transaction:
+    """One transaction of a new producer epoch."""
+
+    def __init__(self, node):
+        self._node, self._name = node, f"transaction-{node.name}"
+        self._producer = kafka_client.init_producer(node, self._name)
+        self._sequences = {}
+        self.entries = []
+
+    def begin_batch(self, topic, partition, entries):
+        """Return the transactional id, and the producer's fields of a batch with *entries*."""
+        if (topic, partition) not in self._sequences:
+            kafka_client.add_partition(self._node, self._name, self._producer, topic, partition)
+        sequence = self._sequences.get((topic, partition), 0)
+        self._sequences[topic, partition] = sequence + len(entries)
+        self.entries += entries
+        fields = dict(zip(("producer_id", "producer_epoch"), self._producer, strict=True))
+        return self._name, {**fields, "sequence": sequence, "is_transactional": True}
+
+    def end(self, *, commit):
+        for entry in self.entries:
+            entry.may_be_committed = commit
+        kafka_client.end_transaction(self._node, self._name, self._producer, commit=commit)
+        kernel.record(self._node.name, f"{'committed' if commit else 'aborted'} {[one.value for one in self.entries]}")
+        return commit
+
+
+EVENTS = (
+    *[Scenario.take_over] * 3,
+    *[Scenario.recover] * 2,
+    *[Scenario.restart] * 2,
+    Scenario.restore_copy,
+    Scenario.lose_state,
+    Scenario.kill_tierer,
+    Scenario.freeze,
+    Scenario.disconnect,
+    Scenario.pass_day,
+    Scenario.create_topic,
+    Scenario.delete_records,
+    Scenario.delete_topic,
+    Scenario.erase,
+)
+"""Each seed uses a random part of these."""
+
+
+def run(rng, root):
+    Scenario(rng, root).run()

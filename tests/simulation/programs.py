@@ -1,0 +1,208 @@
+"""Runs tierd's commands, its daemon and the daemon's child processes as simulated processes."""
+
+import asyncio
+import importlib
+import importlib.util
+import json
+import os
+import pkgutil
+import signal
+import socket
+import sys
+from contextlib import suppress
+from functools import cache
+
+import kio.schema
+
+import tierd
+from simulation.bucket import REQUEST_TIMEOUT_MS, Client
+from simulation.kernel import Process, Violation, kernel
+from tierd.broker.network.acceptor import Acceptor
+from tierd.cli.main import run
+from tierd.remote import store_factory
+
+_EXIT_FATAL = 70
+_KAFKA_APIS = ("find_coordinator", "init_producer_id", "add_partitions_to_txn", "end_txn", "list_offsets")
+_NOT_PRELOADED = ("__main__", ".s3", "testing", "doctor", "parquet", "demo", "oauthbearer")
+
+
+def install():
+    """Import tierd once for all seeds, and connect it to the simulated bucket, clients and child processes."""
+    for module in pkgutil.walk_packages(tierd.__path__, "tierd."):
+        if not any(part in module.name for part in _NOT_PRELOADED):
+            importlib.import_module(module.name)
+    for api in _KAFKA_APIS:
+        for module in pkgutil.walk_packages([f"{kio.schema.__path__[0]}/{api}"], f"kio.schema.{api}."):
+            importlib.import_module(module.name)
+    store_factory.FileStore = Client
+    Acceptor.open = _listen
+    asyncio.create_subprocess_exec = _start_child
+
+
+def _listen(acceptor, host, port):
+    loop = asyncio.get_running_loop()
+
+    def accept(sock):
+        process.resources.append(sock)
+        loop.call_soon_threadsafe(acceptor._on_accept, sock, host, 1, acceptor._security)
+
+    process = kernel.task.process
+    process.accept = accept
+    return host, port
+
+
+@cache
+def _main_code(package):
+    name = f"{package}.__main__"
+    return importlib.util.find_spec(name).loader.get_code(name)
+
+
+async def _start_child(*command, pass_fds, **_):
+    package, *arguments = command[command.index("-m") + 1 :]
+    parent, (fd,) = kernel.task.process, pass_fds
+    child = Process(f"{parent.name}/{package.rpartition('.')[2].replace('tiering', 'tierer')}", parent)
+    inherited = os.dup(fd)
+    arguments[arguments.index("--fd") + 1] = str(inherited)
+    connection = socket.socket(fileno=os.dup(fd))
+
+    def on_exit():
+        with connection, suppress(OSError):
+            connection.shutdown(socket.SHUT_RDWR)
+        if child.exit_code == _EXIT_FATAL:
+            kernel.fail(f"{child.name} exited after an unexpected error")
+
+    def main():
+        sys.argv = [package, *arguments]
+        exec(_main_code(package), {"__name__": "__main__"})
+
+    child.on_exit.append(on_exit)
+    kernel.spawn(main, child)
+    return _ChildHandle(child)
+
+
+class _ChildHandle:
+    """What the daemon uses of `asyncio.subprocess.Process`."""
+
+    pid = 0
+
+    def __init__(self, process):
+        self._process = process
+        self.kill = process.kill
+
+    @property
+    def returncode(self):
+        return self._process.exit_code
+
+    async def wait(self):
+        while self._process.is_alive:
+            await asyncio.sleep(0.01)
+
+
+def start(name, *words):
+    """Start `tierd WORDS`. The part of *name* before a slash is the host."""
+    process = Process(name)
+    kernel.spawn(lambda: process.kill(int(run([str(word) for word in words]))), process)
+    return process
+
+
+def command(name, *words, timeout_s=120, usage_errors=False):
+    """Run `tierd WORDS` and return the ended process. It is killed after the timeout."""
+    process = start(name, *words)
+    process.wait(timeout_s)
+    process.kill()
+    if process.exit_code == 2 and not usage_errors:
+        raise Violation(f"usage error in `tierd {' '.join(map(str, words))}`: {process.err}")
+    return process
+
+
+class Node:
+    """A host with a data directory and a state directory, and at most one running daemon."""
+
+    def __init__(self, name, root, bucket, settings):
+        self.name = name
+        self.bucket = bucket
+        self.data, self.state = root / name / "data", root / name / "state"
+        self.settings = {
+            "remote.request.timeout.ms": REQUEST_TIMEOUT_MS,
+            "remote.retry.max.ms": 4_000,
+            "offsets.topic.num.partitions": 1,
+            "transaction.state.log.num.partitions": 1,
+            **settings,
+        }
+        self.daemon = None
+
+    @property
+    def processes(self):
+        return [] if self.daemon is None else [one for one in (self.daemon, *self.daemon.children) if one.is_alive]
+
+    @property
+    def is_running(self):
+        return self.daemon is not None and self.daemon.is_alive
+
+    @property
+    def is_ready(self):
+        return self.is_running and "tierd ready" in self.daemon.out
+
+    def start(self, *flags):
+        """Start the daemon, without waiting for it."""
+        self.crash()
+        kernel.record(self.name, f"tierd serve {' '.join(map(str, flags))}")
+        settings = [word for key, value in self.settings.items() for word in ("--set", f"{key}={value}")]
+        where = "--data", self.data, "--state", self.state, "--remote", self.bucket.url
+        daemon = self.daemon = start(self.name, "serve", *where, *settings, *flags)
+        daemon.on_exit.append(lambda: kernel.record(self.name, f"exited with {daemon.exit_code} {daemon.err}".strip()))
+
+    def wait_until_ready(self, timeout_s=120):
+        """Return False if the daemon exits instead, or is still starting after the timeout."""
+        deadline_ms = kernel.now_ms + 1000 * timeout_s
+        while self.is_running and not self.is_ready and kernel.now_ms < deadline_ms:
+            kernel.sleep(0.05)
+        return self.is_ready
+
+    def crash(self):
+        for process in self.processes:
+            process.kill()
+
+    def stop(self):
+        """Send SIGTERM, and kill the daemon if it has not exited after a minute."""
+        if self.is_running and (terminate := self.daemon.signal_handlers.get(signal.SIGTERM)):
+            kernel.record(self.name, "SIGTERM")
+            with suppress(RuntimeError):  # its event loop has just been closed
+                terminate()
+            self.daemon.wait(60)
+        self.crash()
+
+    def freeze(self, duration_s):
+        kernel.record(self.name, f"frozen for {duration_s:.1f} s")
+        for process in self.processes:
+            process.freeze()
+            kernel.call_later(duration_s, process.thaw)
+
+    def thaw(self):
+        for process in self.processes:
+            process.thaw()
+
+    def command(self, *words, timeout_s=120):
+        """Run a command with --json on this host. Return its exit code, and its document or None."""
+        where = "--data", self.data, "--state", self.state
+        if not self.state.exists():
+            return None, None
+        process = command(f"{self.name}/{words[0]}", *words, *where, "--json", timeout_s=timeout_s, usage_errors=True)
+        if words[0] != "status":
+            kernel.record(
+                self.name, f"tierd {' '.join(map(str, words))}: exit {process.exit_code} {process.err[-300:]}"
+            )
+        document = json.loads(process.out) if process.exit_code >= 0 and process.out else None
+        return process.exit_code, None if isinstance(document, dict) and "error" in document else document
+
+    def connect(self):
+        """Return a socket that is connected to the daemon's Kafka listener."""
+        if not self.is_ready:
+            raise ConnectionRefusedError(self.name)
+        ours, theirs = socket.socketpair()
+        theirs.setblocking(False)
+        try:
+            self.daemon.accept(theirs)
+        except RuntimeError as error:  # its event loop has just been closed
+            raise ConnectionRefusedError(self.name) from error
+        return ours

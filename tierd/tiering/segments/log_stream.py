@@ -117,7 +117,7 @@ class LogStream:
     def _download(self, part: ByteRange) -> _Download:
         """Decode after the request has ended, so that it holds its slot of the concurrency limit only briefly."""
         download = self._objects.stream_log(part, _collect)
-        return replace(download, pieces=deque(map(bytes, self._objects.decode(part, iter(download.pieces)))))
+        return replace(download, pieces=deque(map(bytes, self._objects.decode(part, download.pieces))))
 
 
 def open_whole_log(bucket: Bucket, objects: SegmentObjects, max_ranges: int | None) -> LogStream:

@@ -1,6 +1,6 @@
 """Reads the manifest, data and index files of one archived segment, and checks what it has read. Blocking."""
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
 from enum import StrEnum
 from typing import TypeVar
@@ -71,7 +71,7 @@ class SegmentObjects:
 
     def log_range(self, part: ByteRange) -> bytes:
         """Return the decoded bytes of *part* of the log, with one GET."""
-        return b"".join(self.decode(part, iter([self._get(ObjectKind.LOG, self.stored_range(part))])))
+        return b"".join(self.decode(part, [self._get(ObjectKind.LOG, self.stored_range(part))]))
 
     def stream_log(self, part: ByteRange, use: Callable[[Iterator[bytes]], T]) -> T:
         """Pass the stored bytes of *part* to *use* as they arrive, and again if the response fails. See `decode`."""
@@ -84,7 +84,7 @@ class SegmentObjects:
         """Return the range of the `.log` object that contains *part* of the log."""
         return part if self.segment.stored_bytes is None else self.decoder().stored_range(part)
 
-    def decode(self, part: ByteRange, pieces: Iterator[bytes]) -> Iterator[bytes | memoryview]:
+    def decode(self, part: ByteRange, pieces: Iterable[bytes]) -> Iterator[bytes | memoryview]:
         """Yield *part* of the log, given the *pieces* of its stored range. It holds one chunk at a time."""
         if self.segment.stored_bytes is None:
             return _checking_length(pieces, part, self.segment.log_key)
@@ -103,12 +103,9 @@ class SegmentObjects:
         return self.retry(lambda: self._decrypt(self._get(ObjectKind.INDEXES, part), part))
 
     def index_files(self, on_crc_mismatch: Callable[[str], None] | None = None) -> IndexFiles:
-        """Return all index files. If *on_crc_mismatch* is given, it is called instead of raising that error."""
+        """Return all index files. See `check_crc` for *on_crc_mismatch*."""
         raw = self.cached.indexes or self._get(ObjectKind.INDEXES, None)
-        if on_crc_mismatch is None:
-            self.check_crc(ObjectKind.INDEXES, crc32c(raw))
-        elif (reason := self.crc_mismatch(ObjectKind.INDEXES, crc32c(raw))) is not None:
-            on_crc_mismatch(reason)
+        self.check_crc(ObjectKind.INDEXES, crc32c(raw), on_crc_mismatch)
         offset, timestamp, snapshot, epochs, transaction = self._split(raw, 0, list(IndexKind))
         return IndexFiles(
             offset=offset,
@@ -128,16 +125,17 @@ class SegmentObjects:
         crcs = (item.log_crc if kind is ObjectKind.LOG else item.indexes_crc for item in records)
         return next((crc for crc in crcs if crc is not None), None)
 
-    def crc_mismatch(self, kind: ObjectKind, found: int | None) -> str | None:
-        """Describe how *found*, the CRC-32C of a whole object, differs from the recorded one, if both are known."""
-        recorded = self.recorded_crc(kind)
-        if found is None or recorded in (None, found):
-            return None
-        return f"{self.segment.stem}{kind} has CRC-32C {found:08x}, but {recorded:08x} was recorded at upload"
+    def check_crc(self, kind: ObjectKind, found: int | None, on_mismatch: Callable[[str], None] | None = None) -> None:
+        """Compare *found*, the CRC-32C of a whole object, with the recorded one, if both are known.
 
-    def check_crc(self, kind: ObjectKind, found: int) -> None:
-        if (reason := self.crc_mismatch(kind, found)) is not None:
-            raise CorruptFile(self.segment.stem + kind, 0, reason)
+        A mismatch is described to *on_mismatch* or, without one, raised as CorruptFile.
+        """
+        key, recorded = self.segment.stem + kind, self.recorded_crc(kind)
+        if found is not None and recorded not in (None, found):
+            reason = f"{key} has CRC-32C {found:08x}, but {recorded:08x} was recorded at upload"
+            if on_mismatch is None:
+                raise CorruptFile(key, 0, reason)
+            on_mismatch(reason)
 
     def retry(self, read: Callable[[], T]) -> T:
         """Return the result of *read*, which is repeated from the bucket if it raises CorruptFile."""
@@ -191,8 +189,7 @@ class SegmentObjects:
         span = () if part is None else (part.start, part.stop)
         expected = ByteRange(0, self.segment.layout.size_bytes) if part is None else part
         raw = self._request(kind, expected.start, lambda etag: store.get(key, *span, if_match=etag))
-        _check_length(key, expected, len(raw))
-        return raw
+        return b"".join(_checking_length([raw], expected, key))  # joining one piece does not copy it
 
     def _request(self, kind: ObjectKind, position: int, send: Callable[[str | None], T]) -> T:
         """Run *send*, a GET of the object from byte *position*, with the If-Match value to use."""
@@ -222,22 +219,19 @@ def is_read_twice(segment: RemoteSegment) -> bool:
     return not has_checksum and index_range(segment, IndexKind.TRANSACTION).length > 0
 
 
-def _check_length(key: str, expected: ByteRange, received_bytes: int) -> None:
-    if received_bytes != expected.length:
-        size = "shorter" if received_bytes < expected.length else "longer"
-        raise CorruptFile(key, expected.start + received_bytes, f"the object is {size} than {expected.stop} bytes")
-
-
-def _checking_length(pieces: Iterator[bytes], expected: ByteRange, key: str) -> Iterator[bytes]:
-    received_bytes = 0
+def _checking_length(pieces: Iterable[bytes], expected: ByteRange, key: str) -> Iterator[bytes]:
+    """Yield the *pieces* of a response, and then raise CorruptFile unless they add up to the *expected* range."""
+    position = expected.start
     for piece in pieces:
-        received_bytes += len(piece)
+        position += len(piece)
         yield piece
-    _check_length(key, expected, received_bytes)
+    if position != expected.stop:
+        size = "shorter" if position < expected.stop else "longer"
+        raise CorruptFile(key, position, f"the object is {size} than {expected.stop} bytes")
 
 
 def decode_chunks(
-    decoder: ChunkDecoder, pieces: Iterator[bytes], part: ByteRange, key: str
+    decoder: ChunkDecoder, pieces: Iterable[bytes], part: ByteRange, key: str
 ) -> Iterator[bytes | memoryview]:
     """Yield *part* of a compressed or encrypted log, given the *pieces* of its stored range. Raises CorruptFile."""
     pieces, rest = _checking_length(pieces, decoder.stored_range(part), key), memoryview(b"")

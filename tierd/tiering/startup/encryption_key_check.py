@@ -3,11 +3,11 @@
 from tierd.base.errors import CorruptFile, StartRefused
 from tierd.base.text import counted
 from tierd.remote.errors import KeyMissing, NotFound, RequestRefused
-from tierd.remote.segment.chunk_decoder import create_chunk_decoder
 from tierd.remote.segment.keyring import KeyRing
-from tierd.remote.segment.manifest import parse_manifest
 from tierd.remote.store_factory import Bucket
 from tierd.tiering.catalog.catalog import Catalog
+from tierd.tiering.catalog.remote_segment import RemoteSegment
+from tierd.tiering.segments.segment_objects import SegmentObjects
 
 _SAMPLE_SEGMENTS = 3
 
@@ -30,7 +30,7 @@ def require_keys_decrypt(catalog: Catalog, bucket: Bucket) -> None:
     for key_id in sorted(bucket.ring.ids):
         rows = catalog.segments_with_key(key_id, _SAMPLE_SEGMENTS)
         with bucket.transfers.group() as group:
-            tried = list(group.imap(lambda row: _can_decrypt(bucket, row.remote.manifest_key), rows))
+            tried = list(group.imap(lambda row: _can_decrypt(bucket, row.remote), rows))
         if False in tried and True not in tried:
             raise StartRefused(
                 f"remote.encryption.key.files: key {key_id!r} does not decrypt the segments that were written with "
@@ -38,10 +38,10 @@ def require_keys_decrypt(catalog: Catalog, bucket: Bucket) -> None:
             )
 
 
-def _can_decrypt(bucket: Bucket, key: str) -> bool | None:
-    """Return whether the key ring can decrypt the data key in the manifest at *key*; None if that is unreadable."""
+def _can_decrypt(bucket: Bucket, segment: RemoteSegment) -> bool | None:
+    """Return whether the key ring can decrypt the data key in the segment's manifest; None if that is unreadable."""
     try:
-        create_chunk_decoder(parse_manifest(bucket.store.get(key), key), bucket.ring, key)
+        SegmentObjects(bucket, segment).decoder()
     except KeyMissing:
         return False
     except (NotFound, RequestRefused, CorruptFile):

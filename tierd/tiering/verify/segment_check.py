@@ -5,7 +5,6 @@ from dataclasses import replace
 from tierd.base.errors import CorruptFile
 from tierd.remote.errors import KeyMissing, NotFound, ObjectArchived, RequestRefused
 from tierd.remote.object_keys import ObjectKind
-from tierd.remote.segment.index_bundle import IndexFiles
 from tierd.remote.segment.manifest import Manifest
 from tierd.remote.segment.user_metadata import SegmentExtras
 from tierd.remote.store_factory import Bucket
@@ -135,13 +134,13 @@ def _objects_of(bucket: Bucket, segment: SegmentToVerify, manifest: Manifest, ex
 
 def _check_object_checksums(bucket: Bucket, segment: SegmentToVerify, objects: SegmentObjects) -> list[Finding]:
     """Compare the checksums from HEAD requests with the recorded ones."""
-    reasons = []
+    reasons: list[str] = []
     for kind in DATA_KINDS:
         try:
-            reasons.append(objects.crc_mismatch(kind, bucket.store.head(segment.stem + kind).crc32c))
+            objects.check_crc(kind, bucket.store.head(segment.stem + kind).crc32c, reasons.append)
         except NotFound as error:
             reasons.append(str(error))
-    return [_failure(segment, reason) for reason in reasons if reason is not None]
+    return [_failure(segment, reason) for reason in reasons]
 
 
 def _check_bytes(
@@ -150,26 +149,24 @@ def _check_bytes(
     """Check every byte of both objects. The coverage is None if the log could not be read."""
     findings: list[Finding] = []
     manifest = objects.manifest()
-    coverage = Coverage(manifest.base, manifest.next_base)
+    coverage, files = Coverage(manifest.base, manifest.next_base), None
+
+    def fail(reason: str) -> None:
+        findings.append(_failure(segment, reason))
+
     try:
         with open_whole_log(bucket, objects, max_ranges) as stream:
-            files = _read_indexes(segment, objects, findings)
+            try:
+                files = objects.index_files(fail)
+            except CorruptFile as error:
+                fail(str(error))
             findings += check_content(expected_segment(segment.stem, manifest), stream.pieces(), files, coverage)
     except (KeyMissing, ObjectArchived) as error:
         return [_warning(segment, f"{NOT_CHECKED}: {error}")], None
     except (NotFound, RequestRefused, CorruptFile) as error:
         return [*findings, _failure(segment, str(error))], None
-    if stream.ended and (reason := objects.crc_mismatch(ObjectKind.LOG, stream.crc)) is not None:
-        findings.append(_failure(segment, reason))
+    objects.check_crc(ObjectKind.LOG, stream.crc if stream.ended else None, fail)
     return findings, coverage
-
-
-def _read_indexes(segment: SegmentToVerify, objects: SegmentObjects, findings: list[Finding]) -> IndexFiles | None:
-    try:
-        return objects.index_files(lambda reason: findings.append(_failure(segment, reason)))
-    except CorruptFile as error:
-        findings.append(_failure(segment, str(error)))
-        return None
 
 
 def expected_segment(stem: str, manifest: Manifest) -> ExpectedSegment:

@@ -1,4 +1,4 @@
-"""`tierd verify`: checks that the data in the bucket is complete and intact. It needs no daemon and only reads."""
+"""`tierd verify`: checks that the data in the bucket is complete and intact. It needs no daemon."""
 
 import sqlite3
 from collections.abc import Callable, Iterator, Mapping
@@ -13,7 +13,7 @@ import click
 from tierd.base.clock import SystemClock
 from tierd.base.errors import TierdError, UsageError
 from tierd.base.exit_codes import Exit, exit_code_for
-from tierd.base.ids import Uuid
+from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.base.offset_ranges import merge_spans
 from tierd.base.text import counted
 from tierd.cli.common.allocator import reuse_freed_buffers
@@ -31,6 +31,7 @@ from tierd.remote.segment.keyring import load_key_ring
 from tierd.remote.store_factory import open_store
 from tierd.storage.fs.posix_disk import PosixDisk
 from tierd.tiering.catalog.catalog import HELD_EPOCH, Catalog
+from tierd.tiering.model.options import TiererOptions
 from tierd.tiering.verify.checkpoint import (
     PartitionReport,
     VerifyCheckpoint,
@@ -42,7 +43,9 @@ from tierd.tiering.verify.findings import RangeVerdict, Verdict
 from tierd.tiering.verify.last_success import record_if_successful
 from tierd.tiering.verify.local_state import LocalState, read_local_state
 from tierd.tiering.verify.request_budget import Budget
+from tierd.tiering.verify.transaction_check import UNINDEXED
 from tierd.tiering.verify.verifier import Verifier, VerifyProgress, VerifyReport
+from tierd.tiering.watch.transaction_repair import TransactionRepair
 
 _RANGES_PER_REQUEST = 500
 _HEAL_HINT = (
@@ -62,7 +65,11 @@ _HEAL_HINT = (
 @click.option(
     "--resume", metavar="FILE", type=READABLE_PATH, help="Save progress to FILE and resume from it on the next run."
 )
-@click.option("--heal", is_flag=True, help="Make the daemon re-upload corrupt segments that are still local.")
+@click.option(
+    "--heal",
+    is_flag=True,
+    help="Make the daemon re-upload corrupt segments that are still local. With --deep, repair transaction indexes.",
+)
 @click.option("--anew", "start_over", is_flag=True, help="Start over instead of resuming an unfinished run.")
 @json_option
 def verify(
@@ -79,12 +86,12 @@ def verify(
     """Check that the archive is complete and intact, and print a verdict for each range of offsets.
 
     By default only metadata is checked: object sizes, manifests, record counts, leader epochs, topic files, and the
-    checksums that the server reports. --deep reads every record batch. Nothing is written to the bucket. If a run
+    checksums that the server reports. --deep reads every record batch. Only --heal writes to the bucket. If a run
     reaches its budget, the next run resumes where it stopped.
 
     Exits with 1 if any verdict is FAILURE.
     """
-    if heal and not selects_installation(options):
+    if heal and not deep and not selects_installation(options):
         raise click.UsageError("--heal requires a running tierd: pass --data, --state or -c")
     with _load_settings(options) as (settings, has_state):
         url = settings.remote.url
@@ -114,7 +121,8 @@ def verify(
     _suggest_heal(report, is_possible=has_state and not settings.is_archive and not heal)
     if heal:
         try:
-            _heal(report, settings.control_socket)
+            _repair_transactions(report, settings)
+            _heal(report, settings.control_socket if selects_installation(options) else None)
         except TierdError as error:  # Do not let main print a second JSON document after the report.
             click.echo(f"tierd: {error}", err=True)
             return error.exit if isinstance(error, RequestFailed) else exit_code_for(error)
@@ -127,8 +135,31 @@ def _suggest_heal(report: VerifyReport, *, is_possible: bool) -> None:
         click.echo(_HEAL_HINT, err=True)
 
 
-def _heal(report: VerifyReport, socket: Path) -> None:
+def _repair_transactions(report: VerifyReport, settings: Settings) -> None:
+    """Add the transaction index entries that the report misses. This needs only the bucket."""
+    clock, disk, encryption = SystemClock(), PosixDisk(), settings.remote.encryption
+    options = TiererOptions(remote=settings.remote, state_dir=settings.state_dir)
+    for partition in report.checkpoint.reports:
+        spans = [
+            (item.start, item.stop) for item in partition.ranges if any(UNINDEXED in text for text in item.reasons)
+        ]
+        if not spans:
+            continue
+        name, part = (
+            TopicPartition(partition.topic, partition.partition),
+            PartitionId(partition.topic_id, partition.partition),
+        )
+        ring = load_key_ring(encryption.key_files, encryption.active)
+        bucket = replace(open_store(report.checkpoint.url, settings.remote, disk=disk, clock=clock), ring=ring)
+        with closing(bucket.store):
+            repaired = counted(TransactionRepair(bucket, options, clock, disk, name, part).run(spans), "segment")
+        click.echo(f"{name}: repaired the transaction index of {repaired}; verify again to confirm", err=True)
+
+
+def _heal(report: VerifyReport, socket: Path | None) -> None:
     """Request repair of the offset ranges that failed verification. The daemon rereads their segments first."""
+    if socket is None:
+        return
     segments = 0
     for partition in report.checkpoint.reports:
         failed = merge_spans((item.start, item.stop) for item in partition.ranges if item.verdict is Verdict.FAILURE)

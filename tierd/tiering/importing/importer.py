@@ -64,6 +64,7 @@ from tierd.tiering.model.local_tier import ExternalLocalTier
 from tierd.tiering.model.options import OpenRequest, RunIdentity, TiererOptions, TopicState
 from tierd.tiering.retention import remote_deleter
 from tierd.tiering.startup.log_divergence import local_epochs
+from tierd.tiering.upload.kafka_log import KafkaLog, KafkaLogView
 
 Result = TypeVar("Result")
 
@@ -299,7 +300,9 @@ class _Importer:
         pending = self._pending[view.id] = deque(plan.uploads)
         if pending:
             self._uploaded.add(view.id)
-            await self._segments.upload(replace(view, log_start=plan.log_start), pending, workspace)
+            kafka_log = KafkaLog(directory=partition.directory, may_be_compacted=plan.may_be_compacted)
+            upload_view = KafkaLogView.of(replace(view, log_start=plan.log_start), kafka_log)
+            await self._segments.upload(upload_view, pending, workspace)
         if partition.cleanup_policy == "delete" and not plan.errors:
             self._report_sparse_segments(view.id, plan)
         self._ownership.completed[view.id] = replace(plan, uploads=[], intact=merge_spans(plan.intact))

@@ -57,6 +57,8 @@ class PartitionPlan:
     intact: list[Span] = field(default_factory=list)
     """Offsets of which the archive has every record after the uploads, unless compaction removed it."""
     blocked_by_transaction: bool = False
+    may_be_compacted: bool = False
+    """Whether the source or an earlier source of the archive was compacted."""
     warnings: list[str] = field(default_factory=list)
 
 
@@ -75,6 +77,8 @@ def plan_partition(
         plan.warnings.append(
             f"offsets below {archived.erased_to} are not imported: they were erased with `tierd erase`"
         )
+    is_sparse = any(row.records is not None and not row.has_all_records for row in archived.segments)
+    plan.may_be_compacted = partition.was_cleaned or is_sparse
     segments = _importable(partition, log, archived, workspace, plan)
     if archived.segments and (bases := log.files.bases) and bases[0] > (end := archived.segments[-1].remote.next_base):
         plan.errors.append(f"offsets {end} to {bases[0] - 1} were deleted before they were imported")

@@ -30,6 +30,7 @@ from tierd.storage.segment.aborted_transactions import AbortedTransactions
 from tierd.storage.view import SegmentView
 from tierd.tiering.catalog.schema import CatalogSegment
 from tierd.tiering.importing.source_logs import SourceLog, SourceSegment
+from tierd.tiering.restore.markerless_transactions import strip_markerless
 from tierd.tiering.restore.segment_download import fetch_segment
 from tierd.tiering.restore.segment_prefix import whole_segment
 from tierd.tiering.upload.index_files import read_snapshot, snapshot_at
@@ -127,7 +128,8 @@ class Workspace:
             _recreate(self._fetched)
             fetch_segment(bucket, self._disk, self._fetched, [whole_segment(upload.replaces.remote)], 0, lambda _: None)
             ranges = _merge(self._fetched / file_names.log_file(upload.start), upload)
-            aborted += _aborted(self._fetched / file_names.txn_index_file(upload.start))
+            strip_markerless(self._disk, index := self._fetched / file_names.txn_index_file(upload.start))
+            aborted += _aborted(index)
         if ranges is None:
             return None
         if _size(ranges) > MAX_RELATIVE:

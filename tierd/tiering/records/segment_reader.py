@@ -16,7 +16,8 @@ from tierd.tiering.records.partition_log import PartitionLog
 from tierd.tiering.records.plan import SegmentRead
 from tierd.tiering.records.segment_indexes import Seek, load_sparse_indexes
 from tierd.tiering.records.selection import Selection
-from tierd.tiering.records.transactions import Outcome, SegmentOutcomes, TransactionOutcomes
+from tierd.tiering.records.transactions import SegmentOutcomes, TransactionOutcomes
+from tierd.tiering.segments.transaction_history import Outcome
 
 Event = RecordBlock | MissingRecords
 
@@ -157,7 +158,7 @@ class SegmentReader:
     def _may_match(self, header: BatchHeader) -> bool:
         since_ms = self._selection.since_ms
         is_recent = since_ms is None or header.max_timestamp_ms >= since_ms or header.lacks_max_timestamp
-        return is_recent and not header.control
+        return is_recent and header.count != 0 and not header.control
 
     def _outcome(self, header: BatchHeader) -> Outcome:
         if not (header.transactional and self._selection.read_committed):

@@ -10,7 +10,6 @@ from collections import defaultdict
 from collections.abc import Iterable
 from concurrent.futures import Future
 from dataclasses import dataclass, field
-from enum import Enum, auto
 from itertools import pairwise
 
 from tierd.base.errors import TierdError
@@ -23,14 +22,9 @@ from tierd.tiering.inventory.producer_state import read_seed
 from tierd.tiering.records.events import UNREADABLE
 from tierd.tiering.records.partition_log import PartitionLog
 from tierd.tiering.records.segment_indexes import load_aborted
+from tierd.tiering.segments.transaction_history import Outcome, outcome_of
 
 _INDEXES_AHEAD = 8
-
-
-class Outcome(Enum):
-    COMMITTED = auto()
-    ABORTED = auto()
-    UNKNOWN = auto()
 
 
 @dataclass(slots=True)
@@ -50,7 +44,7 @@ class SegmentOutcomes:
         entries = self.aborted.get(producer_id, ())
         at = bisect_left(entries, offset, key=lambda entry: entry.marker_offset)
         if at < len(entries) and entries[at].first_offset <= offset:
-            return Outcome.ABORTED
+            return outcome_of(entries[at])
         return Outcome.UNKNOWN if offset >= self.unknown_from.get(producer_id, offset + 1) else Outcome.COMMITTED
 
     def add(self, entries: Iterable[AbortedEntry], stop: int) -> bool:

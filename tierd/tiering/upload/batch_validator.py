@@ -20,6 +20,7 @@ from tierd.remote.segment.manifest import EpochStart
 from tierd.storage.format.batch_header import (
     CONTROL,
     CRC_START,
+    DELETE_HORIZON,
     HEADER_BYTES,
     LENGTH_END,
     MAGIC,
@@ -79,6 +80,8 @@ class BatchValidator:
         """The leader epochs of the batches. Formats v0 and v1 have none."""
         self.controls = array("q")
         """The offset and the position of each control batch, interleaved."""
+        self.has_cleaned_marker = False
+        """Whether a marker has a delete horizon, which means that compaction has removed its transaction's records."""
 
     @property
     def next_offset(self) -> int:
@@ -141,6 +144,7 @@ class BatchValidator:
                 known_ms, largest_at = largest_ms, start + at
             if attributes & CONTROL:
                 self.controls.extend((base, start + at))
+                self.has_cleaned_marker |= bool(attributes & DELETE_HORIZON)
             if on_batch is not None:
                 on_batch(PositionedBatch(start + at, parse_header(part, at, self._where)))
             if scan is not None and not (count == 1 and scan.smallest_ms <= first_ms == largest_ms):
@@ -167,6 +171,7 @@ class BatchValidator:
         self.batches += 1
         if header.control:
             self.controls.extend((header.base_offset, self._position))
+            self.has_cleaned_marker |= header.delete_horizon
         if self._on_batch is not None:
             self._on_batch(PositionedBatch(self._position, header))
         self._position += header.size_bytes

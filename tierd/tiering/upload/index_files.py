@@ -20,14 +20,14 @@ from tierd.storage.format.offset_index import encode_entry
 from tierd.storage.format.records import iter_records
 from tierd.storage.format.snapshot_file import encode_snapshot, parse_snapshot
 from tierd.storage.format.time_index import encode_time_entry
-from tierd.storage.format.txn_index import AbortedEntry, encode_txn_index
+from tierd.storage.format.txn_index import ENTRY_BYTES, AbortedEntry, encode_txn_index, parse_txn_index
 from tierd.storage.recovery.txn_index_rebuild import find_aborted
 from tierd.storage.segment.aborted_transactions import AbortedTransactions
 from tierd.storage.segment.sparse_index import OffsetEntries, TimeEntries
 from tierd.storage.state.producer_state import ProducerStateManager
 from tierd.storage.view import PartitionView, SegmentView
 from tierd.tiering.upload.batch_validator import BatchValidator, PositionedBatch, validate_file
-from tierd.tiering.upload.segment_slice import SegmentSlice
+from tierd.tiering.upload.segment_slice import SegmentSlice, locate_data
 
 _READ_BYTES = 64 * 1024
 
@@ -179,6 +179,16 @@ def _known_aborts(directory: Path, segment: SegmentView) -> list[AbortedEntry] |
     except CorruptFile:
         return None
     return list(entries.since(segment.base))
+
+
+def read_source_aborts(directory: Path, segment: SegmentView) -> list[AbortedEntry]:
+    """Return the segment's entries in Kafka's transaction index, which may be growing, missing or corrupt."""
+    try:
+        raw = _read_file(directory / file_names.txn_index_file(locate_data(segment)[0]))
+        entries = parse_txn_index(raw[: len(raw) - len(raw) % ENTRY_BYTES])
+    except (FileNotFoundError, CorruptFile):
+        return []
+    return [entry for entry in entries if segment.base <= entry.marker_offset < segment.next_base]
 
 
 def _has_unindexed_abort(directory: Path, segment: SegmentView, validator: BatchValidator, known: set[int]) -> bool:

@@ -4,13 +4,17 @@ from collections.abc import Callable, Set
 from dataclasses import dataclass
 from functools import partial
 
+from tierd.base.clock import Clock
 from tierd.base.ids import PartitionId, Uuid
+from tierd.remote.store_factory import Bucket
 from tierd.storage.view import PartitionView, SegmentView
 from tierd.tiering.catalog.catalog import Catalog
 from tierd.tiering.catalog.interrupted_uploads import resolve_interrupted_upload
 from tierd.tiering.catalog.schema import CatalogSegment
 from tierd.tiering.catalog.segment_lifecycle import CopyState
 from tierd.tiering.core.context import TiererContext
+from tierd.tiering.model.options import TiererOptions
+from tierd.tiering.upload.archive_history import ArchiveHistory, OpenProducers
 from tierd.tiering.upload.segment_uploader import SegmentUploader, UploadResources, WriterIdentity
 from tierd.tiering.upload.upload_window import UploadWindow
 
@@ -49,6 +53,7 @@ class UploadRunner:
     def __init__(self, context: TiererContext, on_bytes: Callable[[int], None]) -> None:
         self._context = context
         self._on_bytes = on_bytes
+        self._open_producers: OpenProducers = {}
         self.window = UploadWindow(context.bucket.transfers, lambda: context.options.remote)
 
     def run(self, view: PartitionView, segment: SegmentView, lost: Set[Uuid]) -> list[CatalogSegment]:
@@ -76,6 +81,7 @@ class UploadRunner:
     def _create_uploader(self, view: PartitionView, segment: SegmentView) -> SegmentUploader:
         context = self._context
         epoch = context.ownership.leader_epoch(view.id)
+        covering = partial(context.catalog.covering, view.id)
         return SegmentUploader(
             self.resources(),
             WriterIdentity(epoch=epoch, incarnation=context.ownership.incarnation),
@@ -84,6 +90,7 @@ class UploadRunner:
             stopping=partial(must_stop, context, view, segment),
             require_owned=lambda: context.ownership.require_can_commit(view.id, epoch),
             on_bytes=self._on_bytes,
+            history=ArchiveHistory(context.bucket, context.clock, view, segment, covering, self._open_producers),
         )
 
     def resolve_interrupted(self, part: PartitionId) -> set[int]:
@@ -98,19 +105,25 @@ class UploadRunner:
 
     def resources(self) -> UploadResources:
         context = self._context
-        return UploadResources(
-            store=context.bucket.store,
-            keys=context.bucket.keys,
-            catalog=context.catalog,
-            clock=context.clock,
-            transfers=context.bucket.transfers,
-            window=self.window,
-            part_bytes=context.options.remote.part_bytes,
-            node_id=context.options.node_id,
-            settle_ms=context.options.settle_ms,
-            abandon_ms=context.options.age_guard_ms // 2,
-            compress=context.options.remote.compression == "zstd",
-            chunk_bytes=context.options.remote.chunk_bytes,
-            ring=context.bucket.ring,
-            scan_timestamps=context.options.remote.scan_timestamps,
-        )
+        return create_resources(context.bucket, context.catalog, context.clock, context.options, self.window)
+
+
+def create_resources(
+    bucket: Bucket, catalog: Catalog, clock: Clock, options: TiererOptions, window: UploadWindow
+) -> UploadResources:
+    return UploadResources(
+        store=bucket.store,
+        keys=bucket.keys,
+        catalog=catalog,
+        clock=clock,
+        transfers=bucket.transfers,
+        window=window,
+        part_bytes=options.remote.part_bytes,
+        node_id=options.node_id,
+        settle_ms=options.settle_ms,
+        abandon_ms=options.age_guard_ms // 2,
+        compress=options.remote.compression == "zstd",
+        chunk_bytes=options.remote.chunk_bytes,
+        ring=bucket.ring,
+        scan_timestamps=options.remote.scan_timestamps,
+    )

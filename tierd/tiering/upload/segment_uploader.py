@@ -5,6 +5,8 @@
 3. Check that this tierer has not been fenced.
 4. Write the `.rsm-manifest` object. This is the commit point.
 5. Record COPY_FINISHED.
+
+The `.indexes` of a compacted log depend on the previous segment, so they are uploaded only when that is committed.
 """
 
 import os
@@ -13,6 +15,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
+from typing import Protocol
 
 from tierd.base.clock import Clock
 from tierd.base.errors import CorruptFile, RemoteUnavailable, TierdError
@@ -23,7 +26,7 @@ from tierd.remote.errors import PreconditionFailed
 from tierd.remote.object_keys import Keys, SegmentName
 from tierd.remote.object_limits import check_object_size
 from tierd.remote.segment.chunk_index import ChunkIndex
-from tierd.remote.segment.index_bundle import join_indexes
+from tierd.remote.segment.index_bundle import IndexFiles, join_indexes
 from tierd.remote.segment.keyring import NO_KEYS, KeyRing
 from tierd.remote.segment.manifest import Manifest, ManifestEncryption, encode_manifest
 from tierd.remote.segment.transform import Transform
@@ -84,6 +87,14 @@ class UploadResources:
     """Whether to read the records of each segment to find its smallest timestamp."""
 
 
+class IndexCorrection(Protocol):
+    """Replaces index files with ones that agree with the archive. *validator* has read the segment."""
+
+    def is_needed(self, validator: BatchValidator) -> bool: ...
+
+    def reconcile(self, files: IndexFiles, validator: BatchValidator, segment_id: Uuid) -> IndexFiles: ...
+
+
 class SegmentUploader:
     """One attempt to upload one segment. Call `run` once, or `stage` and then `commit` or `discard`.
 
@@ -100,7 +111,9 @@ class SegmentUploader:
         stopping: Callable[[], bool] = lambda: False,
         require_owned: Callable[[], None] = lambda: None,
         on_bytes: Callable[[int], None] = lambda _: None,
+        history: IndexCorrection | None = None,
     ) -> None:
+        self._history = history
         self._resources = resources
         self._owner = owner
         self._view = view
@@ -110,8 +123,8 @@ class SegmentUploader:
         self._on_bytes = on_bytes
         self._started_ms = resources.clock.monotonic_ms()
         self._indexes_sent = False
-        self._staged: tuple[CatalogSegment, bytes] | None = None
-        """The completed row and its manifest, once `.log` and `.indexes` are stored."""
+        self._complete: Callable[[], tuple[CatalogSegment, bytes]] | None = None
+        """Set once `.log` is stored. It stores `.indexes` if that has waited, and returns the row and its manifest."""
         self._stored_nothing = False
         file_base, self._position = locate_data(segment)
         self._path = view.directory / file_names.log_file(file_base)
@@ -138,7 +151,7 @@ class SegmentUploader:
         self._check_cancelled()
         self._resources.catalog.mark_copy_started(self._row)
         with self._discard_on_error(), use_priority(Priority.BULK):
-            self._staged = self._upload(self._row)
+            self._complete = self._upload(self._row)
 
     def commit(self) -> CatalogSegment:
         """Check for fencing, write the manifest and return the committed row. Raises like `run`.
@@ -147,10 +160,10 @@ class SegmentUploader:
         """
         row = self._row
         if row.remote.size_bytes:
-            assert self._staged is not None
-            row, manifest = self._staged
+            assert self._complete is not None
             with use_priority(Priority.METADATA):
                 with self._discard_on_error():
+                    row, manifest = self._complete()
                     self._check_cancelled()
                     self._require_owned()
                 self._put_manifest(row, manifest)
@@ -206,8 +219,8 @@ class SegmentUploader:
             raise RemoteUnavailable(f"upload of {self._path} timed out after {self._resources.abandon_ms} ms")
 
     # --- the objects -------------------------------------------------------------------------------------------------
-    def _upload(self, row: CatalogSegment) -> tuple[CatalogSegment, bytes]:
-        """Upload `.indexes` while the last parts of `.log` are in flight. Return the completed row and its manifest."""
+    def _upload(self, row: CatalogSegment) -> Callable[[], tuple[CatalogSegment, bytes]]:
+        """Upload `.indexes` while the last parts of `.log` are in flight, unless they depend on earlier segments."""
         segment, (validator, load_indexes) = self._segment, self._create_validator()
         encoding, transfers = self._choose_encoding(), self._resources.transfers
         with _open_log(self._path, segment) as fd, transfers.group() as tasks:
@@ -216,14 +229,32 @@ class SegmentUploader:
                 reader = ValidatingLogReader(self._path, fd, segment.size_bytes, validator, self._position)
                 chunks = send_log(reader, upload, encoding, transfers.memory)
                 largest_offset = _largest_timestamp_offset(reader)
-                stored = _as_stored(row, upload, encoding)
-                ready = self._send_indexes(stored, load_indexes(), validator, encoding, largest_offset)
+                stored, indexes = _as_stored(row, upload, encoding), load_indexes()
+                send = partial(self._send_indexes, stored, validator, encoding, largest_offset)
+                history = self._history if self._history and self._history.is_needed(validator) else None
+                ready = send(indexes) if history is None else None
                 log_info = upload.finish()
             except (TierdError, OSError) as error:
                 upload.abort()
                 self._stored_nothing = is_definite_refusal(error) and not self._indexes_sent and upload.stored_nothing
                 raise
-        log_etag = log_info.etag or self._fetch_etag(ready.remote.log_key)
+        log_etag = log_info.etag or self._fetch_etag(stored.remote.log_key)
+        describe = partial(self._describe, log_etag, chunks, encoding)
+        if ready is not None:
+            return partial(describe, ready)
+
+        def send_corrected() -> tuple[CatalogSegment, bytes]:
+            assert history is not None
+            with _open_log(self._path, segment):
+                files = history.reconcile(indexes.files, validator, self._segment_id)
+            return describe(send(replace(indexes, files=files)))
+
+        return send_corrected
+
+    def _describe(
+        self, log_etag: str | None, chunks: ChunkIndex, encoding: StorageEncoding, ready: CatalogSegment
+    ) -> tuple[CatalogSegment, bytes]:
+        """Return the completed row and its manifest."""
         ready = replace(ready, remote=replace(ready.remote, log_etag=log_etag))
         manifest = build_manifest(
             ready.remote,
@@ -271,10 +302,10 @@ class SegmentUploader:
     def _send_indexes(
         self,
         row: CatalogSegment,
-        indexes: index_files.SegmentIndexes,
         validator: BatchValidator,
         encoding: StorageEncoding,
         largest_offset: int | None,
+        indexes: index_files.SegmentIndexes,
     ) -> CatalogSegment:
         body, layout = join_indexes(indexes.files, encoding.transform.store_index)
         check_object_size(row.remote.indexes_key, len(body))

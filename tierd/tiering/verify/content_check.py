@@ -21,6 +21,7 @@ from tierd.storage.format.snapshot_file import parse_snapshot
 from tierd.storage.format.txn_index import AbortedEntry, parse_txn_index
 from tierd.storage.segment.sparse_index import OffsetEntries, TimeEntries
 from tierd.tiering.segments.forward_reader import ForwardReader
+from tierd.tiering.segments.transaction_history import is_markerless
 from tierd.tiering.verify.batch_scan import BatchTable, FastScan
 from tierd.tiering.verify.findings import Finding, Verdict
 from tierd.tiering.verify.missing_offsets import Coverage, indexed_offsets
@@ -264,7 +265,7 @@ class _Indexes:
     def _compare_aborted(self, result: _LogCheck) -> None:
         if self._aborted is None:
             return
-        indexed = {entry.marker_offset: entry.producer_id for entry in self._aborted}
+        indexed = {entry.marker_offset: entry.producer_id for entry in self._aborted if not is_markerless(entry)}
         for marker, producer_id in result.aborts.items():
             if indexed.get(marker) != producer_id:
                 self._report(f"transaction index: no entry for the transaction aborted at offset {marker}")

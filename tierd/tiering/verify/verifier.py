@@ -36,6 +36,7 @@ from tierd.tiering.verify.partition_check import (
 from tierd.tiering.verify.request_budget import Budget, Cost, CountedStore
 from tierd.tiering.verify.segment_check import check_count, check_segment, estimate_cost
 from tierd.tiering.verify.topic_file_check import check_topic_files
+from tierd.tiering.verify.transaction_check import TransactionCheck
 
 _SAVE_INTERVAL_MS = 5_000
 """The interval at which the checkpoint is saved."""
@@ -269,6 +270,7 @@ class Verifier:
             self._missing_heads[key] = f"{key}: {head_key} is missing; a loss at either end of the log may go unnoticed"
         file = listing.files.get(key.topic_id)
         evidence = LossEvidence.of(partition.head, {} if file is None else file.config)
+        transactions = TransactionCheck.of(check, evidence) if deep else None
         todo = [item for item in check.authoritative if item.base >= progress.offset]
         self._total += len(todo)
         sample = self._sample(todo, forced_turn)
@@ -279,15 +281,17 @@ class Verifier:
             elif is_complete := self._fits(cost := estimate_cost(segment, deep=deep)):
                 self._admitted, self._running = self._admitted + 1, self._running + 1
                 self._reserved = self._reserved.plus(cost)
-                result = group.submit(self._check_segment, segment, evidence)
+                result = group.submit(self._check_segment, segment, evidence, transactions)
                 self._queue(group, _SegmentStep(progress, segment, result, cost))
             else:
                 break
         self._queue(group, _ReportStep(progress, check, is_complete))
         return is_complete
 
-    def _check_segment(self, segment: SegmentToVerify, evidence: LossEvidence) -> list[Finding]:
-        return check_segment(
+    def _check_segment(
+        self, segment: SegmentToVerify, evidence: LossEvidence, transactions: TransactionCheck | None
+    ) -> list[Finding]:
+        findings = check_segment(
             self._bucket,
             segment,
             deep=self._checkpoint.deep,
@@ -295,6 +299,7 @@ class Verifier:
             evidence=evidence,
             max_ranges=self._threads,
         )
+        return findings if transactions is None else findings + transactions.run(self._bucket, segment.row.remote)
 
     def _sample(self, segments: Sequence[SegmentToVerify], forced_turn: int | None) -> Set[Uuid]:
         """The ids of the segments whose objects are to be checked."""

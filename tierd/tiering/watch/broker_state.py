@@ -4,6 +4,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 
 from tierd.base.ids import NO_ID, PartitionId, Uuid
+from tierd.tiering.upload.kafka_log import KafkaLog
 from tierd.tiering.watch.change_feed import ChangeFeed
 from tierd.tiering.watch.log_dir_scanner import ScanResult
 from tierd.tiering.watch.replicas import ClusterTopic, Placement, Replica
@@ -93,6 +94,16 @@ class BrokerState:
     def is_wanted(self, replica: Replica) -> bool:
         topic = self._get_topic(replica)
         return self.include_compacted or topic is None or not topic.compacted
+
+    def describe_log(self, topic: str, part: PartitionId) -> KafkaLog:
+        """Return what is known of the partition's compaction. This broker need not have a replica."""
+        replica = self.replicas.get(part)
+        found = self.topics.get(topic) if replica is None else self._get_topic(replica)
+        return KafkaLog(
+            directory=None if replica is None else replica.directory,
+            may_be_compacted=found is None or found.may_be_compacted,
+            delete_retention_ms=None if found is None else found.delete_retention_ms,
+        )
 
     def is_led_elsewhere(self, topic: str, part: PartitionId) -> bool:
         """Return whether the cluster has the partition, with another leader. This broker need not have a replica."""

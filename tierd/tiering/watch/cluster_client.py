@@ -46,6 +46,7 @@ class _Details(NamedTuple):
     cleanup_policy: str | None
     """None, like `delete_delay_ms`, if this client may not read the topic's settings."""
     delete_delay_ms: int | None
+    delete_retention_ms: int | None
 
 
 class ClusterClient:
@@ -96,6 +97,7 @@ class ClusterClient:
                 deletes=cached.cleanup_policy is None or "delete" in cached.cleanup_policy,
                 is_policy_known=cached.cleanup_policy is not None,
                 partitions=self._placements[name],
+                delete_retention_ms=cached.delete_retention_ms,
             )
             for name, cached in self._details.items()
         }
@@ -163,7 +165,7 @@ class ClusterClient:
             before = self._details.pop(name, None)
             try:
                 topic_id = Uuid.parse(str(described[name].result().topic_id))
-                policy, delay_ms = _read_settings(settings[resource])
+                policy, delay_ms, retention_ms = _read_settings(settings[resource])
             except KafkaException as error:
                 if error.args[0].code() not in _VANISHED:
                     raise
@@ -171,7 +173,7 @@ class ClusterClient:
             is_same_topic = before is not None and before.id == topic_id != NO_ID
             if policy is None and before and is_same_topic and "compact" in (before.cleanup_policy or ""):
                 policy, delay_ms = before.cleanup_policy, before.delete_delay_ms  # the permission was revoked
-            self._details[name] = _Details(self._clock.monotonic_ms(), topic_id, policy, delay_ms)
+            self._details[name] = _Details(self._clock.monotonic_ms(), topic_id, policy, delay_ms, retention_ms)
 
     def notes(self) -> Iterator[str]:
         """Yield warnings about topic settings that put records at risk or cannot be read."""
@@ -219,15 +221,16 @@ class ClusterClient:
         }
 
 
-def _read_settings(response: Future[Any]) -> tuple[str | None, int | None]:
-    """Return the topic's cleanup policy and delete delay, or None twice if access is denied."""
+def _read_settings(response: Future[Any]) -> tuple[str | None, int | None, int | None]:
+    """Return the topic's cleanup policy, delete delay and delete retention, or None for each if access is denied."""
     try:
         found = response.result()
     except KafkaException as error:
         if error.args[0].code() == KafkaError.TOPIC_AUTHORIZATION_FAILED:
-            return None, None
+            return None, None, None
         raise
-    return found["cleanup.policy"].value, int(found["file.delete.delay.ms"].value)
+    retention_ms = int(found["delete.retention.ms"].value) if "delete.retention.ms" in found else None
+    return found["cleanup.policy"].value, int(found["file.delete.delay.ms"].value), retention_ms
 
 
 def describe_names(kind: str, names: Collection[str]) -> str:

@@ -23,14 +23,18 @@ from tierd.config.topic_settings import MIB
 from tierd.remote.errors import ClaimLost
 from tierd.remote.metadata.head_pages import HeadEntry
 from tierd.remote.metadata.heads import Gap, Head, read_head, update_head
+from tierd.remote.object_keys import SegmentName
 from tierd.remote.status.failures import Operation
 from tierd.remote.transfer.priority import Priority
 from tierd.storage.view import SegmentView
 from tierd.tiering.catalog.catalog import Catalog
-from tierd.tiering.catalog.segment_loader import to_head_entry
+from tierd.tiering.catalog.remote_segment import RemoteSegment
+from tierd.tiering.catalog.segment_loader import row_from_head, to_head_entry
 from tierd.tiering.core.context import TiererContext
 from tierd.tiering.inventory.bucket_inventory import BucketInventory
 from tierd.tiering.inventory.head_summary import HeadSummary
+from tierd.tiering.upload.archive_history import ArchiveHistory
+from tierd.tiering.upload.kafka_log import KafkaLog
 from tierd.tiering.upload.runner import must_stop
 from tierd.tiering.upload.segment_slice import locate_data
 from tierd.tiering.upload.segment_uploader import SegmentUploader, UploadResources, WriterIdentity
@@ -70,6 +74,7 @@ class GapFiller:
     """Receives the size of each uploaded segment."""
     name: TopicPartition
     part: PartitionId
+    kafka_log: KafkaLog
 
     def fill(self, pinned: PinnedSegments, *, beyond_end: bool) -> None:
         """Upload the offsets of *pinned* that the bucket lacks (see `missing_ranges`).
@@ -91,7 +96,7 @@ class GapFiller:
             return self._update_head(head, lambda current: with_lower_log_start(current, span[0]))
         entries: list[HeadEntry] = []
         for piece in self._trimmed_segments(pinned, span):
-            entries.append(self._copy(pinned.directory, piece, head))
+            entries.append(self._copy(pinned.directory, piece, head, entries))
             self.on_copied(entries[-1].size_bytes)
             if len(entries) == _MAX_BATCH_SEGMENTS or sum(entry.size_bytes for entry in entries) >= _MAX_BATCH_BYTES:
                 break
@@ -113,13 +118,17 @@ class GapFiller:
             yield segment if is_whole else SegmentSlicer(pinned.directory, segment).slice(start, stop)
             start = stop
 
-    def _copy(self, directory: Path, segment: SegmentView, head: Head) -> HeadEntry:
-        """Upload without a catalog row. The leader loads committed segments and sweeps incomplete ones."""
+    def _copy(self, directory: Path, segment: SegmentView, head: Head, added: Sequence[HeadEntry]) -> HeadEntry:
+        """Upload without a catalog row. The leader loads committed segments and sweeps incomplete ones.
+
+        *added* are committed, but not in the head yet.
+        """
         context, piece = self.context, PinnedSegments(directory, (segment,))
         self._require_not_divergent(directory, segment, head)
         ends = EndOffsets(high_watermark=segment.next_base, last_stable=segment.next_base, leader_epoch=head.epoch)
         settings = context.options.topics.resolve(self.name.topic, adopted=True)
-        view = build_view(self.name, self.part, piece, ends, settings, head.log_start)
+        view = build_view(self.name, self.part, piece, ends, settings, head.log_start, self.kafka_log)
+        covering = partial(self._find_segment, (*head.entries, *added))
         with closing(Catalog.open(Path(":memory:"))) as scratch:
             uploader = SegmentUploader(
                 replace(self.resources, catalog=scratch),
@@ -127,8 +136,15 @@ class GapFiller:
                 view,
                 segment,
                 stopping=partial(must_stop, context, view, segment),
+                history=ArchiveHistory(context.bucket, context.clock, view, segment, covering),
             )
             return to_head_entry(uploader.run())
+
+    def _find_segment(self, entries: Iterable[HeadEntry], offset: int) -> RemoteSegment | None:
+        if (entry := next((entry for entry in entries if entry.base <= offset < entry.next_base), None)) is None:
+            return None
+        name = SegmentName(self.name.topic, self.part.topic_id, self.part.partition, entry.base, entry.segment_id)
+        return row_from_head(self.context.bucket.keys, name, entry).remote
 
     def _require_not_divergent(self, directory: Path, segment: SegmentView, head: Head) -> None:
         with open_log(directory, locate_data(segment)[0]) as file:

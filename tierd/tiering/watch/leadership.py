@@ -209,9 +209,8 @@ class LeadershipManager:
         if builder is None or ends is None or ends.leader_epoch != self.ownership.leader_epoch(part):
             return
         replica = self.broker.replicas.get(part, builder.replica)
-        topic = self.broker.topics.get(replica.name.topic)
         try:
-            view = await builder.view(ends, replica.bases[0], compacted=topic is None or topic.may_be_compacted)
+            view = await builder.view(ends, replica.bases[0], self.broker.describe_log(replica.name.topic, part))
         except (TierdError, OSError) as error:
             self._record_blocker(builder.replica, error)
             return

@@ -13,6 +13,7 @@ from tierd.storage.format.file_names import LEADER_EPOCH_CHECKPOINT
 from tierd.storage.format.txn_index import encode_txn_index
 from tierd.storage.view import SegmentView
 from tierd.tiering.catalog.remote_segment import RemoteSegment
+from tierd.tiering.restore.markerless_transactions import strip_markerless
 from tierd.tiering.restore.segment_download import fetch_segment
 from tierd.tiering.restore.segment_prefix import prefix_below, whole_segment
 from tierd.tiering.watch.log_boundaries import open_log
@@ -60,6 +61,7 @@ def download_valid_prefix(
     prefix = prefix_below(bucket, diverged, stop)
     prefixes = [prefix] if before is None else [whole_segment(before), prefix]
     fetch_segment(bucket, disk, folder, prefixes, len(prefixes) - 1, lambda _: None)
+    strip_markerless(disk, folder / file_names.txn_index_file(diverged.base))
     _copy_epochs(source, folder)
     return SegmentView(
         base=diverged.base,

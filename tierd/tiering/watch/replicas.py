@@ -160,6 +160,8 @@ class ClusterTopic:
     partitions: Mapping[int, Placement]
     deletes: bool = True
     """Whether its cleanup policy includes `delete`."""
+    delete_retention_ms: int | None = None
+    """How long the cleaner keeps a transaction marker at least. None if it is unknown."""
 
     @property
     def may_be_compacted(self) -> bool:

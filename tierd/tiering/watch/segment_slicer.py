@@ -9,13 +9,12 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from tierd.base.errors import CorruptFile
-from tierd.storage.format import file_names
 from tierd.storage.format.segment_scan import scan_segment
 from tierd.storage.format.snapshot_file import encode_snapshot, parse_snapshot
-from tierd.storage.format.txn_index import ENTRY_BYTES, AbortedEntry, parse_txn_index
+from tierd.storage.format.txn_index import AbortedEntry
 from tierd.storage.state.producer_state import ProducerStateManager, aborted_entry, apply_batch
 from tierd.storage.view import SegmentView
-from tierd.tiering.upload.index_files import read_snapshot
+from tierd.tiering.upload.index_files import read_snapshot, read_source_aborts
 from tierd.tiering.upload.segment_slice import LogBoundary, SegmentSlice
 from tierd.tiering.watch.log_boundaries import LogFile, open_log
 from tierd.tiering.watch.replicas import ConfirmedPrefix
@@ -108,7 +107,8 @@ class SegmentSlicer:
 
     def _build(self, start: int, stop: int, replay: _Replay) -> SegmentSlice:
         # Compaction can remove an aborted transaction's records and keep its marker. Only the file has such entries.
-        aborted = {entry.marker_offset: entry for entry in (*replay.aborted, *self._read_aborted())}
+        indexed = read_source_aborts(self.directory, self.segment)
+        aborted = {entry.marker_offset: entry for entry in (*replay.aborted, *indexed)}
         is_early = isinstance(self.segment, ConfirmedPrefix)
         stored = None if is_early else read_snapshot(self.directory, stop)
         return SegmentSlice(
@@ -124,11 +124,3 @@ class SegmentSlicer:
             aborted=tuple(aborted[marker] for marker in sorted(aborted) if start <= marker < stop),
             is_early=is_early,
         )
-
-    def _read_aborted(self) -> list[AbortedEntry]:
-        """Read Kafka's transaction index, which may be growing. The replay replaces a missing or corrupt one."""
-        try:
-            raw = (self.directory / file_names.txn_index_file(self.segment.base)).read_bytes()
-            return parse_txn_index(raw[: len(raw) - len(raw) % ENTRY_BYTES])
-        except (FileNotFoundError, CorruptFile):
-            return []

@@ -23,6 +23,7 @@ from tierd.storage.format.batch_header import BatchHeader
 from tierd.storage.view import PartitionView, SegmentView
 from tierd.tiering.catalog.segment_lifecycle import CopyState
 from tierd.tiering.core.context import TiererContext
+from tierd.tiering.upload.kafka_log import KafkaLog, KafkaLogView
 from tierd.tiering.upload.segment_slice import SegmentSlice
 from tierd.tiering.watch.high_watermark_history import HighWatermarkHistory
 from tierd.tiering.watch.leader_takeover import DivergedSegment
@@ -61,6 +62,7 @@ def build_view(
     ends: EndOffsets,
     settings: TopicSettings,
     log_start: int,
+    kafka_log: KafkaLog,
 ) -> PartitionView:
     """Build the uploader's view of a partition from its pinned segments and the leader's end offsets.
 
@@ -69,7 +71,7 @@ def build_view(
     end = pinned.closed[-1].next_base if pinned.closed else log_start
     sliced_to = max((segment.next_base for segment in pinned.closed if isinstance(segment, SegmentSlice)), default=0)
     unconfirmed = (s.base for s in pinned.closed if s.base in pinned.unconfirmed and not isinstance(s, SegmentSlice))
-    return PartitionView(
+    return KafkaLogView(
         name=name,
         id=part,
         directory=pinned.directory,
@@ -86,6 +88,7 @@ def build_view(
         active_append_ms=None,
         pinned_by=f"the cluster reports last stable offset {ends.last_stable}",
         is_external=True,
+        kafka_log=kafka_log,
     )
 
 
@@ -140,7 +143,7 @@ class UploadViewBuilder:
     _losses: set[Span] = field(default_factory=set)
     _lock: asyncio.Lock = field(default_factory=asyncio.Lock)
 
-    async def view(self, ends: EndOffsets, kafka_start: int, *, compacted: bool) -> PartitionView | None:
+    async def view(self, ends: EndOffsets, kafka_start: int, kafka_log: KafkaLog) -> PartitionView | None:
         """Return the partition's current view for the uploader, or None if the partition has been released.
 
         *kafka_start* is the replica's first offset. Raises TierdError, OSError.
@@ -170,10 +173,10 @@ class UploadViewBuilder:
             if downloaded is None and settings.remote_storage_enable:
                 due_to = self._find_due_offset(since_ms, settings.tierd_archive_max_age_ms, ends)
                 uploadable = self._with_slice(uploadable, tail, end, due_to)
-            view = build_view(replica.name, replica.id, uploadable, ends, settings, log_start)
+            view = build_view(replica.name, replica.id, uploadable, ends, settings, log_start, kafka_log)
             view = self._with_active_segment(view, tail.active, end, since_ms)
             # The cleaner replaces a log and its indexes one by one, so a mismatch proves nothing in a compacted topic.
-            return view if compacted else self._add_losses(view, pinned, end)
+            return view if kafka_log.may_be_compacted else self._add_losses(view, pinned, end)
 
     def prepare_slice(self, request: SliceRequest) -> None:
         """Make the slice available to the next `view`. Blocking; raises CorruptFile, OSError."""

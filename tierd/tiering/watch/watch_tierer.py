@@ -229,7 +229,8 @@ class WatchTierer(BaseTierer):
         (self._has_tailed.set if parts else self._has_tailed.clear)()
 
     def _create_gap_filler(self, name: TopicPartition, part: PartitionId) -> GapFiller:
-        return GapFiller(self.context, self.scheduler.runner.resources(), self.scheduler.count_upload, name, part)
+        resources, kafka_log = self.scheduler.runner.resources(), self.pipeline.broker.describe_log(name.topic, part)
+        return GapFiller(self.context, resources, self.scheduler.count_upload, name, part, kafka_log)
 
     async def _report_progress(self) -> None:
         self.exclusions.refresh()  # so that the log lists them at startup

@@ -1,0 +1,190 @@
+"""Decides the outcome of a transaction whose records and marker were archived from different states of a log. No I/O.
+
+Kafka's cleaner removes a transaction in three passes: its aborted or superseded records, then its index entry, and
+`delete.retention.ms` later its marker. The archive may have the records from before, so it needs entries that Kafka has
+dropped. A producer's next marker ends the transaction only if no earlier one can have been removed. That is so if:
+
+- no offset is missing before the producer's next batch,
+- the transaction index has an entry for the transaction,
+- less than `delete.retention.ms` has passed since the records were written, or
+- the log that supplied the marker still has a batch of the transaction.
+
+Otherwise the outcome is unknown. remote/LAYOUT.md ("Transactions in compacted logs") describes what is stored.
+"""
+
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from enum import Enum, auto
+from typing import NamedTuple
+
+from tierd.base.errors import CorruptFile
+from tierd.storage.format.batch import ControlType, parse_control
+from tierd.storage.format.batch_header import BatchHeader
+from tierd.storage.format.records import iter_records
+from tierd.storage.format.snapshot_file import ProducerEntry
+from tierd.storage.format.txn_index import AbortedEntry
+
+
+class Outcome(Enum):
+    COMMITTED = auto()
+    ABORTED = auto()
+    UNKNOWN = auto()
+
+
+_MARKERLESS = {Outcome.UNKNOWN: -1, Outcome.ABORTED: -2}
+"""The `last_stable` of an index entry that ends at the transaction's last record instead of its marker."""
+
+
+class OpenTransaction(NamedTuple):
+    """The first and the last offset of a transaction's batches so far."""
+
+    producer_id: int
+    first_offset: int
+    last_offset: int
+
+    def markerless_entry(self, outcome: Outcome) -> AbortedEntry:
+        """Return the index entry that hides exactly these batches. The *outcome* is ABORTED or UNKNOWN."""
+        return AbortedEntry(*self, _MARKERLESS[outcome])
+
+    def find_entry(self, entries: Iterable[AbortedEntry]) -> AbortedEntry | None:
+        """Return the one of *entries* that hides the last batch."""
+        own = (entry for entry in entries if entry.producer_id == self.producer_id)
+        return next((entry for entry in own if entry.first_offset <= self.last_offset <= entry.marker_offset), None)
+
+
+def is_markerless(entry: AbortedEntry) -> bool:
+    return entry.last_stable < 0
+
+
+def outcome_of(entry: AbortedEntry) -> Outcome:
+    return Outcome.UNKNOWN if entry.last_stable == _MARKERLESS[Outcome.UNKNOWN] else Outcome.ABORTED
+
+
+def list_open(producers: Iterable[ProducerEntry]) -> list[OpenTransaction]:
+    """Return the open transactions of a producer snapshot."""
+    return [
+        OpenTransaction(entry.producer_id, entry.txn_first_offset, max(entry.last_offset or 0, entry.txn_first_offset))
+        for entry in producers
+        if entry.txn_first_offset is not None
+    ]
+
+
+class Marker(NamedTuple):
+    offset: int
+    outcome: Outcome
+    """UNKNOWN if compaction has emptied it."""
+
+
+def read_marker(header: BatchHeader, batch: bytes | memoryview) -> Marker:
+    try:
+        kind, _ = parse_control(next(iter_records(batch, header)))
+    except (CorruptFile, StopIteration):
+        return Marker(header.base_offset, Outcome.UNKNOWN)
+    outcomes: dict[int, Outcome] = {ControlType.ABORT: Outcome.ABORTED, ControlType.COMMIT: Outcome.COMMITTED}
+    return Marker(header.base_offset, outcomes.get(kind, Outcome.UNKNOWN))
+
+
+@dataclass(slots=True)
+class RangeTransactions:
+    """The transactions in the batches from `next_offset` on. Add the batches in order, and then call `skip_to`."""
+
+    next_offset: int
+    first_hole: int | None = None
+    """The first offset that no batch covers."""
+    first_batches: dict[int, int] = field(default_factory=dict)
+    """By producer id, the offset of its first transactional batch or marker."""
+    first_markers: dict[int, Marker] = field(default_factory=dict)
+    open: dict[int, OpenTransaction] = field(default_factory=dict)
+    """By producer id, its records since its last marker."""
+    aborted: list[AbortedEntry] = field(default_factory=list)
+    """The aborted transactions that have records in the range. `merge_entries` corrects their last stable offsets."""
+    delete_horizon_ms: int = 0
+    """The latest delete horizon of a batch."""
+
+    def skip_to(self, offset: int) -> None:
+        if self.first_hole is None and self.next_offset < offset:
+            self.first_hole = self.next_offset
+        self.next_offset = max(self.next_offset, offset)
+
+    def add(self, header: BatchHeader, batch: bytes | memoryview) -> None:
+        """*batch* is read only for a control batch. A batch below `next_offset` is ignored."""
+        if header.next_offset <= self.next_offset:
+            return
+        self.skip_to(header.base_offset)
+        self.next_offset, producer_id = header.next_offset, header.producer_id
+        if header.delete_horizon:
+            self.delete_horizon_ms = max(self.delete_horizon_ms, header.base_timestamp_ms)
+        if not (header.transactional or header.control):
+            return
+        self.first_batches.setdefault(producer_id, header.base_offset)
+        if header.control:
+            marker, ended = read_marker(header, batch), self.open.pop(producer_id, None)
+            self.first_markers.setdefault(producer_id, marker)
+            if ended is not None and marker.outcome is Outcome.ABORTED:
+                self.aborted.append(AbortedEntry(producer_id, ended.first_offset, marker.offset, header.next_offset))
+        elif header.count:
+            first = self.open[producer_id].first_offset if producer_id in self.open else header.base_offset
+            self.open[producer_id] = OpenTransaction(producer_id, first, header.last_offset)
+
+    def keeps_markers(self, since_ms: int, copied_ms: int, retention_ms: int | None) -> bool:
+        """Return whether the batches, as of *copied_ms*, must include every marker that was written after *since_ms*.
+
+        Without *retention_ms*, a delete horizon gives a lower bound, because the cleaner set it before *copied_ms*.
+        """
+        at_least_ms = self.delete_horizon_ms - copied_ms if retention_ms is None else retention_ms
+        return abs(copied_ms - since_ms) < at_least_ms
+
+    def decide(self, transaction: OpenTransaction, *, is_marker_kept: bool) -> Outcome | None:
+        """Return the outcome of a *transaction* that was open before the range, or None if it is still open."""
+        first_batch = self.first_batches.get(transaction.producer_id, self.next_offset)
+        if not is_marker_kept and self.first_hole is not None and self.first_hole < first_batch:
+            return Outcome.UNKNOWN
+        marker = self.first_markers.get(transaction.producer_id)
+        return None if marker is None else marker.outcome
+
+
+def continue_history(
+    found: RangeTransactions,
+    before: Sequence[OpenTransaction],
+    indexed: Collection[AbortedEntry],
+    kept: Collection[OpenTransaction],
+) -> tuple[list[AbortedEntry], dict[int, OpenTransaction]]:
+    """Return the transaction index of a range in the archive, and the transactions that are open after it.
+
+    *before* are open at the end of the archive, and the markers of *kept* are known not to have been removed. *indexed*
+    are Kafka's own entries; one that was rebuilt from compacted batches could join two transactions.
+    """
+    entries = {entry.marker_offset: entry for entry in (*found.aborted, *indexed)}
+    after = dict(found.open)
+    for transaction in before:
+        producer_id, first, last = transaction
+        entry, marker = transaction.find_entry(indexed), found.first_markers.get(producer_id)
+        outcome = outcome_of(entry) if entry else found.decide(transaction, is_marker_kept=transaction in kept)
+        if outcome is None:
+            after[producer_id] = OpenTransaction(producer_id, first, after.get(producer_id, transaction).last_offset)
+        elif entry is not None:
+            entries[entry.marker_offset] = replace(entry, first_offset=min(first, entry.first_offset))
+        elif outcome is Outcome.ABORTED and marker is not None:
+            entries[marker.offset] = AbortedEntry(producer_id, first, marker.offset, marker.offset + 1)
+        elif outcome is Outcome.UNKNOWN:
+            entries[last] = transaction.markerless_entry(outcome)
+    return merge_entries(entries.values(), after.values()), after
+
+
+def merge_entries(entries: Iterable[AbortedEntry], still_open: Iterable[OpenTransaction] = ()) -> list[AbortedEntry]:
+    """Sort *entries*, and lower their last stable offsets so that no reader stops before an entry that it needs."""
+    merged, limit = [], min((transaction.first_offset for transaction in still_open), default=2**63)
+    for entry in sorted(entries, key=lambda entry: entry.marker_offset, reverse=True):
+        merged.append(replace(entry, last_stable=min(entry.last_stable, limit)))
+        limit = min(limit, entry.first_offset, limit if is_markerless(entry) else entry.last_stable)
+    return merged[::-1]
+
+
+def with_open(producers: Iterable[ProducerEntry], still_open: Mapping[int, OpenTransaction]) -> list[ProducerEntry]:
+    """Return a snapshot in which exactly the transactions *still_open* are open. Of two entries for one producer, the
+    one with the later batch is used."""
+    latest = {entry.producer_id: entry for entry in sorted(producers, key=lambda entry: entry.last_offset or 0)}
+    return [
+        replace(entry, txn_first_offset=still_open[producer_id].first_offset if producer_id in still_open else None)
+        for producer_id, entry in latest.items()
+    ]

@@ -1,0 +1,153 @@
+"""Makes the transaction index and producer snapshot of a compacted segment agree with the archive. Blocking.
+
+Kafka's files describe its own log, from which the cleaner may have removed records that the archive has.
+"""
+
+import logging
+from collections.abc import Iterable
+from dataclasses import dataclass, field, replace
+
+from tierd.base.clock import Clock
+from tierd.base.errors import CorruptFile
+from tierd.base.ids import PartitionId, Uuid
+from tierd.remote.errors import KeyMissing, NotFound, RequestRefused
+from tierd.remote.segment.index_bundle import IndexFiles
+from tierd.remote.store_factory import Bucket
+from tierd.storage.format.file_names import log_file
+from tierd.storage.format.segment_scan import scan_segment
+from tierd.storage.format.snapshot_file import ProducerEntry, encode_snapshot, parse_snapshot
+from tierd.storage.format.txn_index import AbortedEntry, encode_txn_index
+from tierd.storage.view import PartitionView, SegmentView
+from tierd.tiering.catalog.remote_segment import RemoteSegment
+from tierd.tiering.segments.open_transactions import (
+    Decision,
+    SegmentLookup,
+    follow_transactions,
+    read_producers,
+    written_by_ms,
+)
+from tierd.tiering.segments.remote_batches import iter_batches
+from tierd.tiering.segments.transaction_history import (
+    OpenTransaction,
+    Outcome,
+    RangeTransactions,
+    continue_history,
+    list_open,
+    merge_entries,
+    with_open,
+)
+from tierd.tiering.upload.batch_validator import BatchValidator
+from tierd.tiering.upload.index_files import read_snapshot, read_source_aborts
+from tierd.tiering.upload.kafka_log import KafkaLog, KafkaLogView
+from tierd.tiering.upload.segment_slice import locate_data
+
+log = logging.getLogger(__name__)
+
+_UNREADABLE = (CorruptFile, KeyMissing, NotFound, RequestRefused)
+_OWN_LOG = KafkaLog(delete_retention_ms=2**63)
+"""tierd's own cleaner keeps every marker of a partition that has remote segments."""
+
+OpenProducers = dict[PartitionId, tuple[Uuid, list[ProducerEntry]]]
+"""The id of each partition's latest compacted segment, and the producers whose transactions are open after it."""
+
+
+@dataclass(frozen=True, slots=True)
+class ArchiveHistory:
+    """The archived segments around one *segment* of *view* that is being uploaded."""
+
+    bucket: Bucket
+    clock: Clock
+    view: PartitionView
+    segment: SegmentView
+    covering: SegmentLookup
+    cache: OpenProducers = field(default_factory=dict)
+
+    @property
+    def _source(self) -> KafkaLog:
+        return self.view.kafka_log if isinstance(self.view, KafkaLogView) else _OWN_LOG
+
+    def is_needed(self, validator: BatchValidator) -> bool:
+        """Return whether Kafka may have compacted the log. *validator* has read the segment."""
+        has_holes = validator.records < self.segment.next_base - self.segment.base
+        is_cleaned = validator.has_cleaned_marker or (has_holes and self._source is not _OWN_LOG)
+        return is_cleaned or self._source.may_be_compacted
+
+    def reconcile(self, files: IndexFiles, validator: BatchValidator, segment_id: Uuid) -> IndexFiles:
+        """Return the corrected *files*. Earlier segments must be committed. Raises TierdError, OSError."""
+        previous, producers = self._find_previous(), parse_snapshot(files.producer_snapshot)
+        carried = [] if previous is None else self._read_open(previous)
+        if carried or validator.controls or list_open(producers):
+            found = self._scan(self.segment.base if previous is None else previous.next_base)
+            before = list_open(carried)
+            kept = [] if previous is None else self._find_kept(found, before, previous)
+            entries, after = continue_history(
+                found, before, read_source_aborts(self.view.directory, self.segment), kept
+            )
+            if previous is not None or found.first_hole is not None:
+                producers = with_open([*carried, *producers], after)
+            entries = merge_entries([*entries, *self._decide_by_later_segments(after.values())])
+            snapshot, transaction = encode_snapshot(producers), encode_txn_index(entries) or None
+            files = replace(files, producer_snapshot=snapshot, transaction=transaction)
+        self.cache[self.view.id] = segment_id, _only_open(producers)
+        return files
+
+    def _find_previous(self) -> RemoteSegment | None:
+        """Return the last earlier segment that is not empty, unless a gap follows it."""
+        previous = self.covering(self.segment.base - 1)
+        while previous is not None and not previous.size_bytes:
+            previous = self.covering(previous.base - 1)
+        return previous
+
+    def _read_open(self, previous: RemoteSegment) -> list[ProducerEntry]:
+        segment_id, cached = self.cache.get(self.view.id, (None, []))
+        if segment_id == previous.segment_id:
+            return cached
+        try:
+            return _only_open(read_producers(self.bucket, previous))
+        except _UNREADABLE as error:
+            log.warning("cannot read the open transactions of the previous remote segment; using Kafka's: %s", error)
+            return _only_open(
+                parse_snapshot(read_snapshot(self.view.directory, self.segment.base) or encode_snapshot([]))
+            )
+
+    def _scan(self, start: int) -> RangeTransactions:
+        found, (base, position) = RangeTransactions(start), locate_data(self.segment)
+        with (self.view.directory / log_file(base)).open("rb", buffering=0) as file:
+            scan = scan_segment(file.fileno(), position + self.segment.size_bytes, base, str(file.name), start=position)
+            for _, header, batch in iter_batches(scan):
+                found.add(header, batch)
+        found.skip_to(self.segment.next_base)
+        return found
+
+    def _find_kept(
+        self, found: RangeTransactions, before: list[OpenTransaction], previous: RemoteSegment
+    ) -> list[OpenTransaction]:
+        """Return those of *before* whose markers Kafka cannot have removed."""
+        source = self._source
+        if found.keeps_markers(written_by_ms(previous.view), self.clock.now_ms(), source.delete_retention_ms):
+            return before
+        doubtful = (item for item in before if found.decide(item, is_marker_kept=False) is Outcome.UNKNOWN)
+        return [transaction for transaction in doubtful if source.find_outcome(transaction) is not Outcome.UNKNOWN]
+
+    def _decide_by_later_segments(self, still_open: Iterable[OpenTransaction]) -> list[AbortedEntry]:
+        """Return the entries that later segments lack, because they were archived without this one's records."""
+        source, transactions = self._source, list(still_open)
+        try:
+            decisions = follow_transactions(
+                self.bucket, self.segment, transactions, self.covering, retention_ms=source.delete_retention_ms
+            )
+        except _UNREADABLE as error:
+            log.warning("cannot read the transaction markers in a later remote segment: %s", error)
+            decisions = dict.fromkeys(transactions, Decision(Outcome.UNKNOWN, is_indexed=False))
+        outcomes = {
+            transaction: source.find_outcome(transaction) if outcome is Outcome.UNKNOWN else outcome
+            for transaction, (outcome, is_indexed) in decisions.items()
+            if not is_indexed
+        }
+        return [
+            item.markerless_entry(outcome) for item, outcome in outcomes.items() if outcome is not Outcome.COMMITTED
+        ]
+
+
+def _only_open(producers: Iterable[ProducerEntry]) -> list[ProducerEntry]:
+    return [entry for entry in producers if entry.txn_first_offset is not None]

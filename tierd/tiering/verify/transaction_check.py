@@ -1,0 +1,109 @@
+"""Checks that readers get the right outcome for the transactions that continue past a segment. Blocking."""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from tierd.base.errors import CorruptFile
+from tierd.base.offset_ranges import covers
+from tierd.remote.errors import KeyMissing, NotFound, RequestRefused
+from tierd.remote.store_factory import Bucket
+from tierd.tiering.catalog.remote_segment import RemoteSegment
+from tierd.tiering.segments.open_transactions import (
+    Decision,
+    SegmentLookup,
+    follow_transactions,
+    look_up_in,
+    read_aborted,
+    read_producers,
+)
+from tierd.tiering.segments.remote_batches import remote_batches
+from tierd.tiering.segments.transaction_history import (
+    OpenTransaction,
+    Outcome,
+    RangeTransactions,
+    list_open,
+    outcome_of,
+)
+from tierd.tiering.verify.findings import Finding, Verdict
+from tierd.tiering.verify.missing_offsets import LossEvidence
+from tierd.tiering.verify.partition_check import PartitionCheck
+
+UNINDEXED = "no transaction index lists it, so readers take its records as committed; run `tierd verify --deep --heal`"
+UNKNOWN = "Kafka's cleaner may have removed its marker before that was archived"
+_IN_GAP = "its marker may be in the missing offsets that follow"
+
+
+def find_uncommitted(
+    bucket: Bucket, segment: RemoteSegment, covering: SegmentLookup, *, include_open: bool = False
+) -> dict[OpenTransaction, Decision | None]:
+    """Return the records at the end of *segment* whose outcome is unknown, or that readers wrongly take as committed.
+
+    With *include_open*, also return those without a decision. Raises CorruptFile, KeyMissing and the store's errors.
+    """
+    if not (transactions := list_open(read_producers(bucket, segment))):
+        return {}
+    entries, decisions = read_aborted(bucket, segment), dict[OpenTransaction, Decision]()
+    for transaction in transactions:
+        if (entry := transaction.find_entry(entries)) is not None:
+            decisions[transaction] = Decision(outcome_of(entry), is_indexed=True)
+    pending = [transaction for transaction in transactions if transaction not in decisions]
+    decisions |= follow_transactions(bucket, segment.view, pending, covering, trusts_commits=True)
+    faulty = {
+        transaction.producer_id: decision
+        for transaction in transactions
+        if (include_open if (decision := decisions.get(transaction)) is None else _is_faulty(decision))
+    }
+    found = RangeTransactions(segment.base)
+    if faulty:  # Kafka's snapshot also lists transactions whose records compaction has removed
+        with remote_batches(bucket, segment) as batches:
+            for _, header, batch in batches:
+                found.add(header, batch)
+    return {records: faulty[producer_id] for producer_id, records in found.open.items() if producer_id in faulty}
+
+
+def _is_faulty(decision: Decision) -> bool:
+    return decision.outcome is Outcome.UNKNOWN or not decision.is_indexed
+
+
+@dataclass(frozen=True, slots=True)
+class TransactionCheck:
+    """Follows the transactions of one partition across its segments. Thread-safe."""
+
+    segments: Sequence[RemoteSegment]
+    partition: PartitionCheck
+    may_be_compacted: bool
+
+    @classmethod
+    def of(cls, partition: PartitionCheck, evidence: LossEvidence) -> "TransactionCheck":
+        rows = [segment.row for segment in partition.authoritative]
+        lacks_records = any(row.records is not None and not row.has_all_records for row in rows)
+        return cls([row.remote for row in rows], partition, lacks_records or bool(evidence.compacted_below))
+
+    def run(self, bucket: Bucket, segment: RemoteSegment) -> list[Finding]:
+        """Only a compacted partition or a gap after *segment* costs requests. Raises RemoteUnavailable."""
+        covering, end = look_up_in(self.segments), segment.next_base
+        while (later := covering(end)) is not None and not later.size_bytes:
+            end = later.next_base
+        precedes_gap = later is None and end < (self.partition.copied_to or 0)
+        if not (self.may_be_compacted or precedes_gap):
+            return []
+        try:
+            found = find_uncommitted(bucket, segment, covering, include_open=precedes_gap)
+        except (CorruptFile, KeyMissing, NotFound, RequestRefused):
+            return []  # the check of that segment reports it
+        is_accepted = covers(((gap.start, gap.stop) for gap in self.partition.gaps), end, end + 1)
+        findings = []
+        for (producer_id, first, last), decision in found.items():
+            verdict = Verdict.WARNING if decision is None and is_accepted else Verdict.FAILURE
+            if (start := max(first, self.partition.log_start or 0)) <= last:
+                reason = f"a transaction of producer {producer_id} {_describe(decision)}"
+                findings.append(Finding(verdict, start, last + 1, reason, segment.segment_id))
+        return findings
+
+
+def _describe(decision: Decision | None) -> str:
+    if decision is None:
+        return f"has an unknown outcome: {_IN_GAP}"
+    if decision.is_indexed:
+        return f"has an unknown outcome: {UNKNOWN}; `tierd gaps accept` accepts the loss"
+    return f"{'was aborted' if decision.outcome is Outcome.ABORTED else 'may have been aborted'}, but {UNINDEXED}"

@@ -12,7 +12,7 @@ from tierd.remote.metadata.heads import HEAD, Head
 from tierd.remote.object_keys import ObjectKind
 from tierd.remote.segment.manifest import parse_manifest
 from tierd.remote.segment.user_metadata import from_metadata
-from tierd.tiering.verify.listing import entry_of_manifest
+from tierd.tiering.catalog.segment_loader import entry_of_manifest
 
 
 def small_partitions(partitions: int, segments: int = 1) -> MemoryStore:

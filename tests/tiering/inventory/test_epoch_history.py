@@ -5,10 +5,10 @@ import pytest
 from kit.builders.remote_log import bare_segment
 from tierd.base.ids import Uuid
 from tierd.remote.segment.manifest import EpochStart
+from tierd.tiering.catalog.epoch_history import is_within_epochs, missing_ranges, newest_segment, without_contained
 from tierd.tiering.catalog.schema import CatalogSegment
 from tierd.tiering.catalog.segment_lifecycle import CopyState
 from tierd.tiering.inventory.bucket_inventory import NameCandidate, assign_names
-from tierd.tiering.inventory.epoch_history import is_within_epochs, missing_ranges, newest_segment, without_contained
 
 
 def ident(number: int) -> Uuid:

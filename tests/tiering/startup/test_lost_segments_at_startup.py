@@ -13,7 +13,7 @@ from tierd.base.ids import Uuid
 from tierd.remote.crc import crc32c
 from tierd.remote.memory_store import MemoryStore
 from tierd.storage.view import PartitionView
-from tierd.tiering.catalog.overlap_resolution import OverlapCriteria, resolve_overlaps
+from tierd.tiering.catalog.overlap_resolution import OverlapCriteria, select_segments
 from tierd.tiering.catalog.remote_segment import RemoteSegment
 from tierd.tiering.catalog.schema import CatalogSegment
 from tierd.tiering.catalog.segment_lifecycle import CopyState
@@ -103,7 +103,7 @@ def test_loss_is_reported_until_the_object_is_restored(tmp_path: Path) -> None:
 
 def test_intact_copy_wins_regardless_of_segment_id() -> None:
     for lost, whole in permutations([_row(b"a"), _row(b"b")]):
-        choice = resolve_overlaps([lost, whole], OverlapCriteria(faulty=frozenset({lost.remote.segment_id})))
+        choice = select_segments([lost, whole], OverlapCriteria(faulty=frozenset({lost.remote.segment_id})))
         assert choice.authoritative == (whole,)
         assert choice.superseded == (lost,)
 

@@ -45,7 +45,7 @@ def listed(entry: HeadEntry, *missing: ObjectKind, named: bool = True) -> Segmen
     name = SegmentName("t", PART.topic_id, 0, entry.base, entry.segment_id)
     stem = KEYS.stem(name)
     objects = {
-        kind: ObjectInfo(key=stem + kind, size=10, etag="e", modified_ms=0)
+        kind: ObjectInfo(key=stem + kind, size=0 if kind is ObjectKind.INDEXES else 10, etag="e", modified_ms=0)
         for kind in ObjectKind
         if kind not in missing and entry.size_bytes
     }
@@ -166,7 +166,7 @@ def test_segment_superseded_by_a_later_claim_is_not_authoritative() -> None:
     check = check_partition(
         listing(listed(segment(3, 0, 10, (1, 0))), listed(old, named=False), listed(new, named=False), runs=runs)
     )
-    assert verdicts(check) == []
+    assert verdicts(check) == [(WARNING, 10, 30)]
     assert [item.name.segment_id for item in check.authoritative] == [uuid(3), uuid(2)]
 
 
@@ -187,8 +187,11 @@ def test_epochs_must_not_decrease_between_segments() -> None:
         listing(listed(segment(1, 0, 10, (2, 0), (4, 5))), listed(segment(2, 10, 20, (4, 10), (5, 12))))
     )
     assert verdicts(good) == []
-    bad = check_partition(listing(listed(segment(1, 0, 10, (2, 0), (4, 5))), listed(segment(2, 10, 20, (3, 10)))))
+    entries = segment(1, 0, 10, (2, 0), (4, 5)), segment(2, 10, 20, (3, 10))
+    bad = check_partition(listing(*map(listed, entries), head=head(*entries)))
     assert verdicts(bad) == [(FAILURE, 10, 20)]
+    without_head = check_partition(listing(*map(listed, entries)))  # the election of epoch 4 discarded the second
+    assert (verdicts(without_head), without_head.copied_to) == ([], 10)
 
 
 def test_corrupt_manifest_is_a_failure_unless_another_segment_covers_it() -> None:

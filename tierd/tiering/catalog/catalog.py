@@ -55,7 +55,7 @@ the catalog has a smaller value than any head written since."""
 GAPS = "accepted_gaps"
 _DROPPED = "dropped"
 _PREFIX = "key_prefix"
-_IN_MEMORY = Path(":memory:")
+IN_MEMORY = Path(":memory:")
 """A database with this path is private to its connection."""
 _MAX_VARIABLES = 10_000
 _MARKS = ", ".join("?" * len(COLUMNS.split(",")))
@@ -88,7 +88,7 @@ class Catalog:
         with translate_errors(path, opening=True):
             self._partition_cache = PartitionCache(connection)
         self._committer = GroupCommitter(connection, path, self._partition_cache.on_transaction_end)
-        self._reader = None if path == _IN_MEMORY else _open_reader(path)
+        self._reader = None if path == IN_MEMORY else _open_reader(path)
         self._read_lock = threading.Lock()
         self.gaps = AcceptedGaps(self.get(GAPS), lambda text: self.put(GAPS, text))
         self.dropped = DroppedOffsets(self.get(_DROPPED))
@@ -103,7 +103,7 @@ class Catalog:
     @property
     def directory(self) -> Path | None:
         """The directory of the database file, or None if the database is in memory."""
-        return None if self._path == _IN_MEMORY else self._path.parent
+        return None if self._path == IN_MEMORY else self._path.parent
 
     def close(self) -> None:
         if self._reader is not None:

@@ -112,6 +112,11 @@ class LostSegments:
         return True
 
 
+def read_lost_ids(catalog: Catalog) -> set[Uuid]:
+    """Return the ids of the lost segments of all partitions. Usable from any thread."""
+    return set(map(Uuid.parse, json.loads(catalog.get(_KEY) or "{}")))
+
+
 def list_objects(store: ObjectStore, keys: Keys, rows: Sequence[CatalogSegment]) -> list[ObjectInfo]:
     """List the key range of *rows* (of one partition, ascending). Blocking. Raises RemoteUnavailable."""
     wanted = [row for row in rows if row.remote.size_bytes]

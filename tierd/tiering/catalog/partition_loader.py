@@ -2,18 +2,28 @@
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from functools import partial
+from itertools import pairwise
 
+from tierd.base.errors import StartRefused
 from tierd.base.ids import PartitionId, Uuid
+from tierd.base.offset_ranges import covers
 from tierd.remote.metadata.heads import Head
-from tierd.remote.object_keys import SegmentName
+from tierd.remote.segment.manifest import EpochStart
 from tierd.remote.store_factory import Bucket
 from tierd.tiering.catalog.catalog import Catalog
 from tierd.tiering.catalog.lost_segments import find_faults
-from tierd.tiering.catalog.overlap_resolution import OverlapCriteria, RunStart, resolve_overlaps
+from tierd.tiering.catalog.overlap_resolution import (
+    OverlapCriteria,
+    RunStart,
+    SegmentSelection,
+    find_history_segment,
+    overlap,
+    select_segments,
+)
+from tierd.tiering.catalog.remote_segment import RemoteSegment
 from tierd.tiering.catalog.schema import CatalogSegment
 from tierd.tiering.catalog.segment_lifecycle import CopyState
-from tierd.tiering.catalog.segment_loader import ListedSegment, load_row, row_from_head
+from tierd.tiering.catalog.segment_loader import ListedSegment, load_row, rows_from_head
 
 
 @dataclass(frozen=True, slots=True)
@@ -27,9 +37,9 @@ class FaultySegment:
 @dataclass(frozen=True, slots=True)
 class LoadedPartition:
     authoritative: tuple[CatalogSegment, ...]
-    """Ascending, without overlap."""
+    """Ascending. Without overlap, unless the loader is read-only."""
     superseded: tuple[CatalogSegment, ...]
-    """The partition's owner deletes these."""
+    """The partition's owner schedules these for deletion."""
     faulty: tuple[FaultySegment, ...]
 
 
@@ -40,6 +50,10 @@ class PartitionLoader:
     bucket: Bucket
     catalog: Catalog
     now_ms: Callable[[], int]
+    read_epochs: Callable[[Bucket, RemoteSegment], Sequence[EpochStart]] = lambda bucket, segment: ()
+    """Returns a segment's leader epoch checkpoint. Only a partition without a head or claim needs it."""
+    is_read_only: bool = False
+    """Whether the caller leaves a partition without a head or claim as it is."""
 
     def load(
         self,
@@ -55,31 +69,55 @@ class PartitionLoader:
 
         *runs* comes from the claims. *faults* are the known faults; if it is None, *listed* must be the complete
         listing, from which they are derived. *is_head_corrupt* means that the head cannot be parsed.
+        Raises StartRefused, before it changes the catalog, if a head would change what readers of the partition see.
         """
         rows = {row.remote.segment_id: row for row in self.catalog.segments(part)}
         known = {key for key, row in rows.items() if row.state is not CopyState.COPY_STARTED}
         # Interrupted uploads are not in `known`, so they are evaluated like new segments.
         finished = [row for row in rows.values() if row.state is CopyState.COPY_FINISHED]
         new = self._new_rows(part, listed, head, known)
+        is_complete = faults is None
         if faults is None:
             faults = find_faults([*finished, *new], (info for segment in listed for info in segment.objects.values()))
         criteria = OverlapCriteria.of(head, runs, faults)
         if head is None:  # a row that was built from a head has no owner epoch
             from_heads = frozenset(row.remote.segment_id for row in finished if row.owner_epoch is None)
-            criteria = replace(criteria, confirmed=from_heads)
-        resolution = resolve_overlaps([*finished, *new], criteria)
-        added = [row for row in resolution.authoritative if row.remote.segment_id not in known]
+            has_head = is_head_corrupt or not is_complete  # a partial load is of a partition that this catalog wrote
+            criteria = replace(criteria, confirmed=from_heads, has_owner=criteria.has_owner or has_head)
+        selection = self._select([*finished, *new], criteria)
+        log_start = 0 if head is None else head.log_start
+        # The head may still list expired segments that are deleted. Only those above its log start offset are lost.
+        deleted = {r.remote.segment_id for r in new if r.remote.next_base <= log_start and _is_head_only(r)}
+        authoritative = tuple(row for row in selection.authoritative if row.remote.segment_id not in deleted)
+        added = [row for row in authoritative if row.remote.segment_id not in known]
         if added:
             self.catalog.mark_copy_finished(*added)  # also creates the partition's row, with its remote end offset
         if listed or head:
             self.catalog.ensure_partition(part, listed[0].name.topic if listed else head.topic if head else "")
         if head is not None:
             self._apply_head_offsets(part, head)
-        needed = [row for row in resolution.authoritative if head is None or row.remote.next_base > head.log_start]
-        faulty = [FaultySegment(row, why) for row in needed if (why := faults.get(row.remote.segment_id)) is not None]
-        # A corrupt head may have listed the apparent losers, so delete only those that this catalog already had.
-        superseded = [row for row in resolution.superseded if not is_head_corrupt or row.remote.segment_id in rows]
-        return LoadedPartition(resolution.authoritative, tuple(superseded), tuple(faulty))
+        lost = (row for row in authoritative if row.remote.segment_id in selection.unreadable)
+        faulty = [FaultySegment(row, faults[row.remote.segment_id]) for row in lost if row.remote.next_base > log_start]
+        superseded = [row for row in selection.superseded if row.remote.segment_id not in deleted]
+        if is_head_corrupt:  # it may have listed the apparent losers, so delete only those that this catalog had
+            superseded = [row for row in superseded if row.remote.segment_id in rows]
+        return LoadedPartition(authoritative, tuple(superseded), tuple(faulty))
+
+    def _select(self, rows: Sequence[CatalogSegment], criteria: OverlapCriteria) -> SegmentSelection:
+        """Select the segments. A writer is about to give the partition a head or claim, so it selects as an owner."""
+        newest = find_history_segment(rows, criteria)
+        current = select_segments(rows, criteria, self.read_epochs(self.bucket, newest.remote) if newest else ())
+        if criteria.has_owner or self.is_read_only:
+            return current
+        owned = select_segments(rows, replace(criteria, has_owner=True))
+        if (conflict := _describe_conflict(current.readable, owned.readable)) is not None:
+            remote = rows[0].remote
+            raise StartRefused(
+                f"cannot continue {remote.topic}-{remote.part.partition} in {self.bucket.url}: {conflict}. Aiven's "
+                "plugin leaves such segments after a leader change. Use another prefix in --remote, and read this one "
+                "with `tierd archive`, `tierd cat` or `tierd restore`"
+            )
+        return owned
 
     def _new_rows(
         self, part: PartitionId, listed: Sequence[ListedSegment], head: Head | None, known: set[Uuid]
@@ -89,23 +127,17 @@ class PartitionLoader:
         found = [segment for segment in listed if segment.name.segment_id not in known]
         fresh = [load_row(self.bucket.store, self.bucket.keys, segment, head_entries) for segment in found]
         new = [row for row in fresh if row is not None]
+        published = [(gap.start, gap.stop) for gap in head.gaps] if head else []
         if head is not None:
-            new += self._head_only_rows(head, {*known, *(row.remote.segment_id for row in new)})
-            self.catalog.gaps.add(part, [(gap.start, gap.stop) for gap in head.gaps])
-        gaps = self.catalog.gaps  # the remains of a segment in an accepted gap are ignored
-        return [row for row in new if not gaps.covers(part, row.remote.base, row.remote.next_base)]
+            loaded = {*known, *(row.remote.segment_id for row in new)}
+            new += rows_from_head(self.bucket.keys, head, except_for=loaded)
+            self.catalog.gaps.add(part, published)
 
-    def _head_only_rows(self, head: Head, known: set[Uuid]) -> list[CatalogSegment]:
-        """Return rows for head entries without objects: empty ranges, and lost segments above the log start offset.
+        def is_in_unpublished_gap(remote: RemoteSegment) -> bool:
+            span = remote.base, remote.next_base
+            return self.catalog.gaps.covers(part, *span) and not covers(published, *span)
 
-        The rows reserve their offsets, because the data may still be on local disk or be restored to the bucket.
-        """
-        name = partial(SegmentName, head.topic, head.topic_id, head.partition)
-        return [
-            row_from_head(self.bucket.keys, name(entry.base, entry.segment_id), entry)
-            for entry in head.entries
-            if entry.segment_id not in known and (entry.size_bytes == 0 or entry.next_base > head.log_start)
-        ]
+        return [row for row in new if not is_in_unpublished_gap(row.remote)]
 
     def _apply_head_offsets(self, part: PartitionId, head: Head) -> None:
         self.catalog.erased.advance({part: head.erased_to})
@@ -114,3 +146,18 @@ class PartitionLoader:
             self.catalog.release(part, head.log_start, self.now_ms())  # the original release time is not stored
         if head.copied_to is not None:
             self.catalog.set_copied_to(part, head.copied_to)
+
+
+def _is_head_only(row: CatalogSegment) -> bool:
+    return row.remote.size_bytes > 0 and row.manifest_bytes == 0
+
+
+def _describe_conflict(current: Sequence[CatalogSegment], owned: Sequence[CatalogSegment]) -> str | None:
+    """Return why the *owned* segments differ from those that readers see now, or None if they have the same records."""
+    for first, second in pairwise(current):
+        if overlap(first, second):
+            return f"{first.remote.log_key} and {second.remote.log_key} overlap in part, and readers need both"
+    now, then = ({(r.remote.base, r.remote.next_base, r.remote.epochs): r for r in rows} for rows in (current, owned))
+    for row in (row for content, row in then.items() if content not in now):
+        return f"{row.remote.log_key} has records that an unclean leader election discarded"
+    return None

@@ -1,8 +1,9 @@
 """Builds catalog rows for remote segments from object listings, manifests and head entries. Blocking."""
 
 import logging
-from collections.abc import Iterable, Mapping
+from collections.abc import Container, Iterable, Mapping
 from dataclasses import dataclass, field, replace
+from functools import partial
 from itertools import accumulate, pairwise
 
 from tierd.base.errors import CorruptFile
@@ -11,10 +12,11 @@ from tierd.remote.byte_range import ByteRange
 from tierd.remote.errors import NotFound
 from tierd.remote.metadata.corrupt_read_retry import retry_if_corrupt
 from tierd.remote.metadata.head_pages import HeadEntry
+from tierd.remote.metadata.heads import Head
 from tierd.remote.object_keys import Keys, ObjectKind, SegmentName, SegmentObject
 from tierd.remote.segment.index_bundle import IndexLayout
 from tierd.remote.segment.manifest import Manifest, parse_manifest
-from tierd.remote.segment.user_metadata import from_metadata
+from tierd.remote.segment.user_metadata import SegmentExtras, from_metadata
 from tierd.remote.store import ObjectInfo, ObjectStore
 from tierd.tiering.catalog.remote_segment import RemoteSegment
 from tierd.tiering.catalog.schema import CatalogSegment, layout_from_ranges
@@ -84,6 +86,13 @@ def row_from_head(keys: Keys, name: SegmentName, entry: HeadEntry) -> CatalogSeg
     return _from_entry(name, keys.stem(name), entry, nothing, replace(nothing, size=sum(entry.index_sizes)), 0)
 
 
+def rows_from_head(keys: Keys, head: Head, *, except_for: Container[Uuid]) -> list[CatalogSegment]:
+    """Return `row_from_head` for the head's other entries. They keep their offsets even without objects."""
+    name = partial(SegmentName, head.topic, head.topic_id, head.partition)
+    entries = (entry for entry in head.entries if entry.segment_id not in except_for)
+    return [row_from_head(keys, name(entry.base, entry.segment_id), entry) for entry in entries]
+
+
 def fetch_committed_row(store: ObjectStore, name: SegmentName, stem: str) -> CatalogSegment | None:
     """Build one segment's row without a listing. Return None if any of its objects is missing."""
     try:
@@ -113,10 +122,22 @@ def _from_manifest(
         log.error("treating a segment as missing: %s", error)
         return None
     extras = from_metadata(info.metadata)
-    entry = HeadEntry(
+    entry = entry_of_manifest(manifest, extras)
+    entry = replace(
+        entry,
+        log_crc=_first_known(entry.log_crc, log_info.crc32c),
+        indexes_crc=_first_known(entry.indexes_crc, indexes.crc32c),
+    )
+    row = _from_entry(name, stem, entry, log_info, indexes, len(raw))
+    return replace(row, owner_epoch=extras.epoch, remote=replace(row.remote, layout=manifest.layout))
+
+
+def entry_of_manifest(manifest: Manifest, extras: SegmentExtras) -> HeadEntry:
+    """Describe a segment as a head would, from its manifest and the manifest's user metadata."""
+    return HeadEntry(
         base=manifest.base,
         next_base=manifest.next_base,
-        segment_id=name.segment_id,
+        segment_id=manifest.segment_id,
         size_bytes=manifest.size_bytes,
         index_sizes=tuple(part.length for part in manifest.layout.parts()),
         largest_timestamp_ms=manifest.largest_timestamp_ms,
@@ -124,15 +145,13 @@ def _from_manifest(
         # The upload time is later than the last append, so this fallback never expires data early.
         append_ms=manifest.written_ms if extras.append_ms is None else extras.append_ms,
         records=extras.records,
-        log_crc=_first_known(extras.log_crc, log_info.crc32c),
-        indexes_crc=_first_known(extras.indexes_crc, indexes.crc32c),
+        log_crc=extras.log_crc,
+        indexes_crc=extras.indexes_crc,
         epochs=manifest.epochs,
         stored_bytes=manifest.stored_bytes,
         key_id=None if manifest.encryption is None else manifest.encryption.key_id,
         smallest_timestamp_ms=extras.smallest_timestamp_ms,
     )
-    row = _from_entry(name, stem, entry, log_info, indexes, len(raw))
-    return replace(row, owner_epoch=extras.epoch, remote=replace(row.remote, layout=manifest.layout))
 
 
 def _matches_objects(manifest: Manifest, name: SegmentName, log_info: ObjectInfo, indexes: ObjectInfo) -> bool:

@@ -9,6 +9,7 @@ from tierd.base.offset_ranges import Span
 from tierd.remote.metadata.topic_files import TopicFile
 from tierd.remote.segment.manifest import EpochStart
 from tierd.remote.status.views import ArchivedPartition, ArchivedTopic
+from tierd.tiering.catalog.epoch_history import epochs_from_manifests, missing_ranges
 from tierd.tiering.catalog.remote_segment import RemoteSegment
 from tierd.tiering.catalog.schema import CatalogSegment
 from tierd.tiering.catalog.segment_lifecycle import CopyState
@@ -20,7 +21,6 @@ from tierd.tiering.inventory.deleted_records import (
     segment_deadlines,
     topic_deadline,
 )
-from tierd.tiering.inventory.epoch_history import epochs_from_manifests, missing_ranges
 from tierd.tiering.inventory.head_summary import HeadSummary
 from tierd.tiering.verify.missing_offsets import LossEvidence
 

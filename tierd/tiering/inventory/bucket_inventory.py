@@ -20,7 +20,7 @@ from tierd.remote.store import ObjectInfo
 from tierd.remote.store_factory import Bucket
 from tierd.remote.transfer.task_group import TaskGroup
 from tierd.tiering.catalog.catalog import ARCHIVE_ID, Catalog
-from tierd.tiering.catalog.overlap_resolution import RunStart
+from tierd.tiering.catalog.overlap_resolution import RunStart, list_run_starts
 from tierd.tiering.catalog.segment_loader import ListedSegment
 from tierd.tiering.inventory.document_cache import DocumentCache
 from tierd.tiering.inventory.head_summary import HeadSummary, load_summary
@@ -325,9 +325,8 @@ class BucketInventory:
             head_etag = self._heads.etag(self.bucket.keys.head(head.topic, head.topic_id, head.partition))
         return hash((None if listed is None else listed.fingerprint, head_etag or head))
 
-    def _runs(self, part: PartitionId) -> list[RunStart]:
-        firsts = [(claim.epoch, claim.first_append(part)) for claim in self._known_claims]
-        return [RunStart(epoch, first) for epoch, first in firsts if first is not None]
+    def _runs(self, part: PartitionId) -> Sequence[RunStart]:
+        return list_run_starts(self._known_claims, part)
 
     def _scan_partition(
         self, bucket: Bucket, part: PartitionId, listed: PartitionListing | None, head: HeadSummary | None

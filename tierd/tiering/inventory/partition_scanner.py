@@ -10,7 +10,6 @@ from tierd.base.errors import CorruptFile
 from tierd.base.ids import PartitionId, Uuid
 from tierd.base.offset_ranges import PendingGap, Span, merge_spans, uncovered
 from tierd.remote.errors import KeyMissing, NotFound, ObjectArchived
-from tierd.remote.metadata.head_pages import HeadEntry
 from tierd.remote.metadata.heads import Head
 from tierd.remote.object_keys import ObjectKind, SegmentName
 from tierd.remote.segment.manifest import EpochStart, parse_manifest
@@ -20,25 +19,21 @@ from tierd.storage.format.checkpoint_files import parse_epochs
 from tierd.storage.format.snapshot_file import open_transactions, parse_snapshot
 from tierd.storage.view import LogSeed
 from tierd.tiering.catalog.catalog import Catalog
+from tierd.tiering.catalog.epoch_history import epochs_from_manifests, missing_ranges, newest_segment
 from tierd.tiering.catalog.lost_segments import describe_fault
 from tierd.tiering.catalog.overlap_resolution import (
     OverlapCriteria,
     RunStart,
-    resolve_overlaps,
-    without_accepted_losses,
+    SegmentSelection,
+    find_history_segment,
+    select_segments,
 )
 from tierd.tiering.catalog.schema import CatalogSegment
 from tierd.tiering.catalog.segment_lifecycle import CopyState
-from tierd.tiering.catalog.segment_loader import ListedSegment, load_row, row_from_head
-from tierd.tiering.inventory.epoch_history import (
-    epochs_from_manifests,
-    is_within_epochs,
-    missing_ranges,
-    newest_segment,
-    without_contained,
-)
+from tierd.tiering.catalog.segment_loader import ListedSegment, load_row, rows_from_head
 from tierd.tiering.inventory.head_summary import HeadSummary
 from tierd.tiering.inventory.producer_state import load_seed
+from tierd.tiering.segments.epoch_checkpoint import read_epoch_checkpoint
 from tierd.tiering.segments.segment_cache import NO_CACHE, SegmentCache
 
 log = logging.getLogger(__name__)
@@ -99,11 +94,12 @@ class PartitionScanner:
         """
         known = {row.remote.segment_id: row for row in self.catalog.segments_between(part, from_base)}
         rows = self._rows(listed, head, known)
-        authoritative, history = self._select_authoritative(part, rows, head, runs)
+        selection, history = self._select(part, rows, head, runs)
+        authoritative = selection.readable
         removed, rearranged = self._update_catalog(part, rows, authoritative, known)
         broken = [found for found in listed if found.name.segment_id not in rows]
-        end = self._end(broken, authoritative, head)
-        view = _build_view(part, authoritative, history, head, end)
+        end = self._end(broken, selection, head)
+        view = _build_view(part, selection, history, end)
         if head is not None and head.node is not None:
             view = replace(view, awaited=tuple(self._pending_gaps(view.remote.lost, authoritative, head)))
         return PartitionInventory(
@@ -153,7 +149,9 @@ class PartitionScanner:
                 loaded[found.name.segment_id] = row
         rows = {segment_id: row for segment_id, row in loaded.items() if row is not None}
         if head is not None:
-            rows |= {key: self._row_from_head(head, entry) for key, entry in named.items() if not entry.size_bytes}
+            with_objects = {key for key, entry in named.items() if entry.size_bytes}
+            empty = rows_from_head(self.bucket.keys, head, except_for=with_objects)
+            rows |= {row.remote.segment_id: row for row in empty}
         return rows
 
     def _is_rewritten(self, row: CatalogSegment, found: ListedSegment) -> bool:
@@ -165,28 +163,30 @@ class PartitionScanner:
             return False  # the reader compares the checksums before it accepts a new ETag
         return (row.remote.log_etag or "", row.remote.indexes_etag or "") != (log_info.etag, indexes.etag)
 
-    def _row_from_head(self, head: Head, entry: HeadEntry) -> CatalogSegment:
-        name = SegmentName(head.topic, head.topic_id, head.partition, entry.base, entry.segment_id)
-        return row_from_head(self.bucket.keys, name, entry)
-
-    def _select_authoritative(
+    def _select(
         self, part: PartitionId, rows: dict[Uuid, CatalogSegment], head: Head | None, runs: Sequence[RunStart]
-    ) -> tuple[list[CatalogSegment], LogHistory]:
-        """Return the authoritative segments and their history, by heads and claims or else by leader epochs."""
-        if head is None and not runs:
-            last = newest_segment(rows.values())
-            history = LogHistory() if last is None else self._history(part, list(rows.values()), last)
-            return without_contained(row for row in rows.values() if is_within_epochs(row, history.epochs)), history
-        entries = head.entries if head else ()
-        # A segment in the head keeps its range even if its objects are missing: no other segment replaces it.
-        missing = [self._row_from_head(head, entry) for entry in entries if head and entry.segment_id not in rows]
+    ) -> tuple[SegmentSelection, LogHistory]:
+        """Return the partition's segments, and the history at the end of the readable ones."""
+        missing = [] if head is None else rows_from_head(self.bucket.keys, head, except_for=rows)
         criteria = OverlapCriteria.of(head, runs, (row.remote.segment_id for row in missing))
-        chosen = resolve_overlaps(without_accepted_losses([*rows.values(), *missing], head), criteria).authoritative
-        authoritative = [row for row in chosen if row.remote.segment_id in rows]
-        if not self.reads_history:
-            return authoritative, LogHistory(is_provisional=True)
-        last = newest_segment(row for row in authoritative if row.remote.size_bytes)
-        return authoritative, LogHistory() if last is None else self._history(part, authoritative, last)
+        newest = find_history_segment(rows.values(), criteria)
+        epochs = () if newest is None else self._checkpoint(part, newest)
+        selection = select_segments([*rows.values(), *missing], criteria, epochs)
+        if criteria.has_owner and not self.reads_history:
+            return selection, LogHistory(is_provisional=True)
+        readable = selection.readable
+        last = newest_segment(row for row in readable if row.remote.size_bytes)
+        return selection, LogHistory() if last is None else self._history(part, readable, last)
+
+    def _checkpoint(self, part: PartitionId, row: CatalogSegment) -> tuple[EpochStart, ...]:
+        """Return the segment's leader epoch checkpoint, which the catalog caches once it could be read."""
+        key, segment_id = f"checkpoint/{part}", str(row.remote.segment_id)
+        cached = json.loads(self.catalog.get(key) or "{}")
+        if segment_id in cached:
+            return tuple(EpochStart(*entry) for entry in cached[segment_id])
+        if epochs := read_epoch_checkpoint(self.bucket, row.remote):
+            self.catalog.put(key, json.dumps({segment_id: [(entry.epoch, entry.start) for entry in epochs]}))
+        return epochs
 
     def _history(self, part: PartitionId, rows: Sequence[CatalogSegment], last: CatalogSegment) -> LogHistory:
         """Return the history that *last* records. It never changes, so the catalog caches it."""
@@ -234,11 +234,11 @@ class PartitionScanner:
         is_inserted = any(row.remote.base < end for row in new)
         return tuple(row.remote.segment_id for row in (*withdrawn, *rewritten)), bool(withdrawn) or is_inserted
 
-    def _end(self, broken: Sequence[ListedSegment], authoritative: Sequence[CatalogSegment], head: Head | None) -> int:
+    def _end(self, broken: Sequence[ListedSegment], selection: SegmentSelection, head: Head | None) -> int:
         """Return the remote end offset: the end of the last segment ever committed, even if its data is missing."""
-        end = authoritative[-1].remote.next_base if authoritative else 0
+        end = selection.copied_to or 0
         if head is not None:
-            return max(end, head.copied_to or 0, head.log_start)
+            return max(end, head.log_start)
         for found in broken:
             if ObjectKind.MANIFEST in found.objects and found.name.base >= end:
                 end = max(end, self._end_of(found))
@@ -276,12 +276,9 @@ def _differs(row: CatalogSegment, seen: CatalogSegment | None) -> bool:
     return seen is not None and (seen.remote, seen.manifest_bytes) != (row.remote, row.manifest_bytes)
 
 
-def _build_view(
-    part: PartitionId, authoritative: Sequence[CatalogSegment], history: LogHistory, head: Head | None, end: int
-) -> ArchivedPartition:
-    epochs = history.epochs
-    first = authoritative[0].remote.base if authoritative else end
-    log_start = first if head is None else head.log_start
+def _build_view(part: PartitionId, selection: SegmentSelection, history: LogHistory, end: int) -> ArchivedPartition:
+    epochs, authoritative = history.epochs, selection.readable
+    log_start = end if selection.log_start is None else selection.log_start
     live = [row.remote for row in authoritative if row.remote.next_base > log_start]
     remote = RemotePartition(
         id=part,

@@ -18,6 +18,7 @@ from tierd.storage.retention import (
 )
 from tierd.storage.view import PartitionView, SegmentView
 from tierd.tiering.catalog.catalog import Catalog
+from tierd.tiering.catalog.kept_segments import without_kept
 from tierd.tiering.catalog.schema import CatalogPartition, CatalogSegment
 from tierd.tiering.catalog.segment_lifecycle import CopyState
 
@@ -237,7 +238,7 @@ def preview_partition(
     """Preview a partition that has a local log. *copied* is the result of `intact_copies`."""
     settings, until_ms = view.settings, now_ms + within_ms
     limited = settings.retention_ms is not None or settings.retention_bytes is not None
-    rows = catalog.segments(view.id) if limited else _pending_deletion(catalog, view.id)
+    rows = without_kept(catalog, catalog.segments(view.id)) if limited else _pending_deletion(catalog, view.id)
     committed = [row.remote.view for row in rows if row.state is CopyState.COPY_FINISHED]
     expiring = plan_total_retention(view, committed, now_ms=now_ms, until_ms=until_ms)
     ranges = [(segment.base, segment.next_base) for segment in copied]
@@ -262,4 +263,5 @@ def delete_delay_ms(row: CatalogPartition | None) -> int:
 
 
 def _pending_deletion(catalog: Catalog, part: PartitionId) -> list[CatalogSegment]:
-    return [*catalog.released_before(part, _END_OF_TIME_MS), *catalog.segments(part, CopyState.DELETE_STARTED)]
+    started = without_kept(catalog, catalog.segments(part, CopyState.DELETE_STARTED))
+    return [*catalog.released_before(part, _END_OF_TIME_MS), *started]

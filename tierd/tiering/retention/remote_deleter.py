@@ -20,6 +20,7 @@ from tierd.remote.store import DeleteOutcome
 from tierd.remote.store_factory import Bucket
 from tierd.remote.transfer.priority import Priority
 from tierd.tiering.catalog.catalog import Catalog
+from tierd.tiering.catalog.kept_segments import without_kept
 from tierd.tiering.catalog.refused_deletes import REFUSED_RETRY_MS, BatchRefusal, RefusedDeletes
 from tierd.tiering.catalog.schema import CatalogPartition, CatalogSegment
 from tierd.tiering.catalog.segment_lifecycle import CopyState
@@ -193,7 +194,7 @@ def delete_segments(
 
 def due_deletes(catalog: Catalog, now_ms: int) -> list[CatalogSegment]:
     started = catalog.in_state(CopyState.DELETE_STARTED)
-    return [row for row in started if row.due_ms is None or row.due_ms <= now_ms]
+    return without_kept(catalog, (row for row in started if row.due_ms is None or row.due_ms <= now_ms))
 
 
 def _delete_batch(

@@ -10,6 +10,7 @@ from tierd.remote.key_length_limit import check_topic_name
 from tierd.remote.status.failures import summarize
 from tierd.remote.status.views import Waiting, WaitReason
 from tierd.tiering.admin.why import Explanation, explain_local_segment, explain_remote_segment, explain_upload
+from tierd.tiering.catalog.kept_segments import without_kept
 from tierd.tiering.catalog.status_queries import list_deleted_topics
 from tierd.tiering.core.bucket_usage import StoredRow
 from tierd.tiering.engine.base_tierer import BaseTierer
@@ -116,7 +117,7 @@ def explain_partition(
         local = explain_local_segment(view, committed, now_ms=now_ms, blocker=blocked, waiting=waiting)
     remote = explain_remote_segment(
         view,
-        catalog.segments(part),
+        without_kept(catalog, catalog.segments(part)),
         now_ms=now_ms,
         bucket_ms=context.now_ms(),
         delay_ms=preview.delete_delay_ms(row),

@@ -9,6 +9,7 @@ import logging
 import os
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from contextlib import closing
 from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import chain
@@ -29,15 +30,16 @@ from tierd.remote.metadata.topic_files import TopicFile, list_topic_keys, read_t
 from tierd.remote.object_keys import HeadKey, SegmentObject, TopicFileKey
 from tierd.remote.store import ObjectInfo
 from tierd.remote.store_factory import Bucket
-from tierd.tiering.catalog.catalog import ARCHIVE_ID, HEADS_MS, HELD_EPOCH, Catalog
+from tierd.tiering.catalog.catalog import ARCHIVE_ID, HEADS_MS, HELD_EPOCH, IN_MEMORY, Catalog
 from tierd.tiering.catalog.interrupted_uploads import resolve_interrupted_upload, server_time_ms
 from tierd.tiering.catalog.lost_segments import LostSegments
-from tierd.tiering.catalog.overlap_resolution import RunStart
+from tierd.tiering.catalog.overlap_resolution import list_run_starts
 from tierd.tiering.catalog.partition_loader import FaultySegment, LoadedPartition, PartitionLoader
 from tierd.tiering.catalog.schema import CatalogSegment
 from tierd.tiering.catalog.segment_lifecycle import CopyState
 from tierd.tiering.catalog.segment_loader import ListedSegment, group_segments
 from tierd.tiering.model.options import OpenRequest, TopicState
+from tierd.tiering.segments.epoch_checkpoint import read_epoch_checkpoint
 from tierd.tiering.startup.encryption_key_check import require_keys_decrypt
 from tierd.tiering.startup.head_check import HeadListing, HeadPlan, find_unchanged, plan_heads
 from tierd.tiering.startup.log_divergence import find_diverged
@@ -115,6 +117,8 @@ class BucketReconciler:
     unconfirmed_topics: Collection[Uuid] = ()
     """Topics whose settings in the registry were unknown to the catalog. The registry may then be an online backup."""
     topic_defaults: TopicDefaults = field(default_factory=lambda: TopicDefaults(tiering=True))
+    is_read_only: bool = False
+    """Whether no claim follows the load."""
     _corrupt_heads: dict[PartitionId, str] = field(default_factory=dict)
 
     def load_all(self, archive_id: Uuid | None) -> None:
@@ -191,8 +195,15 @@ class BucketReconciler:
         if not known and (found is None or str(found.archive_id) != offered):
             check_empty(self.bucket, found, request)
         if found is None:
+            self._check_foreign_segments()
             found = self._create_archive(offered)
         self.catalog.put(ARCHIVE_ID, str(found.archive_id))
+
+    def _check_foreign_segments(self) -> None:
+        """Raise StartRefused if existing segments cannot be continued, before the bucket or the catalog is changed."""
+        if next(topic_folders(self.bucket), None) is not None:
+            with closing(Catalog.open(IN_MEMORY)) as scratch:
+                replace(self, catalog=scratch)._load_all_segments(self._read_claims(), self._list_heads())
 
     def _create_archive(self, offered: str | None) -> Archive:
         """Save the id before writing it, so that the archive is still recognized as ours after a crash in between."""
@@ -359,7 +370,7 @@ class BucketReconciler:
 
         def load(part: PartitionId) -> LoadedPartition:
             faults = {loss.segment_id: loss.why for loss in lost.of(part)}
-            return self._loader.load(part, by_part.get(part, ()), None, _run_starts(claims, part), faults=faults)
+            return self._loader.load(part, by_part.get(part, ()), None, list_run_starts(claims, part), faults=faults)
 
         return self._map_parallel(
             load, [part for part in parts if part in by_part or part in interrupted or lost.of(part)]
@@ -383,7 +394,7 @@ class BucketReconciler:
         by_part.update((part, []) for part in heads.keys() - by_part.keys())
 
         def load(part: PartitionId) -> LoadedPartition:
-            runs, is_corrupt = _run_starts(claims, part), part in self._corrupt_heads
+            runs, is_corrupt = list_run_starts(claims, part), part in self._corrupt_heads
             return self._loader.load(part, by_part[part], heads.get(part), runs, is_head_corrupt=is_corrupt)
 
         return self._map_parallel(load, by_part, lambda done: self.on_progress(done, len(by_part)))
@@ -406,7 +417,7 @@ class BucketReconciler:
 
     @property
     def _loader(self) -> PartitionLoader:
-        return PartitionLoader(self.bucket, self.catalog, self._server_ms)
+        return PartitionLoader(self.bucket, self.catalog, self._server_ms, read_epoch_checkpoint, self.is_read_only)
 
     def _server_ms(self) -> int:
         return server_time_ms(self.bucket.store, self.clock)
@@ -451,11 +462,6 @@ def _by_partition(listings: Iterable[list[ListedSegment]]) -> dict[PartitionId, 
     for found in chain.from_iterable(listings):
         by_part.setdefault(found.part, []).append(found)
     return by_part
-
-
-def _run_starts(claims: Iterable[OwnerClaim], part: PartitionId) -> list[RunStart]:
-    firsts = [(claim.epoch, claim.first_append(part)) for claim in claims]
-    return [RunStart(epoch, first) for epoch, first in firsts if first is not None]
 
 
 def recover_topics(catalog: Catalog) -> list[TopicState]:

@@ -57,7 +57,7 @@ def rebuild_catalog(
     """
     with closing(Catalog.open(new)) as catalog:
         reconciler = BucketReconciler(
-            bucket, catalog, clock, ResponseTimer(clock), settle_ms=0, on_progress=on_progress
+            bucket, catalog, clock, ResponseTimer(clock), settle_ms=0, on_progress=on_progress, is_read_only=True
         )
         reconciler.load_all(archive_id)
         old_catalog, old_state = _open_old(old)

@@ -5,7 +5,6 @@ the leader epochs on both sides, and the first appends of runs that never obtain
 """
 
 import json
-from bisect import bisect_right
 from collections.abc import Iterable, Mapping, Sequence
 
 from tierd.base.errors import CorruptFile
@@ -15,6 +14,7 @@ from tierd.storage.format.checkpoint_files import parse_epochs
 from tierd.storage.format.file_names import LEADER_EPOCH_CHECKPOINT
 from tierd.storage.view import PartitionView
 from tierd.tiering.catalog.catalog import Catalog
+from tierd.tiering.catalog.epoch_history import epoch_at as epoch_at
 from tierd.tiering.catalog.remote_segment import RemoteSegment
 
 _UNCLAIMED = "unclaimed"
@@ -48,11 +48,6 @@ def first_divergent_offset(local: Sequence[EpochStart], remote: Iterable[RemoteS
             if local_epoch is not None and remote_epoch is not None and local_epoch != remote_epoch:
                 return offset
     return None
-
-
-def epoch_at(epochs: Sequence[EpochStart], offset: int) -> int | None:
-    index = bisect_right(epochs, offset, key=lambda entry: entry.start)
-    return epochs[index - 1].epoch if index else None
 
 
 def local_epochs(view: PartitionView) -> tuple[EpochStart, ...]:

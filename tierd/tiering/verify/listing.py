@@ -16,12 +16,11 @@ from tierd.remote.metadata.head_pages import MAX_PAGE_ENTRIES, HeadEntry
 from tierd.remote.metadata.heads import Head, read_head
 from tierd.remote.metadata.topic_files import TopicFile, list_topic_keys, read_topic
 from tierd.remote.object_keys import HeadKey, ObjectKind, PageKey, SegmentName
-from tierd.remote.segment.manifest import Manifest
-from tierd.remote.segment.user_metadata import SegmentExtras
 from tierd.remote.store import ObjectInfo
 from tierd.remote.store_factory import Bucket
-from tierd.tiering.catalog.overlap_resolution import RunStart
-from tierd.tiering.catalog.segment_loader import ListedSegment, list_segments, row_from_head
+from tierd.tiering.catalog.overlap_resolution import find_history_segment, list_run_starts
+from tierd.tiering.catalog.segment_loader import ListedSegment, entry_of_manifest, list_segments, row_from_head
+from tierd.tiering.segments.epoch_checkpoint import read_epoch_checkpoint
 from tierd.tiering.segments.segment_cache import read_manifest
 from tierd.tiering.segments.stoppable_group import stoppable_group
 from tierd.tiering.verify.metadata_check import Unchecked, list_checks, metadata_folders
@@ -216,16 +215,17 @@ def list_partition(
     for entry in entries.values():  # in the head, but without any object
         name = SegmentName(key.topic, key.topic_id, key.partition, entry.base, entry.segment_id)
         found.append(_describe_segment(bucket, name, {}, entry))
-    runs = [(claim.epoch, claim.first_append(key.part)) for claim in claims]
-    return PartitionListing(
+    listing = PartitionListing(
         part=key.part,
         topic=key.topic,
         head=head,
         head_problem=problem,
         segments=tuple(segment for segment in found if isinstance(segment, SegmentToVerify)),
         corrupt_manifests=tuple(manifest for manifest in found if isinstance(manifest, CorruptManifest)),
-        runs=tuple(RunStart(epoch, first) for epoch, first in runs if first is not None),
+        runs=list_run_starts(claims, key.part),
     )
+    newest = None if head is not None else find_history_segment(listing.rows, listing.criteria)
+    return listing if newest is None else replace(listing, epochs=read_epoch_checkpoint(bucket, newest.remote))
 
 
 def _has_all_objects(listed: Sequence[ListedSegment], head: Head) -> bool:
@@ -255,19 +255,3 @@ def _describe_segment(
     manifest_entry = entry_of_manifest(manifest, extras)
     row = replace(row_from_head(bucket.keys, name, manifest_entry), owner_epoch=extras.epoch)
     return SegmentToVerify(name=name, stem=stem, row=row, objects=objects, manifest=(manifest, extras))
-
-
-def entry_of_manifest(manifest: Manifest, extras: SegmentExtras) -> HeadEntry:
-    return HeadEntry(
-        base=manifest.base,
-        next_base=manifest.next_base,
-        segment_id=manifest.segment_id,
-        size_bytes=manifest.size_bytes,
-        index_sizes=tuple(part.length for part in manifest.layout.parts()),
-        largest_timestamp_ms=manifest.largest_timestamp_ms,
-        records=extras.records,
-        log_crc=extras.log_crc,
-        indexes_crc=extras.indexes_crc,
-        epochs=manifest.epochs,
-        smallest_timestamp_ms=extras.smallest_timestamp_ms,
-    )

@@ -9,14 +9,19 @@ from tierd.base.offset_ranges import Span
 from tierd.remote.metadata.head_pages import HeadEntry
 from tierd.remote.metadata.heads import Gap, Head
 from tierd.remote.object_keys import ObjectKind, SegmentName
-from tierd.remote.segment.manifest import Manifest
+from tierd.remote.segment.manifest import EpochStart, Manifest
 from tierd.remote.segment.user_metadata import SegmentExtras
 from tierd.remote.store import ObjectInfo
+from tierd.tiering.catalog.epoch_history import last_epoch
+from tierd.tiering.catalog.lost_segments import describe_fault
 from tierd.tiering.catalog.overlap_resolution import (
     OverlapCriteria,
     RunStart,
-    resolve_overlaps,
-    without_accepted_losses,
+    SegmentSelection,
+    find_later_run,
+    find_unique_offsets,
+    overlap,
+    select_segments,
 )
 from tierd.tiering.catalog.schema import CatalogSegment
 from tierd.tiering.verify.findings import Finding, Verdict
@@ -55,6 +60,12 @@ class SegmentToVerify:
         """The number of records that the uploader counted; None if it is not recorded."""
         return 0 if self.empty else self.row.records
 
+    @property
+    def is_faulty(self) -> bool:
+        """Whether an object is missing or has the wrong size."""
+        sizes = {info.key: info.size for info in self.objects.values()}
+        return not self.empty and describe_fault(self.row, sizes) is not None
+
     def missing_object_reason(self) -> str | None:
         absent = [kind for kind in ObjectKind if kind not in self.objects]
         return None if self.empty or not absent else f"{self.stem}{absent[0]} is missing"
@@ -77,6 +88,17 @@ class PartitionListing:
     corrupt_manifests: tuple[CorruptManifest, ...] = ()
     runs: tuple[RunStart, ...] = field(default=())
     """The claimed epochs, with the first offset that each appended to this partition."""
+    epochs: tuple[EpochStart, ...] = ()
+    """The leader epoch checkpoint that the selection of segments needs, if any."""
+
+    @property
+    def rows(self) -> list[CatalogSegment]:
+        return [segment.row for segment in self.segments]
+
+    @property
+    def criteria(self) -> OverlapCriteria:
+        faulty = (segment.name.segment_id for segment in self.segments if segment.is_faulty)
+        return OverlapCriteria.of(self.head, self.runs, faulty)
 
     @property
     def gaps(self) -> tuple[Gap, ...]:
@@ -86,7 +108,7 @@ class PartitionListing:
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PartitionCheck:
     authoritative: tuple[SegmentToVerify, ...]
-    """The segments to check: in offset order, without overlap, and not entirely below the log start offset."""
+    """The segments to check: in offset order, and not entirely below the log start offset."""
     findings: tuple[Finding, ...]
     gaps: tuple[Gap, ...]
     log_start: int | None
@@ -98,22 +120,23 @@ def check_partition(listing: PartitionListing, committed: Span | None = None) ->
     offset range that the owner's catalog listed before the bucket was read."""
     head = listing.head
     by_id = {segment.row.remote.segment_id: segment for segment in listing.segments}
-    damaged = (segment_id for segment_id, segment in by_id.items() if segment.missing_object_reason())
-    criteria = OverlapCriteria.of(head, listing.runs, damaged)
-    candidates = without_accepted_losses((segment.row for segment in listing.segments), head)
-    rows = resolve_overlaps(candidates, criteria).authoritative
-    start = head.log_start if head else rows[0].remote.base if rows else None
+    criteria = listing.criteria
+    selection = select_segments(listing.rows, criteria, listing.epochs)
+    rows, start = selection.authoritative, selection.log_start
     if head is None and committed is not None:
         start = committed[0] if start is None else min(start, committed[0])
     segments = tuple(by_id[row.remote.segment_id] for row in rows if start is None or row.remote.next_base > start)
-    head_end = head.copied_to if head else None
-    ends = (head_end, segments[-1].next_base if segments else None, committed[1] if committed else None)
+    ends = (selection.copied_to, committed[1] if committed else None)
     copied_to = max((end for end in ends if end is not None), default=None)
+    # If the leader epochs select the segments, invalid ones hide a segment from readers.
+    discarded = [] if criteria.has_owner else [by_id[row.remote.segment_id] for row in selection.superseded]
     findings = (
         *_check_objects(segments, start or 0),
         *_check_gaps(segments, start, copied_to, has_head=head is not None),
         *_lost_after(head, copied_to or start or 0),
-        *_check_epochs(segments),
+        *_check_epochs_within((*segments, *discarded)),
+        *_check_epochs_between(segments),
+        *_check_superseded(selection, criteria),
         *_check_unparsable(listing, segments, copied_to),
     )
     return PartitionCheck(
@@ -156,19 +179,48 @@ def _lost_after(head: Head | None, end: int) -> Iterator[Finding]:
             yield Finding(Verdict.FAILURE, max(start, end), stop, LOST_IN_SOURCE)
 
 
-def _check_epochs(segments: Sequence[SegmentToVerify]) -> Iterator[Finding]:
+def _check_epochs_within(segments: Sequence[SegmentToVerify]) -> Iterator[Finding]:
     for segment in segments:
         epochs = segment.row.remote.epochs
         wrong = any(b.epoch <= a.epoch or b.start < a.start for a, b in pairwise(epochs))
         if wrong or any(not segment.base <= epoch.start < segment.next_base for epoch in epochs):
             reason = f"{segment.stem}: its leader epochs are out of order"
             yield Finding(Verdict.FAILURE, segment.base, segment.next_base, reason)
+
+
+def _check_epochs_between(segments: Sequence[SegmentToVerify]) -> Iterator[Finding]:
     known = [segment for segment in segments if segment.row.remote.epochs]
     for before, after in pairwise(known):
         first, last = after.row.remote.epochs[0].epoch, before.row.remote.epochs[-1].epoch
-        if first < last:
+        if first < last and not overlap(before.row, after.row):
             reason = f"{after.stem}: starts with leader epoch {first}, but the previous segment ends with {last}"
             yield Finding(Verdict.FAILURE, after.base, after.next_base, reason)
+
+
+def _check_superseded(selection: SegmentSelection, criteria: OverlapCriteria) -> Iterator[Finding]:
+    """Warn about the records that only a superseded segment has. Duplicates of readable records are not reported."""
+    if not criteria.has_owner:
+        return  # Kafka's elections have discarded them
+    readable, log_start = selection.readable, criteria.log_start or 0
+    for row in (row for row in selection.superseded if row.remote.base >= criteria.erased_to):
+        spans = find_unique_offsets(row, readable, log_start, follows_elections=criteria.prefer_head)
+        run = find_later_run(row, criteria)
+        if run is not None:
+            cause = f"the run of epoch {run.epoch} took the partition over at offset {run.first_append}"
+        elif criteria.head_epoch is not None:
+            cause = f"the head of epoch {criteria.head_epoch} does not list it"
+        else:
+            cause = "it overlaps another segment"
+        # Unless a run has reused them, the offsets after the end of a late upload are still to be uploaded again.
+        is_pending = run is None and row.owner_epoch is not None
+        stop = (selection.copied_to or 0) if is_pending else row.remote.next_base
+        reason = (
+            f"{row.remote.log_key} has records up to leader epoch {last_epoch(row)} that readers do not get, because "
+            f"{cause}. To read them, copy the segment's three objects to an empty prefix, and run `tierd cat` there"
+        )
+        for begin, end in spans:
+            if begin < stop:
+                yield Finding(Verdict.WARNING, begin, min(end, stop), reason)
 
 
 def _check_unparsable(

@@ -20,6 +20,7 @@ from tierd.tiering.catalog.catalog import Catalog
 from tierd.tiering.catalog.partition_loader import PartitionLoader
 from tierd.tiering.catalog.remote_segment import RemoteSegment
 from tierd.tiering.catalog.segment_loader import ListedSegment, list_segments
+from tierd.tiering.segments.epoch_checkpoint import read_epoch_checkpoint
 from tierd.tiering.startup.log_divergence import first_divergent_offset
 from tierd.tiering.watch.bucket_owner_check import SharedUnclaimedCheck
 
@@ -114,7 +115,8 @@ class LeaderTakeover:
         """List again, because the previous leader may have committed a segment while the head was being written."""
         # The remote end offset may have been rewound, so the head's value is ignored.
         head = None if previous.head is None else replace(previous.head, copied_to=None)
-        diverged = self._load_segments(name, part, self._list(name, part), head, epochs, is_head_corrupt=False)
+        listed = self._list(name, part)
+        diverged = self._load_segments(name, part, listed, head, epochs, is_head_corrupt=previous.is_head_corrupt)
         return previous if diverged is None else replace(previous, diverged=diverged)
 
     def _list(self, name: TopicPartition, part: PartitionId) -> Sequence[ListedSegment]:
@@ -144,7 +146,8 @@ class LeaderTakeover:
         is_head_corrupt: bool,
     ) -> DivergedSegment | None:
         bucket, catalog = self.bucket, self.catalog
-        found = PartitionLoader(bucket, catalog, self.now_ms).load(part, listed, head, is_head_corrupt=is_head_corrupt)
+        loader = PartitionLoader(bucket, catalog, self.now_ms, read_epoch_checkpoint)
+        found = loader.load(part, listed, head, is_head_corrupt=is_head_corrupt)
         catalog.ensure_partition(part, name.topic)
         diverges_at = first_divergent_offset(epochs, (row.remote for row in found.authoritative), _END)
         rows = found.authoritative

@@ -4,6 +4,7 @@ As in Kafka (`isRemoteSegmentWithinLeaderEpochs`), the leader epochs of the newe
 segments at different offsets, so segments of the same history may overlap with identical records.
 """
 
+from bisect import bisect_right
 from collections.abc import Iterable, Sequence
 from itertools import pairwise
 
@@ -14,11 +15,16 @@ from tierd.tiering.catalog.schema import CatalogSegment
 
 def newest_segment(segments: Iterable[CatalogSegment]) -> CatalogSegment | None:
     """Return the segment with the highest leader epoch and then the highest end offset. It defines the history."""
-    return max(segments, key=lambda row: (_last_epoch(row), row.remote.next_base, row.remote.segment_id), default=None)
+    return max(segments, key=lambda row: (last_epoch(row), row.remote.next_base, row.remote.segment_id), default=None)
 
 
-def _last_epoch(segment: CatalogSegment) -> int:
+def last_epoch(segment: CatalogSegment) -> int:
     return segment.remote.epochs[-1].epoch if segment.remote.epochs else -1
+
+
+def epoch_at(epochs: Sequence[EpochStart], offset: int) -> int | None:
+    index = bisect_right(epochs, offset, key=lambda entry: entry.start)
+    return epochs[index - 1].epoch if index else None
 
 
 def epochs_from_manifests(segments: Iterable[CatalogSegment]) -> tuple[EpochStart, ...]:

@@ -84,7 +84,8 @@ class Checker:
             reading = self.check(read)
             if reading.errors:
                 raise Violation(f"3: {reading.reader} fails after the faults have stopped: {reading.errors}")
-            if different := sorted(reference.records.items() ^ reading.records.items()):
+            different = sorted(reference.records.items() ^ reading.records.items())
+            if different := [item for item in different if item[0][2] < reading.open_from.get(item[0][:2], 2**63)]:
                 reader = "cat" if different[0] in reference.records.items() else reading.reader
                 raise Violation(f"3: cat and {reading.reader} disagree; only {reader} has {different[0]}")
         verified = {

@@ -22,6 +22,8 @@ class Reading:
     """The values by (topic, partition, offset). Tombstones are left out."""
     errors: list = field(default_factory=list)
     """Empty if the reader has reported success."""
+    open_from: dict = field(default_factory=dict)
+    """By topic and partition, the first transaction that `restore` has aborted. Other readers stop there."""
 
     def add(self, topic, partition, offset, value):
         if (topic, partition, offset) in self.records:
@@ -52,15 +54,25 @@ def restore(bucket, topic_of=lambda name, topic_id: name):
     *topic_of* returns the ledger's name for a restored topic and its id in the bucket.
     """
     reading, target = Reading("restore"), bucket.root / f"restored-{next(kernel.ids):08d}"
-    process = command("reader/restore", "restore", "--remote", bucket.url, "--to", target / "data", "--json")
+    where = "--to", target / "data", "--zookeeper-broker", 1  # for Kafka, the restore aborts open transactions itself
+    process = command("reader/restore", "restore", "--remote", bucket.url, *where, "--json")
     if process.exit_code != 0 and not _has_no_archive(process):
         reading.errors.append(f"exit {process.exit_code}: {process.err} {process.out}")
-    for row in json.loads(process.out or "{}").get("partitions", ()):
-        directory = target / "data" / f"{row['topic']}-{row['partition']}"
+    report = json.loads(process.out or "{}")
+    for row in report.get("partitions", ()):
+        topic, directory = (
+            topic_of(row["topic"], row["source_id"]),
+            target / "data" / f"{row['topic']}-{row['partition']}",
+        )
+        dropped = [
+            one for one in report["dropped_transactions"] if f"{one['topic']}-{one['partition']}" == directory.name
+        ]
+        if dropped:
+            reading.open_from[topic, row["partition"]] = min(one["first_offset"] for one in dropped)
         aborted = [entry[:2] for path in directory.glob("*.txnindex") for entry in decode_aborted(path.read_bytes())]
         for record in kafka_client.committed_records(read_log(directory), aborted):
             if record.offset >= row["log_start"]:
-                reading.add(topic_of(row["topic"], row["source_id"]), row["partition"], record.offset, record.value)
+                reading.add(topic, row["partition"], record.offset, record.value)
     shutil.rmtree(target, ignore_errors=True)
     return reading
 

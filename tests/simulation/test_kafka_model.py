@@ -107,7 +107,7 @@ def test_the_cleaner_matches_a_real_broker(tmp_path):
         workload = run_workload(seed, tmp_path / name, {name: True}, brokers=1, started_ms=started_ms - 3_600_000)
         cluster = workload.cluster
         (partition,), cluster.now_ms = cluster.partitions, lambda: started_ms
-        replica = partition.leader
+        replica, cluster.delete_retention_ms = partition.leader, 86_400_000
         cluster.produce(partition, [b"last"], roll_bytes=0)
         if (stop := replica.find_cleanable_end()) <= replica.cleaned_to:
             continue
@@ -115,7 +115,7 @@ def test_the_cleaner_matches_a_real_broker(tmp_path):
         shutil.copytree(replica.directory, source / f"{name}-0")
         checkpoint.append(f"{name} 0 {replica.cleaned_to}\n")
         before = read_segments(replica.directory, started_ms)
-        cluster.clean(partition, 1, segment_bytes=segment_bytes, delete_retention_ms=86_400_000)
+        cluster.clean(partition, 1, segment_bytes=segment_bytes)
         stops[name], expected[name] = stop, read_segments(replica.directory, started_ms)
         changes += count_changes(before, expected[name])
     kinds = {f"{how} {what}" for how in ("removed", "rewritten", "emptied") for what in ("marker", "tombstone", "data")}

@@ -101,6 +101,7 @@ class AdminClient:
     def _describe_config(self, name: str) -> Any:
         settings = {
             "cleanup.policy": "compact" if self._find_topic(name).is_compacted else "delete",
+            "delete.retention.ms": str(self._cluster.delete_retention_ms),
             "file.delete.delay.ms": str(self._cluster.delete_delay_ms),
         }
         source = ConfigSource.DYNAMIC_TOPIC_CONFIG.value

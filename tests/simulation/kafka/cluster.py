@@ -77,6 +77,8 @@ class Partition:
     lineages: dict[int, list[tuple[int, int]]] = field(default_factory=dict)
     """All epochs of each replica with their first offsets. Unlike Kafka's cache, retention does not shorten it."""
     written: list[Written] = field(default_factory=list)
+    is_rewound: bool = False
+    """Whether there has been an unclean election."""
 
     def __str__(self) -> str:
         return f"{self.topic.name}-{self.number}"
@@ -120,6 +122,7 @@ class Cluster:
     ) -> None:
         self.rng, self.now_ms, self.delete_delay_ms = rng, now_ms, delete_delay_ms
         self.id = self._make_id()
+        self.delete_retention_ms = rng.choice((0, 10_000, 86_400_000))
         self.topics: list[Topic] = []
         """Deleted ones included."""
         self.brokers = {
@@ -199,6 +202,7 @@ class Cluster:
         state, replica = partition.state, partition.replicas[leader]
         in_sync = state.in_sync & set(self._list_connected()) if leader in state.in_sync else frozenset([leader])
         partition.state = Leadership(leader, state.epoch + 1, in_sync)
+        partition.is_rewound |= leader not in state.in_sync
         replica.start_epoch(state.epoch + 1, replica.end)
         earlier = [entry for entry in partition.lineages[leader] if entry[1] < replica.end]
         partition.lineages[leader] = [*earlier, (state.epoch + 1, replica.end)]
@@ -370,7 +374,6 @@ class Cluster:
         broker: int,
         *,
         segment_bytes: int,
-        delete_retention_ms: int,
         pause: Callable[[], None] = lambda: None,
     ) -> None:
         """Run one round of the cleaner on one replica, as far as it may go."""
@@ -386,7 +389,7 @@ class Cluster:
             dirty_from=replica.cleaned_to,
             stop=stop,
             segment_bytes=segment_bytes,
-            new_horizon_ms=now_ms + delete_retention_ms,
+            new_horizon_ms=now_ms + self.delete_retention_ms,
             expired_ms=now_ms if is_everywhere else 0,
         )
         replica.clean(cleaning, pause)

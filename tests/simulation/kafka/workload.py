@@ -21,7 +21,6 @@ class Workload:
     ) -> None:
         self.cluster, self._rng, self._log, self._pause = cluster, rng, log, pause
         self._roll_bytes = {broker: rng.choice((150, 300, 600)) for broker in cluster.brokers}
-        self._delete_retention_ms = rng.choice((0, 10_000, 86_400_000))
         self._is_lagging = rng.random() < 0.5
         self._transactions = [Transaction(n, 0, bumps_epoch=rng.random() < 0.5) for n in range(rng.randint(1, 3))]
         self._checkpointed_ms = 0
@@ -159,13 +158,7 @@ class Workload:
     def _clean(self, partition: Partition) -> None:
         if partition.topic.is_compacted:
             broker = self._rng.choice(self._list_running(partition))
-            self.cluster.clean(
-                partition,
-                broker,
-                segment_bytes=self._roll_bytes[broker],
-                delete_retention_ms=self._delete_retention_ms,
-                pause=self._pause,
-            )
+            self.cluster.clean(partition, broker, segment_bytes=self._roll_bytes[broker], pause=self._pause)
             segments = partition.replicas[broker].segments
             self._log(f"{partition}: broker {broker} compacts; its segments start at {[s.base for s in segments]}")
 

@@ -1,0 +1,48 @@
+"""Connects tierd's watch mode to the Kafka model, in place of librdkafka and inotify."""
+
+from watchdog.events import DirCreatedEvent, FileCreatedEvent
+
+from simulation.kafka.admin import AdminClient
+from simulation.kernel import kernel
+from tierd.tiering.group_offset_client import GroupOffsetClient
+from tierd.tiering.watch import cluster_client, inotify_trigger, metadata_client
+
+
+def connect(cluster, wait, *, has_inotify):
+    """The bootstrap address `127.0.0.1:N` stands for broker N. *wait* delays each request and response."""
+
+    def create_client(properties):
+        return AdminClient(cluster, int(properties["bootstrap.servers"].rpartition(":")[2]), wait)
+
+    cluster_client.AdminClient = metadata_client.AdminClient = create_client
+    GroupOffsetClient.fetch = lambda *_: {}
+    inotify_trigger.Observer = lambda: _Observer(cluster if has_inotify else None)
+
+
+class _Observer:
+    """What tierd uses of watchdog's observer."""
+
+    def __init__(self, cluster):
+        self._log_dirs = (
+            {str(broker.files.path): broker.files for broker in cluster.brokers.values()} if cluster else {}
+        )
+        self._is_stopped = False
+
+    def schedule(self, handler, log_dir, **_):
+        process = kernel.task.process
+
+        def notify(path, is_directory):
+            if process.is_alive and not self._is_stopped:
+                handler.on_any_event((DirCreatedEvent if is_directory else FileCreatedEvent)(str(path)))
+
+        if log_dir in self._log_dirs:
+            self._log_dirs[log_dir].listeners.append(notify)
+
+    def stop(self):
+        self._is_stopped = True
+
+    def start(self):
+        pass
+
+    def join(self):
+        pass

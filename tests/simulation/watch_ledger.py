@@ -1,0 +1,94 @@
+"""The ledger of watch mode, which follows the history of the Kafka model. It imports nothing of tierd."""
+
+import json
+
+from simulation.kafka.cluster import Removal
+from simulation.kafka.formats import decode_batches
+from simulation.kernel import Violation
+from simulation.ledger import Entry, Ledger
+
+_REWINDING = "an unclean election, until the new leader's tierd has uploaded the valid records again"
+
+
+def qualify(name, topic_id):
+    """Return the ledger's name of a topic, which is unambiguous after a re-creation."""
+    return f"{name.partition('.')[0]}.{topic_id}"
+
+
+class WatchLedger(Ledger):
+    """Has only acknowledged records, so a reader that returns another one fails the check.
+
+    A record counts as archived once a head lists it, because every node then drops its pin, or once a command says so.
+    """
+
+    def __init__(self, cluster, bucket):
+        super().__init__()
+        self._cluster, self._bucket = cluster, bucket
+        self._listed = set()
+        self._archived_retention_ms = {}
+        self.erasing = []
+        """The names in the erasures that are in progress, or whose outcome is unknown."""
+        self.is_settled = False
+        """Whether every leader's tierd has caught up with the last election."""
+
+    def retain(self, name, retention_ms):
+        """Record tierd's retention for all topics of this name."""
+        self._archived_retention_ms[name] = retention_ms
+
+    def is_removable(self, entry):
+        return super().is_removable(entry) or entry.topic.partition(".")[0] in self.erasing
+
+    def follow_cluster(self):
+        for topic in self._cluster.topics:
+            name = qualify(topic.name, topic.id)
+            self.topics[name] = len(topic.partitions)
+            if topic.name in self._archived_retention_ms:
+                self.retention_ms[name] = self._archived_retention_ms[topic.name]
+            for partition in topic.partitions:
+                for item in partition.written:
+                    if item.is_acknowledged and item.record.value is not None:
+                        self._follow_record(name, partition, item)
+
+    def _follow_record(self, name, partition, item):
+        offset, timestamp_ms, key, value = item.record
+        if (entry := self.entries.get(value)) is None:  # an open transaction hides other records before it is known
+            entry = self.add(Entry(name, partition.number, key, value, timestamp_ms, offset, is_transactional=True))
+        entry.may_be_committed = item.is_committed
+        if partition.is_rewound and entry.removed_by in (None, _REWINDING):
+            causes = item.removed_by & {Removal.ELECTION, Removal.COMPACTION}
+            is_rewinding = not self.is_settled or partition.topic.is_deleted
+            entry.removed_by = min(cause.value for cause in causes) if causes else _REWINDING if is_rewinding else None
+
+    def follow_heads(self):
+        """Record the segments that the heads list now."""
+        store = self._bucket.store
+        for info in store.list("tierd/partitions/"):
+            head = json.loads(store.get(info.key))
+            for row in head["entries"]:
+                if row["size_bytes"] and row["segment_id"] not in self._listed and row["next_base"] > head["log_start"]:
+                    self._listed.add(row["segment_id"])
+                    self._report_segment(head, row)
+
+    def _report_segment(self, head, row):
+        key = f"{head['topic']}-{head['topic_id']}/{head['partition']}/{row['base']:020}-{row['segment_id']}.log"
+        if [*self._bucket.store.list(key)]:
+            values = [
+                value for offset, value in read_values(self._bucket.store.get(key)) if offset >= head["log_start"]
+            ]
+            if unknown := [value for value in values if value not in self.entries]:
+                raise Violation(f"2: {key} has {unknown[0]}, which Kafka has never acknowledged")
+            self.report_archived(map(self.entries.get, values), f"the head of broker {head['node']}")
+
+    def report_log(self, partition, stop, stable_to, reporter):
+        """Record that the leader's log is archived up to *stop*, with the markers of the records below *stable_to*."""
+        for item in partition.written:
+            entry, is_kept = self.entries.get(item.record.value), Removal.COMPACTION not in item.removed_by
+            if entry and is_kept and partition.leader.log_start <= entry.offset < stop and partition.is_current(item):
+                self.report_archived([entry], reporter)
+                entry.is_stable |= item.is_committed and entry.offset < stable_to
+
+
+def read_values(raw):
+    """Return the offset and value of each data record of a log, except tombstones."""
+    records = (record for batch in decode_batches(raw) if not batch.is_control for record in batch.records)
+    return [(record.offset, record.value) for record in records if record.value is not None]

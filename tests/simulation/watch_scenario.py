@@ -1,0 +1,331 @@
+"""Watch mode: one tierd runs next to each broker of a modelled Kafka cluster, sometimes after imports."""
+
+import json
+import shutil
+from contextlib import suppress
+
+from simulation import kafka_hosts, readers
+from simulation.bucket import MAX_DELAY_S, REQUEST_TIMEOUT_MS, Bucket, Faults
+from simulation.checker import Checker
+from simulation.kafka.cluster import Cluster
+from simulation.kafka.workload import Workload
+from simulation.kernel import Violation, kernel
+from simulation.programs import Node, command, start
+from simulation.watch_ledger import WatchLedger, qualify, read_values
+
+_DAY_S = 86_400
+_MAX_BATCH_RECORDS = 3
+
+
+class Watcher(Node):
+    """The tierd on a broker's host."""
+
+    def __init__(self, broker, root, bucket, settings):
+        super().__init__(f"w{broker.id}", root, bucket, settings)
+        self.broker, self.data = broker, broker.files.path
+        self.pins = self.data.with_name(f"{self.data.name}.tierd-pins")
+
+    def start(self):
+        super().start("--mode", "watch", "--bootstrap", f"127.0.0.1:{self.broker.id}")
+
+    def read_stable_pins(self):
+        """Return the values in the pins that the cluster has confirmed."""
+        return [
+            value
+            for path in sorted(self.pins.glob("*/*/stable"))
+            for line in path.read_text().splitlines()
+            if (log := path.with_name(f"{int(line.split()[0]):020}.log")).exists()
+            for _, value in read_values(log.read_bytes())
+        ]
+
+
+class Scenario:
+    def __init__(self, rng, root):
+        self.rng, self.root = rng, root
+        self.bucket = Bucket(rng, root)
+        self.bucket.page_keys = rng.choice([1000, 1000, 20])
+        brokers, delete_delay_ms = rng.choice([2, 2, 2, 3]), rng.choice([5_000, 5_000, 60_000])
+        self.cluster = Cluster(rng, lambda: kernel.now_ms, root, brokers=brokers, delete_delay_ms=delete_delay_ms)
+        self.ledger = WatchLedger(self.cluster, self.bucket)
+        self.checker = Checker(self.ledger, self.bucket, qualify)
+        settings = {
+            "watch.compacted": "true",
+            "watch.pin": rng.choice(["links", "links", "links", "descriptors"]),
+            "watch.rescan.interval.ms": rng.choice([5_000, 10_000]),
+            "watch.deleted.topics.retention": rng.choice(["true", "false"]),
+            "remote.head.interval.ms": rng.choice([1_000, 10_000]),
+            "remote.refresh.interval.ms": rng.choice([4_000, 10_000]),
+            "defaults.tierd.archive.max.age.ms": rng.choice([3_000, 3_600_000]),
+            "defaults.tierd.delete.delay.ms": rng.choice([0, 5_000, 3_600_000]),
+        }
+        for name in rng.choice([["events"], ["table"], ["events", "table"]]):
+            self.cluster.create_topic(name, rng.choice([1, 1, 1, 2]), is_compacted=name == "table")
+            if rng.random() < 0.15:
+                settings[f"topics.{name}.retention.ms"] = retention_ms = rng.choice([15_000, 60_000])
+                self.ledger.retain(name, retention_ms)
+        self.workload = Workload(self.cluster, rng, lambda text: kernel.record("kafka", text), self._pause_kafka)
+        self.nodes = [Watcher(broker, root, self.bucket, settings) for broker in self.cluster.brokers.values()]
+        self.is_stopping = False
+        self._interruption_rate = rng.choice([0, 0.002, 0.01])
+        self._slow_kafka_rate = rng.choice([0, 0.02])
+        kafka_hosts.connect(self.cluster, self._delay_kafka_request, has_inotify=rng.random() < 0.8)
+
+    def run(self):
+        rng = self.rng
+        self.bucket.faults = Faults.choose(rng)
+        self.bucket.before_send = self._interrupt
+        self.ledger.follow_cluster()
+        for _ in range(rng.choice([0, 0, 0, 1, 3])):
+            for _ in range(rng.randint(5, 30)):
+                self._step_kafka()
+            self.import_logs(rng.choice(self.nodes))
+        for node in self.nodes:
+            node.start()
+        events = [event for event in EVENTS if rng.random() < 0.6] or EVENTS
+        actors = [self._repeat(rng.choice([0.15, 0.4]), self._step_kafka), self._repeat(30, self.read)]
+        actors += [self._repeat(rng.choice([5, 20]), self.operate, node) for node in self.nodes]
+        for _ in range(rng.randint(3, 9)):
+            kernel.sleep(rng.choice([1, 3, 10, 15]) * rng.random())
+            rng.choice(events)(self, rng.choice(self.nodes))
+            if rng.random() < 0.1:
+                self.checker.check_snapshot()
+        kernel.sleep(rng.uniform(0, 10))
+        self._stop_faults(actors)
+        self._converge()
+
+    def _repeat(self, interval_s, action, *nodes):
+        def act():
+            while not self.is_stopping:
+                kernel.sleep(self.rng.uniform(0.02, 2) * interval_s)
+                if not self.is_stopping and all(node.is_ready for node in nodes):
+                    with suppress(ConnectionError):
+                        action(*nodes)
+
+        return kernel.spawn(act)
+
+    def _interrupt(self, process, operation, key, weight):
+        """Freeze a host just before it sends a request, or crash it just afterwards."""
+        node = next((node for node in self.nodes if process in node.processes), None)
+        if node is None or self.rng.random() >= self._interruption_rate * weight:
+            return
+        if self.rng.random() < 0.6:
+            node.freeze(self.rng.uniform(1, 20))
+        else:
+            kernel.call_later(1e-4, process.kill if self.rng.random() < 0.5 else node.crash)
+
+    # --- Kafka -------------------------------------------------------------------------------------------------------
+    def _step_kafka(self):
+        self.workload.step()
+        self.ledger.follow_cluster()
+        self.ledger.follow_heads()
+
+    def _pause_kafka(self):
+        if self.rng.random() < 0.05:
+            kernel.sleep(self.rng.uniform(0, 1))
+
+    def _delay_kafka_request(self):
+        kernel.sleep(self.rng.uniform(0, 3 if self.rng.random() < self._slow_kafka_rate else 0.005))
+
+    # --- operators and readers ---------------------------------------------------------------------------------------
+    def copy(self, node):
+        """Run `copy --roll --wait`. Its success covers the partitions that the broker has led all along."""
+        led = [
+            (partition, partition.state.epoch, partition.leader.high_watermark, partition.leader.last_stable)
+            for partition in self.cluster.partitions
+            if partition.state.leader == node.broker.id and node.broker.is_connected
+        ]
+        code, result = node.command("copy", "--roll", "--wait", "--timeout", "30s")
+        for partition, epoch, stop, stable_to in led if code == 0 else ():
+            if partition.state.epoch == epoch and not partition.topic.is_deleted:
+                self.ledger.report_log(partition, stop, stable_to, f"`tierd copy` on {node.name}")
+        return code, result
+
+    def operate(self, node):
+        if self.rng.random() < 0.9:
+            self.copy(node)
+        else:
+            node.command("sweep")
+
+    def read(self):
+        node = self.rng.choice(self.nodes)
+        if node.is_ready and self.rng.random() < 0.4:
+            live = {partition.topic.name: partition.number + 1 for partition in self.cluster.partitions}
+            self.checker.check(lambda: self._fetch(node, live), is_current=False)
+        else:
+            self.checker.check_reader(self.rng)
+
+    def _fetch(self, node, topics):
+        """A daemon serves one topic under its plain name, so its id is taken from each record."""
+        reading = readers.fetch(node, topics)
+        records, reading.records = reading.records, {}
+        for (name, partition, offset), value in records.items():
+            entry = self.ledger.entries.get(value)
+            reading.add(entry.topic if entry and entry.topic.startswith(name) else name, partition, offset, value)
+        return reading
+
+    # --- events ------------------------------------------------------------------------------------------------------
+    def import_logs(self, node):
+        """Import a broker's directory, which is often stopped for that. The import may be killed at any time."""
+        rng, broker, flags = self.rng, node.broker, []
+        if all(other.is_connected for other in self.cluster.brokers.values()) and rng.random() < 0.6:
+            replicas = [partition.replicas[broker.id] for partition in self.cluster.partitions]
+            self.workload.disconnect(broker, "stopped")
+            flags = ["--active"] if all(replica.high_watermark == replica.end for replica in replicas) else []
+            self.ledger.follow_cluster()
+        where = "--from", node.data, "--remote", self.bucket.url, "--state", self.root / "import"
+        settings = "--set", f"remote.request.timeout.ms={REQUEST_TIMEOUT_MS}"
+        timeout_s = rng.choice([rng.uniform(0, 1), 120, 120])
+        process = command("import", "import", *where, *settings, *flags, timeout_s=timeout_s, usage_errors=True)
+        kernel.record("import", f"from broker {broker.id} {flags}: exit {process.exit_code} {process.err[-300:]}")
+        self.cluster.reconnect(broker)
+
+    def restart(self, node):
+        node.stop() if self.rng.random() < 0.4 else node.crash()
+        kernel.sleep(self.rng.choice([0, 3]))
+        node.start()
+
+    def take_down(self, node):
+        """Stop for long enough that Kafka deletes or compacts segments that were never pinned."""
+        kernel.record(node.name, "is down")
+        node.crash()
+        kernel.sleep(self.rng.uniform(5, 30))
+        node.start()
+
+    def lose_state(self, node):
+        node.crash()
+        pattern = self.rng.choice(["*", "catalog.sqlite*", "copies.sqlite*", None])
+        kernel.record(node.name, "loses its pins" if pattern is None else f"loses state/{pattern}")
+        for path in node.pins.glob("*") if pattern is None else node.state.glob(pattern):
+            shutil.rmtree(path) if path.is_dir() else path.unlink()
+        self.restart(node)
+
+    def kill_tierer(self, node):
+        kernel.record(node.name, "its child processes are killed")
+        for process in node.processes[1:]:
+            process.kill()
+
+    def freeze(self, node):
+        node.freeze(self.rng.uniform(1, 30))
+
+    def disconnect(self, node):
+        duration_s = self.rng.uniform(1, 30)
+        kernel.record(node.name, f"cannot reach the bucket for {duration_s:.1f} s")
+        self.bucket.unreachable.add(node.name)
+        kernel.call_later(duration_s, lambda: self.bucket.unreachable.discard(node.name))
+
+    def pass_day(self, node=None):
+        """Let the age guard and the delete delay elapse. Frozen hosts still hold back their requests."""
+        self.bucket.drain()
+        kernel.record("", "a day passes")
+        kernel.skip(_DAY_S + 3_700)
+
+    def erase(self, node):
+        if not node.is_ready:
+            return
+        ledger, name = self.ledger, self.rng.choice(self.cluster.topics).name
+        ledger.erasing.append(name)
+        code, result = node.command("erase", name, "--yes", timeout_s=30)
+        if code == 0:  # otherwise the daemon may complete it later, up to offsets that it has not reported
+            ledger.erasing.remove(name)
+            for row in result["partitions"]:
+                place = qualify(name, row["topic_id"]), row["partition"]
+                # After an unclean election, the erasure also covers a batch that spans its offset.
+                ledger.deleted_below[place] = max(
+                    ledger.deleted_below[place], row["erased_to"] + _MAX_BATCH_RECORDS - 1
+                )
+
+    # --- after the faults --------------------------------------------------------------------------------------------
+    def _stop_faults(self, actors):
+        kernel.record("", "faults stop")
+        self.is_stopping, self._slow_kafka_rate = True, 0
+        self.bucket.faults, self.bucket.before_send = Faults(), lambda *_: None
+        self.bucket.unreachable.clear()
+        for node in self.nodes:
+            node.thaw()
+        for actor in actors:
+            actor.join()
+        self.workload.settle()
+        self.ledger.follow_cluster()
+        kernel.spawn(self._keep_checkpointing)
+        kernel.sleep(MAX_DELAY_S)
+        for node in self.nodes:
+            if not node.is_running:
+                node.start()
+            if not node.wait_until_ready():
+                raise Violation(f"3: {node.name} does not start: {node.daemon.err}")
+
+    def _keep_checkpointing(self):
+        while True:
+            self.workload.checkpoint_if_due()
+            kernel.sleep(5)
+
+    def _upload_everything(self):
+        """A node fills only the gaps that its last bucket scan has shown, so this takes several rounds."""
+        failures, clean_rounds = [], 0
+        for _ in range(5):
+            before = self.bucket.keys(".log")
+            results = [self.copy(node) for node in self.nodes]
+            failures = [result for code, result in results if code != 0 and not _is_stated_limit(result)]
+            clean_rounds = 0 if failures or self.bucket.keys(".log") != before else clean_rounds + 1
+            if clean_rounds == 2:
+                return
+            kernel.sleep(self.nodes[0].settings["remote.refresh.interval.ms"] / 1000 + 1)
+        raise Violation(f"3: the uploads do not come to an end: {failures}")
+
+    def _converge(self):
+        """Check that everything is archived, and that the archive outlasts the cleanup of leftovers."""
+        ledger = self.ledger
+        self._upload_everything()
+        ledger.is_settled = True
+        ledger.follow_cluster()
+        ledger.follow_heads()
+        for partition in self.cluster.partitions:
+            ledger.report_log(partition, partition.leader.end, partition.leader.end, "the end of the faults")
+        for other in self.nodes:
+            ledger.report_archived(
+                filter(None, map(ledger.entries.get, other.read_stable_pins())), f"a pin on {other.name}"
+            )
+        has_gaps = bool(self.checker.check_snapshot()[0].errors)
+        self.pass_day()
+        kernel.sleep(12)
+        for other in self.nodes:
+            other.command("sweep")
+        kernel.sleep(20)
+        if has_gaps:
+            self.checker.check_snapshot()
+            self.checker.check(lambda: readers.restore(self.bucket, qualify))
+        else:
+            self.checker.check_agreement(self._fetch_from_archive)
+
+    def _fetch_from_archive(self):
+        """Consume from `tierd archive`. A watch node would serve much of the log from Kafka's files instead."""
+        node = Node("archive", self.root, self.bucket, {})
+        node.daemon = start(node.name, "archive", "--remote", self.bucket.url, "--state", node.state)
+        if not node.wait_until_ready():
+            raise Violation(f"3: `tierd archive` does not start: {node.daemon.err}")
+        listing = json.loads(command("reader/ls", "ls", "--remote", self.bucket.url, "--json").out)
+        counts = {row["name"]: one["partition"] + 1 for row in listing["topics"] for one in row["partitions"]}
+        return self._fetch(node, counts)
+
+
+def _is_stated_limit(result):
+    """Whether `copy` has failed only because of stranded pins, or of new records at erased offsets."""
+    errors = [failure["error"] for failure in result["failures"]] if result else []
+    return bool(errors) and all("watch.pin.vouched" in error or "erased" in error for error in errors)
+
+
+EVENTS = (
+    *[Scenario.restart] * 2,
+    *[Scenario.take_down] * 3,
+    *[Scenario.freeze] * 2,
+    *[Scenario.disconnect] * 2,
+    Scenario.lose_state,
+    Scenario.kill_tierer,
+    Scenario.pass_day,
+    Scenario.erase,
+)
+"""Each seed uses a random part of these."""
+
+
+def run(rng, root):
+    Scenario(rng, root).run()

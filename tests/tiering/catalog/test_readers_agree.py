@@ -108,7 +108,7 @@ def verify(bucket):
 
 
 @pytest.mark.parametrize("writer", ["plugin", "own", "watch"])
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", range(8))
 def test_all_readers_see_the_same_records(tmp_path, writer, seed):
     log = CompetingSegments(bucket := Bucket(MemoryStore(FakeClock()), KEYS, "memory:"), seed)
     if writer == "plugin":

@@ -122,14 +122,17 @@ def test_owner_continues_after_contained_segments_and_deletes_them(tmp_path, clo
     assert (log.exists(contained), log.exists(whole)) == (False, True)
 
 
-def test_deletion_that_an_earlier_release_scheduled_is_not_carried_out(tmp_path, clock, log):
-    first, needed, last = log.upload(0, 10), log.upload(5, 15), log.upload(15, 20)
+@pytest.mark.parametrize(("loser", "finding"), [(0, (WARNING, 0, 5)), (1, (FAILURE, 10, 15))])
+def test_deletion_that_an_earlier_release_scheduled_is_not_carried_out(tmp_path, clock, log, loser, finding):
+    """That release also started the log at the first segment that it had selected."""
+    entries = [log.upload(0, 10), log.upload(5, 15), log.upload(15, 20)]
+    needed = entries.pop(loser)
     log.claim(4, 23)
-    log.write_head(4, [first, last])
+    log.write_head(4, entries, log_start=entries[0].base)
 
     async def run():
         async with owner_of(log, tmp_path, clock, {3: 0}) as harness:
-            row = load_row(log.bucket.store, KEYS, list_segments(log.bucket.store, KEYS, "")[1], {})
+            row = load_row(log.bucket.store, KEYS, list_segments(log.bucket.store, KEYS, "")[loser], {})
             harness.catalog.mark_delete_started(row, due_ms=clock.now_ms())
             await harness.open(run_identity(), recover=True)
             await delete_after_two_days(harness)
@@ -137,7 +140,7 @@ def test_deletion_that_an_earlier_release_scheduled_is_not_carried_out(tmp_path,
     asyncio.run(run())
     assert log.exists(needed)
     report = VerifyHarness(log.bucket)()
-    assert (FAILURE, 10, 15) in verdicts(report)
+    assert finding in verdicts(report)
     assert log.key(needed) in reasons(report)
 
 

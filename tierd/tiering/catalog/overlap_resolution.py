@@ -206,13 +206,15 @@ def find_later_run(segment: CatalogSegment, criteria: OverlapCriteria) -> RunSta
 def find_unique_offsets(
     segment: CatalogSegment, readable: Sequence[CatalogSegment], log_start: int, *, follows_elections: bool
 ) -> list[Span]:
-    """Return the offsets of a superseded segment, from *log_start* on, whose records *readable* does not have.
+    """Return the offsets of a superseded segment that have not expired, and whose records *readable* does not have.
 
     *readable* is ascending. Records are the same if they have the same offset and leader epoch, and an unknown epoch
     matches any. With *follows_elections* (watch mode), records from the first different epoch on do not count, because
     Kafka itself has discarded them.
     """
     base, stop = _span(segment)
+    # Earlier releases could start the log inside a segment of Aiven's plugin, so that one expires only as a whole.
+    start = base if segment.owner_epoch is None and stop > log_start else max(base, log_start)
     first = bisect_right(readable, base, key=lambda row: row.remote.next_base)
     same: list[Span] = []
     for other in (row.remote for row in readable[first : bisect_left(readable, stop, key=_base)]):
@@ -223,8 +225,8 @@ def find_unique_offsets(
             if ours is None or theirs is None or ours == theirs:
                 same.append(span)
             elif follows_elections:
-                return uncovered(same, max(base, log_start), span[0])
-    return uncovered(same, max(base, log_start), stop)
+                return uncovered(same, start, span[0])
+    return uncovered(same, start, stop)
 
 
 def _fits_between(winners: list[CatalogSegment], segment: CatalogSegment) -> bool:

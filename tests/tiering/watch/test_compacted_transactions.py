@@ -3,6 +3,7 @@
 import asyncio
 import json
 import random
+import shutil
 import time
 from dataclasses import replace
 
@@ -199,6 +200,36 @@ def test_log_that_was_compacted_before_its_first_upload_is_no_alarm(tmp_path):
     table.clean(3)
     table.archive()
     assert (table.read(), table.failures()) == (([0, 4, 6, 7], []), [])
+
+
+def test_marker_is_left_as_an_empty_batch(tmp_path):
+    table, transaction = Table(tmp_path, retention_ms=0), Transaction(PRODUCER, 0)
+    table.produce(b"balance")
+    table.produce(b"pending", transaction)
+    table.roll()
+    table.end(transaction, commit=False)
+    table.archive()
+    table.roll()
+    table.partition.leader.expire_producers()
+    table.clean(3)
+    assert [batch.records for batch in table.partition.leader.read(1)] == [()]
+    table.archive()
+    assert table.read() == ([0], UNKNOWN)
+    assert [failure[:2] for failure in table.failures()] == [(1, 2)]
+
+
+def test_marker_is_in_a_gap(tmp_path):
+    table = Table(tmp_path)
+    steps = table.write_history()
+    next(steps)
+    table.archive()
+    next(steps)
+    table.cluster.apply_retention(table.partition, 1, 6)
+    table.clean(0)
+    shutil.rmtree(tmp_path / "pins-1")
+    table.archive()
+    assert table.read() == ([0, 6, 7], [*UNKNOWN, (2, 6, MissingCause.GAP)])
+    assert [failure[:2] for failure in table.failures()] == [(1, 2), (2, 6)]
 
 
 def test_segment_that_was_pinned_before_compaction(tmp_path):

@@ -42,6 +42,7 @@ class Table(FakeClusterClient):
         self.root, self.retention_ms, self.reports_retention = root, retention_ms, reports_retention
         self.clock = FakeClock(int(time.time() * 1000) - 60_000)
         self.cluster = Cluster(random.Random(0), self.clock.now_ms, root, brokers=2, delete_delay_ms=0)
+        self.cluster.delete_retention_ms = retention_ms
         (self.partition,) = self.cluster.create_topic(NAME.topic, 1, is_compacted=True).partitions
         self.cluster.elect(self.partition, 1)
         (root / "bucket" / "p").mkdir(parents=True)
@@ -76,7 +77,7 @@ class Table(FakeClusterClient):
     def clean(self, rounds, *, node=1, segment_bytes=1):
         for _ in range(rounds):
             self.clock.advance(1000)
-            self.cluster.clean(self.partition, node, segment_bytes=segment_bytes, delete_retention_ms=self.retention_ms)
+            self.cluster.clean(self.partition, node, segment_bytes=segment_bytes)
         self.cluster.checkpoint(self.cluster.brokers[node])
 
     def archive(self, node=1, *, only_pin=False):

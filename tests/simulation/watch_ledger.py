@@ -82,8 +82,9 @@ class WatchLedger(Ledger):
     def report_log(self, partition, stop, stable_to, reporter):
         """Record that the leader's log is archived up to *stop*, with the markers of the records below *stable_to*."""
         for item in partition.written:
-            entry, is_kept = self.entries.get(item.record.value), Removal.COMPACTION not in item.removed_by
-            if entry and is_kept and partition.leader.log_start <= entry.offset < stop and partition.is_current(item):
+            # The tierd of an earlier leader may have skipped a record that its replica no longer had.
+            entry, is_kept = self.entries.get(item.record.value), item.removed_by <= {Removal.ELECTION}
+            if entry and is_kept and entry.offset < stop and partition.is_current(item):
                 self.report_archived([entry], reporter)
                 entry.is_stable |= item.is_committed and entry.offset < stable_to
 

@@ -15,6 +15,7 @@ from simulation.watch_ledger import WatchLedger, qualify, read_values
 
 _DAY_S = 86_400
 _MAX_BATCH_RECORDS = 3
+_MAX_FINAL_REQUESTS = 3_000
 
 
 class Watcher(Node):
@@ -44,7 +45,7 @@ class Scenario:
         self.rng, self.root = rng, root
         self.bucket = Bucket(rng, root)
         self.bucket.page_keys = rng.choice([1000, 1000, 20])
-        brokers, delete_delay_ms = rng.choice([2, 2, 2, 3]), rng.choice([5_000, 5_000, 60_000])
+        brokers, delete_delay_ms = rng.choice([2, 2, 2, 3]), rng.choice([1_000, 5_000, 5_000, 60_000])
         self.cluster = Cluster(rng, lambda: kernel.now_ms, root, brokers=brokers, delete_delay_ms=delete_delay_ms)
         self.ledger = WatchLedger(self.cluster, self.bucket)
         self.checker = Checker(self.ledger, self.bucket, qualify)
@@ -58,7 +59,7 @@ class Scenario:
             "defaults.tierd.archive.max.age.ms": rng.choice([3_000, 3_600_000]),
             "defaults.tierd.delete.delay.ms": rng.choice([0, 5_000, 3_600_000]),
         }
-        for name in rng.choice([["events"], ["table"], ["events", "table"]]):
+        for name in rng.choice([["events"], ["table"]] * 2 + [["events", "table"]]):
             self.cluster.create_topic(name, rng.choice([1, 1, 1, 2]), is_compacted=name == "table")
             if rng.random() < 0.15:
                 settings[f"topics.{name}.retention.ms"] = retention_ms = rng.choice([15_000, 60_000])
@@ -82,8 +83,8 @@ class Scenario:
         for node in self.nodes:
             node.start()
         events = [event for event in EVENTS if rng.random() < 0.6] or EVENTS
-        actors = [self._repeat(rng.choice([0.15, 0.4]), self._step_kafka), self._repeat(30, self.read)]
-        actors += [self._repeat(rng.choice([5, 20]), self.operate, node) for node in self.nodes]
+        actors = [self._repeat(rng.choice([0.2, 0.4]), self._step_kafka), self._repeat(40, self.read)]
+        actors += [self._repeat(rng.choice([8, 30]), self.operate, node) for node in self.nodes]
         for _ in range(rng.randint(3, 9)):
             kernel.sleep(rng.choice([1, 3, 10, 15]) * rng.random())
             rng.choice(events)(self, rng.choice(self.nodes))
@@ -186,10 +187,12 @@ class Scenario:
 
     def take_down(self, node):
         """Stop for long enough that Kafka deletes or compacts segments that were never pinned."""
-        kernel.record(node.name, "is down")
-        node.crash()
+        for other in (nodes := self.rng.choice([[node], self.nodes])):
+            kernel.record(other.name, "is down")
+            other.crash()
         kernel.sleep(self.rng.uniform(5, 30))
-        node.start()
+        for other in nodes:
+            other.start()
 
     def lose_state(self, node):
         node.crash()
@@ -229,6 +232,8 @@ class Scenario:
             ledger.erasing.remove(name)
             for row in result["partitions"]:
                 place = qualify(name, row["topic_id"]), row["partition"]
+                for entry in ledger.of(*place):
+                    entry.is_erased |= entry.offset < row["erased_to"]
                 # After an unclean election, the erasure also covers a batch that spans its offset.
                 ledger.deleted_below[place] = max(
                     ledger.deleted_below[place], row["erased_to"] + _MAX_BATCH_RECORDS - 1
@@ -255,9 +260,11 @@ class Scenario:
                 raise Violation(f"3: {node.name} does not start: {node.daemon.err}")
 
     def _keep_checkpointing(self):
-        while True:
+        limit = self.bucket.requests + _MAX_FINAL_REQUESTS
+        while self.bucket.requests < limit:
             self.workload.checkpoint_if_due()
-            kernel.sleep(5)
+            kernel.sleep(1)
+        raise Violation(f"3: the nodes do not come to rest within {_MAX_FINAL_REQUESTS} requests after the faults")
 
     def _upload_everything(self):
         """A node fills only the gaps that its last bucket scan has shown, so this takes several rounds."""
@@ -285,25 +292,24 @@ class Scenario:
             ledger.report_archived(
                 filter(None, map(ledger.entries.get, other.read_stable_pins())), f"a pin on {other.name}"
             )
-        has_gaps = bool(self.checker.check_snapshot()[0].errors)
         self.pass_day()
         kernel.sleep(12)
         for other in self.nodes:
             other.command("sweep")
-        kernel.sleep(20)
-        if has_gaps:
+        kernel.sleep(10)
+        listing = command("reader/ls", "ls", "--remote", self.bucket.url, "--json")
+        if listing.exit_code != 0:  # Kafka has removed records before any node could pin them
             self.checker.check_snapshot()
             self.checker.check(lambda: readers.restore(self.bucket, qualify))
         else:
-            self.checker.check_agreement(self._fetch_from_archive)
+            self.checker.check_agreement(lambda: self._fetch_from_archive(json.loads(listing.out)))
 
-    def _fetch_from_archive(self):
+    def _fetch_from_archive(self, listing):
         """Consume from `tierd archive`. A watch node would serve much of the log from Kafka's files instead."""
         node = Node("archive", self.root, self.bucket, {})
         node.daemon = start(node.name, "archive", "--remote", self.bucket.url, "--state", node.state)
         if not node.wait_until_ready():
             raise Violation(f"3: `tierd archive` does not start: {node.daemon.err}")
-        listing = json.loads(command("reader/ls", "ls", "--remote", self.bucket.url, "--json").out)
         counts = {row["name"]: one["partition"] + 1 for row in listing["topics"] for one in row["partitions"]}
         return self._fetch(node, counts)
 

@@ -24,20 +24,21 @@ class Workload:
         self._is_lagging = rng.random() < 0.5
         self._transactions = [Transaction(n, 0, bumps_epoch=rng.random() < 0.5) for n in range(rng.randint(1, 3))]
         self._checkpointed_ms = 0
-        optional = {
-            self._produce_in_transaction: 12,
-            self._clean: 5,
-            self._apply_retention: 2,
-            self._delete_records: 0.5,
-            self._elect: 2,
-            self._elect_unclean: 1,
-            self._disconnect: 1,
-            self._replace_replica: 0.3,
-            self._recreate_topic: 0.3,
-            self._expire_producers: 0.5,
-        }
-        self._weights = {self._produce: 6, self._end_transaction: 6, self._fetch: 8, self._recover: 2}
-        self._weights |= {step: weight for step, weight in optional.items() if rng.random() < 0.6 + weight / 40}
+        self._weights = {self._produce: 6, self._end_transaction: 5, self._fetch: 6, self._recover: 2}
+        for operation, weight, share_of_seeds in (
+            (self._produce_in_transaction, 12, 0.85),
+            (self._clean, 10, 0.9),
+            (self._apply_retention, 2, 0.6),
+            (self._delete_records, 0.5, 0.4),
+            (self._elect, 2, 0.7),
+            (self._elect_unclean, 1.5, 0.4),
+            (self._disconnect, 1, 0.5),
+            (self._replace_replica, 0.3, 0.3),
+            (self._recreate_topic, 0.2, 0.25),
+            (self._expire_producers, 0.5, 0.5),
+        ):
+            if rng.random() < share_of_seeds:
+                self._weights[operation] = weight
 
     def step(self) -> None:
         (operation,) = self._rng.choices(list(self._weights), list(self._weights.values()))

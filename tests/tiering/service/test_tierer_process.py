@@ -333,3 +333,21 @@ def test_notifications_right_after_the_open_reply_override_it(tmp_path: Path) ->
         await client.close()
 
     asyncio.run(asyncio.wait_for(run(), 60))
+
+
+def test_stopping_tierer_is_unavailable_rather_than_failed(tmp_path: Path) -> None:
+    """`GET /metrics` requests the status, and may arrive at any point of the shutdown."""
+
+    async def run() -> None:
+        (tmp_path / "bucket").mkdir()
+        options = TiererOptions(remote=RemoteSettings(url=f"file:{tmp_path}/bucket"), state_dir=tmp_path)
+        client = TiererClient(options, SystemClock())
+        await client.start(OwnSession(client, FakeLocalTier(), open_request(identity())))
+        closing, requests = asyncio.create_task(client.close()), []
+        while not closing.done():
+            requests.append(asyncio.create_task(client.query_upload_status()))
+            await asyncio.wait([closing], timeout=0.001)
+        results = await asyncio.gather(*requests, return_exceptions=True)
+        assert {type(result) for result in results} - {dict} == {RemoteUnavailable}
+
+    asyncio.run(asyncio.wait_for(run(), 60))

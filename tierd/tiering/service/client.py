@@ -147,6 +147,7 @@ class TiererClient:
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
+        self.running.clear()  # a stopping tierer has no handlers
         if not self._child.exited.is_set():
             try:
                 async with asyncio.timeout(STOP_TIMEOUT_S):
@@ -206,7 +207,7 @@ class TiererClient:
 
     def _require_ready(self) -> None:
         if not self.ready:
-            raise RemoteUnavailable("the tierer is starting; try again shortly")
+            raise RemoteUnavailable("the tierer is starting or stopping; try again shortly")
 
     # --- RemoteTier --------------------------------------------------------------------------------------------------
     def remote_partition(self, part: PartitionId) -> RemotePartition | None:

@@ -4,6 +4,7 @@ import os
 
 from kit.harnesses.watched_replica import MAX_AGE_MS, fail_uploads, with_watched_replica
 from tierd.config.topic_settings import HOUR_MS
+from tierd.remote.metadata.node_reports import read_node
 
 
 @with_watched_replica()
@@ -66,3 +67,14 @@ async def test_forward_clock_step_does_not_advance_the_recovery_point(watched):
     await watched.cycle(1000)
     assert watched.spans == []
     assert await watched.recovery_point_ms() - written_ms < 0
+
+
+@with_watched_replica(max_age_ms=4_000)
+async def test_upload_is_reported_within_a_short_age_limit(watched):
+    watched.replica.append(5)
+    await watched.commit()
+    await watched.tierer.reporter.write()
+    await watched.cycle(4_000)
+    await watched.tierer.reporter.write_if_due()
+    report = read_node(watched.store, watched.harness.bucket.keys, watched.node)
+    assert (watched.spans, report.written_ms) == ([(0, 5)], watched.clock.now_ms())

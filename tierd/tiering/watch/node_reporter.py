@@ -78,7 +78,9 @@ class NodeReporter:
         """
         options, (last_ms, last) = self.context.options, self._last_attempt
         max_age_ms = options.topics.resolve_watched("").tierd_archive_max_age_ms or _REPORT_INTERVAL_MS
-        interval_ms = max(options.remote.head_interval_ms, max_age_ms if self._summarize() == last else 0)
+        interval_ms = min(options.remote.head_interval_ms, max_age_ms // 2)
+        if self._summarize() == last:
+            interval_ms = max(options.remote.head_interval_ms, max_age_ms)
         if self.context.clock.monotonic_ms() - last_ms >= min(_REPORT_INTERVAL_MS, interval_ms):
             await self.write()
 

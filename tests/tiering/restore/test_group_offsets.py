@@ -110,10 +110,10 @@ def test_backup_in_a_newer_format_is_an_error() -> None:
         find_offsets_backup(bucket, None)
 
 
-def test_generated_partition_is_not_rewritten(tmp_path: Path) -> None:
+def test_generated_partition_of_an_earlier_run_is_replaced(tmp_path: Path) -> None:
     name, batches = TopicPartition("__consumer_offsets", 4), [encode_batch([Record(0, 5, b"k", b"v")])]
     assert make_partition(PosixDisk(), tmp_path, name, NEW, batches) == 1
     more = [*batches, encode_batch([Record(1, 5, b"k", b"v")])]
-    assert make_partition(PosixDisk(), tmp_path, name, NEW, more) == 1
-    assert (tmp_path / str(name) / "00000000000000000000.log").read_bytes() == batches[0]
+    assert make_partition(PosixDisk(), tmp_path, name, NEW, more) == 2
+    assert (tmp_path / str(name) / "00000000000000000000.log").read_bytes() == b"".join(more)
     assert [path.name for path in tmp_path.iterdir()] == [str(name)]

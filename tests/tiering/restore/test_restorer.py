@@ -248,3 +248,27 @@ def test_restore_applies_the_log_start_and_accepted_gaps_of_the_head(tmp_path: P
         assert checkpoint(restoring, file_names.LOG_START_CHECKPOINT) == {name: start}
 
     run_with_tierer(tmp_path, work)
+
+
+@pytest.mark.parametrize("is_expired", [True, False])
+def test_offsets_that_expire_during_the_restore_leave_no_hole(tmp_path: Path, is_expired: bool) -> None:
+    async def work(harness: TiererHarness) -> None:
+        view = harness.adopt("codec-none-0")
+        await harness.open(run_identity())
+        await harness.copy()
+        await harness.tierer.publish_head(view.id)
+        rows = [row.remote for row in harness.catalog.segments(view.id)]
+        restoring = RestoreHarness(Bucket(harness.store, OURS, "memory:"), tmp_path)
+        plan, start = restoring.plan(), rows[2 if is_expired else 1].base
+        key = OURS.head(view.name.topic, view.id.topic_id, 0)
+        replaced(harness.store, key, lambda raw: json.dumps(json.loads(raw) | {"log_start": start}).encode())
+        harness.store.delete([rows[1].log_key])
+        (restored,) = restoring.run(plan)
+        if not is_expired:
+            assert [(lost.start, lost.stop) for lost in restored.lost] == [(rows[1].base, rows[2].base)]
+            return
+        assert (restored.lost, restored.log_start, restored.plan.expired) == ((), start, (0, start))
+        logs = sorted(path.name for path in restoring.target.glob("*/*.log"))
+        assert logs == [file_names.log_file(row.base) for row in rows[2:]]
+
+    run_with_tierer(tmp_path, work)

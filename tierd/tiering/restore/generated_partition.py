@@ -8,10 +8,9 @@ from tierd.base.ids import TopicPartition, Uuid
 from tierd.storage.format import file_names
 from tierd.storage.format.batch_header import parse_header
 from tierd.storage.format.checkpoint_files import EpochEntry, encode_epochs
-from tierd.storage.format.file_names import Suffix, log_file, partition_directory, segment_file
+from tierd.storage.format.file_names import Suffix, partition_directory, segment_file
 from tierd.storage.format.metadata_files import encode_partition_metadata
 from tierd.storage.format.snapshot_file import encode_snapshot
-from tierd.storage.recovery.leftover_files import read_end_offset
 from tierd.storage.segment.sparse_index import IndexBuilder
 from tierd.tiering.restore.partition_directory import staging_path
 
@@ -22,10 +21,13 @@ EPOCH = 0
 
 def make_partition(disk: Disk, root: Path, name: TopicPartition, topic_id: Uuid, batches: Sequence[bytes]) -> int:
     """Durably create the partition in *root* from *batches*, which start at offset 0, and return its log end offset. A
-    directory from an earlier run is kept. Raises DiskFull, OSError."""
+    directory from an earlier run is replaced. Raises DiskFull, OSError."""
     folder, final = staging_path(root, name, topic_id), root / partition_directory(name)
     if final.exists():
-        return read_end_offset(final / log_file(0), 0)
+        disk.replace(final, folder)
+        disk.fsync_dir(root)
+    for stale in folder.glob("*"):
+        disk.unlink(stale)
     builder, end, position = IndexBuilder(0), 0, 0
     for raw in batches:
         header = parse_header(raw)

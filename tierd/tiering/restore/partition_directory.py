@@ -140,6 +140,13 @@ class PartitionDirectory:
         """Return whether the finished directory may be from an earlier release, which wrote no ABORT markers."""
         return self.writes_markers and bool((found := self.result(())).dropped) and not found.markers
 
+    def lacks_segments(self) -> bool:
+        """Return whether the finished directory lacks a planned segment, which an earlier run could not get."""
+        sizes = _log_sizes(self.final)
+        absent = [item.base for item in self.plan.prefixes if item.size_bytes and not sizes.get(item.base)]
+        # Finishing the directory again removes the deleted segments that have left the bucket, so growth is no reason.
+        return any(base < max(sizes) or not self.plan.is_resumed_recovery for base in absent)
+
     def finish(self, disk: Disk) -> None:
         """Make the directory complete and durable, and rename it. The caller syncs *root*. Raises DiskFull, OSError."""
         prefixes = [item for item in self.plan.prefixes if item.base not in self.failed]

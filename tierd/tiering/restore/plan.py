@@ -49,6 +49,8 @@ class PartitionPlan:
     """The segments whose record count shows that every offset has a record."""
     emptied: SegmentPrefix | None = None
     """The part of a segment before the cut, if it has no batch. No file is written for it."""
+    expired: tuple[int, int] | None = None
+    """The offsets [start, stop) that were planned, but were deleted by retention or on request during the restore."""
 
     @property
     def is_cut(self) -> bool:
@@ -81,6 +83,12 @@ class PartitionPlan:
         """Offsets after the last segment that are recorded as lost, unless the cut comes before them."""
         after = ((max(start, self.log_end), stop) for start, stop in self.evidence.lost if stop > self.log_end)
         return () if self.is_cut else tuple(after)
+
+    def start_at(self, offset: int) -> "PartitionPlan":
+        """Return the plan without the offsets below *offset*, the bucket's new log start offset."""
+        start = min(offset, self.log_end)
+        prefixes = tuple(item for item in self.prefixes if item.stop > start)
+        return replace(self, log_start=start, source_start=offset, prefixes=prefixes, expired=(self.log_start, start))
 
     def cut_at(self, offset: int, position: int | None, *, is_lowered: bool) -> "PartitionPlan":
         """Return the plan truncated before *offset*, which is at byte *position* of its segment."""

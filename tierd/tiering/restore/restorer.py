@@ -3,14 +3,14 @@
 import logging
 import threading
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from tierd.base.disk import Disk, write_atomically
 from tierd.base.errors import CorruptFile, DiskFull, StartRefused
 from tierd.base.ids import TopicPartition
 from tierd.remote.errors import NotFound
-from tierd.remote.metadata.heads import ALL_OFFSETS, Gap, read_head
+from tierd.remote.metadata.heads import ALL_OFFSETS, Head, read_head
 from tierd.remote.store_factory import Bucket
 from tierd.remote.transfer.priority import Priority, use_priority
 from tierd.storage.format import file_names
@@ -101,7 +101,7 @@ class Restorer:
             is_finished = folder.final.exists()
             if is_finished and read_topic_id(folder.final) != folder.topic_id:
                 raise StartRefused(f"{folder.final} belongs to another topic with this name; restore elsewhere")
-            if is_finished and folder.lacks_markers():
+            if is_finished and (folder.lacks_segments() or folder.lacks_markers()):
                 self.disk.replace(folder.final, folder.path)
                 self.disk.fsync_dir(self.root)
                 is_finished = False
@@ -159,21 +159,34 @@ class Restorer:
             self.report(RestoreProgress(self._done, self._segments, self._received_bytes, self._bytes, str(plan.name)))
 
     def _finish(self, folder: PartitionDirectory) -> RestoredPartition:
+        if folder.failed and not folder.plan.undeleted:
+            folder = self._without_expired(folder)
         if not folder.final.exists():
             if not folder.path.exists():
                 self.disk.mkdir(folder.path)
             folder.finish(self.disk)
         missing = list(find_missing_offsets(folder.final, folder.plan))
         found = folder.result((), missing)
-        return folder.result(self._accepted_gaps(folder.plan), missing) if found.lost else found
+        head = self._read_head(folder.plan) if found.lost else None
+        return found if head is None else folder.result(head.gaps, missing)
 
-    def _accepted_gaps(self, plan: PartitionPlan) -> tuple[Gap, ...]:
+    def _without_expired(self, folder: PartitionDirectory) -> PartitionDirectory:
+        """Start the log where a new restore would, if a segment has failed because it has expired in the meantime.
+
+        The head records a new log start offset before any object below it is deleted.
+        """
+        head = self._read_head(folder.plan)
+        if head is None or not any(p.base in folder.failed and p.stop <= head.log_start for p in folder.plan.prefixes):
+            return folder
+        return replace(folder, plan=folder.plan.start_at(head.log_start))
+
+    def _read_head(self, plan: PartitionPlan) -> Head | None:
         store, keys = self.bucket.store, self.bucket.keys
         try:
             stored = read_head(store, keys, plan.source_topic, plan.source.topic_id, plan.name.partition)
         except CorruptFile:  # already reported by the bucket scan
-            return ()
-        return () if stored is None else stored.head.gaps
+            return None
+        return None if stored is None else stored.head
 
     def _write_checkpoints(
         self, restored: list[RestoredPartition], generated_ends: Mapping[TopicPartition, int]

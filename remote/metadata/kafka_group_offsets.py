@@ -3,11 +3,12 @@
 They have the format of tierd's own group files, but are a separate series (LAYOUT.md, "Kafka snapshots").
 """
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
 from tierd.base.errors import CorruptFile
+from tierd.base.ids import Uuid
 from tierd.remote.metadata.group_offset_files import GroupFile, GroupOffset, GroupOffsets, parse_groups, to_lines
 from tierd.remote.metadata.json_lines import read_lines, write_lines
 from tierd.remote.metadata.kafka_snapshots import list_snapshots, read_snapshots
@@ -28,23 +29,30 @@ class KafkaGroupFile:
     """Its topic ids are those under which the topics are archived, so a reused name can appear with several ids."""
     imported: Mapping[int, LogPosition] | None = None
     """The newest imported copy of each `__consumer_offsets` partition. None if watch mode wrote the file."""
+    end_offsets: Mapping[Uuid, Sequence[int | None]] | None = None
+    """By topic id, the high watermark of each partition, or None for one that did not respond. All were requested at
+    once, after the groups' offsets and just before `taken_ms`. None from an import or an earlier release."""
 
 
 def encode_kafka_groups(file: KafkaGroupFile) -> bytes:
     imported = None if file.imported is None else [[number, *at] for number, at in sorted(file.imported.items())]
-    return write_lines(to_lines(file.offsets.taken_ms, file.offsets.groups, imported=imported))
+    ends = {} if file.end_offsets is None else {"end_offsets": {str(key): row for key, row in file.end_offsets.items()}}
+    return write_lines(to_lines(file.offsets.taken_ms, file.offsets.groups, imported=imported, **ends))
 
 
 def parse_kafka_groups(raw: bytes, where: str) -> KafkaGroupFile:
     """Raises NewerFormat, or CorruptFile if the file is invalid or truncated."""
     offsets = parse_groups(raw, where)
-    rows = next(read_lines(raw, where)).get("imported")
-    if rows is None:
-        return KafkaGroupFile(offsets)
+    header = next(read_lines(raw, where))
+    imported, ends = header.get("imported"), header.get("end_offsets")
     try:
-        return KafkaGroupFile(offsets, {int(number): LogPosition(int(epoch), int(end)) for number, epoch, end in rows})
-    except (ValueError, OverflowError, TypeError) as error:
-        raise CorruptFile(where, 0, f"invalid field `imported`: {error!r}") from error
+        if imported is not None:
+            imported = {int(number): LogPosition(int(epoch), int(end)) for number, epoch, end in imported}
+        if ends is not None:
+            ends = {Uuid.parse(key): [None if end is None else int(end) for end in row] for key, row in ends.items()}
+    except (ValueError, OverflowError, TypeError, AttributeError) as error:
+        raise CorruptFile(where, 0, f"invalid field `imported` or `end_offsets`: {error!r}") from error
+    return KafkaGroupFile(offsets, imported, ends)
 
 
 def read_kafka_group_offsets(store: ObjectStore, keys: Keys, until_ms: int | None = None) -> GroupFile | None:

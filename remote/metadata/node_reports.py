@@ -1,10 +1,11 @@
 """Node reports: the status that each watch mode instance publishes for operators in `tierd/nodes/<node id>.json`."""
 
 import logging
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 
 from tierd.base.errors import CorruptFile
+from tierd.base.ids import PartitionId
 from tierd.remote.errors import NotFound
 from tierd.remote.metadata.json_document import DocumentCodec, Id
 from tierd.remote.object_keys import Keys, NodeKey
@@ -73,6 +74,15 @@ class NodeReport:
 
 
 NODE = DocumentCodec(NodeReport)
+
+
+def find_latest_times(points: Iterable[RecoveryPoint]) -> dict[PartitionId, int]:
+    """Return the recovery point of each partition, given the points of several nodes."""
+    times: dict[PartitionId, int] = {}
+    for point in points:
+        for part in (PartitionId(point.topic_id, number) for number in point.partitions):
+            times[part] = max(point.time_ms, times.get(part, 0))
+    return times
 
 
 def put_node(store: ObjectStore, keys: Keys, report: NodeReport) -> None:

@@ -232,8 +232,9 @@ def test_consistent_restore_splits_no_transaction(loss: Loss, run_tierd, new_kaf
     restored = resume(new_kafka, loss, summary)
     cut = summary["consistent"]
     assert (cut["time_ms"], cut["limits"]) == (min(loss.recovery_points.values()), [])
+    assert cut["end_ms"] >= cut["time_ms"] - 15_000
     for part in PARTS:
-        check_records(part, restored[part], loss, loss.marker_ms if part in PAYMENTS else cut["time_ms"])
+        check_records(part, restored[part], loss, cut["end_ms"])
     assert find_torn_transactions(restored) == []
     window_s = loss_window_s(loss, restored, [*BUSY, *PAYMENTS])
     report_figure(f"lost cluster with an open transaction: a consistent restore lacks the last {window_s:.1f} s")
@@ -264,12 +265,11 @@ def resume(broker: kafka.Kafka, loss: Loss, summary: dict) -> Records:
     with closing(new_consumer(broker.address, GROUP, "error")) as consumer:
         consumer.subscribe(list(SETTINGS))
         resumed = read_to_new_records(consumer, PARTS)
-    # With an interval of one second, the snapshots from before a consistent cut may already have been pruned.
-    reset = {(row["topic"], row["partition"]) for row in summary["groups"]["reset_to_log_start"]}
+    assert summary["groups"]["reset_to_log_start"] == []
     for part in PARTS:
         last_read, _ = loss.clients.consumed[part][-1]
         assert {row for row in restored[part] if row.offset > last_read.offset} <= set(resumed[part]), part
-        assert part in reset or restored[part][0] not in resumed[part], f"{part}: the group started over"
+        assert restored[part][0] not in resumed[part], f"{part}: the group started over"
     with closing(new_consumer(broker.address, STOPPED_GROUP, "error")) as consumer:
         consumer.assign([TopicPartition(*BUSY[0])])
         assert read_to_new_records(consumer, BUSY[:1])[BUSY[0]] == restored[BUSY[0]][STOPPED_AT:]

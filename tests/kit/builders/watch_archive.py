@@ -66,13 +66,16 @@ class WatchArchive:
         report = NodeReport(node=node, host="h", tierd="0", oldest_waiting_ms=None, recovery_points=points, **counts)
         put_node(self.store, self.keys, report)
 
-    def commit(self, taken_ms: int, commit_ms: int | None = None, **offsets: int) -> None:
-        """Archive offsets of `GROUP`, committed in a later leader epoch than any in the bucket."""
+    def commit(
+        self, taken_ms: int, commit_ms: int | None = None, *, ends: Mapping[str, int] | None = None, **offsets: int
+    ) -> None:
+        """Archive offsets of `GROUP`, committed in a later leader epoch than any in the bucket, and log *ends*."""
         rows = (
             GroupOffset(name, self.logs[name].topic_id, 0, at, EPOCH + 9, "", commit_ms or taken_ms)
             for name, at in offsets.items()
         )
-        file = KafkaGroupFile(GroupFile(taken_ms, (GroupOffsets(GROUP, tuple(rows)),)))
+        by_id = ends and {self.logs[name].topic_id: [end] for name, end in ends.items()}
+        file = KafkaGroupFile(GroupFile(taken_ms, (GroupOffsets(GROUP, tuple(rows)),)), end_offsets=by_id)
         self._sequence += 1
         self.put(self.keys.kafka_snapshot(KafkaSeries.GROUPS, self._sequence), encode_kafka_groups(file))
 

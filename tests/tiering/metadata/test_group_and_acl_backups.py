@@ -60,3 +60,9 @@ def test_corrupt_backup_falls_back_to_an_older_one() -> None:
     broken = file(2)[:-9]
     bucket.store.put(bucket.keys.numbered(GROUPS, 1, 1), broken, crc32c=crc.crc32c(broken))
     assert read_groups_backup(bucket) == file(1)
+
+
+def test_files_that_a_distant_cut_needs_are_thinned_to_one_per_minute():
+    files = [BackupFile(0, second, 1_000 * second) for second in range(3_000)]
+    kept = sorted(set(files) - set(select_obsolete(files, 3_000_000, 600_500)))
+    assert [file.sequence for file in kept] == [600, 601, *range(660, 2_700, 60), *range(2_700, 3_000)]

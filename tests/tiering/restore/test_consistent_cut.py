@@ -1,6 +1,7 @@
 """Consistent restores commit each transaction in all partitions or none, and drop little else."""
 
 import heapq
+from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Iterator
 from dataclasses import dataclass, field
@@ -98,6 +99,18 @@ class Cluster:
         return list(pairwise(stops))
 
 
+def close_under_order(cluster: Cluster, ends: list[int]) -> list[int]:
+    """Lower *ends* until no transaction is split, and no commit is kept that is not before all removed ones."""
+    while True:
+        removed = [one for one in cluster.commits if any(at is None or at >= ends[n] for n, at in one.items())]
+        times = (cluster.appended_ms[n][at] for one in removed for n, at in one.items() if at is not None)
+        first_ms = min(times, default=2 * START_MS)
+        lowered = [min(end, bisect_left(cluster.appended_ms[n], first_ms)) for n, end in enumerate(ends)]
+        if lowered == ends:
+            return ends
+        ends = lowered
+
+
 @pytest.mark.parametrize(
     "seeds", [range(30), pytest.param(range(30, 600), marks=pytest.mark.full)], ids=["some", "many"]
 )
@@ -116,16 +129,9 @@ def test_no_transaction_is_split_and_little_is_dropped(tmp_path: Path, seeds: ra
         assert not cut.is_estimate, seed
         for markers in cluster.commits:
             assert len({at is not None and at < ends[number] for number, at in markers.items()}) == 1, (seed, markers)
+        assert close_under_order(cluster, ends) == ends, seed
         exact = [sum(time_ms < min(points) for time_ms in cluster.appended_ms[number]) for number in range(len(ends))]
-        while split := [
-            (number, at)
-            for markers in cluster.commits
-            if any(at is None or at >= exact[number] for number, at in markers.items())
-            for number, at in markers.items()
-            if at is not None and at < exact[number]
-        ]:
-            for number, at in split:
-                exact[number] = min(exact[number], at)
+        exact = close_under_order(cluster, exact)
         needless = [
             cluster.appended_ms[number][at]
             for markers in cluster.commits

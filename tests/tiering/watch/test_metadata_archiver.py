@@ -17,13 +17,15 @@ from tierd.base.errors import CorruptFile, RemoteUnavailable
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.remote import crc
 from tierd.remote.memory_store import MemoryStore
-from tierd.remote.metadata.kafka_group_offsets import parse_kafka_groups
+from tierd.remote.metadata.kafka_group_offsets import parse_kafka_groups, read_kafka_group_offsets
 from tierd.remote.metadata.kafka_topic_settings import parse_kafka_topics
+from tierd.remote.metadata.node_reports import NodeReport, RecoveryPoint, put_node
 from tierd.remote.metadata.topic_ids import TOPIC_IDS, TopicHistory, TopicIdFile
 from tierd.remote.object_keys import KafkaSeries, Keys
 from tierd.remote.store_factory import Bucket
 from tierd.tiering.core.failure_tracker import FailureTracker
 from tierd.tiering.model.command_results import CommandResult, Outcome
+from tierd.tiering.restore.end_offset_history import read_end_offsets
 from tierd.tiering.watch.broker_state import BrokerState
 from tierd.tiering.watch.cluster_client import ClusterUnavailable
 from tierd.tiering.watch.metadata_archiver import MetadataArchiver
@@ -48,6 +50,7 @@ class Cluster:
 
     topics: dict[str, Uuid | None] = field(default_factory=lambda: {"t": OLD})
     groups: dict[str, dict[str, int]] = field(default_factory=lambda: {"g": {"t": 5}})
+    ends: dict[str, int] = field(default_factory=dict)
     overrides: dict[str, str] = field(default_factory=dict)
     unreadable: dict[str, Unreadable] = field(default_factory=dict)
     unlisted: set[str] = field(default_factory=set)
@@ -66,7 +69,11 @@ class Cluster:
             raise ClusterUnavailable("no response")
         groups = self.groups.keys() - self.unlisted
         return ClusterListing(
-            cluster_id=self.cluster_id, brokers=(1, 2, 3), topics=dict.fromkeys(self.topics, 1), groups=groups
+            cluster_id=self.cluster_id,
+            brokers=(1, 2, 3),
+            topics=dict.fromkeys(self.topics, 1),
+            led=[TopicPartition(topic, 0) for topic in self.topics],
+            groups=groups,
         )
 
     def describe_topics(self, names):
@@ -87,10 +94,15 @@ class Cluster:
         hook()
         return found
 
+    def fetch_high_watermarks(self, partitions):
+        return {name: self.ends[name.topic] for name in partitions if name.topic in self.ends}
+
 
 class Fleet:
     def __init__(self):
-        self.kafka, self.bucket, self.heads = Cluster(), Bucket(MemoryStore(FakeClock()), Keys("p/"), "memory:"), {}
+        self.bucket_clock = FakeClock()
+        self.kafka, self.heads = Cluster(), {}
+        self.bucket = Bucket(MemoryStore(self.bucket_clock), Keys("p/"), "memory:")
         self.archived = ArchivedMetadata(self.bucket)
         self.clocks, self.failures = {node: FakeClock() for node in (1, 2, 3)}, FailureTracker()
         self.nodes = {node: self._create(node) for node in self.clocks}
@@ -411,3 +423,32 @@ def test_sensitive_values_and_most_defaults_are_not_recorded():
         ]
     )
     assert config == ({"segment.ms": "1"}, {"max.message.bytes": "2", "retention.ms": "3"})
+
+
+def test_end_offsets_are_read_after_the_groups_and_written_when_they_change(fleet):
+    fleet.kafka.after_fetch = lambda: fleet.kafka.ends.update(t=8)
+    fleet.step()
+    fleet.step()
+    fleet.kafka.ends["t"] = 9
+    fleet.step()
+    del fleet.kafka.ends["t"]
+    fleet.step()
+    assert [ends.offsets for ends in read_end_offsets(fleet.bucket)] == [{OLD: [None]}, {OLD: [9]}, {OLD: [8]}]
+
+
+@pytest.mark.parametrize(("interval_ms", "lag_ms"), [(1_000, 45_000), (60_000, 3_000_000)])
+def test_snapshots_since_the_earliest_recovery_point_are_kept(fleet, interval_ms, lag_ms):
+    clock, keys, store = fleet.clocks[1], fleet.bucket.keys, fleet.bucket.store
+    start_ms = clock.now_ms()
+    counts = dict.fromkeys(("written_ms", "partitions", "waiting_segments", "waiting_bytes", "only_here_bytes"), 0)
+    for node, time_ms in enumerate((start_ms - 10**9, start_ms + 60 * interval_ms - lag_ms)):
+        point = RecoveryPoint(topic="t", topic_id=OLD, partitions=(0,), time_ms=time_ms)
+        report = NodeReport(node=node, host="h", tierd="0", oldest_waiting_ms=None, recovery_points=(point,), **counts)
+        put_node(store, keys, report)
+    for offset in range(61):
+        fleet.kafka.groups["g"]["t"] = offset
+        fleet.step()
+        clock.advance(interval_ms)
+        fleet.bucket_clock.advance(interval_ms)
+    for cut_ms in range(time_ms - 2 * interval_ms, clock.now_ms(), interval_ms):
+        assert read_kafka_group_offsets(store, keys, cut_ms).taken_ms == cut_ms

@@ -1,9 +1,9 @@
 """The fleet in `tierd status`: the archive lag of each watch mode instance, derived from its node report. No I/O."""
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 
 from tierd.base.ids import PartitionId
-from tierd.remote.metadata.node_reports import STALE_AFTER_MS, NodeReport
+from tierd.remote.metadata.node_reports import STALE_AFTER_MS, NodeReport, find_latest_times
 
 _COPIED_KEYS = (
     *("node", "host", "tierd", "written_ms", "partitions", "waiting_segments", "waiting_bytes", "oldest_waiting_ms"),
@@ -13,7 +13,8 @@ _COPIED_KEYS = (
 
 def build_fleet_rows(reports: Sequence[NodeReport], now_ms: int) -> list[dict[str, object]]:
     """Return the entries of `fleet` in `tierd status --json`, ordered by node id."""
-    current = _latest_recovery_points(report for report in reports if not is_stale(report, now_ms))
+    fresh = (report for report in reports if not is_stale(report, now_ms))
+    current = find_latest_times(point for report in fresh for point in report.recovery_points or ())
     rows = []
     for report in sorted(reports, key=lambda report: report.node):
         stale = is_stale(report, now_ms)
@@ -47,18 +48,5 @@ def _archive_lag_ms(report: NodeReport, now_ms: int) -> int | None:
 
 def _is_superseded(report: NodeReport, current: Mapping[PartitionId, int]) -> bool:
     """Whether other nodes have archived all the partitions in a stale report beyond the time of that report."""
-    parts = [part for part, _ in _recovery_points(report)]
+    parts = find_latest_times(report.recovery_points or ())
     return bool(parts) and not report.only_here_bytes and all(current.get(p, 0) > report.written_ms for p in parts)
-
-
-def _latest_recovery_points(reports: Iterable[NodeReport]) -> dict[PartitionId, int]:
-    latest: dict[PartitionId, int] = {}
-    for report in reports:
-        for part, time_ms in _recovery_points(report):
-            latest[part] = max(time_ms, latest.get(part, 0))
-    return latest
-
-
-def _recovery_points(report: NodeReport) -> Iterator[tuple[PartitionId, int]]:
-    for point in report.recovery_points or ():
-        yield from ((PartitionId(point.topic_id, number), point.time_ms) for number in point.partitions)

@@ -20,7 +20,9 @@ from tierd.remote.store_factory import Bucket
 log = logging.getLogger(__name__)
 
 KEEP_NEWEST, KEEP_HOURS = 10, 48
-_HOUR_MS = 3_600_000
+_KEEP_NEEDED = 300
+"""How many of the files that a consistent restore may need are all kept. Of older ones, one per minute is."""
+_MINUTE_MS, _HOUR_MS = 60_000, 3_600_000
 _PRUNE_BATCH = 20
 """Obsolete files are deleted once there are this many."""
 
@@ -34,9 +36,14 @@ class BackupFile:
     written_ms: int
 
 
-def select_obsolete(files: Iterable[BackupFile], now_ms: int) -> list[BackupFile]:
+def select_obsolete(files: Iterable[BackupFile], now_ms: int, needed_from_ms: int | None = None) -> list[BackupFile]:
+    """*needed_from_ms* is the earliest time at which a restore is expected to cut."""
     newest_first = sorted(files, reverse=True)
     kept, hours = set(newest_first[:KEEP_NEWEST]), set[int]()
+    if needed_from_ms is not None:
+        needed = [file for file in newest_first if file.written_ms >= needed_from_ms]
+        kept.update(needed[:_KEEP_NEEDED], newest_first[len(needed) : len(needed) + 1])
+        kept.update({file.written_ms // _MINUTE_MS: file for file in needed}.values())
     for file in newest_first:
         hour = file.written_ms // _HOUR_MS
         if hour not in hours and now_ms - file.written_ms <= KEEP_HOURS * _HOUR_MS:

@@ -7,14 +7,16 @@ from dataclasses import dataclass
 from typing import Generic, TypeVar
 
 from tierd.base.errors import DiskFull
+from tierd.config.topic_settings import HOUR_MS
 from tierd.remote.metadata.kafka_group_offsets import parse_kafka_groups
 from tierd.remote.metadata.kafka_snapshots import ListedSnapshot, list_snapshots, put_snapshot, read_snapshots
 from tierd.remote.metadata.kafka_topic_settings import parse_kafka_topics
+from tierd.remote.metadata.node_reports import find_latest_times, read_nodes
 from tierd.remote.object_keys import KafkaSeries
 from tierd.remote.status.failures import BUCKET_ERRORS
 from tierd.remote.store_factory import Bucket
 from tierd.tiering.catalog.catalog import Catalog
-from tierd.tiering.metadata.group_and_acl_backups import BackupFile, select_obsolete
+from tierd.tiering.metadata.group_and_acl_backups import KEEP_HOURS, BackupFile, select_obsolete
 
 log = logging.getLogger(__name__)
 
@@ -22,6 +24,8 @@ T = TypeVar("T")
 
 PRUNE_EVERY = 20
 """The writer of each file whose sequence is a multiple of this deletes the obsolete ones."""
+_CUT_MARGIN_MS = 20 * 60_000
+"""How far transactions and clock differences are assumed to move a consistent cut back from the recovery point."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -102,11 +106,24 @@ class SnapshotSeries(Generic[T]):
     def _prune(self) -> None:
         listed = list_snapshots(self._bucket.store, self._bucket.keys, self._series)
         keys = {BackupFile(0, file.sequence, file.modified_ms): file.key for file in listed}
-        obsolete = select_obsolete(keys, max((file.modified_ms for file in listed), default=0))
+        now_ms = max((file.modified_ms for file in listed), default=0)
+        needed_from_ms = _find_earliest_cut(self._bucket, now_ms) if self._series is KafkaSeries.GROUPS else None
+        obsolete = select_obsolete(keys, now_ms, needed_from_ms)
         outcomes = self._bucket.store.delete([keys[file] for file in obsolete]) if obsolete else ()
         if refused := [outcome.refused for outcome in outcomes if outcome.refused is not None]:
             fields = {"of": self._series, "files": len(refused)}
             log.warning("the bucket refused to delete old snapshots of Kafka's metadata: %s", refused[0], extra=fields)
+
+
+def _find_earliest_cut(bucket: Bucket, now_ms: int) -> int | None:
+    """Return a time before any at which `restore --consistent` would cut, or None if there is no recovery point.
+
+    A partition that is no longer archived must not keep files forever, so points older than `KEEP_HOURS` are ignored.
+    """
+    reports = read_nodes(bucket.store, bucket.keys)
+    latest = find_latest_times(point for report in reports for point in report.recovery_points or ())
+    recent = (time_ms for time_ms in latest.values() if now_ms - time_ms <= KEEP_HOURS * HOUR_MS)
+    return min((time_ms - _CUT_MARGIN_MS for time_ms in recent), default=None)
 
 
 def read_newest_snapshot(bucket: Bucket, series: KafkaSeries) -> bytes | None:

@@ -106,6 +106,16 @@ class ConsistentTime:
     """The topics that Kafka has deleted and that are not known to be archived through the time."""
     complete_ms: int | None = None
     """The time of the earliest COMMIT marker that was removed, or else `time_ms`. None until the logs are read."""
+    end_ms: int | None = None
+    """The time before which the logs lack nothing."""
+    groups_ms: int | None = None
+    """The latest time whose group offsets skip no input of which the output is removed."""
+    is_ordered: bool = False
+    """Whether no commit is kept that follows a removed one. The cuts of earlier releases did not ensure this."""
+    by_timestamps: tuple[str, ...] = ()
+    """The partitions whose end depends on the producers' timestamps."""
+    unreliable: tuple[str, ...] = ()
+    """Those of them for which archived end offsets contradict the timestamps, or do not exist."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -126,7 +136,7 @@ class RestoreJournal:
     def cut_ms(self) -> int | None:
         """The time from which the restore lacks commits, if it cuts by time. Group offsets must not be later."""
         cut = self.consistent
-        return self.asked.until_ms if cut is None else cut.complete_ms or cut.time_ms
+        return self.asked.until_ms if cut is None else cut.groups_ms or cut.complete_ms or cut.time_ms
 
     def new_id(self, source: Uuid) -> Uuid:
         return next(mapping.topic_id for mapping in self.topics if mapping.source == source)

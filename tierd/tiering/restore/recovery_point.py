@@ -4,11 +4,11 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from tierd.base.clock import format_utc
 from tierd.base.errors import StartRefused, UsageError
-from tierd.base.ids import PartitionId, TopicPartition, Uuid
+from tierd.base.ids import TopicPartition, Uuid
 from tierd.base.text import counted
 from tierd.config.topic_settings import DAY_MS
 from tierd.remote.metadata.kafka_topic_settings import KafkaTopicFile, KafkaTopicSettings
-from tierd.remote.metadata.node_reports import NodeReport, RecoveryPoint
+from tierd.remote.metadata.node_reports import NodeReport, RecoveryPoint, find_latest_times
 from tierd.storage.format.file_names import is_topic
 from tierd.tiering.restore.journal import ConsistentTime, RestoreRequest
 from tierd.tiering.restore.plan import RestorePlan, TopicPlan
@@ -32,7 +32,8 @@ def choose_time(
     if unknown := set(request.assumed_archived) - {planned.topic.name for planned in plan.topics}:
         raise UsageError(f"--assume-archived: {min(unknown)!r} is not among the restored topics")
     reported = [point for report in reports for point in report.recovery_points or () if _is_valid(point)]
-    times, described = _latest_times(reported), {} if settings is None else settings.by_id()
+    # Partitions that the bucket does not have yet count too, because a transaction may have written to them.
+    times, described = find_latest_times(reported), {} if settings is None else settings.by_id()
     deleted = list(_find_deleted(plan, reported, described))
     ignored = {*request.assumed_archived, *(planned.topic.name for planned in deleted)}
     live = {planned.topic.topic_id: planned for planned in plan.topics if planned.topic.name not in ignored}
@@ -80,15 +81,6 @@ def list_names(names: Sequence[object]) -> str:
 
 def _is_valid(point: RecoveryPoint) -> bool:
     return 0 <= point.time_ms <= _MAX_TIME_MS and bool(point.partitions) and is_topic(point.topic)
-
-
-def _latest_times(points: Iterable[RecoveryPoint]) -> dict[PartitionId, int]:
-    """Partitions that the bucket does not have yet are included, because a transaction may have written to them."""
-    times: dict[PartitionId, int] = {}
-    for point in points:
-        for part in (PartitionId(point.topic_id, number) for number in point.partitions):
-            times[part] = max(point.time_ms, times.get(part, 0))
-    return times
 
 
 def _find_deleted(

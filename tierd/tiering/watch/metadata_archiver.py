@@ -22,7 +22,7 @@ from tierd.tiering.core.context import TiererContext
 from tierd.tiering.metadata.kafka_snapshot_series import SnapshotSeries
 from tierd.tiering.model.command_results import CommandResult, Outcome, outcome_of
 from tierd.tiering.watch.cluster_client import ClusterUnavailable
-from tierd.tiering.watch.metadata_merge import ArchiveIds, merge_groups, merge_topics
+from tierd.tiering.watch.metadata_merge import ArchiveIds, collect_end_offsets, merge_groups, merge_topics
 from tierd.tiering.watch.metadata_reader import MetadataReader
 from tierd.tiering.watch.metadata_schedule import PollSchedule
 from tierd.tiering.watch.topic_id_resolver import TopicIdResolver
@@ -169,9 +169,11 @@ class MetadataArchiver:
         groups = await self._reader.run_in_thread(partial(merge_groups, old_groups, seen, topics, ids))
         if topics != old_topics or topic_file.is_damaged:
             await context.blocking(partial(self._topics.write, topic_file, KafkaTopicFile(seen.now_ms, topics)))
-        is_changed = group_file.is_damaged or await self._reader.run_in_thread(partial(_differ, groups, old_groups))
+        ends = await self._reader.run_in_thread(partial(collect_end_offsets, seen, topics))
+        is_changed = group_file.is_damaged or ends != ((group_file.content and group_file.content.end_offsets) or {})
+        is_changed = is_changed or await self._reader.run_in_thread(partial(_differ, groups, old_groups))
         if is_changed:
-            content = KafkaGroupFile(GroupFile(seen.now_ms, groups))
+            content = KafkaGroupFile(GroupFile(seen.now_ms, groups), end_offsets=ends)
             await context.blocking(partial(self._groups.write, group_file, content))
         is_lowest = context.options.node_id <= min(poll.brokers, default=context.options.node_id)
         self._schedule.record_poll(has_written=is_changed, is_lowest_broker=is_lowest)

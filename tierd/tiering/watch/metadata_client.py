@@ -10,7 +10,8 @@ from enum import Enum, auto
 from typing import Any, Final, NamedTuple
 
 from confluent_kafka import KafkaError, KafkaException, TopicCollection
-from confluent_kafka.admin import AclOperation, AdminClient, ConfigEntry, ConfigResource, ConfigSource
+from confluent_kafka import TopicPartition as KafkaPartition
+from confluent_kafka.admin import AclOperation, AdminClient, ConfigEntry, ConfigResource, ConfigSource, OffsetSpec
 
 from tierd.base.ids import NO_ID, TopicPartition, Uuid
 from tierd.tiering.group_offset_client import GroupOffsetClient, GroupResult
@@ -53,6 +54,8 @@ class ClusterListing:
     brokers: Collection[int] = ()
     topics: Mapping[str, int]
     """The partition count of each topic."""
+    led: Collection[TopicPartition] = ()
+    """The partitions that have a leader."""
     groups: Collection[str] = ()
     """Never known to be complete: Kafka omits those of a broker that is down."""
     may_list_all_groups: bool = True
@@ -98,6 +101,12 @@ class MetadataClient:
             cluster_id=metadata.cluster_id,
             brokers=set(metadata.brokers),
             topics={name: len(topic.partitions) for name, topic in metadata.topics.items()},
+            led=[
+                TopicPartition(name, number)
+                for name, topic in metadata.topics.items()
+                for number, partition in topic.partitions.items()
+                if partition.leader >= 0
+            ],
             # librdkafka cannot query the empty group id, which only obsolete clients use.
             groups={group.group_id for group in groups.valid if group.group_id},
             may_list_all_groups=AclOperation.DESCRIBE in operations,
@@ -137,6 +146,16 @@ class MetadataClient:
         Kafka omits the offsets of topics that the user may not describe, and those of open transactions.
         """
         return {group: _to_commits(result) for group, result in self._offsets.fetch(groups).items()}
+
+    def fetch_high_watermarks(self, partitions: Collection[TopicPartition]) -> dict[TopicPartition, int]:
+        """Query all leaders at once, with one request each. Partitions without a response are omitted."""
+        specs = {KafkaPartition(name.topic, name.partition): OffsetSpec.latest() for name in partitions}
+        responses = self._client.list_offsets(specs, request_timeout=self._timeout_s) if specs else {}
+        return {
+            TopicPartition(name.topic, name.partition): response.result().offset
+            for name, response in responses.items()
+            if response.exception() is None and response.result().offset >= 0
+        }
 
 
 def to_topic_config(entries: Collection[ConfigEntry]) -> TopicConfig:

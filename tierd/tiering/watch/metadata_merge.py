@@ -6,7 +6,7 @@ Only an explicit response removes anything. What could not be read keeps its arc
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
-from tierd.base.ids import Uuid
+from tierd.base.ids import TopicPartition, Uuid
 from tierd.config.topic_settings import DAY_MS
 from tierd.remote.metadata.group_offset_files import GroupOffset, GroupOffsets
 from tierd.remote.metadata.kafka_topic_settings import KafkaTopicSettings
@@ -40,6 +40,7 @@ class Observation:
     """None for a topic that does not exist. Each was the same before and after the offsets and settings were read."""
     configs: Mapping[str, TopicConfig] = field(default_factory=dict)
     groups: Mapping[str, Commits] = field(default_factory=dict)
+    high_watermarks: Mapping[TopicPartition, int] = field(default_factory=dict)
 
 
 def merge_topics(
@@ -133,6 +134,15 @@ def merge_groups(
         archived.setdefault(group.group, {}).update((_key(entry), entry) for entry in group.offsets)
     merged = (merger.merge(name, archived.get(name, {})) for name in sorted(archived.keys() | seen.groups.keys()))
     return tuple(group for group in merged if group.offsets)
+
+
+def collect_end_offsets(seen: Observation, topics: Iterable[KafkaTopicSettings]) -> dict[Uuid, list[int | None]]:
+    """Return this poll's high watermarks by topic id. Archived ones are never kept: they are of another time."""
+    return {
+        topic.topic_id: [seen.high_watermarks.get(TopicPartition(topic.topic, at)) for at in range(topic.partitions)]
+        for topic in topics
+        if topic.topic_id and topic.deleted_ms is None and topic.topic in seen.topics
+    }
 
 
 @dataclass(frozen=True, slots=True)

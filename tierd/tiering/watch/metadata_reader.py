@@ -92,8 +92,15 @@ class MetadataReader:
             if not isinstance(again, TopicDescription) or again.kafka_id != existing[name].kafka_id:
                 described[name] = Unreadable.FAILED
         self._configs_denied = ((self._configs_denied - due) & existing.keys()) | _having(configs, Unreadable.DENIED)
+        # Queried last, so that they include whatever the groups wrote before they committed their offsets.
+        led = [name for name in listing.led if name.topic in existing]
+        ends = await self.run_in_thread(partial(client.fetch_high_watermarks, led))
         seen = Observation(
-            now_ms=self._clock.now_ms(), topics=_readable(described), configs=_readable(configs), groups=commits
+            now_ms=self._clock.now_ms(),
+            topics=_readable(described),
+            configs=_readable(configs),
+            groups=commits,
+            high_watermarks=ends,
         )
         denied = _describe_denied(listing, described, self._configs_denied, offsets)
         failed = list(_describe_failed(listing, described, configs, offsets))

@@ -16,6 +16,7 @@ _TAKEOVER_ATTEMPTS = 3
 _STABLE_ATTEMPTS = 8
 _STABLE_PAUSE_S = 0.25
 """`--roll` waits this long between polls for the transactions that are open when it starts."""
+_SNAPSHOT_WAIT_MS = 5_000
 _SKEW_WAIT_MS = 2 * MAX_CLOCK_SKEW_MS
 """`--roll` lasts at least this long, because a consistent restore drops the commits just before a recovery point."""
 
@@ -41,6 +42,9 @@ class WatchCopy:
         """Upload the segments closed so far and, with *roll*, the stable part of the active ones."""
         tierer, pipeline, totals = self.tierer, self.tierer.pipeline, self.tierer.scheduler.totals
         segments, size_bytes, started_ms = totals.segments, totals.bytes, tierer.context.clock.monotonic_ms()
+        if wait and roll:  # under traffic, a consistent restore ends at the last snapshot before the uploads
+            snapshot_ms = _SNAPSHOT_WAIT_MS if timeout_ms is None else min(timeout_ms // 4 + 1, _SNAPSHOT_WAIT_MS)
+            await tierer.kafka_metadata.complete_copy(CommandResult(outcome=Outcome.DONE), snapshot_ms, required=False)
         await (pipeline.catch_up() if wait else pipeline.run_once())
         committed = await self._flush(wait=wait) if roll else {}
         if not wait:

@@ -13,6 +13,8 @@ from tierd.base.errors import RemoteUnavailable
 from tierd.broker.partitions.registry import Registry
 from tierd.cli.commands.restore import command
 from tierd.remote.object_keys import KafkaSeries
+from tierd.storage.format.batch import parse_header
+from tierd.storage.format.records import iter_records
 from tiering.restore.test_kraft_bootstrap import FORMATTED
 
 DAY_MS = 24 * 60 * MINUTE_MS
@@ -25,8 +27,8 @@ class Restore:
         self.capsys, self.to, self.archive = capsys, root / "data", WatchArchive(root / "bucket")
         orders, payments, _ = (self.archive.add_topic(name) for name in ("orders", "payments", "idle"))
         for log in (orders, payments):
-            log.data(START_MS, producer=(7, 0))
-            log.data(START_MS + 1)
+            log.data(START_MS - 2_000, producer=(7, 0))
+            log.data(START_MS - 1_999)
         orders.marker(START_MS + 10, (7, 0))
         orders.data(START_MS + 2 * MINUTE_MS)
         self.archive.upload()
@@ -86,6 +88,7 @@ def test_resumed_restore_keeps_its_markers_although_the_bucket_grew(
 
 
 def test_consistent_restore_cuts_at_the_earliest_recovery_point(restore: Restore) -> None:
+    restore.archive.commit(START_MS - 1_000, ends={"orders": 2, "payments": 2, "idle": 0})
     out = restore("--consistent", "--dry-run").out
     assert f"({START_MS + 11} ms), the recovery point of payments-0, 2m 59s before the latest" in out
     assert "each transaction is committed in all of its restored partitions or in none" in out
@@ -169,17 +172,17 @@ def test_contradictory_options_are_refused(restore: Restore, arguments: tuple[st
 
 
 def test_group_offsets_are_those_before_the_cut(restore: Restore) -> None:
-    restore.archive.commit(START_MS + 5, orders=1)
+    restore.archive.commit(START_MS - 1_000, orders=1)
     restore.archive.commit(START_MS + MINUTE_MS, orders=4, payments=3, idle=50)
     groups = restore.json("--dry-run")["groups"]
     assert (groups["taken_ms"], groups["offsets"], groups["set_back"]) == (START_MS + MINUTE_MS, 3, 2)
-    assert restore.json("--dry-run", "--consistent")["groups"]["taken_ms"] == START_MS + 5
+    assert restore.json("--dry-run", "--consistent")["groups"]["taken_ms"] == START_MS - 1_000
 
 
 @pytest.mark.parametrize("has_earlier_snapshot", [True, False])
 def test_offset_committed_after_the_cut_becomes_the_log_start(restore: Restore, has_earlier_snapshot: bool) -> None:
     if has_earlier_snapshot:
-        restore.archive.commit(START_MS + 5, orders=1)
+        restore.archive.commit(START_MS - 1_000, orders=1)
     restore.archive.commit(START_MS + MINUTE_MS, payments=2)
     out = restore("--consistent", "--dry-run").out
     assert "WARNING: group 'readers' restarts at the log start offset of payments-0" in out
@@ -189,7 +192,7 @@ def test_offset_committed_after_the_cut_becomes_the_log_start(restore: Restore, 
 
 
 def test_offset_that_is_unchanged_since_before_the_cut_is_kept(restore: Restore) -> None:
-    restore.archive.commit(START_MS + MINUTE_MS, START_MS + 5, payments=2)
+    restore.archive.commit(START_MS + MINUTE_MS, START_MS - 1_000, payments=2)
     groups = restore.json("--consistent")["groups"]
     assert (groups["offsets"], groups["reset_to_log_start"]) == (1, [])
 
@@ -311,9 +314,9 @@ def test_topic_that_was_created_after_the_cut_needs_no_recovery_point(
 def test_group_offsets_are_from_before_a_removed_commit(restore: Restore) -> None:
     """The later offsets may be those of the removed transaction, whose input the group would then skip."""
     restore.archive.report(2, payments=START_MS + MINUTE_MS)
-    restore.archive.commit(START_MS + 5, orders=1)
+    restore.archive.commit(START_MS - 1_000, orders=1)
     restore.archive.commit(START_MS + 500, orders=2)
-    assert restore.json("--consistent")["groups"]["taken_ms"] == START_MS + 5
+    assert restore.json("--consistent")["groups"]["taken_ms"] == START_MS - 1_000
 
 
 @pytest.mark.parametrize("target", [(), ("--kafka",)])
@@ -350,3 +353,23 @@ def test_selected_topic_without_archived_records_is_explained(restore: Restore) 
 def test_topic_that_tierd_created_without_overrides_has_known_settings(restore: Restore) -> None:
     restore.archive.add_topic("own", adopted=False)
     assert "the bucket has no topic settings for idle, orders, payments;" in restore("--dry-run").out
+
+
+def test_restore_that_met_a_missing_object_can_be_repeated(restore: Restore) -> None:
+    """The group's offset was raised past the missing segment, and must come back."""
+    archive, orders = restore.archive, restore.archive.logs["orders"]
+    first = next(info.key for info in archive.store.list("") if "orders-" in info.key and info.key.endswith(".log"))
+    orders.data(START_MS + 3 * MINUTE_MS)
+    archive.upload()
+    archive.commit(START_MS, orders=1)
+    raw = archive.store.get(first)
+    archive.put(first, raw[:-1] + b"?")
+    result = restore("--kafka")
+    assert (result.code, "repeat this command" in result.out) == (1, True)
+    archive.put(first, raw)
+    assert [row["lost"] for row in restore.json("--kafka")["partitions"]] == [[], [], []]
+    assert b"".join(path.read_bytes() for path in sorted(restore.to.glob("orders-0/*.log"))) == orders.log()
+    (offsets,) = (path.read_bytes() for path in restore.to.glob("__consumer_offsets-*/*.log"))
+    (commit,) = iter_records(offsets, parse_header(offsets))
+    assert int.from_bytes(commit.value[2:10]) == 1
+    assert restore("--kafka").code == 4

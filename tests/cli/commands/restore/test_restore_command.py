@@ -100,6 +100,19 @@ def test_missing_offsets_are_reported_and_exit_1(restore: RestoreCommand) -> Non
     assert (rows["txn"]["lost"], rows["txn"]["log_end"]) == ([], 216)
 
 
+@pytest.mark.parametrize(("at", "is_used"), [(1, False), (-1, False), (1, True)])
+def test_repeated_restore_adds_an_object_that_is_back(restore: RestoreCommand, at: int, is_used: bool) -> None:
+    lost = sorted(restore.bucket.glob("plain-*/0/*.log"))[at]
+    aside = lost.rename(restore.bucket.parent / "aside")
+    assert restore("--topic", "plain").code == 1
+    aside.rename(lost)
+    if is_used:
+        (restore.to / "meta.properties").write_text("version=1\n")
+    assert restore("--topic", "plain").code == (4 if is_used else 0)
+    assert (restore.to / "plain-0" / f"{lost.name[:20]}.log").exists() != is_used
+    assert (restore.state / RESTORE).exists() == is_used
+
+
 def test_settings_and_new_ids_are_written_to_the_registry(restore: RestoreCommand) -> None:
     bucket: Bucket = in_folder(restore.bucket).bucket
     create_archive(bucket.store, bucket.keys, Archive(archive_id=PLAIN, created_ms=1))
@@ -335,3 +348,9 @@ def test_summary_counts_only_restored_bytes_and_mentions_losses(restore: Restore
     restored_kib = sum(path.stat().st_size for path in intact) / 1024
     assert result.code == 1
     assert f"2 partitions, {restored_kib:.1f} KiB; offsets are LOST in 1 partition\n" in result.out
+
+
+def test_cut_that_was_chosen_without_a_segment_cannot_be_repeated(restore: RestoreCommand) -> None:
+    sorted(restore.bucket.glob("plain-*/0/*.log"))[1].unlink()
+    result = restore("--until", "2100-01-01T00:00:00Z")
+    assert (result.code, "repeat this command" in result.out, (restore.state / RESTORE).exists()) == (1, False, False)

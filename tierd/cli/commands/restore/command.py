@@ -47,7 +47,7 @@ from tierd.cli.common.output import print_json, progress_bar
 from tierd.cli.common.parameter_types import ChoiceType, DaysType, IntegerType, ListType, TimeType, flatten
 from tierd.config.load import CommandLineOptions, load
 from tierd.config.model import Settings
-from tierd.config.state_files import REGISTRY, RESTORE
+from tierd.config.state_files import CATALOG, REGISTRY, RESTORE
 from tierd.remote.errors import KeyMissing
 from tierd.remote.metadata.group_offset_files import GroupFile
 from tierd.remote.metadata.kafka_topic_settings import read_kafka_topic_settings
@@ -142,8 +142,8 @@ def restore(
 
     With --until, a partition ends before the first batch that has a record of that time or later. With --offsets, it
     ends at the given offset. Either end is lowered if it would split a transaction in any partition. With
-    --consistent, all partitions end at the earliest recovery point that watch mode has published for them, and each
-    transaction is committed in all of its partitions or in none.
+    --consistent, all partitions end at the same time, at or shortly before the earliest recovery point that watch mode
+    has published for them, and each transaction is committed in all of its partitions or in none.
 
     Consumer group offsets are restored too, limited to the restored logs, and so are topic settings. Kafka's retention
     and the settings that need several brokers are only printed. Transactions without a marker are aborted and listed.
@@ -161,6 +161,7 @@ def restore(
     the owner of the bucket is permanently gone.
 
     Exits with 1 if offsets are missing from the bucket or its metadata is unreadable; everything else is restored.
+    The output then says whether repeating the command can add objects that have come back.
     """
     settings = load(replace(options, data=(to,), is_standalone=True))
     if thaw and excluded:
@@ -264,7 +265,7 @@ def _apply_bounds(plan: RestorePlan, bucket: Bucket, job: RestoreJournal) -> tup
     with progress_bar("restore") as update_progress:
         report = _progress_callback(update_progress)
         if job.consistent is not None and not job.ends:
-            plan, consistent = cut_plan(bucket, plan, job.consistent, report)
+            plan, consistent = cut_plan(bucket, plan, job.consistent, job.asked, report)
             job = replace(job, consistent=consistent)
         else:
             finder = CutPointFinder(bucket, None, report)
@@ -304,7 +305,7 @@ def _open_journal(settings: Settings, to: Path, request: RestoreRequest) -> Rest
             ", and format the directory again with kafka-storage.sh" if request.kafka or saved.asked.kafka else ""
         )
         raise StartRefused(f"{conflict}: repeat that command, or remove {to} and {file}{reformat}")
-    if file_names.META_PROPERTIES in entries:
+    if file_names.META_PROPERTIES in entries or (settings.state_dir / CATALOG).exists():
         raise StartRefused(f"a broker used {to} before its restore was complete: restore to another directory")
     return saved
 
@@ -345,14 +346,16 @@ def _restore(settings: Settings, inventory: BucketInventory, planned: RestoreSum
                 write_atomically(disk, settings.state_dir / ZOOKEEPER_COMMANDS, commands.encode())
         else:
             register_topics(settings.state_dir / REGISTRY, plan, planned.settings, job, offsets)
-        disk.unlink(file)
-        disk.fsync_dir(settings.state_dir)
+        dropped = {partition.plan.name: partition.dropped for partition in restored}
+        summary = replace(planned, groups=groups, dropped=dropped, restored=restored)
+        if not summary.is_repeatable:
+            disk.unlink(file)
+            disk.fsync_dir(settings.state_dir)
         if job.asked.kafka and not any(settings.state_dir.iterdir()):
             disk.rmdir(settings.state_dir)
     finally:
         lock.release()
-    dropped = {partition.plan.name: partition.dropped for partition in restored}
-    return replace(planned, groups=groups, dropped=dropped, restored=restored)
+    return summary
 
 
 def _progress_callback(update_progress: Callable[[Mapping[str, Any]], None]) -> Callable[[RestoreProgress], None]:

@@ -42,9 +42,21 @@ class RestoreSummary:
         has_gaps = any(partition.has_unaccepted_loss for partition in self.restored or ())
         return unreadable or has_gaps or bool(self.plan.unreadable or self.plan.broken_manifests)
 
+    @property
+    def is_repeatable(self) -> bool:
+        """Whether segments are missing that the same command could add. It cannot revise topic settings, or end offsets
+        that were chosen without those segments."""
+        plan, metadata = self.plan, self.metadata
+        if not self.is_incomplete or plan.unreadable or metadata.are_settings_unreadable:
+            return False
+        has_gaps = self.job.asked.cuts and any(partition.missing for partition in plan.partitions)
+        has_lost_end = plan.broken_manifests or any(partition.lost_end for partition in plan.partitions)
+        return not (self.job.ends and (has_gaps or has_lost_end))
+
     def document(self) -> dict[str, Any]:
         """Return the --json document. End offsets are exclusive."""
-        restored, consistent, limits = self.restored, self.job.consistent, list(self._consistency_limits())
+        restored, consistent = self.restored, self.job.consistent
+        limits = [*self._consistency_limits(), *self._order_limits()]
         return {
             "url": self.plan.url,
             "dry_run": restored is None,
@@ -81,6 +93,8 @@ class RestoreSummary:
         incomplete = sum(partition.has_unaccepted_loss for partition in self.restored)
         losses = f"; offsets are LOST in {counted(incomplete, 'partition')}" if incomplete else ""
         click.echo(f"restored to {to}: {total}{losses}")
+        if self.is_repeatable:
+            click.echo("if the missing objects can be put back, repeat this command before a broker uses the directory")
         if not self.job.asked.keep_ids:
             click.echo("the restored topics have new ids: they are separate logs from those in the bucket")
 
@@ -89,6 +103,10 @@ class RestoreSummary:
         for partition in self.plan.partitions:
             if (span := partition.undeleted) is not None:
                 yield f"{partition.name}: includes the deleted offsets {span[0]} to {span[1] - 1}"
+        for restored in self.restored or ():
+            if (span := restored.plan.expired) is not None:
+                offsets = f"offsets {span[0]} to {span[1] - 1}"
+                yield f"{restored.plan.name}: {offsets} expired or were deleted during the restore, and are left out"
         yield from (message for item in self.plan.left_out for message in item.messages)
 
     def _dropped_lines(self) -> Iterator[str]:
@@ -127,8 +145,17 @@ class RestoreSummary:
             reason = "determined by no selected topic"
         newest = f"{age(cut.newest_ms - cut.time_ms)} before the latest recovery point"
         yield f"cut at {format_utc(cut.time_ms)} ({cut.time_ms} ms), {reason}, {newest}"
+        if cut.end_ms is not None and cut.end_ms < cut.time_ms:
+            earlier = f"{(cut.time_ms - cut.end_ms) / 1000:.1f} s earlier"
+            yield f"the logs end {earlier} ({cut.end_ms} ms), where their offsets are known and between commits"
         limits = [f"WARNING: transactions may be incomplete: {limit}" for limit in self._consistency_limits()]
         yield from limits or ["each transaction is committed in all of its restored partitions or in none"]
+        yield from (f"WARNING: {limit}" for limit in self._order_limits())
+        if names := [name for name in cut.by_timestamps if name not in cut.unreliable]:
+            yield (
+                f"between two archived end offsets, record timestamps decided the end of {list_names(names)}; if a "
+                "producer's clock was wrong, a record there may be restored without its cause"
+            )
         if cut.deleted_topics:
             yield f"deleted topics are restored outside this guarantee: {list_names(cut.deleted_topics)}"
 
@@ -142,6 +169,18 @@ class RestoreSummary:
             yield f"offsets are missing in {list_names(sorted(gaps))}"
         if cut.is_estimate:
             yield "the markers of a producer without epoch bumps could be matched only by their times"
+
+    def _order_limits(self) -> Iterator[str]:
+        """Yield the reasons why a consistent restore may have kept an effect without its cause."""
+        if (cut := self.job.consistent) is None:
+            return
+        if cut.unreliable:
+            yield (
+                f"the end of {list_names(cut.unreliable)} depends on record timestamps that archived end offsets do "
+                "not confirm: groups may skip input, and a record may be restored without its cause"
+            )
+        if not cut.is_ordered:
+            yield "records that follow a removed commit are kept, and may depend on it"
 
     def _format_total(self, size_bytes: int) -> str:
         offsets = "" if self.groups is None else f"; {format_groups(self.groups)}"
@@ -177,7 +216,7 @@ def _planned_row(partition: PartitionPlan) -> dict[str, Any]:
 def _row(restored: RestoredPartition) -> dict[str, Any]:
     offsets = {"log_start": restored.log_start, "log_end": restored.log_end, "markers": restored.markers}
     warnings = [{"start": gap.start, "stop": gap.stop, "reason": gap.reason} for gap in restored.warnings]
-    missing = {"lost": [asdict(lost) for lost in restored.lost], "warnings": warnings}
+    missing = {"lost": [asdict(lost) for lost in restored.lost], "warnings": warnings, "expired": restored.plan.expired}
     return _planned_row(restored.plan) | offsets | {"topic_id": str(restored.topic_id)} | missing
 
 

@@ -321,8 +321,8 @@ def _list_notes(document: Row) -> Iterator[str]:
             yield space["detail"]
     yield from reversed((document.get("bucket") or {}).get("notes") or ())  # the bucket's configuration comes last
     if document.get("set_aside"):
-        files = counted(document["set_aside"], "file or part of a file was", "files or parts of files were")
-        yield f"{files} quarantined as corrupt or diverged from the bucket"
+        files = counted(document["set_aside"], "corrupt or diverged file was", "corrupt or diverged files were")
+        yield f"{files} quarantined, in whole or in part"
     compacted = [row for row in document["partitions"] if row.get("compaction")]
     if dirty := [
         row for row in compacted if row["compaction"]["dirty_bytes"] and row["topic"] not in LOCAL_ONLY_TOPICS

@@ -9,6 +9,7 @@ import concurrent.futures
 import fcntl
 import gc
 import logging
+import math
 import os
 import queue
 import random
@@ -42,7 +43,7 @@ class Lock:
         self._waiters = deque()
 
     def acquire(self, blocking=True, timeout=-1):
-        deadline_us = None if timeout < 0 else kernel.now_us + timeout * 1e6
+        deadline_us = None if timeout < 0 else kernel.now_us + math.ceil(timeout * 1e6)
         while self._is_locked:
             if not blocking or (deadline_us is not None and kernel.now_us >= deadline_us):
                 return False

@@ -316,7 +316,9 @@ class Scenario:
 
 def _is_stated_limit(result):
     """Whether `copy` has failed only because of stranded pins, or of new records at erased offsets."""
-    errors = [failure["error"] for failure in result["failures"]] if result else []
+    if result is None or result["outcome"] != "pinned":
+        return False
+    errors = [failure["error"] for failure in result["failures"] if failure["operation"] == "archive"]
     return bool(errors) and all("watch.pin.vouched" in error or "erased" in error for error in errors)
 
 

@@ -56,7 +56,7 @@ class AdminClient:
     def describe_configs(self, resources: Any, **_: Any) -> dict[Any, _Response]:
         return self._request(lambda: {item: _Response(self._describe_config, item.name) for item in resources})
 
-    def list_offsets(self, specs: Any, isolation_level: IsolationLevel, **_: Any) -> dict[Any, _Response]:
+    def list_offsets(self, specs: Any, isolation_level: IsolationLevel | None = None, **_: Any) -> dict[Any, _Response]:
         return self._request(lambda: {name: _Response(self._find_end, name, isolation_level) for name in specs})
 
     def _request(self, respond: Callable[[], Any]) -> Any:
@@ -107,7 +107,7 @@ class AdminClient:
         source = ConfigSource.DYNAMIC_TOPIC_CONFIG.value
         return {k: SimpleNamespace(name=k, value=v, source=source, is_sensitive=False) for k, v in settings.items()}
 
-    def _find_end(self, name: Any, isolation: IsolationLevel) -> Any:
+    def _find_end(self, name: Any, isolation: IsolationLevel | None) -> Any:
         partition = self._find_topic(name.topic).partitions[name.partition]
         state = partition.known[self._connect().id]
         if self._cluster.brokers[state.leader] not in self._list_reachable():

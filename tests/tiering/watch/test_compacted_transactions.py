@@ -19,6 +19,8 @@ from simulation.kafka.cluster import Cluster, Transaction
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.config.model import RemoteSettings
 from tierd.remote.store_factory import open_store
+from tierd.storage.format.file_names import snapshot_file
+from tierd.storage.format.snapshot_file import encode_snapshot
 from tierd.storage.fs.posix_disk import PosixDisk
 from tierd.tiering.catalog.catalog import Catalog
 from tierd.tiering.importing.staging import Workspace
@@ -37,8 +39,9 @@ UNKNOWN = [(1, 2, MissingCause.TRANSACTION_UNKNOWN)]
 class Table(FakeClusterClient):
     """A compacted partition on two brokers, and its bucket. It is also the cluster client of their tierers."""
 
-    def __init__(self, root, *, retention_ms=DAY_MS, reports_retention=True):
+    def __init__(self, root, *, retention_ms=DAY_MS, reports_retention=True, compacted=True):
         super().__init__()
+        self.compacted = compacted
         self.root, self.retention_ms, self.reports_retention = root, retention_ms, reports_retention
         self.clock = FakeClock(int(time.time() * 1000) - 60_000)
         self.cluster = Cluster(random.Random(0), self.clock.now_ms, root, brokers=2, delete_delay_ms=0)
@@ -55,7 +58,8 @@ class Table(FakeClusterClient):
         self.end_offsets[NAME] = EndOffsets(
             high_watermark=leader.high_watermark, last_stable=leader.last_stable, leader_epoch=state.epoch
         )
-        settings = {"compacted": True, "delete_retention_ms": self.retention_ms if self.reports_retention else None}
+        retention_ms = self.retention_ms if self.reports_retention else None
+        settings = {"compacted": self.compacted, "delete_retention_ms": retention_ms}
         return {name: replace(topic, **settings) for name, topic in super().topics(on_disk, stale).items()}
 
     def produce(self, key, transaction=None):
@@ -255,6 +259,28 @@ def test_new_leader_has_compacted_its_replica(tmp_path):
     table.cluster.elect(table.partition, 2)
     table.archive(2)
     assert (table.read(), table.failures()) == (([0, 4, 6, 7], []), [])
+
+
+def test_new_leader_began_its_replica_within_the_transaction(tmp_path):
+    table = Table(tmp_path, compacted=False)
+    steps = table.write_history()
+    next(steps)
+    table.archive()
+    table.cluster.apply_retention(table.partition, 1, 2)
+    table.cluster.replace_replica(table.partition, table.cluster.brokers[2])
+    table.replicate()
+    next(steps)
+    table.cluster.elect(table.partition, 2)
+    table.archive(2)
+    assert (table.read(), table.failures()) == (([0, 2, 4, 6, 7], []), [])
+
+
+def test_replica_has_an_empty_snapshot_after_an_open_transaction(tmp_path):
+    table = Table(tmp_path, compacted=False)
+    next(table.write_history())
+    (table.partition.leader.directory / snapshot_file(2)).write_bytes(encode_snapshot([]))
+    table.archive()
+    assert table.read()[0] == [0]
 
 
 @pytest.mark.parametrize(("retention_ms", "commit"), [(DAY_MS, False), (DAY_MS, True), (0, False)])

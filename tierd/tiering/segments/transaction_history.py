@@ -23,6 +23,7 @@ from tierd.storage.format.batch_header import BatchHeader
 from tierd.storage.format.records import iter_records
 from tierd.storage.format.snapshot_file import ProducerEntry
 from tierd.storage.format.txn_index import AbortedEntry
+from tierd.storage.state.producer_state import ProducerStateManager
 
 
 class Outcome(Enum):
@@ -96,6 +97,8 @@ class RangeTransactions:
     first_markers: dict[int, Marker] = field(default_factory=dict)
     open: dict[int, OpenTransaction] = field(default_factory=dict)
     """By producer id, its records since its last marker."""
+    last_headers: dict[int, BatchHeader] = field(default_factory=dict)
+    """By producer id, its last transactional batch that has records."""
     aborted: list[AbortedEntry] = field(default_factory=list)
     """The aborted transactions that have records in the range. `merge_entries` corrects their last stable offsets."""
     delete_horizon_ms: int = 0
@@ -125,6 +128,14 @@ class RangeTransactions:
         elif header.count:
             first = self.open[producer_id].first_offset if producer_id in self.open else header.base_offset
             self.open[producer_id] = OpenTransaction(producer_id, first, header.last_offset)
+            self.last_headers[producer_id] = header
+
+    def list_producers(self) -> list[ProducerEntry]:
+        """Return snapshot entries for the producers that have an open transaction."""
+        producers = ProducerStateManager()
+        for producer_id in self.open:
+            producers.update(self.last_headers[producer_id], 0)
+        return producers.entries()
 
     def keeps_markers(self, since_ms: int, copied_ms: int, retention_ms: int | None) -> bool:
         """Return whether the batches, as of *copied_ms*, must include every marker that was written after *since_ms*.
@@ -148,11 +159,13 @@ def continue_history(
     before: Sequence[OpenTransaction],
     indexed: Collection[AbortedEntry],
     kept: Collection[OpenTransaction],
+    open_in_source: Collection[int],
 ) -> tuple[list[AbortedEntry], dict[int, OpenTransaction]]:
     """Return the transaction index of a range in the archive, and the transactions that are open after it.
 
     *before* are open at the end of the archive, and the markers of *kept* are known not to have been removed. *indexed*
-    are Kafka's own entries; one that was rebuilt from compacted batches could join two transactions.
+    are Kafka's own entries; one that was rebuilt from compacted batches could join two transactions. A transaction that
+    would stay open although its producer is not in *open_in_source* may never get a marker, so its outcome is unknown.
     """
     entries = {entry.marker_offset: entry for entry in (*found.aborted, *indexed)}
     after = dict(found.open)
@@ -160,14 +173,14 @@ def continue_history(
         producer_id, first, last = transaction
         entry, marker = transaction.find_entry(indexed), found.first_markers.get(producer_id)
         outcome = outcome_of(entry) if entry else found.decide(transaction, is_marker_kept=transaction in kept)
-        if outcome is None:
+        if outcome is None and (producer_id in open_in_source or producer_id in found.open):
             after[producer_id] = OpenTransaction(producer_id, first, after.get(producer_id, transaction).last_offset)
         elif entry is not None:
             entries[entry.marker_offset] = replace(entry, first_offset=min(first, entry.first_offset))
         elif outcome is Outcome.ABORTED and marker is not None:
             entries[marker.offset] = AbortedEntry(producer_id, first, marker.offset, marker.offset + 1)
-        elif outcome is Outcome.UNKNOWN:
-            entries[last] = transaction.markerless_entry(outcome)
+        elif outcome is not Outcome.COMMITTED:
+            entries[last] = transaction.markerless_entry(Outcome.UNKNOWN)
     return merge_entries(entries.values(), after.values()), after
 
 
@@ -182,7 +195,7 @@ def merge_entries(entries: Iterable[AbortedEntry], still_open: Iterable[OpenTran
 
 def with_open(producers: Iterable[ProducerEntry], still_open: Mapping[int, OpenTransaction]) -> list[ProducerEntry]:
     """Return a snapshot in which exactly the transactions *still_open* are open. Of two entries for one producer, the
-    one with the later batch is used."""
+    one with the later batch is used, or else the second."""
     latest = {entry.producer_id: entry for entry in sorted(producers, key=lambda entry: entry.last_offset or 0)}
     return [
         replace(entry, txn_first_offset=still_open[producer_id].first_offset if producer_id in still_open else None)

@@ -1,11 +1,13 @@
-"""Makes the transaction index and producer snapshot of a compacted segment agree with the archive. Blocking.
+"""Makes the transaction index and producer snapshot of a segment from Kafka agree with the archive. Blocking.
 
-Kafka's files describe its own log, from which the cleaner may have removed records that the archive has.
+Kafka's files describe one replica, which may lack records that the archive has: the cleaner has removed them, or the
+replica began after them. So every segment of a compacted log is corrected, and others until the replica agrees.
 """
 
 import logging
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
+from typing import NamedTuple
 
 from tierd.base.clock import Clock
 from tierd.base.errors import CorruptFile
@@ -15,7 +17,7 @@ from tierd.remote.segment.index_bundle import IndexFiles
 from tierd.remote.store_factory import Bucket
 from tierd.storage.format.file_names import log_file
 from tierd.storage.format.segment_scan import scan_segment
-from tierd.storage.format.snapshot_file import ProducerEntry, encode_snapshot, parse_snapshot
+from tierd.storage.format.snapshot_file import ENTRY_BYTES, HEAD_BYTES, ProducerEntry, encode_snapshot, parse_snapshot
 from tierd.storage.format.txn_index import AbortedEntry, encode_txn_index
 from tierd.storage.view import PartitionView, SegmentView
 from tierd.tiering.catalog.remote_segment import RemoteSegment
@@ -47,8 +49,18 @@ _UNREADABLE = (CorruptFile, KeyMissing, NotFound, RequestRefused)
 _OWN_LOG = KafkaLog(delete_retention_ms=2**63)
 """tierd's own cleaner keeps every marker of a partition that has remote segments."""
 
-OpenProducers = dict[PartitionId, tuple[Uuid, list[ProducerEntry]]]
-"""The id of each partition's latest compacted segment, and the producers whose transactions are open after it."""
+
+class LastUpload(NamedTuple):
+    """What the latest check of a partition has found."""
+
+    segment_id: Uuid | None
+    open_producers: list[ProducerEntry]
+    """Those whose transactions are open after that segment."""
+    agreed_epoch: int | None
+    """The leader epoch in which the replica knew all of them."""
+
+
+_NO_UPLOAD = LastUpload(None, [], None)
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,35 +72,51 @@ class ArchiveHistory:
     view: PartitionView
     segment: SegmentView
     covering: SegmentLookup
-    cache: OpenProducers = field(default_factory=dict)
+    cache: dict[PartitionId, LastUpload] = field(default_factory=dict)
 
     @property
     def _source(self) -> KafkaLog:
         return self.view.kafka_log if isinstance(self.view, KafkaLogView) else _OWN_LOG
 
-    def is_needed(self, validator: BatchValidator) -> bool:
-        """Return whether Kafka may have compacted the log. *validator* has read the segment."""
-        has_holes = validator.records < self.segment.next_base - self.segment.base
-        is_cleaned = validator.has_cleaned_marker or (has_holes and self._source is not _OWN_LOG)
-        return is_cleaned or self._source.may_be_compacted
+    def is_needed(self, files: IndexFiles, validator: BatchValidator) -> bool:
+        """Return whether *files* may disagree with the archive. *validator* has read the segment. Makes no request."""
+        source, view, snapshot = self._source, self.view, files.producer_snapshot
+        if validator.has_cleaned_marker or source is _OWN_LOG:
+            return validator.has_cleaned_marker
+        if source.may_be_compacted or validator.records < self.segment.next_base - self.segment.base:
+            return True
+        if validator.has_transactions and len(snapshot) <= HEAD_BYTES:  # the replica started again at this offset
+            return True
+        if (last := self.cache.get(view.id, _NO_UPLOAD)).agreed_epoch == view.leader_epoch:
+            return False
+        if validator.has_transactions or last.open_producers or list_open(parse_snapshot(snapshot)):
+            return True
+        previous = self._find_previous()
+        if previous is not None and previous.layout.producer_snapshot.length - len(snapshot) >= ENTRY_BYTES:
+            return True  # the replica does not know one of the producers
+        self.cache[view.id] = LastUpload(None, [], view.leader_epoch)
+        return False
 
     def reconcile(self, files: IndexFiles, validator: BatchValidator, segment_id: Uuid) -> IndexFiles:
         """Return the corrected *files*. Earlier segments must be committed. Raises TierdError, OSError."""
         previous, producers = self._find_previous(), parse_snapshot(files.producer_snapshot)
         carried = [] if previous is None else self._read_open(previous)
-        if carried or validator.controls or list_open(producers):
+        in_source = {transaction.producer_id: transaction for transaction in list_open(producers)}
+        if carried or in_source or validator.has_transactions:
             found = self._scan(self.segment.base if previous is None else previous.next_base)
-            before = list_open(carried)
+            before, indexed = list_open(carried), read_source_aborts(self.view.directory, self.segment)
             kept = [] if previous is None else self._find_kept(found, before, previous)
-            entries, after = continue_history(
-                found, before, read_source_aborts(self.view.directory, self.segment), kept
-            )
-            if previous is not None or found.first_hole is not None:
-                producers = with_open([*carried, *producers], after)
+            entries, after = continue_history(found, before, indexed, kept, in_source.keys())
             entries = merge_entries([*entries, *self._decide_by_later_segments(after.values())])
-            snapshot, transaction = encode_snapshot(producers), encode_txn_index(entries) or None
-            files = replace(files, producer_snapshot=snapshot, transaction=transaction)
-        self.cache[self.view.id] = segment_id, _only_open(producers)
+            if previous is None and found.first_hole is None:  # the gap before it may be filled later
+                after |= in_source
+            corrected = with_open([*found.list_producers(), *carried, *producers], after)
+            if set(corrected) != set(producers):
+                producers, files = corrected, replace(files, producer_snapshot=encode_snapshot(corrected))
+            files = replace(files, transaction=encode_txn_index(entries) or None)
+        is_agreed = set(list_open(producers)) == set(in_source.values())
+        agreed_epoch = self.view.leader_epoch if is_agreed else None
+        self.cache[self.view.id] = LastUpload(segment_id, _only_open(producers), agreed_epoch)
         return files
 
     def _find_previous(self) -> RemoteSegment | None:
@@ -99,9 +127,8 @@ class ArchiveHistory:
         return previous
 
     def _read_open(self, previous: RemoteSegment) -> list[ProducerEntry]:
-        segment_id, cached = self.cache.get(self.view.id, (None, []))
-        if segment_id == previous.segment_id:
-            return cached
+        if (last := self.cache.get(self.view.id, _NO_UPLOAD)).segment_id == previous.segment_id:
+            return last.open_producers
         try:
             return _only_open(read_producers(self.bucket, previous))
         except _UNREADABLE as error:

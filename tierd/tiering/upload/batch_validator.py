@@ -24,6 +24,7 @@ from tierd.storage.format.batch_header import (
     HEADER_BYTES,
     LENGTH_END,
     MAGIC,
+    TRANSACTIONAL,
     BatchHeader,
     parse_header,
 )
@@ -34,6 +35,7 @@ _FIELDS = struct.Struct(">qiibIhiqq14xi")
 """Base offset, length, leader epoch, magic, CRC, attributes, last offset delta, first and largest timestamp, count."""
 assert _FIELDS.size == HEADER_BYTES
 _MIN_LENGTH = HEADER_BYTES - LENGTH_END
+_TRANSACTION_FLAGS = TRANSACTIONAL | CONTROL
 _BELOW_ANY_MS = -(2**63) - 1
 _SCAN_LOCK = threading.Lock()
 """One thread at a time scans timestamps. More would gain little, and make consumers' reads wait for the GIL."""
@@ -80,6 +82,7 @@ class BatchValidator:
         """The leader epochs of the batches. Formats v0 and v1 have none."""
         self.controls = array("q")
         """The offset and the position of each control batch, interleaved."""
+        self.has_transactions = False
         self.has_cleaned_marker = False
         """Whether a marker has a delete horizon, which means that compaction has removed its transaction's records."""
 
@@ -142,9 +145,8 @@ class BatchValidator:
                 self.epochs.append(EpochStart(known_epoch := epoch, base))
             if largest_ms > known_ms:
                 known_ms, largest_at = largest_ms, start + at
-            if attributes & CONTROL:
-                self.controls.extend((base, start + at))
-                self.has_cleaned_marker |= bool(attributes & DELETE_HORIZON)
+            if attributes & _TRANSACTION_FLAGS:
+                self._add_transactional(attributes, base, start + at)
             if on_batch is not None:
                 on_batch(PositionedBatch(start + at, parse_header(part, at, self._where)))
             if scan is not None and not (count == 1 and scan.smallest_ms <= first_ms == largest_ms):
@@ -169,12 +171,17 @@ class BatchValidator:
             self.largest_ms, self.largest_at = header.max_timestamp_ms, self._position
         self.records += header.count
         self.batches += 1
-        if header.control:
-            self.controls.extend((header.base_offset, self._position))
-            self.has_cleaned_marker |= header.delete_horizon
+        if header.attributes & _TRANSACTION_FLAGS:
+            self._add_transactional(header.attributes, base, self._position)
         if self._on_batch is not None:
             self._on_batch(PositionedBatch(self._position, header))
         self._position += header.size_bytes
+
+    def _add_transactional(self, attributes: int, base: int, position: int) -> None:
+        self.has_transactions = True
+        if attributes & CONTROL:
+            self.controls.extend((base, position))
+            self.has_cleaned_marker |= bool(attributes & DELETE_HORIZON)
 
     def _offset_error(self, position: int, base: int, delta: int, next_offset: int) -> CorruptFile:
         found, expected = f"[{base}, {base + delta + 1})", f"[{next_offset}, {self._end})"

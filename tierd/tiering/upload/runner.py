@@ -14,7 +14,7 @@ from tierd.tiering.catalog.schema import CatalogSegment
 from tierd.tiering.catalog.segment_lifecycle import CopyState
 from tierd.tiering.core.context import TiererContext
 from tierd.tiering.model.options import TiererOptions
-from tierd.tiering.upload.archive_history import ArchiveHistory, OpenProducers
+from tierd.tiering.upload.archive_history import ArchiveHistory, LastUpload
 from tierd.tiering.upload.segment_uploader import SegmentUploader, UploadResources, WriterIdentity
 from tierd.tiering.upload.upload_window import UploadWindow
 
@@ -53,7 +53,7 @@ class UploadRunner:
     def __init__(self, context: TiererContext, on_bytes: Callable[[int], None]) -> None:
         self._context = context
         self._on_bytes = on_bytes
-        self._open_producers: OpenProducers = {}
+        self._last_uploads: dict[PartitionId, LastUpload] = {}
         self.window = UploadWindow(context.bucket.transfers, lambda: context.options.remote)
 
     def run(self, view: PartitionView, segment: SegmentView, lost: Set[Uuid]) -> list[CatalogSegment]:
@@ -90,7 +90,7 @@ class UploadRunner:
             stopping=partial(must_stop, context, view, segment),
             require_owned=lambda: context.ownership.require_can_commit(view.id, epoch),
             on_bytes=self._on_bytes,
-            history=ArchiveHistory(context.bucket, context.clock, view, segment, covering, self._open_producers),
+            history=ArchiveHistory(context.bucket, context.clock, view, segment, covering, self._last_uploads),
         )
 
     def resolve_interrupted(self, part: PartitionId) -> set[int]:

@@ -6,7 +6,7 @@
 4. Write the `.rsm-manifest` object. This is the commit point.
 5. Record COPY_FINISHED.
 
-The `.indexes` of a compacted log depend on the previous segment, so they are uploaded only when that is committed.
+If the `.indexes` depend on the previous segment, they are uploaded only when that is committed.
 """
 
 import os
@@ -90,7 +90,7 @@ class UploadResources:
 class IndexCorrection(Protocol):
     """Replaces index files with ones that agree with the archive. *validator* has read the segment."""
 
-    def is_needed(self, validator: BatchValidator) -> bool: ...
+    def is_needed(self, files: IndexFiles, validator: BatchValidator) -> bool: ...
 
     def reconcile(self, files: IndexFiles, validator: BatchValidator, segment_id: Uuid) -> IndexFiles: ...
 
@@ -231,7 +231,7 @@ class SegmentUploader:
                 largest_offset = _largest_timestamp_offset(reader)
                 stored, indexes = _as_stored(row, upload, encoding), load_indexes()
                 send = partial(self._send_indexes, stored, validator, encoding, largest_offset)
-                history = self._history if self._history and self._history.is_needed(validator) else None
+                history = self._history if self._history and self._history.is_needed(indexes.files, validator) else None
                 ready = send(indexes) if history is None else None
                 log_info = upload.finish()
             except (TierdError, OSError) as error:

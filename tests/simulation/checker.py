@@ -77,9 +77,14 @@ class Checker:
             raise Violation(f"4: verify says {report['verdict']} {report['problems'] or failures}; cat says {errors}")
         return committed, report
 
-    def check_agreement(self, *reads):
-        """Check that `cat`, `restore`, `verify` and all of *reads* have the same records. Nothing may be changing."""
+    def check_agreement(self, *reads, is_expected=lambda error: False):
+        """Check that `cat`, `restore`, `verify` and all of *reads* have the same records. Nothing may be changing.
+
+        If `cat` has only errors that are expected, the readers may differ in how far they get.
+        """
         reference, report = self.check_snapshot()
+        if reference.errors and all(map(is_expected, reference.errors)):
+            return self.check(lambda: readers.restore(self.bucket, self._topic_of))
         for read in (lambda: reference, lambda: readers.restore(self.bucket, self._topic_of), *reads):
             reading = self.check(read)
             if reading.errors:

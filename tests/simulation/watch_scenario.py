@@ -7,9 +7,9 @@ from contextlib import suppress
 from simulation import kafka_hosts, readers
 from simulation.bucket import MAX_DELAY_S, REQUEST_TIMEOUT_MS, Bucket, Faults
 from simulation.checker import Checker
-from simulation.kafka.cluster import Cluster
+from simulation.kafka.cluster import Cluster, Removal
 from simulation.kafka.workload import Workload
-from simulation.kernel import Violation, kernel
+from simulation.kernel import START_US, Violation, kernel
 from simulation.programs import Node, command, start
 from simulation.watch_ledger import WatchLedger, qualify, read_values
 
@@ -66,7 +66,7 @@ class Scenario:
                 self.ledger.retain(name, retention_ms)
         self.workload = Workload(self.cluster, rng, lambda text: kernel.record("kafka", text), self._pause_kafka)
         self.nodes = [Watcher(broker, root, self.bucket, settings) for broker in self.cluster.brokers.values()]
-        self.is_stopping = False
+        self.is_stopping, self._stopped_ms = False, None
         self._interruption_rate = rng.choice([0, 0.002, 0.01])
         self._slow_kafka_rate = rng.choice([0, 0.02])
         kafka_hosts.connect(self.cluster, self._delay_kafka_request, has_inotify=rng.random() < 0.8)
@@ -242,6 +242,7 @@ class Scenario:
     # --- after the faults --------------------------------------------------------------------------------------------
     def _stop_faults(self, actors):
         kernel.record("", "faults stop")
+        self._stopped_ms = kernel.now_ms
         self.is_stopping, self._slow_kafka_rate = True, 0
         self.bucket.faults, self.bucket.before_send = Faults(), lambda *_: None
         self.bucket.unreachable.clear()
@@ -297,19 +298,23 @@ class Scenario:
         for other in self.nodes:
             other.command("sweep")
         kernel.sleep(10)
-        listing = command("reader/ls", "ls", "--remote", self.bucket.url, "--json")
-        if listing.exit_code != 0:  # Kafka has removed records before any node could pin them
-            self.checker.check_snapshot()
-            self.checker.check(lambda: readers.restore(self.bucket, qualify))
-        else:
-            self.checker.check_agreement(lambda: self._fetch_from_archive(json.loads(listing.out)))
+        self.checker.check_agreement(self._fetch_from_archive, is_expected=self._is_unavoidable)
 
-    def _fetch_from_archive(self, listing):
+    def _is_unavoidable(self, error):
+        """Whether Kafka may have removed the missing records, or their marker, before any node could pin them."""
+        partitions = [partition for topic in self.cluster.topics for partition in topic.partitions]
+        causes = {cause for partition in partitions for item in partition.written for cause in item.removed_by}
+        if "end marker" in error and self._stopped_ms - START_US // 1000 > self.cluster.delete_retention_ms:
+            return Removal.COMPACTION in causes or Removal.RETENTION in causes
+        return bool(causes & {Removal.RETENTION, Removal.DELETION})
+
+    def _fetch_from_archive(self):
         """Consume from `tierd archive`. A watch node would serve much of the log from Kafka's files instead."""
         node = Node("archive", self.root, self.bucket, {})
         node.daemon = start(node.name, "archive", "--remote", self.bucket.url, "--state", node.state)
         if not node.wait_until_ready():
             raise Violation(f"3: `tierd archive` does not start: {node.daemon.err}")
+        listing = json.loads(command("reader/ls", "ls", "--remote", self.bucket.url, "--json").out)
         counts = {row["name"]: one["partition"] + 1 for row in listing["topics"] for one in row["partitions"]}
         return self._fetch(node, counts)
 

@@ -261,8 +261,9 @@ def test_new_leader_has_compacted_its_replica(tmp_path):
     assert (table.read(), table.failures()) == (([0, 4, 6, 7], []), [])
 
 
-def test_new_leader_began_its_replica_within_the_transaction(tmp_path):
-    table = Table(tmp_path, compacted=False)
+def archive_with_new_replica(root):
+    """The topic is not compacted, but the second leader's replica begins within the transaction."""
+    table = Table(root, compacted=False)
     steps = table.write_history()
     next(steps)
     table.archive()
@@ -271,8 +272,19 @@ def test_new_leader_began_its_replica_within_the_transaction(tmp_path):
     table.replicate()
     next(steps)
     table.cluster.elect(table.partition, 2)
+    table.produce(b"new")
+    table.roll()
     table.archive(2)
-    assert (table.read(), table.failures()) == (([0, 2, 4, 6, 7], []), [])
+    return table
+
+
+def test_new_leader_began_its_replica_within_the_transaction(tmp_path):
+    table = archive_with_new_replica(tmp_path)
+    assert (table.read(), table.failures()) == (([0, 2, 4, 6, 7, 8], []), [])
+
+
+def test_verify_finds_the_damage_that_a_new_replica_caused(tmp_path, earlier_release):
+    assert [failure[:2] for failure in archive_with_new_replica(tmp_path).failures()] == [(1, 2)]
 
 
 def test_replica_has_an_empty_snapshot_after_an_open_transaction(tmp_path):

@@ -7,6 +7,7 @@ from tierd.base.errors import CorruptFile
 from tierd.base.offset_ranges import covers
 from tierd.remote.errors import KeyMissing, NotFound, RequestRefused
 from tierd.remote.store_factory import Bucket
+from tierd.storage.format.snapshot_file import HEAD_BYTES
 from tierd.tiering.catalog.remote_segment import RemoteSegment
 from tierd.tiering.segments.open_transactions import (
     Decision,
@@ -27,6 +28,7 @@ from tierd.tiering.segments.transaction_history import (
 from tierd.tiering.verify.findings import Finding, Verdict
 from tierd.tiering.verify.missing_offsets import LossEvidence
 from tierd.tiering.verify.partition_check import PartitionCheck
+from tierd.tiering.verify.request_budget import Cost
 
 UNINDEXED = "no transaction index lists it, so readers take its records as committed; run `tierd verify --deep --heal`"
 UNKNOWN = "Kafka's cleaner may have removed its marker before that was archived"
@@ -71,21 +73,29 @@ class TransactionCheck:
 
     segments: Sequence[RemoteSegment]
     partition: PartitionCheck
-    may_be_compacted: bool
+    may_disagree: bool
+    """Whether the segments may be from different replicas, or from different passes of the cleaner."""
 
     @classmethod
     def of(cls, partition: PartitionCheck, evidence: LossEvidence) -> "TransactionCheck":
         rows = [segment.row for segment in partition.authoritative]
         lacks_records = any(row.records is not None and not row.has_all_records for row in rows)
-        return cls([row.remote for row in rows], partition, lacks_records or bool(evidence.compacted_below))
+        epochs = {entry.epoch for row in rows for entry in row.remote.epochs}
+        may_disagree = lacks_records or bool(evidence.compacted_below) or len(epochs) > 1
+        return cls([row.remote for row in rows], partition, may_disagree)
+
+    def estimate_cost(self, segment: RemoteSegment) -> Cost:
+        """Return the cost of `run` if no transaction is open after *segment*."""
+        size_bytes = segment.layout.producer_snapshot.length
+        return Cost(1, size_bytes) if self.may_disagree and size_bytes > HEAD_BYTES else Cost()
 
     def run(self, bucket: Bucket, segment: RemoteSegment) -> list[Finding]:
-        """Only a compacted partition or a gap after *segment* costs requests. Raises RemoteUnavailable."""
+        """Makes requests only if the segments may disagree, or a gap follows. Raises RemoteUnavailable."""
         covering, end = look_up_in(self.segments), segment.next_base
         while (later := covering(end)) is not None and not later.size_bytes:
             end = later.next_base
         precedes_gap = later is None and end < (self.partition.copied_to or 0)
-        if not (self.may_be_compacted or precedes_gap):
+        if not (self.may_disagree or precedes_gap):
             return []
         try:
             found = find_uncommitted(bucket, segment, covering, include_open=precedes_gap)

@@ -278,7 +278,7 @@ class Verifier:
         for segment in todo:
             if segment.name.segment_id not in sample:
                 self._queue(group, _SegmentStep(progress, segment, check_count(segment, evidence)))
-            elif is_complete := self._fits(cost := estimate_cost(segment, deep=deep)):
+            elif is_complete := self._fits(cost := _estimate(segment, transactions)):
                 self._admitted, self._running = self._admitted + 1, self._running + 1
                 self._reserved = self._reserved.plus(cost)
                 result = group.submit(self._check_segment, segment, evidence, transactions)
@@ -390,6 +390,12 @@ class Verifier:
         self._save(checkpoint)
         self._saved_ms = self._clock.monotonic_ms()
         return checkpoint
+
+
+def _estimate(segment: SegmentToVerify, transactions: TransactionCheck | None) -> Cost:
+    """*transactions* is set for a deep check."""
+    cost = estimate_cost(segment, deep=transactions is not None)
+    return cost if transactions is None else cost.plus(transactions.estimate_cost(segment.row.remote))
 
 
 def _is_ready(step: _SegmentStep | _ReportStep) -> bool:

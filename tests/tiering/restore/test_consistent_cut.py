@@ -15,7 +15,9 @@ from kit.builders.plugin_bucket import PartitionBuilder, bucket_of
 from kit.harnesses.restore import RestoreHarness
 from kit.harnesses.verify import flip, replaced
 from tierd.remote.store_factory import Bucket
+from tierd.storage.format.batch import parse_header
 from tierd.tiering.restore.consistent_cut import ConsistentCut, ConsistentCutFinder
+from tierd.tiering.restore.end_offset_history import ClusterEnds, EndOffsetHistory
 from tierd.tiering.restore.point_in_time import CutPointUnreadable
 from tierd.tiering.restore.restorer import RestoreProgress
 
@@ -129,7 +131,8 @@ def test_no_transaction_is_split_and_little_is_dropped(tmp_path: Path, seeds: ra
         assert not cut.is_estimate, seed
         for markers in cluster.commits:
             assert len({at is not None and at < ends[number] for number, at in markers.items()}) == 1, (seed, markers)
-        assert close_under_order(cluster, ends) == ends, seed
+        ordered = close_under_order(cluster, ends)  # without end offsets, other records follow their timestamps
+        assert not any(ordered[n] <= (at or -1) < ends[n] for one in cluster.commits for n, at in one.items()), seed
         exact = [sum(time_ms < min(points) for time_ms in cluster.appended_ms[number]) for number in range(len(ends))]
         exact = close_under_order(cluster, exact)
         needless = [
@@ -142,6 +145,33 @@ def test_no_transaction_is_split_and_little_is_dropped(tmp_path: Path, seeds: ra
         lost_ms.append(min(points) - min(needless, default=min(points)))
     lost_ms.sort()
     assert lost_ms[len(lost_ms) * 8 // 10] < 100
+
+
+@pytest.mark.parametrize("seeds", [range(6), pytest.param(range(6, 150), marks=pytest.mark.full)], ids=["some", "many"])
+def test_archived_end_offsets_split_no_transaction_and_bound_the_group_offsets(tmp_path: Path, seeds: range) -> None:
+    exact = 0
+    for seed in seeds:
+        rng = Random(seed)
+        cluster = Cluster(rng, [PartitionBuilder(f"t{number}") for number in range(3)])
+        producers = [cluster.transactional_producer(number, bumps=seed % 2 == 0) for number in range(seed % 3)]
+        cluster.run([cluster.plain_producer(), *producers], START_MS + 900)
+        times = [cluster.appended_ms[number] for number in range(3)]
+        history = EndOffsetHistory(
+            ClusterEnds(at_ms, {log.topic_id: [bisect_left(times[n], at_ms)] for n, log in enumerate(cluster.logs)})
+            for at_ms in range(START_MS + 900, START_MS - 1, -60)
+        )
+        until_ms = START_MS + rng.randint(600, 800)
+        bucket = bucket_of([(log, cluster.archive(number, until_ms)) for number, log in enumerate(cluster.logs)])
+        plans = RestoreHarness(bucket, tmp_path).plan().partitions
+        cut = ConsistentCutFinder(bucket, until_ms, skew_ms=20, history=history).run(plans)
+        ends, exact = [plan.log_end for plan in cut.plans], exact + (cut.end_ms == cut.groups_ms)
+        assert close_under_order(cluster, ends) == ends, seed
+        assert cut.groups_ms <= cut.end_ms
+        for log, plan, appended_ms in zip(cluster.logs, cut.plans, times, strict=True):
+            assert sum(prefix.size_bytes for prefix in plan.prefixes) == len(log.log(0, plan.log_end)), seed
+            plain = [at for at, raw in enumerate(log.batches) if not parse_header(raw).transactional]
+            assert all((at < plan.log_end) == (appended_ms[at] < cut.end_ms) for at in plain), seed
+    assert exact
 
 
 def test_commit_whose_other_marker_was_not_archived_is_removed(tmp_path: Path) -> None:

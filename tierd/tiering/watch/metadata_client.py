@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from enum import Enum, auto
 from typing import Any, Final, NamedTuple
 
-from confluent_kafka import KafkaError, KafkaException, TopicCollection
+from confluent_kafka import IsolationLevel, KafkaError, KafkaException, TopicCollection
 from confluent_kafka import TopicPartition as KafkaPartition
 from confluent_kafka.admin import AclOperation, AdminClient, ConfigEntry, ConfigResource, ConfigSource, OffsetSpec
 
@@ -150,7 +150,10 @@ class MetadataClient:
     def fetch_high_watermarks(self, partitions: Collection[TopicPartition]) -> dict[TopicPartition, int]:
         """Query all leaders at once, with one request each. Partitions without a response are omitted."""
         specs = {KafkaPartition(name.topic, name.partition): OffsetSpec.latest() for name in partitions}
-        responses = self._client.list_offsets(specs, request_timeout=self._timeout_s) if specs else {}
+        if not specs:
+            return {}
+        isolation = IsolationLevel.READ_UNCOMMITTED
+        responses = self._client.list_offsets(specs, isolation_level=isolation, request_timeout=self._timeout_s)
         return {
             TopicPartition(name.topic, name.partition): response.result().offset
             for name, response in responses.items()

@@ -79,6 +79,15 @@ class WatchLedger(Ledger):
                 raise Violation(f"2: {key} has {unknown[0]}, which Kafka has never acknowledged")
             self.report_archived(map(self.entries.get, values), f"the head of broker {head['node']}")
 
+    def list_discarded(self):
+        """Return the values that an election has discarded, as far as the leader still has the epochs to prove it."""
+        return [
+            item.record.value
+            for partition in self._cluster.partitions
+            for item in partition.written
+            if not partition.is_current(item) and item.record.offset >= partition.leader.epochs[0][1]
+        ]
+
     def report_log(self, partition, stop, stable_to, reporter):
         """Record that the leader's log is archived up to *stop*, with the markers of the records below *stable_to*."""
         for item in partition.written:

@@ -298,7 +298,9 @@ class Scenario:
         for other in self.nodes:
             other.command("sweep")
         kernel.sleep(10)
-        self.checker.check_agreement(self._fetch_from_archive, is_expected=self._is_unavoidable)
+        reading = self.checker.check_agreement(self._fetch_from_archive, is_expected=self._is_unavoidable)
+        if discarded := [value for value in ledger.list_discarded() if value in reading.records.values()]:
+            raise Violation(f"2: {reading.reader} returned {ledger.entries[discarded[0]]}, which an election discarded")
 
     def _is_unavoidable(self, error):
         """Whether Kafka may have removed the missing records, or their marker, before any node could pin them."""

@@ -21,6 +21,9 @@ class Workload:
     ) -> None:
         self.cluster, self._rng, self._log, self._pause = cluster, rng, log, pause
         self._roll_bytes = {broker: rng.choice((150, 300, 600)) for broker in cluster.brokers}
+        self._merged_bytes = rng.choice((300, 2**30, 2**30))  # a log that rolls by time has no effective limit
+        self._stalled: dict[Partition, int] = {}
+        """The follower of each partition that has stopped fetching."""
         self._is_lagging = rng.random() < 0.5
         self._transactions = [Transaction(n, 0, bumps_epoch=rng.random() < 0.5) for n in range(rng.randint(1, 3))]
         self._checkpointed_ms = 0
@@ -55,6 +58,7 @@ class Workload:
 
     def settle(self) -> None:
         """Reconnect all brokers, end all transactions, and bring all replicas up to date."""
+        self._stalled.clear()
         for broker in self.cluster.brokers.values():
             self.cluster.reconnect(broker)
         for transaction in list(self._transactions):
@@ -102,21 +106,25 @@ class Workload:
     # --- replication -------------------------------------------------------------------------------------------------
     def _fetch(self, partition: Partition) -> None:
         follower = self._rng.choice(list(self.cluster.brokers))
-        self.cluster.fetch(partition, follower, self._rng.choice((1, 3, None)), self._roll_bytes[follower])
+        if follower != self._stalled.get(partition):
+            self.cluster.fetch(partition, follower, self._rng.choice((1, 3, None)), self._roll_bytes[follower])
 
     def _replicate(self, partition: Partition) -> None:
         for follower in [*self.cluster.brokers] * 2:
-            self.cluster.fetch(partition, follower, roll_bytes=self._roll_bytes[follower])
+            if follower != self._stalled.get(partition):
+                self.cluster.fetch(partition, follower, roll_bytes=self._roll_bytes[follower])
 
     def _elect(self, partition: Partition) -> None:
         self._elect_one_of(partition, partition.state.in_sync)
 
     def _elect_unclean(self, partition: Partition) -> None:
         """Elect a replica that is out of sync. If there is none, let a follower drop out."""
-        if not self._elect_one_of(partition, self.cluster.brokers.keys() - partition.state.in_sync):
-            self._is_lagging = True
-            if followers := sorted(partition.state.in_sync - {partition.state.leader}):
-                self.cluster.shrink_in_sync(partition, self._rng.choice(followers))
+        if self._elect_one_of(partition, self.cluster.brokers.keys() - partition.state.in_sync):
+            self._stalled.pop(partition, None)
+        elif followers := sorted(partition.state.in_sync - {partition.state.leader}):
+            self._stalled[partition] = follower = self._rng.choice(followers)
+            self.cluster.shrink_in_sync(partition, follower)
+            self._log(f"{partition}: broker {follower} stops fetching")
 
     def _elect_one_of(self, partition: Partition, brokers: set[int] | frozenset[int]) -> bool:
         if candidates := [n for n in sorted(brokers) if self.cluster.brokers[n].is_connected]:
@@ -159,7 +167,7 @@ class Workload:
     def _clean(self, partition: Partition) -> None:
         if partition.topic.is_compacted:
             broker = self._rng.choice(self._list_running(partition))
-            self.cluster.clean(partition, broker, segment_bytes=self._roll_bytes[broker], pause=self._pause)
+            self.cluster.clean(partition, broker, segment_bytes=self._merged_bytes, pause=self._pause)
             segments = partition.replicas[broker].segments
             self._log(f"{partition}: broker {broker} compacts; its segments start at {[s.base for s in segments]}")
 

@@ -11,7 +11,7 @@ import pytest
 from kit.builders.watched_log_dir import PART, WatchedLogDir, bases_of, pinned_segments, stable_to
 from tierd.base.ids import Uuid
 from tierd.storage.format.batch import iter_batches
-from tierd.storage.format.file_names import index_file, log_file, snapshot_file
+from tierd.storage.format.file_names import index_file, log_file, snapshot_file, txn_index_file
 from tierd.storage.format.metadata_files import encode_partition_metadata
 from tierd.storage.fs.posix_disk import PosixDisk
 from tierd.tiering.watch.pin_directory import DescriptorHolder, HardLinkHolder, PinHolder
@@ -100,6 +100,17 @@ def test_segment_already_renamed_by_retention_is_pinned(watched: WatchedLogDir) 
     assert replica.expired == bases[:2]
     pins.pin(replica)
     assert bases_of(pins) == list(bases[:-1])
+
+
+def test_deleted_transaction_index_is_not_pinned_with_the_compacted_log(watched: WatchedLogDir) -> None:
+    """The cleaner may have removed the markers that the old index names."""
+    expired, compacted = watched.scan().bases[:2]
+    for base in (expired, compacted):
+        (watched.scan().directory / f"{txn_index_file(base)}.deleted").touch()
+    watched.rename(expired)
+    pins = watched.pins()
+    pins.pin(watched.scan())
+    assert [path.name for path in pinned_segments(pins).directory.glob("*.txnindex")] == [txn_index_file(expired)]
 
 
 def test_segment_deleted_between_scan_and_pin_is_skipped(watched: WatchedLogDir) -> None:

@@ -10,7 +10,7 @@ import logging
 import os
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from itertools import pairwise
+from itertools import filterfalse, pairwise
 from pathlib import Path
 
 from tierd.base.disk import Disk
@@ -18,7 +18,7 @@ from tierd.base.errors import CorruptFile, DiskFull
 from tierd.base.offset_ranges import Span, covers, merge_spans
 from tierd.remote.segment.manifest import EpochStart
 from tierd.storage.format import file_names
-from tierd.storage.format.file_names import Suffix
+from tierd.storage.format.file_names import Mark, Suffix
 from tierd.storage.format.metadata_files import parse_partition_metadata
 from tierd.storage.recovery.directory_inspection import SegmentFiles, measure_segment
 from tierd.storage.view import SegmentView
@@ -343,13 +343,22 @@ class ReplicaPinner:
     def _pin_file(self, name: str) -> bool:
         """Pin Kafka's current file with this name, replacing any earlier pin. Return False if Kafka has none."""
         target = self.folder / name
-        for source in self.replica.list_paths(name):
+        for source in filterfalse(self._is_stale_index, self.replica.list_paths(name)):
             try:
                 self.holder.hold(source, target)
                 return True
             except FileNotFoundError:
                 continue
         return False
+
+    def _is_stale_index(self, path: Path) -> bool:
+        """Return whether *path* is the `.deleted` index of a segment that another one of its name has replaced.
+
+        Kafka renames a segment's log first, so a log that is not marked is the replacement.
+        """
+        file = file_names.parse_segment_file(path.name)
+        is_deleted_index = file is not None and file.mark is Mark.DELETED and file.suffix in _INDEX_SUFFIXES
+        return file is not None and is_deleted_index and self._get_log_path(file.offset).exists()
 
     def _is_same_topic(self) -> bool:
         """Return whether the directory still belongs to this topic, which may have been deleted and created again."""

@@ -42,6 +42,12 @@ from tierd.storage.segment.sparse_index import OffsetEntries, TimeEntries
 from tierd.storage.state.leader_epoch_cache import LeaderEpochCache
 from tierd.tiering.restore.abort_markers import AbortMarkerWriter, read_txn_index
 from tierd.tiering.restore.dropped_transactions import DroppedTransaction, read_dropped, read_last_snapshot
+from tierd.tiering.restore.markerless_transactions import (
+    REMOVED_RECORDS,
+    UNKNOWN_OUTCOME,
+    read_unknown,
+    remove_markerless,
+)
 from tierd.tiering.restore.plan import PartitionPlan
 from tierd.tiering.restore.segment_prefix import SegmentPrefix
 from tierd.tiering.verify.findings import Finding, Verdict
@@ -152,6 +158,7 @@ class PartitionDirectory:
         prefixes = [item for item in self.plan.prefixes if item.base not in self.failed]
         bases, ends = [item.base for item in prefixes], [item.stop for item in prefixes]
         self._remove_stale_files(disk, frozenset(bases), frozenset(ends))
+        prefixes = remove_markerless(disk, self.path, prefixes)
         markers = AbortMarkerWriter(disk, self.path, self.plan, prefixes)
         has_marker_segment = self.writes_markers and markers.abort_at_end()
         if not has_marker_segment and self._needs_empty_segment(bases):
@@ -190,7 +197,7 @@ class PartitionDirectory:
         """Delete temporary files, and segments from an earlier run that are no longer in the plan."""
         for path in self.path.iterdir():
             file = parse_segment_file(path.name)
-            if path.name in (LEADER_EPOCH_CHECKPOINT, PARTITION_METADATA):
+            if path.name in (LEADER_EPOCH_CHECKPOINT, PARTITION_METADATA, REMOVED_RECORDS):
                 continue
             wanted = ends if file is not None and file.suffix is Suffix.SNAPSHOT else bases
             if file is None or file.mark is not Mark.NONE or file.offset not in wanted:
@@ -204,6 +211,7 @@ class PartitionDirectory:
             for finding in missing
             if finding.verdict is Verdict.FAILURE
         ]
+        inside += [LostRange(*span, UNKNOWN_OUTCOME, not uncovered(spans, *span)) for span in read_unknown(self.final)]
         sizes = _log_sizes(self.final)
         last = max(sizes)
         end, start = _end(self.final, last), max(self.plan.log_start, min(sizes))

@@ -9,6 +9,7 @@ from tierd.broker.api.dispatcher import RequestDispatcher
 from tierd.broker.api.large_response_limiter import LargeResponseLimiter
 from tierd.broker.common.ports import BatchValidator, RemoteTier, Worker
 from tierd.broker.components import BrokerComponents, MetadataBackupTier
+from tierd.broker.disaster_recovery import abort_inherited_transactions
 from tierd.broker.handler_table import build_handlers
 from tierd.broker.monitoring.status import build_status
 from tierd.broker.network.listeners import Listeners
@@ -84,6 +85,10 @@ class Broker:
             if service is not None:
                 self._spawn(service)
         return address
+
+    async def abort_inherited_transactions(self) -> None:
+        """Call it whenever logs have begun their leader epoch. Raise TierdError or OSError."""
+        await abort_inherited_transactions(self.partitions, self.components.markers, self.components.transactions)
 
     def reconfigure(self, settings: Settings) -> None:
         """Apply the reloadable settings (see `config.reload`). The caller leaves all other settings unchanged."""

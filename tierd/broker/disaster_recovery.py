@@ -17,6 +17,7 @@ from tierd.broker.partitions.manager import PartitionManager, Topic
 from tierd.broker.partitions.offline import NO_DIRECTORY
 from tierd.broker.partitions.partition import Partition
 from tierd.broker.partitions.registry import INHERITED, TopicRow
+from tierd.broker.transactions.coordinator import TransactionCoordinator
 from tierd.broker.transactions.ports import Marker, MarkerChannel
 from tierd.config.topic_definitions import TopicConfigError
 from tierd.remote.metadata.group_offset_files import GroupFile, GroupOffset
@@ -93,15 +94,28 @@ async def restore_groups(file: GroupFile, coordinator: GroupCoordinator, partiti
     return restored
 
 
-async def abort_inherited_transactions(partitions: PartitionManager, markers: MarkerChannel) -> None:
-    """Durably abort the open transactions of logs restored from the bucket, before any client is served.
+async def abort_inherited_transactions(
+    partitions: PartitionManager, markers: MarkerChannel, coordinator: TransactionCoordinator
+) -> None:
+    """Durably abort the open transactions that came from the bucket, unless *coordinator* is going to end them.
 
-    They have no coordinator, so they would block consumers and uploads forever. Raise TierdError or OSError.
+    They would block consumers and uploads forever. In a restored log, these are all open transactions. Elsewhere they
+    are those that began below the remote end offset: only decided ones are uploaded, so their markers are lost.
+    Raise TierdError or OSError.
     """
-    if not partitions.registry.get(INHERITED):
-        return
+    is_restored = bool(partitions.registry.get(INHERITED))
     for partition in [partition for partition in partitions if partition.log.first_open is not None]:
-        for producer in (producer for producer in partition.log.producers if producer.txn_first_offset is not None):
+        stop = partition.log.log_end if is_restored else partition.copied_to or 0
+        inherited = [
+            producer
+            for producer in partition.log.producers
+            if producer.txn_first_offset is not None and producer.txn_first_offset < stop
+        ]
+        if not inherited or partition.id in partitions.waiting:
+            continue
+        for producer in inherited:
+            if await coordinator.may_end_transaction(producer.producer_id, partition.name):
+                continue
             marker = Marker(producer.producer_id, producer.epoch, 0, commit=False, from_local_coordinator=True)
             error = (await markers.write(marker, [partition.name]))[partition.name]
             fields = {"partition": str(partition), "producer": producer.producer_id, "first": producer.txn_first_offset}
@@ -109,7 +123,8 @@ async def abort_inherited_transactions(partitions: PartitionManager, markers: Ma
                 "restored transaction without an end marker %s", "stays open" if error else "is aborted", extra=fields
             )
         await _flush(partition)
-    partitions.registry.put(INHERITED, "")
+    if is_restored:
+        partitions.registry.put(INHERITED, "")
 
 
 async def _flush(partition: Partition) -> None:

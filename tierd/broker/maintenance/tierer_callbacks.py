@@ -5,7 +5,7 @@ Implements the tierer's `LocalTier` protocol. Offset changes are durable before 
 
 import asyncio
 import logging
-from collections.abc import Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import replace
 
 from tierd.base.backoff import Backoff
@@ -40,6 +40,8 @@ class TiererCallbacks:
         self._clock = clock
         self.tier: RemoteTier | None = None
         """Notified of every change. Set after construction, because each side needs the other."""
+        self.after_begin: Callable[[], Awaitable[None]] | None = None
+        """Awaited after partitions that had to wait for the bucket have become writable."""
         self.unsaved_configs: set[Uuid] = set()
         """Topics with newer settings from the bucket that are not yet written to the registry."""
         self._tasks = BackgroundTasks()
@@ -132,6 +134,8 @@ class TiererCallbacks:
         while self._partitions.waiting and tier.claim.state is ClaimState.HELD:
             try:
                 await self._partitions.begin_waiting(tier)
+                if self.after_begin is not None:
+                    await self.after_begin()
             except (TierdError, OSError) as error:
                 log.error("cannot initialize partitions from the bucket, will retry: %s", error)
                 await asyncio.sleep(next(delays_s))

@@ -161,6 +161,16 @@ class TransactionCoordinator:
         await self._store.load_all()
         return {entry.id: entry.value for entry in self._store.entries.values() if entry.value is not None}
 
+    async def may_end_transaction(self, producer_id: int, partition: TopicPartition) -> bool:
+        """Return whether a marker of the producer may still be written to *partition*. True if that is unknown."""
+        if not await self._try_load_all():
+            return True
+        values = (entry.value for entry in self._store.entries.values() if entry.value is not None)
+        return any(
+            value.producer_id == producer_id and partition in value.partitions and not value.is_complete
+            for value in values
+        )
+
     # completing transactions
 
     def _on_changed(self, entry: Entry, value: TransactionMetadata) -> None:

@@ -11,7 +11,6 @@ from tierd.base.disk import Disk
 from tierd.base.errors import StartRefused
 from tierd.base.ids import TopicPartition
 from tierd.broker.broker import Broker
-from tierd.broker.disaster_recovery import abort_inherited_transactions
 from tierd.broker.maintenance.tierer_callbacks import TiererCallbacks
 from tierd.broker.partitions.data_dirs import DataDir
 from tierd.broker.partitions.manager import PartitionManager
@@ -176,7 +175,7 @@ async def assemble_own_mode(
     if settings.remote.url is None:
         await partitions.begin(local_epoch + 1, {}, None)
         broker = _build_broker(storage, partitions, None)
-        await abort_inherited_transactions(partitions, broker.components.markers)
+        await broker.abort_inherited_transactions()
         return broker, None
     callbacks = TiererCallbacks(partitions, storage.clock)
     callbacks.tier = tierer = TiererClient(tierer_options(settings), clock, command=storage.tierer_command)
@@ -201,6 +200,8 @@ async def assemble_own_mode(
         await acl_recovery.restore_pending(registry, MetadataBackupClient(tierer), settings.access)
         if recovering is not None:
             await recovering.create_topics(partitions, report, tierer)
+        elif take_over:
+            await disaster_recovery.create_missing_topics(partitions, report)
         begin_phase(partial(_describe_partition_start, partitions))
         await partitions.begin(
             report.claim.epoch, report.remotes, tierer, waiting=report.waiting, diverged=report.diverged
@@ -208,10 +209,11 @@ async def assemble_own_mode(
         broker = _build_broker(storage, partitions, tierer)
         if recovering is not None:
             await recovering.finish(broker, tierer)
-        await abort_inherited_transactions(partitions, broker.components.markers)
+        await broker.abort_inherited_transactions()
     except BaseException:
         await tierer.close()
         raise
+    callbacks.after_begin = broker.abort_inherited_transactions
     callbacks.begin_waiting()
     return broker, tierer
 

@@ -69,6 +69,11 @@ class DisasterRecovery:
         log.info("recovered from the bucket", extra={"partitions": len(partitions)})
 
 
+async def create_missing_topics(partitions: PartitionManager, report: OpenReport) -> None:
+    """After a takeover, create the topics that other owners have added to the bucket. Raise DiskFull or OSError."""
+    await restore_topics(partitions, [row for row in _live_topics(report.topics) if partitions.topic(row.name) is None])
+
+
 def begin_recovery(
     registry: Registry,
     directories: Sequence[LogDirectory],

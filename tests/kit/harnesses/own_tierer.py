@@ -54,7 +54,9 @@ class TiererHarness:
         self.local = FakeLocalTier()
         (root / state).mkdir(exist_ok=True)
         self.catalog = Catalog.open(root / state / "catalog.sqlite")
-        self.options = TiererOptions(remote=remote, state_dir=root / state, retry_ms=1, startup_timeout_ms=50)
+        self.options = TiererOptions(
+            remote=remote, state_dir=root / state, retry_ms=1, startup_timeout_ms=50, fence_wait_ms=0
+        )
         self.tierer = OwnTierer(self.options, clock, Bucket(store, keys, "memory:", ring), self.catalog, self.local)
         self.local.changed = self.tierer.partition_changed
 

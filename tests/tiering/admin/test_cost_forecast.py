@@ -32,7 +32,7 @@ def test_upload_request_count_depends_on_the_segment_size(size_bytes: int, parts
     if parts is None:
         assert count_upload_requests(size_bytes, 16 * MIB) == Counter()
         return
-    expected = {"PutObject": 2, "ListObjectsV2": 1}
+    expected = {"PutObject": 2, "ListObjectsV2": 2}
     if parts:
         expected |= {"CreateMultipartUpload": 1, "UploadPart": parts, "CompleteMultipartUpload": 1}
     else:
@@ -45,7 +45,7 @@ def test_forecast_extrapolates_the_observed_write_rate() -> None:
     (topic,) = document["topics"]
     assert (topic["bytes_per_day"], topic["segments_per_month"]) == (GIB, 30)
     assert topic["upload"]["seconds"] == 41
-    assert topic["upload"]["cost"] * 1000 == sum(topic["upload"]["requests"].values()) == 4 * 69 + 2
+    assert topic["upload"]["cost"] * 1000 == sum(topic["upload"]["requests"].values()) == 4 * 70 + 2
     first, last = document["months"]
     assert (round(first["stored_bytes"] / GIB), round(last["stored_bytes"] / GIB)) == (34, 364)
     assert first["storage_cost"] == pytest.approx(first["stored_bytes"] / GIB)

@@ -22,8 +22,8 @@ from tierd.remote.segment.keyring import NO_KEYS
 from tierd.remote.status.views import ClaimState
 from tierd.remote.store_factory import Bucket
 from tierd.tiering.catalog.segment_lifecycle import CopyState
-from tierd.tiering.core.ownership import COMMIT_WITHIN_MS
 from tierd.tiering.model.command_results import Outcome
+from tierd.tiering.model.options import COMMIT_WITHIN_MS
 from tierd.tiering.verify.checkpoint import VerifyCheckpoint
 from tierd.tiering.verify.findings import Verdict
 from tierd.tiering.verify.request_budget import Budget

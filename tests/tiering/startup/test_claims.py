@@ -30,10 +30,9 @@ from tierd.storage.format.snapshot_file import parse_snapshot
 from tierd.storage.fs.posix_disk import PosixDisk
 from tierd.tiering.catalog.catalog import Catalog
 from tierd.tiering.catalog.segment_lifecycle import CopyState
-from tierd.tiering.core.ownership import COMMIT_WITHIN_MS
 from tierd.tiering.engine.own_tierer import OwnTierer
 from tierd.tiering.model.command_results import Outcome
-from tierd.tiering.model.options import OpenRequest, TiererOptions
+from tierd.tiering.model.options import COMMIT_WITHIN_MS, OpenRequest, TiererOptions
 
 
 def test_each_run_claims_a_higher_epoch_with_its_first_appends(tmp_path: Path) -> None:
@@ -156,7 +155,7 @@ def test_fenced_owner_writes_no_head(tmp_path: Path) -> None:
         new_owner = TiererHarness(tmp_path, store, clock, "taker")
         with pytest.raises(StartRefused, match="host-a"):
             await new_owner.open(run_identity("x"))
-        assert (await new_owner.open(run_identity("x"), recover=True)).claim.epoch == 6
+        assert (await new_owner.open(run_identity("x"), recover=True)).claim.epoch == 7, "6 is its fence"
         await first.tierer.publisher.tick()
         assert first.local.claims[-1].state is ClaimState.LOST
         assert read_head(store, KEYS, "codec-none", view.id.topic_id, 0) is None

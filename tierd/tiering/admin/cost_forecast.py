@@ -87,10 +87,10 @@ class _Growth:
 
 
 def count_upload_requests(size_bytes: int, part_bytes: int) -> Counter[str]:
-    """Count the requests that upload one segment: three objects and an ownership check. An empty segment needs none."""
+    """Count the requests that upload one segment: three objects and two ownership checks, or none if it is empty."""
     if not size_bytes:
         return Counter()
-    requests = Counter(PutObject=2, ListObjectsV2=1)
+    requests = Counter(PutObject=2, ListObjectsV2=2)
     if is_single_put(size_bytes, part_bytes):
         requests["PutObject"] += 1
     else:
@@ -101,7 +101,7 @@ def count_upload_requests(size_bytes: int, part_bytes: int) -> Counter[str]:
 def _count_upload(size_bytes: int, remote: RemoteSettings, assumptions: Assumptions) -> Counter[str]:
     """Like `count_upload_requests`, but watch mode checks no claim."""
     requests = count_upload_requests(size_bytes, remote.part_bytes)
-    return requests if assumptions.watch_nodes is None else requests - Counter(ListObjectsV2=1)
+    return requests if assumptions.watch_nodes is None else requests - Counter(ListObjectsV2=2)
 
 
 def forecast_costs(

@@ -1,5 +1,7 @@
 """Determines whether an interrupted upload was committed. Blocking."""
 
+from collections.abc import Callable
+
 from tierd.base.clock import Clock
 from tierd.remote.store import ObjectStore
 from tierd.remote.store_factory import Bucket
@@ -10,14 +12,21 @@ from tierd.tiering.catalog.segment_loader import fetch_committed_row
 
 
 def resolve_interrupted_upload(
-    bucket: Bucket, catalog: Catalog, clock: Clock, row: CatalogSegment, settle_ms: int
+    bucket: Bucket,
+    catalog: Catalog,
+    clock: Clock,
+    row: CatalogSegment,
+    settle_ms: int,
+    confirm: Callable[[], None] = lambda: None,
 ) -> CopyState:
     """Resolve a COPY_STARTED row whose upload is no longer running. It is committed if a matching manifest exists.
 
-    Otherwise its objects are deleted after *settle_ms*, when no request can take effect. Raises RemoteUnavailable.
+    Otherwise its objects are deleted after *settle_ms*, when no request can take effect. *confirm* is called once the
+    manifest is found, and raises if the segment must not count as copied. Raises RemoteUnavailable.
     """
     found = fetch_committed_row(bucket.store, row.remote.name, row.remote.stem)
     if found is not None:
+        confirm()
         catalog.mark_copy_finished(found)
         return CopyState.COPY_FINISHED
     catalog.mark_delete_started(row, due_ms=server_time_ms(bucket.store, clock) + settle_ms)

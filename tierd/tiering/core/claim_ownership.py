@@ -14,7 +14,8 @@ from tierd.remote.transfer.priority import Priority, use_priority
 from tierd.storage.view import PartitionView
 from tierd.tiering.core.claim_check import SharedCheck
 from tierd.tiering.core.context import TiererContext
-from tierd.tiering.core.ownership import COMMIT_WITHIN_MS, Ownership
+from tierd.tiering.core.ownership import Ownership
+from tierd.tiering.model.options import COMMIT_WITHIN_MS
 
 log = logging.getLogger(__name__)
 
@@ -55,6 +56,9 @@ class BucketClaimOwnership(Ownership):
 
     def require_can_commit(self, part: PartitionId, epoch: int) -> None:
         self.check.require(COMMIT_WITHIN_MS)
+
+    def confirm_commit(self) -> None:
+        self.check.require(0)
 
     def prepare_head(self, part: PartitionId, old: Head | None, new: Head) -> Head:
         return new

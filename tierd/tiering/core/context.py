@@ -12,9 +12,11 @@ from tierd.remote.status.views import Claim, ClaimState, RemotePartition
 from tierd.remote.store_factory import Bucket
 from tierd.remote.transfer.priority import Priority
 from tierd.tiering.catalog.catalog import Catalog
-from tierd.tiering.catalog.interrupted_uploads import server_time_ms
+from tierd.tiering.catalog.interrupted_uploads import resolve_interrupted_upload, server_time_ms
 from tierd.tiering.catalog.lost_segments import LostSegments
 from tierd.tiering.catalog.refused_deletes import RefusedDeletes
+from tierd.tiering.catalog.schema import CatalogSegment
+from tierd.tiering.catalog.segment_lifecycle import CopyState
 from tierd.tiering.core.clock_guard import ClockGuard
 from tierd.tiering.core.failure_tracker import FailureTracker
 from tierd.tiering.core.ownership import ClaimStatus, Ownership
@@ -86,6 +88,11 @@ class TiererContext:
 
     def now_ms(self) -> int:
         return server_time_ms(self.bucket.store, self.clock)
+
+    def resolve_upload(self, row: CatalogSegment) -> CopyState:
+        """Resolve a COPY_STARTED row whose upload has ended. Blocking. Raises RemoteUnavailable and ClaimLost."""
+        settle_ms, confirm = self.options.settle_ms, self.ownership.confirm_commit
+        return resolve_interrupted_upload(self.bucket, self.catalog, self.clock, row, settle_ms, confirm)
 
     def partition_failed(self, operation: Operation, error: BaseException, part: PartitionId) -> None:
         """Record in the failure tracker that an attempt at *operation* failed for the partition."""

@@ -8,7 +8,7 @@ from typing import TypeVar
 
 from tierd.base.errors import RemoteUnavailable, TierdError
 from tierd.tiering.core.context import TiererContext
-from tierd.tiering.core.ownership import COMMIT_WITHIN_MS
+from tierd.tiering.model.options import COMMIT_WITHIN_MS
 
 Item = TypeVar("Item")
 

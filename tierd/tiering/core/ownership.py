@@ -12,9 +12,6 @@ from tierd.storage.view import PartitionView
 from tierd.tiering.core.failure_tracker import FailureTracker
 from tierd.tiering.startup.run_record import Run, pending_detail
 
-COMMIT_WITHIN_MS = 1_000
-"""A commit may rely on a successful ownership check that started this recently, which saves a LIST request."""
-
 UNCLAIMED = Claim(state=ClaimState.PENDING, epoch=0, detail="not opened yet")
 
 
@@ -40,6 +37,13 @@ class Ownership(Protocol):
 
         Call it in a thread, immediately before writing the manifest. Also raises RemoteUnavailable, and CorruptFile if
         a newer claim is unreadable.
+        """
+
+    def confirm_commit(self) -> None:
+        """Raise unless every later owner will find the manifests that this one has written so far.
+
+        Call it in a thread, after writing a manifest and before counting its segment as copied. Raises like
+        `require_can_commit`.
         """
 
     def prepare_head(self, part: PartitionId, old: Head | None, new: Head) -> Head:

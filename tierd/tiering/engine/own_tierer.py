@@ -38,6 +38,8 @@ class OwnTierer(BaseTierer):
     """
 
     _claim_acquirer: ClaimAcquirer | None = None
+    _diverged: frozenset[PartitionId] = frozenset()
+    """The partitions whose local records must not be uploaded or evicted. They have no view until they are reset."""
 
     @cached_property
     def _backup_writers(self) -> dict[Series, BackupWriter]:
@@ -74,6 +76,7 @@ class OwnTierer(BaseTierer):
             request,
             timeout_ms=options.startup_timeout_ms,
             retry_ms=options.retry_ms,
+            fence_wait_ms=options.fence_wait_ms,
             blocking=context.blocking,
             on_result=self._on_claim_result,
             on_error=self._on_claim_error,
@@ -97,7 +100,8 @@ class OwnTierer(BaseTierer):
         known = recover_topics(context.catalog) if request.lost_host else context.catalog.topics()
         topics = tuple(known) if result.reconciliation is not None else ()
         pending = result.claim.state is not ClaimState.HELD
-        archive_id = context.catalog.get(ARCHIVE_ID)
+        archive_id, incarnation = context.catalog.get(ARCHIVE_ID), request.identity.incarnation
+        claims = () if result.reconciliation is None else result.reconciliation.claims
         return OpenReport(
             claim=result.claim,
             remotes={row.part: context.remote(row.part) for row in rows},
@@ -105,7 +109,7 @@ class OwnTierer(BaseTierer):
             waiting=result.run.waiting if pending else (),
             diverged=result.reconciliation.diverged if result.reconciliation is not None else (),
             archive_id=None if archive_id is None else Uuid.parse(archive_id),
-            claimed_ms=result.reconciliation.claimed_ms if result.reconciliation is not None else None,
+            claimed_ms=max((one.claimed_ms for one in claims if one.incarnation != incarnation), default=None),
         )
 
     def _merge_with_catalog(self, topic: TopicState) -> TopicState:
@@ -147,8 +151,12 @@ class OwnTierer(BaseTierer):
         if reconciliation.superseded:
             due_ms = context.now_ms() + context.options.age_guard_ms
             context.catalog.mark_delete_started(*reconciliation.superseded, due_ms=due_ms)
-        context.corrupt_heads.update(reconciliation.corrupt_heads)
         self._record_losses(reconciliation)
+        self._diverged = frozenset(reconciliation.diverged)
+        for view in [view for view in context.views.values() if self._awaits_reset(view)]:
+            log.warning("quarantining local records that diverge from the bucket", extra={"partition": str(view.name)})
+            context.views.remove(view.id)
+        context.corrupt_heads.update(reconciliation.corrupt_heads)
         for part, stored in reconciliation.heads.known.items():
             self.publisher.remember(part, stored)
         for topic in reconciliation.newer_topics:
@@ -156,6 +164,9 @@ class OwnTierer(BaseTierer):
                 context.catalog.set_topic(topic)  # dirty: the file may lack some partitions or settings
                 self._report_newer_topic(known[0], topic)
         clear_unconfirmed_topics(context.catalog)
+
+    def _awaits_reset(self, view: PartitionView) -> bool:
+        return view.id in self._diverged and not self.context.ownership.is_log_reconciled(view)
 
     def _report_newer_topic(self, old: TopicState, new: TopicState) -> None:
         """Make the broker replace its state *old* of a topic with *new*."""
@@ -201,6 +212,8 @@ class OwnTierer(BaseTierer):
 
     # --- changes reported by the broker -------------------------------------------------------------------------------
     def partition_changed(self, view: PartitionView) -> None:
+        if self._awaits_reset(view):
+            return
         self.dropper.pending_deletes.changed(self.context.views.get(view.id), view)
         self.context.views.put(view)
         if view.settings.remote_storage_enable:

@@ -14,7 +14,6 @@ from tierd.storage.recovery.directory_inspection import SegmentFiles, measure_se
 from tierd.storage.view import PartitionView
 from tierd.tiering.catalog.catalog import MAX_OFFSET, Catalog
 from tierd.tiering.catalog.gap_records import subtract_committed
-from tierd.tiering.catalog.interrupted_uploads import resolve_interrupted_upload
 from tierd.tiering.catalog.schema import CatalogSegment
 from tierd.tiering.catalog.segment_lifecycle import CopyState
 from tierd.tiering.catalog.segment_loader import to_head_entry
@@ -111,7 +110,7 @@ class HeadWriter:
             return ()
         for row in catalog.segments(part, CopyState.COPY_STARTED):
             if row.remote.next_base <= gaps[-1].stop:  # not in progress: uploads continue after the gap
-                resolve_interrupted_upload(context.bucket, catalog, context.clock, row, context.options.settle_ms)
+                context.resolve_upload(row)
         return subtract_committed(gaps, [(segment.base, segment.next_base) for segment in catalog.views(part)])
 
     def _on_corrupt_head(self, name: TopicPartition, part: PartitionId, raw: bytes, why: str) -> None:

@@ -17,10 +17,9 @@ from tierd.storage.state.quarantine import Quarantine
 from tierd.tiering.catalog.catalog import HEADS_MS
 from tierd.tiering.catalog.schema import CatalogPartition
 from tierd.tiering.core.context import TiererContext
-from tierd.tiering.core.ownership import COMMIT_WITHIN_MS
 from tierd.tiering.metadata.delete_deadlines import with_deadline
 from tierd.tiering.metadata.head_writer import HeadWriter, is_obsolete, known_gaps
-from tierd.tiering.model.options import TopicState
+from tierd.tiering.model.options import COMMIT_WITHIN_MS, TopicState
 
 log = logging.getLogger(__name__)
 

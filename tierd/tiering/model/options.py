@@ -14,6 +14,9 @@ from tierd.tiering.model.watch_options import WatchOptions
 
 OWNER_CHECK_INTERVAL_MS = 10_000
 
+COMMIT_WITHIN_MS = 1_000
+"""A write may rely on a successful ownership check that started this recently, which saves a LIST request."""
+
 CLOCK_LIMIT_MS = 300_000
 
 
@@ -32,6 +35,8 @@ class TiererOptions:
     """How long to wait for a previous tierer process to release its lock."""
     startup_timeout_ms: int = 10_000
     """If the bucket does not respond for this long, startup continues with a pending claim."""
+    fence_wait_ms: int = COMMIT_WITHIN_MS * 3 // 2
+    """How long a takeover waits between fencing the previous owner and listing the bucket again."""
     owner_interval_ms: int = OWNER_CHECK_INTERVAL_MS
     """How often ownership is verified while the tierer is otherwise idle."""
     retention_interval_ms: int = 60_000

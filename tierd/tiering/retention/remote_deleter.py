@@ -26,8 +26,8 @@ from tierd.tiering.catalog.schema import CatalogPartition, CatalogSegment
 from tierd.tiering.catalog.segment_lifecycle import CopyState
 from tierd.tiering.core.context import TiererContext
 from tierd.tiering.core.fan_out import FanOut, require_ownership
-from tierd.tiering.core.ownership import COMMIT_WITHIN_MS
 from tierd.tiering.metadata.publisher import MetadataPublisher
+from tierd.tiering.model.options import COMMIT_WITHIN_MS
 from tierd.tiering.retention import preview
 
 log = logging.getLogger(__name__)

@@ -28,6 +28,7 @@ from tierd.remote.metadata.heads import Head, StoredHead, read_head
 from tierd.remote.metadata.json_document import NewerFormat
 from tierd.remote.metadata.topic_files import TopicFile, list_topic_keys, read_topic
 from tierd.remote.object_keys import HeadKey, SegmentObject, TopicFileKey
+from tierd.remote.status.views import ClaimState
 from tierd.remote.store import ObjectInfo
 from tierd.remote.store_factory import Bucket
 from tierd.tiering.catalog.catalog import ARCHIVE_ID, HEADS_MS, HELD_EPOCH, IN_MEMORY, Catalog
@@ -94,11 +95,6 @@ class Reconciliation:
     heads: HeadPlan = field(default_factory=HeadPlan)
 
     @property
-    def claimed_ms(self) -> int | None:
-        """The time of the latest claim, by its holder's clock."""
-        return max((claim.claimed_ms for claim in self.claims), default=None)
-
-    @property
     def newest(self) -> OwnerClaim | None:
         return self.claims[-1] if self.claims else None
 
@@ -127,7 +123,7 @@ class BucketReconciler:
         if archive_id is not None:
             self.catalog.put(ARCHIVE_ID, str(archive_id))
         self._load_topics()
-        self._load_all_segments(self._read_claims(), self._list_heads())
+        self._lower_end_offsets(self._load_all_segments(self._read_claims(), self._list_heads()))
 
     def run(self, request: OpenRequest) -> Reconciliation:
         """Check the bucket's identity and owner, then load its claims, topics and segments into the catalog.
@@ -151,7 +147,7 @@ class BucketReconciler:
         require_keys_decrypt(self.catalog, self.bucket)
         superseded = tuple(row for part in parts for row in part.superseded)
         self._resolve_interrupted({row.remote.segment_id for row in superseded})
-        diverged = () if request.claimed is not None else self._check_divergence(request)
+        diverged = self._check_divergence(request)
         faulty = tuple(segment for part in parts for segment in part.faulty)
         return Reconciliation(tuple(claims), superseded, diverged, newer, faulty, self._corrupt_heads, heads)
 
@@ -169,7 +165,9 @@ class BucketReconciler:
         return found
 
     def _check_divergence(self, request: OpenRequest) -> tuple[PartitionId, ...]:
-        found = find_diverged(self.catalog, request.views)
+        claimed = request.claimed
+        held_epoch = claimed.epoch if claimed is not None and claimed.state is ClaimState.HELD else None
+        found = find_diverged(self.catalog, (view for view in request.views if view.leader_epoch != held_epoch))
         names = {view.id: f"{view.name} from offset {found[view.id]}" for view in request.views if view.id in found}
         if found and request.is_import:
             raise StartRefused(
@@ -183,8 +181,6 @@ class BucketReconciler:
                 "one version can be kept. `tierd serve --take-over` keeps the bucket's records and quarantines the "
                 "local files"
             )
-        for name in names.values():
-            log.warning("quarantining local records that diverge from the bucket", extra={"partition": name})
         return tuple(found)
 
     # --- archive and claims ------------------------------------------------------------------------------------------
@@ -234,9 +230,22 @@ class BucketReconciler:
         else:
             parts = self._load_all_segments(claims, listing)
             must_fence = bool(claims or listing.heads)
+        self._lower_end_offsets(parts)
         # This must follow the load, because a partition's row implies that its remote end offset is known.
         catalog.ensure_partitions((view.id, view.name.topic, view.settings.tierd_delete_delay_ms) for view in tiered)
         return parts, plan_heads(catalog, listing, unchanged, tiered, must_fence=must_fence)
+
+    def _lower_end_offsets(self, parts: Iterable[LoadedPartition]) -> None:
+        """Lower each remote end offset that only a superseded segment had raised, so that uploads continue there."""
+        catalog = self.catalog
+        for loaded in (loaded for loaded in parts if loaded.superseded):
+            part = loaded.superseded[0].remote.part
+            if (row := catalog.partition(part)) is None or row.copied_to is None:
+                continue
+            gaps = (*(stop for _, stop in catalog.gaps.spans(part)), *(gap.stop for gap in catalog.dropped.of(part)))
+            end = max(0, row.log_start or 0, *gaps, *(last.remote.next_base for last in loaded.authoritative[-1:]))
+            if end < row.copied_to <= max(segment.remote.next_base for segment in loaded.superseded):
+                catalog.rewind(part, end)
 
     def _is_last_writer(
         self,

@@ -2,6 +2,9 @@
 
 The claim is normally held at once. It is pending, and retried in the background, while the bucket is unreachable or
 returns errors. It is lost only if the bucket turns out to belong to another owner or another archive.
+
+A takeover claims twice. The first claim, the fence, lists no topics and only stops the previous owner. The bucket is
+then listed again, and the second claim records the offsets.
 """
 
 import asyncio
@@ -32,6 +35,7 @@ from tierd.tiering.startup.run_record import (
     build_claim,
     find_claim_conflict,
     load_run,
+    needs_fence,
     new_run,
     partitions_with_unknown_end,
     pending_detail,
@@ -45,7 +49,7 @@ log = logging.getLogger(__name__)
 Result = TypeVar("Result")
 
 _POLL_S = 0.1
-_MAX_EPOCH_CONFLICTS = 5
+_MAX_CLAIM_WRITES = 6
 _TRANSIENT = (RemoteUnavailable, NotFound, PreconditionFailed)
 _NO_EVIDENCE_OF_OWNER = (*BUCKET_ERRORS, EpochTaken, ArchiveMissing, ConditionalWritesRejected)
 """Errors after which a pending claim stays pending. After EpochTaken, the next attempt finds the other owner."""
@@ -71,6 +75,7 @@ class ClaimAcquirer:
         *,
         timeout_ms: int,
         retry_ms: int,
+        fence_wait_ms: int,
         blocking: Callable[[Callable[[], object]], Awaitable[object]],
         on_result: Callable[[ClaimResult], None],
         on_error: Callable[[TierdError, int | None], None] = lambda error, epoch: None,
@@ -86,6 +91,7 @@ class ClaimAcquirer:
         self._request = request
         self._timeout_ms = timeout_ms
         self._retry_ms = retry_ms
+        self._fence_wait_ms = fence_wait_ms
         self._blocking = blocking
         self._on_result = on_result
         self._background: asyncio.Task[None] | None = None
@@ -100,25 +106,27 @@ class ClaimAcquirer:
         if self._request.claimed is not None:
             return await self._resume(self._request.claimed)
         remember_unclaimed(catalog, self._request.identity.incarnation)
-        for _ in range(_MAX_EPOCH_CONFLICTS):
+        for _ in range(_MAX_CLAIM_WRITES):
             reconciling = self._start_reconciling()
             if not await self._wait_for(reconciling):
-                if self._request.recover or self._request.lost_host:
-                    await self._fail_takeover(reconciling)
-                run = new_run(catalog, self._request, (), waiting=partitions_with_unknown_end(catalog, self._request))
-                return self._return_pending(run, self._spawn(self._retry_until_decided(run, reconciling)))
+                return await self._start_pending(reconciling)
             reconciliation = reconciling.result()
             run = new_run(catalog, self._request, reconciliation.claims, diverged=reconciliation.diverged)
-            put_task = self._spawn(self._put(run, reconciliation))
+            is_fence = needs_fence(run.epoch, reconciliation.claims, self._request)
+            put_task = self._spawn(self._put(replace(run, topics=()) if is_fence else run, reconciliation, is_fence))
             if not await self._wait_for(put_task):
                 put_task.cancel()
+                if is_fence or reconciliation.diverged:
+                    return await self._start_pending(self._start_reconciling())
                 return self._return_pending(run, self._spawn(self._retry_until_decided(run, reconciling)))
             try:
                 put_task.result()
             except EpochTaken as conflict:
                 log.warning("another tierd claimed the same epoch; retrying", extra={"detail": str(conflict)})
                 continue
-            return self._record_held(run, reconciliation)
+            if not is_fence:
+                return self._record_held(run, reconciliation)
+            await self._wait_after_fence()
         raise StartRefused(f"cannot claim {self._reconciler.bucket.url}: other tierd instances keep claiming it")
 
     async def _resume(self, claimed: Claim) -> ClaimResult:
@@ -136,11 +144,21 @@ class ClaimAcquirer:
     def _start_reconciling(self) -> "asyncio.Task[Reconciliation]":
         return self._spawn(self._retry(lambda: self._reconciler.run(self._request), _TRANSIENT))
 
-    async def _fail_takeover(self, reconciling: "asyncio.Future[Reconciliation]") -> None:
+    async def _start_pending(self, reconciling: "asyncio.Future[Reconciliation]") -> ClaimResult:
+        """Begin a run without the bucket, unless this is a takeover."""
+        catalog = self._reconciler.catalog
+        if not (self._request.recover or self._request.lost_host):
+            run = new_run(catalog, self._request, (), waiting=partitions_with_unknown_end(catalog, self._request))
+            return self._return_pending(run, self._spawn(self._retry_until_decided(run, reconciling)))
         reconciling.cancel()
         await asyncio.gather(reconciling, return_exceptions=True)
         cause = "" if self._error is None else f": {printable(str(self._error))}"
         raise RemoteUnavailable(f"cannot take over {self._reconciler.bucket.url}: the bucket is unreachable{cause}")
+
+    async def _wait_after_fence(self) -> None:
+        """Wait until the fenced owner can no longer evict or delete on the strength of an earlier ownership check."""
+        await asyncio.sleep(self._fence_wait_ms / 1000)
+        self._reconciler.timer.reset()
 
     def _record_held(self, run: Run, reconciliation: Reconciliation) -> ClaimResult:
         held = replace(run, held=True)
@@ -188,10 +206,14 @@ class ClaimAcquirer:
         lost = find_claim_conflict(run, reconciliation, self._reconciler.catalog, self._request)
         if lost is not None:
             return _lost(run, lost)
+        if reconciliation.newest is not None and run.epoch > reconciliation.newest.epoch + 1:  # see `needs_fence`
+            await self._put(replace(run, epoch=run.epoch - 1, topics=()), reconciliation, is_fence=True)
+            await self._wait_after_fence()
+            return await self._decide(run, await self._start_reconciling())
         await self._put(run, reconciliation)
         return self._record_held(run, reconciliation)
 
-    async def _put(self, run: Run, reconciliation: Reconciliation) -> None:
+    async def _put(self, run: Run, reconciliation: Reconciliation, is_fence: bool = False) -> None:
         """Write the claim unless it exists. Raise EpochTaken if another claim has appeared since the reconciliation."""
         bucket, newest = self._reconciler.bucket, reconciliation.newest
         if newest is not None and (newest.epoch, newest.incarnation) == (run.epoch, run.incarnation):
@@ -199,7 +221,7 @@ class ClaimAcquirer:
         claim = build_claim(run, self._request, self._reconciler.clock.now_ms())
 
         def put() -> None:
-            if self._error is not None:  # the reconciliation may be outdated by now
+            if is_fence or self._error is not None:  # a fence can skip epochs, so its condition may not detect others
                 after = None if newest is None else newest.epoch
                 later = claims.list_claimed_epochs(bucket.store, bucket.keys, after=after)
                 if others := [epoch for epoch in later if epoch != run.epoch]:

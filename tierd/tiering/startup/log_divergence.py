@@ -14,7 +14,7 @@ from tierd.storage.format.checkpoint_files import parse_epochs
 from tierd.storage.format.file_names import LEADER_EPOCH_CHECKPOINT
 from tierd.storage.view import PartitionView
 from tierd.tiering.catalog.catalog import Catalog
-from tierd.tiering.catalog.epoch_history import epoch_at as epoch_at
+from tierd.tiering.catalog.epoch_history import epoch_at
 from tierd.tiering.catalog.remote_segment import RemoteSegment
 
 _UNCLAIMED = "unclaimed"

@@ -4,7 +4,7 @@ The catalog stores it, and the claim publishes it. It determines which segments 
 """
 
 import json
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, replace
 
 from tierd.base.ids import PartitionId, Uuid
@@ -171,6 +171,22 @@ def _parse(raw: str) -> Run:
         held=body["held"],
         waiting=tuple(PartitionId(Uuid.parse(topic_id), number) for topic_id, number in body.get("waiting", ())),
     )
+
+
+def needs_fence(epoch: int, claims: Sequence[OwnerClaim], request: OpenRequest) -> bool:
+    """Return whether a claim without topics must precede the listing on which the claim of *epoch* is based.
+
+    First appends exclude every segment that the listing has missed, so no other writer may be active during it. The
+    claim must also directly follow the newest one, so that its conditional write fails if another has come in between.
+    """
+    if request.is_import or not claims:
+        return request.lost_host
+    if epoch > claims[-1].epoch + 1:
+        return True
+    if claims[-1].incarnation == request.identity.incarnation:
+        return False
+    last_owner = next((claim for claim in reversed(claims) if claim.topics), claims[-1])
+    return request.lost_host or any(is_foreign(claim, request.identity.holder) for claim in (last_owner, claims[-1]))
 
 
 def build_claim(run: Run, request: OpenRequest, now_ms: int) -> OwnerClaim:

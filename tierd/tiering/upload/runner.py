@@ -9,30 +9,47 @@ from tierd.base.ids import PartitionId, Uuid
 from tierd.remote.store_factory import Bucket
 from tierd.storage.view import PartitionView, SegmentView
 from tierd.tiering.catalog.catalog import Catalog
-from tierd.tiering.catalog.interrupted_uploads import resolve_interrupted_upload
 from tierd.tiering.catalog.schema import CatalogSegment
 from tierd.tiering.catalog.segment_lifecycle import CopyState
 from tierd.tiering.core.context import TiererContext
 from tierd.tiering.model.options import TiererOptions
 from tierd.tiering.upload.archive_history import ArchiveHistory, LastUpload
+from tierd.tiering.upload.segment_slicer import SegmentSlicer
 from tierd.tiering.upload.segment_uploader import SegmentUploader, UploadResources, WriterIdentity
 from tierd.tiering.upload.upload_window import UploadWindow
 
 
 @dataclass(frozen=True, slots=True)
 class StagedUpload:
-    """A segment that lacks only its manifest. Call `commit` or `discard` once."""
+    """A segment that lacks only its manifest. Call `discard`, or `write_manifest`, `confirm` and `finish` in turn."""
 
-    _catalog: Catalog
+    _context: TiererContext
     _uploader: SegmentUploader | None
     """None if the range turned out to be committed already."""
     _replaced: list[CatalogSegment]
 
+    @property
+    def depends_on_previous(self) -> bool:
+        return self._uploader is not None and self._uploader.depends_on_previous
+
     def commit(self) -> list[CatalogSegment]:
+        """Skip `confirm`. This is for an import, which verifies its ownership once, before it reports its result."""
+        self.write_manifest()
+        return self.finish()
+
+    def write_manifest(self) -> None:
+        if self._uploader is not None:
+            self._uploader.write_manifest()
+
+    def confirm(self) -> None:
+        if self._uploader is not None:
+            self._context.ownership.confirm_commit()
+
+    def finish(self) -> list[CatalogSegment]:
         """Return the lost copies that the segment replaces, whose remaining objects are scheduled for deletion."""
         if self._uploader is not None:
-            self._uploader.commit()
-        self._catalog.mark_delete_started(*self._replaced)
+            self._uploader.finish()
+        self._context.catalog.mark_delete_started(*self._replaced)
         return self._replaced
 
     def discard(self) -> None:
@@ -61,22 +78,32 @@ class UploadRunner:
         return self.stage(view, segment, lost).commit()
 
     def stage(
-        self, view: PartitionView, segment: SegmentView, lost: Set[Uuid], *, resolve: bool = True
+        self,
+        view: PartitionView,
+        segment: SegmentView,
+        lost: Set[Uuid],
+        *,
+        resolve: bool = True,
+        only_rest: bool = False,
     ) -> StagedUpload:
         """Upload the segment's data, after resolving interrupted attempts so that no range is committed twice.
 
         Other uploads of the partition that are in progress would look interrupted, so they require `resolve=False`. The
-        caller must then commit in offset order, and discard all later segments once one has failed.
+        caller must then commit in offset order, and discard all later segments once one has failed. With *only_rest*,
+        a segment in which the bucket's last one ends is uploaded from there on, so that the two do not overlap.
         """
         catalog = self._context.catalog
         resolved = self.resolve_interrupted(view.id) if resolve else set()
         same = catalog.committed_exactly(view.id, segment.base, segment.next_base)
         replaced = [row for row in same if row.remote.segment_id in lost]
-        if segment.base in resolved or len(replaced) < len(same):
-            return StagedUpload(catalog, None, replaced)
+        if segment.next_base in resolved or len(replaced) < len(same):
+            return StagedUpload(self._context, None, replaced)
+        last = catalog.last(view.id) if only_rest else None
+        if last is not None and segment.base < last.remote.next_base < segment.next_base:
+            segment = SegmentSlicer(view.directory, segment).slice(last.remote.next_base, segment.next_base)
         uploader = self._create_uploader(view, segment)
         uploader.stage()
-        return StagedUpload(catalog, uploader, replaced)
+        return StagedUpload(self._context, uploader, replaced)
 
     def _create_uploader(self, view: PartitionView, segment: SegmentView) -> SegmentUploader:
         context = self._context
@@ -94,14 +121,9 @@ class UploadRunner:
         )
 
     def resolve_interrupted(self, part: PartitionId) -> set[int]:
-        """Resolve the attempts whose outcome is unknown. Return the base offsets of those that were committed."""
-        context, settle_ms = self._context, self._context.options.settle_ms
-        return {
-            row.remote.base
-            for row in context.catalog.segments(part, CopyState.COPY_STARTED)
-            if resolve_interrupted_upload(context.bucket, context.catalog, context.clock, row, settle_ms)
-            is CopyState.COPY_FINISHED
-        }
+        """Resolve the attempts whose outcome is unknown. Return the end offsets of those that were committed."""
+        rows = self._context.catalog.segments(part, CopyState.COPY_STARTED)
+        return {row.remote.next_base for row in rows if self._context.resolve_upload(row) is CopyState.COPY_FINISHED}
 
     def resources(self) -> UploadResources:
         context = self._context

@@ -58,6 +58,7 @@ class _Upload:
     segment: SegmentView
     started_ms: int  # monotonic, like the other times here
     task: asyncio.Task[None] = field(init=False)
+    has_manifest: asyncio.Future[None] = field(default_factory=lambda: asyncio.get_running_loop().create_future())
     committed: bool = False
 
 
@@ -231,11 +232,13 @@ class UploadScheduler:
         last = attempt.uploads[-1].segment
         if not last.size_bytes or self._context.losses.of(part):
             return None
-        segment = next((segment for segment in self._plan_next(part, count) if segment.base >= last.next_base), None)
+        segment = self._segment_after(part, last, count)
         return segment if segment is not None and segment.size_bytes else None
 
-    def _plan_next(self, part: PartitionId, count: int) -> tuple[SegmentView, ...]:
-        return plan_uploads(self._context.views[part], self._inputs(part), count).segments
+    def _segment_after(self, part: PartitionId, last: SegmentView, count: int) -> SegmentView | None:
+        """Return the first segment after *last* among the next *count* to upload."""
+        planned = plan_uploads(self._context.views[part], self._inputs(part), count).segments
+        return next((segment for segment in planned if segment.base >= last.next_base), None)
 
     def uncopied(self, part: PartitionId) -> tuple[SegmentView, ...]:
         """Return the closed segments that are not in the bucket yet."""
@@ -395,8 +398,8 @@ class UploadScheduler:
         """Run *upload*, which is ahead of *previous* if that is given, and record the outcome."""
         try:
             try:
-                staged = await self._stage(upload, previous, attempt)
-                replaced = await self._context.blocking(staged.commit, Priority.METADATA)
+                staged = await self._commit(upload, previous, attempt)
+                replaced = await self._context.blocking(staged.finish)
             finally:
                 attempt.uploads.remove(upload)
         except (TierdError, OSError) as error:
@@ -404,19 +407,25 @@ class UploadScheduler:
         else:
             self._on_commit(upload, attempt, replaced)
 
-    async def _stage(self, upload: _Upload, previous: _Upload | None, attempt: PartitionUploadState) -> StagedUpload:
-        """Upload the segment's data and wait for its turn to commit. Raise UploadCancelled if that never comes."""
+    async def _commit(self, upload: _Upload, previous: _Upload | None, attempt: PartitionUploadState) -> StagedUpload:
+        """Upload the data and the manifest, confirm the ownership, and wait for *previous* to end.
+
+        The next manifest does not wait for this confirmation. If *previous* fails, UploadCancelled is raised, because
+        only the oldest upload reports a failure; the retry finds any manifest that was written.
+        """
         try:
             staged = await self._send(upload, is_first=previous is None and not attempt.streak)
+            if not await self._wait_for_turn(upload, staged, previous):
+                await self._context.blocking(staged.discard)
+                raise UploadCancelled(f"segment {upload.segment.base} of {upload.view.name} is no longer next")
+            await self._context.blocking(staged.write_manifest)
+            upload.has_manifest.set_result(None)
+            await self._context.blocking(staged.confirm)
         except (TierdError, OSError):
             attempt.streak = 0
-            await self._wait_for_turn(upload, previous)  # only the oldest upload reports a failure
+            await _require_committed(previous)
             raise
-        try:
-            await self._wait_for_turn(upload, previous)
-        except UploadCancelled:
-            await self._context.blocking(staged.discard)
-            raise
+        await _require_committed(previous)
         return staged
 
     async def _send(self, upload: _Upload, *, is_first: bool) -> StagedUpload:
@@ -430,27 +439,28 @@ class UploadScheduler:
                     f"cannot record the empty range [{last.remote.base}, {last.remote.next_base}) in the head"
                 )
             stage = partial(self.runner.stage, upload.view, upload.segment, context.losses.ids(part), resolve=is_first)
-            staged = await context.blocking(stage, Priority.BULK)
+            staged = await context.blocking(partial(stage, only_rest=not upload.view.is_external), Priority.BULK)
         finally:
             del self._sending[upload]
         self._start_uploads()
         return staged
 
-    async def _wait_for_turn(self, upload: _Upload, previous: _Upload | None) -> None:
-        """Wait for *previous*. Raise UploadCancelled unless it is committed and *upload* is the one to follow it."""
+    async def _wait_for_turn(self, upload: _Upload, staged: StagedUpload, previous: _Upload | None) -> bool:
+        """Wait for the manifest of *previous*. Return whether it is written, and *upload* is the one to follow it."""
         if previous is None:
-            return
-        await asyncio.wait([previous.task])
-        view = self._context.views.get(upload.view.id)
-        may_follow = previous.committed and view is not None and view.directory == upload.view.directory
-        if not may_follow or self._plan_next(upload.view.id, 1) != (upload.segment,):
-            raise UploadCancelled(f"segment {upload.segment.base} of {upload.view.name} is no longer next")
+            return True
+        awaited = [previous.task] if staged.depends_on_previous else [previous.task, previous.has_manifest]
+        await asyncio.wait(awaited, return_when=asyncio.FIRST_COMPLETED)
+        view, has_failed = self._context.views.get(upload.view.id), previous.task.done() and not previous.committed
+        if has_failed or view is None or view.directory != upload.view.directory:
+            return False
+        return self._segment_after(view.id, previous.segment, MAX_UPLOADS_PER_PARTITION) == upload.segment
 
     def _on_failure(self, upload: _Upload, attempt: PartitionUploadState, error: TierdError | OSError) -> None:
         part, current = upload.view.id, self._context.views.get(upload.view.id)
         attempt.streak = 0
         has_moved = current is not None and current.directory != upload.view.directory
-        if isinstance(error, ClaimLost):  # fenced before the commit; the new owner cleans up the uploaded objects
+        if isinstance(error, ClaimLost):  # the new owner cleans up the uploaded objects
             self._context.ownership.mark_fenced(part, str(error))
         elif isinstance(error, UploadCancelled) or (isinstance(error, FileNotFoundError) and has_moved):
             if self._context.ownership.owns(part):  # uploads may have been resumed, or continue in the new directory
@@ -513,6 +523,14 @@ class UploadScheduler:
             if attempt.timer is not None:
                 attempt.timer.cancel()
         await asyncio.gather(*self._running, return_exceptions=True)
+
+
+async def _require_committed(previous: _Upload | None) -> None:
+    """Wait for *previous* to end, and raise UploadCancelled if it has failed."""
+    if previous is not None:
+        await asyncio.wait([previous.task])
+        if not previous.committed:
+            raise UploadCancelled(f"the upload of segment {previous.segment.base} of {previous.view.name} has failed")
 
 
 def _without_tracebacks(error: TierdError | OSError) -> TierdError | OSError:

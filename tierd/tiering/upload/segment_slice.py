@@ -46,6 +46,13 @@ class LogBoundary:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class ConfirmedPrefix(SegmentView):
+    """The part of an active or unconfirmed segment that was seen below the last stable offset."""
+
+    end: LogBoundary
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class SegmentSlice(SegmentView):
     """Offsets [base, next_base) of the segment file `file_base`, which start at byte `position`."""
 

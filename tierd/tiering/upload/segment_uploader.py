@@ -4,7 +4,8 @@
 2. Upload `.log` and `.indexes` concurrently, validating every batch and the sizes and checksums in the responses.
 3. Check that this tierer has not been fenced.
 4. Write the `.rsm-manifest` object. This is the commit point.
-5. Record COPY_FINISHED.
+5. Check again, because a new owner ignores a manifest that arrives after it has listed the bucket.
+6. Record COPY_FINISHED.
 
 If the `.indexes` depend on the previous segment, they are uploaded only when that is committed.
 """
@@ -99,6 +100,7 @@ class SegmentUploader:
     """One attempt to upload one segment. Call `run` once, or `stage` and then `commit` or `discard`.
 
     *stopping* is polled between parts. *require_owned* is called just before the commit and raises to prevent it.
+    An owner that can be fenced calls `write_manifest`, confirms its ownership and calls `finish`, instead of `commit`.
     """
 
     def __init__(
@@ -125,6 +127,8 @@ class SegmentUploader:
         self._indexes_sent = False
         self._complete: Callable[[], tuple[CatalogSegment, bytes]] | None = None
         """Set once `.log` is stored. It stores `.indexes` if that has waited, and returns the row and its manifest."""
+        self.depends_on_previous = False
+        """Whether `write_manifest` needs the catalog row of the previous segment. Set by `stage`."""
         self._stored_nothing = False
         file_base, self._position = locate_data(segment)
         self._path = view.directory / file_names.log_file(file_base)
@@ -154,12 +158,16 @@ class SegmentUploader:
             self._complete = self._upload(self._row)
 
     def commit(self) -> CatalogSegment:
-        """Check for fencing, write the manifest and return the committed row. Raises like `run`.
+        """Write the manifest and return the committed row. Raises like `run`."""
+        self.write_manifest()
+        return self.finish()
+
+    def write_manifest(self) -> None:
+        """Check for fencing and write the manifest. The row stays COPY_STARTED. Raises like `run`.
 
         It has the priority of metadata, so that the manifest does not queue behind segment data after the check.
         """
-        row = self._row
-        if row.remote.size_bytes:
+        if self._row.remote.size_bytes:
             assert self._complete is not None
             with use_priority(Priority.METADATA):
                 with self._discard_on_error():
@@ -167,7 +175,11 @@ class SegmentUploader:
                     self._check_cancelled()
                     self._require_owned()
                 self._put_manifest(row, manifest)
-        done = replace(row, state=CopyState.COPY_FINISHED)
+            self._row = row
+
+    def finish(self) -> CatalogSegment:
+        """Record the segment as copied, and return its row."""
+        done = replace(self._row, state=CopyState.COPY_FINISHED)
         self._resources.catalog.mark_copy_finished(done)
         return done
 
@@ -232,6 +244,7 @@ class SegmentUploader:
                 stored, indexes = _as_stored(row, upload, encoding), load_indexes()
                 send = partial(self._send_indexes, stored, validator, encoding, largest_offset)
                 history = self._history if self._history and self._history.is_needed(indexes.files, validator) else None
+                self.depends_on_previous = history is not None
                 ready = send(indexes) if history is None else None
                 log_info = upload.finish()
             except (TierdError, OSError) as error:

@@ -13,8 +13,8 @@ from pathlib import Path
 
 from tierd.base.disk import Disk
 from tierd.storage.view import SegmentView
+from tierd.tiering.upload.log_boundaries import LogFile, open_log
 from tierd.tiering.upload.segment_slice import LogBoundary
-from tierd.tiering.watch.log_boundaries import LogFile, open_log
 from tierd.tiering.watch.pin_directory import CONFIRMED, log_bases
 
 

@@ -35,11 +35,13 @@ def require_same_cluster(bucket: Bucket, found: Archive, cluster_id: str) -> Non
 
 def require_unclaimed(bucket: Bucket) -> None:
     """Raise StartRefused if a tierd in own mode has claimed the bucket. Also raises RemoteUnavailable."""
-    claim = claims.read_newest_claim(bucket.store, bucket.keys)
-    if claim is not None and claim.topics:
-        raise StartRefused(
-            f"{bucket.url} is claimed by a tierd in own mode ({claim.describe()}); use a separate prefix for watch mode"
-        )
+    for epoch in reversed(claims.list_claimed_epochs(bucket.store, bucket.keys)):
+        claim = claims.read_claim(bucket.store, bucket.keys, epoch)
+        if claim is not None and claim.topics:  # the claims after it may be the fences of interrupted takeovers
+            raise StartRefused(
+                f"{bucket.url} is claimed by a tierd in own mode ({claim.describe()}); use a separate prefix for "
+                "watch mode"
+            )
 
 
 class SharedUnclaimedCheck:

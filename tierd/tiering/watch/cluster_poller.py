@@ -14,6 +14,7 @@ from tierd.base.clock import Clock
 from tierd.base.ids import PartitionId, Uuid
 from tierd.base.log_output import FailureLogThrottle
 from tierd.storage.format import file_names
+from tierd.tiering.upload.log_boundaries import open_log
 from tierd.tiering.watch.broker_state import BrokerState
 from tierd.tiering.watch.change_feed import Subscription
 from tierd.tiering.watch.cluster_client import ClusterClient, ClusterUnavailable
@@ -24,7 +25,6 @@ from tierd.tiering.watch.kafka_checkpoints import (
     read_high_watermark_files,
     stat_high_watermark_files,
 )
-from tierd.tiering.watch.log_boundaries import open_log
 from tierd.tiering.watch.replicas import EndOffsets, Replica
 
 log = logging.getLogger(__name__)

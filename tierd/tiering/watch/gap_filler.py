@@ -35,8 +35,10 @@ from tierd.tiering.inventory.bucket_inventory import BucketInventory
 from tierd.tiering.inventory.head_summary import HeadSummary
 from tierd.tiering.upload.archive_history import ArchiveHistory
 from tierd.tiering.upload.kafka_log import KafkaLog
+from tierd.tiering.upload.log_boundaries import open_log
 from tierd.tiering.upload.runner import must_stop
-from tierd.tiering.upload.segment_slice import locate_data
+from tierd.tiering.upload.segment_slice import ConfirmedPrefix, locate_data
+from tierd.tiering.upload.segment_slicer import SegmentSlicer
 from tierd.tiering.upload.segment_uploader import SegmentUploader, UploadResources, WriterIdentity
 from tierd.tiering.watch.broker_state import BrokerState
 from tierd.tiering.watch.change_feed import Subscription
@@ -48,11 +50,9 @@ from tierd.tiering.watch.head_coverage import (
     with_gaps,
     with_lower_log_start,
 )
-from tierd.tiering.watch.log_boundaries import open_log
 from tierd.tiering.watch.pin_manager import DroppedPins
 from tierd.tiering.watch.pin_store import PinStore
-from tierd.tiering.watch.replicas import ConfirmedPrefix, EndOffsets, PinnedSegments
-from tierd.tiering.watch.segment_slicer import SegmentSlicer
+from tierd.tiering.watch.replicas import EndOffsets, PinnedSegments
 from tierd.tiering.watch.upload_views import build_view
 
 log = logging.getLogger(__name__)

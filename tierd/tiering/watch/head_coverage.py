@@ -8,10 +8,10 @@ from tierd.base.offset_ranges import Span, merge_spans, uncovered
 from tierd.remote.metadata.head_pages import HeadEntry
 from tierd.remote.metadata.heads import ALL_OFFSETS, Gap, Head
 from tierd.remote.segment.manifest import EpochStart
+from tierd.tiering.catalog.epoch_history import epoch_at
 from tierd.tiering.catalog.gap_records import subtract_committed
 from tierd.tiering.inventory.head_summary import HeadSummary
 from tierd.tiering.metadata.head_writer import merge_gaps
-from tierd.tiering.startup.log_divergence import epoch_at
 
 
 def missing_ranges(head: Head | HeadSummary, held: Iterable[Span], *, beyond_end: bool) -> list[Span]:

@@ -58,6 +58,9 @@ class LeaderOwnership(Ownership):
         if part not in self.terms or self.leader_epoch(part) != epoch:
             raise ClaimLost(f"this broker no longer leads {self.context.views.name_of(part)} in epoch {epoch}")
 
+    def confirm_commit(self) -> None:
+        """There is nothing to check: the offsets stay pinned until a conditional write of the head lists them."""
+
     def prepare_head(self, part: PartitionId, old: Head | None, new: Head) -> Head:
         """Return the head to write in place of *old*: *new* with this leader's epoch history.
 

@@ -16,9 +16,9 @@ from tierd.tiering.catalog.remote_segment import RemoteSegment
 from tierd.tiering.restore.markerless_transactions import strip_markerless
 from tierd.tiering.restore.segment_download import fetch_segment
 from tierd.tiering.restore.segment_prefix import prefix_below, whole_segment
-from tierd.tiering.watch.log_boundaries import open_log
+from tierd.tiering.upload.log_boundaries import open_log
+from tierd.tiering.upload.segment_slicer import SegmentSlicer
 from tierd.tiering.watch.pin_directory import copy_bytes
-from tierd.tiering.watch.segment_slicer import SegmentSlicer
 
 
 def truncate_pinned_segment(disk: Disk, folder: Path, segment: SegmentView, stop: int) -> None:

@@ -22,7 +22,7 @@ from tierd.base.ids import PartitionId, TopicPartition
 from tierd.base.offset_ranges import Span, covers
 from tierd.storage.format import file_names
 from tierd.storage.view import SegmentView
-from tierd.tiering.upload.segment_slice import LogBoundary
+from tierd.tiering.upload.segment_slice import ConfirmedPrefix, LogBoundary
 from tierd.tiering.watch.active_pin import ActivePin, keep_valid_prefixes, read_prefixes, write_prefixes
 from tierd.tiering.watch.pin_directory import (
     PinHolder,
@@ -36,7 +36,6 @@ from tierd.tiering.watch.pin_directory import (
 )
 from tierd.tiering.watch.replica_pinner import Pin, ReplicaPinner, close_pin, load_pins
 from tierd.tiering.watch.replicas import (
-    ConfirmedPrefix,
     EndOffsets,
     PinnedSegments,
     PinnedTail,

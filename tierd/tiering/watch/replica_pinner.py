@@ -22,11 +22,11 @@ from tierd.storage.format.file_names import Mark, Suffix
 from tierd.storage.format.metadata_files import parse_partition_metadata
 from tierd.storage.recovery.directory_inspection import SegmentFiles, measure_segment
 from tierd.storage.view import SegmentView
+from tierd.tiering.upload.log_boundaries import open_log
 from tierd.tiering.upload.segment_slice import LogBoundary
 from tierd.tiering.watch.active_pin import ActivePin, keep_valid_prefixes, measure_pinned
 from tierd.tiering.watch.head_coverage import is_divergent
 from tierd.tiering.watch.kafka_checkpoints import read_epochs
-from tierd.tiering.watch.log_boundaries import open_log
 from tierd.tiering.watch.partial_segments import truncate_pinned_segment
 from tierd.tiering.watch.pin_directory import (
     PinHolder,

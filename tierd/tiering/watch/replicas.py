@@ -12,7 +12,7 @@ from tierd.base.offset_ranges import Span
 from tierd.storage.format.file_names import Mark
 from tierd.storage.fs.directory_identity import DirectoryIdentity, identify_directory
 from tierd.storage.view import SegmentView
-from tierd.tiering.upload.segment_slice import LogBoundary
+from tierd.tiering.upload.segment_slice import ConfirmedPrefix
 
 _PROCESS_SALT = os.urandom(ID_BYTES)
 
@@ -79,13 +79,6 @@ def derive_provisional_id(identity: DirectoryIdentity) -> Uuid:
     """
     salt = b"" if identity.is_unique else _PROCESS_SALT
     return Uuid(hashlib.sha256(salt + identity.digest.encode()).digest()[:ID_BYTES])
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ConfirmedPrefix(SegmentView):
-    """The part of an active or unconfirmed segment that was seen below the last stable offset."""
-
-    end: LogBoundary
 
 
 @dataclass(frozen=True, slots=True)

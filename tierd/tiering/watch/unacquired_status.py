@@ -13,8 +13,8 @@ from tierd.remote.status.views import RemoteStatus, Waiting, WaitReason
 from tierd.storage.view import SegmentView
 from tierd.tiering.admin.why import Explanation
 from tierd.tiering.core.context import TiererContext
+from tierd.tiering.upload.log_boundaries import open_log
 from tierd.tiering.watch.leadership import earliest_append_ms
-from tierd.tiering.watch.log_boundaries import open_log
 from tierd.tiering.watch.pipeline import WatchPipeline
 from tierd.tiering.watch.replicas import Replica
 

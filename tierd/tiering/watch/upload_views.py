@@ -24,14 +24,14 @@ from tierd.storage.view import PartitionView, SegmentView
 from tierd.tiering.catalog.segment_lifecycle import CopyState
 from tierd.tiering.core.context import TiererContext
 from tierd.tiering.upload.kafka_log import KafkaLog, KafkaLogView
-from tierd.tiering.upload.segment_slice import SegmentSlice
+from tierd.tiering.upload.log_boundaries import open_log
+from tierd.tiering.upload.segment_slice import ConfirmedPrefix, SegmentSlice
+from tierd.tiering.upload.segment_slicer import SegmentSlicer
 from tierd.tiering.watch.high_watermark_history import HighWatermarkHistory
 from tierd.tiering.watch.leader_takeover import DivergedSegment
-from tierd.tiering.watch.log_boundaries import open_log
 from tierd.tiering.watch.partial_segments import download_valid_prefix
 from tierd.tiering.watch.pin_store import PinStore
-from tierd.tiering.watch.replicas import ConfirmedPrefix, EndOffsets, PinnedSegments, PinnedTail, Replica
-from tierd.tiering.watch.segment_slicer import SegmentSlicer
+from tierd.tiering.watch.replicas import EndOffsets, PinnedSegments, PinnedTail, Replica
 
 log = logging.getLogger(__name__)
 

@@ -12,8 +12,8 @@ from tierd.storage.format import file_names
 from tierd.storage.format.batch import iter_batches
 from tierd.storage.format.snapshot_file import parse_snapshot
 from tierd.storage.format.txn_index import parse_txn_index
-from tierd.tiering.watch.log_boundaries import open_log
-from tierd.tiering.watch.segment_slicer import SegmentSlicer
+from tierd.tiering.upload.log_boundaries import open_log
+from tierd.tiering.upload.segment_slicer import SegmentSlicer
 
 RECORDED = golden("kafka") / "clean" / "txn-0"
 

@@ -1,8 +1,8 @@
-"""Prepares a range of a pinned segment for upload as a segment of its own. Blocking; writes no file.
+"""Prepares a range of a local segment for upload as a segment of its own. Blocking; writes no file.
 
 This is needed for a segment that is not closed yet, for the rest of such a segment, and after a leader change, because
-replicas roll their segments at different offsets. The batches are replayed to find the producer state at the end of
-the range and the aborted transactions in it.
+replicas roll their segments at different offsets. So do copies of a data directory, between takeovers. The batches are
+replayed to find the producer state at the end of the range and the aborted transactions in it.
 """
 
 from dataclasses import dataclass, field
@@ -15,9 +15,8 @@ from tierd.storage.format.txn_index import AbortedEntry
 from tierd.storage.state.producer_state import ProducerStateManager, aborted_entry, apply_batch
 from tierd.storage.view import SegmentView
 from tierd.tiering.upload.index_files import read_snapshot, read_source_aborts
-from tierd.tiering.upload.segment_slice import LogBoundary, SegmentSlice
-from tierd.tiering.watch.log_boundaries import LogFile, open_log
-from tierd.tiering.watch.replicas import ConfirmedPrefix
+from tierd.tiering.upload.log_boundaries import LogFile, open_log
+from tierd.tiering.upload.segment_slice import ConfirmedPrefix, LogBoundary, SegmentSlice
 
 
 @dataclass(slots=True)

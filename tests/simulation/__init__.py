@@ -6,6 +6,7 @@
 | `bucket`, `programs` | The bucket with its faults; the real commands and daemons as simulated processes |
 | `ledger`, `readers`, `checker`, `kafka_client` | What was written, and the guarantees. They import nothing of tierd |
 | `own_scenario`, `watch_scenario` | The actors of each mode. A scenario is a function `run(rng, root)` |
+| `own_cases` | Scripted runs for faults that seeds have found |
 | `mutations` | Safety rules that can be disabled, to show that the simulation needs them |
 
 Scenario code is blocking code in kernel tasks. It must not iterate over a set of objects that are hashed by address.

@@ -18,14 +18,14 @@ from simulation import runtime
 from simulation.kernel import kernel
 
 SCENARIOS = [path.stem.removesuffix("_scenario") for path in sorted(Path(__file__).parent.glob("*_scenario.py"))]
-_SEED_LIMIT_S = 240
-"""Real seconds. A seed takes one or two, unless a task loops without waiting."""
+_SEED_LIMIT_S = 120
+"""Real seconds. A seed takes a few."""
 _TRACE_LINES = 40
 
 
 def parse_arguments():
     parser = argparse.ArgumentParser("python -m simulation", description=__doc__)
-    parser.add_argument("seeds", nargs="*", help="such as own:17, or own:1-50 for a range. Default: new ones")
+    parser.add_argument("seeds", nargs="*", help="such as own:17, watch:1-50, case:NAME or case:all. Default: new ones")
     parser.add_argument("--minutes", type=float, default=1, help="how long to run new seeds")
     parser.add_argument("--scenario", choices=SCENARIOS, help="run new seeds of this scenario only")
     parser.add_argument("--disable", metavar="RULE", help="disable a safety rule of mutations.py")
@@ -35,9 +35,17 @@ def parse_arguments():
     return parser.parse_args()
 
 
+def list_cases():
+    modules = (f"simulation.{path.stem}" for path in sorted(Path(__file__).parent.glob("*_cases.py")))
+    return {name: run for module in modules for name, run in importlib.import_module(module).CASES.items()}
+
+
 def choose_seeds(arguments):
     for word in arguments.seeds:
         scenario, _, numbers = word.partition(":")
+        if scenario == "case":
+            yield from (("case", name) for name in list_cases() if numbers in (name, "all"))
+            continue
         first, _, last = numbers.partition("-")
         yield from ((scenario, seed) for seed in range(int(first), int(last or first) + 1))
     deadline_s = runtime.real_seconds() + 60 * arguments.minutes
@@ -64,7 +72,7 @@ def format_trace(root, *, is_full):
 
 def simulate(scenario, seed, root, arguments):
     runtime.start_seed(seed, root)
-    run = importlib.import_module(f"simulation.{scenario}_scenario").run
+    run = list_cases()[seed] if scenario == "case" else importlib.import_module(f"simulation.{scenario}_scenario").run
     kernel.run(lambda: run(random.Random(seed), root))
     requests = [(at_us, actor, text) for at_us, actor, text, kind in kernel.trace if kind == "request"]
     return {
@@ -75,11 +83,18 @@ def simulate(scenario, seed, root, arguments):
     }
 
 
+def _fail_endless_seed(_, frame):
+    kernel.fail("the seed does not end:\n" + "".join(traceback.format_stack(frame, 8)))
+    if kernel.task is not None:
+        kernel.wait()
+
+
 def run_forked(scenario, seed, arguments):
     root = Path(tempfile.mkdtemp(prefix="tierd-sim-", dir="/dev/shm" if os.access("/dev/shm", os.W_OK) else None))
     reader, writer = os.pipe()
     if (pid := os.fork()) == 0:
         try:
+            runtime.on_signal(signal.SIGALRM, _fail_endless_seed)
             signal.alarm(_SEED_LIMIT_S)
             tempfile.tempdir = str(root)
             with open(writer, "w") as pipe:

@@ -1,3 +1,67 @@
 """Safety rules that `--disable` turns off, each by replacing one function of tierd."""
 
-MUTATIONS = {}
+import pkgutil
+import sys
+from pathlib import Path
+
+_OWNERSHIP = "tierd.tiering.core.claim_ownership:BucketClaimOwnership"
+_OVERLAPS = "tierd.tiering.catalog.overlap_resolution"
+
+
+def replacing(owner, name, replacement):
+    """Return a mutation that sets the attribute *name* of the module or class *owner*."""
+
+    def mutate():
+        assert hasattr(pkgutil.resolve_name(owner), name), f"{owner} has no {name}"
+        setattr(pkgutil.resolve_name(owner), name, replacement)
+
+    return mutate
+
+
+def returning(owner, name, result=None):
+    return replacing(owner, name, lambda *_, **__: result)
+
+
+def skipping_check_in(*modules):
+    """Return a mutation after which the ownership checks of these modules send no request."""
+
+    async def assume(ownership):
+        return ownership.context.held
+
+    def verify(ownership, *arguments):
+        caller = sys._getframe(1)
+        caller = caller.f_back if caller.f_code.co_name == "require_ownership" else caller
+        return assume(ownership) if Path(caller.f_code.co_filename).stem in modules else real(ownership, *arguments)
+
+    real = pkgutil.resolve_name(_OWNERSHIP).verify
+    return replacing(_OWNERSHIP, "verify", verify)
+
+
+async def _continue_at_once(*_):
+    pass
+
+
+MUTATIONS = {
+    "overlap-later-run": returning(_OVERLAPS, "extends_into_later_run", False),
+    "overlap-unlisted": returning(_OVERLAPS, "is_unlisted_and_older_than_head", False),
+    "overlap-accepted-gap": returning(_OVERLAPS, "is_in_accepted_gap", False),
+    "overlap-erased": returning(_OVERLAPS, "is_erased", False),
+    "overlap-ranking": replacing(_OVERLAPS, "rank_segment", lambda segment, _: segment.remote.segment_id),
+    "head-epoch": returning("tierd.remote.metadata.heads", "_fences", False),
+    "own-fence": returning("tierd.tiering.startup.claim_acquirer", "needs_fence", False),
+    "own-fence-wait": replacing(
+        "tierd.tiering.startup.claim_acquirer:ClaimAcquirer", "_wait_after_fence", _continue_at_once
+    ),
+    "own-foreign-claim": returning("tierd.tiering.startup.bucket_reconciler", "check_owner"),
+    "own-pending-claim": returning("tierd.tiering.startup.claim_acquirer", "find_claim_conflict"),
+    "own-divergence": returning("tierd.tiering.startup.bucket_reconciler", "find_diverged", {}),
+    "own-lower-end-offset": returning("tierd.tiering.startup.bucket_reconciler:BucketReconciler", "_lower_end_offsets"),
+    "own-before-manifest": returning(_OWNERSHIP, "require_can_commit"),
+    "own-after-manifest": returning(_OWNERSHIP, "confirm_commit"),
+    "own-periodic": skipping_check_in("base_tierer"),
+    "own-before-head": skipping_check_in("publisher", "own_tierer", "gap_manager"),
+    "own-before-eviction": skipping_check_in("evictor", "evict_command", "manager"),
+    "own-before-delete": skipping_check_in("remote_deleter", "manager"),
+    "own-before-sweep": skipping_check_in("sweeper"),
+    "own-before-erase": skipping_check_in("own_eraser"),
+}

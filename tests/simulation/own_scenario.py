@@ -78,7 +78,7 @@ class Owner(Node):
 
 
 class Scenario:
-    def __init__(self, rng, root):
+    def __init__(self, rng, root, hosts):
         self.rng = rng
         self.ledger = Ledger()
         self.bucket = Bucket(rng, root)
@@ -91,7 +91,7 @@ class Scenario:
             "log.cleaner.dedupe.buffer.size": "1MiB",
             "remote.head.interval.ms": rng.choice([1_000, 10_000, 60_000]),
         }
-        self.nodes = [Owner(name, root, self.bucket, settings, self.ledger) for name in "abc"[: rng.choice([2, 2, 3])]]
+        self.nodes = [Owner(name, root, self.bucket, settings, self.ledger) for name in hosts]
         self.compacted = set()
         self.committed = {}
         """By daemon: the entries whose commit it has acknowledged."""
@@ -119,7 +119,7 @@ class Scenario:
                 self.checker.check_snapshot()
         kernel.sleep(rng.uniform(0, 10))
         self._stop_faults(actors)
-        owner = self._converge()
+        owner = self.converge()
         self._lose_object(owner)
 
     def _repeat(self, interval_s, action, *nodes):
@@ -177,7 +177,7 @@ class Scenario:
                 entry.removed_by = "compaction"
 
     def transact(self, node):
-        daemon, transaction = node.daemon, _Transaction(node)
+        daemon, transaction = node.daemon, Transaction(node)
         for _ in range(self.rng.randint(1, 3)):
             self.produce(node, transaction=transaction)
             kernel.sleep(self.rng.uniform(0, 1.5))
@@ -234,11 +234,14 @@ class Scenario:
         """Start on a copy of another host's disk, which is a backup by the time it is used."""
         source = self.rng.choice([other for other in self.nodes if other is not node])
         if source.data.exists():
-            node.wipe()
-            shutil.copytree(source.data.parent, node.data.parent, ignore=shutil.ignore_patterns("*.sock", "*-shm"))
-            kernel.record(node.name, f"has a copy of the disk of {source.name}")
+            self.copy_disk(source, node)
             kernel.sleep(self.rng.uniform(0, 5))
             node.start("--take-over")
+
+    def copy_disk(self, source, node):
+        node.wipe()
+        shutil.copytree(source.data.parent, node.data.parent, ignore=shutil.ignore_patterns("*.sock", "*-shm"))
+        kernel.record(node.name, f"has a copy of the disk of {source.name}")
 
     def restart(self, node):
         node.stop() if self.rng.random() < 0.4 else node.crash()
@@ -323,7 +326,7 @@ class Scenario:
         kernel.sleep(MAX_DELAY_S)
         self.checker.check_snapshot()
 
-    def _find_owner(self):
+    def find_owner(self):
         """Return a host whose daemon holds the claim. If there is none, one takes the bucket over."""
         for node in self.nodes:
             if node.wait_until_ready() and node.observe()["claim"] == "held":
@@ -343,9 +346,9 @@ class Scenario:
             kernel.sleep(5)
         raise Violation(f"3: {owner.name} does not upload its records: {result}")
 
-    def _converge(self):
+    def converge(self):
         """Check that the final owner archives everything, and that the archive outlasts the cleanup of leftovers."""
-        owner = self._find_owner()
+        owner = self.find_owner()
         topics = {}
         for row in owner.observe()["partitions"]:
             if row["topic"] in self.ledger.topics:
@@ -403,7 +406,7 @@ class Scenario:
                 raise Violation(f"4: verify still fails after the loss was accepted: {report}")
 
 
-class _Transaction:
+class Transaction:
     """One transaction of a new producer epoch."""
 
     def __init__(self, node):
@@ -449,4 +452,4 @@ EVENTS = (
 
 
 def run(rng, root):
-    Scenario(rng, root).run()
+    Scenario(rng, root, rng.choice(["ab", "ab", "abc"])).run()

@@ -33,7 +33,7 @@ _FIRST_REAL_NS = (START_US + 1000 * 86_400 * 10**6) * 1000
 _real = SimpleNamespace(**vars(os))
 _entropy = random.Random(0)
 _MAIN_THREAD_ID = threading.get_ident()
-exit_now = os._exit
+exit_now, on_signal = os._exit, signal.signal
 real_seconds = time.monotonic
 
 

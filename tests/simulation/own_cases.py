@@ -1,0 +1,210 @@
+"""Scripted runs of own mode, each for a fault that a seed has found. Unlike a seed, they outlast code changes."""
+
+import json
+
+from simulation import kafka_client, readers
+from simulation.kernel import kernel
+from simulation.own_scenario import Scenario, Transaction
+
+
+class Case(Scenario):
+    """Three hosts without random faults. Host `a` owns the bucket, and has archived some records of topic `t`."""
+
+    def __init__(self, rng, root):
+        super().__init__(rng, root, hosts="abc")
+        self.a, self.b, self.c = self.nodes
+        self.start(self.a)
+        self.add_topic(self.a, "t")
+        self.archive(self.a)
+
+    def start(self, node, *flags):
+        node.start(*flags)
+        assert node.wait_until_ready(), node.daemon.err
+
+    def add_topic(self, node, name):
+        assert node.command("topics", "create", name)[0] == 0
+        self.ledger.topics[name] = 1
+
+    def archive(self, node, topic="t"):
+        self.produce(node, (topic, 0))
+        assert node.copy()[0] == 0
+        assert node.command("evict")[0] == 0
+        node.observe()
+
+    def before(self, node, operation, part, action):
+        """Call *action* in place of the next such request of *node*, which is sent when it returns."""
+
+        def intercept(process, name, key, _):
+            if process in node.processes and name == operation and part in key:
+                self.bucket.before_send = lambda *_: None
+                action()
+
+        self.bucket.before_send = intercept
+
+    def claims(self):
+        """Return whether each claim lists topics."""
+        keys = [key for key in self.bucket.keys(".json") if key.startswith("tierd/owner/")]
+        return [bool(json.loads(self.bucket.store.get(key))["topics"]) for key in keys]
+
+    def finish(self, owner):
+        assert self.find_owner() is owner
+        self.converge()
+
+
+def owner_evicts_during_takeover(case):
+    case.before(case.b, "put", "owner/", lambda: case.archive(case.a))
+    case.start(case.b, "--recover", "--take-over")
+    assert case.claims() == [False, False, True]
+    case.finish(case.b)
+
+
+def takeover_crashes_between_its_claims(case):
+    case.before(case.b, "put", "owner/0000000002", lambda: case.b.crash())
+    case.b.start("--recover", "--take-over")
+    assert not case.b.wait_until_ready()
+    kernel.sleep(11)
+    assert case.a.observe()["claim"] == "lost"
+    case.checker.check_snapshot()
+    case.start(case.b)
+    case.finish(case.b)
+
+
+def manifest_arrives_after_takeover(case):
+    case.before(case.a, "put", ".rsm-manifest", lambda: case.start(case.b, "--recover", "--take-over"))
+    case.produce(case.a, ("t", 0))
+    copied_to = case.a.observe()["partitions"][0]["copied_to"]
+    assert case.a.copy()[1]["outcome"] == "lost"
+    assert case.a.observe()["partitions"][0]["copied_to"] == copied_to
+    case.start(case.a, "--take-over")
+    case.finish(case.a)
+
+
+def late_manifest_is_found_by_a_retry(case):
+    """The response is lost, so the owner learns of its manifest only when it resolves the interrupted upload."""
+
+    def take_over():
+        case.start(case.b, "--recover", "--take-over")
+        case.bucket.faults.lose_response = 1
+        kernel.call_later(1e-3, lambda: setattr(case.bucket.faults, "lose_response", 0))
+
+    case.before(case.a, "put", ".rsm-manifest", take_over)
+    case.produce(case.a, ("t", 0))
+    copied_to = case.a.observe()["partitions"][0]["copied_to"]
+    assert case.a.copy()[1]["outcome"] == "lost"
+    assert case.a.observe()["partitions"][0]["copied_to"] == copied_to
+
+
+def interrupted_takeover_has_listed_a_late_manifest(case):
+    """`c` lists a manifest that the claim of `b` then excludes. Its remote end offset must fall again."""
+
+    def before_claim():
+        case.a.thaw()
+        kernel.sleep(1)
+        case.before(case.c, "put", "owner/", case.c.crash)
+        case.c.start("--recover", "--take-over")
+        case.c.daemon.wait()
+
+    def before_manifest():
+        case.before(case.b, "put", "owner/0000000002", before_claim)
+        case.b.start("--recover", "--take-over")
+        case.a.freeze(60)
+
+    case.before(case.a, "put", ".rsm-manifest", before_manifest)
+    case.produce(case.a, ("t", 0))
+    case.a.copy()
+    assert case.b.wait_until_ready()
+    case.b.stop()
+    case.start(case.c, "--recover", "--take-over")
+    case.finish(case.c)
+
+
+def claim_that_skips_epochs_is_delayed(case):
+    """Starts without the bucket use up epochs. The next claim does not collide with those of a takeover."""
+
+    def take_over():
+        case.start(case.b, "--recover", "--take-over")
+        case.archive(case.b)
+
+    case.bucket.unreachable.add("a")
+    for _ in range(3):
+        case.start(case.a)
+    case.a.crash()
+    case.bucket.unreachable.clear()
+    case.before(case.a, "put", "owner/", take_over)
+    case.a.start()
+    kernel.sleep(30)
+    case.converge()
+
+
+def pending_claim_that_skips_epochs_is_delayed(case):
+    def take_over():
+        case.start(case.b, "--recover", "--take-over")
+        case.archive(case.b)
+
+    case.bucket.unreachable.add("a")
+    for _ in range(4):
+        case.start(case.a)
+    case.before(case.a, "put", "owner/", take_over)
+    case.bucket.unreachable.clear()
+    kernel.sleep(60)
+    case.converge()
+
+
+def bucket_ends_in_another_owners_transaction(case):
+    case.start(case.b, "--recover", "--take-over")
+    transaction = Transaction(case.b)
+    case.produce(case.b, ("t", 0), transaction)
+    case.b.command("copy", "--roll")
+    transaction.end(commit=False)
+    assert case.b.command("copy", "--wait")[0] == 0
+    case.b.crash()
+    case.start(case.a, "--take-over")
+    case.finish(case.a)
+
+
+def diverged_segment_ends_after_the_bucket(case):
+    """It must not be uploaded in the moment between the claim and the reset of the local log."""
+    case.a.command("pause")
+    for _ in range(5):
+        case.produce(case.a, ("t", 0))
+    case.a.copy()
+    case.start(case.b, "--recover", "--take-over")
+    case.a.command("resume")
+    case.archive(case.b)
+    case.start(case.a, "--take-over")
+    case.finish(case.a)
+
+
+def local_segment_ends_after_the_same_records_in_the_bucket(case):
+    """A copy of the disk has archived the first records of a segment that went on growing."""
+    case.produce(case.a, ("t", 0))
+    case.copy_disk(case.a, case.b)
+    case.produce(case.a, ("t", 0))
+    case.a.command("pause")
+    case.a.copy()
+    case.a.stop()
+    case.start(case.b, "--take-over")
+    assert case.b.copy()[0] == 0
+    case.start(case.a, "--take-over")
+    case.a.command("resume")
+    case.finish(case.a)
+    bases = [key.split("/")[2][:20] for key in case.bucket.keys(".rsm-manifest")]
+    assert len(bases) == len(set(bases)) == 4
+
+
+def topic_is_created_by_another_owner(case):
+    case.start(case.b, "--recover", "--take-over")
+    case.add_topic(case.b, "u")
+    case.archive(case.b, "u")
+    case.b.stop()
+    case.start(case.a, "--take-over")
+    assert kafka_client.earliest_offset(case.a, "u", 0) == 0
+    assert not readers.fetch(case.a, case.ledger.topics).errors
+    case.finish(case.a)
+
+
+CASES = {
+    function.__name__: lambda rng, root, function=function: function(Case(rng, root))
+    for function in list(globals().values())
+    if getattr(function, "__module__", None) == __name__ and function is not Case
+}

@@ -5,6 +5,7 @@ import sys
 from pathlib import Path
 
 _OWNERSHIP = "tierd.tiering.core.claim_ownership:BucketClaimOwnership"
+_WATCH = "tierd.tiering.watch"
 _OVERLAPS = "tierd.tiering.catalog.overlap_resolution"
 
 
@@ -41,6 +42,20 @@ async def _continue_at_once(*_):
     pass
 
 
+def _put_head_unconditionally():
+    codec = pkgutil.resolve_name("tierd.remote.metadata.heads:HEAD")
+    real = type(codec).put
+
+    def put(self, *arguments, **conditions):
+        return real(self, *arguments, **({} if self is codec else conditions))
+
+    type(codec).put = put
+
+
+def _trust_any_leader(replicas, reported):
+    return {replica.id: reported[replica.name] for replica in replicas if replica.name in reported}
+
+
 MUTATIONS = {
     "overlap-later-run": returning(_OVERLAPS, "extends_into_later_run", False),
     "overlap-unlisted": returning(_OVERLAPS, "is_unlisted_and_older_than_head", False),
@@ -64,4 +79,13 @@ MUTATIONS = {
     "own-before-delete": skipping_check_in("remote_deleter", "manager"),
     "own-before-sweep": skipping_check_in("sweeper"),
     "own-before-erase": skipping_check_in("own_eraser"),
+    "head-if-match": _put_head_unconditionally,
+    "watch-head-incarnation": returning(f"{_WATCH}.leader_ownership:LeaderOwnership", "_is_foreign", False),
+    "watch-before-manifest": returning(f"{_WATCH}.leader_ownership:LeaderOwnership", "require_can_commit"),
+    "watch-topic-file": returning(f"{_WATCH}.leader_ownership:LeaderOwnership", "is_current_leader", True),
+    "watch-second-listing": replacing(f"{_WATCH}.leader_takeover:LeaderTakeover", "reload", lambda *words: words[3]),
+    "watch-divergence": returning(f"{_WATCH}.leader_takeover", "first_divergent_offset"),
+    "watch-divergent-pins": returning(f"{_WATCH}.pin_manager", "divergence_start"),
+    "watch-divergent-gap": returning(f"{_WATCH}.gap_filler:GapFiller", "_require_not_divergent"),
+    "watch-replica-epoch": replacing(f"{_WATCH}.cluster_poller", "applicable_ends", _trust_any_leader),
 }

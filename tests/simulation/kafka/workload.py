@@ -30,7 +30,7 @@ class Workload:
         self._weights = {self._produce: 6, self._end_transaction: 5, self._fetch: 6, self._recover: 2}
         for operation, weight, share_of_seeds in (
             (self._produce_in_transaction, 12, 0.85),
-            (self._clean, 10, 0.9),
+            (self._clean, rng.choice((2, 3, 10)), 0.9),  # an eager one leaves few aborted records to be archived
             (self._apply_retention, 2, 0.6),
             (self._delete_records, 0.5, 0.4),
             (self._elect, 2, 0.7),
@@ -165,8 +165,8 @@ class Workload:
 
     # --- removal -----------------------------------------------------------------------------------------------------
     def _clean(self, partition: Partition) -> None:
-        if partition.topic.is_compacted:
-            broker = self._rng.choice(self._list_running(partition))
+        broker = self._rng.choice(self._list_running(partition))
+        for _ in range(self._rng.randint(1, 3) if partition.topic.is_compacted else 0):
             self.cluster.clean(partition, broker, segment_bytes=self._merged_bytes, pause=self._pause)
             segments = partition.replicas[broker].segments
             self._log(f"{partition}: broker {broker} compacts; its segments start at {[s.base for s in segments]}")

@@ -4,6 +4,7 @@ VENV ?= .venv
 RUN := $(VENV)/bin/python
 # One worker more than two cores, because many tests wait for a disk, a process or a timer.
 WORKERS ?= 3
+MINUTES ?= 10
 RUNTIME := $(VENV)/.installed
 TEST := $(VENV)/.installed-test
 DEV := $(VENV)/.installed-dev
@@ -15,7 +16,7 @@ unexport PYTHONDONTWRITEBYTECODE
 PYTEST := PYTHONMALLOC=default $(RUN) -X dev -m pytest -q --tx "$(WORKERS)*popen//python=$(RUN) -X dev" \
 	--dist loadfile --no-loadscope-reorder
 
-.PHONY: demo test test-integration check full chaos bench peers fuzz docs package lowest clean
+.PHONY: demo test test-integration check full chaos simulate bench peers fuzz docs package lowest clean
 
 demo: $(RUNTIME)
 	$(RUN) -m tierd demo --mib 256
@@ -40,6 +41,9 @@ full: $(DEV)
 
 chaos: $(DEV)
 	$(RUN) -m pytest -q -m chaos --timeout 0 -n $(WORKERS) --dist worksteal
+
+simulate: $(TEST)
+	PYTHONPATH=tests $(RUN) -m simulation --minutes $(MINUTES)
 
 bench: $(DEV)
 	$(RUN) -m bench.archive

@@ -21,7 +21,12 @@ class Owner(Node):
     def __init__(self, name, root, bucket, settings, ledger):
         super().__init__(name, root, bucket, settings)
         self.ledger = ledger
+        self.started_ms = 0
         self._held = None
+
+    def start(self, *flags):
+        self.started_ms = kernel.now_ms
+        super().start(*flags)
 
     @property
     def held(self):
@@ -107,20 +112,28 @@ class Scenario:
             self.create_topic(first)
         self.bucket.faults = Faults.choose(rng)
         self.bucket.before_send = self._interrupt
-        events = [event for event in EVENTS if rng.random() < 0.6] or EVENTS
-        actors = [self._repeat(0.5, self.produce, node) for node in self.nodes]
-        actors += [self._repeat(rng.choice([1, 4]), self.operate, node) for node in self.nodes]
+        events = [*TAKEOVERS, *(event for event in EVENTS if rng.random() < 0.5)]
+        actors = [self._repeat(rng.choice([0.3, 0.6, 6]), self.produce, node) for node in self.nodes]
+        actors += [self._repeat(rng.choice([0.5, 2, 8]), self.operate, node) for node in self.nodes]
         actors += [self._repeat(2, self.transact, node) for node in self.nodes if rng.random() < 0.4]
         actors.append(self._repeat(25, self.read))
         for _ in range(rng.randint(4, 14)):
-            kernel.sleep(rng.choice([0.1, 1, 3, 10]) * rng.random())
-            rng.choice(events)(self, rng.choice(self.nodes))
+            kernel.sleep(rng.choice([0.1, 3, 6, 12]) * rng.random())
+            event = rng.choice(events)
+            event(self, self._choose_host(for_takeover=event in TAKEOVERS))
             if rng.random() < 0.15:
                 self.checker.check_snapshot()
         kernel.sleep(rng.uniform(0, 10))
         self._stop_faults(actors)
         owner = self.converge()
         self._lose_object(owner)
+
+    def _choose_host(self, *, for_takeover):
+        """Most takeovers are by another host than the one that started last, and most other events concern that one."""
+        if self.rng.random() < 0.25:
+            return self.rng.choice(self.nodes)
+        newest = max(self.nodes, key=lambda node: node.started_ms)
+        return self.rng.choice([node for node in self.nodes if (node is newest) != for_takeover])
 
     def _repeat(self, interval_s, action, *nodes):
         def act():
@@ -211,7 +224,7 @@ class Scenario:
             "local.retention.ms": rng.choice([1, 10_000]),
             "file.delete.delay.ms": 1_000,
         }
-        if rng.random() < 0.3:
+        if rng.random() < 0.35:
             settings["retention.ms"] = self.ledger.retention_ms[name] = rng.choice([15_000, 60_000])
         elif rng.random() < 0.2:
             settings |= {"cleanup.policy": "compact", "min.cleanable.dirty.ratio": 0.01, "delete.retention.ms": 2_000}
@@ -270,6 +283,22 @@ class Scenario:
         kernel.record(node.name, f"cannot reach the bucket for {duration_s:.1f} s")
         self.bucket.unreachable.add(node.name)
         kernel.call_later(duration_s, lambda: self.bucket.unreachable.discard(node.name))
+
+    def restart_disconnected(self, node):
+        self.disconnect(node)
+        self.restart(node)
+
+    def keep_forever(self, node):
+        """Remove a retention limit. From then on, not even a replaced owner may apply it."""
+        ledger = self.ledger
+        if node.is_ready and (topic := next(iter(ledger.retention_ms), None)) is not None:
+            daemon = node.daemon
+            is_changed = node.command("topics", "alter", topic, "--retention=-1", "--yes")[0] == 0
+            if is_changed and node.command("copy", "--wait", "--timeout", "30s")[0] == 0 and node.daemon is daemon:
+                expired_ms = kernel.now_ms - ledger.retention_ms.pop(topic)
+                for entry in ledger.entries.values():
+                    if entry.topic == topic and entry.timestamp_ms < expired_ms:
+                        entry.removed_by = "retention"
 
     def pass_day(self, node=None):
         """Let the age guard and the delete delay elapse. Frozen hosts still hold back their requests."""
@@ -433,11 +462,11 @@ class Transaction:
         return commit
 
 
+TAKEOVERS = (*[Scenario.take_over] * 3, Scenario.recover, Scenario.restore_copy)
 EVENTS = (
-    *[Scenario.take_over] * 3,
-    *[Scenario.recover] * 2,
     *[Scenario.restart] * 2,
-    Scenario.restore_copy,
+    Scenario.restart_disconnected,
+    Scenario.keep_forever,
     Scenario.lose_state,
     Scenario.kill_tierer,
     Scenario.freeze,

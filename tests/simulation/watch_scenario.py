@@ -293,14 +293,15 @@ class Scenario:
             ledger.report_archived(
                 filter(None, map(ledger.entries.get, other.read_stable_pins())), f"a pin on {other.name}"
             )
+        reading, _ = self.checker.check_snapshot()  # superseded segments are still in the bucket
+        if discarded := [value for value in ledger.list_discarded() if value in reading.records.values()]:
+            raise Violation(f"2: {reading.reader} returned {ledger.entries[discarded[0]]}, which an election discarded")
         self.pass_day()
         kernel.sleep(12)
         for other in self.nodes:
             other.command("sweep")
         kernel.sleep(10)
-        reading = self.checker.check_agreement(self._fetch_from_archive, is_expected=self._is_unavoidable)
-        if discarded := [value for value in ledger.list_discarded() if value in reading.records.values()]:
-            raise Violation(f"2: {reading.reader} returned {ledger.entries[discarded[0]]}, which an election discarded")
+        self.checker.check_agreement(self._fetch_from_archive, is_expected=self._is_unavoidable)
 
     def _is_unavoidable(self, error):
         """Whether Kafka may have removed the missing records, or their marker, before any node could pin them."""

@@ -113,6 +113,7 @@ def test_the_cleaner_matches_a_real_broker(tmp_path):
             continue
         cluster.stop(cluster.brokers[1], is_clean=True)
         shutil.copytree(replica.directory, source / f"{name}-0")
+        shutil.copy(replica.directory.with_name(".kafka_cleanshutdown"), source)
         checkpoint.append(f"{name} 0 {replica.cleaned_to}\n")
         before = read_segments(replica.directory, started_ms)
         cluster.clean(partition, 1, segment_bytes=segment_bytes)
@@ -121,7 +122,6 @@ def test_the_cleaner_matches_a_real_broker(tmp_path):
     kinds = {f"{how} {what}" for how in ("removed", "rewritten", "emptied") for what in ("marker", "tombstone", "data")}
     assert changes.keys() == {*kinds, "merged segment", "dropped index entry"}
     (source / "cleaner-offset-checkpoint").write_text(f"0\n{len(checkpoint)}\n{''.join(checkpoint)}")
-    shutil.copy(cluster.brokers[1].files.path / ".kafka_cleanshutdown", source)
 
     settings = {"log.cleaner.enable": "true", "log.cleaner.backoff.ms": "200", "log.cleaner.min.cleanable.ratio": "0"}
     with real_kafka.opened(tmp_path / "real", source, list(stops), settings) as kafka:

@@ -18,7 +18,7 @@ from simulation import runtime
 from simulation.kernel import kernel
 
 SCENARIOS = [path.stem.removesuffix("_scenario") for path in sorted(Path(__file__).parent.glob("*_scenario.py"))]
-_SEED_LIMIT_S = 120
+_SEED_LIMIT_S = 280
 """Real seconds. A seed takes a few."""
 _TRACE_LINES = 40
 

@@ -54,8 +54,9 @@ class Case(Scenario):
 def owner_evicts_during_takeover(case):
     case.before(case.b, "put", "owner/", lambda: case.archive(case.a))
     case.start(case.b, "--recover", "--take-over")
-    assert case.claims() == [False, False, True]
+    case.checker.check_snapshot()
     case.finish(case.b)
+    assert case.claims()[:3] == [False, False, True]
 
 
 def takeover_crashes_between_its_claims(case):

@@ -1,0 +1,56 @@
+"""Runs the simulation in a child process, because it replaces the interpreter's time and threads."""
+
+import json
+import os
+import subprocess
+import sys
+
+import pytest
+
+from kit.paths import REPOSITORY, TESTS
+
+NEEDED_RULES = {}
+"""For each rule of `mutations.py` that some seed needs, the first such seed. Later ones are tried if it passes."""
+
+
+def simulate(*words):
+    command = [sys.executable, "-m", "simulation", "--json", *words]
+    environment = {**os.environ, "PYTHONPATH": os.pathsep.join([str(TESTS), str(REPOSITORY)])}
+    done = subprocess.run(command, capture_output=True, text=True, env=environment, check=False)
+    results = [json.loads(line) for line in done.stdout.splitlines()]
+    assert results, done.stderr
+    assert done.returncode == any(result["failure"] for result in results), done.stderr
+    return results
+
+
+def assert_passed(results):
+    failed = ["\n".join([*one["trace"], f"{one['seed']}: {one['failure']}"]) for one in results if one["failure"]]
+    assert not failed, "\n\n".join(failed)
+
+
+def test_scripted_cases():
+    assert_passed(simulate("case:all"))
+
+
+def test_fixed_seeds_pass_and_repeat_their_runs():
+    results = simulate("own:1-6", "watch:1-4")
+    assert_passed(results)
+    assert min(result["requests"] for result in results) > 100
+    digests = {result["seed"]: result["digest"] for result in results}
+    assert len(set(digests.values())) == len(digests)
+    assert all(result["digest"] == digests[result["seed"]] for result in simulate("watch:4", "own:6"))
+
+
+def test_checker_notices_the_loss_in_a_takeover_without_a_fence():
+    (result,) = simulate("case:owner_evicts_during_takeover", "--disable", "own-fence")
+    assert result["failure"].startswith("1: ")
+    assert 0 < len(result["trace"]) <= 40
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(("rule", "seed"), NEEDED_RULES.items())
+def test_a_seed_fails_without_the_rule(rule, seed):
+    scenario, _, first = seed.partition(":")
+    last = simulate(f"{scenario}:{first}-{int(first) + 1000}", "--disable", rule, "--first")[-1]
+    assert last["failure"]
+    assert_passed(simulate(last["seed"]))

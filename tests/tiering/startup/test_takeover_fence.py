@@ -1,0 +1,82 @@
+"""The claim without topics that precedes a takeover's listing. `simulation/own_cases.py` has the races."""
+
+import asyncio
+
+import pytest
+
+from kit.fakes.clock import FakeClock
+from kit.harnesses.own_tierer import KEYS, TiererHarness, copied, run_identity
+from tierd.base.errors import RemoteUnavailable, StartRefused
+from tierd.remote.memory_store import MemoryStore
+from tierd.remote.metadata import claims
+from tierd.remote.store_factory import Bucket
+from tierd.tiering.watch.bucket_owner_check import require_unclaimed
+
+
+def with_owner(tmp_path, work):
+    """Run *work* with a bucket that epoch 5 owns, and a function that starts a tierer."""
+
+    async def start(state, directory_id, **options):
+        harness = TiererHarness(tmp_path, store, clock, state)
+        try:
+            return await harness.open(run_identity(directory_id), **options)
+        finally:
+            await harness.close()
+
+    async def run():
+        await (await copied(tmp_path, store, clock))[0].close()
+        await work(store, start)
+
+    clock = FakeClock()
+    store = MemoryStore(clock)
+    asyncio.run(run())
+
+
+def has_topics(store):
+    epochs = claims.list_claimed_epochs(store, KEYS)
+    return {epoch: bool(claims.read_claim(store, KEYS, epoch).topics) for epoch in epochs}
+
+
+def fail_after_fence(store):
+    def fail(operation, key):
+        if KEYS.owner(6) in store._objects:
+            raise RemoteUnavailable("no response")
+
+    store.before = fail
+
+
+def test_restart_writes_one_claim_and_a_takeover_two(tmp_path):
+    async def work(store, start):
+        await start("state", "d")
+        await start("taker", "x", recover=True)
+        await start("taker", "x", recover=True)
+        assert has_topics(store) == {5: True, 6: True, 7: False, 8: True, 9: True}
+
+    with_owner(tmp_path, work)
+
+
+def test_refused_takeover_does_not_fence_the_owner(tmp_path):
+    async def work(store, start):
+        with pytest.raises(StartRefused, match="was written to 0 s ago"):
+            await start("taker", "x", recover=True, only_if_owner_idle=True)
+        assert has_topics(store) == {5: True}
+
+    with_owner(tmp_path, work)
+
+
+def test_interrupted_takeover_excludes_watch_mode_and_is_fenced_again(tmp_path):
+    async def work(store, start):
+        fail_after_fence(store)
+        taking_over = asyncio.ensure_future(start("taker", "x", recover=True))
+        while not taking_over.done():
+            store._clock.advance(10)
+            await asyncio.wait([taking_over], timeout=0.01)
+        with pytest.raises(RemoteUnavailable, match="cannot take over"):
+            taking_over.result()
+        store.before = lambda operation, key: None
+        with pytest.raises(StartRefused, match=r"claimed by a tierd in own mode \(epoch 5"):
+            require_unclaimed(Bucket(store, KEYS, "memory:"))
+        await start("taker", "x")
+        assert has_topics(store) == {5: True, 6: False, 7: False, 8: True}
+
+    with_owner(tmp_path, work)

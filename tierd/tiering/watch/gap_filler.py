@@ -41,6 +41,7 @@ from tierd.tiering.upload.segment_slice import ConfirmedPrefix, locate_data
 from tierd.tiering.upload.segment_slicer import SegmentSlicer
 from tierd.tiering.upload.segment_uploader import SegmentUploader, UploadResources, WriterIdentity
 from tierd.tiering.watch.broker_state import BrokerState
+from tierd.tiering.watch.bucket_owner_check import require_unclaimed
 from tierd.tiering.watch.change_feed import Subscription
 from tierd.tiering.watch.head_coverage import (
     is_divergent,
@@ -84,6 +85,8 @@ class GapFiller:
         bucket, part = self.context.bucket, self.part
         stored = read_head(bucket.store, bucket.keys, self.name.topic, part.topic_id, part.partition)
         head = self._first_head(pinned.closed[0].base) if stored is None else stored.head
+        if head.node is None and missing_ranges(head, pinned.spans, beyond_end=beyond_end):
+            head = self._adopt_imported(head)
         while missing := missing_ranges(head, pinned.spans, beyond_end=beyond_end):
             head = self._fill_batch(head, pinned, missing[0])
 
@@ -171,11 +174,17 @@ class GapFiller:
         )
         return self._update_head(head, lambda current: current)
 
-    def _update_head(self, head: Head | None, change: Callable[[Head], Head]) -> Head:
+    def _adopt_imported(self, head: Head) -> Head:
+        """Continue the head of an import, which no leader has replaced, like a first head. Raises StartRefused."""
+        require_unclaimed(self.context.bucket)  # `serve --recover` also writes heads without a node
+        adopted = replace(head, epoch=-1, node=self.context.node)
+        return self._update_head(head, lambda current: adopted if current == head else current, imported=head)
+
+    def _update_head(self, head: Head | None, change: Callable[[Head], Head], *, imported: Head | None = None) -> Head:
         """Apply *change* to the current head, or to *head* if there is none. The new incarnation alerts the leader."""
 
         def changed(current: Head | None) -> Head:
-            if current is not None and current.node is None:
+            if current is not None and current.node is None and current != imported:
                 raise ClaimLost(f"{self.name}: the partition's head was not written in watch mode")
             if (old := current or head) is None:
                 raise TierdError(f"{self.name}: the partition's head has been deleted from the bucket")

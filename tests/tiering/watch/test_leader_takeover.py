@@ -114,6 +114,14 @@ def test_segments_discarded_by_an_unclean_election_are_dropped(leader: NewLeader
     assert (leader.ranges, leader.copied_to) == ([(0, 4), (4, 7)], 7)
 
 
+@pytest.mark.parametrize("local", [[(EPOCH - 1, 0), (EPOCH, 6)], [(EPOCH - 2, 0), (EPOCH - 1, 2), (EPOCH, 12)]])
+def test_epoch_that_starts_late_after_compaction_is_no_election(leader: NewLeader, local) -> None:
+    """The new leader fetched the bucket's epoch after the cleaner had removed its first batches."""
+    leader.source.upload(leader.store, (0, 4), (4, 7), (7, 10))
+    assert leader.take(5, *local, (5, 15)).diverged is None
+    assert (leader.ranges, leader.copied_to) == ([(0, 4), (4, 7), (7, 10)], 10)
+
+
 def test_partly_diverged_segment_is_reported_with_its_valid_prefix(leader: NewLeader) -> None:
     leader.source.upload(leader.store, (0, 4), (4, 10))
     leader.take(4, (EPOCH, 0))

@@ -50,6 +50,22 @@ def first_divergent_offset(local: Sequence[EpochStart], remote: Iterable[RemoteS
     return None
 
 
+def since_last_shared_epoch(local: Sequence[EpochStart], remote: Iterable[RemoteSegment]) -> Sequence[EpochStart]:
+    """Return the part of a Kafka replica's epochs that can differ from the bucket's because of an election.
+
+    Two replicas that have records of one epoch agree on all earlier ones (KIP-279). Their start offsets can still
+    differ, because a follower dates an epoch from the first batch that its leader had not compacted away.
+    """
+    known = {entry.epoch for entry in local}
+    shared = (entry for segment in remote for entry in segment.epochs if entry.epoch in known)
+    if (last := max(shared, key=lambda entry: (entry.epoch, -entry.start), default=None)) is None:
+        return local
+    return [
+        last,
+        *(EpochStart(entry.epoch, max(entry.start, last.start)) for entry in local if entry.epoch > last.epoch),
+    ]
+
+
 def local_epochs(view: PartitionView) -> tuple[EpochStart, ...]:
     """Read the local leader epoch checkpoint. Return no entries if it is missing or corrupt."""
     try:

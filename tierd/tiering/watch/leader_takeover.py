@@ -21,7 +21,7 @@ from tierd.tiering.catalog.partition_loader import PartitionLoader
 from tierd.tiering.catalog.remote_segment import RemoteSegment
 from tierd.tiering.catalog.segment_loader import ListedSegment, list_segments
 from tierd.tiering.segments.epoch_checkpoint import read_epoch_checkpoint
-from tierd.tiering.startup.log_divergence import first_divergent_offset
+from tierd.tiering.startup.log_divergence import first_divergent_offset, since_last_shared_epoch
 from tierd.tiering.watch.bucket_owner_check import SharedUnclaimedCheck
 
 log = logging.getLogger(__name__)
@@ -149,8 +149,8 @@ class LeaderTakeover:
         loader = PartitionLoader(bucket, catalog, self.now_ms, read_epoch_checkpoint)
         found = loader.load(part, listed, head, is_head_corrupt=is_head_corrupt)
         catalog.ensure_partition(part, name.topic)
-        diverges_at = first_divergent_offset(epochs, (row.remote for row in found.authoritative), _END)
-        rows = found.authoritative
+        rows, remote = found.authoritative, [row.remote for row in found.authoritative]
+        diverges_at = first_divergent_offset(since_last_shared_epoch(epochs, remote), remote, _END)
         divergent = [] if diverges_at is None else [row for row in rows if row.remote.next_base > diverges_at]
         if found.superseded or divergent:
             catalog.mark_delete_started(*found.superseded, *divergent, due_ms=self.now_ms() + self.keep_ms)

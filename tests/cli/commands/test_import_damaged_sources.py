@@ -218,6 +218,13 @@ def test_records_removed_with_delete_records_do_not_return(importing):
     assert "offsets 0 to 12 are not imported" in reasons(document, "warnings")
 
 
+def test_import_without_uploads_leaves_a_log_start_at_which_a_batch_begins(importing):
+    write_partition(importing.source, "t-0", [10, 20], per_batch=5)
+    (importing.source / "log-start-offset-checkpoint").write_text("0\n1\nt 0 13\n")
+    assert (importing.run()[0], head(importing.bucket, "t")["log_start"]) == (0, 10)
+    assert (importing.run("--active")[0], head(importing.bucket, "t")["log_start"]) == (0, 13)
+
+
 def test_segment_that_the_bucket_lost_is_uploaded_again(importing):
     write_partition(importing.source, "t-0", BOUNDS)
     assert importing.run("--active")[0] == 0

@@ -89,6 +89,9 @@ def plan_partition(
     plan.uploads = _additions(segments, archived, plan.log_start)
     plan.uploads += _replacements(partition, segments, archived, plan.log_start)
     plan.uploads.sort(key=lambda upload: upload.start)
+    if not (archived.segments or plan.uploads) and log.files.bases:
+        # Watch mode would continue at the log start offset, which can be within a batch.
+        plan.log_start = max(log.files.bases[0], archived.erased_to)
     plan.intact = [*archived.spans(dense=True), *((segment.base, segment.extent.next_offset) for segment in segments)]
     _report_holes(partition, log, archived, plan)
     return plan

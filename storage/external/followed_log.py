@@ -139,8 +139,9 @@ class FollowedLog(Log):
             self.log_end = high_watermark
             self.last_stable = max(files.last_stable, bucket.last_stable)
             self.local_start = min(max(files.start, self._deleted_below), self.log_end)
-        self.high_watermark, self._stable = self.log_end, self.last_stable
         self.log_start = min(self._lowest_local_start or 0, self.log_end) if bucket.is_vacant else bucket.log_start
+        self.last_stable = max(self.last_stable, min(self.log_start, self.log_end))
+        self.high_watermark, self._stable = self.log_end, self.last_stable
         self.local_start = max(self.local_start, self.log_start)
         latest = max((entry.epoch for entry in bucket.epochs[-1:]), default=-1)
         # Never lower the epoch: a client would conclude that records it has read were truncated (KIP-320).

@@ -5,7 +5,8 @@
 | `kernel`, `runtime` | Virtual time and tasks, and their use by the standard library, so that tierd runs unchanged |
 | `bucket`, `programs` | The bucket with its faults; the real commands and daemons as simulated processes |
 | `ledger`, `readers`, `checker`, `kafka_client` | What was written, and the guarantees. They import nothing of tierd |
-| `own_scenario`, `watch_scenario` | The actors of each mode. A scenario is a function `run(rng, root)` |
+| `kafka`, `kafka_hosts`, `watch_ledger` | A model of Kafka that writes log directories, connected to tierd |
+| `hosts`, `own_scenario`, `watch_scenario` | The actors. A scenario is a function `run(rng, root)` |
 | `own_cases` | Scripted runs for faults that seeds have found |
 | `mutations` | Safety rules that can be disabled, to show that the simulation needs them |
 

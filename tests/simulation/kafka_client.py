@@ -12,7 +12,7 @@ _DELETE_RECORDS, _INIT_PRODUCER_ID, _ADD_PARTITIONS, _END_TRANSACTION = 21, 22, 
 _TIMEOUT_MS = 20_000
 
 
-class KafkaError(OSError):
+class KafkaError(ConnectionError):
     """An error code in a response. Like a closed connection, it leaves the outcome of a write unknown."""
 
 

@@ -5,14 +5,13 @@ from contextlib import suppress
 from itertools import count
 
 from simulation import kafka_client, readers
-from simulation.bucket import MAX_DELAY_S, Bucket, Faults
+from simulation.bucket import MAX_DELAY_S
 from simulation.checker import Checker
+from simulation.hosts import Hosts
 from simulation.kafka.formats import Batch, Record
 from simulation.kernel import Violation, kernel
 from simulation.ledger import Entry, Ledger
 from simulation.programs import Node
-
-_DAY_S = 86_400
 
 
 class Owner(Node):
@@ -82,12 +81,10 @@ class Owner(Node):
         return code, result
 
 
-class Scenario:
+class Scenario(Hosts):
     def __init__(self, rng, root, hosts):
-        self.rng = rng
+        super().__init__(rng, root)
         self.ledger = Ledger()
-        self.bucket = Bucket(rng, root)
-        self.bucket.page_keys = rng.choice([1000, 1000, 20])
         self.checker = Checker(self.ledger, self.bucket)
         settings = {
             "auto.create.topics.enable": "false",
@@ -100,9 +97,7 @@ class Scenario:
         self.compacted = set()
         self.committed = {}
         """By daemon: the entries whose commit it has acknowledged."""
-        self.is_stopping = False
         self._serial = count()
-        self._interruption_rate = rng.choice([0, 0.002, 0.01])
 
     def run(self):
         rng, first = self.rng, self.nodes[0]
@@ -110,13 +105,12 @@ class Scenario:
         first.wait_until_ready()
         for _ in range(rng.randint(1, 2)):
             self.create_topic(first)
-        self.bucket.faults = Faults.choose(rng)
-        self.bucket.before_send = self._interrupt
+        self.start_faults()
         events = [*TAKEOVERS, *(event for event in EVENTS if rng.random() < 0.5)]
-        actors = [self._repeat(rng.choice([0.3, 0.6, 6]), self.produce, node) for node in self.nodes]
-        actors += [self._repeat(rng.choice([0.5, 2, 8]), self.operate, node) for node in self.nodes]
-        actors += [self._repeat(2, self.transact, node) for node in self.nodes if rng.random() < 0.4]
-        actors.append(self._repeat(25, self.read))
+        actors = [self.repeat(rng.choice([0.3, 0.6, 6]), self.produce, node) for node in self.nodes]
+        actors += [self.repeat(rng.choice([0.5, 2, 8]), self.operate, node) for node in self.nodes]
+        actors += [self.repeat(2, self.transact, node) for node in self.nodes if rng.random() < 0.4]
+        actors.append(self.repeat(25, self.read))
         for _ in range(rng.randint(4, 14)):
             kernel.sleep(rng.choice([0.1, 3, 6, 12]) * rng.random())
             event = rng.choice(events)
@@ -124,7 +118,7 @@ class Scenario:
             if rng.random() < 0.15:
                 self.checker.check_snapshot()
         kernel.sleep(rng.uniform(0, 10))
-        self._stop_faults(actors)
+        self._settle(actors)
         owner = self.converge()
         self._lose_object(owner)
 
@@ -134,26 +128,6 @@ class Scenario:
             return self.rng.choice(self.nodes)
         newest = max(self.nodes, key=lambda node: node.started_ms)
         return self.rng.choice([node for node in self.nodes if (node is newest) != for_takeover])
-
-    def _repeat(self, interval_s, action, *nodes):
-        def act():
-            while not self.is_stopping:
-                kernel.sleep(self.rng.uniform(0.02, 2) * interval_s)
-                if not self.is_stopping and all(node.is_ready for node in nodes):
-                    with suppress(OSError):
-                        action(*nodes)
-
-        return kernel.spawn(act)
-
-    def _interrupt(self, process, operation, key, weight):
-        """Freeze a host just before it sends a request, or crash it just afterwards."""
-        node = next((node for node in self.nodes if process in node.processes), None)
-        if node is None or self.rng.random() >= self._interruption_rate * weight:
-            return
-        if self.rng.random() < 0.6:
-            node.freeze(self.rng.uniform(1, 20))
-        else:
-            kernel.call_later(1e-4, process.kill if self.rng.random() < 0.5 else node.crash)
 
     # --- clients -----------------------------------------------------------------------------------------------------
     def _choose_partition(self):
@@ -270,20 +244,6 @@ class Scenario:
             shutil.rmtree(path) if path.is_dir() else path.unlink()
         self.restart(node)
 
-    def kill_tierer(self, node):
-        kernel.record(node.name, "its child processes are killed")
-        for process in node.processes[1:]:
-            process.kill()
-
-    def freeze(self, node):
-        node.freeze(self.rng.uniform(1, 30))
-
-    def disconnect(self, node):
-        duration_s = self.rng.uniform(1, 30)
-        kernel.record(node.name, f"cannot reach the bucket for {duration_s:.1f} s")
-        self.bucket.unreachable.add(node.name)
-        kernel.call_later(duration_s, lambda: self.bucket.unreachable.discard(node.name))
-
     def restart_disconnected(self, node):
         self.disconnect(node)
         self.restart(node)
@@ -299,12 +259,6 @@ class Scenario:
                 for entry in ledger.entries.values():
                     if entry.topic == topic and entry.timestamp_ms < expired_ms:
                         entry.removed_by = "retention"
-
-    def pass_day(self, node=None):
-        """Let the age guard and the delete delay elapse. Frozen hosts still hold back their requests."""
-        self.bucket.drain()
-        kernel.record("", "a day passes")
-        kernel.skip(_DAY_S + 3_700)
 
     def delete_records(self, node):
         topic, partition = self._choose_partition()
@@ -343,15 +297,8 @@ class Scenario:
                 entry.is_erased |= (entry.topic, entry.partition) == place and entry.offset < row["erased_to"]
 
     # --- after the faults --------------------------------------------------------------------------------------------
-    def _stop_faults(self, actors):
-        kernel.record("", "faults stop")
-        self.is_stopping = True
-        self.bucket.faults, self.bucket.before_send = Faults(), lambda *_: None
-        self.bucket.unreachable.clear()
-        for node in self.nodes:
-            node.thaw()
-        for actor in actors:
-            actor.join()
+    def _settle(self, actors):
+        self.stop_faults(actors)
         kernel.sleep(MAX_DELAY_S)
         self.checker.check_snapshot()
 

@@ -2,18 +2,17 @@
 
 import json
 import shutil
-from contextlib import suppress
 
 from simulation import kafka_hosts, readers
-from simulation.bucket import MAX_DELAY_S, REQUEST_TIMEOUT_MS, Bucket, Faults
+from simulation.bucket import MAX_DELAY_S, REQUEST_TIMEOUT_MS
 from simulation.checker import Checker
+from simulation.hosts import Hosts
 from simulation.kafka.cluster import Cluster, Removal
 from simulation.kafka.workload import Workload
 from simulation.kernel import START_US, Violation, kernel
 from simulation.programs import Node, command, start
 from simulation.watch_ledger import WatchLedger, qualify, read_values
 
-_DAY_S = 86_400
 _MAX_BATCH_RECORDS = 3
 _MAX_FINAL_REQUESTS = 3_000
 
@@ -40,11 +39,10 @@ class Watcher(Node):
         ]
 
 
-class Scenario:
+class Scenario(Hosts):
     def __init__(self, rng, root):
-        self.rng, self.root = rng, root
-        self.bucket = Bucket(rng, root)
-        self.bucket.page_keys = rng.choice([1000, 1000, 20])
+        super().__init__(rng, root)
+        self.root = root
         brokers, delete_delay_ms = rng.choice([2, 2, 2, 3]), rng.choice([1_000, 5_000, 5_000, 60_000])
         self.cluster = Cluster(rng, lambda: kernel.now_ms, root, brokers=brokers, delete_delay_ms=delete_delay_ms)
         self.ledger = WatchLedger(self.cluster, self.bucket)
@@ -66,15 +64,13 @@ class Scenario:
                 self.ledger.retain(name, retention_ms)
         self.workload = Workload(self.cluster, rng, lambda text: kernel.record("kafka", text), self._pause_kafka)
         self.nodes = [Watcher(broker, root, self.bucket, settings) for broker in self.cluster.brokers.values()]
-        self.is_stopping, self._stopped_ms = False, None
-        self._interruption_rate = rng.choice([0, 0.002, 0.01])
+        self._stopped_ms = None
         self._slow_kafka_rate = rng.choice([0, 0.02])
         kafka_hosts.connect(self.cluster, self._delay_kafka_request, has_inotify=rng.random() < 0.8)
 
     def run(self):
         rng = self.rng
-        self.bucket.faults = Faults.choose(rng)
-        self.bucket.before_send = self._interrupt
+        self.start_faults()
         self.ledger.follow_cluster()
         for _ in range(rng.choice([0, 0, 0, 1, 3])):
             for _ in range(rng.randint(5, 30)):
@@ -83,36 +79,16 @@ class Scenario:
         for node in self.nodes:
             node.start()
         events = [event for event in EVENTS if rng.random() < 0.6] or EVENTS
-        actors = [self._repeat(rng.choice([0.2, 0.4]), self._step_kafka), self._repeat(40, self.read)]
-        actors += [self._repeat(rng.choice([8, 30]), self.operate, node) for node in self.nodes]
+        actors = [self.repeat(rng.choice([0.2, 0.4]), self._step_kafka), self.repeat(40, self.read)]
+        actors += [self.repeat(rng.choice([8, 30]), self.operate, node) for node in self.nodes]
         for _ in range(rng.randint(3, 9)):
             kernel.sleep(rng.choice([1, 3, 10, 15]) * rng.random())
             rng.choice(events)(self, rng.choice(self.nodes))
             if rng.random() < 0.1:
                 self.checker.check_snapshot()
         kernel.sleep(rng.uniform(0, 10))
-        self._stop_faults(actors)
+        self._settle(actors)
         self._converge()
-
-    def _repeat(self, interval_s, action, *nodes):
-        def act():
-            while not self.is_stopping:
-                kernel.sleep(self.rng.uniform(0.02, 2) * interval_s)
-                if not self.is_stopping and all(node.is_ready for node in nodes):
-                    with suppress(ConnectionError):
-                        action(*nodes)
-
-        return kernel.spawn(act)
-
-    def _interrupt(self, process, operation, key, weight):
-        """Freeze a host just before it sends a request, or crash it just afterwards."""
-        node = next((node for node in self.nodes if process in node.processes), None)
-        if node is None or self.rng.random() >= self._interruption_rate * weight:
-            return
-        if self.rng.random() < 0.6:
-            node.freeze(self.rng.uniform(1, 20))
-        else:
-            kernel.call_later(1e-4, process.kill if self.rng.random() < 0.5 else node.crash)
 
     # --- Kafka -------------------------------------------------------------------------------------------------------
     def _step_kafka(self):
@@ -202,26 +178,6 @@ class Scenario:
             shutil.rmtree(path) if path.is_dir() else path.unlink()
         self.restart(node)
 
-    def kill_tierer(self, node):
-        kernel.record(node.name, "its child processes are killed")
-        for process in node.processes[1:]:
-            process.kill()
-
-    def freeze(self, node):
-        node.freeze(self.rng.uniform(1, 30))
-
-    def disconnect(self, node):
-        duration_s = self.rng.uniform(1, 30)
-        kernel.record(node.name, f"cannot reach the bucket for {duration_s:.1f} s")
-        self.bucket.unreachable.add(node.name)
-        kernel.call_later(duration_s, lambda: self.bucket.unreachable.discard(node.name))
-
-    def pass_day(self, node=None):
-        """Let the age guard and the delete delay elapse. Frozen hosts still hold back their requests."""
-        self.bucket.drain()
-        kernel.record("", "a day passes")
-        kernel.skip(_DAY_S + 3_700)
-
     def erase(self, node):
         if not node.is_ready:
             return
@@ -240,16 +196,10 @@ class Scenario:
                 )
 
     # --- after the faults --------------------------------------------------------------------------------------------
-    def _stop_faults(self, actors):
-        kernel.record("", "faults stop")
+    def _settle(self, actors):
         self._stopped_ms = kernel.now_ms
-        self.is_stopping, self._slow_kafka_rate = True, 0
-        self.bucket.faults, self.bucket.before_send = Faults(), lambda *_: None
-        self.bucket.unreachable.clear()
-        for node in self.nodes:
-            node.thaw()
-        for actor in actors:
-            actor.join()
+        self._slow_kafka_rate = 0
+        self.stop_faults(actors)
         self.workload.settle()
         self.ledger.follow_cluster()
         kernel.spawn(self._keep_checkpointing)

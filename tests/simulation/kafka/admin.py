@@ -5,7 +5,7 @@ from types import SimpleNamespace
 from typing import Any
 
 from confluent_kafka import IsolationLevel, KafkaError, KafkaException
-from confluent_kafka.admin import AclOperation, ConfigSource
+from confluent_kafka.admin import AclOperation, ConfigSource, OffsetSpec
 
 from simulation.kafka.cluster import Broker, Cluster, Topic
 
@@ -57,7 +57,9 @@ class AdminClient:
         return self._request(lambda: {item: _Response(self._describe_config, item.name) for item in resources})
 
     def list_offsets(self, specs: Any, isolation_level: IsolationLevel | None = None, **_: Any) -> dict[Any, _Response]:
-        return self._request(lambda: {name: _Response(self._find_end, name, isolation_level) for name in specs})
+        return self._request(
+            lambda: {name: _Response(self._find_end, name, specs[name], isolation_level) for name in specs}
+        )
 
     def _request(self, respond: Callable[[], Any]) -> Any:
         self._wait()
@@ -107,7 +109,7 @@ class AdminClient:
         source = ConfigSource.DYNAMIC_TOPIC_CONFIG.value
         return {k: SimpleNamespace(name=k, value=v, source=source, is_sensitive=False) for k, v in settings.items()}
 
-    def _find_end(self, name: Any, isolation: IsolationLevel | None) -> Any:
+    def _find_end(self, name: Any, spec: Any, isolation: IsolationLevel | None) -> Any:
         partition = self._find_topic(name.topic).partitions[name.partition]
         state = partition.known[self._connect().id]
         if self._cluster.brokers[state.leader] not in self._list_reachable():
@@ -116,4 +118,5 @@ class AdminClient:
         if replica.high_watermark < replica.epochs[-1][1]:  # KIP-207
             raise KafkaException(KafkaError(KafkaError.OFFSET_NOT_AVAILABLE))
         offset = replica.last_stable if isolation == IsolationLevel.READ_COMMITTED else replica.high_watermark
+        offset = replica.log_start if spec is OffsetSpec.earliest() else offset
         return SimpleNamespace(offset=offset, leader_epoch=state.epoch)

@@ -86,6 +86,12 @@ def test_pinned_segments_are_served_back_to_the_first_gap(pinned: tuple[tuple[in
     assert describe_replica(REPLICA, pinned_segments(*pinned), ENDS, 1).start == start
 
 
+@pytest.mark.parametrize(("log_start", "last_stable"), [(43, 44), (44, 0)])
+def test_last_stable_offset_at_kafkas_log_start_is_not_served(log_start, last_stable):
+    """Kafka reports that offset even if its retention has passed an open transaction, which tierd still serves."""
+    assert describe_replica(REPLICA, None, replace(ENDS, log_start=log_start), 1).last_stable == last_stable
+
+
 def test_broker_process_receives_only_changes() -> None:
     partition = describe_replica(REPLICA, None, ENDS, 1)
 

@@ -5,7 +5,7 @@ that it was replaced. Until then it responds with its old epoch.
 """
 
 from collections import defaultdict
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from typing import Any, Final, NamedTuple
 
@@ -186,17 +186,23 @@ class ClusterClient:
             yield f"{topics}: archived even if compacted, because the DescribeConfigs permission is missing"
 
     def ends(self, partitions: Collection[TopicPartition]) -> dict[TopicPartition, EndOffsets]:
-        """Query the end offsets with two requests per leader. Partitions without a responding leader are omitted."""
+        """Query the end offsets with three requests per leader. Omit the partitions without a responding leader."""
         stable = self._list_offsets(partitions, IsolationLevel.READ_COMMITTED)
         if len(stable) < len(partitions) and self._refresh_leaders():
             missing = [name for name in partitions if name not in stable]
             stable |= self._list_offsets(missing, IsolationLevel.READ_COMMITTED)
         # Queried second, so that the high watermark is not below the last stable offset.
         readable = self._list_offsets(stable, IsolationLevel.READ_UNCOMMITTED)
+        starts = self._list_offsets(readable, IsolationLevel.READ_UNCOMMITTED, OffsetSpec.earliest)
         return {
-            name: EndOffsets(high_watermark=end.offset, last_stable=stable[name].offset, leader_epoch=end.leader_epoch)
+            name: EndOffsets(
+                high_watermark=end.offset,
+                last_stable=stable[name].offset,
+                leader_epoch=end.leader_epoch,
+                log_start=starts[name].offset,
+            )
             for name, end in readable.items()
-            if end.leader_epoch is not None and end.leader_epoch == stable[name].leader_epoch
+            if name in starts and end.leader_epoch is not None and end.leader_epoch == stable[name].leader_epoch
         }
 
     def _refresh_leaders(self) -> bool:
@@ -208,11 +214,14 @@ class ClusterClient:
         return True
 
     def _list_offsets(
-        self, partitions: Collection[TopicPartition], isolation: IsolationLevel
+        self,
+        partitions: Collection[TopicPartition],
+        isolation: IsolationLevel,
+        spec: Callable[[], OffsetSpec] = OffsetSpec.latest,
     ) -> dict[TopicPartition, ListOffsetsResultInfo]:
         if not partitions:
             return {}
-        specs = {KafkaPartition(name.topic, name.partition): OffsetSpec.latest() for name in partitions}
+        specs = {KafkaPartition(name.topic, name.partition): spec() for name in partitions}
         responses = self._client.list_offsets(specs, isolation_level=isolation, request_timeout=self._timeout_s)
         return {
             TopicPartition(name.topic, name.partition): response.result()

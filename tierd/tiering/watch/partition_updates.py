@@ -71,7 +71,7 @@ def describe_replica(
         start=replica.bases[0] if pinned is None else contiguous_start(pinned.closed, replica.bases[0]),
         active_base=replica.bases[-1],
         high_watermark=ends.high_watermark,
-        last_stable=ends.last_stable,
+        last_stable=ends.decided_to,
         leader_epoch=ends.leader_epoch,
         directory_identity=replica.identity.digest if replica.identity and has_assigned_id else None,
     )
@@ -79,5 +79,5 @@ def describe_replica(
 
 def with_ends(partition: FollowedPartition, ends: EndOffsets) -> FollowedPartition:
     return replace(
-        partition, high_watermark=ends.high_watermark, last_stable=ends.last_stable, leader_epoch=ends.leader_epoch
+        partition, high_watermark=ends.high_watermark, last_stable=ends.decided_to, leader_epoch=ends.leader_epoch
     )

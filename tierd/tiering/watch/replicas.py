@@ -131,6 +131,15 @@ class EndOffsets:
     high_watermark: int
     last_stable: int
     leader_epoch: int
+    log_start: int = 0
+
+    @property
+    def decided_to(self) -> int:
+        """The offset below which all transactions are known to have ended.
+
+        Kafka raises its last stable offset to its log start offset even if a transaction is open below that.
+        """
+        return self.last_stable if self.last_stable > self.log_start else 0
 
 
 @dataclass(frozen=True, slots=True)

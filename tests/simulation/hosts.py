@@ -1,0 +1,77 @@
+"""What all scenarios share: hosts whose daemons crash, freeze and lose their connection to the bucket."""
+
+from contextlib import suppress
+
+from simulation.bucket import Bucket, Faults
+from simulation.kernel import kernel
+
+_DAY_S = 86_400
+
+
+class Hosts:
+    """The base class of scenarios. An event is a method that takes one of the `nodes`."""
+
+    def __init__(self, rng, root):
+        self.rng = rng
+        self.bucket = Bucket(rng, root)
+        self.bucket.page_keys = rng.choice([1000, 1000, 20])
+        self.nodes = []
+        self.is_stopping = False
+        self._interruption_rate = rng.choice([0, 0.002, 0.01])
+
+    def start_faults(self):
+        self.bucket.faults = Faults.choose(self.rng)
+        self.bucket.before_send = self._interrupt
+
+    def stop_faults(self, actors):
+        """Requests in flight may still arrive late."""
+        kernel.record("", "faults stop")
+        self.is_stopping = True
+        self.bucket.faults, self.bucket.before_send = Faults(), lambda *_: None
+        self.bucket.unreachable.clear()
+        for node in self.nodes:
+            node.thaw()
+        for actor in actors:
+            actor.join()
+
+    def repeat(self, interval_s, action, *nodes):
+        """Start an actor, which calls *action* at random intervals while the *nodes* are ready."""
+
+        def act():
+            while not self.is_stopping:
+                kernel.sleep(self.rng.uniform(0.02, 2) * interval_s)
+                if not self.is_stopping and all(node.is_ready for node in nodes):
+                    with suppress(ConnectionError, BlockingIOError):
+                        action(*nodes)
+
+        return kernel.spawn(act)
+
+    def _interrupt(self, process, operation, key, weight):
+        """Freeze a host just before it sends a request, or crash it just afterwards."""
+        node = next((node for node in self.nodes if process in node.processes), None)
+        if node is None or self.rng.random() >= self._interruption_rate * weight:
+            return
+        if self.rng.random() < 0.6:
+            node.freeze(self.rng.uniform(1, 20))
+        else:
+            kernel.call_later(1e-4, process.kill if self.rng.random() < 0.5 else node.crash)
+
+    def kill_tierer(self, node):
+        kernel.record(node.name, "its child processes are killed")
+        for process in node.processes[1:]:
+            process.kill()
+
+    def freeze(self, node):
+        node.freeze(self.rng.uniform(1, 30))
+
+    def disconnect(self, node):
+        duration_s = self.rng.uniform(1, 30)
+        kernel.record(node.name, f"cannot reach the bucket for {duration_s:.1f} s")
+        self.bucket.unreachable.add(node.name)
+        kernel.call_later(duration_s, lambda: self.bucket.unreachable.discard(node.name))
+
+    def pass_day(self, node=None):
+        """Let the age guard and the delete delay elapse. Frozen hosts still hold back their requests."""
+        self.bucket.drain()
+        kernel.record("", "a day passes")
+        kernel.skip(_DAY_S + 3_700)

@@ -130,6 +130,8 @@ class Node:
             **settings,
         }
         self.daemon = None
+        self.last_output = ""
+        """The standard output of the last command."""
 
     @property
     def processes(self):
@@ -192,6 +194,7 @@ class Node:
             kernel.record(
                 self.name, f"tierd {' '.join(map(str, words))}: exit {process.exit_code} {process.err[-300:]}"
             )
+        self.last_output = process.out
         document = json.loads(process.out) if process.exit_code >= 0 and process.out else None
         return process.exit_code, None if isinstance(document, dict) and "error" in document else document
 

@@ -1,7 +1,9 @@
 """Watch mode: one tierd runs next to each broker of a modelled Kafka cluster, sometimes after imports."""
 
 import json
+import re
 import shutil
+from pathlib import Path
 
 from simulation import kafka_hosts, readers
 from simulation.bucket import MAX_DELAY_S, REQUEST_TIMEOUT_MS
@@ -27,6 +29,14 @@ class Watcher(Node):
 
     def start(self):
         super().start("--mode", "watch", "--bootstrap", f"127.0.0.1:{self.broker.id}")
+
+    def remove_unusable_pin(self):
+        """Follow the manual if the last command has found a batch that spans the end of a remote segment."""
+        if found := re.search(r"(/[^ \"]+pins/\S+): byte \d+: a batch spans offset", self.last_output):
+            self.stop()
+            Path(found[1]).unlink()
+            self.start()
+            self.wait_until_ready()
 
     def read_stable_pins(self):
         """Return the values in the pins that the cluster has confirmed."""
@@ -220,9 +230,11 @@ class Scenario(Hosts):
     def _upload_everything(self):
         """A node fills only the gaps that its last bucket scan has shown, so this takes several rounds."""
         failures, clean_rounds = [], 0
-        for _ in range(5):
+        for _ in range(8):
             before = self.bucket.keys(".log")
             results = [self.copy(node) for node in self.nodes]
+            for node in self.nodes:
+                node.remove_unusable_pin()
             failures = [result for code, result in results if code != 0 and not _is_stated_limit(result)]
             clean_rounds = 0 if failures or self.bucket.keys(".log") != before else clean_rounds + 1
             if clean_rounds == 2:

@@ -139,7 +139,7 @@ class UploadViewBuilder:
     _downloaded: SegmentView | None = None
     _first: _FirstUnarchived | None = None
     _checked_boundary: int = 0
-    """An erased offset that no batch spans."""
+    """The last end offset of the archive that was checked for a batch that spans it."""
     _losses: set[Span] = field(default_factory=set)
     _lock: asyncio.Lock = field(default_factory=asyncio.Lock)
 
@@ -156,8 +156,9 @@ class UploadViewBuilder:
             end = max(row.copied_to or 0, log_start)
             tail = self.pins.tail(replica.id) or PinnedTail(replica.directory, (), None)
             pinned = self.pins.segments(replica.id) or PinnedSegments(tail.directory, ())
-            if end == context.catalog.erased.of(replica.id) and self._checked_boundary < end < ends.high_watermark:
-                log_start = end = await self._skip_partly_erased_batch(pinned, tail, end)
+            if self._checked_boundary < end < ends.high_watermark:
+                end = await self._skip_spanning_batch(pinned, tail, end)
+                log_start = max(log_start, context.catalog.erased.of(replica.id))
             downloaded = await self._download_diverged(pinned, end)
             uploadable = downloaded or uploadable_prefix(pinned, end)
             local_start = pinned.contiguous_from if pinned.closed else kafka_start
@@ -280,32 +281,31 @@ class UploadViewBuilder:
         self.context.catalog.set_copied_to(self.replica.id, stop)
         self.context.catalog.mark_head_dirty(self.replica.id)
 
-    async def _skip_partly_erased_batch(self, pinned: PinnedSegments, tail: PinnedTail, erased_to: int) -> int:
-        """Return the offset at which uploads continue after an erasure.
+    async def _skip_spanning_batch(self, pinned: PinnedSegments, tail: PinnedTail, end: int) -> int:
+        """Return the offset at which uploads continue, given that the archive ends at *end*.
 
-        After an unclean election, a new batch can span *erased_to*. No upload can start within a batch, so the erased
-        range is extended to its end.
+        After an unclean election, a new batch can span that offset, and no upload can start within a batch. The rest of
+        the batch then extends an erased range, or else is a gap.
         """
-        segment = next((s for s in (*pinned.closed, tail.active) if s and s.base < erased_to < s.next_base), None)
+        segment = next((s for s in (*pinned.closed, tail.active) if s and s.base < end < s.next_base), None)
         if segment is None:
-            return erased_to
+            return end
 
         def read_header() -> BatchHeader | None:
             with open_log(tail.directory, segment.base, self.replica.directory) as file:
-                return file.read_header(file.find_position(erased_to))
+                return file.read_header(file.find_position(end))
 
         part, catalog, header = self.replica.id, self.context.catalog, await asyncio.to_thread(read_header)
-        is_acquired = catalog.partition(part) is not None
-        if header is not None and header.base_offset < erased_to < header.next_offset and is_acquired:
-            fields = {"partition": str(self.replica.name), "start": erased_to, "stop": header.next_offset}
+        self._checked_boundary = end
+        if header is None or not header.base_offset < end < header.next_offset or catalog.partition(part) is None:
+            return end
+        self._skip_gap(end, header.next_offset)
+        if end == catalog.erased.of(part):
+            fields = {"partition": str(self.replica.name), "start": end, "stop": header.next_offset}
             log.error("records are not archived because their batch starts at an erased offset", extra=fields)
-            erased_to = header.next_offset
-            catalog.erased.advance({part: erased_to})
-            catalog.set_copied_to(part, erased_to)
-            catalog.set_log_start(part, erased_to)
-            catalog.mark_head_dirty(part)
-        self._checked_boundary = erased_to
-        return erased_to
+            catalog.erased.advance({part: header.next_offset})
+            catalog.set_log_start(part, header.next_offset)
+        return header.next_offset
 
     async def _download_diverged(self, pinned: PinnedSegments, copied_to: int) -> PinnedSegments | None:
         """Return the valid prefix of the diverged segment until it is uploaded, unless this broker has the records."""

@@ -176,7 +176,7 @@ def test_corrupt_topic_file_is_quarantined_and_rewritten(tmp_path: Path, caplog:
             return [path.read_bytes() for path in harness.options.state_dir.glob("set-aside/codec-none-0/topic.json*")]
 
         await harness.open(identity, topics=(topic,))
-        await harness.tierer.publisher.tick()
+        await harness.copy()  # an upload in progress would be fenced by the next claim
         intact = harness.store.get(key)
 
         harness.store.keep(key, intact[:-9], None)

@@ -219,6 +219,21 @@ async def test_unclean_election_replaces_the_slices_that_it_discards(watched):
     assert watched.archived_log == watched.replica.log
 
 
+@with_watched_replica()
+async def test_uploads_continue_after_a_batch_that_spans_the_end_of_the_archive(watched):
+    """The epochs do not show the election, as after Kafka's retention has trimmed them."""
+    watched.replica.append(4)
+    await watched.commit(MAX_AGE_MS)
+    watched.replica.elect(truncate_to=3)
+    watched.replica.epochs[-1] = (watched.replica.epochs[-1][0], 4)
+    watched.replica.append(records=3)
+    watched.replica.elect()
+    watched.replica.append(2)
+    await watched.commit(MAX_AGE_MS)
+    await watched.cycle(MAX_AGE_MS)
+    assert watched.spans == [(0, 4), (6, 8)]
+
+
 @pytest.mark.parametrize("seed", range(6))
 @with_watched_replica()
 async def test_random_history_is_archived_within_the_age_limit(watched, seed):

@@ -5,6 +5,7 @@ from pathlib import Path
 
 import confluent_kafka
 import pytest
+from confluent_kafka.admin import AdminClient
 
 from kit.clients import transactions
 from kit.fakes.clock import FakeClock
@@ -62,7 +63,12 @@ def test_open_transaction_holds_back_the_last_stable_offset(kafka: Cluster, clie
     producer.flush(START_S)
     part = TopicPartition("open", 0)
     ends = client.ends([part])[part]
-    assert (ends.last_stable, ends.high_watermark) == (1, 2)
+    assert (ends.last_stable, ends.decided_to, ends.high_watermark) == (1, 1, 2)
+    admin = AdminClient({"bootstrap.servers": kafka.bootstrap})
+    for response in admin.delete_records([confluent_kafka.TopicPartition("open", 0, 2)]).values():
+        response.result(START_S)
+    ends = client.ends([part])[part]
+    assert (ends.log_start, ends.last_stable, ends.decided_to) == (2, 2, 0), "the transaction is still open"
     producer.commit_transaction(START_S)
     until("the marker is there", lambda: client.ends([part])[part].last_stable == 3)
 

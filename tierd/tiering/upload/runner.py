@@ -96,7 +96,7 @@ class UploadRunner:
         resolved = self.resolve_interrupted(view.id) if resolve else set()
         same = catalog.committed_exactly(view.id, segment.base, segment.next_base)
         replaced = [row for row in same if row.remote.segment_id in lost]
-        if segment.next_base in resolved or len(replaced) < len(same):
+        if any(segment.base <= base < segment.next_base for base in resolved) or len(replaced) < len(same):
             return StagedUpload(self._context, None, replaced)
         last = catalog.last(view.id) if only_rest else None
         if last is not None and segment.base < last.remote.next_base < segment.next_base:
@@ -121,9 +121,9 @@ class UploadRunner:
         )
 
     def resolve_interrupted(self, part: PartitionId) -> set[int]:
-        """Resolve the attempts whose outcome is unknown. Return the end offsets of those that were committed."""
+        """Resolve the attempts whose outcome is unknown. Return the base offsets of those that were committed."""
         rows = self._context.catalog.segments(part, CopyState.COPY_STARTED)
-        return {row.remote.next_base for row in rows if self._context.resolve_upload(row) is CopyState.COPY_FINISHED}
+        return {row.remote.base for row in rows if self._context.resolve_upload(row) is CopyState.COPY_FINISHED}
 
     def resources(self) -> UploadResources:
         context = self._context

@@ -2,6 +2,7 @@
 
 import os
 import threading
+from functools import partial
 
 from tierd.base.errors import StartRefused, TierdError
 from tierd.base.ids import Uuid
@@ -33,15 +34,21 @@ def require_same_cluster(bucket: Bucket, found: Archive, cluster_id: str) -> Non
         )
 
 
-def require_unclaimed(bucket: Bucket) -> None:
-    """Raise StartRefused if a tierd in own mode has claimed the bucket. Also raises RemoteUnavailable."""
-    for epoch in reversed(claims.list_claimed_epochs(bucket.store, bucket.keys)):
-        claim = claims.read_claim(bucket.store, bucket.keys, epoch)
-        if claim is not None and claim.topics:  # the claims after it may be the fences of interrupted takeovers
-            raise StartRefused(
-                f"{bucket.url} is claimed by a tierd in own mode ({claim.describe()}); use a separate prefix for "
-                "watch mode"
-            )
+def require_unclaimed(bucket: Bucket, after: int | None = None) -> int | None:
+    """Raise StartRefused if a tierd in own mode has claimed the bucket. Also raises RemoteUnavailable.
+
+    The newest claim does not tell, because it may be the fence of an interrupted takeover. Return the newest epoch; a
+    later call with that as *after* reads only the claims since.
+    """
+    epochs = claims.list_claimed_epochs(bucket.store, bucket.keys, after)
+    with bucket.transfers.group() as group:
+        for claim in group.imap(partial(claims.read_claim, bucket.store, bucket.keys), reversed(epochs)):
+            if claim is not None and claim.topics:
+                raise StartRefused(
+                    f"{bucket.url} is claimed by a tierd in own mode ({claim.describe()}); use a separate prefix for "
+                    "watch mode"
+                )
+    return epochs[-1] if epochs else after
 
 
 class SharedUnclaimedCheck:
@@ -51,6 +58,7 @@ class SharedUnclaimedCheck:
         self._lock = threading.Lock()
         self._started = self._finished = 0
         self._error: TierdError | None = None
+        self._checked_epoch: int | None = None
 
     def require(self, bucket: Bucket) -> None:
         """Like `require_unclaimed`. The result is that of a check that started after this call."""
@@ -59,7 +67,7 @@ class SharedUnclaimedCheck:
             if self._finished <= earlier:
                 self._started += 1
                 try:
-                    require_unclaimed(bucket)
+                    self._checked_epoch = require_unclaimed(bucket, self._checked_epoch)
                     self._error = None
                 except TierdError as error:
                     self._error = error

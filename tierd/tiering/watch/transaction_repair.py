@@ -37,7 +37,7 @@ from tierd.tiering.upload.segment_slice import SegmentSlice
 from tierd.tiering.upload.segment_uploader import SegmentUploader, WriterIdentity
 from tierd.tiering.upload.upload_window import UploadWindow
 from tierd.tiering.verify.transaction_check import find_uncommitted
-from tierd.tiering.watch.bucket_owner_check import SharedUnclaimedCheck
+from tierd.tiering.watch.bucket_owner_check import require_unclaimed
 from tierd.tiering.watch.replicas import EndOffsets, PinnedSegments
 from tierd.tiering.watch.upload_views import build_view
 
@@ -56,7 +56,7 @@ class TransactionRepair:
         bucket, part = self.bucket, self.part
         stored = read_head(bucket.store, bucket.keys, self.name.topic, part.topic_id, part.partition)
         head = self._require_watch_mode(None if stored is None else stored.head)
-        SharedUnclaimedCheck().require(bucket)
+        require_unclaimed(bucket)
         segments, repaired = list(map(self._describe, head.entries)), 0
         for segment in segments:
             if not any(start < segment.next_base and segment.base < stop for start, stop in spans):

@@ -84,6 +84,8 @@ class Checker:
         """
         reference, report = self.check_snapshot()
         if reference.errors and all(map(is_expected, reference.errors)):
+            for reading in map(self.check, reads):
+                _require_same_prefix(reference, reading)
             return self.check(lambda: readers.restore(self.bucket, self._topic_of))
         for read in (lambda: reference, lambda: readers.restore(self.bucket, self._topic_of), *reads):
             reading = self.check(read)
@@ -101,6 +103,14 @@ class Checker:
             if not any(found["start"] <= offset < found["stop"] for found in verified.get((topic, partition), ())):
                 raise Violation(f"3: verify did not check offset {offset} of {topic}-{partition}, which cat returns")
         return reference
+
+
+def _require_same_prefix(reference, reading):
+    """Check that *reading* has not skipped a record of *reference* in any partition."""
+    last = {place[:2]: place[2] for place in sorted(reading.records)}
+    for place in reference.records:
+        if place[2] < last.get(place[:2], 0) and place not in reading.records:
+            raise Violation(f"3: {reading.reader} skips {place}, which cat returns")
 
 
 class _Frozen:

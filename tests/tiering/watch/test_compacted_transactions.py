@@ -16,6 +16,7 @@ from kit.harnesses.records import open_reader, read_all
 from kit.harnesses.verify import VerifyHarness
 from kit.harnesses.watch_tierer import WatchTiererHarness
 from simulation.kafka.cluster import Cluster, Transaction
+from tierd.base.errors import UsageError
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.config.model import RemoteSettings
 from tierd.remote.store_factory import open_store
@@ -84,7 +85,7 @@ class Table(FakeClusterClient):
             self.cluster.clean(self.partition, node, segment_bytes=segment_bytes)
         self.cluster.checkpoint(self.cluster.brokers[node])
 
-    def archive(self, node=1, *, only_pin=False):
+    def archive(self, node=1, *, only_pin=False, then=None):
         """Start the broker's tierd, let it finish its work, and stop it."""
 
         async def run():
@@ -95,6 +96,8 @@ class Table(FakeClusterClient):
             try:
                 await harness.tierer.join_archive()
                 await (harness.pin() if only_pin else harness.run_cycle())
+                if then is not None:
+                    await then(harness.tierer)
             finally:
                 await harness.close()
 
@@ -143,7 +146,10 @@ class Table(FakeClusterClient):
         return [(item.start, item.stop, item.reasons[-1]) for item in report.ranges if item.verdict is Verdict.FAILURE]
 
     def fetch_aborted(self, offset):
-        """Return the aborted transactions in the response to a `read_committed` Fetch."""
+        return self.fetch(offset)[0]
+
+    def fetch(self, offset):
+        """Return the aborted transactions in the response to a `read_committed` Fetch, and its end offset."""
 
         async def run():
             catalog = Catalog.open(self.root / "fetch.sqlite")
@@ -151,14 +157,15 @@ class Table(FakeClusterClient):
             part = PartitionId(Uuid.parse(self.partition.topic.id), 0)
             reader = RemoteReader(self.bucket.store, catalog, self.root / "cache", self.clock, ReaderOptions())
             try:
-                records = await reader.read(part, offset, max_bytes=10_000, stop=8, committed=True)
-                records.release()
-                return list(records.aborted)
+                for start in [*range(7, -1, -1), offset]:  # a response includes only segments that are cached
+                    records = await reader.read(part, start, max_bytes=10_000, stop=8, committed=True)
+                    records.release()
+                return [(item.producer_id, item.first_offset) for item in records.aborted], records.stop
             finally:
                 await reader.close()
                 catalog.close()
 
-        return [(item.producer_id, item.first_offset) for item in asyncio.run(run())]
+        return asyncio.run(run())
 
 
 @pytest.fixture
@@ -186,8 +193,21 @@ def test_later_marker_does_not_decide_a_transaction_whose_marker_is_gone(tmp_pat
     assert table.read() == ([0, *later, 6, 7], UNKNOWN)
     ((start, stop, reason),) = table.failures()
     assert (start, stop, "unknown outcome" in reason) == (1, 2, True)
-    assert table.fetch_aborted(0) == [(PRODUCER, 1)]
+    assert table.fetch(0) == ([(PRODUCER, 1)], 2), "no marker ends it, so the response must"
     assert (PRODUCER, 1) not in table.fetch_aborted(2)
+
+
+def test_unknown_outcome_can_be_accepted(tmp_path):
+    async def accept(tierer):
+        with pytest.raises(UsageError, match="no offsets in this range are known to be lost"):
+            await tierer.gaps.accept("kv", 0, 0, 2, who="ada", why="outage", dry=False)
+        await tierer.gaps.accept("kv", 0, 1, 2, who="ada", why="outage", dry=False)
+
+    table = Table(tmp_path, retention_ms=0)
+    table.archive_around_cleaning(3, is_superseded=True)
+    table.archive(then=accept)
+    assert table.failures() == []
+    assert table.read()[0] == [0, 4, 6, 7]
 
 
 @pytest.mark.parametrize(("retention_ms", "is_superseded"), [(0, False), (DAY_MS, True)])

@@ -7,18 +7,22 @@ catalog so that they no longer block eviction. Their remaining objects stay in t
 import logging
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
+from functools import partial
 
 from tierd.base.errors import CorruptFile, RemoteUnavailable, UsageError
 from tierd.base.ids import PartitionId
-from tierd.base.offset_ranges import covers, uncovered
+from tierd.base.offset_ranges import Span, covers, uncovered
 from tierd.remote.metadata.heads import Gap, read_head
 from tierd.remote.status.gap_holders import GapHolder
+from tierd.tiering.catalog.catalog import MAX_OFFSET
 from tierd.tiering.catalog.lost_segments import LostSegment
 from tierd.tiering.catalog.schema import CatalogPartition
 from tierd.tiering.catalog.segment_lifecycle import CopyState
 from tierd.tiering.core.context import TiererContext
 from tierd.tiering.metadata.head_writer import merge_gaps
 from tierd.tiering.metadata.publisher import MetadataPublisher
+from tierd.tiering.segments.open_transactions import read_aborted
+from tierd.tiering.segments.transaction_history import Outcome, outcome_of
 from tierd.tiering.upload.scheduler import UploadScheduler
 
 log = logging.getLogger(__name__)
@@ -122,7 +126,8 @@ class GapManager:
         """
         row = self._find_partition(topic, partition)
         name = f"{topic}-{partition}"
-        found = select_ranges(self._missing(row) + self._inside_segments(row, start, stop), start, stop, name)
+        inside = self._inside_segments(row, start, stop) or await self._unknown_outcomes(row, start, stop)
+        found = select_ranges(self._missing(row) + inside, start, stop, name)
         if (lost := next((lost for lost in found if self._is_repairable(row.part, lost)), None)) is not None:
             raise UsageError(f"{name}: offsets {lost.start} to {lost.stop - 1} will be uploaded again from local disk")
         new = self._not_yet_accepted(row.part, found)
@@ -204,6 +209,24 @@ class GapManager:
             if records is None or records > sum(end - begin for begin, end in uncovered(accepted, *span)):
                 return []
         return [MissingRange(start, stop, "no record has these offsets")] if covers(spans, start, stop) else []
+
+    async def _unknown_outcomes(self, row: CatalogPartition, start: int | None, stop: int | None) -> list[MissingRange]:
+        """The range [start, stop), if transactions with an unknown outcome span it. Only their indexes tell."""
+        if start is None or stop is None or any(item.start < stop and start < item.stop for item in self._missing(row)):
+            return []
+        spans: list[Span] = []
+        for segment in self._context.catalog.in_range(row.part, start, MAX_OFFSET):
+            if segment.layout.transaction is None:
+                continue
+            entries = await self._context.blocking(partial(read_aborted, self._context.bucket, segment))
+            spans += [
+                (one.first_offset, one.marker_offset + 1) for one in entries if outcome_of(one) is Outcome.UNKNOWN
+            ]
+            if covers(spans, start, stop):
+                return [MissingRange(start, stop, "the outcome of their transaction is unknown")]
+            if any(entry.last_stable >= stop for entry in entries):
+                break
+        return []
 
     def _is_repairable(self, part: PartitionId, lost: MissingRange) -> bool:
         repairs = self._scheduler.repairs(part) if part in self._context.views else ()

@@ -4,6 +4,9 @@ A transaction is listed if its abort marker is at or after the fetch offset and 
 data. It is indexed in the segment that has the marker, which may be many segments later. Later indexes are therefore
 read until an entry shows that no transaction from before the end of the data was still open. The local log supplies the
 transactions that end after the last remote segment. A transaction that is open at a gap is treated as aborted.
+
+A client ignores a listed producer's batches up to its next ABORT marker in the same response. A response must therefore
+end with the last record of a listed transaction that has no marker.
 """
 
 import asyncio
@@ -18,6 +21,7 @@ from tierd.storage.format.txn_index import AbortedEntry
 from tierd.storage.view import AbortedTxn
 from tierd.tiering.catalog.remote_segment import RemoteSegment, SegmentSource
 from tierd.tiering.reader.index_cache import RemoteIndexCache
+from tierd.tiering.segments.transaction_history import is_markerless
 
 MAX_CACHED_PARTITIONS = 1024
 LOOKUPS_PER_YIELD = 64
@@ -31,12 +35,20 @@ class AbortedTxnCollector:
     start: int
     stop: int
     found: list[AbortedTxn] = field(default_factory=list)
+    limit: int = 2**63
+    """The offset at which a response that lists these transactions must end."""
+
+    @property
+    def aborted(self) -> tuple[AbortedTxn, ...]:
+        return tuple(dict.fromkeys(self.found))
 
     def add(self, entries: Iterable[AbortedEntry]) -> bool:
         """Add the index entries of the next segment. Return True if no later entry can be relevant."""
         for entry in entries:
             if entry.marker_offset >= self.start and entry.first_offset < self.stop:
                 self.found.append(AbortedTxn(entry.producer_id, entry.first_offset))
+                if is_markerless(entry):
+                    self.limit = min(self.limit, entry.marker_offset + 1)
             if entry.last_stable >= self.stop:
                 return True
         return False
@@ -110,19 +122,19 @@ async def collect_aborted(
     locator: TxnIndexLocator,
     source: SegmentSource,
     indexes: RemoteIndexCache,
-) -> tuple[AbortedTxn, ...]:
-    """Return the aborted transactions for offsets [start, stop), which begin in segment *first*."""
+) -> AbortedTxnCollector:
+    """Collect the aborted transactions for offsets [start, stop), which begin in segment *first*."""
     collected, load = AbortedTxnCollector(start, stop), indexes.aborted
     if first.layout.transaction is not None and collected.add(await load(first)):
-        return tuple(collected.found)
+        return collected
     bases = await locator.bases_from(first.part, first.base)
     before_gap = locator.segment_before_gap(first.part, first.base)
     for base in bases:
         segment = source.covering(first.part, base) if base > first.base else None
         if segment is not None and segment.layout.transaction is not None and collected.add(await load(segment)):
             if before_gap is None or base <= before_gap.base:
-                return tuple(collected.found)
+                return collected
             break
     if before_gap is not None:
         collected.add(await indexes.aborted_by_gap(before_gap))
-    return tuple(dict.fromkeys(collected.found))
+    return collected

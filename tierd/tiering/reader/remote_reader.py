@@ -16,7 +16,7 @@ from tierd.remote.transfer.scheduler import TransferScheduler
 from tierd.storage.view import EMPTY_SLICE, AbortedTxn, FileSpan, LogSlice, TimestampOffset
 from tierd.tiering.catalog.etag_check import EtagRecorder
 from tierd.tiering.catalog.remote_segment import RemoteSegment, SegmentSource
-from tierd.tiering.reader.aborted_transactions import TxnIndexLocator, collect_aborted
+from tierd.tiering.reader.aborted_transactions import AbortedTxnCollector, TxnIndexLocator, collect_aborted
 from tierd.tiering.reader.batch_table import BatchTable
 from tierd.tiering.reader.disk_cache import CacheFile, DiskCache
 from tierd.tiering.reader.download_queue import DownloadQueue
@@ -136,10 +136,13 @@ class RemoteReader:
             if following and stream is not None:
                 self._add_following(responses, stream.following_bytes, max_bytes, stop)
             self._advance_stream(part, offset, stop, stream, responses, requested_ms)
-            usable = await self._add_aborted(responses, offset) if committed else responses
+            usable, limit = await self._add_aborted(responses, offset) if committed else (responses, stop)
         except BaseException:
             self._release(responses)
             raise
+        if not usable:
+            self._release(responses)
+            return await self.read(part, offset, max_bytes=max_bytes, stop=limit, committed=True)
         records, *others = (response.to_slice() for response in usable)
         records.following, records.on_release = tuple(others), lambda: self._release(responses)
         return records
@@ -250,26 +253,29 @@ class RemoteReader:
             return None
         return _ReadStart(response.segment, slot, table, number)
 
-    async def _add_aborted(self, responses: list[_Response], offset: int) -> list[_Response]:
-        """Set the aborted transactions of the consecutive *responses* from *offset* on, and return the usable ones.
+    async def _add_aborted(self, responses: list[_Response], offset: int) -> tuple[list[_Response], int]:
+        """Set the aborted transactions of the consecutive *responses* from *offset* on.
 
-        An error that affects only the later responses does not fail the first.
+        Return the usable ones, and the offset at which the next one must end. An error that affects only the later
+        responses does not fail the first.
         """
 
-        async def collect(first: _Response, start: int, stop: int) -> tuple[AbortedTxn, ...]:
+        async def collect(first: _Response, start: int, stop: int) -> AbortedTxnCollector:
             segment = first.start.segment
             return await collect_aborted(segment, start, stop, self._txn_segments, self._source, self._indexes)
 
         if len(responses) > 1:
             try:
-                if not await collect(responses[0], offset, responses[-1].next_offset):
-                    return responses
+                if not (collected := await collect(responses[0], offset, responses[-1].next_offset)).found:
+                    return responses, collected.limit
             except TierdError:
                 responses = responses[:1]
-        for response in responses:
-            response.aborted = await collect(response, offset, response.next_offset)
-            offset = response.next_offset
-        return responses
+        for count, response in enumerate(responses):
+            collected = await collect(response, offset, response.next_offset)
+            if collected.limit < response.next_offset:
+                return responses[:count], collected.limit
+            response.aborted, offset = collected.aborted, response.next_offset
+        return responses, collected.limit
 
     def _gather(self, found: _ReadStart, max_bytes: int, stop: int, max_spans: int) -> _Response:
         """Collect cached batches from *found* on. This never awaits, so nothing is evicted meanwhile."""

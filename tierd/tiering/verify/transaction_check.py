@@ -101,11 +101,16 @@ class TransactionCheck:
             found = find_uncommitted(bucket, segment, covering, include_open=precedes_gap)
         except (CorruptFile, KeyMissing, NotFound, RequestRefused):
             return []  # the check of that segment reports it
-        is_accepted = covers(((gap.start, gap.stop) for gap in self.partition.gaps), end, end + 1)
+        accepted = [(gap.start, gap.stop) for gap in self.partition.gaps]
         findings = []
         for (producer_id, first, last), decision in found.items():
-            verdict = Verdict.WARNING if decision is None and is_accepted else Verdict.FAILURE
             if (start := max(first, self.partition.log_start or 0)) <= last:
+                is_accepted = (
+                    covers(accepted, end, end + 1)
+                    if decision is None
+                    else decision.is_indexed and covers(accepted, start, last + 1)
+                )
+                verdict = Verdict.WARNING if is_accepted else Verdict.FAILURE
                 reason = f"a transaction of producer {producer_id} {_describe(decision)}"
                 findings.append(Finding(verdict, start, last + 1, reason, segment.segment_id))
         return findings
@@ -115,5 +120,5 @@ def _describe(decision: Decision | None) -> str:
     if decision is None:
         return f"has an unknown outcome: {_IN_GAP}"
     if decision.is_indexed:
-        return f"has an unknown outcome: {UNKNOWN}; `tierd gaps accept` accepts the loss"
+        return f"has an unknown outcome: {UNKNOWN}; `tierd gaps accept --offsets` accepts the loss"
     return f"{'was aborted' if decision.outcome is Outcome.ABORTED else 'may have been aborted'}, but {UNINDEXED}"

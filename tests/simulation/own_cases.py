@@ -47,6 +47,7 @@ class Case(Scenario):
         return [bool(json.loads(self.bucket.store.get(key))["topics"]) for key in keys]
 
     def finish(self, owner):
+        kernel.sleep(11)  # until the others have noticed
         assert self.find_owner() is owner
         self.converge()
 
@@ -191,6 +192,18 @@ def local_segment_ends_after_the_same_records_in_the_bucket(case):
     case.finish(case.a)
     bases = [key.split("/")[2][:20] for key in case.bucket.keys(".rsm-manifest")]
     assert len(bases) == len(set(bases)) == 4
+
+
+def partition_is_added_by_another_owner(case):
+    case.start(case.b, "--recover", "--take-over")
+    for _ in range(2):
+        case.add_partition(case.b)
+    case.produce(case.b, ("t", 1))
+    case.archive(case.b)
+    case.b.stop()
+    case.start(case.a, "--take-over")
+    assert [row["partition"] for row in case.a.observe()["partitions"]] == [0, 1, 2]
+    case.finish(case.a)
 
 
 def topic_is_created_by_another_owner(case):

@@ -208,6 +208,14 @@ class Scenario(Hosts):
         if node.is_ready and node.command("topics", "create", name, "--partitions", partitions, *words)[0] == 0:
             self.ledger.topics[name] = partitions
 
+    def add_partition(self, node):
+        """The count is relative to what this host knows, so two owners may add the same partition."""
+        topic, _ = self._choose_partition()
+        described = node.command("topics", "describe", topic)[1] if node.is_ready else None
+        if described and (count := described["partitions"] + 1) <= 3:
+            self.ledger.topics[topic] = max(self.ledger.topics[topic], count)
+            node.command("topics", "alter", topic, "--partitions", count, "--yes")
+
     def take_over(self, node):
         """Start on the host's own data, or from the bucket if it has none."""
         has_data = any(node.data.glob("t*")) and self.rng.random() < 0.9
@@ -420,6 +428,7 @@ EVENTS = (
     Scenario.disconnect,
     Scenario.pass_day,
     Scenario.create_topic,
+    Scenario.add_partition,
     Scenario.delete_records,
     Scenario.delete_topic,
     Scenario.erase,

@@ -6,7 +6,7 @@ idempotent, so an interrupted startup can be repeated. Event loop thread only.
 
 import asyncio
 import logging
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import replace
 
 from tierd.base.ids import PartitionId
@@ -69,15 +69,39 @@ async def _restore_topic(partitions: PartitionManager, row: TopicRow) -> Topic:
     await asyncio.to_thread(registry.place, {PartitionId(row.id, number): NO_DIRECTORY for number in numbers})
     await asyncio.to_thread(registry.add, row)
     topic = partitions.add(row)
+    await _create_logs(partitions, topic, numbers)
+    fields = {"topic": row.name, "topic_id": str(row.id), "partitions": row.partitions}
+    log.info("topic restored from the bucket", extra=fields)
+    return topic
+
+
+async def restore_partitions(partitions: PartitionManager, topic: Topic, count: int) -> bool:
+    """Create the partitions that another owner has added to *topic*, which has *count* of them in the bucket.
+
+    They would otherwise start at offset 0 if they were added again. An adopted topic may also lack partitions below its
+    count; those are left to the broker that has them. Return whether any was created. Raise DiskFull or OSError.
+    """
+    count, present = max(count, topic.row.partitions), {*topic.partitions, *topic.offline}
+    if not (numbers := [n for n in range(topic.row.partitions if topic.row.adopted else 0, count) if n not in present]):
+        return False
+    await asyncio.to_thread(partitions.registry.place, {PartitionId(topic.id, n): NO_DIRECTORY for n in numbers})
+    await asyncio.to_thread(partitions.registry.set_partitions, topic.id, count)
+    topic.row = replace(topic.row, partitions=count)
+    await _create_logs(partitions, topic, numbers)
+    for number in numbers:
+        topic.partitions[number].restored = True
+    log.warning("partitions restored from the bucket", extra={"topic": topic.name, "partitions": count})
+    return True
+
+
+async def _create_logs(partitions: PartitionManager, topic: Topic, numbers: Sequence[int]) -> None:
+    registry = partitions.registry
     for at in range(0, len(numbers), _CREATE_BATCH):
         jobs = partitions.plan_creation(topic, numbers[at : at + _CREATE_BATCH])
         # No epoch is begun yet, because the bucket determines the first offset.
         logs = await asyncio.gather(*(asyncio.to_thread(replace(job, epoch=None).run) for job in jobs))
         await asyncio.to_thread(registry.place, partitions.placements_of(topic, logs))
         partitions.add_logs(topic, logs, None)
-    fields = {"topic": row.name, "topic_id": str(row.id), "partitions": row.partitions}
-    log.info("topic restored from the bucket", extra=fields)
-    return topic
 
 
 async def restore_groups(file: GroupFile, coordinator: GroupCoordinator, partitions: PartitionManager) -> RestoreCounts:

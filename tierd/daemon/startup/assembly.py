@@ -202,6 +202,7 @@ async def assemble_own_mode(
             await recovering.create_topics(partitions, report, tierer)
         elif take_over:
             await disaster_recovery.create_missing_topics(partitions, report)
+        await disaster_recovery.create_missing_partitions(partitions, report, tierer)
         begin_phase(partial(_describe_partition_start, partitions))
         await partitions.begin(
             report.claim.epoch, report.remotes, tierer, waiting=report.waiting, diverged=report.diverged

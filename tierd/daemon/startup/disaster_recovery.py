@@ -12,7 +12,7 @@ from dataclasses import dataclass, replace
 from tierd.base.clock import format_utc
 from tierd.base.errors import RemoteUnavailable, StartRefused
 from tierd.broker.broker import Broker
-from tierd.broker.disaster_recovery import restore_groups, restore_topics
+from tierd.broker.disaster_recovery import restore_groups, restore_partitions, restore_topics
 from tierd.broker.partitions.manager import PartitionManager
 from tierd.broker.partitions.registry import INHERITED, Registry, TopicRow
 from tierd.daemon.metadata_backups import MetadataBackupClient
@@ -72,6 +72,15 @@ class DisasterRecovery:
 async def create_missing_topics(partitions: PartitionManager, report: OpenReport) -> None:
     """After a takeover, create the topics that other owners have added to the bucket. Raise DiskFull or OSError."""
     await restore_topics(partitions, [row for row in _live_topics(report.topics) if partitions.topic(row.name) is None])
+
+
+async def create_missing_partitions(partitions: PartitionManager, report: OpenReport, tierer: TiererClient) -> None:
+    """Create the partitions of local topics that only the bucket has. Raise DiskFull or OSError."""
+    for found in _live_topics(report.topics):
+        topic = partitions.topic_by_id(found.id)
+        if topic is not None and await restore_partitions(partitions, topic, found.partitions):
+            row = topic.row
+            tierer.topic_changed(row.name, row.id, row.partitions, dict(row.config), row.created_ms)
 
 
 def begin_recovery(

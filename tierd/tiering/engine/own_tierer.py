@@ -97,8 +97,8 @@ class OwnTierer(BaseTierer):
         if result.reconciliation is not None:  # repair what is possible before reporting offsets as lost
             await self._repair_manifests(result.reconciliation)
         rows = context.catalog.partitions()
-        known = recover_topics(context.catalog) if request.lost_host else context.catalog.topics()
-        topics = tuple(known) if result.reconciliation is not None else ()
+        found = result.reconciliation
+        topics = () if found is None else tuple(recover_topics(context.catalog, found.partition_counts))
         pending = result.claim.state is not ClaimState.HELD
         archive_id, incarnation = context.catalog.get(ARCHIVE_ID), request.identity.incarnation
         claims = () if result.reconciliation is None else result.reconciliation.claims

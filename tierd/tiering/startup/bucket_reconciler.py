@@ -13,6 +13,7 @@ from contextlib import closing
 from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import chain
+from types import MappingProxyType
 from typing import TypeVar
 
 from tierd.base.clock import Clock
@@ -93,6 +94,8 @@ class Reconciliation:
     corrupt_heads: Mapping[PartitionId, str] = field(default_factory=dict)
     """The parse error of each corrupt head. These partitions were loaded from their manifests alone."""
     heads: HeadPlan = field(default_factory=HeadPlan)
+    partition_counts: Mapping[Uuid, int] = field(default_factory=dict)
+    """According to the topic files."""
 
     @property
     def newest(self) -> OwnerClaim | None:
@@ -140,7 +143,8 @@ class BucketReconciler:
             self._load_archive_id(found, request)
         with self.bucket.transfers.group() as group:
             listing_heads = group.submit(self._list_heads)
-            newer = self._find_newer_topics(request, self._load_topics())
+            files = self._load_topics()
+            newer = self._find_newer_topics(request, files)
             listing = listing_heads.result()
         self._corrupt_heads = {}
         parts, heads = self._load_partitions(request, claims, listing)
@@ -149,7 +153,8 @@ class BucketReconciler:
         self._resolve_interrupted({row.remote.segment_id for row in superseded})
         diverged = self._check_divergence(request)
         faulty = tuple(segment for part in parts for segment in part.faulty)
-        return Reconciliation(tuple(claims), superseded, diverged, newer, faulty, self._corrupt_heads, heads)
+        counts = {topic_id: topic.partitions for topic_id, (topic, _) in files.items()}
+        return Reconciliation(tuple(claims), superseded, diverged, newer, faulty, self._corrupt_heads, heads, counts)
 
     def _read_archive(self, request: OpenRequest) -> Archive | None:
         """Return the archive object. Raise WrongBucket unless it is the expected one."""
@@ -473,13 +478,16 @@ def _by_partition(listings: Iterable[list[ListedSegment]]) -> dict[PartitionId, 
     return by_part
 
 
-def recover_topics(catalog: Catalog) -> list[TopicState]:
-    """Return all topics of the bucket, including deleted ones, for a recovery without a registry.
+def recover_topics(catalog: Catalog, partition_counts: Mapping[Uuid, int] = MappingProxyType({})) -> list[TopicState]:
+    """Return all topics of the bucket, including deleted ones, with all partitions that any owner has created.
 
     A topic without a topic file is marked as adopted, so that its lost settings default to unlimited retention.
     """
     topics = {  # the count in a topic file may be corrupt, and the broker creates every partition
-        topic.topic_id: replace(topic, partitions=min(topic.partitions, MAX_PARTITIONS)) for topic in catalog.topics()
+        topic.topic_id: replace(
+            topic, partitions=min(max(topic.partitions, partition_counts.get(topic.topic_id, 0)), MAX_PARTITIONS)
+        )
+        for topic in catalog.topics()
     }
     for row in catalog.partitions():
         topic_id = row.part.topic_id

@@ -80,9 +80,12 @@ class Bucket:
         return [info.key for info in self.store.list("") if info.key.endswith(suffix)]
 
     def drain(self):
-        """Wait for a moment at which no request is in flight."""
-        while self.in_flight:
+        """Wait for a moment at which no request is in flight. Return False if there is none within a minute."""
+        for _ in range(1200):
+            if not self.in_flight:
+                return True
             kernel.sleep(0.05)
+        return False
 
     def send(self, operation, key, effect):
         """Run *effect* when the request arrives, even if its sender has died, and return its result to the sender."""

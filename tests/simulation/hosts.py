@@ -3,7 +3,7 @@
 from contextlib import suppress
 
 from simulation.bucket import Bucket, Faults
-from simulation.kernel import kernel
+from simulation.kernel import Violation, kernel
 
 _DAY_S = 86_400
 
@@ -72,6 +72,8 @@ class Hosts:
 
     def pass_day(self, node=None):
         """Let the age guard and the delete delay elapse. Frozen hosts still hold back their requests."""
-        self.bucket.drain()
-        kernel.record("", "a day passes")
-        kernel.skip(_DAY_S + 3_700)
+        if self.bucket.drain():
+            kernel.record("", "a day passes")
+            kernel.skip(_DAY_S + 3_700)
+        elif node is None:
+            raise Violation("3: the bucket is never idle, although the faults have stopped")

@@ -206,6 +206,20 @@ def partition_is_added_by_another_owner(case):
     case.finish(case.a)
 
 
+def retention_is_removed_during_recovery(case):
+    """`b` has already read the topic file when the owner replaces it."""
+
+    def keep_forever():
+        assert case.a.command("topics", "alter", "t", "--retention=-1", "--yes")[0] == 0
+        case.archive(case.a)
+
+    assert case.a.command("topics", "alter", "t", "--retention", "1h", "--yes")[0] == 0
+    case.archive(case.a)
+    case.before(case.b, "put", "owner/", keep_forever)
+    case.start(case.b, "--recover", "--take-over")
+    case.finish(case.b)
+
+
 def topic_is_created_by_another_owner(case):
     case.start(case.b, "--recover", "--take-over")
     case.add_topic(case.b, "u")

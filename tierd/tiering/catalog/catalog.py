@@ -514,10 +514,17 @@ class Catalog:
             db.execute(f"INSERT OR REPLACE {_INTO_TOPICS}, 1)", _topic_row(state))
         return True
 
-    def load_topic_file(self, state: TopicState) -> None:
-        """Store a topic from the bucket unless the registry has supplied it. A tombstone always takes effect."""
+    def load_topic_file(self, state: TopicState, *, refresh: bool = False) -> None:
+        """Store a topic from the bucket unless it is known. A tombstone always takes effect.
+
+        With *refresh*, also replace a live topic whose changes have all been written to the bucket.
+        """
         insert = f"INSERT {_INTO_TOPICS}, 0) ON CONFLICT DO "
         with self._commit() as db:
+            if refresh:
+                db.execute(
+                    "DELETE FROM topics WHERE topic_id = ? AND dirty = 0 AND deleted_ms IS NULL", (state.topic_id.raw,)
+                )
             if state.deleted_ms is None:
                 db.execute(insert + "NOTHING", _topic_row(state))
             else:

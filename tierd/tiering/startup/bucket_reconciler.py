@@ -143,7 +143,7 @@ class BucketReconciler:
             self._load_archive_id(found, request)
         with self.bucket.transfers.group() as group:
             listing_heads = group.submit(self._list_heads)
-            files = self._load_topics()
+            files = self._load_topics(local={topic.topic_id for topic in request.topics})
             newer = self._find_newer_topics(request, files)
             listing = listing_heads.result()
         self._corrupt_heads = {}
@@ -278,8 +278,11 @@ class BucketReconciler:
             return False
         return stored is None or stored.head.updated_ms <= written_ms
 
-    def _load_topics(self) -> dict[Uuid, tuple[TopicState, int]]:
-        """Load all topic files. Return each one's topic and the epoch of the run that wrote it."""
+    def _load_topics(self, local: Collection[Uuid] | None = None) -> dict[Uuid, tuple[TopicState, int]]:
+        """Load all topic files. Return each one's topic and the epoch of the run that wrote it.
+
+        A topic that is not among the *local* ones is refreshed: its owner may have changed it since an earlier load.
+        """
 
         def load(key: TopicFileKey) -> tuple[TopicState, int] | None:
             if (file := self._read_topic_file(key)) is None:
@@ -293,7 +296,7 @@ class BucketReconciler:
                 deleted_ms=file.deleted_ms,
                 adopted=file.adopted,
             )
-            self.catalog.load_topic_file(topic)
+            self.catalog.load_topic_file(topic, refresh=local is not None and topic.topic_id not in local)
             return topic, file.epoch
 
         files = self._map_parallel(load, list_topic_keys(self.bucket.store, self.bucket.keys))

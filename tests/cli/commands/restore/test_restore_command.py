@@ -211,7 +211,7 @@ def test_offsets_file_sets_the_end_offsets(restore: RestoreCommand, tmp_path: Pa
     assert result.out.splitlines()[0] == (
         "plain-0: offsets 0 to 100 (exclusive), 2 segments, 12.3 KiB; the bucket ends at 240"
     )
-    assert result.out.splitlines()[1].endswith("; the bucket ends at 216, lowered to keep a transaction complete")
+    assert result.out.splitlines()[1].endswith(", ending before an open transaction; the bucket ends at 216")
     rows = json.loads(restore("--json", "--offsets", file).out)["partitions"]
     assert rows[0]["log_end"] == 100
     assert [row["lost"] for row in rows] == [[], []]

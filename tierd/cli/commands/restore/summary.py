@@ -223,8 +223,8 @@ def _row(restored: RestoredPartition) -> dict[str, Any]:
 def _print_planned_partitions(plan: RestorePlan) -> None:
     for partition in plan.partitions:
         contents = f"{counted(len(partition.segments), 'segment')}, {size(partition.size_bytes)}"
-        reason = ", lowered to keep a transaction complete" if partition.is_end_lowered else ""
-        cut = f"; the bucket ends at {partition.source_end}{reason}" if partition.is_cut else ""
+        reason = ", ending before an open transaction" if partition.is_end_lowered else ""
+        cut = f"{reason}; the bucket ends at {partition.source_end}" if partition.is_cut else ""
         click.echo(
             f"{partition.name}: offsets {partition.log_start} to {partition.log_end} (exclusive), {contents}{cut}"
         )

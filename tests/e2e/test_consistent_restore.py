@@ -5,13 +5,13 @@ import struct
 import time
 from collections import defaultdict
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass
 from itertools import count
 from threading import Event
 
 import pytest
-from confluent_kafka import TopicPartition
+from confluent_kafka import KafkaException, TopicPartition
 
 from kit.harnesses.cli import tierd
 from kit.harnesses.daemon_ops import create, until
@@ -66,6 +66,8 @@ class Cluster:
         self.restores = count()
         self.plain, self.transactional = new_producer(self.address), new_producer(self.address, "shop")
         self.transactional.init_transactions(WAIT_S)
+        with closing(new_consumer(self.address, "app", "earliest")) as consumer:
+            consumer.committed([TopicPartition("input", 0)], WAIT_S)  # waits until the group coordinator has loaded
 
     def send(self, producer, skews_ms):
         acknowledged = []
@@ -91,7 +93,8 @@ class Cluster:
                 if (message := consumer.poll(0.1)) is not None:
                     outputs = self.outputs[message.offset()] = self.send(producer, SKEWS_MS)
                     self.causes |= {output: [("input", message.offset())] for output in outputs}
-                    consumer.commit(message, asynchronous=False)
+                    with suppress(KafkaException):  # the next commit makes up for a failed one
+                        consumer.commit(message, asynchronous=False)
 
     @contextmanager
     def traffic(self, *, orders=True):

@@ -219,7 +219,7 @@ def test_foreign_claim_refuses_startup_unless_recovering(tmp_path: Path) -> None
 
         taker = Daemon(tmp_path, "taker")
         report = await taker.open(identity("y" * 22), recover=True)
-        assert report.claim.epoch == 6
+        assert report.claim.epoch == 7  # the fence took 6
         assert report.remotes[view.id].copied_to == view.closed[-1].next_base
 
         result = await first.client.call(m.Evict())

@@ -66,8 +66,12 @@ class Cluster:
         self.restores = count()
         self.plain, self.transactional = new_producer(self.address), new_producer(self.address, "shop")
         self.transactional.init_transactions(WAIT_S)
-        with closing(new_consumer(self.address, "app", "earliest")) as consumer:
-            consumer.committed([TopicPartition("input", 0)], WAIT_S)  # waits until the group coordinator has loaded
+        until("the group coordinator has loaded", self.is_coordinator_loaded, timeout_s=WAIT_S)
+
+    def is_coordinator_loaded(self):
+        with closing(new_consumer(self.address, "app", "earliest")) as consumer, suppress(KafkaException):
+            return consumer.committed([TopicPartition("input", 0)], 10)[0].error is None
+        return False
 
     def send(self, producer, skews_ms):
         acknowledged = []

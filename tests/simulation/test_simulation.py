@@ -9,8 +9,8 @@ import pytest
 
 from kit.paths import REPOSITORY, TESTS
 
-NEEDED_RULES = {}
-"""For each rule of `mutations.py` that some seed needs, the first such seed. Later ones are tried if it passes."""
+NEEDED_RULES = {"head-if-match": "watch:2", "watch-divergence": "watch:9"}
+"""Rules of `mutations.py` that a seed is known to need, with that seed. Later ones are tried if it passes."""
 
 
 def simulate(*words):

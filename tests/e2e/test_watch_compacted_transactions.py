@@ -22,7 +22,7 @@ TOPIC = {
     "internal_segment_bytes": "2000",
 }
 FILLER = bytes(1850)
-"""A batch with this value leaves no room for another in its segment, except for a marker."""
+"""A record value so large that only a transaction marker fits in the segment after its batch."""
 
 
 def test_aborted_record_stays_hidden(tmp_path, minio_bucket, capsys, monkeypatch):

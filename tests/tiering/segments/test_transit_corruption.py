@@ -19,7 +19,7 @@ from tierd.remote.segment.keyring import NO_KEYS
 from tierd.storage.format.txn_index import parse_txn_index
 from tierd.tiering.catalog.segment_loader import list_segments, load_row
 from tierd.tiering.reader import RemoteReader
-from tierd.tiering.records.segment_indexes import load_aborted
+from tierd.tiering.segments.open_transactions import read_aborted
 from tierd.tiering.verify.findings import Verdict
 
 PRODUCER = (7, 0)
@@ -128,5 +128,5 @@ def test_read_fails_if_every_response_is_corrupt(tmp_path, writer, reader):
 def test_only_a_transaction_index_without_a_checksum_is_read_twice(tmp_path, writer, gets):
     archive = Archive(writer, tmp_path)
     requests = RequestLog(archive.bucket.store)
-    assert [len(load_aborted(archive.bucket, row)) for row in archive.rows.segments] == [0, 1]
+    assert [len(read_aborted(archive.bucket, row)) for row in archive.rows.segments] == [0, 1]
     assert [requests.gets[row.indexes_key] for row in archive.rows.segments] == [0, gets]

@@ -2,13 +2,11 @@
 
 import logging
 from dataclasses import dataclass
-from functools import partial
 
 from tierd.base.errors import CorruptFile
 from tierd.remote.segment.chunk_decoder import ChunkDecoder
 from tierd.remote.store_factory import Bucket
 from tierd.storage.format.batch_header import BatchHeader
-from tierd.storage.format.txn_index import AbortedEntry, parse_txn_index
 from tierd.storage.segment.sparse_index import OffsetEntries, TimeEntries
 from tierd.tiering.catalog.remote_segment import RemoteSegment
 from tierd.tiering.records.plan import SegmentRead
@@ -67,9 +65,3 @@ def load_sparse_indexes(
     except CorruptFile as error:
         log.warning("ignoring a corrupt remote index: %s", error)
         return OffsetEntries(segment.base), TimeEntries(segment.base)
-
-
-def load_aborted(bucket: Bucket, segment: RemoteSegment) -> list[AbortedEntry]:
-    """Return the transaction index. Raises CorruptFile, KeyMissing and the store's errors."""
-    parse = partial(parse_txn_index, where=segment.indexes_key)
-    return SegmentObjects(bucket, segment).index(IndexKind.TRANSACTION, parse)

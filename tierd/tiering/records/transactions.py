@@ -21,7 +21,7 @@ from tierd.tiering.catalog.remote_segment import RemoteSegment
 from tierd.tiering.inventory.producer_state import read_seed
 from tierd.tiering.records.events import UNREADABLE
 from tierd.tiering.records.partition_log import PartitionLog
-from tierd.tiering.records.segment_indexes import load_aborted
+from tierd.tiering.segments.open_transactions import read_aborted
 from tierd.tiering.segments.transaction_history import Outcome, outcome_of
 
 _INDEXES_AHEAD = 8
@@ -109,7 +109,7 @@ class TransactionOutcomes:
         ahead = self._with_aborts[number : number + min(len(self._indexes) + 1, _INDEXES_AHEAD)]
         for at in ahead:
             if at not in self._indexes:
-                self._indexes[at] = self._group.submit(load_aborted, self._bucket, self._segments[at])
+                self._indexes[at] = self._group.submit(read_aborted, self._bucket, self._segments[at])
         return self._indexes[ahead[0]].result()
 
     def _open_after(self, segment: RemoteSegment) -> dict[int, int]:

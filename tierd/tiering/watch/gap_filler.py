@@ -27,7 +27,7 @@ from tierd.remote.object_keys import SegmentName
 from tierd.remote.status.failures import Operation
 from tierd.remote.transfer.priority import Priority
 from tierd.storage.view import SegmentView
-from tierd.tiering.catalog.catalog import Catalog
+from tierd.tiering.catalog.catalog import IN_MEMORY, Catalog
 from tierd.tiering.catalog.remote_segment import RemoteSegment
 from tierd.tiering.catalog.segment_loader import row_from_head, to_head_entry
 from tierd.tiering.core.context import TiererContext
@@ -132,7 +132,7 @@ class GapFiller:
         settings = context.options.topics.resolve(self.name.topic, adopted=True)
         view = build_view(self.name, self.part, piece, ends, settings, head.log_start, self.kafka_log)
         covering = partial(self._find_segment, (*head.entries, *added))
-        with closing(Catalog.open(Path(":memory:"))) as scratch:
+        with closing(Catalog.open(IN_MEMORY)) as scratch:
             uploader = SegmentUploader(
                 replace(self.resources, catalog=scratch),
                 WriterIdentity(epoch=head.epoch, incarnation=None),

@@ -18,13 +18,12 @@ from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.base.offset_ranges import Span
 from tierd.remote.metadata.head_pages import HeadEntry
 from tierd.remote.metadata.heads import Head, read_head, update_head
-from tierd.remote.object_keys import SegmentName
 from tierd.remote.store_factory import Bucket
 from tierd.storage.format.file_names import LEADER_EPOCH_CHECKPOINT
 from tierd.storage.format.txn_index import AbortedEntry, parse_txn_index
-from tierd.tiering.catalog.catalog import Catalog
+from tierd.tiering.catalog.catalog import IN_MEMORY, Catalog
 from tierd.tiering.catalog.remote_segment import RemoteSegment
-from tierd.tiering.catalog.segment_loader import row_from_head, to_head_entry
+from tierd.tiering.catalog.segment_loader import rows_from_head, to_head_entry
 from tierd.tiering.model.options import TiererOptions
 from tierd.tiering.restore.segment_download import fetch_segment
 from tierd.tiering.restore.segment_prefix import whole_segment
@@ -57,23 +56,20 @@ class TransactionRepair:
         stored = read_head(bucket.store, bucket.keys, self.name.topic, part.topic_id, part.partition)
         head = self._require_watch_mode(None if stored is None else stored.head)
         require_unclaimed(bucket)
-        segments, repaired = list(map(self._describe, head.entries)), 0
+        segments = [row.remote for row in rows_from_head(bucket.keys, head, except_for=())]
+        covering, repaired = look_up_in(segments), 0
         for segment in segments:
             if not any(start < segment.next_base and segment.base < stop for start, stop in spans):
                 continue
             added = [
                 records.markerless_entry(decision.outcome)
-                for records, decision in find_uncommitted(bucket, segment, look_up_in(segments)).items()
+                for records, decision in find_uncommitted(bucket, segment, covering).items()
                 if decision is not None and not decision.is_indexed
             ]
             if added:
                 self._replace_in_head(segment, self._upload_with(segment, added, head), head.epoch)
                 repaired += 1
         return repaired
-
-    def _describe(self, entry: HeadEntry) -> RemoteSegment:
-        name = SegmentName(self.name.topic, self.part.topic_id, self.part.partition, entry.base, entry.segment_id)
-        return row_from_head(self.bucket.keys, name, entry).remote
 
     def _require_watch_mode(self, head: Head | None) -> Head:
         if head is None or head.node is None:
@@ -100,7 +96,7 @@ class TransactionRepair:
             aborted=tuple(merge_entries([*parse_txn_index(files.transaction or b""), *added])),
             is_early=False,
         )
-        with TemporaryDirectory(prefix="tierd-") as folder, closing(Catalog.open(Path(":memory:"))) as scratch:
+        with TemporaryDirectory(prefix="tierd-") as folder, closing(Catalog.open(IN_MEMORY)) as scratch:
             pinned = PinnedSegments(Path(folder), (whole,))
             fetch_segment(bucket, self.disk, pinned.directory, [whole_segment(segment)], 0, lambda _: None)
             self.disk.write_new(pinned.directory / LEADER_EPOCH_CHECKPOINT, files.leader_epoch)

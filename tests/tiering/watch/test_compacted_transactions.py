@@ -85,7 +85,7 @@ class Table(FakeClusterClient):
             self.cluster.clean(self.partition, node, segment_bytes=segment_bytes)
         self.cluster.checkpoint(self.cluster.brokers[node])
 
-    def archive(self, node=1, *, only_pin=False, then=None):
+    def archive(self, node=1, *, only_pin=False, cycles=1, then=None):
         """Start the broker's tierd, let it finish its work, and stop it."""
 
         async def run():
@@ -95,7 +95,8 @@ class Table(FakeClusterClient):
             harness.tierer.pipeline.poller.cluster, harness.tierer.pipeline.broker.include_compacted = self, True
             try:
                 await harness.tierer.join_archive()
-                await (harness.pin() if only_pin else harness.run_cycle())
+                for _ in range(cycles):
+                    await (harness.pin() if only_pin else harness.run_cycle())
                 if then is not None:
                     await then(harness.tierer)
             finally:
@@ -305,6 +306,29 @@ def test_new_leader_began_its_replica_within_the_transaction(tmp_path):
 
 def test_verify_finds_the_damage_that_a_new_replica_caused(tmp_path, earlier_release):
     assert [failure[:2] for failure in archive_with_new_replica(tmp_path).failures()] == [(1, 2)]
+
+
+def test_election_makes_the_replica_begin_again_within_an_archived_transaction(tmp_path):
+    """The records before the election come from the bucket, so their upload shows nothing about the replica."""
+    table, aborted, committed = Table(tmp_path, compacted=False), Transaction(PRODUCER, 0), Transaction(PRODUCER + 1, 0)
+    cluster, partition = table.cluster, table.partition
+    table.produce(b"balance")
+    table.produce(b"pending", aborted)
+    cluster.shrink_in_sync(partition, 2)
+    cluster.end_transaction(aborted, commit=False)
+    partition.leader.roll(3)
+    cluster.produce(partition, [b"discarded"])
+    table.archive()
+    cluster.apply_retention(partition, 1, 3)
+    cluster.elect(partition, 2)
+    table.produce(b"next", committed)
+    table.end(committed, commit=True)
+    table.roll()
+    cluster.elect(partition, 1)
+    assert partition.leader.segments[0].base == 2
+
+    table.archive(cycles=3)
+    assert (table.read(), table.failures()) == (([0, 3], []), [])
 
 
 def test_replica_has_an_empty_snapshot_after_an_open_transaction(tmp_path):

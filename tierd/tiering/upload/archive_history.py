@@ -94,7 +94,7 @@ class ArchiveHistory:
         previous = self._find_previous()
         if previous is not None and previous.layout.producer_snapshot.length - len(snapshot) >= ENTRY_BYTES:
             return True  # the replica does not know one of the producers
-        self.cache[view.id] = LastUpload(None, [], view.leader_epoch)
+        self._remember(None, [], is_agreed=True)
         return False
 
     def reconcile(self, files: IndexFiles, validator: BatchValidator, segment_id: Uuid) -> IndexFiles:
@@ -115,9 +115,14 @@ class ArchiveHistory:
                 producers, files = corrected, replace(files, producer_snapshot=encode_snapshot(corrected))
             files = replace(files, transaction=encode_txn_index(entries) or None)
         is_agreed = set(list_open(producers)) == set(in_source.values())
-        agreed_epoch = self.view.leader_epoch if is_agreed else None
-        self.cache[self.view.id] = LastUpload(segment_id, _only_open(producers), agreed_epoch)
+        self._remember(segment_id, _only_open(producers), is_agreed=is_agreed)
         return files
+
+    def _remember(self, segment_id: Uuid | None, open_producers: list[ProducerEntry], *, is_agreed: bool) -> None:
+        """A segment that Kafka no longer has shows nothing about the replica, which may have begun again since."""
+        path = self.view.directory / log_file(locate_data(self.segment)[0])
+        agreed_epoch = self.view.leader_epoch if is_agreed and self._source.has_file(path) else None
+        self.cache[self.view.id] = LastUpload(segment_id, open_producers, agreed_epoch)
 
     def _find_previous(self) -> RemoteSegment | None:
         """Return the last earlier segment that is not empty, unless a gap follows it."""

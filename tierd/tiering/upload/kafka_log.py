@@ -24,6 +24,13 @@ class KafkaLog:
     delete_retention_ms: int | None = None
     """None if it is unknown."""
 
+    def has_file(self, path: Path) -> bool:
+        """Return whether *path* is a link to one of the log's current files."""
+        try:
+            return self.directory is not None and path.samefile(self.directory / path.name)
+        except FileNotFoundError:
+            return False
+
     def find_outcome(self, transaction: OpenTransaction) -> Outcome:
         """Return the outcome if the log still has a batch of *transaction*, because it then has its marker too."""
         producer_id, first_offset, last_offset = transaction

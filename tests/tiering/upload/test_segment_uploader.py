@@ -194,6 +194,16 @@ def test_corrupt_index_is_rebuilt(harness: Harness, tmp_path: Path) -> None:
         assert bool(files.offset) == bool(damage)
 
 
+def test_index_of_another_file_is_rebuilt(harness: Harness, tmp_path: Path) -> None:
+    """Kafka's cleaner replaces a log and its indexes one by one, so a pin can have files from both versions."""
+    view = copy_partition(tmp_path, "codec-none-0")
+    index = view.directory / file_names.index_file(75)
+    good = index.read_bytes()
+    index.write_bytes(good[:-4] + (int.from_bytes(good[-4:]) + 9).to_bytes(4))
+    row = harness.copier(view, view.closed[1]).run()
+    assert split_indexes(harness.store.get(row.remote.indexes_key), row.remote.layout, "").offset == good
+
+
 def without_last_entry(raw: bytes) -> bytes:
     return raw[:-34]
 

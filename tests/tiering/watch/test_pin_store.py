@@ -249,6 +249,20 @@ def test_stable_pins_survive_a_move_that_merges_them_into_the_active_segment(wat
     assert pinned_segments(pins).stable.closed == before
 
 
+def test_active_pin_drops_the_indexes_of_an_earlier_segment_with_its_name(watched: WatchedLogDir) -> None:
+    """Otherwise a restart would take the pin for a closed segment, and upload it with those indexes."""
+    pins, replica = watched.pins(), watched.scan()
+    pins.pin(replica)
+    folder, base = pinned_segments(pins).directory, replica.bases[-2]
+    (records,) = contents(replica.directory, base)
+    assert (folder / index_file(base)).exists()
+    watched.delete(*replica.bases[-2:])
+    (watched.directory / log_file(base)).write_bytes(records)
+    pins.pin(watched.scan())
+    assert [path.name for path in folder.glob(f"{base:020}.*") if path.suffix != ".snapshot"] == [log_file(base)]
+    assert watched.pins().active_pins[PART].base == base
+
+
 def test_compacted_segment_extends_to_the_next_one(watched: WatchedLogDir) -> None:
     bases = watched.scan().bases
     watched.delete(bases[1])

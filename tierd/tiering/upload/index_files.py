@@ -27,6 +27,7 @@ from tierd.storage.segment.sparse_index import OffsetEntries, TimeEntries
 from tierd.storage.state.producer_state import ProducerStateManager
 from tierd.storage.view import PartitionView, SegmentView
 from tierd.tiering.upload.batch_validator import BatchValidator, PositionedBatch, validate_file
+from tierd.tiering.upload.log_boundaries import open_log
 from tierd.tiering.upload.segment_slice import SegmentSlice, locate_data
 
 _READ_BYTES = 64 * 1024
@@ -93,11 +94,18 @@ def _offset_and_time_indexes(
     except (FileNotFoundError, CorruptFile):
         offset, timestamp = rebuild_indexes(directory, segment, view.settings.index_interval_bytes)
         return offset, timestamp + _entry_after_log(time_index, segment, validator)
-    beyond = len(offsets) and base + offsets.relatives[-1] >= segment.next_base
     has_timestamps = validator.largest_ms is not None and validator.largest_ms >= 0
-    if beyond or (has_timestamps and not len(times)):
+    if (len(offsets) and not _fits_log(offsets, directory, segment)) or (has_timestamps and not len(times)):
         return rebuild_indexes(directory, segment, view.settings.index_interval_bytes)
     return offsets.to_bytes(), times.to_bytes()
+
+
+def _fits_log(offsets: OffsetEntries, directory: Path, segment: SegmentView) -> bool:
+    """Check the last entry. The index may belong to an earlier file of this name, which compaction has replaced."""
+    with open_log(directory, segment.base) as file:
+        header = file.read_header(offsets.positions[-1])
+    last_offset = segment.base + offsets.relatives[-1]
+    return header is not None and segment.base <= header.base_offset <= last_offset < segment.next_base
 
 
 def _entry_after_log(time_index: Path, segment: SegmentView, validator: BatchValidator) -> bytes:

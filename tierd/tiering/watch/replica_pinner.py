@@ -8,7 +8,7 @@ a prefix is confirmed.
 
 import logging
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import filterfalse, pairwise
 from pathlib import Path
@@ -213,13 +213,13 @@ class ReplicaPinner:
         if is_new:
             self.has_unused_files = True  # until the log is pinned
             create_partition_folder(self.disk, self.folder)
+            self._drop_stale(file_names.segment_file(base, suffix) for suffix in _INDEX_SUFFIXES)
             self._pin_file(file_names.snapshot_file(base))
             if not self._pin_file(file_names.log_file(base)):
                 return
             self._added.append(base)
         self.active = found
-        if not self._pin_file(name := file_names.txn_index_file(base)) and is_new and (self.folder / name).exists():
-            self.holder.drop(self.folder / name)  # left from an earlier segment with this name
+        self._pin_file(file_names.txn_index_file(base))
 
     def _confirm_prefixes(self, ends: EndOffsets | None) -> None:
         """Drop the prefixes that their files no longer have, and extend the one that reaches the last stable offset."""
@@ -327,18 +327,22 @@ class ReplicaPinner:
     def _pin_segment(self, base: int, next_base: int) -> bool:
         """Pin one segment, its log last because that completes the pin. Return False if Kafka has deleted it."""
         indexes = [file_names.segment_file(base, suffix) for suffix in _INDEX_SUFFIXES]
-        absent = [self.folder / name for name in indexes if not self._pin_file(name)]
+        absent = [name for name in indexes if not self._pin_file(name)]
         for offset in (base, next_base):
             self._pin_file(file_names.snapshot_file(offset))
         pin = _pin_of(self.folder, base, next_base) if self._pin_file(file_names.log_file(base)) else None
         if pin is None or (not pin.view.size_bytes and base in self.replica.expired):
             self.has_unused_files = True
             return False
-        for path in filter(Path.exists, absent):  # left from an earlier segment with this name
-            self.holder.drop(path)
+        self._drop_stale(absent)
         self.pins[base] = pin
         self._added.append(base)
         return True
+
+    def _drop_stale(self, names: Iterable[str]) -> None:
+        """Drop the pinned files that are left from an earlier segment with the same base offset."""
+        for path in filter(Path.exists, (self.folder / name for name in names)):
+            self.holder.drop(path)
 
     def _pin_file(self, name: str) -> bool:
         """Pin Kafka's current file with this name, replacing any earlier pin. Return False if Kafka has none."""

@@ -45,7 +45,8 @@ def list_kafka_segments(
     """Return the segments that begin at or after *start*, ascending, each from the first directory that has it.
 
     The first directory is Kafka's. It is skipped if the topic was deleted and created again, which is detected by its
-    *identity* if one is given, and otherwise by *topic_id*. Raises OSError.
+    *identity* if one is given, and otherwise by *topic_id*. The others have pins, which count only after the last one
+    without an offset index: that was pinned while it was active, and may lack its transaction index. Raises OSError.
     """
     found: dict[int, SegmentFiles] = {}
     for number, directory in enumerate(directories):
@@ -57,7 +58,9 @@ def list_kafka_segments(
             continue
         files = resolve_files(directory, listing)
         stop = min(found, default=None)  # a later directory may have the same offsets with other segment boundaries
-        found |= {base: files.segment(base) for base in files.bases if start <= base and (stop is None or base < stop)}
+        bases = [base for base in files.bases if start <= base and (stop is None or base < stop)]
+        unindexed = max((base for base in bases if number and base not in files.present[Suffix.INDEX]), default=-1)
+        found |= {base: files.segment(base) for base in bases if base > unindexed}
     segments = [
         _MarkedSegment(segment_files, context.fds)
         if segment_files.marks

@@ -154,6 +154,21 @@ def test_outstanding_slice_survives_deletion_of_its_segment(pair: FollowedLogPai
     slice_.release()
 
 
+def test_pin_without_indexes_is_left_to_the_bucket(pair: FollowedLogPair, tmp_path: Path) -> None:
+    """It was pinned while it was active, so it may lack a transaction index that Kafka created afterwards."""
+    fill(pair.writer, 60)
+    (pins := tmp_path / "pins").mkdir()
+    pair.pins = (pins,)
+    pair.catch_up()
+    first, unindexed, last = pair.writer._segments.closed[:3]
+    expected = slice_bytes(pair.writer, last.base)
+    for segment in (first, unindexed, last):
+        for path in filter(Path.exists, segment.files()):
+            path.rename(pins / path.name) if segment is not unindexed or path.suffix == ".log" else path.unlink()
+    assert slice_bytes(pair.log, last.base) == expected
+    assert pair.log.local_start == last.base
+
+
 def test_pinned_segments_replace_those_that_kafka_deleted(pair: FollowedLogPair, tmp_path: Path) -> None:
     fill(pair.writer, 60)
     pins = tmp_path / "pins"

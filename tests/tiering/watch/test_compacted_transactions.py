@@ -308,6 +308,28 @@ def test_verify_finds_the_damage_that_a_new_replica_caused(tmp_path, earlier_rel
     assert [failure[:2] for failure in archive_with_new_replica(tmp_path).failures()] == [(1, 2)]
 
 
+@pytest.mark.parametrize("commit", [False, True])
+def test_gap_is_filled_before_segments_whose_snapshots_lack_the_transaction(tmp_path, commit):
+    table, transaction = Table(tmp_path, compacted=False), Transaction(PRODUCER, 0)
+    table.produce(b"pending", transaction)
+    for key in (b"first", b"second"):
+        table.roll()
+        table.produce(key)
+    table.end(transaction, commit=commit)
+    table.roll()
+    table.archive(only_pin=True)
+    table.cluster.apply_retention(table.partition, 1, 1)
+    table.cluster.replace_replica(table.partition, table.cluster.brokers[2])
+    for _ in range(3):
+        table.cluster.fetch(table.partition, 2, roll_bytes=1)
+    table.cluster.elect(table.partition, 2)
+    table.produce(b"new")
+    table.roll()
+    table.archive(2)
+    table.archive()
+    assert (table.read(), table.failures()) == (([0, 1, 2, 4] if commit else [1, 2, 4], []), [])
+
+
 def test_election_makes_the_replica_begin_again_within_an_archived_transaction(tmp_path):
     """The records before the election come from the bucket, so their upload shows nothing about the replica."""
     table, aborted, committed = Table(tmp_path, compacted=False), Transaction(PRODUCER, 0), Transaction(PRODUCER + 1, 0)

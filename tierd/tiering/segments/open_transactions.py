@@ -108,6 +108,7 @@ def _scan(bucket: Bucket, segment: RemoteSegment, found: RangeTransactions, prod
                 return set()
     found.skip_to(segment.next_base)
     unmarked = producer_ids - found.first_markers.keys()
-    if not segment.layout.producer_snapshot.length:  # old versions of Aiven's plugin stored none
+    # Only compaction can have removed a marker, and the snapshot may be from a replica that began within a transaction.
+    if found.first_hole is None or not segment.layout.producer_snapshot.length:  # old Aiven plugins stored none
         return unmarked
     return unmarked & {transaction.producer_id for transaction in list_open(read_producers(bucket, segment))}

@@ -220,6 +220,26 @@ def retention_is_removed_during_recovery(case):
     case.finish(case.b)
 
 
+def records_expire_before_their_upload(case):
+    """The head must have the new log start offset before the next manifest. Otherwise readers report a loss."""
+
+    def check_after_manifest():
+        case.before(case.a, "list", "owner/", lambda: kernel.spawn(case.checker.check_snapshot).join())
+
+    case.a.command("pause")
+    assert case.a.command("topics", "alter", "t", "--retention", "1h", "--yes")[0] == 0
+    case.ledger.retention_ms["t"] = 3_600_000
+    case.produce(case.a, ("t", 0))
+    case.a.copy()
+    case.pass_day()
+    case.produce(case.a, ("t", 0))
+    case.a.copy()
+    case.before(case.a, "put", ".rsm-manifest", check_after_manifest)
+    case.a.command("resume")
+    assert case.a.copy()[0] == 0
+    case.finish(case.a)
+
+
 def topic_is_created_by_another_owner(case):
     case.start(case.b, "--recover", "--take-over")
     case.add_topic(case.b, "u")

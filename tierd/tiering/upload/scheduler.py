@@ -429,15 +429,17 @@ class UploadScheduler:
         return staged
 
     async def _send(self, upload: _Upload, *, is_first: bool) -> StagedUpload:
-        """Upload the segment's data. Only the first upload of a streak can follow an interrupted or an empty one."""
-        context, part = self._context, upload.view.id
+        """Upload the segment's data. Only the first upload of a streak can follow an interrupted or an empty one.
+
+        Readers would report a loss before the segment, unless the head shows that those offsets are empty or deleted.
+        """
+        context, part, base = self._context, upload.view.id, upload.segment.base
         try:
             row = context.catalog.partition(part)
             last = context.catalog.last(part) if is_first and row is not None and row.copied_to else None
-            if last is not None and not last.remote.size_bytes and not await self._ensure_head_current(part):
-                raise RemoteUnavailable(
-                    f"cannot record the empty range [{last.remote.base}, {last.remote.next_base}) in the head"
-                )
+            follows_no_objects = 0 < base <= upload.view.log_start or (last is not None and not last.remote.size_bytes)
+            if follows_no_objects and not await self._ensure_head_current(part):
+                raise RemoteUnavailable(f"cannot record in the head why no segment ends at offset {base}")
             stage = partial(self.runner.stage, upload.view, upload.segment, context.losses.ids(part), resolve=is_first)
             staged = await context.blocking(partial(stage, only_rest=not upload.view.is_external), Priority.BULK)
         finally:

@@ -21,6 +21,8 @@ SCENARIOS = [path.stem.removesuffix("_scenario") for path in sorted(Path(__file_
 _SEED_LIMIT_S = 280
 """Real seconds. A seed takes a few."""
 _TRACE_LINES = 40
+_SURVEY_SEEDS = 40
+"""The survey stops repeating seeds without a rule after this many have passed."""
 
 
 def parse_arguments():
@@ -28,7 +30,8 @@ def parse_arguments():
     parser.add_argument("seeds", nargs="*", help="such as own:17, watch:1-50, case:NAME or case:all. Default: new ones")
     parser.add_argument("--minutes", type=float, default=1, help="how long to run new seeds")
     parser.add_argument("--scenario", choices=SCENARIOS, help="run new seeds of this scenario only")
-    parser.add_argument("--disable", metavar="RULE", help="disable a safety rule of mutations.py")
+    parser.add_argument("--disable", metavar="RULE", action="append", default=[], help="a rule of safety_rules.py")
+    parser.add_argument("--survey", action="store_true", help="repeat each seed without each rule that applied in it")
     parser.add_argument("--first", action="store_true", help="stop at the first failure")
     parser.add_argument("--trace", action="store_true", help="print every step, request and log line")
     parser.add_argument("--json", action="store_true", help="print one result for each seed")
@@ -71,6 +74,9 @@ def format_trace(root, *, is_full):
 
 
 def simulate(scenario, seed, root, arguments):
+    from simulation import safety_rules
+
+    safety_rules.disabled.update(arguments.disable)
     runtime.start_seed(seed, root)
     run = list_cases()[seed] if scenario == "case" else importlib.import_module(f"simulation.{scenario}_scenario").run
     kernel.run(lambda: run(random.Random(seed), root))
@@ -78,6 +84,7 @@ def simulate(scenario, seed, root, arguments):
     return {
         "failure": kernel.failure,
         "requests": len(requests),
+        "applied": sorted(safety_rules.applied),
         "digest": hashlib.sha256(repr(requests).encode()).hexdigest()[:16],
         "trace": format_trace(root, is_full=arguments.trace) if kernel.failure or arguments.trace else [],
     }
@@ -111,16 +118,30 @@ def run_forked(scenario, seed, arguments):
     return {"seed": f"{scenario}:{seed}", **result}
 
 
+def survey(scenario, seed, applied, arguments, outcomes):
+    """Repeat a seed without each rule that has applied in it, unless an earlier seed has failed without that rule."""
+    for rule in applied:
+        passed, failed = outcomes[rule]
+        if not failed and len(passed) < _SURVEY_SEEDS and rule not in arguments.disable:
+            without = argparse.Namespace(**{**vars(arguments), "disable": [*arguments.disable, rule]})
+            result = run_forked(scenario, seed, without)
+            (failed if result["failure"] else passed).append(result["seed"])
+            if failed:
+                print(f"{result['seed']} fails without {rule}: {result['failure']}", file=sys.stderr, flush=True)
+
+
 def main():
     arguments = parse_arguments()
     runtime.install()
-    from simulation import mutations, programs
+    from simulation import programs, safety_rules
 
     programs.install()
     for scenario in SCENARIOS:
         importlib.import_module(f"simulation.{scenario}_scenario")
-    if arguments.disable:
-        mutations.MUTATIONS[arguments.disable]()
+    if unknown := set(arguments.disable) - set(safety_rules.RULES):
+        sys.exit(f"unknown rule {unknown.pop()}; the rules are {', '.join(safety_rules.RULES)}")
+    safety_rules.install()
+    outcomes = {rule: ([], []) for rule in safety_rules.RULES}
     seeds = requests = failures = 0
     for scenario, seed in choose_seeds(arguments):
         result = run_forked(scenario, seed, arguments)
@@ -129,10 +150,19 @@ def main():
             print(json.dumps(result), flush=True)
         elif result["trace"] or result["failure"]:
             print(*result["trace"], f"{result['seed']}: {result['failure'] or 'passed'}\n", sep="\n", flush=True)
+        if arguments.survey and not result["failure"]:
+            survey(scenario, seed, result["applied"], arguments, outcomes)
         if seeds % 100 == 0:
             print(f"{seeds} seeds so far, {failures} failed", file=sys.stderr, flush=True)
         if failures and arguments.first:
             break
+    for rule, (passed, failed) in outcomes.items() if arguments.survey else ():
+        print(
+            f"{rule:<24} {len(passed):>3} seeds pass without it",
+            *(f"{one} fails" for one in failed),
+            sep=", ",
+            file=sys.stderr,
+        )
     print(f"{seeds} seeds, {requests} bucket requests, {failures} failed", file=sys.stderr)
     return int(failures > 0)
 

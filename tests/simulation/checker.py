@@ -69,13 +69,20 @@ class Checker:
         errors = [line for line in everything.errors + committed.errors if line.split(": ")[1] not in accepted]
         if report is not None and (report["verdict"] == "FAILURE") != bool(errors):
             failures = [
-                (row["topic"], row["partition"], found)
+                (self._topic_of(row["topic"], row["topic_id"]), row["partition"], found)
                 for row in report["partitions"]
                 for found in row["ranges"]
                 if found["verdict"] == "FAILURE"
             ]
-            raise Violation(f"4: verify says {report['verdict']} {report['problems'] or failures}; cat says {errors}")
+            if errors or report["problems"] or not all(self._is_splice(*failure) for failure in failures):
+                raise Violation(
+                    f"4: verify says {report['verdict']} {report['problems'] or failures}; cat says {errors}"
+                )
         return committed, report
+
+    def _is_splice(self, topic, partition, found):
+        """Whether `verify` has rightly found discarded records, which readers cannot tell from others."""
+        return (topic, partition) in self.ledger.spliced_at and all("leader epoch" in text for text in found["reasons"])
 
     def check_agreement(self, *reads, is_expected=lambda error: False):
         """Check that `cat`, `restore`, `verify` and all of *reads* have the same records. Nothing may be changing.

@@ -17,7 +17,10 @@ class Hosts:
         self.bucket.page_keys = rng.choice([1000, 1000, 20])
         self.nodes = []
         self.is_stopping = False
+        self._process = kernel.task.process
         self._interruption_rate = rng.choice([0, 0.002, 0.01])
+        self._failovers = rng.choice([0, 2, 5])
+        """How many more hosts may be replaced while they hold back a request."""
 
     def start_faults(self):
         self.bucket.faults = Faults.choose(self.rng)
@@ -47,14 +50,26 @@ class Hosts:
         return kernel.spawn(act)
 
     def _interrupt(self, process, operation, key, weight):
-        """Freeze a host just before it sends a request, or crash it just afterwards."""
-        node = next((node for node in self.nodes if process in node.processes), None)
-        if node is None or self.rng.random() >= self._interruption_rate * weight:
+        """Hold back a request while its host is replaced, freeze the host before it, or crash the host after it."""
+        rng, node = self.rng, next((node for node in self.nodes if process in node.processes), None)
+        if node is None:
             return
-        if self.rng.random() < 0.6:
-            node.freeze(self.rng.uniform(1, 20))
-        else:
-            kernel.call_later(1e-4, process.kill if self.rng.random() < 0.5 else node.crash)
+        if self._failovers and weight > 1 and node.is_ready and rng.random() < (0.03 if operation == "list" else 0.25):
+            self._failovers -= 1
+            kernel.spawn(lambda: self.fail_over(node), self._process)
+            if rng.random() < 0.4:
+                node.freeze(rng.uniform(1, 20))
+            else:
+                kernel.sleep(rng.uniform(1, 10))
+        elif rng.random() < self._interruption_rate * weight:
+            if rng.random() < 0.6:
+                node.freeze(rng.uniform(1, 20))
+            else:
+                kernel.call_later(1e-4, process.kill if rng.random() < 0.5 else node.crash)
+
+    def fail_over(self, node):
+        """Give the work of *node* to another host."""
+        raise NotImplementedError
 
     def kill_tierer(self, node):
         kernel.record(node.name, "its child processes are killed")

@@ -45,6 +45,8 @@ class Ledger:
         """The partitions, as `topic-0`, that have an accepted gap."""
         self.deleted_below = defaultdict(int)
         """The highest offset that a deletion or an erasure has named, by topic and partition."""
+        self.spliced_at = {}
+        """By topic and partition, the offset below which the archive may keep records that an election discarded."""
 
     def add(self, entry):
         assert entry.value not in self.entries

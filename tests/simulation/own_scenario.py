@@ -24,12 +24,16 @@ class Owner(Node):
         self._held = None
 
     def start(self, *flags):
+        """Only a takeover may discard records. After an ordinary restart, those that have gone count as evicted."""
+        self.crash()
         self.started_ms = kernel.now_ms
+        if flags:
+            self._held = None
         super().start(*flags)
 
     @property
     def held(self):
-        """The entries by value. A startup may discard records, so they are read from the disk once it is ready."""
+        """The entries by value. After a takeover, they are read from the disk once the daemon is ready."""
         if self._held is None and self.is_ready:
             self._held = self._read_disk()
         return {} if self._held is None else self._held
@@ -53,10 +57,10 @@ class Owner(Node):
     def crash(self):
         super().crash()
         self.note_evictions()
-        self._held = None
 
     def wipe(self):
         self.crash()
+        self._held = None
         shutil.rmtree(self.data.parent, ignore_errors=True)
 
     def observe(self):
@@ -89,6 +93,7 @@ class Scenario(Hosts):
         settings = {
             "auto.create.topics.enable": "false",
             "log.retention.check.interval.ms": rng.choice([2_000, 10_000]),
+            "defaults.segment.index.bytes": 4096,
             "log.cleaner.backoff.ms": 3_000,
             "log.cleaner.dedupe.buffer.size": "1MiB",
             "remote.head.interval.ms": rng.choice([1_000, 10_000, 60_000]),
@@ -220,6 +225,17 @@ class Scenario(Hosts):
         """Start on the host's own data, or from the bucket if it has none."""
         has_data = any(node.data.glob("t*")) and self.rng.random() < 0.9
         node.start("--take-over", *([] if has_data else ["--recover"]))
+
+    def fail_over(self, node):
+        """The operator keeps using the old owner until it reports that it is fenced."""
+        self.take_over(self.rng.choice([other for other in self.nodes if other is not node]))
+        chores = self.rng.choice([(), (), ("evict",), ("sweep",)])
+        for _ in range(30):
+            kernel.sleep(self.rng.uniform(0, 0.8))
+            if self.is_stopping or not node.is_ready or (node.observe() or {}).get("claim") != "held":
+                return
+            if chores and self.rng.random() < 0.3:
+                node.command(*chores)
 
     def recover(self, node):
         node.wipe()

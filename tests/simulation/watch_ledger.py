@@ -45,15 +45,31 @@ class WatchLedger(Ledger):
             if topic.name in self._archived_retention_ms:
                 self.retention_ms[name] = self._archived_retention_ms[topic.name]
             for partition in topic.partitions:
+                if partition.is_rewound:
+                    self._follow_lost_epochs(name, partition)
                 for item in partition.written:
                     if item.is_acknowledged and item.record.value is not None:
                         self._follow_record(name, partition, item)
+
+    def _follow_lost_epochs(self, name, partition):
+        """The manual's limit: retention has passed an unclean election before any later record was archived."""
+        lineage = partition.lineages[partition.state.leader]
+        start = max(
+            (one.log_start for n, one in partition.replicas.items() if partition.lineages[n] == lineage), default=0
+        )
+        for epoch, elected_at in lineage:
+            is_unclean = any(
+                item.leader_epoch < epoch and item.record.offset >= elected_at for item in partition.written
+            )
+            later = (self.entries.get(item.record.value) for item in partition.written if item.leader_epoch >= epoch)
+            if is_unclean and elected_at < start and not any(entry and entry.archived_by for entry in later):
+                self.spliced_at[name, partition.number] = start
 
     def _follow_record(self, name, partition, item):
         offset, timestamp_ms, key, value = item.record
         if (entry := self.entries.get(value)) is None:  # an open transaction hides other records before it is known
             entry = self.add(Entry(name, partition.number, key, value, timestamp_ms, offset, is_transactional=True))
-        entry.may_be_committed = item.is_committed
+        entry.may_be_committed = item.is_committed or offset < self.spliced_at.get((name, partition.number), 0)
         if partition.is_rewound and entry.removed_by in (None, _REWINDING):
             causes = item.removed_by & {Removal.ELECTION, Removal.COMPACTION}
             is_rewinding = not self.is_settled or partition.topic.is_deleted

@@ -30,13 +30,20 @@ class Watcher(Node):
     def start(self):
         super().start("--mode", "watch", "--bootstrap", f"127.0.0.1:{self.broker.id}")
 
-    def remove_unusable_pin(self):
-        """Follow the manual if the last command has found a batch that spans the end of a remote segment."""
+    def handle_unusable_pin(self):
+        """Follow the manual if the last command has found a batch that spans the end of a remote segment.
+
+        Return True if the pin has to stay, because Kafka still has the segment.
+        """
         if found := re.search(r"(/[^ \"]+pins/\S+): byte \d+: a batch spans offset", self.last_output):
+            pin = Path(found[1])
+            if any(path.samefile(pin) for path in self.data.glob(f"*/{pin.name}*")):
+                return True
             self.stop()
-            Path(found[1]).unlink()
+            pin.unlink()
             self.start()
             self.wait_until_ready()
+        return False
 
     def read_stable_pins(self):
         """Return the values in the pins that the cluster has confirmed."""
@@ -166,6 +173,9 @@ class Scenario(Hosts):
         kernel.record("import", f"from broker {broker.id} {flags}: exit {process.exit_code} {process.err[-300:]}")
         self.cluster.reconnect(broker)
 
+    def fail_over(self, node):
+        self.workload.demoted.append(node.broker)
+
     def restart(self, node):
         node.stop() if self.rng.random() < 0.4 else node.crash()
         kernel.sleep(self.rng.choice([0, 3]))
@@ -232,10 +242,12 @@ class Scenario(Hosts):
         failures, clean_rounds = [], 0
         for _ in range(8):
             before = self.bucket.keys(".log")
-            results = [self.copy(node) for node in self.nodes]
-            for node in self.nodes:
-                node.remove_unusable_pin()
-            failures = [result for code, result in results if code != 0 and not _is_stated_limit(result)]
+            results = {node: self.copy(node) for node in self.nodes}
+            failures = [
+                (node.name, result)
+                for node, (code, result) in results.items()
+                if code != 0 and not _is_stated_limit(result) and not node.handle_unusable_pin()
+            ]
             clean_rounds = 0 if failures or self.bucket.keys(".log") != before else clean_rounds + 1
             if clean_rounds == 2:
                 return

@@ -27,6 +27,8 @@ class Workload:
         self._is_lagging = rng.random() < 0.5
         self._transactions = [Transaction(n, 0, bumps_epoch=rng.random() < 0.5) for n in range(rng.randint(1, 3))]
         self._checkpointed_ms = 0
+        self.demoted: list[Broker] = []
+        """The brokers that lose their leaderships in the next step."""
         self._weights = {self._produce: 6, self._end_transaction: 5, self._fetch: 6, self._recover: 2}
         for operation, weight, share_of_seeds in (
             (self._produce_in_transaction, 12, 0.85),
@@ -44,6 +46,8 @@ class Workload:
                 self._weights[operation] = weight
 
     def step(self) -> None:
+        while self.demoted:
+            self._demote(self.demoted.pop().id)
         (operation,) = self._rng.choices(list(self._weights), list(self._weights.values()))
         operation(partition := self._rng.choice(self.cluster.partitions))
         if not partition.topic.is_deleted and not (self._is_lagging and self._rng.random() < 0.7):
@@ -116,6 +120,14 @@ class Workload:
 
     def _elect(self, partition: Partition) -> None:
         self._elect_one_of(partition, partition.state.in_sync)
+
+    def _demote(self, broker: int) -> None:
+        for partition in self.cluster.partitions:
+            if partition.state.leader == broker:
+                eligible = (
+                    self.cluster.brokers.keys() if self._elect_unclean in self._weights else partition.state.in_sync
+                )
+                self._elect_one_of(partition, eligible - {broker})
 
     def _elect_unclean(self, partition: Partition) -> None:
         """Elect a replica that is out of sync. If there is none, let a follower drop out."""

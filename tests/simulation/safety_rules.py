@@ -1,0 +1,173 @@
+"""tierd's safety rules, each wrapped so that a run records when it applies, and can disable it.
+
+A rule applies when it changes a result. Disabling it changes nothing before that point, so only the seeds in which it
+has applied can fail without it.
+"""
+
+import pkgutil
+import sys
+from functools import partial
+from pathlib import Path
+from unittest import mock
+
+applied = set()
+disabled = set()
+
+_OWNERSHIP = "tierd.tiering.core.claim_ownership:BucketClaimOwnership"
+_LEADER = "tierd.tiering.watch.leader_ownership:LeaderOwnership"
+_STARTUP = "tierd.tiering.startup"
+_WATCH = "tierd.tiering.watch"
+_OVERLAPS = "tierd.tiering.catalog.overlap_resolution"
+
+
+def _enforce(rule):
+    """Record that *rule* applies, and return whether it is enabled."""
+    applied.add(rule)
+    return rule not in disabled
+
+
+def wrapping(owner, name, wrapper):
+    """Return a function that replaces *name* of the module or class *owner* with `wrapper(rule, real, ...)`."""
+
+    def install(rule):
+        real = getattr(pkgutil.resolve_name(owner), name)
+        setattr(pkgutil.resolve_name(owner), name, lambda *words, **options: wrapper(rule, real, *words, **options))
+
+    return install
+
+
+def decision(owner, name, *, otherwise):
+    """A function without side effects. *otherwise* is its result without the rule, or a function that returns that."""
+
+    def decide(rule, real, *words, **options):
+        result = real(*words, **options)
+        unsafe = otherwise(*words, **options) if callable(otherwise) else otherwise
+        return result if result == unsafe or _enforce(rule) else unsafe
+
+    return wrapping(owner, name, decide)
+
+
+def refusal(owner, name, error):
+    """A function that raises the exception class named *error* to stop its caller."""
+
+    def refuse(rule, real, *words, **options):
+        try:
+            real(*words, **options)
+        except pkgutil.resolve_name(error):
+            if _enforce(rule):
+                raise
+
+    return wrapping(owner, name, refuse)
+
+
+def correction(owner, name, read_state, *, otherwise=lambda *_: None):
+    """A method that applies if it changes what *read_state* returns for its arguments."""
+
+    def correct(rule, real, *words):
+        if rule in disabled:
+            return otherwise(*words)
+        before, result = read_state(*words), real(*words)
+        if read_state(*words) != before:
+            applied.add(rule)
+        return result
+
+    return wrapping(owner, name, correct)
+
+
+def overlap_rule(name, replacement=lambda *_: False):
+    """A function that `_select_by_rules` calls. It applies if the selection differs with *replacement*."""
+    module = pkgutil.resolve_name(_OVERLAPS)
+    select = module._select_by_rules
+
+    def decide(rule, real, *words):
+        with mock.patch.object(module, name, replacement):
+            unsafe = select(*words)
+        return unsafe if unsafe != select(*words) and not _enforce(rule) else real(*words)
+
+    return wrapping(_OVERLAPS, "_select_by_rules", decide)
+
+
+def ownership_check(*modules):
+    """The calls of `verify` in these modules. Without the rule, they ignore a newer claim."""
+
+    def mark_claim_lost(rule, real, ownership, detail):
+        frame = sys._getframe()
+        while frame is not None and frame.f_code.co_name != "verify":
+            frame = frame.f_back
+        while frame is not None and frame.f_code.co_name in ("verify", "require_ownership"):
+            frame = frame.f_back
+        is_ours = frame is not None and Path(frame.f_code.co_filename).stem in modules and ownership.context.held
+        if not is_ours or _enforce(rule):
+            real(ownership, detail)
+
+    return wrapping(_OWNERSHIP, "_mark_claim_lost", mark_claim_lost)
+
+
+async def _wait_after_fence(rule, real, acquirer):
+    if _enforce(rule):
+        await real(acquirer)
+
+
+def _put_head_conditionally(rule, real, codec, *words, **conditions):
+    try:
+        return real(codec, *words, **conditions)
+    except pkgutil.resolve_name("tierd.remote.errors:PreconditionFailed"):
+        if codec is not pkgutil.resolve_name("tierd.remote.metadata.heads:HEAD") or _enforce(rule):
+            raise
+        return real(codec, *words)
+
+
+def _trust_any_leader(replicas, reported):
+    return {replica.id: reported[replica.name] for replica in replicas if replica.name in reported}
+
+
+fencing_check = partial(refusal, error="tierd.remote.errors:ClaimLost")
+
+RULES = {
+    "overlap-later-run": overlap_rule("extends_into_later_run"),
+    "overlap-unlisted": overlap_rule("is_unlisted_and_older_than_head"),
+    "overlap-accepted-gap": decision(_OVERLAPS, "is_in_accepted_gap", otherwise=False),
+    "overlap-erased": overlap_rule("is_erased"),
+    "overlap-ranking": overlap_rule("rank_segment", lambda segment, _: segment.remote.segment_id),
+    "head-epoch": decision("tierd.remote.metadata.heads", "_fences", otherwise=False),
+    "head-if-match": wrapping("tierd.remote.metadata.json_document:DocumentCodec", "put", _put_head_conditionally),
+    "own-fence": decision(f"{_STARTUP}.claim_acquirer", "needs_fence", otherwise=False),
+    "own-fence-wait": wrapping(f"{_STARTUP}.claim_acquirer:ClaimAcquirer", "_wait_after_fence", _wait_after_fence),
+    "own-foreign-claim": refusal(f"{_STARTUP}.bucket_reconciler", "check_owner", "tierd.base.errors:StartRefused"),
+    "own-pending-claim": decision(f"{_STARTUP}.claim_acquirer", "find_claim_conflict", otherwise=None),
+    "own-divergence": decision(f"{_STARTUP}.bucket_reconciler", "find_diverged", otherwise={}),
+    "own-lower-end-offset": correction(
+        f"{_STARTUP}.bucket_reconciler:BucketReconciler",
+        "_lower_end_offsets",
+        lambda reconciler, _: reconciler.catalog.partitions(),
+    ),
+    "own-before-manifest": fencing_check(_OWNERSHIP, "require_can_commit"),
+    "own-after-manifest": fencing_check(_OWNERSHIP, "confirm_commit"),
+    "own-periodic": ownership_check("base_tierer"),
+    "own-before-head": ownership_check("publisher", "own_tierer", "gap_manager"),
+    "own-before-eviction": ownership_check("evictor", "evict_command", "manager"),
+    "own-before-delete": ownership_check("remote_deleter"),
+    "own-before-report": ownership_check("backlog_reports"),
+    "own-before-sweep": ownership_check("sweeper"),
+    "own-before-erase": ownership_check("own_eraser"),
+    "watch-head-incarnation": decision(_LEADER, "_is_foreign", otherwise=False),
+    "watch-before-manifest": fencing_check(_LEADER, "require_can_commit"),
+    "watch-topic-file": decision(_LEADER, "is_current_leader", otherwise=True),
+    "watch-second-listing": correction(
+        f"{_WATCH}.leader_takeover:LeaderTakeover",
+        "reload",
+        lambda takeover, _, part, *rest: takeover.catalog.segments(part),
+        otherwise=lambda *words: words[3],
+    ),
+    "watch-divergence": decision(f"{_WATCH}.leader_takeover", "first_divergent_offset", otherwise=None),
+    "watch-divergent-pins": decision(f"{_WATCH}.pin_manager", "divergence_start", otherwise=None),
+    "watch-divergent-gap": refusal(
+        f"{_WATCH}.gap_filler:GapFiller", "_require_not_divergent", "tierd.base.errors:TierdError"
+    ),
+    "watch-replica-epoch": decision(f"{_WATCH}.cluster_poller", "applicable_ends", otherwise=_trust_any_leader),
+}
+
+
+def install():
+    for rule, wrap in RULES.items():
+        wrap(rule)

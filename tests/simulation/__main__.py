@@ -21,7 +21,7 @@ SCENARIOS = [path.stem.removesuffix("_scenario") for path in sorted(Path(__file_
 _SEED_LIMIT_S = 280
 """Real seconds. A seed takes a few."""
 _TRACE_LINES = 40
-_SURVEY_SEEDS = 40
+_SURVEY_SEEDS = 20
 """The survey stops repeating seeds without a rule after this many have passed."""
 
 

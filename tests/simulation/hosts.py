@@ -54,7 +54,8 @@ class Hosts:
         rng, node = self.rng, next((node for node in self.nodes if process in node.processes), None)
         if node is None:
             return
-        if self._failovers and weight > 1 and node.is_ready and rng.random() < (0.03 if operation == "list" else 0.25):
+        is_critical = operation != "list" and (weight > 1 or key.endswith(".rsm-manifest"))
+        if self._failovers and node.is_ready and rng.random() < (0.25 if is_critical else 0.003 * weight):
             self._failovers -= 1
             kernel.spawn(lambda: self.fail_over(node), self._process)
             if rng.random() < 0.4:

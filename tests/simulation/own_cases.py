@@ -3,8 +3,10 @@
 import json
 
 from simulation import kafka_client, readers
+from simulation.bucket import MAX_DELAY_S
 from simulation.kernel import kernel
 from simulation.own_scenario import Scenario, Transaction
+from tierd.base.errors import RemoteUnavailable
 
 
 class Case(Scenario):
@@ -240,6 +242,100 @@ def records_expire_before_their_upload(case):
     case.finish(case.a)
 
 
+def _take_back_during_an_upload(case):
+    """`b` uploads the offsets of records that `a` has not uploaded yet. Its manifest arrives after `a` has returned."""
+    case.a.command("pause")
+    for _ in range(4):
+        case.produce(case.a, ("t", 0))
+    case.start(case.b, "--recover", "--take-over")
+    case.before(case.b, "put", ".rsm-manifest", lambda: case.start(case.a, "--take-over"))
+    case.produce(case.b, ("t", 0))
+    assert case.b.copy()[1]["outcome"] == "lost"
+    kernel.sleep(70)  # until `a` has written its head
+
+
+def late_manifest_overlaps_records_of_an_earlier_epoch(case):
+    """No head of the new owner excludes it."""
+
+    def reject_heads(process, operation, key, _):
+        if operation == "put" and "partitions/" in key:
+            raise RemoteUnavailable("simulated fault")
+
+    (key,), objects = case.bucket.keys("/0.json"), case.bucket.store._objects
+    head = objects[key]
+    _take_back_during_an_upload(case)
+    objects[key] = head
+    case.bucket.before_send = reject_heads
+    case.a.command("resume")
+    case.a.copy()
+    case.a.observe()
+    case.checker.check_snapshot()
+
+
+def restart_finds_a_late_manifest(case):
+    _take_back_during_an_upload(case)
+    case.start(case.a)
+    case.a.command("resume")
+    case.finish(case.a)
+
+
+def another_owner_adopts_an_upload_that_was_given_up(case):
+    """`a` has scheduled the objects for deletion, because the manifest had not arrived when it looked."""
+
+    def delay_manifest():
+        case.bucket.faults.arrive_late = 1
+        kernel.call_later(1e-3, lambda: setattr(case.bucket.faults, "arrive_late", 0))
+        case.before(case.a, "put", ".log", case.a.crash)
+
+    case.before(case.a, "put", ".rsm-manifest", delay_manifest)
+    case.produce(case.a, ("t", 0))
+    case.a.copy()
+    assert not case.a.is_running
+    kernel.sleep(MAX_DELAY_S)
+    case.start(case.b, "--recover", "--take-over")
+    case.archive(case.b)
+    case.start(case.a, "--take-over")
+    case.finish(case.a)
+
+
+def _delete_records_during_a_takeover(case):
+    """The head of `a` arrives after the takeover, with a log start offset among those that `b` is going to use."""
+    case.a.command("pause")
+    for _ in range(3):
+        case.produce(case.a, ("t", 0))
+    end, sent = max(entry.offset for entry in case.a.held.values()), []
+
+    def take_over():
+        case.start(case.b, "--recover", "--take-over")
+        case.b.freeze(1)
+        sent.append(True)
+
+    case.ledger.deleted_below["t", 0] = case.a.observe()["partitions"][0]["copied_to"]
+    case.before(case.a, "put", "partitions/", take_over)
+    kafka_client.delete_records(case.a, "t", 0, end)
+    while not sent:
+        kernel.sleep(0.1)
+    kernel.sleep(0.5)
+    assert json.loads(case.bucket.store.get(*case.bucket.keys("/0.json")))["log_start"] == end
+
+
+def late_head_has_a_higher_log_start_offset(case):
+    _delete_records_during_a_takeover(case)
+    case.archive(case.b)
+    case.checker.check_snapshot()
+
+
+def restart_finds_a_late_head(case):
+    _delete_records_during_a_takeover(case)
+    case.b.command("pause")
+    for _ in range(5):
+        case.produce(case.b, ("t", 0))
+    case.start(case.b)
+    case.b.command("resume")
+    case.archive(case.b)
+    case.finish(case.b)
+
+
 def topic_is_created_by_another_owner(case):
     case.start(case.b, "--recover", "--take-over")
     case.add_topic(case.b, "u")
@@ -254,5 +350,5 @@ def topic_is_created_by_another_owner(case):
 CASES = {
     function.__name__: lambda rng, root, function=function: function(Case(rng, root))
     for function in list(globals().values())
-    if getattr(function, "__module__", None) == __name__ and function is not Case
+    if getattr(function, "__module__", None) == __name__ and function.__name__[0].islower()
 }

@@ -6,13 +6,13 @@ Every reader and writer calls `select_segments`, so that all of them see the sam
 
 from bisect import bisect_left, bisect_right, insort
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import pairwise
 
 from tierd.base.ids import PartitionId, Uuid
 from tierd.base.offset_ranges import Span, covers, uncovered
 from tierd.remote.metadata.claims import OwnerClaim
-from tierd.remote.metadata.heads import Head
+from tierd.remote.metadata.heads import ALL_OFFSETS, Head
 from tierd.remote.segment.manifest import EpochStart
 from tierd.tiering.catalog.epoch_history import (
     epoch_at,
@@ -39,6 +39,17 @@ def list_run_starts(claims: Iterable[OwnerClaim], part: PartitionId) -> tuple[Ru
     return tuple(RunStart(epoch, first) for epoch, first in firsts if first is not None)
 
 
+def limit_to_own_run(head: Head, runs: Sequence[RunStart]) -> Head:
+    """Return *head* without the offsets that a later run has reused, as rule 1 does for segments.
+
+    A replaced owner can write a head until the new one has. Its log start offset must not delete the new records.
+    """
+    limit = max(head.erased_to, min((run.first_append for run in runs if run.epoch > head.epoch), default=ALL_OFFSETS))
+    if max(head.log_start, head.copied_to or 0) <= limit:
+        return head
+    return replace(head, log_start=min(head.log_start, limit), copied_to=head.copied_to and min(head.copied_to, limit))
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class OverlapCriteria:
     """What the claims, the head and the listing contribute to the decision for one partition."""
@@ -52,6 +63,8 @@ class OverlapCriteria:
     """Segments with a missing or corrupt object."""
     confirmed: frozenset[Uuid] = field(default_factory=frozenset)
     """Segments that an earlier load found in the head, if this load has no head. No claim supersedes them."""
+    interrupted: frozenset[Uuid] = field(default_factory=frozenset)
+    """The catalog's own interrupted uploads, if it takes the place of the head. The real head may list them."""
     prefer_head: bool = False
     """Ignore epochs. In watch mode several brokers write, and each drops its pins once the head lists those offsets."""
     erased_to: int = 0
@@ -159,7 +172,10 @@ def extends_into_later_run(segment: CatalogSegment, criteria: OverlapCriteria) -
 
 def is_unlisted_and_older_than_head(segment: CatalogSegment, criteria: OverlapCriteria) -> bool:
     """Rule 2: an earlier owner wrote the segment, and the head omits it."""
-    if criteria.head_epoch is None or segment.owner_epoch is None or segment.remote.segment_id in criteria.in_head:
+    segment_id = segment.remote.segment_id
+    if segment_id in criteria.in_head or segment_id in criteria.interrupted:
+        return False
+    if criteria.head_epoch is None or segment.owner_epoch is None:
         return False
     return segment.owner_epoch < criteria.head_epoch
 
@@ -182,7 +198,7 @@ def rank_segment(segment: CatalogSegment, criteria: OverlapCriteria) -> tuple[in
     Of the segments that tierd did not upload, the longer one is preferred, as it was before the partition had an owner.
     """
     remote = segment.remote
-    epoch = 0 if criteria.prefer_head else last_epoch(segment)
+    epoch = 0 if criteria.prefer_head else _last_known_epoch(segment, criteria)
     is_unlisted = remote.segment_id not in criteria.in_head
     offsets = remote.next_base - remote.base if is_unlisted and segment.owner_epoch is None else 0
     return -epoch, remote.segment_id in criteria.faulty, is_unlisted, -offsets, remote.segment_id
@@ -191,16 +207,20 @@ def rank_segment(segment: CatalogSegment, criteria: OverlapCriteria) -> tuple[in
 def find_later_run(segment: CatalogSegment, criteria: OverlapCriteria) -> RunStart | None:
     """Return the first later run that began to append below the segment's end offset.
 
-    A run is later than the last one that is known to have had the segment's records in its log, which need not be the
-    one that appended them. A run in between may have claimed some of the offsets, but its records were then lost in a
-    power failure or left behind on another host.
+    A run between the one that appended the records and `_last_known_epoch` may have claimed some of the offsets, but
+    its records were then lost in a power failure or left behind on another host.
     """
     remote = segment.remote
     if not remote.epochs or remote.segment_id in criteria.confirmed:
         return None
-    head_epoch = criteria.head_epoch if remote.segment_id in criteria.in_head else None
-    known = max(epoch for epoch in (last_epoch(segment), segment.owner_epoch, head_epoch) if epoch is not None)
+    known = _last_known_epoch(segment, criteria)
     return next((run for run in criteria.runs if run.epoch > known and remote.next_base > run.first_append), None)
+
+
+def _last_known_epoch(segment: CatalogSegment, criteria: OverlapCriteria) -> int:
+    """Return the epoch of the last run that is known to have had the segment's records in its log."""
+    head_epoch = criteria.head_epoch if segment.remote.segment_id in criteria.in_head else None
+    return max(epoch for epoch in (last_epoch(segment), segment.owner_epoch, head_epoch) if epoch is not None)
 
 
 def find_unique_offsets(

@@ -17,6 +17,7 @@ from tierd.tiering.catalog.overlap_resolution import (
     RunStart,
     SegmentSelection,
     find_history_segment,
+    limit_to_own_run,
     overlap,
     select_segments,
 )
@@ -67,10 +68,13 @@ class PartitionLoader:
     ) -> LoadedPartition:
         """Add the partition's new segments to the catalog and resolve overlaps.
 
-        *runs* comes from the claims. *faults* are the known faults; if it is None, *listed* must be the complete
-        listing, from which they are derived. *is_head_corrupt* means that the head cannot be parsed.
+        *runs* comes from the claims. *faults* are the known faults, if this catalog was the last writer. Otherwise
+        *listed* must be the complete listing. *is_head_corrupt* means that the head cannot be parsed.
         Raises StartRefused, before it changes the catalog, if a head would change what readers of the partition see.
         """
+        head = head and limit_to_own_run(head, runs)
+        if faults is None:
+            self._forget_abandoned(part, listed)
         rows = {row.remote.segment_id: row for row in self.catalog.segments(part)}
         known = {key for key, row in rows.items() if row.state is not CopyState.COPY_STARTED}
         # Interrupted uploads are not in `known`, so they are evaluated like new segments.
@@ -80,10 +84,13 @@ class PartitionLoader:
         if faults is None:
             faults = find_faults([*finished, *new], (info for segment in listed for info in segment.objects.values()))
         criteria = OverlapCriteria.of(head, runs, faults)
-        if head is None:  # a row that was built from a head has no owner epoch
+        if not is_complete:  # the catalog takes the place of the head, which the last run has written from it
+            in_head = frozenset(row.remote.segment_id for row in finished)
+            criteria = replace(criteria, has_owner=True, head_epoch=runs[-1].epoch if runs else None, in_head=in_head)
+            criteria = replace(criteria, interrupted=frozenset(rows.keys() - known))
+        elif head is None:  # a row that was built from a head has no owner epoch
             from_heads = frozenset(row.remote.segment_id for row in finished if row.owner_epoch is None)
-            has_head = is_head_corrupt or not is_complete  # a partial load is of a partition that this catalog wrote
-            criteria = replace(criteria, confirmed=from_heads, has_owner=criteria.has_owner or has_head)
+            criteria = replace(criteria, confirmed=from_heads, has_owner=criteria.has_owner or is_head_corrupt)
         selection = self._select([*finished, *new], criteria)
         log_start = 0 if head is None else head.log_start
         # The head may still list expired segments that are deleted. Only those above its log start offset are lost.
@@ -102,6 +109,13 @@ class PartitionLoader:
         if is_head_corrupt:  # it may have listed the apparent losers, so delete only those that this catalog had
             superseded = [row for row in superseded if row.remote.segment_id in rows]
         return LoadedPartition(authoritative, tuple(superseded), tuple(faulty))
+
+    def _forget_abandoned(self, part: PartitionId, listed: Sequence[ListedSegment]) -> None:
+        """Cancel the deletion of each failed upload whose manifest has arrived since: another owner may rely on it."""
+        committed = {segment.name.segment_id for segment in listed if segment.committed}
+        for row in self.catalog.segments(part, CopyState.DELETE_STARTED):
+            if not row.manifest_bytes and row.remote.segment_id in committed:
+                self.catalog.mark_delete_finished(row)
 
     def _select(self, rows: Sequence[CatalogSegment], criteria: OverlapCriteria) -> SegmentSelection:
         """Select the segments. A writer is about to give the partition a head or claim, so it selects as an owner."""

@@ -26,6 +26,7 @@ from tierd.tiering.catalog.overlap_resolution import (
     RunStart,
     SegmentSelection,
     find_history_segment,
+    limit_to_own_run,
     select_segments,
 )
 from tierd.tiering.catalog.schema import CatalogSegment
@@ -92,6 +93,7 @@ class PartitionScanner:
         *listed* has the partition's segments, and *runs* comes from the claims. Catalog rows that start below
         *from_base* are ignored. Raises RemoteUnavailable.
         """
+        head = head and limit_to_own_run(head, runs)
         known = {row.remote.segment_id: row for row in self.catalog.segments_between(part, from_base)}
         rows = self._rows(listed, head, known)
         selection, history = self._select(part, rows, head, runs)

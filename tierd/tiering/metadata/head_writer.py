@@ -9,11 +9,13 @@ from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.base.offset_ranges import Span, merge_spans, uncovered
 from tierd.remote.errors import ClaimLost, PreconditionFailed, RequestRefused
 from tierd.remote.key_length_limit import is_limit_error
+from tierd.remote.metadata.claims import list_claimed_epochs, read_claim
 from tierd.remote.metadata.heads import ALL_OFFSETS, Gap, Head, StoredHead, replace_head, update_head
 from tierd.storage.recovery.directory_inspection import SegmentFiles, measure_segment
 from tierd.storage.view import PartitionView
 from tierd.tiering.catalog.catalog import MAX_OFFSET, Catalog
 from tierd.tiering.catalog.gap_records import subtract_committed
+from tierd.tiering.catalog.overlap_resolution import limit_to_own_run, list_run_starts
 from tierd.tiering.catalog.schema import CatalogSegment
 from tierd.tiering.catalog.segment_lifecycle import CopyState
 from tierd.tiering.catalog.segment_loader import to_head_entry
@@ -160,7 +162,7 @@ class HeadWriter:
             incarnation=incarnation,
             updated_ms=updated_ms,
             lineage=epochs or (old.lineage if old else ()),
-            log_start=max(log_start, old.log_start if old else 0),
+            log_start=log_start if old is None else self._merge_log_start(part, old, log_start),
             copied_to=row.copied_to if row else None,
             gaps=merge_gaps(old.gaps if old else known_gaps(context.catalog, part), new_gaps),
             lost=compute_lost(old, view, log_start, rows),
@@ -172,6 +174,14 @@ class HeadWriter:
             entries=tuple(to_head_entry(segment) for segment in rows),
         )
         return context.ownership.prepare_head(part, old, new)
+
+    def _merge_log_start(self, part: PartitionId, old: Head, log_start: int) -> int:
+        """Return the higher log start offset. A head from an earlier epoch may have arrived after a takeover."""
+        store, keys = self._context.bucket.store, self._context.bucket.keys
+        if old.log_start > log_start and old.epoch < self._context.ownership.leader_epoch(part):
+            later = (read_claim(store, keys, epoch) for epoch in list_claimed_epochs(store, keys, after=old.epoch))
+            old = limit_to_own_run(old, list_run_starts(filter(None, later), part))
+        return max(log_start, old.log_start)
 
 
 def _trimmed(head: Head, local_start: int | None) -> Head:

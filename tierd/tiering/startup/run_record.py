@@ -122,7 +122,7 @@ def _first_appends(
     firsts: dict[PartitionId, int] = {}
     for row in catalog.partitions():
         topics[row.part.topic_id] = row.topic
-        firsts[row.part] = row.copied_to or 0
+        firsts[row.part] = max(row.copied_to or 0, row.log_start or 0)
     for view in request.views:
         if is_internal(view.name.topic):
             continue

@@ -18,7 +18,7 @@ from tierd.remote.metadata.topic_files import TopicFile, list_topic_keys, read_t
 from tierd.remote.object_keys import HeadKey, ObjectKind, PageKey, SegmentName
 from tierd.remote.store import ObjectInfo
 from tierd.remote.store_factory import Bucket
-from tierd.tiering.catalog.overlap_resolution import find_history_segment, list_run_starts
+from tierd.tiering.catalog.overlap_resolution import find_history_segment, limit_to_own_run, list_run_starts
 from tierd.tiering.catalog.segment_loader import ListedSegment, entry_of_manifest, list_segments, row_from_head
 from tierd.tiering.segments.epoch_checkpoint import read_epoch_checkpoint
 from tierd.tiering.segments.segment_cache import read_manifest
@@ -192,10 +192,10 @@ def list_partition(
     *prelisted* is older than the head, so it is used only if it has all objects of the head's segments.
     """
     store, keys = bucket.store, bucket.keys
-    head, problem = None, None
+    head, problem, runs = None, None, list_run_starts(claims, key.part)
     try:
         stored = read_head(store, keys, key.topic, key.topic_id, key.partition)
-        head = None if stored is None else stored.head
+        head = None if stored is None else limit_to_own_run(stored.head, runs)
     except CorruptFile as error:
         problem = str(error)
     listed = None if prelisted is None else prelisted.segments(keys)
@@ -222,7 +222,7 @@ def list_partition(
         head_problem=problem,
         segments=tuple(segment for segment in found if isinstance(segment, SegmentToVerify)),
         corrupt_manifests=tuple(manifest for manifest in found if isinstance(manifest, CorruptManifest)),
-        runs=list_run_starts(claims, key.part),
+        runs=runs,
     )
     newest = None if head is not None else find_history_segment(listing.rows, listing.criteria)
     return listing if newest is None else replace(listing, epochs=read_epoch_checkpoint(bucket, newest.remote))

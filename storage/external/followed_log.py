@@ -137,7 +137,8 @@ class FollowedLog(Log):
             self.last_stable = bucket.last_stable
         else:
             self.log_end = high_watermark
-            self.last_stable = max(files.last_stable, bucket.last_stable)
+            is_bucket_ahead = bucket.last_stable > files.last_stable and not self._has_bucket_diverged(files)
+            self.last_stable = bucket.last_stable if is_bucket_ahead else files.last_stable
             self.local_start = min(max(files.start, self._deleted_below), self.log_end)
         self.log_start = min(self._lowest_local_start or 0, self.log_end) if bucket.is_vacant else bucket.log_start
         self.last_stable = max(self.last_stable, min(self.log_start, self.log_end))
@@ -147,6 +148,18 @@ class FollowedLog(Log):
         # Never lower the epoch: a client would conclude that records it has read were truncated (KIP-320).
         self.leader_epoch = max(self.leader_epoch, latest, -1 if files is None else files.leader_epoch)
         self._epochs_known = False
+
+    def _has_bucket_diverged(self, files: FollowedPartition) -> bool:
+        """Return whether the bucket may still end with records that an unclean election has discarded."""
+        bucket = self._bucket
+        if not bucket.epochs or files.leader_epoch <= bucket.epochs[-1].epoch:
+            return False
+        try:
+            local = LeaderEpochCache.load(files.directories[0], self._context.disk)
+        except OSError:
+            return True
+        entries = () if local is None else local.entries
+        return any(entry.epoch > bucket.epochs[-1].epoch and entry.start_offset < bucket.end for entry in entries)
 
     def _update_visible_offsets(self) -> None:
         """Do nothing: `_update_offsets` sets the visible offsets."""

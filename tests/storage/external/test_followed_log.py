@@ -17,6 +17,7 @@ from tierd.storage.errors import OffsetOutOfRange, ReadFailed, ReadOnly
 from tierd.storage.external.followed_log import RemoteLogState
 from tierd.storage.format.batch import iter_batches
 from tierd.storage.format.batch_header import TRANSACTIONAL
+from tierd.storage.format.checkpoint_files import EpochEntry
 from tierd.storage.format.file_names import PARTITION_METADATA
 from tierd.storage.format.metadata_files import encode_partition_metadata
 from tierd.storage.log.log import Log
@@ -241,6 +242,16 @@ def test_replica_missing_an_abort_serves_no_committed_reads(pair: FollowedLogPai
     assert pair.log.read(0, 10_000, committed=True) is EMPTY_SLICE
     with pytest.raises(ReadFailed, match="not known yet"):
         pair.log.aborted(0, 2)
+
+
+@pytest.mark.parametrize(("elected_at", "last_stable"), [(0, 0), (2, 2)])
+def test_records_that_an_election_discarded_decide_no_transaction(pair, tmp_path, elected_at, last_stable) -> None:
+    """The bucket has them until the new leader's tierd has taken the partition over."""
+    pair.writer.append(batch(2, producer=(7, 0, 0), attributes=TRANSACTIONAL), now_ms=T0, in_transaction=True)
+    (tmp_path / "leader-epoch-checkpoint").write_text(f"0\n1\n5 {elected_at}\n")
+    pair.log.archived(RemoteLogState(0, 2, 2, (EpochEntry(1, 0),)))
+    pair.log.follow(replace(pair.partition(), directories=(tmp_path,), leader_epoch=5))
+    assert pair.log.last_stable == last_stable
 
 
 def _transaction(log: Log, producer: int, sequence: int, *, commit: bool) -> None:

@@ -68,6 +68,21 @@ def test_lost_segment_is_reported_and_uploaded_again(
         run_with_tierer(tmp_path, work)
 
 
+def test_loss_ends_when_its_segment_leaves_the_catalog(tmp_path: Path) -> None:
+    """In watch mode, the catalog is loaded again after another instance has erased or expired the segment."""
+
+    async def work(harness: TiererHarness) -> None:
+        view, _ = await _copied(harness)
+        row, losses = harness.catalog.segments(view.id)[2], harness.tierer.context.losses
+        losses.record_listing(view.id, "t-0", [row], {row.remote.segment_id: "missing"})
+        harness.catalog.mark_delete_started(row)
+        harness.catalog.mark_delete_finished(row)
+        await harness.tierer.retention.apply(view.id)
+        assert losses.of(view.id) == []
+
+    run_with_tierer(tmp_path, work)
+
+
 def test_truncated_local_segment_does_not_replace_a_lost_copy(tmp_path: Path) -> None:
     async def work(harness: TiererHarness) -> None:
         view, lost = await _copied(harness)

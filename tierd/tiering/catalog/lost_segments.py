@@ -6,7 +6,7 @@ segment is evicted. Losses are stored in the catalog and survive a restart. Even
 
 import json
 import logging
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import takewhile
 
@@ -91,6 +91,13 @@ class LostSegments:
         before = self.of(part)
         for row in rows:
             self._drop(part, row.remote.segment_id)
+        return self._save_if_changed(part, before)
+
+    def retain(self, part: PartitionId, needed: Container[Uuid]) -> bool:
+        """Stop tracking the partition's segments that are not *needed*. Return whether any of them was lost."""
+        before = self.of(part)
+        for loss in (loss for loss in before if loss.segment_id not in needed):
+            self._drop(part, loss.segment_id)
         return self._save_if_changed(part, before)
 
     def _add(self, row: CatalogSegment, why: str) -> None:

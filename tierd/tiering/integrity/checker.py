@@ -126,11 +126,11 @@ class IntegrityChecker:
         return True
 
     def schedule_repairs(self, part: PartitionId) -> None:
-        """Have the partition's lost segments uploaded again, except those below the log start offset."""
+        """Have the partition's lost segments uploaded again, except those that have expired or been erased."""
         if not self._context.losses.of(part):
             return
         rows = self._context.catalog.segments(part, CopyState.COPY_FINISHED)
-        if self._context.losses.clear(part, [row for row in rows if row.released_ms is not None]):
+        if self._context.losses.retain(part, {row.remote.segment_id for row in rows if row.released_ms is None}):
             self._context.notify_broker(part)
         self._schedule_upload(part)
 

@@ -330,6 +330,28 @@ def test_gap_is_filled_before_segments_whose_snapshots_lack_the_transaction(tmp_
     assert (table.read(), table.failures()) == (([0, 1, 2, 4] if commit else [1, 2, 4], []), [])
 
 
+def test_gap_is_filled_before_the_marker_is_archived(tmp_path):
+    """The leader's replica began within the transaction, so its index entry will not cover the filled records."""
+    table, transaction = Table(tmp_path, compacted=False), Transaction(PRODUCER, 0)
+    table.produce(b"pending", transaction)
+    table.roll()
+    table.produce(b"first")
+    table.cluster.apply_retention(table.partition, 2, 1)
+    table.cluster.replace_replica(table.partition, table.cluster.brokers[2])
+    table.partition.replicas[2].restart_at(1)
+    table.replicate()
+    table.roll()
+    table.end(transaction, commit=False)
+    table.archive(only_pin=True)
+    table.cluster.elect(table.partition, 2)
+    table.produce(b"new")
+    for node in (2, 1):
+        table.archive(node)
+    table.roll()
+    table.archive(2)
+    assert (table.read(), table.failures()) == (([1, 3], []), [])
+
+
 def test_election_makes_the_replica_begin_again_within_an_archived_transaction(tmp_path):
     """The records before the election come from the bucket, so their upload shows nothing about the replica."""
     table, aborted, committed = Table(tmp_path, compacted=False), Transaction(PRODUCER, 0), Transaction(PRODUCER + 1, 0)

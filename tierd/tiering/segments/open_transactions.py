@@ -71,10 +71,12 @@ def follow_transactions(
 ) -> dict[OpenTransaction, Decision]:
     """Decide the *transactions* that are open after *segment*. Omit those still open at a gap or the archive's end.
 
+    Those are unknown instead if the last segment's snapshot lacks them, because no later upload will index them.
     *retention_ms* is the topic's `delete.retention.ms`. With *trusts_commits*, a COMMIT marker counts even if
     compaction may have removed an earlier marker, which only the uploader could rule out.
     """
     found, copied_ms, decisions = RangeTransactions(segment.next_base), 0, dict[OpenTransaction, Decision]()
+    scanned = None
     while len(decisions) < len(transactions) and (later := covering(found.next_offset)) is not None:
         if not later.size_bytes:
             found.skip_to(later.next_base)
@@ -86,7 +88,7 @@ def follow_transactions(
                 decisions[transaction] = Decision(outcome_of(entry), is_covered)
         if not (pending := [transaction for transaction in transactions if transaction not in decisions]):
             break
-        continuing = _scan(bucket, later, found, {transaction.producer_id for transaction in pending})
+        scanned, continuing = later, _scan(bucket, later, found, {transaction.producer_id for transaction in pending})
         if found.first_hole is not None:
             copied_ms = max(copied_ms, SegmentObjects(bucket, later).manifest().written_ms)
         is_kept = found.keeps_markers(written_by_ms(segment), copied_ms, retention_ms)
@@ -96,7 +98,18 @@ def follow_transactions(
                 is_trusted = trusts_commits and marker is not None and marker.outcome is Outcome.COMMITTED
                 outcome = found.decide(transaction, is_marker_kept=is_kept or is_trusted) or Outcome.UNKNOWN
                 decisions[transaction] = Decision(outcome, outcome is Outcome.COMMITTED)
-    return decisions
+    pending = [transaction for transaction in transactions if transaction not in decisions]
+    return decisions | dict.fromkeys(_find_forgotten(bucket, scanned, pending), Decision(Outcome.UNKNOWN, False))
+
+
+def _find_forgotten(
+    bucket: Bucket, last: RemoteSegment | None, pending: list[OpenTransaction]
+) -> list[OpenTransaction]:
+    """Return the *pending* transactions that the producer snapshot of the *last* segment does not have as open."""
+    if last is None or not pending or not last.layout.producer_snapshot.length:
+        return []
+    first_offsets = {item.producer_id: item.first_offset for item in list_open(read_producers(bucket, last))}
+    return [item for item in pending if first_offsets.get(item.producer_id, last.next_base) > item.last_offset]
 
 
 def _scan(bucket: Bucket, segment: RemoteSegment, found: RangeTransactions, producer_ids: set[int]) -> set[int]:

@@ -13,6 +13,7 @@ from kit.harnesses.daemon_ops import until
 from tierd.base.errors import DiskFull, RemoteUnavailable
 from tierd.base.ids import TopicPartition
 from tierd.broker.api import delete_records as delete_records_api
+from tierd.remote.status.views import Claim, ClaimState
 from tierd.wire.api_versions import ApiKey
 from tierd.wire.errors import ErrorCode
 
@@ -229,3 +230,16 @@ def test_broker_configs_are_described_without_secrets(tmp_path: Path) -> None:
         assert described["advertised.listeners"][0] == "PLAINTEXT://{}:{}".format(*broker.address)
         assert described["num.partitions"][0] == "1"
         assert described["remote.s3.secret.access.key"][0] is None
+
+
+def test_fenced_broker_neither_deletes_records_nor_changes_topics(tmp_path: Path) -> None:
+    """The changes would take effect if it took the bucket back."""
+    tier = FileTier(tmp_path / "bucket")
+    with running(tmp_path, tier=tier) as broker, Client(broker.address) as client:
+        client.create("t")
+        client.produce("t", batch())
+        tier.claim = Claim(state=ClaimState.LOST, epoch=1, detail="another instance")
+        assert delete_records(client, "t", 2) == (ErrorCode.POLICY_VIOLATION, -1)
+        code, message = alter(client, "t", ("retention.ms", SET, "1"))
+        assert (code, "another instance has claimed" in message) == (ErrorCode.POLICY_VIOLATION, True)
+        assert offsets_of(client.fetch("t", 0).records) == [0, 1, 2]

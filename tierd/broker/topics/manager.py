@@ -21,6 +21,7 @@ from tierd.config.topic_names import collision_key, find_name_error
 from tierd.config.topic_precedence import is_internal
 from tierd.config.topic_settings import MAX_PARTITIONS
 from tierd.remote.key_length_limit import MAX_PORTABLE_TOPIC_CHARS
+from tierd.remote.status.views import ClaimState
 from tierd.storage.log.log import Log
 from tierd.wire.errors import ErrorCode
 
@@ -170,7 +171,14 @@ class TopicManager:
         """Raise TopicError if the topic is internal or read-only."""
         if is_internal(topic.name):
             raise TopicError(ErrorCode.INVALID_REQUEST, f"{topic.name} is an internal topic and cannot be deleted")
-        _check_writable(topic)
+        self._check_writable(topic)
+
+    def _check_writable(self, topic: Topic) -> None:
+        if topic.read_only:
+            raise TopicError(ErrorCode.POLICY_VIOLATION, f"topic {topic.name} is read-only because it has no topic id")
+        if self._tier is not None and self._tier.claim.state is ClaimState.LOST:
+            reason = f"topic {topic.name} is read-only because another instance has claimed the bucket; change it there"
+            raise TopicError(ErrorCode.POLICY_VIOLATION, reason)
 
     async def delete(self, topic: Topic) -> None:
         """Delete the topic. Raise TopicError if it is internal, read-only or already deleted."""
@@ -200,7 +208,7 @@ class TopicManager:
             topic = self._partitions.topic(name)
             if topic is None:
                 raise TopicError(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, f"The topic '{name}' does not exist.")
-            _check_writable(topic)
+            self._check_writable(topic)
             if (reason := _growth_problem(topic, partitions)) is not None:
                 raise TopicError(ErrorCode.INVALID_PARTITIONS, reason)
             if check_only:
@@ -234,7 +242,7 @@ class TopicManager:
         async with self._changes.lock:
             if self._partitions.topic(topic.name) is not topic:
                 raise TopicError(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, f"Topic '{topic.name}' was deleted.")
-            _check_writable(topic)
+            self._check_writable(topic)
             if replaces is not None and replaces != topic.row.config:
                 raise TopicError(ErrorCode.INVALID_REQUEST, f"Topic '{topic.name}' was reconfigured meanwhile.")
             defaults = self._partitions.defaults
@@ -276,11 +284,6 @@ class TopicManager:
         else:
             assert row.deleted_ms is not None
             self._tier.topic_deleted(row.name, row.id, row.partitions, row.deleted_ms)
-
-
-def _check_writable(topic: Topic) -> None:
-    if topic.read_only:
-        raise TopicError(ErrorCode.POLICY_VIOLATION, f"topic {topic.name} is read-only because it has no topic id")
 
 
 def _missing_partitions(topic: Topic) -> list[int]:

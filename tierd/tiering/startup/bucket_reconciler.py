@@ -44,7 +44,7 @@ from tierd.tiering.model.options import OpenRequest, TopicState
 from tierd.tiering.segments.epoch_checkpoint import read_epoch_checkpoint
 from tierd.tiering.startup.encryption_key_check import require_keys_decrypt
 from tierd.tiering.startup.head_check import HeadListing, HeadPlan, find_unchanged, plan_heads
-from tierd.tiering.startup.log_divergence import find_diverged
+from tierd.tiering.startup.log_divergence import find_diverged, find_reused_below_log_start
 from tierd.tiering.startup.owner_check import check_empty, check_owner, topic_folders
 from tierd.tiering.startup.readopted_topics import merge_readopted
 
@@ -186,6 +186,13 @@ class BucketReconciler:
                 "one version can be kept. `tierd serve --take-over` keeps the bucket's records and quarantines the "
                 "local files"
             )
+        for view in request.views if request.recover and held_epoch is None else ():
+            if (reused := find_reused_below_log_start(self.catalog, view)) is not None:
+                raise StartRefused(
+                    f"cannot take over {self.bucket.url}: the local log of {view.name} starts at offset "
+                    f"{view.log_start}, which would delete another owner's records from offset {reused} on. Run "
+                    "`tierd serve --recover --take-over` with empty data and state directories instead"
+                )
         return tuple(found)
 
     # --- archive and claims ------------------------------------------------------------------------------------------

@@ -38,6 +38,18 @@ def find_diverged(catalog: Catalog, views: Iterable[PartitionView]) -> dict[Part
     return found
 
 
+def find_reused_below_log_start(catalog: Catalog, view: PartitionView) -> int | None:
+    """Return the first offset below the local log start offset at which a later owner has archived records.
+
+    That owner did not know of the deletion, because it had not reached the bucket.
+    """
+    if not view.log_start or not (local := local_epochs(view)):
+        return None
+    rows = (row for row in catalog.committed(view.id, 0, view.log_start) if row.released_ms is None)
+    later = (entry.start for row in rows for entry in row.remote.epochs if entry.epoch > local[-1].epoch)
+    return next((start for start in later if start < view.log_start), None)
+
+
 def first_divergent_offset(local: Sequence[EpochStart], remote: Iterable[RemoteSegment], stop: int) -> int | None:
     """Return the first offset below *stop* whose local and remote epochs differ. An unknown epoch matches any."""
     for segment in remote:

@@ -6,6 +6,7 @@ import importlib
 import json
 import os
 import random
+import re
 import shutil
 import signal
 import sys
@@ -43,14 +44,16 @@ def list_cases():
     return {name: run for module in modules for name, run in importlib.import_module(module).CASES.items()}
 
 
+def parse_seeds(word):
+    """Return the scenario and seed of each run that *word* names, or exit if there is none."""
+    seeds = [("case", name) for name in list_cases() if word in (f"case:{name}", "case:all")]
+    if found := re.fullmatch(rf"({'|'.join(SCENARIOS)}):(\d+)(?:-(\d+))?", word):
+        seeds = [(found[1], seed) for seed in range(int(found[2]), int(found[3] or found[2]) + 1)]
+    return seeds or sys.exit(f"{word} names no seed; use own:17, watch:1-50, case:all or a case of own_cases.py")
+
+
 def choose_seeds(arguments):
-    for word in arguments.seeds:
-        scenario, _, numbers = word.partition(":")
-        if scenario == "case":
-            yield from (("case", name) for name in list_cases() if numbers in (name, "all"))
-            continue
-        first, _, last = numbers.partition("-")
-        yield from ((scenario, seed) for seed in range(int(first), int(last or first) + 1))
+    yield from [seed for word in arguments.seeds for seed in parse_seeds(word)]
     deadline_s = runtime.real_seconds() + 60 * arguments.minutes
     scenarios = [arguments.scenario] if arguments.scenario else SCENARIOS
     for seed in () if arguments.seeds else count(random.Random().randrange(10**9)):
@@ -126,8 +129,14 @@ def survey(scenario, seed, applied, arguments, outcomes):
             without = argparse.Namespace(**{**vars(arguments), "disable": [*arguments.disable, rule]})
             result = run_forked(scenario, seed, without)
             (failed if result["failure"] else passed).append(result["seed"])
-            if failed:
-                print(f"{result['seed']} fails without {rule}: {result['failure']}", file=sys.stderr, flush=True)
+            outcome = f"FAILS: {result['failure']}" if failed else "passes"
+            print(f"{result['seed']} without {rule} {outcome}", file=sys.stderr, flush=True)
+
+
+def print_survey(outcomes):
+    for rule, (passed, failed) in outcomes.items():
+        verdict = f"needed by {failed[0]}" if failed else f"not needed by {len(passed)} seeds in which it applied"
+        print(f"{rule:<24} {verdict if passed or failed else 'never applied'}", file=sys.stderr)
 
 
 def main():
@@ -156,13 +165,7 @@ def main():
             print(f"{seeds} seeds so far, {failures} failed", file=sys.stderr, flush=True)
         if failures and arguments.first:
             break
-    for rule, (passed, failed) in outcomes.items() if arguments.survey else ():
-        print(
-            f"{rule:<24} {len(passed):>3} seeds pass without it",
-            *(f"{one} fails" for one in failed),
-            sep=", ",
-            file=sys.stderr,
-        )
+    print_survey(outcomes if arguments.survey else {})
     print(f"{seeds} seeds, {requests} bucket requests, {failures} failed", file=sys.stderr)
     return int(failures > 0)
 

@@ -78,6 +78,7 @@ class Checker:
                 raise Violation(
                     f"4: verify says {report['verdict']} {report['problems'] or failures}; cat says {errors}"
                 )
+        committed.errors += everything.errors  # such as a gap after the last stable offset
         return committed, report
 
     def _is_splice(self, topic, partition, found):

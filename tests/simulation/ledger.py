@@ -26,6 +26,8 @@ class Entry:
     """Whether it is committed, and a report covers the markers of all transactions that began up to its offset."""
     removed_by: str | None = None
     """Why it need not be readable."""
+    run_started_ms: int = 0
+    """When the daemon that received it was started."""
     is_erased: bool = False
     """Whether a completed erasure covers it, so that it must not be readable."""
 
@@ -44,7 +46,9 @@ class Ledger:
         self.accepted_losses = set()
         """The partitions, as `topic-0`, that have an accepted gap."""
         self.deleted_below = defaultdict(int)
-        """The highest offset that a deletion or an erasure has named, by topic and partition."""
+        """The highest offset that an erasure has named, by topic and partition."""
+        self.deletions = defaultdict(list)
+        """The DeleteRecords requests in own mode: the offset, and the start of the daemon. They spare later owners."""
         self.spliced_at = {}
         """By topic and partition, the offset below which the archive may keep records that an election discarded."""
 
@@ -67,6 +71,10 @@ class Ledger:
             entry.removed_by is not None
             or entry.topic in self.deleted_topics
             or entry.offset < self.deleted_below[entry.topic, entry.partition]
+            or any(
+                entry.offset < offset and entry.run_started_ms <= started_ms
+                for offset, started_ms in self.deletions[entry.topic, entry.partition]
+            )
             or (retention_ms is not None and entry.timestamp_ms + retention_ms < kernel.now_ms)
         )
 

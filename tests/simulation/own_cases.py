@@ -310,7 +310,7 @@ def _delete_records_during_a_takeover(case):
         case.b.freeze(1)
         sent.append(True)
 
-    case.ledger.deleted_below["t", 0] = case.a.observe()["partitions"][0]["copied_to"]
+    case.ledger.deletions["t", 0].append((end, case.a.started_ms))
     case.before(case.a, "put", "partitions/", take_over)
     kafka_client.delete_records(case.a, "t", 0, end)
     while not sent:
@@ -334,6 +334,24 @@ def restart_finds_a_late_head(case):
     case.b.command("resume")
     case.archive(case.b)
     case.finish(case.b)
+
+
+def replaced_owner_deletes_records_and_returns(case):
+    """Its log start offset is above the offsets at which `b` has appended."""
+    case.bucket.unreachable.add("a")
+    for _ in range(5):
+        case.produce(case.a, ("t", 0))
+    case.start(case.b, "--recover", "--take-over")
+    case.archive(case.b)
+    end = max(entry.offset for entry in case.a.held.values())
+    case.ledger.deletions["t", 0].append((end, case.a.started_ms))
+    kafka_client.delete_records(case.a, "t", 0, end)
+    case.a.crash()
+    case.bucket.unreachable.clear()
+    case.a.start("--take-over")
+    case.a.wait_until_ready()
+    case.finish(case.b)
+    assert "--recover" in case.a.daemon.err
 
 
 def topic_is_created_by_another_owner(case):

@@ -145,6 +145,7 @@ class Scenario(Hosts):
         for _ in range(self.rng.randint(1, 3)):
             key, value = b"k%d" % self.rng.randrange(6), f"{node.name}{next(self._serial)}".encode()
             entry = Entry(topic, partition, key, value, kernel.now_ms, None, bool(transaction), not transaction)
+            entry.run_started_ms = node.started_ms
             entries.append(self.ledger.add(entry))
             if topic in self.compacted:
                 self._supersede(entry)
@@ -290,7 +291,7 @@ class Scenario(Hosts):
         if offsets:
             offset = self.rng.choice(offsets)
             kernel.record(node.name, f"DeleteRecords {topic}-{partition} below {offset}")
-            self.ledger.deleted_below[topic, partition] = max(self.ledger.deleted_below[topic, partition], offset)
+            self.ledger.deletions[topic, partition].append((offset, node.started_ms))
             with suppress(OSError):
                 kafka_client.delete_records(node, topic, partition, offset)
 

@@ -9,8 +9,19 @@ import pytest
 
 from kit.paths import REPOSITORY, TESTS
 
-NEEDED_RULES = {"head-if-match": "watch:2", "watch-divergence": "watch:9"}
-"""Rules of `mutations.py` that a seed is known to need, with that seed. Later ones are tried if it passes."""
+NEEDED_RULES = {
+    "overlap-unlisted": "watch:58",
+    "overlap-ranking": "watch:11",
+    "head-if-match": "watch:49",
+    "own-fence": "own:11",
+    "own-divergence": "own:8",
+    "own-periodic": "own:48",
+    "own-pending-claim": "case:pending_claim_that_skips_epochs_is_delayed",
+    "own-lower-end-offset": "case:interrupted_takeover_has_listed_a_late_manifest",
+    "watch-before-manifest": "watch:31",
+    "watch-divergence": "watch:58",
+}
+"""Rules of `safety_rules.py`, each with a run that fails without it. If a seed passes, later ones are tried."""
 
 
 def simulate(*words):
@@ -26,6 +37,11 @@ def simulate(*words):
 def assert_passed(results):
     failed = ["\n".join([*one["trace"], f"{one['seed']}: {one['failure']}"]) for one in results if one["failure"]]
     assert not failed, "\n\n".join(failed)
+
+
+def test_misspelled_case_is_an_error():
+    with pytest.raises(AssertionError, match="case:nope names no seed"):
+        simulate("case:nope")
 
 
 def test_scripted_cases():
@@ -51,6 +67,7 @@ def test_checker_notices_the_loss_in_a_takeover_without_a_fence():
 @pytest.mark.parametrize(("rule", "seed"), NEEDED_RULES.items())
 def test_a_seed_fails_without_the_rule(rule, seed):
     scenario, _, first = seed.partition(":")
-    last = simulate(f"{scenario}:{first}-{int(first) + 1000}", "--disable", rule, "--first")[-1]
+    seeds = seed if scenario == "case" else f"{seed}-{int(first) + 500}"
+    last = simulate(seeds, "--disable", rule, "--first")[-1]
     assert last["failure"]
     assert_passed(simulate(last["seed"]))

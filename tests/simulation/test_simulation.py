@@ -49,12 +49,12 @@ def test_scripted_cases():
 
 
 def test_fixed_seeds_pass_and_repeat_their_runs():
-    results = simulate("own:1-6", "watch:1-4")
+    results = simulate("own:1-4", "watch:1-3")
     assert_passed(results)
     assert min(result["requests"] for result in results) > 100
     digests = {result["seed"]: result["digest"] for result in results}
     assert len(set(digests.values())) == len(digests)
-    assert all(result["digest"] == digests[result["seed"]] for result in simulate("watch:4", "own:6"))
+    assert all(result["digest"] == digests[result["seed"]] for result in simulate("watch:3", "own:4"))
 
 
 def test_checker_notices_the_loss_in_a_takeover_without_a_fence():

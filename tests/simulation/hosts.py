@@ -1,5 +1,6 @@
 """What all scenarios share: hosts whose daemons crash, freeze and lose their connection to the bucket."""
 
+from abc import ABC, abstractmethod
 from contextlib import suppress
 
 from simulation.bucket import Bucket, Faults
@@ -8,7 +9,7 @@ from simulation.kernel import Violation, kernel
 _DAY_S = 86_400
 
 
-class Hosts:
+class Hosts(ABC):
     """The base class of scenarios. An event is a method that takes one of the `nodes`."""
 
     def __init__(self, rng, root):
@@ -68,9 +69,9 @@ class Hosts:
             else:
                 kernel.call_later(1e-4, process.kill if rng.random() < 0.5 else node.crash)
 
+    @abstractmethod
     def fail_over(self, node):
         """Give the work of *node* to another host."""
-        raise NotImplementedError
 
     def kill_tierer(self, node):
         kernel.record(node.name, "its child processes are killed")

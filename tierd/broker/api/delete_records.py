@@ -10,10 +10,9 @@ from collections.abc import Mapping
 from typing import Any
 
 from tierd.base.errors import TierdError
-from tierd.broker.common.ports import RemoteTier
+from tierd.broker.common.ports import RemoteTier, is_fenced
 from tierd.broker.partitions.manager import PartitionManager
 from tierd.broker.partitions.partition import Partition
-from tierd.remote.status.views import ClaimState
 from tierd.wire.errors import ErrorCode
 from tierd.wire.header import RequestHeader
 
@@ -61,8 +60,7 @@ class DeleteRecords:
         partition = self._partitions.get(topic, index)
         if partition is None:
             return ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, 0
-        is_fenced = self._tier is not None and self._tier.claim.state is ClaimState.LOST
-        if is_fenced or partition.log.read_only is not None or not partition.log.settings.deletes:
+        if is_fenced(self._tier) or partition.log.read_only is not None or not partition.log.settings.deletes:
             return ErrorCode.POLICY_VIOLATION, 0
         end = partition.log.high_watermark
         target = end if offset == _HIGH_WATERMARK else offset

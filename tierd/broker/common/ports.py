@@ -4,7 +4,7 @@ from collections.abc import Callable
 from typing import Protocol
 
 from tierd.base.ids import PartitionId, Uuid
-from tierd.remote.status.views import Claim, RemotePartition, RemoteStatus
+from tierd.remote.status.views import Claim, ClaimState, RemotePartition, RemoteStatus
 from tierd.storage.compaction.job import CleanedGroup, CleanJob, CleanReport
 from tierd.storage.log.record_validation import RecordChecks, ValidationResult
 from tierd.storage.view import LogSeed, LogSlice, PartitionView, TimestampOffset
@@ -96,3 +96,8 @@ class RemoteTier(Protocol):
         """
 
     async def status(self) -> dict[PartitionId, RemoteStatus]: ...
+
+
+def is_fenced(tier: RemoteTier | None) -> bool:
+    """Return whether another instance has claimed the bucket."""
+    return tier is not None and tier.claim.state is ClaimState.LOST

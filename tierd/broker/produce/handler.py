@@ -15,7 +15,7 @@ from tierd.base.ids import TopicPartition
 from tierd.base.session import Session
 from tierd.broker.common.counters import Counters
 from tierd.broker.common.error_codes import error_code_for, produce_error_row
-from tierd.broker.common.ports import RemoteTier
+from tierd.broker.common.ports import RemoteTier, is_fenced
 from tierd.broker.network.connection import CloseQuietly, HandlerResult
 from tierd.broker.partitions.group_commit import GroupCommitter
 from tierd.broker.partitions.manager import PartitionManager
@@ -25,7 +25,6 @@ from tierd.broker.produce.transaction_check import PartitionErrors, TransactionC
 from tierd.broker.security.authorizer import Authorizer
 from tierd.broker.security.produce_checks import denied_partitions, may_write, without_denied
 from tierd.broker.transactions.ports import TransactionVerifier, VerificationQuery
-from tierd.remote.status.views import ClaimState
 from tierd.storage.errors import AppendRefused, StorageFailed, TransactionRefused
 from tierd.storage.log.record_validation import (
     RecordChecks,
@@ -224,7 +223,7 @@ class ProduceHandler:
     ) -> bytes | Coroutine[Any, Any, bytes | None] | None:
         """Handle a request with a layout that this connection has used before; None if it needs the normal path."""
         found = templates.match(frame)
-        if found is None or self._claim_lost:
+        if found is None or is_fenced(self._tier):
             return None
         template, records = found
         topic, name = template.topic, template.transactional_id
@@ -241,16 +240,12 @@ class ProduceHandler:
             return self._respond(context, header.correlation_id, [(template.topic_id or topic, [row])])
         return template.answer(frame, row.base_offset, row.log_append_time_ms, row.log_start)
 
-    @property
-    def _claim_lost(self) -> bool:
-        return self._tier is not None and self._tier.claim.state is ClaimState.LOST
-
     def _request_error(self, context: ProduceContext) -> ErrorCode | None:
         if context.version < PRODUCE_SERVED_FROM:
             return ErrorCode.UNSUPPORTED_VERSION
         if context.acks not in _ACKS:
             return ErrorCode.INVALID_REQUIRED_ACKS
-        return ErrorCode.KAFKA_STORAGE_ERROR if self._claim_lost else None
+        return ErrorCode.KAFKA_STORAGE_ERROR if is_fenced(self._tier) else None
 
     def _append(self, context: ProduceContext, topic: str, index: int, records: memoryview | None) -> PartitionProduced:
         partition = self._partitions.get(topic, index)
@@ -287,7 +282,7 @@ class ProduceHandler:
                     return PartitionProduced(index, error_code, message=_ERROR_MESSAGES.get(error_code)), []
             if self._partitions.get(topic, index) is not partition:
                 return PartitionProduced(index, self._partitions.missing_error(topic, index)), []
-            if self._claim_lost:
+            if is_fenced(self._tier):
                 return PartitionProduced(index, ErrorCode.KAFKA_STORAGE_ERROR), []
             forked = context.fork
             row = self._write(forked, partition, batch, validate)

@@ -13,7 +13,7 @@ from dataclasses import replace
 from tierd.base.clock import Clock
 from tierd.base.errors import DiskFull, TierdError
 from tierd.base.ids import ID_BYTES, Uuid
-from tierd.broker.common.ports import RemoteTier
+from tierd.broker.common.ports import RemoteTier, is_fenced
 from tierd.broker.partitions.manager import PartitionManager, Topic
 from tierd.broker.partitions.registry import TopicRow
 from tierd.config.topic_definitions import TopicConfigError
@@ -21,7 +21,6 @@ from tierd.config.topic_names import collision_key, find_name_error
 from tierd.config.topic_precedence import is_internal
 from tierd.config.topic_settings import MAX_PARTITIONS
 from tierd.remote.key_length_limit import MAX_PORTABLE_TOPIC_CHARS
-from tierd.remote.status.views import ClaimState
 from tierd.storage.log.log import Log
 from tierd.wire.errors import ErrorCode
 
@@ -176,7 +175,7 @@ class TopicManager:
     def _check_writable(self, topic: Topic) -> None:
         if topic.read_only:
             raise TopicError(ErrorCode.POLICY_VIOLATION, f"topic {topic.name} is read-only because it has no topic id")
-        if self._tier is not None and self._tier.claim.state is ClaimState.LOST:
+        if is_fenced(self._tier):
             reason = f"topic {topic.name} is read-only because another instance has claimed the bucket; change it there"
             raise TopicError(ErrorCode.POLICY_VIOLATION, reason)
 

@@ -9,13 +9,12 @@ from tierd.base.errors import TierdError
 from tierd.base.ids import TopicPartition
 from tierd.broker.common.coordinator_ports import OFFSETS_TOPIC
 from tierd.broker.common.error_codes import error_code_for
-from tierd.broker.common.ports import RemoteTier
+from tierd.broker.common.ports import RemoteTier, is_fenced
 from tierd.broker.common.tasks import iter_yielding
 from tierd.broker.partitions.group_commit import GroupCommitter
 from tierd.broker.partitions.manager import PartitionManager
 from tierd.broker.partitions.partition import Partition
 from tierd.broker.transactions.ports import Marker
-from tierd.remote.status.views import ClaimState
 from tierd.storage.errors import AppendRefused, StorageFailed
 from tierd.wire.errors import ErrorCode
 
@@ -77,7 +76,7 @@ class MarkerWriter:
         partition = self._partitions.get(name.topic, name.partition)
         if partition is None:
             return self._partitions.missing_error(name.topic, name.partition), None
-        if self._tier is not None and partition.tiered and self._tier.claim.state is ClaimState.LOST:
+        if partition.tiered and is_fenced(self._tier):
             return ErrorCode.KAFKA_STORAGE_ERROR, None
         local_log = partition.log
         try:

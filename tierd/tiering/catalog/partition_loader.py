@@ -72,22 +72,25 @@ class PartitionLoader:
         *listed* must be the complete listing. *is_head_corrupt* means that the head cannot be parsed.
         Raises StartRefused, before it changes the catalog, if a head would change what readers of the partition see.
         """
-        head = head and limit_to_own_run(head, runs)
-        if faults is None:
+        head, is_complete = head and limit_to_own_run(head, runs), faults is None
+        if is_complete:
             self._forget_abandoned(part, listed)
         rows = {row.remote.segment_id: row for row in self.catalog.segments(part)}
         known = {key for key, row in rows.items() if row.state is not CopyState.COPY_STARTED}
         # Interrupted uploads are not in `known`, so they are evaluated like new segments.
         finished = [row for row in rows.values() if row.state is CopyState.COPY_FINISHED]
         new = self._new_rows(part, listed, head, known)
-        is_complete = faults is None
         if faults is None:
             faults = find_faults([*finished, *new], (info for segment in listed for info in segment.objects.values()))
         criteria = OverlapCriteria.of(head, runs, faults)
         if not is_complete:  # the catalog takes the place of the head, which the last run has written from it
-            in_head = frozenset(row.remote.segment_id for row in finished)
-            criteria = replace(criteria, has_owner=True, head_epoch=runs[-1].epoch if runs else None, in_head=in_head)
-            criteria = replace(criteria, interrupted=frozenset(rows.keys() - known))
+            criteria = replace(
+                criteria,
+                has_owner=True,
+                head_epoch=runs[-1].epoch if runs else None,
+                in_head=frozenset(row.remote.segment_id for row in finished),
+                interrupted=frozenset(rows.keys() - known),
+            )
         elif head is None:  # a row that was built from a head has no owner epoch
             from_heads = frozenset(row.remote.segment_id for row in finished if row.owner_epoch is None)
             criteria = replace(criteria, confirmed=from_heads, has_owner=criteria.has_owner or is_head_corrupt)

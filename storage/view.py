@@ -25,6 +25,8 @@ class SegmentView:
     """Largest record timestamp; None when the segment holds no batch or none has a timestamp."""
     append_ms: int
     """The wall clock time of the last append; for a local segment, the mtime of the `.log`."""
+    first_append_ms: int | None = field(default=None, compare=False)
+    """The time of the first append, if the segment was active during this run."""
 
     @property
     def age_anchor_ms(self) -> int:

@@ -707,6 +707,7 @@ def _segment_view(segment: Segment, next_base: int) -> SegmentView:
         size_bytes=segment.size_bytes,
         largest_timestamp_ms=None if largest is None else largest[0],
         append_ms=segment.append_ms,
+        first_append_ms=segment.first_append_ms,
     )
 
 

@@ -19,7 +19,7 @@ from tierd.config.topic_settings import TopicSettings
 from tierd.storage.errors import UnknownFormat
 from tierd.storage.format.batch import BatchHeader
 from tierd.storage.format.batch_header import HEADER_BYTES, parse_header
-from tierd.storage.format.file_names import PARTITION_METADATA, Mark, Suffix, parse_segment_file, segment_file
+from tierd.storage.format.file_names import Mark, Suffix, parse_segment_file, segment_file
 from tierd.storage.format.txn_index import AbortedEntry, encode_txn_index, parse_txn_index
 from tierd.storage.recovery.format_check import check_formats
 from tierd.storage.recovery.leftover_files import (
@@ -30,6 +30,7 @@ from tierd.storage.recovery.leftover_files import (
 )
 from tierd.storage.recovery.producer_history import load_recent_batches
 from tierd.storage.recovery.segment_recovery import SegmentRecovery, Truncation
+from tierd.storage.segment._first_append import estimate_first_append_ms
 from tierd.storage.segment.index_rebuild import rebuild_indexes, walk_segment
 from tierd.storage.segment.load_progress import LoadProgressMeter
 from tierd.storage.segment.log_reader import is_last_time_entry_valid, iter_batch_positions
@@ -415,14 +416,7 @@ class _Loader:
     def _finish_active(self, segment: Segment) -> None:
         segment.extend_indexes(self._disk, self._settings.segment_index_bytes)
         if segment.size_bytes:
-            segment.first_append_ms = self._created_ms(segment)
-
-    def _created_ms(self, segment: Segment) -> int:
-        """Return a time at or before the first append. The snapshot at the base offset is written by the roll."""
-        for path in (segment.path(Suffix.SNAPSHOT), self._directory / PARTITION_METADATA):
-            if path.exists():
-                return min(path.stat().st_mtime_ns // 1_000_000, segment.append_ms)
-        return segment.append_ms
+            segment.first_append_ms = estimate_first_append_ms(self._directory, segment.base, segment.append_ms)
 
     @property
     def _start_known(self) -> bool:

@@ -23,6 +23,7 @@ from tierd.storage.format.time_index import TimeIndex
 from tierd.storage.fs.database import DatabaseDamaged
 from tierd.storage.fs.node_and_topic_ids import read_topic_id
 from tierd.storage.recovery.directory_inspection import SegmentFiles, list_log_directory, measure_segment, resolve_files
+from tierd.storage.segment._first_append import estimate_first_append_ms
 from tierd.storage.view import PartitionView, SegmentView
 from tierd.tiering.catalog.catalog import Catalog
 
@@ -76,6 +77,17 @@ class StoredPartition:
     @property
     def log_end(self) -> int | None:
         return self.local.log_end if self.local else self.copied_to
+
+    def find_unarchived_age_ms(self, now_ms: int) -> int | None:
+        """Return the age of the oldest local record that is not in the bucket, or None if there is none."""
+        if (local := self.local) is None or not self.settings.remote_storage_enable:
+            return None
+        start = max(self.copied_to or 0, self.log_start or 0)
+        for segment, stop in zip(local.segments, [*(s.base for s in local.segments[1:]), local.log_end], strict=True):
+            if stop > start and segment.size_bytes:
+                directory = local.directory / str(self.name)
+                return max(0, now_ms - estimate_first_append_ms(directory, segment.base, segment.append_ms))
+        return None
 
     @property
     def log_start(self) -> int | None:

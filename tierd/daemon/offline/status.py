@@ -15,7 +15,7 @@ from tierd.broker.partitions.registry import TopicRow
 from tierd.config.model import ARCHIVE, OWN, WATCH, Settings
 from tierd.config.state_files import ARCHIVE_DATA, COPIES, SET_ASIDE
 from tierd.config.topic_precedence import is_internal
-from tierd.daemon.offline.state_reader import STOPPED, LocalPartition, StoredPartition, StoredState, open_catalog
+from tierd.daemon.offline.state_reader import STOPPED, StoredPartition, StoredState, open_catalog
 from tierd.storage.fs.node_and_topic_ids import read_identity
 from tierd.storage.fs.posix_disk import PosixDisk
 from tierd.storage.logdir.log_directory import NO_TOPIC_ID
@@ -116,7 +116,7 @@ def _partition_row(stored: StoredPartition, quarantine: Path, has_bucket: bool) 
     if not tiered:
         waiting = untiered(name.topic, has_tier=has_bucket)
     gaps = GapFile(quarantine, PosixDisk(), name, stored.topic_id).load() if stored.topic_id else RecordedGaps()
-    age_ms = _uncopied_age_ms(local, stored.copied_to or 0) if local and tiered and is_lagging else None
+    age_ms = stored.find_unarchived_age_ms(time.time_ns() // 1_000_000)
     return PartitionStatus(
         topic=name.topic,
         topic_id=str(stored.topic_id) if stored.topic_id else None,
@@ -133,9 +133,3 @@ def _partition_row(stored: StoredPartition, quarantine: Path, has_bucket: bool) 
         oldest_unarchived_ms=age_ms,
         waiting=asdict(waiting) if waiting else None,
     ).row()
-
-
-def _uncopied_age_ms(local: LocalPartition, copied_to: int) -> int | None:
-    ends = [*(segment.base for segment in local.segments[1:]), local.log_end]
-    uncopied = [s for s, end in zip(local.segments, ends, strict=True) if end > copied_to and s.size_bytes]
-    return max(0, time.time_ns() // 1_000_000 - uncopied[0].append_ms) if uncopied else None

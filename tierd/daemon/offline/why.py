@@ -46,8 +46,5 @@ def explain_offline(settings: Settings, name: TopicPartition) -> dict[str, Any]:
             view, rows, now_ms=now_ms, bucket_ms=now_ms, delay_ms=delay_ms, blocker=STOPPED
         ),
     }
-    since_ms = segments[0].append_ms if segments else view.active_append_ms
-    is_known = is_lagging and view.settings.remote_storage_enable
-    age_ms = max(0, now_ms - since_ms) if is_known and since_ms is not None else None
     documents = {question: explanation_document(why) for question, why in answers.items()}
-    return {**documents, "oldest_unarchived_ms": age_ms}
+    return {**documents, "oldest_unarchived_ms": stored.find_unarchived_age_ms(now_ms)}

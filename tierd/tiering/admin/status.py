@@ -1,10 +1,13 @@
 """The tierer's part of `tierd status`: a row for each partition, and messages about the bucket and the disks."""
 
 import asyncio
+from functools import lru_cache
 from pathlib import Path
 
 from tierd.base.ids import PartitionId
+from tierd.config.topic_settings import MAX_PARTITIONS
 from tierd.remote.status.views import RemoteStatus, Waiting, WaitReason
+from tierd.storage.segment._first_append import estimate_first_append_ms
 from tierd.storage.view import SegmentView
 from tierd.tiering.catalog.status_queries import list_accepted_gaps
 from tierd.tiering.core.context import TiererContext
@@ -13,6 +16,7 @@ from tierd.tiering.retention.low_disk_space import DiskSpaceMonitor
 from tierd.tiering.upload.scheduler import UploadScheduler
 from tierd.tiering.upload.segment_slice import is_early
 
+_estimate_first_append_ms = lru_cache(MAX_PARTITIONS)(estimate_first_append_ms)
 _YIELD_EVERY = 50
 """The number of partitions to process before yielding to the event loop."""
 
@@ -48,7 +52,12 @@ def _oldest_age_ms(context: TiererContext, scheduler: UploadScheduler, part: Par
     if view is None or not view.settings.remote_storage_enable:
         return None
     closed = next((segment for segment in scheduler.uncopied(part) if not is_early(segment)), None)
-    since_ms = view.active_append_ms if closed is None else closed.append_ms
+    if closed is None:
+        since_ms = view.active_append_ms
+    elif view.is_external:
+        since_ms = min(closed.append_ms, view.unarchived_since_ms or closed.append_ms)
+    else:
+        since_ms = closed.first_append_ms or _estimate_first_append_ms(view.directory, closed.base, closed.append_ms)
     return None if since_ms is None else max(0, context.clock.now_ms() - since_ms)
 
 

@@ -74,6 +74,11 @@ class PageKey:
 
 
 @dataclass(frozen=True, slots=True)
+class _CoverageKey:
+    """The key of the report in which own mode says through which time its partitions are archived."""
+
+
+@dataclass(frozen=True, slots=True)
 class ArchiveKey:
     """The key of the archive id."""
 
@@ -133,6 +138,7 @@ Key = (
     | HeadKey
     | PageKey
     | ArchiveKey
+    | _CoverageKey
     | OwnerKey
     | NumberedKey
     | NodeKey
@@ -177,6 +183,11 @@ class Keys:
     def archive(self) -> str:
         """The key of the object that identifies the archive."""
         return f"{self.own_folder}archive.json"
+
+    @property
+    def coverage(self) -> str:
+        """The key of own mode's coverage report."""
+        return f"{self.own_folder}coverage.json"
 
     @property
     def topics_folder(self) -> str:
@@ -298,8 +309,8 @@ def _parse_segment(folder: str, raw_partition: str, name: str) -> SegmentObject 
 
 def _parse_own(parts: list[str]) -> Key | None:
     match parts:
-        case ["archive.json"]:
-            return ArchiveKey()
+        case ["archive.json" | "coverage.json" as name]:
+            return ArchiveKey() if name == "archive.json" else _CoverageKey()
         case ["owner", name]:
             return _parse_owner(name)
         case ["topics", name] if name.endswith(".json"):

@@ -1,9 +1,10 @@
 """The Python API for reading an archive without a broker (docs/reading.md). Its entry point is `tierd.open_archive`."""
 
 import json
+import logging
 import os
 import weakref
-from collections.abc import Callable, Generator, Iterable, Mapping
+from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
 from contextlib import ExitStack, closing
 from datetime import datetime, timedelta
 from itertools import repeat
@@ -22,6 +23,7 @@ from tierd.tiering.inventory.temporary_inventory import open_inventory
 from tierd.tiering.records.archive_reader import ArchiveReader
 from tierd.tiering.records.events import MissingCause, MissingRecords, MissingRecordsError
 from tierd.tiering.records.listing import OffsetGap, PartitionInfo, TopicInfo
+from tierd.tiering.records.not_covered import NotCovered, NotCoveredKind, summarize_not_covered
 from tierd.tiering.records.reader import RecordReader
 from tierd.tiering.records.selection import Selection
 
@@ -32,12 +34,16 @@ __all__ = [
     "MissingCause",
     "MissingRecords",
     "MissingRecordsError",
+    "NotCovered",
+    "NotCoveredKind",
     "OffsetGap",
     "PartitionInfo",
     "Record",
     "TopicInfo",
     "open_archive",
 ]
+
+_log = logging.getLogger(__name__)
 
 Time = datetime | timedelta | int | str
 """A datetime with a time zone, an age, epoch milliseconds, or text as `--since` takes it."""
@@ -65,13 +71,15 @@ class Archive:
         self.reader = ArchiveReader(inventory, include_deleted=include_deleted)
         """The column-oriented reader that the commands use. It is not part of the stable API."""
 
-    def topics(self) -> list[TopicInfo]:
+    def topics(self, *, on_not_covered: Callable[[NotCovered], object] | None = None) -> list[TopicInfo]:
         """Scan the bucket and return its topics by name, including deleted ones that are still recoverable.
 
-        Raises StartRefused if the bucket has no archive, and RemoteUnavailable.
+        *on_not_covered* is as for `read`. Raises StartRefused if the bucket has no archive, and RemoteUnavailable.
         """
         self._check_open()
-        return list(self.reader.listing().topics)
+        listing = self.reader.listing()
+        _report(listing.not_covered, on_not_covered)
+        return list(listing.topics)
 
     def read(
         self,
@@ -87,12 +95,16 @@ class Archive:
         isolation: Literal["read_committed", "read_uncommitted"] = "read_committed",
         max_lateness: timedelta | None = None,
         on_missing: Callable[[MissingRecords], object] | None = None,
+        on_not_covered: Callable[[NotCovered], object] | None = None,
     ) -> Generator[Record, None, None]:
         """Scan the topic and return its selected records, one partition after another, each in offset order.
 
         Ranges are half-open. The call raises UsageError for an unknown topic or an invalid argument. Iteration raises
         MissingRecordsError at offsets that cannot be read; with *on_missing*, it reports them there and continues. Both
         raise RemoteUnavailable during an outage, and UsageError once the archive is closed.
+
+        After the last record, *on_not_covered* receives each part of the selection that the archive does not cover.
+        Without it, these notes are logged as warnings.
         """
         if isolation not in ("read_committed", "read_uncommitted"):
             raise UsageError(f"isolation must be read_committed or read_uncommitted, got {isolation!r}")
@@ -112,7 +124,7 @@ class Archive:
         )
         self._check_open()
         self.reader.forget_scan()
-        return self._iter_records(topic, self.reader.read(topic, selection), on_missing)
+        return self._iter_records(topic, self.reader.read(topic, selection), on_missing, on_not_covered)
 
     def close(self) -> None:
         self._finalizer()
@@ -128,7 +140,11 @@ class Archive:
             raise UsageError("the archive is closed; read its records inside the `with` block")
 
     def _iter_records(
-        self, topic: str, reader: RecordReader, on_missing: Callable[[MissingRecords], object] | None
+        self,
+        topic: str,
+        reader: RecordReader,
+        on_missing: Callable[[MissingRecords], object] | None,
+        on_not_covered: Callable[[NotCovered], object] | None,
     ) -> Generator[Record, None, None]:
         """The generator refers to the archive, which therefore stays open even if the caller does not keep it."""
         self._check_open()
@@ -142,6 +158,7 @@ class Archive:
                 else:
                     on_missing(event)
                 self._check_open()
+        _report(reader.not_covered(), on_not_covered)
 
 
 def open_archive(
@@ -163,6 +180,15 @@ def open_archive(
     if loaded.remote.url is None:
         raise UsageError("no bucket given: pass its URL, or a configuration file that sets remote.url")
     return Archive(loaded, loaded.remote.url, include_deleted=include_deleted)
+
+
+def _report(notes: Sequence[NotCovered], on_not_covered: Callable[[NotCovered], object] | None) -> None:
+    if on_not_covered is None:
+        for line in summarize_not_covered(notes):
+            _log.warning("%s", line)
+    else:
+        for note in notes:
+            on_not_covered(note)
 
 
 def _setting_text(value: object) -> str:

@@ -30,6 +30,9 @@ class GroupOffset:
     metadata: str
     commit_ms: int
     expire_ms: int | None = None
+    log_epoch: int | None = None
+    """A leader epoch in which the log had reached the offset, or None if none is known. Unlike `leader_epoch`, which
+    the client supplies and may be stale, it proves a truncation if a later epoch starts below the offset."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,7 +65,9 @@ def to_lines(taken_ms: int, groups: Iterable[GroupOffsets], **header: object) ->
     for group in groups:
         for start in range(0, len(group.offsets), MAX_ROWS_PER_LINE):
             part = group.offsets[start : start + MAX_ROWS_PER_LINE]
-            yield {"group": group.group, "offsets": [_to_row(offset) for offset in part]}
+            epochs = [offset.log_epoch for offset in part]
+            known = {"log_epochs": epochs} if any(epoch is not None for epoch in epochs) else {}
+            yield {"group": group.group, "offsets": [_to_row(offset) for offset in part], **known}
             count += len(part)
     yield {"offsets": count}
 
@@ -86,14 +91,15 @@ def parse_groups(raw: bytes, where: str) -> GroupFile:
                 if line["offsets"] != count or next(lines, None) is not None:
                     raise CorruptFile(where, 0, f"found {counted(count, 'offset')}, expected {line['offsets']}")
                 return GroupFile(taken_ms, tuple(groups))
-            groups.append(GroupOffsets(str(line["group"]), tuple(_parse_row(row) for row in line["offsets"])))
+            rows = zip(line["offsets"], line.get("log_epochs") or [None] * len(line["offsets"]), strict=True)
+            groups.append(GroupOffsets(str(line["group"]), tuple(_parse_row(*row) for row in rows)))
             count += len(groups[-1].offsets)
     except (ValueError, OverflowError, KeyError, TypeError, StopIteration, zstandard.ZstdError) as error:
         raise CorruptFile(where, 0, f"not a group file: {error!r}") from error
     raise CorruptFile(where, 0, "the file is truncated: its last line is missing")
 
 
-def _parse_row(row: list[Any]) -> GroupOffset:
+def _parse_row(row: list[Any], log_epoch: int | None) -> GroupOffset:
     topic, topic_id, partition, offset, leader_epoch, metadata, commit_ms, *rest = row
     return GroupOffset(
         str(topic),
@@ -104,4 +110,5 @@ def _parse_row(row: list[Any]) -> GroupOffset:
         str(metadata),
         int(commit_ms),
         int(rest[0]) if rest else None,
+        None if log_epoch is None else int(log_epoch),
     )

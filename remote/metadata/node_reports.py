@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import PartitionId
 from tierd.remote.errors import NotFound
+from tierd.remote.metadata._stopped_topic import StoppedTopic
 from tierd.remote.metadata.json_document import DocumentCodec, Id
 from tierd.remote.object_keys import Keys, NodeKey
 from tierd.remote.store import ObjectStore
@@ -71,6 +72,7 @@ class NodeReport:
     recovery_points: tuple[RecoveryPoint, ...] | None = None
     """For the partitions that the broker leads or recently led, idle and empty ones included. Several nodes may report
     a partition, and the latest time applies. None if the report is from a release that did not track them."""
+    stopped_topics: tuple[StoppedTopic, ...] = ()
 
 
 NODE = DocumentCodec(NodeReport)

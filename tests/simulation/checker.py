@@ -4,10 +4,13 @@
 2. No reader returns an aborted record as committed, a record at a wrong offset, or an erased record.
 3. Once faults stop, everything reaches the bucket, and all readers agree.
 4. `verify --deep` reports FAILURE exactly if a range is unreadable and its loss was not accepted.
+5. Every acknowledged record that `cat` or `restore` leaves out of its selection is covered by a note or an error.
 """
 
+import math
+
 from simulation import readers
-from simulation.kernel import Violation
+from simulation.kernel import Violation, kernel
 
 
 class Checker:
@@ -24,6 +27,7 @@ class Checker:
         ledger = self.ledger
         expected = {committed: ledger.expected(committed=committed) for committed in (False, True)}
         erased = {entry.value for entry in ledger.entries.values() if entry.is_erased and is_current}
+        written = ledger.list_written()
         reading = read()
         for place, value in reading.records.items():
             entry = ledger.entries.get(value)
@@ -35,10 +39,30 @@ class Checker:
                 raise Violation(f"2: {reading.reader} returned {entry}, which was erased")
         if is_current and not reading.errors:
             self._require(expected[reading.is_committed], reading)
+            self._require_noted(written, reading)
         return reading
+
+    def _require_noted(self, entries, reading):
+        found, starts = set(reading.records.values()), {}
+        for topic, partition, offset in sorted(reading.records, reverse=True):
+            starts[topic, partition] = offset
+        for entry in entries if reading.noted_from_ms is not None else ():
+            place = entry.topic, entry.partition
+            if entry.value in found or not reading.selects(entry) or self.ledger.may_be_discarded(entry):
+                continue
+            if reading.is_committed and (entry.is_transactional or place in reading.open_from):
+                continue  # its outcome is guarantee 2; the uncommitted read checks its presence
+            if entry.offset < starts.get(place, math.inf) and entry.is_deleted_in_kafka:
+                continue  # the archive starts later
+            if entry.acknowledged_ms < min(reading.noted_from_ms[entry.topic], reading.until_ms or math.inf):
+                raise Violation(
+                    f"5: {reading.reader} lacks {entry}, acknowledged at {entry.acknowledged_ms}, without an error; "
+                    f"its notes cover the time from {reading.noted_from_ms[entry.topic]}"
+                )
 
     def _require(self, entries, reading):
         found = set(reading.records.values())
+        entries = filter(reading.selects, entries)
         if lost := [entry for entry in entries if entry.value not in found and not self.ledger.is_removable(entry)]:
             raise Violation(
                 f"1: {reading.reader} lacks {len(lost)} archived records, such as {lost[0]}, which was reported by "
@@ -52,7 +76,8 @@ class Checker:
         if flags is None:
             self.check(lambda: readers.restore(self.bucket, self._topic_of))
         else:
-            self.check(lambda: readers.cat(self.bucket, topics, *flags))
+            until_ms = kernel.now_ms - 30_000 if flags else None
+            self.check(lambda: readers.cat(self.bucket, topics, *flags, until_ms=until_ms))
 
     def check_snapshot(self):
         """Check the bucket as it is now, without faults. Return the committed reading and the report of `verify`."""
@@ -126,4 +151,6 @@ class _Frozen:
 
     def __init__(self, ledger, expected):
         self.entries, self.is_removable = ledger.entries, ledger.is_removable
+        written = ledger.list_written()
+        self.list_written, self.may_be_discarded = lambda: written, ledger.may_be_discarded
         self.expected = lambda *, committed: expected[committed]

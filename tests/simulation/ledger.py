@@ -28,6 +28,9 @@ class Entry:
     """Why it need not be readable."""
     run_started_ms: int = 0
     """When the daemon that received it was started."""
+    acknowledged_ms: int | None = None
+    """A time by which it had been acknowledged."""
+    is_deleted_in_kafka: bool = False
     is_erased: bool = False
     """Whether a completed erasure covers it, so that it must not be readable."""
 
@@ -49,6 +52,8 @@ class Ledger:
         """The highest offset that an erasure has named, by topic and partition."""
         self.deletions = defaultdict(list)
         """The DeleteRecords requests in own mode: the offset, and the start of the daemon. They spare later owners."""
+        self.taken_over_ms = 0
+        """When the last takeover began. It may have discarded the unarchived records of the earlier runs."""
         self.spliced_at = {}
         """By topic and partition, the offset below which the archive may keep records that an election discarded."""
 
@@ -77,6 +82,13 @@ class Ledger:
             )
             or (retention_ms is not None and entry.timestamp_ms + retention_ms < kernel.now_ms)
         )
+
+    def list_written(self):
+        """Return the acknowledged records that a complete read must either return or account for."""
+        return [entry for entry in self.entries.values() if entry.acknowledged_ms is not None]
+
+    def may_be_discarded(self, entry):
+        return self.is_removable(entry) or entry.run_started_ms < self.taken_over_ms
 
     def expected(self, *, committed):
         """Return the entries that a reader must find, unless they are removable by the time it has finished."""

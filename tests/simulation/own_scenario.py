@@ -28,7 +28,7 @@ class Owner(Node):
         self.crash()
         self.started_ms = kernel.now_ms
         if flags:
-            self._held = None
+            self._held, self.ledger.taken_over_ms = None, kernel.now_ms
         super().start(*flags)
 
     @property
@@ -159,7 +159,7 @@ class Scenario(Hosts):
         for offset, entry in enumerate(entries, base):
             if entry.offset not in (None, offset):
                 raise Violation(f"2: {entry} was acknowledged at offset {offset}")
-            entry.offset = offset
+            entry.offset, entry.acknowledged_ms = offset, kernel.now_ms
             if node.daemon is daemon:
                 held[entry.value] = entry
 

@@ -1,9 +1,13 @@
 """Reads an archive in each of the ways that a user can: `cat`, `restore`, `verify` and Fetch requests."""
 
 import json
+import math
+import re
 import shutil
+from collections import defaultdict
 from contextlib import suppress
 from dataclasses import dataclass, field
+from datetime import datetime
 from itertools import pairwise
 
 from simulation import kafka_client
@@ -25,6 +29,14 @@ class Reading:
     open_from: dict = field(default_factory=dict)
     """By topic and partition, the first transaction that `restore` has aborted. Other readers stop there."""
 
+    until_ms: int | None = None
+    """The end of the selection, if it has one."""
+    noted_from_ms: dict | None = None
+    """By topic, the time from which a note or an error says that records may be lacking. None for a consumer."""
+
+    def selects(self, entry):
+        return self.until_ms is None or entry.timestamp_ms < self.until_ms
+
     def add(self, topic, partition, offset, value):
         if (topic, partition, offset) in self.records:
             raise Violation(f"{self.reader} returned offset {offset} of {topic}-{partition} twice")
@@ -32,13 +44,19 @@ class Reading:
             self.records[topic, partition, offset] = value
 
 
-def cat(bucket, topics, *flags):
+def cat(bucket, topics, *flags, until_ms=None):
     """A topic that the bucket does not have counts as empty."""
-    reading = Reading(" ".join(["cat", *flags]), "read_uncommitted" not in flags)
+    flags += () if until_ms is None else ("--until", str(until_ms))
+    reading = Reading(" ".join(["cat", *flags]), "read_uncommitted" not in flags, until_ms=until_ms)
+    reading.noted_from_ms = dict.fromkeys(topics, math.inf)
     for topic in topics:
         process = command("reader/cat", "cat", topic, "--remote", bucket.url, "--json", *flags, usage_errors=True)
         for row in map(json.loads, process.out.splitlines()):
             reading.add(topic, row["partition"], row["offset"], row["value"] and row["value"].encode())
+        if process.exit_code or "has no end marker in the archive yet" in process.err:
+            reading.noted_from_ms[topic] = 0
+        elif end := re.search(r"^note: .*the archive of .* ends (?:at|between) (.*?) UTC", process.err, re.MULTILINE):
+            reading.noted_from_ms[topic] = int(datetime.fromisoformat(f"{end[1]}Z").timestamp() * 1000)
         if process.exit_code not in (0, 2) and not _has_no_archive(process):
             reading.errors += [line for line in process.err.splitlines() if not line.startswith("note:")] or ["killed"]
     return reading
@@ -59,6 +77,12 @@ def restore(bucket, topic_of=lambda name, topic_id: name):
     if process.exit_code != 0 and not _has_no_archive(process):
         reading.errors.append(f"exit {process.exit_code}: {process.err} {process.out}")
     report = json.loads(process.out or "{}")
+    ids = {row["topic"]: row["source_id"] for row in report.get("partitions", ())}
+    reading.noted_from_ms = defaultdict(int)  # a topic that the bucket lacks is not part of the selection
+    reading.noted_from_ms |= {topic_of(name, topic_id): math.inf for name, topic_id in ids.items()}
+    for note in report.get("not_covered", ()):
+        if note["kind"] in ("archive_end", "archiving_stopped"):
+            reading.noted_from_ms[topic_of(note["topic"], ids[note["topic"]])] = note["time_ms"]
     for row in report.get("partitions", ()):
         topic, directory = (
             topic_of(row["topic"], row["source_id"]),

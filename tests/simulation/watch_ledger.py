@@ -4,7 +4,7 @@ import json
 
 from simulation.kafka.cluster import Removal
 from simulation.kafka.formats import decode_batches
-from simulation.kernel import Violation
+from simulation.kernel import Violation, kernel
 from simulation.ledger import Entry, Ledger
 
 _REWINDING = "an unclean election, until the new leader's tierd has uploaded the valid records again"
@@ -69,6 +69,8 @@ class WatchLedger(Ledger):
         offset, timestamp_ms, key, value = item.record
         if (entry := self.entries.get(value)) is None:  # an open transaction hides other records before it is known
             entry = self.add(Entry(name, partition.number, key, value, timestamp_ms, offset, is_transactional=True))
+            entry.acknowledged_ms = kernel.now_ms
+        entry.is_deleted_in_kafka = bool(item.removed_by)
         entry.may_be_committed = item.is_committed or offset < self.spliced_at.get((name, partition.number), 0)
         if partition.is_rewound and entry.removed_by in (None, _REWINDING):
             causes = item.removed_by & {Removal.ELECTION, Removal.COMPACTION}

@@ -15,6 +15,7 @@ from tierd.config.model import OWN, Settings
 from tierd.config.summary import explain_adopted
 from tierd.daemon.commands.status_copy_evict import ControlCommands
 from tierd.daemon.config_reload import ConfigReloader, SettingsLoader
+from tierd.daemon.coverage_reporter import CoverageReporter
 from tierd.daemon.erase.command import EraseCommand
 from tierd.daemon.excluded_topics import find_untiered_topics
 from tierd.daemon.health_monitor import HealthMonitor
@@ -211,6 +212,8 @@ class _Daemon:
         tasks = [asyncio.ensure_future(reloader.run(self._reload_requested)), asyncio.ensure_future(erase.resume())]
         if tierer is not None and self._settings.is_watch:
             tasks.append(asyncio.ensure_future(warn_of_split_groups(broker, tierer)))
+        if tierer is not None and self._settings.mode == OWN:
+            tasks.append(asyncio.ensure_future(CoverageReporter(broker, tierer).run()))
         try:
             while not stopped.done():
                 done, _ = await asyncio.wait(

@@ -53,7 +53,7 @@ def test_options_select_records_in_every_output_form(capsys, tmp_path):
         for encoding in ("utf8", "base64"):
             command = ("cat", "t", f"--remote=file:{tmp_path}", "--encoding", encoding, *words.split())
             text, lines = tierd(capsys, *command), tierd(capsys, *command, "--json")
-            assert (text.code, text.err, lines.code, lines.err) == (0, "", 0, "")
+            assert (text.code, text.other_err, lines.code, lines.other_err) == (0, "", 0, "")
             assert parse_text_lines("t", text.out, encoding) == parse_json_lines(lines.out, encoding) == expected
 
 
@@ -126,7 +126,7 @@ def test_configuration_needs_only_its_bucket_settings(capsys, tmp_path, daemon_s
     config = tmp_path / "tierd.toml"
     config.write_text(f'{daemon_settings}\nremote.url = "file:bucket"\n')
     result = tierd(capsys, "cat", "t", "-c", config)
-    assert (result.code, result.err, result.out[-2:]) == (0, "", "v\n")
+    assert (result.code, result.other_err, result.out[-2:]) == (0, "", "v\n")
     for setting in ("remote.s3.sse.mode=customer", "remote.s3.sse.mod=none"):
         assert tierd(capsys, "cat", "t", "-c", config, "--set", setting).code == 2
 

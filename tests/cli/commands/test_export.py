@@ -250,7 +250,7 @@ def test_different_topic_is_refused(setup):
     setup.upload((0, 10))
     setup.run()
     shutil.rmtree(setup.bucket)
-    for topic, message in (("t", "topic id "), ("u", "topic t, not u")):
+    for topic, message in (("t", ", not t."), ("u", ", not u.")):
         upload(setup.bucket, PartitionBuilder(topic, batches=setup.log.batches), (0, 20))
         setup.assert_fails(4, message, topic=topic)
 

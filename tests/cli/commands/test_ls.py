@@ -23,7 +23,7 @@ def test_tables_and_json_agree_with_the_records(bucket, capsys):
     oldest = "~" + format_timestamp(min(times)).removesuffix(" UTC")
     for words, cells in (((), ["plain", "1", "240"]), (("plain",), ["0", "0", "240"])):
         result = tierd(capsys, "ls", *words, "--remote", f"file:{bucket}")
-        assert (result.code, result.err, result.out.splitlines()[-1].split()[:3]) == (0, "", cells)
+        assert (result.code, result.other_err, result.out.splitlines()[-1].split()[:3]) == (0, "", cells)
         assert oldest in result.out
     (document,) = json.loads(tierd(capsys, "ls", "--json", "--remote", f"file:{bucket}").out)["topics"]
     assert (document["topic_id"], document["partitions"][0]["stop"]) == (topic.topic_id, 240)
@@ -34,7 +34,7 @@ def test_gap_is_a_failure(bucket, capsys):
     lost.unlink()
     result = tierd(capsys, "ls", "--remote", f"file:{bucket}")
     offsets = f"offsets {int(lost.name[:20])} to {int(following.name[:20]) - 1}"
-    assert (result.code, result.err) == (1, f"plain-0: {offsets} are missing from the bucket\n")
+    assert (result.code, result.other_err) == (1, f"plain-0: {offsets} are missing from the bucket\n")
 
 
 def test_unknown_topic_is_a_usage_error(bucket, capsys):
@@ -47,7 +47,7 @@ def test_every_recorded_bucket_is_listed_without_keys(tmp_path, capsys):
     for source in golden("aiven").glob("bucket-*/tier"):
         copy = shutil.copytree(source, tmp_path / source.parent.name)
         result = tierd(capsys, "ls", "--json", "--remote", f"file:{copy}")
-        assert (result.code, result.err) == (0, "")
+        assert (result.code, result.other_err) == (0, "")
         assert all(topic["min_timestamp_ms"] <= topic["max_timestamp_ms"] for topic in json.loads(result.out)["topics"])
 
 

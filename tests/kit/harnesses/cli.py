@@ -1,6 +1,7 @@
 """Runs a tierd command in this process, optionally against a fake control socket."""
 
 import json
+import re
 import socket
 import threading
 from collections.abc import Iterator
@@ -19,6 +20,11 @@ class CliResult:
     code: int
     out: str
     err: str
+
+    @property
+    def other_err(self) -> str:
+        """The standard error without the note on the end of the archive, which follows every unbounded read."""
+        return re.sub(r"(?m)^note: .*any later records have not been uploaded.*\n", "", self.err)
 
 
 def tierd(capsys: pytest.CaptureFixture[str], *words: str | Path) -> CliResult:

@@ -1,9 +1,12 @@
 """A replacement for `confluent_kafka.admin.AdminClient` that answers from the model. There are no consumer groups."""
 
+import base64
+import struct
 from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any
 
+import confluent_kafka
 from confluent_kafka import IsolationLevel, KafkaError, KafkaException
 from confluent_kafka.admin import AclOperation, ConfigSource, OffsetSpec
 
@@ -98,7 +101,8 @@ class AdminClient:
 
     def _describe_topic(self, name: str) -> Any:
         topic, placement = self._find_topic(name), SimpleNamespace(replicas=list(self._cluster.brokers))
-        return SimpleNamespace(topic_id=topic.id, partitions=[placement] * len(topic.partitions))
+        topic_id = confluent_kafka.Uuid(*struct.unpack(">qq", base64.urlsafe_b64decode(f"{topic.id}==")))
+        return SimpleNamespace(topic_id=topic_id, partitions=[placement] * len(topic.partitions))
 
     def _describe_config(self, name: str) -> Any:
         settings = {

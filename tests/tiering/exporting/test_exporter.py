@@ -46,7 +46,9 @@ def export(archive, disk, path, file_format=FileFormat.JSONL, *, limit=None, fil
         exporter = Exporter(
             directory, file_format, encoder, clock or FakeClock(), file_bytes=file_bytes, skip_missing=False
         )
-        with closing(plan_remaining(archive, directory, Selection(limit=limit)).events()) as events:
+        with closing(
+            plan_remaining(archive, directory.job.topic, directory, Selection(limit=limit)).events()
+        ) as events:
             exporter.run(wrap(events))
 
 

@@ -34,7 +34,8 @@ def read(built, tmp_path):
 def notices(built, tmp_path):
     def notices(include_deleted=False, **filters):
         with open_reader(built.bucket, tmp_path, include_deleted=include_deleted) as archive:
-            return "\n".join(archive.read("t", Selection(**filters)).notices())
+            notes = archive.read("t", Selection(**filters)).not_covered()
+            return "\n".join(note.message for note in notes if note.kind != "archive_end")
 
     return notices
 

@@ -197,7 +197,7 @@ def test_open_transaction_ends_a_committed_read_with_a_notice(tmp_path):
     with open_reader(bucket_of([(log, [(0, 3)])]), tmp_path) as archive:
         assert offsets(read_all(archive, "t")[0]) == [0]
         assert offsets(read_all(archive, "t", read_committed=False)[0]) == [0, 1, 2]
-        (notice,) = archive.read("t", Selection()).notices()
+        _, notice = map(str, archive.read("t", Selection()).not_covered())
     assert "offsets 1 to 2 are left out" in notice
 
 
@@ -250,6 +250,5 @@ def test_topic_without_archived_records_gets_a_notice(tmp_path):
     archive = WatchArchive(tmp_path / "bucket")
     archive.add_topic("t")
     with tierd.open_archive(archive.url) as opened:
-        assert list(opened.reader.read("t", Selection()).notices()) == [
-            "topic t has no archived records; records that are not uploaded yet cannot be read"
-        ]
+        (note,) = opened.reader.read("t", Selection()).not_covered()
+    assert note.message.startswith("topic t has no archived records: ")

@@ -58,7 +58,7 @@ def test_changed_archive_gives_the_start_of_the_span():
     assert translate(15, [Span(0, 10, 20, 100, 105, 5, 0)], lambda _: [10, 11, 12, 19]) == (100, False)
 
 
-def test_offsets_are_selected_by_topic_id_and_lowered_to_the_end_of_their_epoch():
+def test_offsets_are_selected_by_topic_id_and_lowered_after_a_truncation():
     topic_id, other_id = Uuid(b"\x01" * 16), Uuid(b"\x02" * 16)
     remote = RemotePartition(
         id=PartitionId(topic_id, 0), start=0, copied_to=50, log_start=0, size_bytes=1, leader_epoch=2
@@ -70,12 +70,16 @@ def test_offsets_are_selected_by_topic_id_and_lowered_to_the_end_of_their_epoch(
         "by id": ("renamed", topic_id, 0, 30, 2),
         "by name": ("t", None, 0, 70, None),
         "diverged": ("t", topic_id, 0, 30, 1),
+        "stale epoch": ("t", topic_id, 0, 30, 1),
         "other topic": ("t", other_id, 0, 30, 2),
         "other partition": ("t", topic_id, 1, 30, 2),
     }
-    file = GroupFile(1, tuple(GroupOffsets(group, (GroupOffset(*row, "", 1),)) for group, row in rows.items()))
+    entries = {
+        group: GroupOffset(*row, "", 1, log_epoch=1 if group == "diverged" else 2) for group, row in rows.items()
+    }
+    file = GroupFile(1, tuple(GroupOffsets(group, (entry,)) for group, entry in entries.items()))
     found = {entry.group: entry.offset for entry in select_offsets(file, topic, {0}, ())}
-    assert found == {"by id": 30, "by name": 70, "diverged": 20}
+    assert found == {"by id": 30, "by name": 70, "diverged": 20, "stale epoch": 30}
     assert [entry.group for entry in select_offsets(file, topic, {0}, ["by id"])] == ["by id"]
 
 

@@ -39,6 +39,7 @@ def test_newest_valid_backup_before_the_time_is_selected() -> None:
         put_backup(bucket, 1, sequence, encode_groups(taken_ms, [GroupOffsets("g", (COMMITTED,))]))
     put_backup(bucket, 2, 0, b"broken")
     found = {until_ms: find_offsets_backup(bucket, until_ms) for until_ms in (None, 1_000, 299, 200, 50)}
+    assert found[None].groups[0].offsets[0].log_epoch == EPOCH  # the later of the client's and the writer's
     assert {until_ms: backup and backup.taken_ms for until_ms, backup in found.items()} == {
         None: 300,
         1_000: 300,
@@ -63,7 +64,7 @@ def test_offsets_are_clamped_to_the_restored_log_end(tmp_path: Path) -> None:
     )
     file = GroupFile(7, (GroupOffsets("g", rows), GroupOffsets("h", rows[-1:])))
     found = clamp_offsets(file, plan, {part.topic_id: NEW}, 9_000)
-    assert (found.lowered, found.dropped, found.offsets, found.taken_ms) == (1, 4, 3, 7)
+    assert (len(found.lowered), found.dropped, found.offsets, found.taken_ms) == (1, 4, 3, 7)
     (group,) = found.groups
     moved = replace(COMMITTED, topic_id=NEW, commit_ms=9_000)
     assert group.offsets == (
@@ -75,18 +76,33 @@ def test_offsets_are_clamped_to_the_restored_log_end(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(
     ("committed", "restored"),
-    [((2, 3), (5, None)), ((9, 3), (9, 3)), ((12, 3), (10, None)), ((12, 5), (12, 5)), ((20, 9), (20, None))],
-    ids=["expired", "valid", "truncated", "latest epoch", "unarchived epoch"],
+    [
+        pytest.param((2, 3, 3), (5, None), id="expired"),
+        pytest.param((9, 3, 3), (9, 3), id="valid"),
+        pytest.param((12, 3, 3), (10, None), id="truncated"),
+        pytest.param((12, None, 3), (10, None), id="truncated, and committed without an epoch"),
+        pytest.param((12, 3, 5), (12, None), id="stale epoch"),
+        pytest.param((12, 3, None), (12, None), id="no evidence"),
+        pytest.param((12, 5, 5), (12, 5), id="latest epoch"),
+        pytest.param((20, 9, 9), (20, None), id="unarchived epoch"),
+    ],
 )
 def test_group_resumes_inside_the_log_and_its_leader_epochs(
-    tmp_path: Path, committed: tuple[int, int], restored: tuple[int, int | None]
+    tmp_path: Path, committed: tuple, restored: tuple[int, int | None]
 ) -> None:
     part = PartitionBuilder("t")
     for number in range(4):
         part.data(number, 5)
     plan = RestoreHarness(bucket_of([(part, [(5, 20)])]), tmp_path).plan()
     plan = plan.with_partitions(replace(item, epochs=(EpochStart(3, 5), EpochStart(5, 10))) for item in plan.partitions)
-    file = GroupFile(7, (GroupOffsets("g", (replace(COMMITTED, offset=committed[0], leader_epoch=committed[1]),)),))
+    file = GroupFile(
+        7,
+        (
+            GroupOffsets(
+                "g", (replace(COMMITTED, offset=committed[0], leader_epoch=committed[1], log_epoch=committed[2]),)
+            ),
+        ),
+    )
     (group,) = clamp_offsets(file, plan, {part.topic_id: NEW}, 9_000).groups
     assert [(entry.offset, entry.leader_epoch) for entry in group.offsets] == [restored]
 

@@ -22,7 +22,7 @@ def test_partitions_are_scanned_downloaded_and_finished_in_parallel(tmp_path: Pa
     barriers = {suffix: threading.Barrier(10, timeout=20) for suffix in ("json", "indexes", "log", PARTITION_METADATA)}
 
     def wait_for_the_others(operation: str, key: str) -> None:
-        if key != KEYS.archive and (barrier := barriers.get(key.rpartition(".")[2])):
+        if key not in (KEYS.archive, KEYS.coverage) and (barrier := barriers.get(key.rpartition(".")[2])):
             barrier.wait()
 
     class WaitingDisk(PosixDisk):
@@ -39,8 +39,8 @@ def test_each_object_is_read_once(tmp_path: Path) -> None:
     store = small_partitions(5, segments=2)
     requests = RequestLog(store)
     harness(store, tmp_path)()
-    assert requests.lists == 5
-    assert list(requests.gets.values()) == [1] * (1 + 5 * 7)
+    assert requests.lists == 6
+    assert list(requests.gets.values()) == [1] * (2 + 5 * 7)
 
 
 def test_indexes_that_the_scan_received_damaged_are_read_again(tmp_path: Path) -> None:

@@ -16,6 +16,7 @@ from kit.servers.kafka import START_S
 from kit.servers.kafka_cluster import Cluster, running
 from tierd.base.errors import UsageError
 from tierd.base.ids import TopicPartition
+from tierd.tiering.model.kafka_ids import to_uuid
 from tierd.tiering.watch import cluster_client as asking
 from tierd.tiering.watch.cluster_client import ClusterUnavailable
 from tierd.tiering.watch.replicas import EndOffsets
@@ -133,3 +134,7 @@ def test_sasl_and_tls_properties_are_passed_to_the_client(tmp_path: Path) -> Non
         wrong_password = asking.ClusterClient({**properties, "sasl.password": "wrong"}, FakeClock(), timeout_s=2)
         with pytest.raises(ClusterUnavailable, match="uthentication"):
             wrong_password.topics({})
+
+
+def test_topic_id_is_not_converted_through_the_clients_text_form():
+    assert str(to_uuid(confluent_kafka.Uuid(-1, -5))) == "____________________-w"

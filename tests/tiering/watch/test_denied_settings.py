@@ -1,10 +1,12 @@
 """Watch mode keeps what it knows of a topic's cleanup policy when the DescribeConfigs permission is revoked."""
 
+import struct
 from concurrent.futures import Future
 from dataclasses import replace
 from types import SimpleNamespace
 from unittest.mock import Mock
 
+import confluent_kafka
 from confluent_kafka import KafkaError, KafkaException
 
 from kit.fakes.clock import FakeClock
@@ -22,12 +24,13 @@ def test_compacted_topic_stays_compacted_but_its_successor_is_unknown(monkeypatc
     client = cluster_client.ClusterClient({"bootstrap.servers": "127.0.0.1:1"}, FakeClock())
 
     def describe(topic_id, policy):
+        client_id = confluent_kafka.Uuid(*struct.unpack(">qq", topic_id.raw))
         settings = Future()
         if policy is None:
             settings.set_exception(KafkaException(KafkaError(KafkaError.TOPIC_AUTHORIZATION_FAILED)))
         else:
             settings.set_result({"cleanup.policy": Mock(value=policy), "file.delete.delay.ms": Mock(value="60000")})
-        admin.describe_topics.return_value = {"t": Mock(result=lambda: SimpleNamespace(topic_id=topic_id))}
+        admin.describe_topics.return_value = {"t": Mock(result=lambda: SimpleNamespace(topic_id=client_id))}
         admin.describe_configs = lambda resources, **_: dict.fromkeys(resources, settings)
         return client.topics({"t": topic_id}, stale={"t"})["t"].compacted
 

@@ -17,8 +17,14 @@ from tierd.base.errors import CorruptFile, RemoteUnavailable
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.remote import crc
 from tierd.remote.memory_store import MemoryStore
-from tierd.remote.metadata.kafka_group_offsets import parse_kafka_groups, read_kafka_group_offsets
-from tierd.remote.metadata.kafka_topic_settings import parse_kafka_topics
+from tierd.remote.metadata.group_offset_files import GroupFile
+from tierd.remote.metadata.kafka_group_offsets import (
+    KafkaGroupFile,
+    encode_kafka_groups,
+    parse_kafka_groups,
+    read_kafka_group_offsets,
+)
+from tierd.remote.metadata.kafka_topic_settings import KafkaTopicSettings, parse_kafka_topics
 from tierd.remote.metadata.node_reports import NodeReport, RecoveryPoint, put_node
 from tierd.remote.metadata.topic_ids import TOPIC_IDS, TopicHistory, TopicIdFile
 from tierd.remote.object_keys import KafkaSeries, Keys
@@ -32,12 +38,13 @@ from tierd.tiering.watch.metadata_archiver import MetadataArchiver
 from tierd.tiering.watch.metadata_client import (
     ClusterListing,
     Commit,
+    HighWatermark,
     TopicConfig,
     TopicDescription,
     Unreadable,
     to_topic_config,
 )
-from tierd.tiering.watch.metadata_merge import KEEP_DELETED_MS, ArchiveIds, Observation, merge_topics
+from tierd.tiering.watch.metadata_merge import KEEP_DELETED_MS, ArchiveIds, Observation, merge_groups, merge_topics
 from tierd.tiering.watch.metadata_reader import BATCH, DESCRIBE_ALL_EVERY, MetadataReader
 from tierd.tiering.watch.metadata_schedule import IDLE_INTERVALS, MAX_SKIPPED_INTERVALS, ConfigRotation
 
@@ -95,7 +102,7 @@ class Cluster:
         return found
 
     def fetch_high_watermarks(self, partitions):
-        return {name: self.ends[name.topic] for name in partitions if name.topic in self.ends}
+        return {name: HighWatermark(self.ends[name.topic], None) for name in partitions if name.topic in self.ends}
 
 
 class Fleet:
@@ -452,3 +459,16 @@ def test_snapshots_since_the_earliest_recovery_point_are_kept(fleet, interval_ms
         fleet.bucket_clock.advance(interval_ms)
     for cut_ms in range(time_ms - 2 * interval_ms, clock.now_ms(), interval_ms):
         assert read_kafka_group_offsets(store, keys, cut_ms).taken_ms == cut_ms
+
+
+def test_commit_keeps_the_leader_epoch_in_which_it_was_first_seen():
+    name = TopicPartition("t", 0)
+    topic = KafkaTopicSettings(topic="t", topic_id=OLD, partitions=1, replication_factor=1, overrides={})
+    groups, found = (), []
+    for offset, end in ((25, (30, 2)), (25, (12, 3)), (26, (40, 3)), (50, (40, 4))):
+        commits, ends = {"g": {name: Commit(offset, 0, "")}}, {name: HighWatermark(*end)}
+        seen = Observation(now_ms=1, topics={"t": None}, groups=commits, high_watermarks=ends)
+        raw = encode_kafka_groups(KafkaGroupFile(GroupFile(1, merge_groups(groups, seen, [topic], ArchiveIds()))))
+        groups = parse_kafka_groups(raw, "").offsets.groups
+        found.append(groups[0].offsets[0].log_epoch)
+    assert found == [2, 2, 3, 0]  # beyond the end, only the client's epoch is known to have had the offset

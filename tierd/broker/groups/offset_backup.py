@@ -140,7 +140,10 @@ async def restore(file: GroupFile, coordinator: GroupCoordinator, end_of: EndOff
             if end is None:
                 restored.dropped += 1
                 continue
-            restored.clamped += saved.offset > end
+            if saved.offset > end:
+                restored.clamped += 1
+                fields = {"group": group.group, "partition": f"{saved.topic}-{saved.partition}"}
+                log.warning("lowered offset %d to %d, because the log ends there", saved.offset, end, extra=fields)
             commits[saved.topic, saved.partition] = _clamped_commit(saved, end)
         for batch in _batches(commits):
             coordinator.commit(await coordinator.shard(group.group), group.group, batch)

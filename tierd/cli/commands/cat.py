@@ -10,7 +10,7 @@ import click
 from tierd.api import Archive
 from tierd.base.exit_codes import Exit
 from tierd.cli.common.record_options import archive_options, selection_options
-from tierd.cli.common.record_output import encoding_option, print_message
+from tierd.cli.common.record_output import encoding_option, print_message, print_not_covered
 from tierd.tiering.exporting.line_formats import Encoding, format_json_lines, format_text_lines
 from tierd.tiering.records.events import MissingRecords
 from tierd.tiering.records.selection import Selection
@@ -26,7 +26,7 @@ def cat(archive: Archive, topic: str, selection: Selection, as_json: bool, encod
     """Print the records of TOPIC from the bucket, one partition after another.
 
     Each line has the partition, offset, time, key, value and headers, separated by tabs. Offsets that cannot be read
-    are reported on stderr, and the exit code is then 1.
+    are reported on stderr, and the exit code is then 1. Notes on stderr say what else the archive does not cover.
     """
     reader = archive.reader.read(topic, selection)
     for notice in reader.notices():
@@ -44,6 +44,7 @@ def cat(archive: Archive, topic: str, selection: Selection, as_json: bool, encod
                 _write(format_json_lines(topic, event.partition, event.records, encoding, for_terminal=is_terminal))
             else:
                 _write(format_text_lines(event.partition, event.records, encoding))
+    print_not_covered(reader.not_covered())
     return code
 
 

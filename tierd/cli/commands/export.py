@@ -18,7 +18,7 @@ from tierd.cli.common.options import PATH, dry_run_option, json_option
 from tierd.cli.common.output import print_document, progress_bars, size
 from tierd.cli.common.parameter_types import ChoiceType, GivenTime, SizeType
 from tierd.cli.common.record_options import archive_options, selection_options
-from tierd.cli.common.record_output import encoding_option, print_message
+from tierd.cli.common.record_output import encoding_option, print_message, print_not_covered
 from tierd.storage.fs.posix_disk import PosixDisk
 from tierd.tiering.catalog.catalog import ARCHIVE_ID
 from tierd.tiering.exporting.export_directory import ExportDirectory, open_export_directory
@@ -61,17 +61,18 @@ def export(
     Repeat the command to resume after an interruption, or to add the records that were archived since. The exit code
     is 1 as long as DIR lacks offsets that could not be read.
     """
-    new_encoder = load_encoder(file_format, topic, encoding)
+    load_encoder(file_format, topic, encoding)  # a missing library must not create the directory
     if file_format is FileFormat.PARQUET and encoding is not Encoding.UTF8:
         print_message("note", "--encoding has no effect on Parquet files, which have binary columns")
     job = _describe_job(archive, topic, selection, file_format, encoding)
     archive.reader.read(topic, selection)  # an invalid selection must not create the directory
     with open_export_directory(PosixDisk(), to, job, dry_run=dry_run) as directory:
-        reader = plan_remaining(archive.reader, directory, selection)
+        reader = plan_remaining(archive.reader, topic, directory, selection)
         for notice in (*_resume_notices(directory, job), *reader.notices()):
             print_message("note", notice)
         is_resumed, files_before = directory.is_resumed, len(directory.committed.files)
         if not dry_run:
+            new_encoder = load_encoder(file_format, directory.job.topic, encoding)  # as in the earlier files
             exporter = Exporter(
                 directory, file_format, new_encoder, SystemClock(), file_bytes=file_bytes, skip_missing=skip_missing
             )
@@ -94,8 +95,10 @@ def export(
         "total": _count(total),
         "complete": not missing,
         "missing": [asdict(item) | {"skipped": is_skipped} for item, is_skipped in missing],
+        "not_covered": list(map(asdict, reader.not_covered())),
     }
     print_document(summary, as_json, _print_summary)
+    print_not_covered(reader.not_covered())
     _print_missing(missing)
     return Exit.FAILED if missing else Exit.DONE
 

@@ -11,6 +11,7 @@ from tierd.base.exit_codes import Exit
 from tierd.cli.common.options import json_option
 from tierd.cli.common.output import plain_table, print_json, size
 from tierd.cli.common.record_options import archive_options
+from tierd.cli.common.record_output import print_not_covered
 from tierd.tiering.inventory.deleted_records import describe_deadline
 from tierd.tiering.records.listing import ArchiveListing, OffsetGap, PartitionInfo, TopicInfo
 
@@ -36,12 +37,14 @@ def ls(archive: Archive, topic: str | None, as_json: bool) -> int:
     problems = list(_problems(listing))
     if as_json:
         url = archive.reader.inventory.bucket.url
-        print_json({"url": url, "topics": list(map(asdict, listing.topics)), "problems": problems})
+        topics, notes = list(map(asdict, listing.topics)), list(map(asdict, listing.not_covered))
+        print_json({"url": url, "topics": topics, "problems": problems, "not_covered": notes})
     else:
         lines = _topic_table(listing) if topic is None else _partition_tables(listing)
         click.echo("\n".join(lines))
         if not archive.reader.include_deleted and any(p.deleted for item in listing.topics for p in item.partitions):
             click.echo("--include-deleted lets cat, export, replay and restore read what is recoverable", err=True)
+    print_not_covered(listing.not_covered)
     for problem in problems:
         click.echo(problem, err=True)
     return Exit.FAILED if problems else Exit.DONE

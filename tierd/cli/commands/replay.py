@@ -16,7 +16,7 @@ from tierd.cli.common.options import PATH, dry_run_option, json_option
 from tierd.cli.common.output import print_json, progress_bars, size
 from tierd.cli.common.parameter_types import BrokerListType, ByteRateType, DurationType, GivenTime, RateType
 from tierd.cli.common.record_options import archive_options, selection_options
-from tierd.cli.common.record_output import print_message
+from tierd.cli.common.record_output import print_message, print_not_covered
 from tierd.config.times import parse_time_ms
 from tierd.config.topic_names import find_name_error
 from tierd.config.topic_precedence import is_internal
@@ -95,6 +95,7 @@ def replay(archive: Archive, /, *, topic: str, selection: Selection, as_json: bo
             bars.update(task, completed=reader.done_bytes, total=reader.total_bytes, detail=detail)
 
         result = Replayer(archive.reader, cluster, request, clock, _warn, show).run()
+    print_not_covered(result.not_covered)
     for line in _problems(request, result):
         print_message("tierd", line)
     if as_json:
@@ -146,6 +147,8 @@ def _problems(request: ReplayRequest, result: ReplayResult) -> Iterator[str]:
         if result.altered[kind]:
             yield f"{counted(result.altered[kind], 'record has', 'records have')} {description}"
     for item in result.groups:
+        if item.source.lowered is not None:
+            yield str(item.source.lowered)
         if item.translation is not None and not item.translation.is_exact:
             yield (
                 f"group {item.source.group} may read records of {request.target}-{item.source.partition} again: "
@@ -185,13 +188,15 @@ def _document(request: ReplayRequest, result: ReplayResult) -> dict[str, Any]:
         "earlier_records": result.earlier_records,
         "altered": {kind.value: result.altered[kind] for kind in ALTERATIONS},
         "missing": [asdict(missing) for missing in result.missing],
+        "not_covered": list(map(asdict, result.not_covered)),
         "groups": [
             {
                 "group": item.source.group,
                 "partition": item.source.partition,
-                "source_offset": item.source.offset,
+                "source_offset": (item.source.lowered.committed if item.source.lowered else item.source.offset),
+                "lowered": item.source.lowered and asdict(item.source.lowered),
                 "target_offset": item.translation and item.translation.offset,
-                "exact": item.translation and item.translation.is_exact,
+                "exact": item.translation and item.translation.is_exact and not item.source.lowered,
                 "existing_offset": item.existing,
                 "outcome": item.outcome,
                 "error": item.error,

@@ -1,10 +1,13 @@
-"""What `tierd cat` and `tierd export` share: the option --encoding, and messages about the read."""
+"""What the commands that read records share: the option --encoding, and messages about the read."""
+
+from collections.abc import Sequence
 
 import click
 
 from tierd.cli.common.parameter_types import ChoiceType
 from tierd.remote.status.failures import printable
 from tierd.tiering.exporting.line_formats import Encoding
+from tierd.tiering.records.not_covered import NotCovered, summarize_not_covered
 
 _MAX_MESSAGE_CHARS = 2000
 
@@ -19,3 +22,8 @@ encoding_option = click.option(
 def print_message(label: str, message: object) -> None:
     """Print a line to stderr. The message may contain text from the bucket."""
     click.echo(f"{label}: {printable(str(message), _MAX_MESSAGE_CHARS)}", err=True)
+
+
+def print_not_covered(notes: Sequence[NotCovered]) -> None:
+    for line in summarize_not_covered(notes):
+        print_message("note", line)

@@ -14,6 +14,7 @@ from tierd.daemon.commands.fleet_status import build_fleet_status
 from tierd.daemon.commands.sweep_gaps_pause import EXIT_CODES, BucketCommands, WaitAborted, abort_on_error
 from tierd.daemon.commands.users import UserCommands
 from tierd.daemon.commands.why_cost_retention import QueryCommands
+from tierd.daemon.coverage_reporter import CoverageReporter
 from tierd.daemon.erase.command import EraseCommand
 from tierd.daemon.status_document import collect_status
 from tierd.daemon.topics.commands import TopicCommands
@@ -86,6 +87,8 @@ class ControlCommands:
                 detail = f"consumer group offsets or ACLs are not in the bucket: {printable(str(error))}"
                 outcome = outcome_of(error) if isinstance(error, Exception) else Outcome.FAILED
                 result = replace(result, outcome=outcome, detail=detail)
+            if not self._broker.settings.is_watch:
+                await CoverageReporter(self._broker, self._require_tierer()).write()
             failures, _ = await all_failures(self._broker, self._tierer)
             return with_failures(replace(result, failures=()), failures)
         return with_failures(result, list(unarchived_partitions(self._broker.partitions)))

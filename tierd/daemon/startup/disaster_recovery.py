@@ -130,14 +130,17 @@ def _adapt_kafka_offsets(file: GroupFile | None, partitions: PartitionManager, n
     if file is None:
         return None
 
-    def adapt(entry: GroupOffset) -> GroupOffset:
+    def adapt(group: str, entry: GroupOffset) -> GroupOffset:
         if (partition := partitions.get(entry.topic, entry.partition)) is not None:
             # The epoch that this recovery has begun is empty, and Kafka's logs may have had one with the same number.
             starts = {e.epoch: e.start_offset for e in partition.log.epochs if e.start_offset < partition.log.log_end}
-            entry = clamp_offset(entry, partition.log.log_start, entry.offset, starts)
+            entry, lowered = clamp_offset(group, entry, partition.log.log_start, entry.offset, starts)
+            if lowered is not None:
+                log.warning("%s", lowered)
         return replace(entry, commit_ms=now_ms, expire_ms=None)
 
-    return replace(file, groups=tuple(replace(g, offsets=tuple(map(adapt, g.offsets))) for g in file.groups))
+    groups = (replace(g, offsets=tuple(adapt(g.group, entry) for entry in g.offsets)) for g in file.groups)
+    return replace(file, groups=tuple(groups))
 
 
 def _live_topics(topics: Iterable[TopicState]) -> list[TopicRow]:

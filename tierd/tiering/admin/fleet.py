@@ -21,7 +21,9 @@ def build_fleet_rows(reports: Sequence[NodeReport], now_ms: int) -> list[dict[st
         superseded = stale and _is_superseded(report, current)
         lag_ms = None if superseded else _archive_lag_ms(report, now_ms)
         derived = {"report_age_ms": now_ms - report.written_ms, "stale": stale, "superseded": superseded}
-        rows.append({key: getattr(report, key) for key in _COPIED_KEYS} | derived | {"archive_lag_ms": lag_ms})
+        stopped = (item for item in report.stopped_topics if item.seen_ms == report.written_ms)
+        listed = {"stopped_topics": [{"topic": item.topic, "reason": item.reason} for item in stopped]}
+        rows.append({key: getattr(report, key) for key in _COPIED_KEYS} | derived | {"archive_lag_ms": lag_ms} | listed)
     return rows
 
 

@@ -19,6 +19,7 @@ from tierd.tiering.engine.base_tierer import BaseTierer
 from tierd.tiering.inventory.producer_state import build_seed, load_seed
 from tierd.tiering.metadata.group_and_acl_backups import BackupWriter, read_access_backup, read_groups_backup
 from tierd.tiering.metadata.kafka_snapshot_series import read_newest_snapshot
+from tierd.tiering.model.coverage_report import COVERAGE, CoverageReport
 from tierd.tiering.model.options import OpenReport, OpenRequest, TopicState
 from tierd.tiering.startup.bucket_reconciler import BucketReconciler, Reconciliation, ResponseTimer, recover_topics
 from tierd.tiering.startup.claim_acquirer import ClaimAcquirer, ClaimResult
@@ -269,6 +270,16 @@ class OwnTierer(BaseTierer):
             self.context.failures.failed(_FILE_OPERATIONS[series], error)
             raise
         self.context.failures.succeeded(_FILE_OPERATIONS[series])
+
+    async def write_coverage(self, report: CoverageReport) -> None:
+        """Write a report that was built before this call. If a takeover follows the check, it is therefore still true.
+
+        Raises RemoteUnavailable and the other errors of a write.
+        """
+        context, bucket = self.context, self.context.bucket
+        if not await context.ownership.verify():
+            raise RemoteUnavailable(context.claim_status.why_not_owned)
+        await context.blocking(lambda: COVERAGE.put(bucket.store, bucket.keys.coverage, report))
 
     async def read_backup(self, series: Series) -> bytes | None:
         """Return the newest group offset or ACL backup. Raises CorruptFile or RemoteUnavailable."""

@@ -101,9 +101,12 @@ class ExportDirectory:
             return
         stored = self._read_progress()
         if differences := "; ".join(stored.differences(self.job)):
+            command = "its command"
+            if stored.topic_id != self.job.topic_id:
+                command += f" as `tierd export {printable(stored.qualified_topic, 1000)}`"
             raise StartRefused(
                 f"{self.path} has a different export ({printable(differences, 1000)}); "
-                f"repeat its command to continue it, or {_START_OVER}"
+                f"repeat {command} to continue it, or {_START_OVER}"
             )
         self.job = stored
         self._check_files(names)

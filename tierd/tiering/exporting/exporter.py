@@ -18,15 +18,17 @@ CHECKPOINT_INTERVAL_MS = 60_000
 """Bounds the work that a kill loses when a filter or a slow link leaves the files small."""
 
 
-def plan_remaining(archive: ArchiveReader, directory: ExportDirectory, selection: Selection) -> RecordReader:
-    """Plan the read of the records that the directory does not have yet."""
+def plan_remaining(
+    archive: ArchiveReader, topic: str, directory: ExportDirectory, selection: Selection
+) -> RecordReader:
+    """Plan the read of the records that the directory does not have yet. *topic* is the topic's current name."""
     job, committed = directory.job, directory.committed
     limit = None if selection.limit is None else max(0, selection.limit - committed.records)
     remaining = replace(selection, since_ms=job.since_ms, until_ms=job.until_ms, limit=limit)
     positions = {number: at.next_offset for number, at in committed.positions.items()}
     first_offsets = dict(parse_data_file_name(file.name) for file in reversed(committed.files))
-    archive.check_resumable(job.topic, remaining, positions | first_offsets)
-    return archive.read(job.topic, remaining, positions)
+    archive.check_resumable(topic, remaining, positions | first_offsets)
+    return archive.read(topic, remaining, positions)
 
 
 class Exporter:

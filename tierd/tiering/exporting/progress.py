@@ -20,20 +20,24 @@ class ExportJob:
     archive_id: str | None
     """None for a bucket that tierd has not initialized."""
     topic: str
+    """The name in the exported records. Only the id decides whether a run continues the export."""
     topic_id: str
     options: dict[str, str | None]
     """The values of the options that determine the output, by option name. Times are as the user wrote them."""
     since_ms: int | None
     until_ms: int | None
 
+    @property
+    def qualified_topic(self) -> str:
+        """The name that selects the topic even after its own name has been reused."""
+        return f"{self.topic.removesuffix(f'.{self.topic_id}')}.{self.topic_id}"
+
     def differences(self, other: "ExportJob") -> Iterator[str]:
         """Describe how this job, which is the stored one, differs from *other*. A relative time equals itself."""
         if self.archive_id not in (None, other.archive_id):
             yield f"archive {self.archive_id}, not {other.archive_id or 'this one'}"
-        if self.topic != other.topic:
-            yield f"topic {self.topic}, not {other.topic}"
-        elif self.topic_id != other.topic_id:
-            yield f"topic id {self.topic_id}, not {other.topic_id}"
+        if self.topic_id != other.topic_id:
+            yield f"topic {self.qualified_topic}, not {other.qualified_topic}"
         same_times = {"--since": self.since_ms == other.since_ms, "--until": self.until_ms == other.until_ms}
         for name, value in other.options.items():
             if (stored := self.options.get(name)) == value or same_times.get(name):

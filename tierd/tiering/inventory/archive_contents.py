@@ -48,7 +48,7 @@ class ArchiveContents:
     ) -> None:
         """Scan the bucket. Blocking. Raises like `BucketInventory.scan`."""
         self.inventory, self.include_deleted = inventory, include_deleted
-        inventory.scans_deleted = True
+        inventory.scans_deleted = inventory.reads_coverage = True
         self.live = {topic.name: topic for topic in inventory.scan(names=names).values()}
         self.now_ms = inventory.bucket.store.now_ms() or SystemClock().now_ms()
         newest_first = sorted(inventory.deleted, key=lambda file: (file.deleted_ms, file.topic_id), reverse=True)

@@ -27,6 +27,7 @@ from tierd.tiering.inventory.head_summary import HeadSummary, load_summary
 from tierd.tiering.inventory.holder_index import HolderIndex
 from tierd.tiering.inventory.object_lister import ObjectLister, PartitionListing
 from tierd.tiering.inventory.partition_scanner import PartitionInventory, PartitionScanner
+from tierd.tiering.inventory.reported_coverage import ReportedCoverage
 from tierd.tiering.inventory.spill_file import SpillFile
 from tierd.tiering.inventory.tail_scan import TailScan, plan_tail_scan
 from tierd.tiering.segments.segment_cache import NO_CACHE, SegmentCache
@@ -104,6 +105,9 @@ class BucketInventory:
     """If False, a scan saves a request for most partitions, but finds no leader epochs or open transactions."""
     scans_deleted: bool = False
     """Whether a scan also loads the segments of deleted topics into the catalog, and sets `deleted_topics`."""
+    reads_coverage: bool = False
+    """Whether a scan sets `coverage`."""
+    coverage: ReportedCoverage = field(default_factory=ReportedCoverage)
     deleted_topics: Mapping[Uuid, ArchivedTopic] = field(default_factory=dict)
     """Their names are not unique. A partition is empty once its head has been deleted."""
     created_topics: frozenset[Uuid] = frozenset()
@@ -155,7 +159,10 @@ class BucketInventory:
     ) -> dict[Uuid, ArchivedTopic]:
         keys = bucket.keys
         folders = None if names is None else group.submit(self._lister.find_partition_folders, group, names)
+        coverage = group.submit(ReportedCoverage.load, bucket, group) if self.reads_coverage else None
         files, heads = self._read_metadata(group, names)
+        if coverage is not None:
+            self.coverage = coverage.result()
         by_head = {
             PartitionId(head.topic_id, head.partition): head
             for key, head in heads.items()

@@ -1,12 +1,17 @@
 """Decides which of Kafka's archived group offsets and topic settings a restore or recovery applies. Pure."""
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
+from enum import StrEnum
 
+from tierd.base.text import counted
 from tierd.config.topic_definitions import BY_NAME, TopicConfigError, check_overrides
+from tierd.config.topic_names import MAX_CHARS
 from tierd.remote.metadata.group_offset_files import GroupFile, GroupOffset
 from tierd.remote.metadata.kafka_topic_settings import KafkaTopicSettings
+from tierd.remote.status.failures import printable
 
+_MAX_LISTED = 20
 _POLICY = "cleanup.policy"
 _RETENTION_LIMITS = ("retention.ms", "retention.bytes")
 _LONG_MAX = str(2**63 - 1)
@@ -39,18 +44,61 @@ def merge_group_files(own: GroupFile | None, kafka: GroupFile | None, until_ms: 
     return GroupFile(winner.taken_ms, tuple(sorted(groups, key=lambda group: group.group)))
 
 
-def clamp_offset(committed: GroupOffset, start: int, end: int, epoch_starts: Mapping[int, int]) -> GroupOffset:
+class LoweredReason(StrEnum):
+    """The values appear in JSON output."""
+
+    TRUNCATED = "truncated"
+    LOG_END = "log_end"
+
+
+@dataclass(frozen=True, slots=True, order=True)
+class LoweredOffset:
+    """A committed offset that cannot be kept. Field names are JSON keys."""
+
+    group: str
+    topic: str
+    partition: int
+    committed: int
+    offset: int
+    reason: LoweredReason
+
+    def __str__(self) -> str:
+        why = "the log ends there"
+        if self.reason is LoweredReason.TRUNCATED:
+            why = "the log was truncated there after the commit, and the records that follow are new"
+        where = f"group {printable(self.group)}: the offset of {printable(self.topic, MAX_CHARS)}-{self.partition}"
+        return f"{where} is lowered from {self.committed} to {self.offset}, because {why}"
+
+
+def clamp_offset(
+    group: str, committed: GroupOffset, start: int, end: int, epoch_starts: Mapping[int, int]
+) -> tuple[GroupOffset, LoweredOffset | None]:
     """Move *committed* into a restored log, given the first offset of each of its leader epochs.
 
-    An offset outside the log would let `auto.offset.reset` skip records. So would one after the end of its leader
-    epoch, where an unclean election replaced what the group had read.
+    An offset outside the log would let `auto.offset.reset` skip records. So would one above a truncation that replaced
+    what the group had read. Only `log_epoch` is evidence of that: some clients commit the same epoch for years.
     """
+
+    def find_end(epoch: int | None) -> int:
+        later = (first for other, first in epoch_starts.items() if epoch is not None and other > epoch)
+        return min(later, default=committed.offset)
+
+    offset = max(start, min(committed.offset, end, find_end(committed.log_epoch)))
+    # Consumers ignore metadata with a leader epoch below the committed one, and go back to the end of a stale one.
     epoch = committed.leader_epoch
-    later_starts = [first for other, first in epoch_starts.items() if epoch is not None and other > epoch]
-    offset = max(start, min(committed.offset, end, *later_starts))
-    # Consumers ignore metadata with a leader epoch below the committed one.
-    keeps_epoch = offset == committed.offset and epoch in epoch_starts
-    return replace(committed, offset=offset, leader_epoch=epoch if keeps_epoch else None)
+    keeps_epoch = offset == committed.offset <= find_end(epoch) and epoch in epoch_starts
+    clamped = replace(committed, offset=offset, leader_epoch=epoch if keeps_epoch else None, log_epoch=None)
+    if offset >= committed.offset:
+        return clamped, None
+    reason = LoweredReason.LOG_END if offset == end else LoweredReason.TRUNCATED
+    return clamped, LoweredOffset(group, committed.topic, committed.partition, committed.offset, offset, reason)
+
+
+def describe_lowered(lowered: Sequence[LoweredOffset]) -> Iterator[str]:
+    """Yield a bounded number of lines, truncations first."""
+    yield from map(str, sorted(lowered, key=lambda item: item.reason is LoweredReason.LOG_END)[:_MAX_LISTED])
+    if more := len(lowered[_MAX_LISTED:]):
+        yield f"{counted(more, 'more offset is', 'more offsets are')} lowered; --json lists all"
 
 
 @dataclass(frozen=True, slots=True)

@@ -10,6 +10,7 @@ from tierd.base.text import counted
 from tierd.remote.metadata.json_document import Id
 from tierd.storage.format.file_names import is_topic
 from tierd.storage.view import SegmentView
+from tierd.tiering.model.append_time import latest_plausible_ms
 
 
 class RemainderKind(StrEnum):
@@ -148,9 +149,10 @@ class LocalSegments:
 
 
 def is_older(segment: SegmentView, before_ms: int) -> bool:
-    """Return whether the segment certainly has no record at or after *before_ms*."""
+    """Return whether the segment certainly has no record at or after *before_ms*, apart from impossible timestamps."""
+    largest_ms = segment.largest_timestamp_ms
     return not segment.size_bytes or (
-        segment.largest_timestamp_ms is not None and segment.largest_timestamp_ms < before_ms
+        largest_ms is not None and min(largest_ms, latest_plausible_ms(segment.append_ms)) < before_ms
     )
 
 

@@ -1,12 +1,12 @@
 """The entry point for reading records from a bucket: finds topics and plans reads. Blocking."""
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from difflib import get_close_matches
-from functools import partial
 from types import MappingProxyType
 
 from tierd.base.errors import StartRefused, UsageError
+from tierd.base.ids import PartitionId
 from tierd.base.text import counted
 from tierd.remote.metadata.kafka_topic_settings import read_kafka_topic_settings
 from tierd.remote.object_keys import TopicFileKey
@@ -14,12 +14,12 @@ from tierd.remote.status.views import ArchivedTopic
 from tierd.remote.store_factory import advise_on_empty_location
 from tierd.tiering.inventory.archive_contents import ArchiveContents, find_topic
 from tierd.tiering.inventory.bucket_inventory import BucketInventory
-from tierd.tiering.inventory.deleted_records import DeletedRange, describe_deleted_records, describe_deleted_topic
+from tierd.tiering.inventory.deleted_records import describe_deleted_records
 from tierd.tiering.inventory.topic_names import list_topic_names, stored_names
 from tierd.tiering.records.events import RecordBlock
 from tierd.tiering.records.listing import ArchiveListing, list_topics
+from tierd.tiering.records.not_covered import NotCovered, NotCoveredKind, find_not_covered, select_deleted
 from tierd.tiering.records.partition_log import load_partition_log
-from tierd.tiering.records.plan import may_match
 from tierd.tiering.records.reader import RecordReader
 from tierd.tiering.records.selection import Selection
 from tierd.tiering.segments.stoppable_group import stoppable_group
@@ -70,7 +70,12 @@ class ArchiveReader:
                 topics = {item.name: item for item in (found, *_deleted_namesakes(contents, found))}
             elif not topics:
                 self._require_archive()
-            return list_topics(contents, [topics[key] for key in sorted(topics)], kafka_topics.result(), group)
+            listing = list_topics(contents, [topics[key] for key in sorted(topics)], kafka_topics.result(), group)
+        # The listing itself says when a topic was deleted, which is its end.
+        deleted = (topic for topic in listing.topics if topic.deleted_ms or topic.kafka_deleted_ms)
+        ended = {PartitionId(topics[topic.name].topic_id, p.partition) for topic in deleted for p in topic.partitions}
+        selected = topics.values() if name is None else [found]
+        return replace(listing, not_covered=tuple(find_not_covered(contents, selected, Selection(), bounded=ended)))
 
     def read(
         self, name: str, selection: Selection, resume_at: Mapping[int, int] = MappingProxyType({})
@@ -83,8 +88,12 @@ class ArchiveReader:
             partitions = f"{counted(count, 'partition')}, numbered from 0"
             raise UsageError(f"topic {name!r} has no partition {numbers[-1]}: the archive has {partitions}")
         logs = [load_partition_log(contents, topic, number) for number in numbers]
-        notices = [*_corruption_notices(self.inventory), *_deletion_notices(contents, topic, selection, resume_at)]
-        return RecordReader(self.inventory.bucket, logs, selection, resume_at, notices)
+        notes = [
+            *find_not_covered(contents, [topic], selection),
+            *_describe_deletions(contents, topic, selection, resume_at),
+        ]
+        notices = list(_corruption_notices(self.inventory))
+        return RecordReader(self.inventory.bucket, logs, selection, resume_at, notices, notes)
 
     def check_resumable(self, name: str, selection: Selection, first_offsets: Mapping[int, int]) -> None:
         """Raise StartRefused if an earlier run has passed deleted records that this reader includes.
@@ -137,38 +146,25 @@ def _deleted_namesakes(contents: ArchiveContents, topic: ArchivedTopic) -> list[
     return [item for name, item in contents.recoverable.items() if name == f"{topic.name}.{item.topic_id}"]
 
 
+def _describe_deletions(
+    contents: ArchiveContents, topic: ArchivedTopic, selection: Selection, resume_at: Mapping[int, int]
+) -> Iterator[NotCovered]:
+    """Name the deleted records that the read leaves out, if the selection could include them."""
+    numbers = selection.select_partitions(len(topic.partitions))
+    if contents.include_deleted:
+        messages = list(contents.describe_unknown_loss(topic))
+    else:
+        found = (select_deleted(contents, topic, number, selection, resume_at.get(number, 0)) for number in numbers)
+        ranges = list(filter(None, found))
+        sentences = describe_deleted_records(topic.name, ranges, contents.now_ms)
+        messages = [f"{sentence}; left out without --include-deleted" for sentence in sentences]
+        numbers = [item.partition for item in ranges]
+    for at, message in enumerate(messages):
+        partitions = (numbers[at],) if len(messages) == len(numbers) else tuple(numbers)
+        yield NotCovered(kind=NotCoveredKind.DELETED, topic=topic.name, partitions=partitions, message=message)
+
+
 def _corruption_notices(inventory: BucketInventory) -> Iterator[str]:
     for key in inventory.unreadable:
         if isinstance(parsed := inventory.bucket.keys.parse(key), TopicFileKey):
             yield f"{key} is corrupt, so topic {parsed.topic} is read even if it was deleted; run `tierd verify`"
-
-
-def _deletion_notices(
-    contents: ArchiveContents, topic: ArchivedTopic, selection: Selection, resume_at: Mapping[int, int]
-) -> Iterator[str]:
-    """Name the deleted records that the read leaves out, if the selection could include them."""
-    if contents.include_deleted:
-        yield from contents.describe_unknown_loss(topic)
-    else:
-        ranges = _selected_ranges(contents, topic, selection, resume_at)
-        for sentence in describe_deleted_records(topic.name, ranges, contents.now_ms):
-            yield f"{sentence}; left out without --include-deleted"
-    for other in _deleted_namesakes(contents, topic):
-        if ranges := _selected_ranges(contents, other, selection, {}):
-            state = describe_deleted_topic(contents.tombstones[other.topic_id], ranges, contents.now_ms)
-            yield f"an earlier topic named {topic.name} {state}; read it as {other.name} with --include-deleted"
-
-
-def _selected_ranges(
-    contents: ArchiveContents, topic: ArchivedTopic, selection: Selection, resume_at: Mapping[int, int]
-) -> Sequence[DeletedRange]:
-    found = (
-        contents.deleted_segments(topic, number).select(
-            partial(may_match, selection=selection),
-            max(selection.from_offset or 0, resume_at.get(number, 0)),
-            selection.to_offset,
-        )
-        for number in range(len(topic.partitions))
-        if selection.partitions is None or number in selection.partitions
-    )
-    return [item for item in found if item is not None]

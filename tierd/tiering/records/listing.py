@@ -13,6 +13,7 @@ from tierd.remote.status.views import ArchivedTopic
 from tierd.remote.transfer.task_group import TaskGroup
 from tierd.tiering.inventory.archive_contents import ArchiveContents
 from tierd.tiering.inventory.deleted_records import Deadline, DeletedRange
+from tierd.tiering.records.not_covered import NotCovered
 from tierd.tiering.records.time_range import find_time_range
 
 
@@ -71,6 +72,7 @@ class ArchiveListing:
     unreadable: tuple[str, ...]
     """The keys of all corrupt metadata objects that were found."""
     now_ms: int
+    not_covered: tuple[NotCovered, ...] = ()
 
 
 def list_topics(

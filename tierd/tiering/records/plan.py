@@ -7,6 +7,7 @@ from tierd.base.offset_ranges import uncovered
 from tierd.storage.log.hidden_timestamps import MAX_AHEAD_MS, SegmentTimes, TimestampCheck, plan_checks
 from tierd.tiering.catalog.remote_segment import RemoteSegment
 from tierd.tiering.catalog.schema import CatalogSegment
+from tierd.tiering.model.append_time import latest_plausible_ms
 from tierd.tiering.records.partition_log import PartitionLog
 from tierd.tiering.records.selection import Selection
 
@@ -70,7 +71,7 @@ def _steps(log: PartitionLog, selection: Selection, offset: int, stop: int) -> I
         if _may_match(segment, selection, is_hiding=segment.base in hiding):
             yield SegmentRead(row, offset, end, None if segment.base in hiding else selection.since_ms, is_unlikely)
         offset = end
-        if horizon_ms is not None:
+        if horizon_ms is not None and horizon_ms <= latest_plausible_ms(segment.append_ms):
             # Equal bounds may belong to a segment that has only transaction markers.
             if horizon_ms <= (segment.smallest_timestamp_ms or -1) < (segment.largest_timestamp_ms or -1):
                 return

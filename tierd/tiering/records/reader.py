@@ -10,6 +10,7 @@ from tierd.remote.transfer.task_group import TaskGroup
 from tierd.storage.format.record_columns import RecordColumns
 from tierd.tiering.records.downloads import ReadAhead
 from tierd.tiering.records.events import UNREADABLE, MissingCause, MissingRecords, RecordBlock, explain
+from tierd.tiering.records.not_covered import NotCovered, NotCoveredKind
 from tierd.tiering.records.partition_log import PartitionLog
 from tierd.tiering.records.plan import GapStep, PartitionPlan, plan_partition
 from tierd.tiering.records.segment_reader import Event, SegmentReader
@@ -18,6 +19,7 @@ from tierd.tiering.records.transactions import TransactionOutcomes
 
 _GAP = "the bucket has no intact segment for them; `tierd verify` has details"
 _DELETED = "they were deleted after an earlier run had stopped there; --include-deleted reads what still exists"
+_AT_THE_END = (NotCoveredKind.ARCHIVE_END, NotCoveredKind.ARCHIVING_STOPPED, NotCoveredKind.OPEN_TRANSACTION)
 _NOTABLE_BYTES = 256 * 1024 * 1024
 
 
@@ -31,10 +33,13 @@ class RecordReader:
         selection: Selection,
         resume_at: Mapping[int, int],
         topic_notices: Sequence[str] = (),
+        topic_notes: Sequence[NotCovered] = (),
     ) -> None:
         """*resume_at* has, by partition, the `next_offset` of the last block that an earlier run has processed."""
         self._bucket, self._resume_at = bucket, resume_at
-        self.selection, self._topic_notices = selection, topic_notices
+        self.selection, self._topic_notices, self._topic_notes = selection, topic_notices, topic_notes
+        self._stopped_in: int | None = 0 if selection.limit == 0 else None
+        """The partition in which the limit or the caller has ended the read."""
         self.plans = [plan_partition(log, selection, resume_at.get(log.partition, 0)) for log in logs]
         self.total_bytes = sum(read.row.remote.size_bytes for plan in self.plans for read in plan.reads)
         """The size of the segments to read."""
@@ -58,7 +63,7 @@ class RecordReader:
                 for event in _merge_missing(self._read_partition(plan, group, downloads)):
                     if isinstance(event, RecordBlock) and remaining is not None:
                         if len(event.records) >= remaining:
-                            records = event.records.first(remaining)
+                            records, self._stopped_in = event.records.first(remaining), event.partition
                             yield RecordBlock(event.partition, records, records.offsets[-1] + 1)
                             return
                         remaining -= len(event.records)
@@ -67,6 +72,9 @@ class RecordReader:
                         if remaining is not None:
                             return
                         break
+        except GeneratorExit:
+            self._stopped_in = plan.log.partition
+            raise
         finally:
             group.shutdown(wait=False, cancel_futures=True)
 
@@ -79,14 +87,18 @@ class RecordReader:
                     yield MissingRecords(log.topic, log.partition, step.start, step.stop, MissingCause.GAP, _GAP)
             yield from _unknown_bounds(log, self.selection)
 
-    def notices(self) -> Iterator[str]:
-        """Yield messages about what the read leaves out by design, or reads in vain."""
-        yield from self._topic_notices
-        if self.selection.partitions is None and self.plans and not any(plan.log.log_end for plan in self.plans):
-            topic = self.plans[0].log.topic
-            yield f"topic {topic} has no archived records; records that are not uploaded yet cannot be read"
+    def not_covered(self) -> list[NotCovered]:
+        """Return what the result does not include by design. Call it after the read, which may have ended early."""
+        found = list(self._topic_notes)
         for plan in self.plans:
-            yield from _bound_notices(plan, self.selection, self._resume_at.get(plan.log.partition, 0))
+            found += _describe_bounds(plan, self.selection, self._resume_at.get(plan.log.partition, 0))
+        if (last := self._stopped_in) is None:
+            return found
+        return [note for note in found if note.kind not in _AT_THE_END or note.partitions[0] < last]
+
+    def notices(self) -> Iterator[str]:
+        """Yield warnings about what the read may return or download needlessly."""
+        yield from self._topic_notices
         if self.selection.until_ms is not None and self.selection.max_lateness_ms is None:
             segments = [size for plan in self.plans for size in _unbounded_sizes(plan, self.selection.until_ms)]
             if sum(segments) >= _NOTABLE_BYTES:
@@ -180,22 +192,28 @@ def _continues(first: MissingRecords, second: MissingRecords) -> bool:
     return first.cause is second.cause and (second.start == first.stop or is_same_error)
 
 
-def _bound_notices(plan: PartitionPlan, selection: Selection, resume_at: int) -> Iterator[str]:
+def _describe_bounds(plan: PartitionPlan, selection: Selection, resume_at: int) -> Iterator[NotCovered]:
     log = plan.log
-    name = f"{log.topic}-{log.partition}"
+
+    def note(kind: NotCoveredKind, text: str) -> NotCovered:
+        message = f"{log.topic}-{log.partition}: {text}"
+        return NotCovered(kind=kind, topic=log.topic, partitions=(log.partition,), message=message)
+
     if resume_at > max(log.log_end, selection.from_offset or 0):  # after an unclean election in the source cluster
-        yield (
-            f"{name}: the archive now ends before offset {log.log_end}, but an earlier run reached offset {resume_at}; "
-            "records that replace those offsets are left out"
+        yield note(
+            NotCoveredKind.REPLACED,
+            f"the archive now ends before offset {log.log_end}, but an earlier run reached offset {resume_at}; "
+            "records that replace those offsets are left out",
         )
     if selection.from_offset is not None and selection.from_offset < log.log_start:
-        yield f"{name}: the archive starts at offset {log.log_start}, not {selection.from_offset}"
-    if max(selection.to_offset or 0, selection.from_offset or 0) > log.log_end:
-        yield f"{name}: the archive ends before offset {log.log_end}"
+        yield note(
+            NotCoveredKind.ARCHIVE_START, f"the archive starts at offset {log.log_start}, not {selection.from_offset}"
+        )
     if selection.read_committed and log.last_stable < min(log.log_end, selection.to_offset or log.log_end):
-        yield (
-            f"{name}: offsets {log.last_stable} to {log.log_end - 1} are left out, because the transaction at offset "
-            f"{log.last_stable} has no end marker in the archive yet; --isolation read_uncommitted returns them"
+        yield note(
+            NotCoveredKind.OPEN_TRANSACTION,
+            f"offsets {log.last_stable} to {log.log_end - 1} are left out, because the transaction at offset "
+            f"{log.last_stable} has no end marker in the archive yet; --isolation read_uncommitted returns them",
         )
 
 

@@ -9,6 +9,7 @@ from tierd.config.topic_settings import MIB
 from tierd.remote.store_factory import Bucket
 from tierd.storage.format.batch_header import BatchHeader
 from tierd.storage.format.record_columns import RecordColumns, decode_batch, iter_large_batch
+from tierd.tiering.model.append_time import latest_plausible_ms
 from tierd.tiering.records.batch_splitter import BatchSplitter
 from tierd.tiering.records.downloads import ReadAhead
 from tierd.tiering.records.events import UNREADABLE, MissingCause, MissingRecords, RecordBlock, explain
@@ -101,6 +102,7 @@ class SegmentReader:
 
     def _read_batches(self, batches: BatchSplitter) -> Iterator[Event]:
         stop, horizon_ms = self._read.stop, self._selection.horizon_ms
+        latest_ms = latest_plausible_ms(self._segment.append_ms)
         for data, at, header in batches:
             if self._seek is not None and not self._confirm_seek(self._seek, header, batches):
                 continue
@@ -111,7 +113,7 @@ class SegmentReader:
             self._corruption = None
             if self._offset < min(header.next_offset, stop):
                 yield from self._read_batch(data, at, header, batches)
-                self.is_past_horizon = horizon_ms is not None and header.max_timestamp_ms >= horizon_ms
+                self.is_past_horizon = horizon_ms is not None and horizon_ms <= header.max_timestamp_ms <= latest_ms
                 self.is_past_horizon &= not header.control  # a marker has the time of its commit
             if self._offset >= stop or self.is_past_horizon:
                 return

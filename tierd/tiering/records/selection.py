@@ -39,6 +39,10 @@ class Selection:
         if self.max_lateness_ms is not None and self.until_ms is None:
             raise UsageError("a maximum lateness requires an end time (--until)")
 
+    def select_partitions(self, count: int) -> list[int]:
+        """Return the selected ones among the *count* partitions of a topic, ascending."""
+        return list(range(count)) if self.partitions is None else sorted({n for n in self.partitions if n < count})
+
     @property
     def horizon_ms(self) -> int | None:
         """The timestamp after whose first occurrence a partition has no selected record, or None if there is none."""

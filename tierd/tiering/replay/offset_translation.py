@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from tierd.remote.metadata.group_offset_files import GroupFile
 from tierd.remote.status.views import ArchivedTopic
-from tierd.tiering.metadata.kafka_restore_policy import clamp_offset
+from tierd.tiering.metadata.kafka_restore_policy import LoweredOffset, clamp_offset
 from tierd.tiering.replay.progress import Span
 
 
@@ -20,6 +20,8 @@ class SourceOffset(NamedTuple):
     partition: int
     offset: int
     metadata: str
+    lowered: LoweredOffset | None = None
+    """Set if `offset` is below the committed one."""
 
 
 class Translation(NamedTuple):
@@ -38,8 +40,8 @@ def select_offsets(
             is_of_topic = entry.topic == topic.name if entry.topic_id is None else entry.topic_id == topic.topic_id
             if is_of_topic and entry.partition in partitions and entry.offset >= 0:
                 epoch_starts = {item.epoch: item.start for item in topic.partitions[entry.partition].epochs}
-                offset = clamp_offset(entry, 0, entry.offset, epoch_starts).offset
-                found.append(SourceOffset(group.group, entry.partition, offset, entry.metadata))
+                clamped, lowered = clamp_offset(group.group, entry, 0, entry.offset, epoch_starts)
+                found.append(SourceOffset(group.group, entry.partition, clamped.offset, entry.metadata, lowered))
     return found
 
 

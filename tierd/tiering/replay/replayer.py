@@ -14,6 +14,7 @@ from tierd.remote.status.failures import printable
 from tierd.tiering.catalog.catalog import ARCHIVE_ID
 from tierd.tiering.records.archive_reader import ArchiveReader
 from tierd.tiering.records.events import MissingRecords, RecordBlock
+from tierd.tiering.records.not_covered import NotCovered
 from tierd.tiering.records.reader import RecordReader
 from tierd.tiering.records.selection import Selection
 from tierd.tiering.replay import resume_policy, target_policy
@@ -59,6 +60,7 @@ class ReplayResult:
     missing: list[MissingRecords] = field(default_factory=list)
     """Like `altered`, this includes earlier runs."""
     groups: list[GroupResult] = field(default_factory=list)
+    not_covered: Sequence[NotCovered] = ()
 
     @property
     def is_complete(self) -> bool:
@@ -198,7 +200,8 @@ class Replayer:
         is_stable = self._cluster.await_transactions(target, ends, 1)
         with closing(self._cluster.read_committed(target)) as messages:
             if next(messages, None) is not None:
-                raise resume_policy.explain_not_empty(self._key, history.replays, "has records")
+                namesakes = self._archive.namesakes(self._request.topic)
+                raise resume_policy.explain_not_empty(self._key, history.replays, "has records", namesakes)
         if is_stable:
             return
         if not self._request.dry_run:
@@ -257,6 +260,7 @@ class Replayer:
                 if writer is not None:
                     writer.advance(event.partition, event.next_offset, ())
                 self._on_progress(reader, self._result)
+        self._result.not_covered = reader.not_covered()
         return stops
 
     def _send_block(self, block: RecordBlock, checker: RecordChecker, writer: TransactionalWriter | None) -> None:

@@ -1,11 +1,12 @@
 """Decides whether a run may write to a target, given the replays that the target has already received. No I/O."""
 
 from base64 import b64encode
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from datetime import UTC, datetime, timedelta
 
 from tierd.base.errors import StartRefused
 from tierd.base.text import counted
+from tierd.remote.status.views import ArchivedTopic
 from tierd.tiering.records.selection import Selection
 from tierd.tiering.replay.progress import Progress, ReplayKey
 
@@ -45,8 +46,10 @@ def check_relative_times(key: ReplayKey, replays: Mapping[ReplayKey, Progress]) 
             )
 
 
-def explain_not_empty(key: ReplayKey, replays: Mapping[ReplayKey, Progress], state: str) -> StartRefused:
-    """*state* says what the target has, such as "has records"."""
+def explain_not_empty(
+    key: ReplayKey, replays: Mapping[ReplayKey, Progress], state: str, namesakes: Iterable[ArchivedTopic] = ()
+) -> StartRefused:
+    """*state* says what the target has, such as "has records". *namesakes* have had the source's name."""
     text = (
         f"topic {key.target} {state}, but the progress topic has no progress of this replay; --append adds all "
         "selected records to it, even those that it already has, and --to-topic names another"
@@ -55,6 +58,9 @@ def explain_not_empty(key: ReplayKey, replays: Mapping[ReplayKey, Progress], sta
     if earlier:
         options = ", or with ".join(format_selection(other.selection) for other in earlier[-_MAX_LISTED:])
         text += f". To resume an earlier replay instead, select with {options}"
+    for topic in namesakes:
+        if any(other.topic_id == str(topic.topic_id) for other in replays):
+            text += f". To resume the replay of another topic of that name, use `tierd replay {topic.name}`"
     return StartRefused(text)
 
 

@@ -22,9 +22,10 @@ from confluent_kafka.admin import AdminClient, ConfigResource, NewTopic, OffsetS
 
 from tierd.base.clock import Clock
 from tierd.base.errors import StartRefused, TierdError, UsageError
-from tierd.base.ids import NO_ID, Uuid
+from tierd.base.ids import NO_ID
 from tierd.remote.status.failures import printable
 from tierd.tiering.group_offset_client import GroupOffset, GroupOffsetClient
+from tierd.tiering.model.kafka_ids import to_uuid
 from tierd.tiering.replay.client_properties import redact
 from tierd.tiering.replay.progress import key_prefix
 from tierd.tiering.replay.target_policy import TargetTopic
@@ -161,7 +162,7 @@ class TargetCluster:
         described = self._admin.describe_topics(TopicCollection([name]), request_timeout=self.timeout_s)[name].result()
         resource = ConfigResource(ConfigResource.Type.TOPIC, name)
         entries = _only(self._admin.describe_configs([resource], request_timeout=self.timeout_s))
-        topic_id = Uuid.parse(str(described.topic_id))
+        topic_id = to_uuid(described.topic_id)
         settings = {key: entry.value for key, entry in entries.items() if entry.value is not None}
         return TargetTopic(name, None if topic_id == NO_ID else str(topic_id), len(described.partitions), settings)
 

@@ -101,10 +101,19 @@ def _files(bucket: Bucket) -> Iterator[GroupFile]:
     for written in reversed(list_files(bucket, Series.GROUPS)):
         key = bucket.keys.numbered(Series.GROUPS, written.epoch, written.sequence)
         try:
-            yield parse_groups(bucket.store.get(key), key)
+            yield _with_log_epoch(parse_groups(bucket.store.get(key), key), written.epoch)
         except NotFound:
             continue
         except NewerFormat:
             raise
         except CorruptFile as error:
             log.warning("skipping a corrupt group offsets backup: %s", error)
+
+
+def _with_log_epoch(file: GroupFile, epoch: int) -> GroupFile:
+    """Record that the logs had reached the offsets which consumers had read when the owner of *epoch* wrote *file*."""
+
+    def mark(entry: GroupOffset) -> GroupOffset:
+        return entry if entry.leader_epoch is None else replace(entry, log_epoch=max(epoch, entry.leader_epoch))
+
+    return replace(file, groups=tuple(replace(group, offsets=tuple(map(mark, group.offsets))) for group in file.groups))

@@ -5,7 +5,7 @@ from dataclasses import dataclass, replace
 
 from tierd.base.ids import TopicPartition, Uuid
 from tierd.remote.metadata.group_offset_files import GroupFile, GroupOffset, GroupOffsets
-from tierd.tiering.metadata.kafka_restore_policy import clamp_offset
+from tierd.tiering.metadata.kafka_restore_policy import LoweredOffset, clamp_offset
 from tierd.tiering.restore.plan import PartitionPlan, RestorePlan
 
 
@@ -15,8 +15,7 @@ class RestoredOffsets:
     """When the backup was taken."""
     groups: tuple[GroupOffsets, ...]
     """With the names and ids of the restored topics."""
-    lowered: int
-    """The number of offsets that were lowered to the end of the restored log or of their leader epoch."""
+    lowered: Sequence[LoweredOffset]
     dropped: int
     """The number of offsets for partitions that are not restored."""
     reset: Mapping[str, Sequence[TopicPartition]]
@@ -38,7 +37,7 @@ def clamp_offsets(
     """
     by_id = {(entry.source.topic_id, entry.name.partition): entry for entry in plan.partitions}
     by_name = {(entry.name.topic, entry.name.partition): entry for entry in plan.partitions}
-    groups, lowered, dropped = list[GroupOffsets](), 0, 0
+    groups, lowered, dropped = list[GroupOffsets](), list[LoweredOffset](), 0
     reset: dict[str, list[TopicPartition]] = {}
     for group in file.groups:
         kept = []
@@ -49,21 +48,23 @@ def clamp_offsets(
             if part is None:
                 dropped += 1
                 continue
-            restored = _clamped(entry, part, ids[part.source.topic_id], now_ms)
+            moved = _to_restored_topic(entry, part, ids[part.source.topic_id], now_ms)
+            epoch_starts = {item.epoch: item.start for item in part.epochs}
+            restored, change = clamp_offset(group.group, moved, part.log_start, part.log_end, epoch_starts)
             if cut_ms is not None and entry.commit_ms > cut_ms and restored.offset > part.log_start:
                 restored = replace(restored, offset=part.log_start, leader_epoch=None, metadata="")
                 reset.setdefault(group.group, []).append(part.name)
-            else:
-                lowered += restored.offset < entry.offset
+            elif change is not None:
+                lowered.append(change)
             kept.append(restored)
         if kept:
             groups.append(GroupOffsets(group.group, tuple(kept)))
     return RestoredOffsets(taken_ms=file.taken_ms, groups=tuple(groups), lowered=lowered, dropped=dropped, reset=reset)
 
 
-def _clamped(committed: GroupOffset, part: PartitionPlan, topic_id: Uuid, now_ms: int) -> GroupOffset:
+def _to_restored_topic(committed: GroupOffset, part: PartitionPlan, topic_id: Uuid, now_ms: int) -> GroupOffset:
     return replace(
-        clamp_offset(committed, part.log_start, part.log_end, {item.epoch: item.start for item in part.epochs}),
+        committed,
         topic=part.name.topic,
         topic_id=topic_id,
         commit_ms=now_ms,

@@ -130,7 +130,7 @@ class RestoreJournal:
     grown by the next run."""
     consistent: ConsistentTime | None = None
     planned: tuple[PlannedTopic, ...] = ()
-    """The topics, if deletions are included. The next run must notice if objects have expired or a name was reused."""
+    """The topics. The next run must notice if a name was reused, or if deleted objects have expired."""
 
     @property
     def cut_ms(self) -> int | None:

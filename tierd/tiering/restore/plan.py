@@ -15,9 +15,11 @@ from tierd.remote.store_factory import Bucket
 from tierd.tiering.catalog.remote_segment import RemoteSegment
 from tierd.tiering.inventory.archive_contents import ArchiveContents
 from tierd.tiering.inventory.bucket_inventory import BucketInventory
+from tierd.tiering.records.not_covered import NotCovered, find_not_covered
+from tierd.tiering.records.selection import Selection
 from tierd.tiering.restore.journal import EndOffset, PlannedTopic, RestoreRequest
 from tierd.tiering.restore.segment_prefix import SegmentPrefix, prefix_below, whole_segment
-from tierd.tiering.restore.topic_selection import LeftOut, select_topics
+from tierd.tiering.restore.topic_selection import LeftOut, TopicSelection, select_topics
 from tierd.tiering.verify.missing_offsets import LossEvidence
 
 
@@ -51,6 +53,10 @@ class PartitionPlan:
     """The part of a segment before the cut, if it has no batch. No file is written for it."""
     expired: tuple[int, int] | None = None
     """The offsets [start, stop) that were planned, but were deleted by retention or on request during the restore."""
+    early_cut: NotCovered | None = None
+    """Set if one record's timestamp has made a time cut leave out older records."""
+    has_misdated: bool = False
+    """Whether a time cut keeps records that are dated after it, because they were appended before it."""
 
     @property
     def is_cut(self) -> bool:
@@ -132,6 +138,11 @@ class RestorePlan:
     """Remarks on the deleted topics that are restored."""
     broken_manifests: tuple[str, ...] = ()
     """The keys of damaged segments before or after a partition's restorable offsets, which therefore show no gap."""
+    topic_notes: tuple[NotCovered, ...] = ()
+
+    @property
+    def not_covered(self) -> list[NotCovered]:
+        return [*self.topic_notes, *(item.early_cut for item in self.partitions if item.early_cut is not None)]
 
     @property
     def partitions(self) -> Iterator[PartitionPlan]:
@@ -176,7 +187,8 @@ def make_plan(inventory: BucketInventory, request: RestoreRequest, planned: Sequ
     """
     contents = ArchiveContents(inventory, include_deleted=request.include_deleted)
     selection = select_topics(contents, request, planned)
-    starts = {PartitionId(item.source, number): start for item in planned for number, start in enumerate(item.starts)}
+    resumed = planned if request.include_deleted else ()
+    starts = {PartitionId(item.source, number): start for item in resumed for number, start in enumerate(item.starts)}
     topics = (
         TopicPlan(
             topic=source,
@@ -197,6 +209,19 @@ def make_plan(inventory: BucketInventory, request: RestoreRequest, planned: Sequ
         selection.left_out,
         selection.notes,
         tuple(key for source in selection.topics for key in _broken_manifests(inventory, source)),
+        tuple(_find_not_covered(contents, request, selection)),
+    )
+
+
+def _find_not_covered(contents: ArchiveContents, request: RestoreRequest, chosen: TopicSelection) -> list[NotCovered]:
+    ids = {topic.name: topic.topic_id for topic in chosen.topics}
+    ends = (end for end in request.ends if end.offset >= 0 and end.topic in ids)
+    return find_not_covered(
+        contents,
+        chosen.topics,
+        Selection(until_ms=request.until_ms),
+        bounded={PartitionId(ids[end.topic], end.partition) for end in ends},
+        excluded_ids=chosen.excluded_ids,
     )
 
 

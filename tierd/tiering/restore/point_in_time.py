@@ -9,12 +9,14 @@ import logging
 import threading
 from bisect import bisect_right
 from collections.abc import Callable, Container, Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from itertools import compress, islice
 
 from tierd.base.errors import CorruptFile, TierdError
 from tierd.base.ids import PartitionId
 from tierd.remote.errors import NotFound
+from tierd.remote.metadata.node_reports import MAX_CLOCK_SKEW_MS
 from tierd.remote.store_factory import Bucket
 from tierd.remote.transfer.priority import Priority, use_priority
 from tierd.remote.transfer.task_group import TaskGroup
@@ -23,7 +25,9 @@ from tierd.storage.format.batch_header import BatchHeader
 from tierd.storage.format.records import iter_records
 from tierd.storage.format.snapshot_file import ProducerEntry
 from tierd.storage.log.hidden_timestamps import decode_max_timestamp
+from tierd.tiering.model.append_time import END_OF_TIME_MS, latest_plausible_ms
 from tierd.tiering.reader.timestamp_lookup import remote_checks
+from tierd.tiering.records.not_covered import NotCovered, describe_early_cut
 from tierd.tiering.restore.plan import PartitionPlan
 from tierd.tiering.restore.restorer import RestoreProgress
 from tierd.tiering.restore.segment_prefix import SegmentPrefix, producers_before, snapshot_at_end
@@ -37,18 +41,9 @@ class CutTarget:
     """The requested end of a restored log, before open transactions are considered. At most one field is set."""
 
     until_ms: int | None = None
-    """End before the first batch whose largest timestamp is at least this."""
+    """End before the first batch whose largest plausible timestamp is at least this."""
     offset: int | None = None
     """End at this offset, or at the start of the batch that contains it."""
-
-    def is_reached_by(self, header: BatchHeader) -> bool:
-        if self.offset is not None:
-            return header.next_offset > self.offset
-        return self.until_ms is not None and header.max_timestamp_ms >= self.until_ms
-
-    def cut_offset(self, header: BatchHeader) -> int:
-        """Return the cut, given the first batch that reaches the target."""
-        return header.base_offset if self.offset is None else min(self.offset, header.base_offset)
 
 
 @dataclass(slots=True)
@@ -65,6 +60,16 @@ class CutScan:
     """The transactions that are still open, by producer id."""
     has_hidden_timestamps: bool = False
     """Whether a batch header lacked the max timestamp of its records."""
+    latest_ms: int = END_OF_TIME_MS
+    """A later timestamp is impossible in this segment, so its record is dated by those that follow it."""
+    has_misdated: bool = False
+    """Whether a record before the cut has such a timestamp."""
+    decider: tuple[int, int] | None = None
+    """The offset and the timestamp of the record that has placed a time cut."""
+    older_stop: int | None = None
+    """The offset after the last record beyond that cut which `is_left_behind`."""
+    _undated: tuple[int, BatchHeader, list[tuple[int, int]]] | None = None
+    """The arguments of `_cut_before` for the first of the latest batches that have only impossible timestamps."""
 
     def run(self, producers: Iterable[ProducerEntry], batches: Batches) -> "CutScan":
         """Scan *batches*, starting from the producer state *producers*. Raises whatever *batches* raises."""
@@ -79,14 +84,48 @@ class CutScan:
                 )
         for position, stored, batch in batches:
             header = self._with_max_timestamp(stored, batch)
-            if self.cut is None and self.bound.is_reached_by(header):
-                self.cut = self.bound.cut_offset(header)
+            if self.bound.until_ms is not None:
+                self._apply_time(self.bound.until_ms, position, header, batch)
+            elif self.cut is None and self.bound.offset is not None and header.next_offset > self.bound.offset:
+                self.cut = min(self.bound.offset, header.base_offset)
                 self.positions[self.cut] = position
             if header.control:
                 self._end(header, batch)
             elif header.transactional and header.count and header.producer_id not in self.open:
                 self._begin(position, header)
+        if self.cut is None and self._undated is not None:  # nothing shows that it was appended before the time
+            self._cut_before(*self._undated)
         return self
+
+    def is_left_behind(self, timestamp_ms: int) -> bool:
+        """Return whether a record beyond the cut is older than the time, and clearly older than the `decider`."""
+        if self.decider is None or self.bound.until_ms is None:
+            return False
+        return 0 <= timestamp_ms < min(self.bound.until_ms, self.decider[1] - MAX_CLOCK_SKEW_MS)
+
+    def _apply_time(self, until_ms: int, position: int, header: BatchHeader, batch: bytes | memoryview) -> None:
+        if self.cut is not None:
+            if not header.control and self.is_left_behind(header.max_timestamp_ms):
+                self.older_stop = header.next_offset
+            return
+        if header.max_timestamp_ms >= until_ms:
+            times = _list_times(header, batch)
+            plausible = [time_ms for _, time_ms in times if time_ms <= self.latest_ms]
+            if not plausible and self.latest_ms >= until_ms:
+                self._undated = self._undated or (position, header, times)
+                return
+            if max(plausible, default=-1) >= until_ms:
+                self._cut_before(*(self._undated or (position, header, times)))
+                return
+            self.has_misdated = True
+        if header.max_timestamp_ms >= 0:
+            self.has_misdated |= self._undated is not None
+            self._undated = None
+
+    def _cut_before(self, position: int, header: BatchHeader, times: Sequence[tuple[int, int]]) -> None:
+        self.cut, self.positions[header.base_offset] = header.base_offset, position
+        self.decider = max(times, key=lambda item: item[1])
+        self.older_stop = max((offset + 1 for offset, time_ms in times if self.is_left_behind(time_ms)), default=None)
 
     @property
     def transactions(self) -> Mapping[tuple[int, int], Transaction]:
@@ -95,7 +134,9 @@ class CutScan:
 
     def _with_max_timestamp(self, header: BatchHeader, batch: bytes | memoryview) -> BatchHeader:
         """Take the timestamp from the records if the header lacks it, or if the header alone would decide the cut."""
-        decides = self.cut is None and self.bound.until_ms is not None and self.bound.is_reached_by(header)
+        decides = (
+            self.cut is None and self.bound.until_ms is not None and header.max_timestamp_ms >= self.bound.until_ms
+        )
         if not header.lacks_max_timestamp and not (decides and header.count and len(batch)):
             return header
         corrected = replace(header, max_timestamp_ms=decode_max_timestamp(header, batch))
@@ -123,6 +164,15 @@ class CutScan:
         began = self.open.pop(header.producer_id)
         epoch, time_ms = header.producer_epoch, header.max_timestamp_ms
         self.ended.append(replace(began, stop=header.next_offset, ended_epoch=epoch, ended_ms=time_ms))
+
+
+def _list_times(header: BatchHeader, batch: bytes | memoryview) -> list[tuple[int, int]]:
+    """Return the offset and timestamp of each record, or those of the header if no record can be decoded."""
+    times = []
+    if header.count and len(batch):
+        with suppress(CorruptFile):
+            times = [(record.offset, record.timestamp_ms) for record in iter_records(batch, header)]
+    return times or [(header.base_offset, header.max_timestamp_ms)]
 
 
 log = logging.getLogger(__name__)
@@ -278,7 +328,8 @@ class CutPointFinder:
         try:
             producers = producers_before(self.bucket, state.prefixes, at).entries()
             with remote_batches(self.bucket, prefix.segment, prefix.size_bytes) as batches:
-                state.scans[at] = CutScan(state.bound).run(producers, batches)
+                latest_ms = latest_plausible_ms(prefix.segment.append_ms)
+                state.scans[at] = CutScan(state.bound, latest_ms=latest_ms).run(producers, batches)
         except (NotFound, CorruptFile) as error:
             if required:
                 message = f"cannot find the restore point of {name}: the segment is missing or corrupt: {error}"
@@ -385,12 +436,31 @@ def _suspects(state: _PartitionState) -> set[int]:
 def _may_reach(prefix: SegmentPrefix, bound: CutTarget) -> bool:
     if bound.offset is not None:
         return prefix.stop > bound.offset
-    latest_ms = prefix.segment.largest_timestamp_ms
-    return bound.until_ms is not None and latest_ms is not None and latest_ms >= bound.until_ms
+    largest_ms, latest_ms = prefix.segment.largest_timestamp_ms, latest_plausible_ms(prefix.segment.append_ms)
+    return bound.until_ms is not None and largest_ms is not None and min(largest_ms, latest_ms) >= bound.until_ms
+
+
+def _find_early_cut(state: _PartitionState) -> NotCovered | None:
+    scan = next((scan for scan in state.scans.values() if scan.cut == state.requested), None)
+    if scan is None or scan.decider is None:
+        return None
+    later = (prefix.segment for prefix in state.prefixes if prefix.base > state.requested)
+    stops = (segment.next_base for segment in later if scan.is_left_behind(segment.smallest_timestamp_ms or -1))
+    if (stop := max(stops, default=scan.older_stop)) is None:
+        return None
+    return describe_early_cut(state.plan.name.topic, state.plan.name.partition, *scan.decider, stop)
+
+
+def _has_misdated(state: _PartitionState) -> bool:
+    until_ms, whole = state.bound.until_ms, (item.segment for item in state.prefixes[: state.cut_index])
+    if until_ms is not None and any((segment.largest_timestamp_ms or -1) >= until_ms for segment in whole):
+        return True
+    return any(scan.has_misdated for at, scan in state.scans.items() if state.prefixes[at].base < state.cut)
 
 
 def _truncated_plan(state: _PartitionState) -> PartitionPlan:
-    if state.cut >= state.plan.log_end:
-        return state.plan
+    plan = replace(state.plan, early_cut=_find_early_cut(state), has_misdated=_has_misdated(state))
+    if state.cut >= plan.log_end:
+        return plan
     positions = {offset: position for scan in state.scans.values() for offset, position in scan.positions.items()}
-    return state.plan.cut_at(state.cut, positions.get(state.cut), is_lowered=state.cut < state.requested)
+    return plan.cut_at(state.cut, positions.get(state.cut), is_lowered=state.cut < state.requested)

@@ -6,7 +6,7 @@ from difflib import get_close_matches
 
 from tierd.base.errors import StartRefused, UsageError
 from tierd.base.ids import Uuid
-from tierd.config.topic_names import find_unmatched
+from tierd.config.topic_names import MAX_CHARS, find_unmatched
 from tierd.remote.metadata.kafka_topic_settings import read_kafka_topic_settings
 from tierd.remote.metadata.topic_files import TopicFile
 from tierd.remote.status.views import ArchivedTopic
@@ -42,22 +42,34 @@ class TopicSelection:
 def select_topics(
     contents: ArchiveContents, request: RestoreRequest, planned: Sequence[PlannedTopic]
 ) -> TopicSelection:
-    """*planned* has the topics of an interrupted run that must be kept. Raises UsageError, StartRefused."""
+    """*planned* has the topics of an interrupted run. They are kept if deletions are included, or if one of their names
+    has passed to another topic. Raises UsageError, StartRefused."""
     with_deleted = _name_as_of(contents, request.until_ms)
     found = with_deleted if request.include_deleted else contents.live
-    if planned:
+    is_renamed = any(item.name in found and found[item.name].topic_id != item.source for item in planned)
+    if planned and (request.include_deleted or is_renamed):
         chosen = [_find_planned(contents, item) for item in planned]
     else:
         _check_names(contents, request, found)
         chosen = [found[name] for name in sorted(found) if request.wants(name) and not request.excludes(name)]
     if not chosen:
         raise UsageError("--exclude-topic leaves no topic to restore")
+    notes = [note for topic in chosen for note in _describe_choice(contents, topic)]
+    notes += (f"topic {item.name} is restored as {_shorten(item)}" for item in chosen if len(item.name) > MAX_CHARS)
+    chosen = [replace(topic, name=_shorten(topic)) for topic in chosen]
     for topic in chosen:
         if not is_topic(topic.name):
-            raise UsageError(f"cannot restore topic {topic.name!r}: it is not a valid Kafka topic name")
-    notes = [note for topic in chosen for note in _describe_choice(contents, topic)]
+            raise UsageError(
+                f"cannot restore topic {topic.name!r}: it is not a valid Kafka topic name; omit it with --exclude-topic"
+            )
     excluded_ids = frozenset(topic.topic_id for name, topic in found.items() if request.excludes(name))
     return TopicSelection(chosen, excluded_ids, tuple(_left_out(contents, request, chosen, with_deleted)), tuple(notes))
+
+
+def _shorten(topic: ArchivedTopic) -> str:
+    """Return the topic's name, cut before its id suffix if that has made it too long for Kafka."""
+    suffix = topic.name.removeprefix(topic.original_name)
+    return topic.original_name[: MAX_CHARS - len(suffix)] + suffix if suffix else topic.name
 
 
 def _name_as_of(contents: ArchiveContents, until_ms: int | None) -> dict[str, ArchivedTopic]:
@@ -82,7 +94,8 @@ def _name_as_of(contents: ArchiveContents, until_ms: int | None) -> dict[str, Ar
 
 def _find_planned(contents: ArchiveContents, planned: PlannedTopic) -> ArchivedTopic:
     live = (topic for topic in contents.live.values() if topic.topic_id == planned.source)
-    if (topic := contents.inventory.deleted_topics.get(planned.source) or next(live, None)) is None:
+    deleted = contents.inventory.deleted_topics.get(planned.source) if contents.include_deleted else None
+    if (topic := deleted or next(live, None)) is None:
         url = contents.inventory.bucket.url
         raise StartRefused(f"cannot resume: topic {planned.name!r} is no longer in {url}; restore to another directory")
     return replace(topic, name=planned.name)
@@ -137,7 +150,7 @@ def _left_out(
             sentences = describe_deleted_records(topic.name, ranges, contents.now_ms)
             messages = [f"{sentence}; NOT RESTORED without --include-deleted" for sentence in sentences]
             yield LeftOut(topic.name, topic.topic_id, None, ranges, messages)
-    chosen_ids = {topic.topic_id for topic in chosen}
+    chosen_ids, chosen_names = {topic.topic_id for topic in chosen}, {topic.name for topic in chosen}
     for name, topic in sorted(with_deleted.items()):
         file = contents.tombstones.get(topic.topic_id)
         if file is None or topic.topic_id in chosen_ids or any(map(request.excludes, (name, file.topic))):
@@ -146,4 +159,6 @@ def _left_out(
             flags = "--include-deleted" + (f" --topic {name}" if request.wanted and name != file.topic else "")
             state = describe_deleted_topic(file, ranges, contents.now_ms)
             which = f"topic {name}" if file.topic not in contents.live else f"an earlier topic named {file.topic}"
-            yield LeftOut(name, topic.topic_id, file, ranges, [f"{which} {state}; NOT RESTORED without {flags}"])
+            is_noted = file.topic in chosen_names  # by `find_not_covered`
+            messages = [] if is_noted else [f"{which} {state}; NOT RESTORED without {flags}"]
+            yield LeftOut(name, topic.topic_id, file, ranges, messages)

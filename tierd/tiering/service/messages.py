@@ -22,6 +22,7 @@ from tierd.tiering.core.upload_pause import Pause, PauseResult
 from tierd.tiering.gc.sweep_result import SweepResult
 from tierd.tiering.integrity.gap_manager import GapRow
 from tierd.tiering.model.command_results import CommandProgress, CommandResult, KeyUsage
+from tierd.tiering.model.coverage_report import CoverageReport
 from tierd.tiering.model.erasure import ErasePlan, EraseResult, EraseTarget, Erasure, LocalSegments
 from tierd.tiering.model.excluded_topics import ExcludedTopic
 from tierd.tiering.model.options import OpenReport, OpenRequest, TiererOptions, TopicState
@@ -409,6 +410,11 @@ class WriteBackup(Request[None]):
 
     series: Series
     raw: bytes
+
+
+@dataclass(frozen=True)
+class WriteCoverage(Request[None]):
+    report: CoverageReport
 
 
 @dataclass(frozen=True)

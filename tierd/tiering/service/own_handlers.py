@@ -65,6 +65,7 @@ class OwnModeHandlers:
             m.HoldUploads.handled_by(lambda request, _: tierer.scheduler.wait_until_idle(request.part)),
             m.VerifyRange.handled_by(self._verify_range),
             m.WriteBackup.handled_by(lambda request, _: tierer.write_backup(request.series, request.raw)),
+            m.WriteCoverage.handled_by(lambda request, _: tierer.write_coverage(request.report)),
             m.ReadBackup.handled_by(lambda request, _: tierer.read_backup(request.series)),
             m.ReadKafkaSnapshot.handled_by(lambda request, _: tierer.read_kafka_snapshot(request.series)),
         )

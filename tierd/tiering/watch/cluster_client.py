@@ -5,8 +5,10 @@ that it was replaced. Until then it responds with its old epoch.
 """
 
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
+from functools import partial
+from itertools import islice
 from typing import Any, Final, NamedTuple
 
 from confluent_kafka import IsolationLevel, KafkaError, KafkaException, TopicCollection
@@ -17,6 +19,7 @@ from tierd.base.clock import Clock
 from tierd.base.errors import TierdError, UsageError
 from tierd.base.ids import NO_ID, TopicPartition, Uuid
 from tierd.remote.status.failures import printable
+from tierd.tiering.model.kafka_ids import to_uuid
 from tierd.tiering.watch.deletion_evidence import TopicLookup
 from tierd.tiering.watch.replicas import ClusterTopic, EndOffsets, Placement
 
@@ -26,6 +29,8 @@ TOPIC_DETAILS_TTL_MS: Final = 5 * 60_000
 """How long topic ids and settings are cached. Refreshing them costs about half a millisecond per topic."""
 _DENIED_TTL_MS: Final = 60_000
 """How soon a granted DescribeConfigs permission is noticed."""
+_LIST_BATCH: Final = 300
+"""The partitions in one call of `list_offsets`, whose CPU time in librdkafka grows with the square of that number."""
 _PIN_MS: Final = 5_000
 """On a busy machine, pinning a segment that is rolled and deleted at once can take this long."""
 _VANISHED: Final = (KafkaError.UNKNOWN_TOPIC_OR_PART, KafkaError.TOPIC_AUTHORIZATION_FAILED)
@@ -129,7 +134,7 @@ class ClusterClient:
         responses = self._client.describe_topics(TopicCollection(list(names)), request_timeout=self._timeout_s)
         for name, response in responses.items():
             try:
-                topic_ids[name] = Uuid.parse(str(response.result().topic_id))
+                topic_ids[name] = to_uuid(response.result().topic_id)
                 partition_counts[name] = len(response.result().partitions)
             except KafkaException as error:
                 if error.args[0].code() == KafkaError.UNKNOWN_TOPIC_OR_PART:
@@ -164,7 +169,7 @@ class ClusterClient:
         for name, resource in zip(names, resources, strict=True):
             before = self._details.pop(name, None)
             try:
-                topic_id = Uuid.parse(str(described[name].result().topic_id))
+                topic_id = to_uuid(described[name].result().topic_id)
                 policy, delay_ms, retention_ms = _read_settings(settings[resource])
             except KafkaException as error:
                 if error.args[0].code() not in _VANISHED:
@@ -186,14 +191,15 @@ class ClusterClient:
             yield f"{topics}: archived even if compacted, because the DescribeConfigs permission is missing"
 
     def ends(self, partitions: Collection[TopicPartition]) -> dict[TopicPartition, EndOffsets]:
-        """Query the end offsets with three requests per leader. Omit the partitions without a responding leader."""
-        stable = self._list_offsets(partitions, IsolationLevel.READ_COMMITTED)
+        """Query the end offsets in three rounds of requests. Omit the partitions without a responding leader."""
+        query = partial(list_offsets, self._client, timeout_s=self._timeout_s)
+        stable = query(partitions, isolation=IsolationLevel.READ_COMMITTED)
         if len(stable) < len(partitions) and self._refresh_leaders():
             missing = [name for name in partitions if name not in stable]
-            stable |= self._list_offsets(missing, IsolationLevel.READ_COMMITTED)
+            stable |= query(missing, isolation=IsolationLevel.READ_COMMITTED)
         # Queried second, so that the high watermark is not below the last stable offset.
-        readable = self._list_offsets(stable, IsolationLevel.READ_UNCOMMITTED)
-        starts = self._list_offsets(readable, IsolationLevel.READ_UNCOMMITTED, OffsetSpec.earliest)
+        readable = query(stable)
+        starts = query(readable, spec=OffsetSpec.earliest)
         return {
             name: EndOffsets(
                 high_watermark=end.offset,
@@ -213,21 +219,23 @@ class ClusterClient:
             return False
         return True
 
-    def _list_offsets(
-        self,
-        partitions: Collection[TopicPartition],
-        isolation: IsolationLevel,
-        spec: Callable[[], OffsetSpec] = OffsetSpec.latest,
-    ) -> dict[TopicPartition, ListOffsetsResultInfo]:
-        if not partitions:
-            return {}
-        specs = {KafkaPartition(name.topic, name.partition): spec() for name in partitions}
-        responses = self._client.list_offsets(specs, isolation_level=isolation, request_timeout=self._timeout_s)
-        return {
-            TopicPartition(name.topic, name.partition): response.result()
-            for name, response in responses.items()
-            if response.exception() is None
-        }
+
+def list_offsets(
+    client: AdminClient,
+    partitions: Iterable[TopicPartition],
+    timeout_s: float,
+    isolation: IsolationLevel = IsolationLevel.READ_UNCOMMITTED,
+    spec: Callable[[], OffsetSpec] = OffsetSpec.latest,
+) -> dict[TopicPartition, ListOffsetsResultInfo]:
+    """Query all leaders at once. Partitions without a response are omitted."""
+    remaining, responses = iter(partitions), {}
+    while specs := {KafkaPartition(name.topic, name.partition): spec() for name in islice(remaining, _LIST_BATCH)}:
+        responses |= client.list_offsets(specs, isolation_level=isolation, request_timeout=timeout_s)
+    return {
+        TopicPartition(name.topic, name.partition): response.result()
+        for name, response in responses.items()
+        if response.exception() is None
+    }
 
 
 def _read_settings(response: Future[Any]) -> tuple[str | None, int | None, int | None]:

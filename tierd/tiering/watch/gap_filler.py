@@ -54,7 +54,7 @@ from tierd.tiering.watch.head_coverage import (
 from tierd.tiering.watch.pin_manager import DroppedPins
 from tierd.tiering.watch.pin_store import PinStore
 from tierd.tiering.watch.replicas import EndOffsets, PinnedSegments
-from tierd.tiering.watch.upload_views import build_view
+from tierd.tiering.watch.upload_views import build_view, segment_spanning
 
 log = logging.getLogger(__name__)
 
@@ -76,6 +76,8 @@ class GapFiller:
     name: TopicPartition
     part: PartitionId
     kafka_log: KafkaLog
+    first_start: int = 0
+    """See `FirstStartOffsets`."""
 
     def fill(self, pinned: PinnedSegments, *, beyond_end: bool) -> None:
         """Upload the offsets of *pinned* that the bucket lacks (see `missing_ranges`).
@@ -84,10 +86,11 @@ class GapFiller:
         """
         bucket, part = self.context.bucket, self.part
         stored = read_head(bucket.store, bucket.keys, self.name.topic, part.topic_id, part.partition)
-        head = self._first_head(pinned.closed[0].base) if stored is None else stored.head
-        if head.node is None and missing_ranges(head, pinned.spans, beyond_end=beyond_end):
+        head = self._first_head(max(pinned.closed[0].base, self.first_start)) if stored is None else stored.head
+        find_missing = partial(missing_ranges, held=pinned.spans, beyond_end=beyond_end, first_start=self.first_start)
+        if head.node is None and find_missing(head):
             head = self._adopt_imported(head)
-        while missing := missing_ranges(head, pinned.spans, beyond_end=beyond_end):
+        while missing := find_missing(head):
             head = self._fill_batch(head, pinned, missing[0])
 
     def record(self, dropped: Sequence[Gap]) -> None:
@@ -97,6 +100,10 @@ class GapFiller:
     def _fill_batch(self, head: Head, pinned: PinnedSegments, span: Span) -> Head:
         if span[0] < head.log_start:  # lower the log start offset first, or the uploads would be deleted
             return self._update_head(head, lambda current: with_lower_log_start(current, span[0]))
+        if span[0] == head.begun_at and (first := segment_spanning(pinned.closed, span[0])) is not None:
+            with open_log(pinned.directory, first.base) as file:  # the log may start inside a batch
+                header = file.read_header(file.find_position(span[0]))
+            span = span[0] if header is None else min(span[0], header.base_offset), span[1]
         entries: list[HeadEntry] = []
         for piece in self._trimmed_segments(pinned, span):
             entries.append(self._copy(pinned.directory, piece, head, entries))
@@ -338,7 +345,8 @@ class GapFillScheduler:
             if head is None:
                 missing = pinned.spans if is_leaderless else []
             else:
-                missing = missing_ranges(head, pinned.spans, beyond_end=is_leaderless)
+                first_start = self.pins.first_starts.of(part)
+                missing = missing_ranges(head, pinned.spans, beyond_end=is_leaderless, first_start=first_start)
             if missing:
                 fill = partial(self.filler(name, part).fill, pinned, beyond_end=is_leaderless)
                 found[part, missing[0][0], _Delay.TO_FILL] = fill

@@ -14,14 +14,21 @@ from tierd.tiering.inventory.head_summary import HeadSummary
 from tierd.tiering.metadata.head_writer import merge_gaps
 
 
-def missing_ranges(head: Head | HeadSummary, held: Iterable[Span], *, beyond_end: bool) -> list[Span]:
+def find_skipped(head: Head | HeadSummary, first_start: int) -> Span:
+    """Return the offsets before the archive that Kafka had deleted when this instance first saw the partition."""
+    return 0, min(first_start, head.log_start)
+
+
+def missing_ranges(
+    head: Head | HeadSummary, held: Iterable[Span], *, beyond_end: bool, first_start: int = 0
+) -> list[Span]:
     """Return the parts of *held* that the bucket lacks and that the leader has already passed. With *beyond_end*, also
-    return those after the remote end offset."""
-    end = max(head.copied_to or 0, head.log_start)
+    return those after the remote end offset. For *first_start*, see `find_skipped`."""
+    end, skipped = max(head.copied_to or 0, head.log_start), find_skipped(head, first_start)
     return [
         span
         for start, stop in merge_spans(held)
-        for span in uncovered(_present(head, start, stop), start, stop if beyond_end else min(stop, end))
+        for span in uncovered([skipped, *_present(head, start, stop)], start, stop if beyond_end else min(stop, end))
     ]
 
 

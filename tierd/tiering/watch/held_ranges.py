@@ -30,7 +30,7 @@ def list_held_ranges(
             continue
         remote_end = 0 if head is None else max(head.copied_to or 0, head.log_start)
         below = None if replica is None else max(replica.bases[0], remote_end)
-        for held in _missing(part, pinned, pins.tail(part), head):
+        for held in _missing(part, pinned, pins.tail(part), head, pins.first_starts.of(part)):
             if below is None or held.start < below:
                 (gaps if held.start < remote_end else others).append(held)
     found = (*gaps, *others)
@@ -47,7 +47,7 @@ def list_append_times_ms(held: Iterable[HeldRange], pins: PinStore) -> Iterator[
 
 
 def _missing(
-    part: PartitionId, pinned: PinnedSegments, tail: PinnedTail | None, head: HeadSummary | None
+    part: PartitionId, pinned: PinnedSegments, tail: PinnedTail | None, head: HeadSummary | None, first_start: int
 ) -> Iterator[HeldRange]:
     prefixes = [
         (prefix.base, prefix.next_base)
@@ -57,5 +57,6 @@ def _missing(
     stable = merge_spans([*pinned.stable.spans, *prefixes])
     unconfirmed = [rest for span in merge_spans(pinned.spans) for rest in uncovered(stable, *span)]
     for spans, is_stable in ((stable, True), (unconfirmed, False)):
-        for start, stop in spans if head is None or not spans else missing_ranges(head, spans, beyond_end=True):
+        missing = spans if head is None else missing_ranges(head, spans, beyond_end=True, first_start=first_start)
+        for start, stop in missing:
             yield HeldRange(topic_id=part.topic_id, partition=part.partition, start=start, stop=stop, stable=is_stable)

@@ -343,10 +343,12 @@ class LeadershipManager:
 
     def _first_offset(self, replica: Replica) -> int:
         """Return the log start offset for a partition that has no head yet."""
+        if remote := self.context.catalog.views(replica.id):
+            return remote[0].base
         pinned = self.pins.segments(replica.id)
-        remote = self.context.catalog.views(replica.id)
-        segments = remote or (() if pinned is None else uploadable_prefix(pinned, 0).closed)
-        return segments[0].base if segments else replica.bases[0]
+        segments = () if pinned is None else uploadable_prefix(pinned, 0).closed
+        first_start = self.pins.first_starts.observe(replica, self.ends.get(replica.id))
+        return max(first_start, segments[0].base if segments else replica.bases[0])
 
     def _release(self, part: PartitionId) -> None:
         self.ownership.terms.pop(part, None)

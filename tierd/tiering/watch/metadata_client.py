@@ -9,13 +9,13 @@ from dataclasses import dataclass
 from enum import Enum, auto
 from typing import Any, Final, NamedTuple
 
-from confluent_kafka import IsolationLevel, KafkaError, KafkaException, TopicCollection
-from confluent_kafka import TopicPartition as KafkaPartition
-from confluent_kafka.admin import AclOperation, AdminClient, ConfigEntry, ConfigResource, ConfigSource, OffsetSpec
+from confluent_kafka import KafkaError, KafkaException, TopicCollection
+from confluent_kafka.admin import AclOperation, AdminClient, ConfigEntry, ConfigResource, ConfigSource
 
 from tierd.base.ids import NO_ID, TopicPartition, Uuid
 from tierd.tiering.group_offset_client import GroupOffsetClient, GroupResult
-from tierd.tiering.watch.cluster_client import DEFAULT_PROPERTIES, TIMEOUT_S, ClusterUnavailable
+from tierd.tiering.model.kafka_ids import to_uuid
+from tierd.tiering.watch.cluster_client import DEFAULT_PROPERTIES, TIMEOUT_S, ClusterUnavailable, list_offsets
 
 _ALWAYS_RECORDED: Final = ("cleanup.policy", "retention.ms", "retention.bytes")
 _DENIED: Final = (KafkaError.TOPIC_AUTHORIZATION_FAILED, KafkaError.GROUP_AUTHORIZATION_FAILED)
@@ -26,6 +26,11 @@ class Unreadable(Enum):
 
     DENIED = auto()
     FAILED = auto()
+
+
+class HighWatermark(NamedTuple):
+    offset: int
+    leader_epoch: int | None
 
 
 class TopicDescription(NamedTuple):
@@ -124,7 +129,7 @@ class MetadataClient:
                 code = _code(error)
                 found[name] = None if code == KafkaError.UNKNOWN_TOPIC_OR_PART else _classify(code)
                 continue
-            kafka_id = Uuid.parse(str(topic.topic_id))
+            kafka_id = to_uuid(topic.topic_id)
             # During a reassignment, a partition has both its old and its new replicas.
             factor = min((len(partition.replicas) for partition in topic.partitions), default=0)
             found[name] = TopicDescription(None if kafka_id == NO_ID else kafka_id, len(topic.partitions), factor)
@@ -147,18 +152,10 @@ class MetadataClient:
         """
         return {group: _to_commits(result) for group, result in self._offsets.fetch(groups).items()}
 
-    def fetch_high_watermarks(self, partitions: Collection[TopicPartition]) -> dict[TopicPartition, int]:
-        """Query all leaders at once, with one request each. Partitions without a response are omitted."""
-        specs = {KafkaPartition(name.topic, name.partition): OffsetSpec.latest() for name in partitions}
-        if not specs:
-            return {}
-        isolation = IsolationLevel.READ_UNCOMMITTED
-        responses = self._client.list_offsets(specs, isolation_level=isolation, request_timeout=self._timeout_s)
-        return {
-            TopicPartition(name.topic, name.partition): response.result().offset
-            for name, response in responses.items()
-            if response.exception() is None and response.result().offset >= 0
-        }
+    def fetch_high_watermarks(self, partitions: Collection[TopicPartition]) -> dict[TopicPartition, HighWatermark]:
+        """Query all leaders at once. Partitions without a response are omitted."""
+        ends = list_offsets(self._client, partitions, self._timeout_s)
+        return {name: HighWatermark(end.offset, end.leader_epoch) for name, end in ends.items() if end.offset >= 0}
 
 
 def to_topic_config(entries: Collection[ConfigEntry]) -> TopicConfig:

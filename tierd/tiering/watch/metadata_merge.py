@@ -11,7 +11,7 @@ from tierd.config.topic_settings import DAY_MS
 from tierd.remote.metadata.group_offset_files import GroupOffset, GroupOffsets
 from tierd.remote.metadata.kafka_topic_settings import KafkaTopicSettings
 from tierd.remote.metadata.topic_ids import TopicHistory
-from tierd.tiering.watch.metadata_client import Commits, TopicConfig, TopicDescription
+from tierd.tiering.watch.metadata_client import Commits, HighWatermark, TopicConfig, TopicDescription
 
 KEEP_DELETED_MS = 7 * DAY_MS
 """How long the offsets of a deleted topic are kept, for restoring it. This is Kafka's default offset retention."""
@@ -40,7 +40,7 @@ class Observation:
     """None for a topic that does not exist. Each was the same before and after the offsets and settings were read."""
     configs: Mapping[str, TopicConfig] = field(default_factory=dict)
     groups: Mapping[str, Commits] = field(default_factory=dict)
-    high_watermarks: Mapping[TopicPartition, int] = field(default_factory=dict)
+    high_watermarks: Mapping[TopicPartition, HighWatermark] = field(default_factory=dict)
 
 
 def merge_topics(
@@ -138,8 +138,9 @@ def merge_groups(
 
 def collect_end_offsets(seen: Observation, topics: Iterable[KafkaTopicSettings]) -> dict[Uuid, list[int | None]]:
     """Return this poll's high watermarks by topic id. Archived ones are never kept: they are of another time."""
+    ends = {name: end.offset for name, end in seen.high_watermarks.items()}
     return {
-        topic.topic_id: [seen.high_watermarks.get(TopicPartition(topic.topic, at)) for at in range(topic.partitions)]
+        topic.topic_id: [ends.get(TopicPartition(topic.topic, at)) for at in range(topic.partitions)]
         for topic in topics
         if topic.topic_id and topic.deleted_ms is None and topic.topic in seen.topics
     }
@@ -161,7 +162,7 @@ class _OffsetMerger:
             entry = before.get(key := (name.topic, topic_id.raw, name.partition))
             if entry is None or (entry.offset, entry.leader_epoch, entry.metadata) != commit:
                 entry = GroupOffset(name.topic, topic_id, name.partition, *commit, self.seen.now_ms)
-            offsets[key] = entry
+            offsets[key] = _with_log_epoch(entry, self.seen.high_watermarks.get(name))
         return GroupOffsets(group, tuple(offsets[key] for key in sorted(offsets)))
 
     def _is_kept(self, group: str, entry: GroupOffset) -> bool:
@@ -173,6 +174,14 @@ class _OffsetMerger:
         if entry.topic_id in self.ids.archived and entry.topic_id != self.live.get(entry.topic):
             return self.seen.now_ms - entry.commit_ms < KEEP_DELETED_MS  # imported, and deleted before it was watched
         return group not in self.seen.groups
+
+
+def _with_log_epoch(entry: GroupOffset, end: HighWatermark | None) -> GroupOffset:
+    """Record the leader epoch in which a commit is first seen. *end* was queried after the commit."""
+    if entry.log_epoch is not None or end is None or end.leader_epoch is None or end.leader_epoch < 0:
+        return entry
+    # If a consumer has read beyond the end of the log, the log has been truncated since that consumer's epoch.
+    return replace(entry, log_epoch=end.leader_epoch if entry.offset <= end.offset else entry.leader_epoch)
 
 
 def _key(entry: GroupOffset) -> _OffsetKey:

@@ -12,7 +12,7 @@ from tierd.remote.metadata.group_offset_files import GroupOffsets
 from tierd.remote.metadata.kafka_topic_settings import KafkaTopicSettings
 from tierd.remote.status.failures import printable
 from tierd.tiering.watch.cluster_client import ClusterUnavailable, describe_names
-from tierd.tiering.watch.metadata_client import ClusterListing, MetadataClient, TopicDescription, Unreadable
+from tierd.tiering.watch.metadata_client import ClusterListing, Commits, MetadataClient, TopicDescription, Unreadable
 from tierd.tiering.watch.metadata_merge import Observation
 from tierd.tiering.watch.metadata_schedule import ConfigRotation
 
@@ -86,7 +86,7 @@ class MetadataReader:
         offsets = await self._query(client.fetch_offsets, {*listing.groups, *(g.group for g in groups if g.group)})
         commits = _readable(offsets)
         # Offsets and settings are queried by name, which may have passed to a new topic in the meantime.
-        used = consumed | {name.topic for group in commits.values() for name in group}
+        used = await self.run_in_thread(partial(_find_changed_topics, groups, commits, live))
         used |= {name for name, config in _readable(configs).items() if not _is_archived(live.get(name), config)}
         for name, again in (await self._query(client.describe_topics, used & existing.keys())).items():
             if not isinstance(again, TopicDescription) or again.kafka_id != existing[name].kafka_id:
@@ -119,6 +119,24 @@ class MetadataReader:
             if all(value is Unreadable.FAILED for value in batch.values()):
                 break
         return found
+
+
+def _find_changed_topics(
+    archived: Iterable[GroupOffsets], commits: Mapping[str, Commits], live: Mapping[str, KafkaTopicSettings]
+) -> set[str]:
+    """Return the topics in which a group has a new, a changed or a removed offset."""
+    before = {
+        (group.group, entry.topic, entry.partition, entry.offset, entry.leader_epoch, entry.metadata)
+        for group in archived
+        for entry in group.offsets
+        if entry.topic in live and entry.topic_id == live[entry.topic].topic_id
+    }
+    now = {
+        (group, name.topic, name.partition, *commit)
+        for group, found in commits.items()
+        for name, commit in found.items()
+    }
+    return {row[1] for row in now ^ before}
 
 
 def _assume_unchanged(

@@ -10,7 +10,7 @@ from tierd import __version__
 from tierd.base.errors import TierdError
 from tierd.base.ids import PartitionId
 from tierd.base.log_output import FailureLogThrottle
-from tierd.remote.metadata.node_reports import NodeReport, put_node, read_node
+from tierd.remote.metadata.node_reports import NodeReport, RecoveryPoint, put_node, read_node
 from tierd.remote.status.failures import Operation, summarize
 from tierd.storage.view import SegmentView
 from tierd.tiering.core.context import TiererContext
@@ -18,6 +18,7 @@ from tierd.tiering.upload.scheduler import UploadScheduler
 from tierd.tiering.watch.held_ranges import list_append_times_ms, list_held_ranges
 from tierd.tiering.watch.pipeline import WatchPipeline
 from tierd.tiering.watch.recovery_points import RecoveryPointTracker
+from tierd.tiering.watch.stopped_topics import StoppedTopicTracker
 from tierd.tiering.watch.unacquired_status import UnacquiredStatus
 
 log = logging.getLogger(__name__)
@@ -31,6 +32,7 @@ class NodeReporter:
     scheduler: UploadScheduler
     pipeline: WatchPipeline
     unacquired: UnacquiredStatus
+    stopped: StoppedTopicTracker
     waiting_segments: Callable[[], Mapping[PartitionId, Sequence[SegmentView]]]
     """Returns the closed segments that are not uploaded yet."""
     disk_warnings: Callable[[], Sequence[str]]
@@ -38,6 +40,7 @@ class NodeReporter:
     """The monotonic time of the last write, and the summary of what it reported."""
     _log_throttle: FailureLogThrottle = field(default_factory=FailureLogThrottle)
     _recovery_points: RecoveryPointTracker = field(init=False)
+    _points: tuple[RecoveryPoint, ...] = ()
     _has_read_previous: bool = False
     _writing: asyncio.Lock = field(default_factory=asyncio.Lock)
 
@@ -54,11 +57,12 @@ class NodeReporter:
             pipeline.broker, pipeline.pin_manager.pins, pipeline.leadership.inventory.heads
         )
         since_ms += list_append_times_ms(held, pipeline.pin_manager.pins)
+        now_ms = self.context.clock.now_ms()
         return NodeReport(
             node=self.context.options.node_id,
             host=socket.gethostname(),
             tierd=__version__,
-            written_ms=self.context.clock.now_ms(),
+            written_ms=now_ms,
             held_ranges=held,
             held_ranges_omitted=omitted,
             partitions=len(self.pipeline.leadership.ownership.terms),
@@ -69,6 +73,7 @@ class NodeReporter:
             trouble=self._describe_problems(),
             unarchived_since_ms=min((time_ms for time_ms in since_ms if time_ms is not None), default=None),
             recovery_points=(),
+            stopped_topics=self.stopped.collect(self._points, now_ms),
         )
 
     async def write_if_due(self) -> None:
@@ -95,9 +100,10 @@ class NodeReporter:
         self._last_attempt = now_ms, self._summarize()
         try:
             if not self._has_read_previous:
-                await self._load_recovery_points()
+                await self._load_previous()
             await self.unacquired.refresh()
-            report = replace(self.build_report(), recovery_points=self._recovery_points.collect())
+            self._points = self._recovery_points.collect()
+            report = replace(self.build_report(), recovery_points=self._points)
             await context.blocking(lambda: put_node(context.bucket.store, context.bucket.keys, report))
         except TierdError as error:
             if (times := self._log_throttle.failed(Operation.NODE_REPORT)) is not None:
@@ -108,14 +114,16 @@ class NodeReporter:
             self._log_throttle.well(Operation.NODE_REPORT)
             context.failures.succeeded(Operation.NODE_REPORT)
 
-    async def _load_recovery_points(self) -> None:
+    async def _load_previous(self) -> None:
         context, bucket = self.context, self.context.bucket
         previous = await context.blocking(lambda: read_node(bucket.store, bucket.keys, context.options.node_id))
         self._recovery_points.load(() if previous is None else previous.recovery_points or ())
+        self.stopped.load(() if previous is None else previous.stopped_topics)
         self._has_read_previous = True
 
     def _summarize(self) -> object:
-        return len(self.pipeline.leadership.ownership.terms), self.scheduler.totals.segments, self._describe_problems()
+        counts = len(self.pipeline.leadership.ownership.terms), self.scheduler.totals.segments
+        return counts, self._describe_problems(), self.stopped.exclusions.refresh()
 
     def _describe_problems(self) -> str | None:
         failures = [failure for failure in self.context.failures.current() if failure.operation is Operation.ARCHIVE]

@@ -22,6 +22,7 @@ from tierd.storage.recovery.directory_inspection import SegmentExtent
 from tierd.storage.view import SegmentView
 from tierd.tiering.watch.replicas import Replica
 
+FIRST_START = "first-start"
 _PROBE_NAME = "link-try"
 _TOPIC_FOLDERS = threading.Lock()
 """Prevents the removal of an empty topic folder while a partition folder is being created in it."""
@@ -281,7 +282,7 @@ def remove_if_empty(disk: Disk, topic: Path) -> None:
 def _belongs(name: str, bases: Collection[int], ends: Collection[int]) -> bool:
     file = file_names.parse_segment_file(name)
     if file is None:
-        return name in (file_names.LEADER_EPOCH_CHECKPOINT, _STABLE, CONFIRMED) and bool(bases)
+        return name in (file_names.LEADER_EPOCH_CHECKPOINT, _STABLE, CONFIRMED, FIRST_START) and bool(bases)
     return file.offset in bases or (file.suffix is Suffix.SNAPSHOT and file.offset in ends)
 
 

@@ -21,7 +21,7 @@ from tierd.tiering.core.context import TiererContext
 from tierd.tiering.inventory.head_summary import HeadSummary
 from tierd.tiering.watch.broker_state import BrokerState
 from tierd.tiering.watch.change_feed import Subscription
-from tierd.tiering.watch.head_coverage import divergence_start
+from tierd.tiering.watch.head_coverage import divergence_start, find_skipped
 from tierd.tiering.watch.kafka_checkpoints import read_epochs
 from tierd.tiering.watch.log_dir_scanner import partition_of, rescan_directories, scan_log_dirs
 from tierd.tiering.watch.log_dirs import WatchedLogDirs
@@ -64,7 +64,6 @@ class DroppedPins:
 _FULL_CHECK_INTERVAL_MS = 300_000
 _PIN_THREADS = 8
 """Pinning a segment waits for four fsyncs, which the file system combines if they overlap."""
-_MAX_NAMED_TOPICS = 5
 _CANNOT_PIN = "cannot pin segments"
 _Failures = dict[tuple[str, TopicPartition | None], str]
 """The error by failed action and partition."""
@@ -326,6 +325,8 @@ class PinManager:
         (head, spans), replica = self.durable_ranges(part), self.broker.replicas.get(part)
         end = None if head is None or replica is None else divergence_start(head, read_epochs(replica.directory))
         spans = spans if end is None else [(start, min(stop, end)) for start, stop in spans if start < end]
+        if head is not None and (first_start := self.pins.first_starts.of(part)):
+            spans = merge_spans([find_skipped(head, first_start), *spans])
         # The catalog knows of an erasure before the first bucket scan does.
         return merge_spans([(0, erased_to), *spans]) if (erased_to := self.context.catalog.erased.of(part)) else spans
 
@@ -400,10 +401,6 @@ class PinManager:
                 "segments that Kafka has deleted are pinned until they are uploaded",
             )
             yield f"{pinned}: {self.sole_copy_bytes} bytes on disk"
-        skipped = filter(None, map(self.broker.replicas.get, self._skipped))
-        heads = (self.durable_ranges(replica.id)[0] for replica in skipped if not self.broker.is_wanted(replica))
-        for topic in sorted({head.topic for head in heads if head is not None})[:_MAX_NAMED_TOPICS]:
-            yield f"topic {topic} is now compacted and is no longer archived; set watch.compacted=true to archive it"
 
     @contextmanager
     def _recording_errors(self, action: str, failures: _Failures, name: TopicPartition | None = None) -> Iterator[None]:

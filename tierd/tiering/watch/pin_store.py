@@ -24,6 +24,7 @@ from tierd.storage.format import file_names
 from tierd.storage.view import SegmentView
 from tierd.tiering.upload.segment_slice import ConfirmedPrefix, LogBoundary
 from tierd.tiering.watch.active_pin import ActivePin, keep_valid_prefixes, read_prefixes, write_prefixes
+from tierd.tiering.watch.first_start_offsets import FirstStartOffsets
 from tierd.tiering.watch.pin_directory import (
     PinHolder,
     list_partition_folders,
@@ -164,6 +165,7 @@ class PinStore:
     """The pin directory of each loaded log directory."""
     on_change: Callable[[PartitionId], None] = lambda _: None
     """Called after the pins of a partition have changed."""
+    first_starts: FirstStartOffsets = field(default_factory=FirstStartOffsets)
     _parts: dict[PartitionId, _PartitionPins] = field(default_factory=dict)
     _with_closed: dict[PartitionId, _PartitionPins] = field(default_factory=dict)
     """Those of `_parts` that have a closed segment."""
@@ -182,6 +184,8 @@ class PinStore:
                 if part in self._parts:  # a move between log directories was interrupted
                     other = self._parts[part].without_log()
                     found = self._move_pins(other, found, other.pins)
+                if found.log_bases:
+                    self.first_starts.load(part, found.folder)
                 self._store(part, found)
 
     def abandon(self, log_dir: Path) -> None:
@@ -244,6 +248,7 @@ class PinStore:
         is deleting it. Raises DiskFull or OSError; the pins made until then, oldest first, are kept, and another call
         makes the rest.
         """
+        self.first_starts.observe(replica, ends)
         empty = self._empty(replica)
         before = self._parts.get(replica.id, empty)
         if before.folder != empty.folder:  # it has moved to another log directory
@@ -266,6 +271,8 @@ class PinStore:
             self._unrecorded.add(replica.id)
             write_prefixes(self.disk, after.folder, after.prefixes)
         self._unrecorded.discard(replica.id)
+        if after.log_bases and failure is None:
+            self.first_starts.save(self.disk, replica.id, after.folder)
         if failure is not None:
             raise failure
 
@@ -277,11 +284,14 @@ class PinStore:
         needed = [base for base, pin in source.pins.items() if pin.stable or replica.removed or base < replica.bases[0]]
         self._store(replica.id, self._move_pins(source, target, needed, link=True))
         self._set(old, None)
+        self.first_starts.transfer(old, replica.id)
 
     def mark_log_removed(self, part: PartitionId) -> None:
         """Raises OSError."""
         if part in self._parts:
             self._set(part, self._parts[part].without_log())
+        else:
+            self.first_starts.forget(part)
 
     def vouch(self, part: PartitionId) -> None:
         """Durably mark as stable the pins that can never be confirmed. Raises DiskFull, OSError."""

@@ -157,8 +157,8 @@ class UploadViewBuilder:
             tail = self.pins.tail(replica.id) or PinnedTail(replica.directory, (), None)
             pinned = self.pins.segments(replica.id) or PinnedSegments(tail.directory, ())
             if self._checked_boundary < end < ends.high_watermark:
-                end = await self._skip_spanning_batch(pinned, tail, end)
-                log_start = max(log_start, context.catalog.erased.of(replica.id))
+                end = await self._align_to_batch(pinned, tail, end, is_first=row.copied_to is None)
+                log_start = max(min(log_start, end), context.catalog.erased.of(replica.id))
             downloaded = await self._download_diverged(pinned, end)
             uploadable = downloaded or uploadable_prefix(pinned, end)
             local_start = pinned.contiguous_from if pinned.closed else kafka_start
@@ -281,11 +281,11 @@ class UploadViewBuilder:
         self.context.catalog.set_copied_to(self.replica.id, stop)
         self.context.catalog.mark_head_dirty(self.replica.id)
 
-    async def _skip_spanning_batch(self, pinned: PinnedSegments, tail: PinnedTail, end: int) -> int:
+    async def _align_to_batch(self, pinned: PinnedSegments, tail: PinnedTail, end: int, *, is_first: bool) -> int:
         """Return the offset at which uploads continue, given that the archive ends at *end*.
 
-        After an unclean election, a new batch can span that offset, and no upload can start within a batch. The rest of
-        the batch then extends an erased range, or else is a gap.
+        No upload can start within a batch. If Kafka's log starts inside one, the first upload includes all of it. After
+        an unclean election, a new batch can span the end too. Its rest then extends an erased range, or else is a gap.
         """
         segment = next((s for s in (*pinned.closed, tail.active) if s and s.base < end < s.next_base), None)
         if segment is None:
@@ -296,9 +296,13 @@ class UploadViewBuilder:
                 return file.read_header(file.find_position(end))
 
         part, catalog, header = self.replica.id, self.context.catalog, await asyncio.to_thread(read_header)
-        self._checked_boundary = end
         if header is None or not header.base_offset < end < header.next_offset or catalog.partition(part) is None:
+            self._checked_boundary = end
             return end
+        if is_first and header.base_offset >= catalog.erased.of(part):
+            self.flush_to = max(self.flush_to, header.next_offset)  # so that other instances see an aligned end soon
+            return header.base_offset
+        self._checked_boundary = end
         self._skip_gap(end, header.next_offset)
         if end == catalog.erased.of(part):
             fields = {"partition": str(self.replica.name), "start": end, "stop": header.next_offset}

@@ -47,6 +47,7 @@ from tierd.tiering.watch.pin_manager import DroppedPins, PinManager
 from tierd.tiering.watch.pin_space_monitor import PinSpaceMonitor
 from tierd.tiering.watch.pipeline import WatchPipeline
 from tierd.tiering.watch.replicas import EndOffsets
+from tierd.tiering.watch.stopped_topics import StoppedTopicTracker
 from tierd.tiering.watch.topic_exclusions import TopicExclusions
 from tierd.tiering.watch.topic_id_resolver import TopicIdResolver, load_assigned_ids
 from tierd.tiering.watch.unacquired_status import UnacquiredStatus
@@ -124,6 +125,7 @@ class WatchTierer(BaseTierer):
             self.scheduler,
             self.pipeline,
             self.unacquired,
+            StoppedTopicTracker(self.pipeline, self.exclusions),
             self._waiting_segments,
             self.pin_space.warnings,
         )
@@ -230,7 +232,8 @@ class WatchTierer(BaseTierer):
 
     def _create_gap_filler(self, name: TopicPartition, part: PartitionId) -> GapFiller:
         resources, kafka_log = self.scheduler.runner.resources(), self.pipeline.broker.describe_log(name.topic, part)
-        return GapFiller(self.context, resources, self.scheduler.count_upload, name, part, kafka_log)
+        first_start = self.pin_manager.pins.first_starts.of(part)
+        return GapFiller(self.context, resources, self.scheduler.count_upload, name, part, kafka_log, first_start)
 
     async def _report_progress(self) -> None:
         self.exclusions.refresh()  # so that the log lists them at startup

@@ -53,7 +53,7 @@ def restore(capsys: pytest.CaptureFixture[str], tmp_path: Path, remote_bucket: B
 def test_restores_every_topic_without_changing_the_bucket(restore: RestoreCommand) -> None:
     before = tree(restore.bucket)
     result = restore()
-    assert (result.code, result.err) == (0, "")
+    assert (result.code, result.other_err) == (0, "")
     assert result.out.splitlines() == [
         "the bucket has no consumer group offsets for these topics; consumers start at auto.offset.reset",
         "the bucket has no topic settings for plain, txn; the defaults apply",
@@ -90,7 +90,7 @@ def test_dry_run_creates_nothing(restore: RestoreCommand) -> None:
 def test_missing_offsets_are_reported_and_exit_1(restore: RestoreCommand) -> None:
     lost = sorted(restore.bucket.glob("plain-*/0/*.log"))[1]
     lost.unlink()
-    assert restore("--dry-run").err.splitlines() == ["plain-0: offsets 60 to 119 are missing from the bucket"]
+    assert restore("--dry-run").other_err.splitlines() == ["plain-0: offsets 60 to 119 are missing from the bucket"]
     planned = {row["topic"]: row["missing"] for row in json.loads(restore("--dry-run", "--json").out)["partitions"]}
     assert planned == {"plain": [[60, 120]], "txn": []}
     result = restore("--json")
@@ -170,7 +170,7 @@ def test_interrupted_restore_resumes_only_with_the_same_options(restore: Restore
     key = restore.bucket.with_name("key1.pem")
     key.write_bytes((golden("aiven") / "keys" / "private.pem").read_bytes())
     result = restore("--set", f"remote.encryption.key.files={key}")
-    assert (result.code, result.err) == (0, "")
+    assert (result.code, result.other_err) == (0, "")
     assert (restore.to / "enc-0").is_dir()
     assert not list(restore.to.glob("*-delete"))
 
@@ -317,9 +317,11 @@ def test_group_offsets_are_restored_and_limited_to_the_log_end(restore: RestoreC
     file.write_bytes(encode_groups(9, [GroupOffsets("readers", tuple(rows))]))
     offsets_file = json.loads(restore("--dry-run", "--json").out)["groups"]
     assert offsets_file.pop("reset_to_log_start") == []
+    (lowered,) = offsets_file.pop("lowered")
+    assert (lowered["committed"] > lowered["offset"], lowered["reason"]) == (True, "log_end")
     assert offsets_file == {"taken_ms": 9, "groups": 1, "offsets": 2, "set_back": 1, "dropped": 1}
     result = restore()
-    assert "51.9 KiB; 2 offsets of 1 group, 1 lowered to the log end offset" in result.out
+    assert "51.9 KiB; 2 offsets of 1 group, 1 lowered" in result.out
     (folder,) = restore.to.glob("__consumer_offsets-*")
     assert folder.name == f"__consumer_offsets-{partition_of('readers', 50)}"
     registry = Registry.open(restore.state / "registry.sqlite")
@@ -331,7 +333,7 @@ def test_group_offsets_are_restored_and_limited_to_the_log_end(restore: RestoreC
 
 def test_warns_about_incomplete_transactions_and_corrupt_topic_files(restore: RestoreCommand) -> None:
     assert "1798172000000" in restore("--until", "1798172000").err
-    assert "plain-0, txn-0: the archive ends before --until" in restore("--dry-run", "--until", "2999-01-01T00:00Z").err
+    assert "note: the archive of txn-0 ends at" in restore("--dry-run", "--until", "2999-01-01T00:00Z").err
     corrupt = restore.bucket / Keys("").topic_file("plain", PLAIN)
     corrupt.parent.mkdir(parents=True)
     corrupt.write_text("{")

@@ -45,6 +45,7 @@ from tierd.cli.common.options import (
 )
 from tierd.cli.common.output import print_json, progress_bar
 from tierd.cli.common.parameter_types import ChoiceType, DaysType, IntegerType, ListType, TimeType, flatten
+from tierd.cli.common.record_output import print_not_covered
 from tierd.config.load import CommandLineOptions, load
 from tierd.config.model import Settings
 from tierd.config.state_files import CATALOG, REGISTRY, RESTORE
@@ -140,10 +141,11 @@ def restore(
 ) -> int:
     """Restore partition directories from a bucket, with identical batches, as a clean shutdown would leave them.
 
-    With --until, a partition ends before the first batch that has a record of that time or later. With --offsets, it
-    ends at the given offset. Either end is lowered if it would split a transaction in any partition. With
-    --consistent, all partitions end at the same time, at or shortly before the earliest recovery point that watch mode
-    has published for them, and each transaction is committed in all of its partitions or in none.
+    With --until, a partition ends before the first batch that has a record of that time or later, unless that
+    record was appended earlier. With --offsets, it ends at the given offset. Either end is lowered if it would split a
+    transaction in any partition. With --consistent, all partitions end at the same time, at or shortly before the
+    earliest recovery point that watch mode has published for them, and each transaction is committed in all of its
+    partitions or in none.
 
     Consumer group offsets are restored too, limited to the restored logs, and so are topic settings. Kafka's retention
     and the settings that need several brokers are only printed. Transactions without a marker are aborted and listed.
@@ -217,14 +219,14 @@ def _plan(inventory: BucketInventory, job: RestoreJournal, *, dry_run: bool) -> 
             job = replace(job, consistent=choose_time(plan, reports, described.result(), request))
         else:
             plan = make_plan(inventory, request, job.planned)
-        if request.include_deleted:
-            job = replace(job, planned=plan.planned_topics)
+        job = replace(job, planned=plan.planned_topics)
         plan, job = _apply_bounds(plan, inventory.bucket, job)
         reading = reading or group.submit(read_metadata, bucket, job.cut_ms)
         check_ids(plan, job)
         _check_keys(bucket, plan, dry_run=dry_run)
         for line in restore_warnings(plan, request):
             click.echo(line, err=True)
+        print_not_covered(plan.not_covered)
         predicted = group.imap(lambda part: (part.name, predict_dropped(bucket, part)), plan.partitions)
         dropped = dict(predicted) if dry_run else {}
     job = job.with_ids(planned.topic.topic_id for planned in plan.topics)
@@ -299,7 +301,8 @@ def _open_journal(settings: Settings, to: Path, request: RestoreRequest) -> Rest
         if entries - _IGNORED_FILES:
             raise StartRefused(f"{to} is not empty: restore to another directory")
         return RestoreJournal(asked=request)
-    if saved.asked != request:
+    names = {f"{topic.name}.{topic.source}": topic.name for topic in saved.planned}
+    if saved.asked != replace(request, wanted=tuple(sorted({names.get(name, name) for name in request.wanted}))):
         conflict = f"another restore was started in {to} ({saved.asked})"
         reformat = (
             ", and format the directory again with kafka-storage.sh" if request.kafka or saved.asked.kafka else ""

@@ -137,7 +137,3 @@ def restore_warnings(plan: RestorePlan, request: RestoreRequest) -> Iterator[str
     if emptied and request.cuts:
         names = ", ".join(str(planned.name) for planned in emptied)
         yield f"warning: the cut leaves no records in {names}"
-    uncut = [planned for planned in plan.partitions if not planned.is_cut]
-    if request.until_ms is not None and uncut:
-        names = ", ".join(str(planned.name) for planned in uncut)
-        yield f"{names}: the archive ends before --until; transactions may be incomplete if records were never copied"

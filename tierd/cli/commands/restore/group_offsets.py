@@ -74,7 +74,8 @@ def groups_document(clamped: RestoredOffsets | None) -> dict[str, Any] | None:
         "taken_ms": clamped.taken_ms,
         "groups": len({group.group for group in clamped.groups}),
         "offsets": clamped.offsets,
-        "set_back": clamped.lowered,
+        "set_back": len(clamped.lowered),
+        "lowered": list(map(asdict, clamped.lowered)),
         "dropped": clamped.dropped,
         "reset_to_log_start": [
             {"group": group, **asdict(name)} for group, names in clamped.reset.items() for name in names
@@ -84,5 +85,5 @@ def groups_document(clamped: RestoredOffsets | None) -> dict[str, Any] | None:
 
 def format_groups(clamped: RestoredOffsets) -> str:
     count = len({group.group for group in clamped.groups})
-    lowered = f", {clamped.lowered} lowered to the log end offset" if clamped.lowered else ""
+    lowered = f", {len(clamped.lowered)} lowered" if clamped.lowered else ""
     return f"{counted(clamped.offsets, 'offset')} of {counted(count, 'group')}{lowered}"

@@ -13,6 +13,7 @@ from tierd.base.text import counted
 from tierd.cli.commands.restore.group_offsets import format_groups, groups_document
 from tierd.cli.commands.restore.topic_settings import describe_settings, settings_document
 from tierd.cli.common.output import age, size
+from tierd.tiering.metadata.kafka_restore_policy import describe_lowered
 from tierd.tiering.restore.archived_metadata import ArchivedMetadata
 from tierd.tiering.restore.dropped_transactions import DroppedTransaction
 from tierd.tiering.restore.group_offsets import RestoredOffsets
@@ -69,7 +70,8 @@ class RestoreSummary:
             "consistent": consistent and asdict(consistent) | {"guaranteed": not limits, "limits": limits},
             **settings_document(self.settings),
             "left_out": list(map(_left_out_row, self.plan.left_out)),
-            "notes": [*self._metadata_notes(), *self._deletion_notes()],
+            "notes": [*self._metadata_notes(), *self._deletion_notes(), *self._timestamp_notes()],
+            "not_covered": list(map(asdict, self.plan.not_covered)),
         }
 
     def print_text(self, to: Path) -> None:
@@ -81,6 +83,8 @@ class RestoreSummary:
             describe_settings(self.settings),
             self._metadata_notes(),
             self._deletion_notes(),
+            self._timestamp_notes(),
+            describe_lowered(() if self.groups is None else self.groups.lowered),
             self._dropped_lines(),
             self._cut_lines(),
         )
@@ -108,6 +112,10 @@ class RestoreSummary:
                 offsets = f"offsets {span[0]} to {span[1] - 1}"
                 yield f"{restored.plan.name}: {offsets} expired or were deleted during the restore, and are left out"
         yield from (message for item in self.plan.left_out for message in item.messages)
+
+    def _timestamp_notes(self) -> Iterator[str]:
+        if names := [partition.name for partition in self.plan.partitions if partition.has_misdated]:
+            yield f"{list_names(names)}: includes records that are dated after --until, but were appended before it"
 
     def _dropped_lines(self) -> Iterator[str]:
         outcome = "it is aborted" if self.job.asked.is_for_kafka else "tierd aborts it at startup"

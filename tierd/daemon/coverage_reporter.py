@@ -1,0 +1,81 @@
+"""Publishes through which time own mode has archived each partition, for readers of the bucket. Event loop only."""
+
+import asyncio
+import logging
+from collections import defaultdict
+from dataclasses import dataclass
+
+from tierd.base.errors import TierdError
+from tierd.base.ids import Uuid
+from tierd.broker.broker import Broker
+from tierd.broker.partitions.partition import Partition
+from tierd.daemon.excluded_topics import find_untiered_topics
+from tierd.remote.metadata._stopped_topic import StoppedTopic
+from tierd.remote.metadata.node_reports import RecoveryPoint
+from tierd.tiering.model.coverage_report import CoverageReport
+from tierd.tiering.service import messages as m
+from tierd.tiering.service.client import TiererClient
+
+log = logging.getLogger(__name__)
+
+
+@dataclass(slots=True)
+class CoverageReporter:
+    """The broker builds the report, because only it knows for certain that a partition has no new record."""
+
+    broker: Broker
+    tierer: TiererClient
+    _written: object = None
+    """The state that the last report described, apart from the time."""
+
+    async def run(self) -> None:
+        """Run until cancelled. A daemon without uploads writes nothing."""
+        while True:
+            await asyncio.sleep(self.broker.settings.remote.groups_interval_ms / 1000)
+            await self.write(only_if_changed=True)
+
+    async def write(self, *, only_if_changed: bool = False) -> None:
+        """A failure is not an error: readers then assume that the archive ends earlier."""
+        reasons = {excluded.topic: excluded.detail for excluded in find_untiered_topics(self.broker)}
+        state = reasons, sum(part.remote.copied_to or 0 for part in self.broker.partitions if part.remote)
+        if only_if_changed and (state == self._written or not state[1]):
+            return
+        try:
+            await self.tierer.call(m.WriteCoverage(self._build_report(reasons)))
+        except TierdError as error:
+            log.debug("cannot write the coverage report: %s", error)
+        else:
+            self._written = state
+
+    def _build_report(self, reasons: dict[str, str]) -> CoverageReport:
+        now_ms = self.broker.partitions.clock.now_ms()
+        points: dict[tuple[str, Uuid, int], list[int]] = defaultdict(list)
+        stopped: dict[Uuid, StoppedTopic] = {}
+        for partition in self.broker.partitions:
+            topic, topic_id = partition.log.name.topic, partition.id.topic_id
+            if topic in reasons:
+                if partition.remote is not None and partition.remote.copied_to:
+                    stopped[topic_id] = StoppedTopic(
+                        topic=topic, topic_id=topic_id, reason=reasons[topic], seen_ms=now_ms
+                    )
+            elif (time_ms := _find_recovery_point_ms(partition, now_ms)) is not None:
+                points[topic, topic_id, time_ms].append(partition.id.partition)
+        return CoverageReport(
+            recovery_points=tuple(
+                RecoveryPoint(topic=topic, topic_id=topic_id, partitions=tuple(numbers), time_ms=time_ms)
+                for (topic, topic_id, time_ms), numbers in points.items()
+            ),
+            stopped_topics=tuple(stopped.values()),
+        )
+
+
+def _find_recovery_point_ms(partition: Partition, now_ms: int) -> int | None:
+    """Return a time before which all appends are archived. If closed segments wait, the last archived one shows it."""
+    local_log, remote = partition.log, partition.remote
+    if partition.offline or partition.deleted or not partition.has_id:
+        return None
+    end = max(local_log.log_start, 0 if remote is None else remote.copied_to or 0)
+    if end >= local_log.log_end:
+        return now_ms
+    active = local_log.active_view()
+    return local_log.active_first_append_ms if active is not None and end >= active.base else None

@@ -16,6 +16,8 @@ _S3_SCHEMES: Final = ("s3", "s3a", "s3n")
 _SCHEME: Final = re.compile(r"([A-Za-z][A-Za-z0-9+.-]{0,30}):(.*)", re.DOTALL)
 _BUCKET_NAME: Final = re.compile(r"[\w.-]{1,255}|arn:.+|.*\$\{.*", re.ASCII)
 """What botocore accepts. A name with `${` gets a warning instead of an error, like any other location."""
+_ACCESS_POINT: Final = re.compile(r"arn:(?:[^:/]*:){4}(?:outpost[:/][^:/]+[:/])?accesspoint[:/][^/]+")
+"""The only bucket names that may contain a slash."""
 _HOST_LABEL: Final = re.compile(r"(?!-)[a-z0-9-]{1,63}(?<!-)")
 _AWS_HOST: Final = re.compile(r"(?:(?P<bucket>.+)\.)?s3(?:[.-][a-z0-9-]+){0,3}\.amazonaws\.com(?:\.cn)?")
 _PLAIN_PATH: Final = re.compile(r"/|~|\.\.?(/|$)")
@@ -118,7 +120,9 @@ def parse_endpoint_url(text: str) -> str:
 
 
 def _parse_s3(rest: str) -> BucketLocation:
-    bucket, slash, prefix = rest.removeprefix("//").partition("/")
+    path = rest.removeprefix("//")
+    bucket = arn[0] if (arn := _ACCESS_POINT.match(path)) else path.partition("/")[0]
+    _, slash, prefix = path.removeprefix(bucket).partition("/")
     bucket = bucket if slash else bucket.rstrip()
     if not rest.startswith("//") or not bucket:
         raise ValueError("the bucket name must follow two slashes: write s3://BUCKET/PREFIX/")

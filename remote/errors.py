@@ -26,7 +26,14 @@ class PreconditionFailed(TierdError):
 
 
 class RequestRefused(TierdError):
-    """The backend rejected the request permanently. A retry would fail in the same way."""
+    """The backend rejected the request permanently. A retry would fail in the same way.
+
+    A read raises it only for a response about the object. Errors of a proxy, of a credential source or of the whole
+    bucket are RemoteUnavailable.
+    """
+
+    _is_server_wide = False
+    """True for the one exception, a server that ignores Range headers. That says nothing about the object."""
 
     def __init__(self, key: str, code: str, message: str) -> None:
         super().__init__(f"{key}: {code}: {message}")

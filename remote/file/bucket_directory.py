@@ -35,7 +35,9 @@ def map_os_errors(key: str) -> Iterator[None]:
     except (NotADirectoryError, IsADirectoryError, FileExistsError) as error:
         raise RequestRefused(key, "KeyConflict", "a key cannot be an object and a folder at once") from error
     except PermissionError as error:
-        raise AccessRefused(f"{_describe(key, error)}; check owner and mode of the bucket's directory") from error
+        refused = AccessRefused(f"{_describe(key, error)}; check owner and mode of the bucket's directory")
+        refused.denied = True
+        raise refused from error
     except OSError as error:
         if error.errno == errno.EROFS:
             raise AccessRefused(_describe(key, error)) from error

@@ -7,7 +7,8 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from email.utils import parsedate_to_datetime
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Literal
+from types import SimpleNamespace
+from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit
 
 import boto3
@@ -16,11 +17,14 @@ import botocore.session
 import botocore.utils
 from botocore.config import Config
 
+from tierd.base.clock import SystemClock
 from tierd.base.errors import UsageError
 from tierd.config.input_files import MAX_CREDENTIAL_BYTES, read_input_file
 from tierd.config.model import RemoteSettings
 from tierd.config.s3 import CUSTOMER, NONE
 from tierd.config.validation import is_cleartext
+from tierd.remote.s3._credential_cache import CredentialCache
+from tierd.remote.s3._credential_sources import CredentialChain
 from tierd.remote.s3.checksums import replace_checksum_with_md5
 from tierd.remote.s3.connections import install_connection_classes
 from tierd.remote.s3.request_defaults import RequestDefaults
@@ -41,7 +45,8 @@ class S3Options:
 
     endpoint: str | None = None
     region: str | None = None
-    path_style: bool = False
+    path_style: bool | None = None
+    """None means virtual-hosted URLs if `endpoint` is set, and otherwise the choice of the profile or of botocore."""
     profile: str | None = None
     access_key_id: str | None = None
     secret_access_key: str | None = field(default=None, repr=False)
@@ -68,7 +73,7 @@ class S3Options:
         return cls(
             endpoint=s3.endpoint,
             region=s3.region,
-            path_style=s3.use_path_style,
+            path_style=s3.path_style if s3.endpoint is None else s3.use_path_style,
             profile=s3.profile,
             access_key_id=s3.access_key_id,
             secret_access_key=s3.secret_access_key.get_secret_value() if s3.secret_access_key else None,
@@ -86,23 +91,25 @@ class S3Options:
         )
 
 
-def make_client(options: S3Options) -> "S3Client":
+def make_client(options: S3Options, _credentials: CredentialCache | None = None) -> "S3Client":
     """Create a client without sending a request. Raise UsageError for an invalid profile, endpoint or SSE-C key."""
     request_defaults = RequestDefaults(options)
     _check_ca_bundle(options.ca_bundle)
     timeout_s = options.timeout_ms / 1000
-    config = Config(
-        signature_version="s3v4",
+    transport = Config(
         connect_timeout=min(timeout_s, CONNECT_TIMEOUT_S),
         read_timeout=timeout_s,
-        max_pool_connections=options.connections,
         retries={"total_max_attempts": 1, "mode": "standard"},
+        proxies=_proxies(options.proxy),
+    )
+    config = Config(
+        signature_version="s3v4",
+        max_pool_connections=options.connections,
         # tierd checks CRC-32C itself. botocore's checksum costs another pass and breaks some servers' ranged reads.
         request_checksum_calculation="when_required",
         response_checksum_validation="when_required",
         tcp_keepalive=True,
-        proxies=_proxies(options.proxy),
-        s3={"addressing_style": _addressing_style(options), "payload_signing_enabled": False},
+        s3=_s3_config(options),
     )
     core = botocore.session.get_session()
     core.get_component("response_parser_factory").set_parser_defaults(timestamp_parser=parse_time)
@@ -117,20 +124,23 @@ def make_client(options: S3Options) -> "S3Client":
             profile_name=options.profile,
             region_name=options.region,
         )
+        region = session.region_name or os.environ.get("AWS_REGION") or _DEFAULT_REGION  # botocore ignores it
+        credentials = _credentials or CredentialCache(SystemClock())
+        core.register_component("credential_provider", SimpleNamespace(load_credentials=lambda: credentials))
         client: S3Client = session.client(
             "s3",
             endpoint_url=options.endpoint,
-            region_name=session.region_name or _DEFAULT_REGION,
+            region_name=region,
             verify=None if options.ca_bundle is None else str(options.ca_bundle),
-            config=config,
+            config=transport.merge(config),
         )
+        _check_endpoint(client, options)
+        if core.get_credentials() is credentials:  # the options have no keys
+            chain = CredentialChain(options.profile, region, transport, options.ca_bundle, options.timeout_ms)
+            chain.register_component("data_loader", loader)
+            credentials.set_source(chain)
     except (botocore.exceptions.BotoCoreError, OSError, ValueError) as error:
         raise UsageError(f"remote.s3: {error}") from error
-    if options.sse == CUSTOMER and is_cleartext(client.meta.endpoint_url):  # also from AWS_ENDPOINT_URL or a profile
-        raise UsageError(
-            f"the endpoint http://{urlsplit(client.meta.endpoint_url).hostname} is not encrypted, and"
-            " remote.s3.sse.mode=customer sends the key with each request: use https"
-        )
     install_connection_classes(client)
     client.meta.events.register("before-parameter-build.s3.GetObject", _take_checksum_mode)
     client.meta.events.register("before-call.s3.GetObject", _add_checksum_mode_header)
@@ -140,8 +150,20 @@ def make_client(options: S3Options) -> "S3Client":
     return client
 
 
+def _check_endpoint(client: Any, options: S3Options) -> None:
+    """Refuse settings that cannot work with the endpoint, which may come from the environment or a profile."""
+    endpoint, bundle = urlsplit(client.meta.endpoint_url), client._endpoint.http_session._verify
+    if options.sse == CUSTOMER and is_cleartext(client.meta.endpoint_url):
+        raise UsageError(
+            f"the endpoint http://{endpoint.hostname} is not encrypted, and"
+            " remote.s3.sse.mode=customer sends the key with each request: use https"
+        )
+    if endpoint.scheme == "https" and isinstance(bundle, str) and os.path.isdir(bundle):
+        raise UsageError(f"the CA bundle {bundle} is a directory: set remote.s3.ca.bundle to a PEM file")
+
+
 def _check_ca_bundle(path: Path | None) -> None:
-    """Refuse what OpenSSL would read without end. It opens a file, or a directory of certificates, per connection."""
+    """Refuse what OpenSSL would read without end."""
     if path is None or path.is_dir() or not path.exists():
         return
     if not path.is_file():
@@ -160,11 +182,12 @@ def parse_time(text: Any) -> datetime:
     return botocore.utils.parse_timestamp(text)
 
 
-def _addressing_style(options: S3Options) -> Literal["auto", "virtual", "path"]:
-    """Choose path-style or virtual-hosted URLs. botocore's `auto` would use path style for every non-AWS endpoint."""
-    if options.path_style:
-        return "path"
-    return "auto" if options.endpoint is None else "virtual"
+def _s3_config(options: S3Options) -> Any:
+    """Return botocore's `s3` option. Any addressing style in it, even `auto`, overrides that of the profile."""
+    config: dict[str, object] = {"payload_signing_enabled": False}
+    if options.path_style is not None or options.endpoint is not None:
+        config["addressing_style"] = "path" if options.path_style else "virtual"
+    return config
 
 
 def _proxies(proxy: str | None) -> dict[str, str] | None:

@@ -7,6 +7,7 @@ without an ETag, or like an empty listing.
 import http.client
 import threading
 from contextlib import suppress
+from pathlib import Path
 from typing import Any
 from weakref import WeakKeyDictionary
 
@@ -93,6 +94,16 @@ class _HttpsPool(AWSHTTPSConnectionPool):
     ConnectionCls = _HttpsConnection
 
 
-def install_connection_classes(client: Any) -> None:
-    """Make *client* use these classes, also through a proxy. Call this before its first request."""
-    client._endpoint.http_session._pool_classes_by_scheme.update(http=_HttpPool, https=_HttpsPool)
+def install_connection_classes(client: Any, extra_ca_bundle: Path | None = None) -> None:
+    """Make *client* use these classes, also through a proxy. Call this before its first request.
+
+    The client then trusts *extra_ca_bundle* in addition to its own CAs.
+    """
+
+    def create_https_pool(*args: Any, **kwargs: Any) -> _HttpsPool:
+        if extra_ca_bundle is not None:
+            with suppress(OSError):  # the certificate check reports it if these CAs are needed
+                kwargs["ssl_context"].load_verify_locations(extra_ca_bundle)
+        return _HttpsPool(*args, **kwargs)
+
+    client._endpoint.http_session._pool_classes_by_scheme.update(http=_HttpPool, https=create_https_pool)

@@ -20,6 +20,7 @@ from botocore.parsers import RestXMLParser
 from botocore.response import StreamingBody
 
 from tierd.base.clock import Clock
+from tierd.remote.s3._credential_cache import CredentialCache
 from tierd.remote.s3.client import CONNECT_TIMEOUT_S, S3Options, make_client
 from tierd.remote.s3.hedge_policy import HedgePolicy
 from tierd.remote.s3.hedged_get import HedgedGet
@@ -54,10 +55,16 @@ class DirectClient:
     """
 
     def __init__(
-        self, bucket: str, options: S3Options, clock: Clock, hedging: HedgePolicy, on_hedge: Callable[[str], None]
+        self,
+        bucket: str,
+        options: S3Options,
+        clock: Clock,
+        hedging: HedgePolicy,
+        on_hedge: Callable[[str], None],
+        _credentials: CredentialCache | None = None,
     ) -> None:
         self._defaults = RequestDefaults(options)
-        client: Any = make_client(options)
+        client: Any = make_client(options, _credentials)
         self.client = client
         self._bucket = bucket
         self._options = options
@@ -66,7 +73,6 @@ class DirectClient:
         self._on_hedge = on_hedge
         self._connect_timeout_s = min(options.timeout_ms / 1000, CONNECT_TIMEOUT_S)
         self._credentials = client._request_signer._credentials
-        self.credential_source = "none" if self._credentials is None else str(self._credentials.method)
         self._resolver = RouteResolver(self.client)
         self._lock = threading.Lock()
         self._codecs: dict[str, OperationCodec] = {}
@@ -78,6 +84,10 @@ class DirectClient:
         events = self.client.meta.events
         for name in ("register", "register_first", "register_last"):
             setattr(events, name, self._noting_customization(getattr(events, name)))
+
+    @property
+    def credential_source(self) -> str:
+        return str(self._credentials.method)
 
     def _noting_customization(self, register: Callable[..., None]) -> Callable[..., None]:
         def noting(*args: Any, **kwargs: Any) -> None:
@@ -112,8 +122,6 @@ class DirectClient:
 
     def _resolve(self) -> _Destination | None:
         if not self._is_resolved:
-            if self._credentials is None:
-                return None
             self._credentials.get_frozen_credentials()  # a failing provider must not make threads queue for the lock
             with self._lock:
                 if not self._is_resolved:

@@ -1,4 +1,8 @@
-"""Maps botocore's exceptions to tierd's error classes. Each message has the server's error code and message."""
+"""Maps botocore's exceptions to tierd's error classes. Each message has the server's error code and message.
+
+Callers take NotFound and RequestRefused as facts about an object or a feature, and may skip records because of them.
+An error that can come from a proxy, or that concerns the whole bucket, therefore becomes RemoteUnavailable.
+"""
 
 import botocore.exceptions as boto
 import urllib3.exceptions
@@ -51,6 +55,24 @@ _TRANSIENT = frozenset(
 )
 _TRANSIENT_STATUSES = frozenset({408, 421, 425, 499})
 """Transient client errors of HTTP itself, which proxies send."""
+_BUCKET_WIDE = frozenset(
+    {
+        "AuthorizationHeaderMalformed",
+        "IllegalLocationConstraintException",
+        "IncorrectEndpoint",
+        "InvalidAccessPoint",
+        "InvalidAccessPointAliasError",
+        "InvalidBucketName",
+        "InvalidBucketState",
+        "InvalidRegion",
+        "InvalidRegionName",
+    }
+)
+_CONNECTION_STATUSES = frozenset({*range(300, 400), 402, 407})
+"""Redirects that botocore could not follow, an unpaid account, and a proxy's demand for credentials."""
+_UNSUPPORTED_STATUSES = (405, 501)
+_INVALID_RANGE = 416
+_OBJECT_CODES = frozenset({"InvalidRange", "InvalidObjectName", "XMinioInvalidObjectName", "XMinioObjectTampered"})
 _FULL = frozenset({"XMinioStorageFull", "InsufficientCapacity", "InsufficientStorage"})
 _B2_FULL = "storage cap exceeded"
 """Backblaze B2 reports it in the message of an AccessDenied."""
@@ -62,6 +84,14 @@ _NO_CREDENTIALS = (
     boto.TokenRetrievalError,
     boto.UnauthorizedSSOTokenError,
 )
+
+
+class _UnexplainedRefusal(RemoteUnavailable):
+    """A request was rejected, but nothing shows that its object is the cause. An optional header may be."""
+
+    def __init__(self, key: str, code: str, message: str) -> None:
+        super().__init__(f"{key}: {code}: {message}; check the bucket name, the endpoint, the region and any proxy")
+        self.message = message
 
 
 def map_error(key: str, error: Exception) -> TierdError:
@@ -103,7 +133,7 @@ def _map_error_response(key: str, error: boto.ClientError) -> TierdError:
         return RequestRefused(key, code, LIMIT_EXPLANATION)
     if _is_full(code, message, status):
         return BucketFull(f"{key}: {code}: {message}; raise the bucket's quota or free space in it")
-    return _by_code(key, code, message) or _by_status(key, code, message, status)
+    return _by_code(key, code, message) or _by_status(key, code, message, status, error.operation_name)
 
 
 def _is_full(code: str, message: str, status: int) -> bool:
@@ -137,7 +167,7 @@ def _by_code(key: str, code: str, message: str) -> TierdError | None:
     return RemoteUnavailable(text) if code in _TRANSIENT else None
 
 
-def _by_status(key: str, code: str, message: str, status: int) -> TierdError:
+def _by_status(key: str, code: str, message: str, status: int, operation: str) -> TierdError:
     text = f"{key}: {code}: {message}"
     if status == 404:
         return RemoteUnavailable(f"{text}; this 404 does not report a missing object: check the endpoint and any proxy")
@@ -149,4 +179,16 @@ def _by_status(key: str, code: str, message: str, status: int) -> TierdError:
         return Throttled(text)
     if (status >= 500 and status != 501) or status in _TRANSIENT_STATUSES:
         return RemoteUnavailable(text)
-    return RequestRefused(key, code, message)
+    error_class = RequestRefused if _is_about_request(code, message, status, operation) else _UnexplainedRefusal
+    return error_class(key, code, message)
+
+
+def _is_about_request(code: str, message: str, status: int, operation: str) -> bool:
+    """Return whether a rejection is the store's verdict on this object, or on a feature that the request uses."""
+    if status in _CONNECTION_STATUSES or code in _BUCKET_WIDE or operation == "ListObjectsV2":
+        return False
+    if operation in ("GetObject", "HeadObject"):  # a mismatch of SSE-C has only a generic code
+        return status == _INVALID_RANGE or code in _OBJECT_CODES or "encryption" in message.lower()
+    if code == str(status):  # no S3 error document
+        return status in _UNSUPPORTED_STATUSES and operation != "DeleteObject"  # every server implements that
+    return True

@@ -9,6 +9,7 @@ from typing import TypeVar
 from tierd.base.backoff import Backoff
 from tierd.base.clock import Clock
 from tierd.remote.errors import AccessRefused, BucketMissing, RemoteUnavailable, SourceChanged, Throttled
+from tierd.remote.s3._credential_cache import CredentialsUnavailable
 from tierd.remote.transfer.concurrency import ConcurrencyLimiter
 from tierd.remote.wrappers.availability import report_queued
 
@@ -58,23 +59,26 @@ class Retrier:
     def run(self, request: Callable[[int], T]) -> T:
         """Return the result of *request*, which is called with the number of failed attempts so far.
 
-        Only RemoteUnavailable is retried. AccessRefused and BucketMissing take longer to resolve, and SourceChanged
-        needs a new checksum, so retrying them is left to the caller.
+        Only RemoteUnavailable is retried. The bucket's AccessRefused and BucketMissing take longer to resolve, and
+        SourceChanged needs a new checksum, so retrying them is left to the caller.
         """
         start_ms: int | None = None
-        failures = 0
+        failures, was_sent = 0, False
         while True:
             try:
                 with self._limiter.request(self._on_wait):
                     if start_ms is None:
                         start_ms = self._clock.monotonic_ms()
                     return request(failures)
-            except (AccessRefused, BucketMissing) as error:
-                error.at_once = failures == 0
-                raise
             except SourceChanged:
                 raise
             except RemoteUnavailable as error:
+                if isinstance(error, AccessRefused | BucketMissing):
+                    error.at_once = not was_sent
+                    if not isinstance(error, CredentialsUnavailable):
+                        raise
+                else:
+                    was_sent = True
                 failures += 1
                 pause_ms = self._policy.pause_ms(failures, throttled=isinstance(error, Throttled))
                 late = start_ms is None or self._clock.monotonic_ms() + pause_ms - start_ms > self._policy.limit_ms

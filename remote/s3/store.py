@@ -37,12 +37,13 @@ from tierd.remote.features.bucket_config import BucketConfig
 from tierd.remote.features.glacier import ColdObject, GlacierState, GlacierStatus
 from tierd.remote.features.versioning import ObjectVersion
 from tierd.remote.object_limits import check_object_size
+from tierd.remote.s3._credential_cache import CredentialCache, CredentialsUnavailable
 from tierd.remote.s3.capabilities import S3Features, Support
 from tierd.remote.s3.checksums import checksum_params
 from tierd.remote.s3.client import S3Options
 from tierd.remote.s3.credential_reloader import CredentialReloader, find_credential_files
 from tierd.remote.s3.direct_client import DirectClient
-from tierd.remote.s3.error_mapping import BODY_READ_ERRORS, NOT_CONFIGURED, map_error
+from tierd.remote.s3.error_mapping import BODY_READ_ERRORS, NOT_CONFIGURED, _UnexplainedRefusal, map_error
 from tierd.remote.s3.hedge_policy import HedgePolicy
 from tierd.remote.s3.request_body import S3Body, body_size, create_upload_body
 from tierd.remote.s3.responses import (
@@ -157,7 +158,13 @@ class S3Store:
         self.bucket = bucket
         self._hedging = HedgePolicy(clock, self.limits)
         self._create_client = partial(
-            DirectClient, bucket, options, clock, self._hedging, partial(self._count, "get_object")
+            DirectClient,
+            bucket,
+            options,
+            clock,
+            self._hedging,
+            partial(self._count, "get_object"),
+            CredentialCache(clock),
         )
         self._direct = self._create_client()
         self.client: S3Client = self._direct.client
@@ -361,7 +368,7 @@ class S3Store:
         if self._conditional_reads is not False:
             try:
                 response = self._send_read(key, self.client.get_object, params)
-            except (PreconditionFailed, RequestRefused):
+            except (PreconditionFailed, RequestRefused, _UnexplainedRefusal):
                 if self._conditional_reads:
                     raise
             else:
@@ -380,7 +387,7 @@ class S3Store:
         if self._checksum_mode:
             try:
                 return self.call(key, method, Key=key, ChecksumMode="ENABLED", **params)
-            except RequestRefused as error:
+            except (RequestRefused, _UnexplainedRefusal) as error:
                 if "checksum" not in error.message.lower():
                     raise
             self._checksum_mode = False
@@ -424,7 +431,9 @@ class S3Store:
         def attempt(failures: int) -> Mapping[str, Any]:
             try:
                 response: Mapping[str, Any] = self._send_read(key, self.client.head_object, {})
-            except (NotFound, AccessRefused, RequestRefused) as error:
+            except CredentialsUnavailable:
+                raise
+            except (NotFound, AccessRefused, RequestRefused, _UnexplainedRefusal) as error:
                 try:
                     self._send_read(key, self.client.get_object, {"Range": "bytes=0-0"})["Body"].close()
                 except RequestRefused:  # an empty or archived object, or the same refusal
@@ -466,7 +475,7 @@ class S3Store:
             if not error.denied:
                 raise
             return dict.fromkeys(targets, str(error))
-        except RequestRefused:  # servers without DeleteObjects refuse it with various codes
+        except (RequestRefused, _UnexplainedRefusal):  # servers without DeleteObjects refuse it with various codes
             return {target: text for target in targets if (text := self._delete_object(target)) is not None}
 
     def _delete_object(self, target: DeleteTarget) -> str | None:
@@ -611,7 +620,10 @@ class S3Store:
         return self._direct.credential_source
 
     def renew(self) -> None:
-        """Reload credentials and certificates for later requests. On UsageError, the old client stays in use."""
+        """Reload credentials and certificates for later requests. On UsageError, the old client stays in use.
+
+        The previous credentials are used until they expire or new ones have been obtained.
+        """
         old, self._direct = self._direct, self._create_client()
         self.client = self._direct.client
         old.drain()
@@ -634,7 +646,8 @@ class S3Store:
             try:
                 return self._send(key, client, method.__name__, params)
             except AccessRefused as error:
-                reload_credentials = self._credentials.look if error.denied else self._credentials.refused
+                are_keys_refused = not error.denied and not isinstance(error, CredentialsUnavailable)
+                reload_credentials = self._credentials.refused if are_keys_refused else self._credentials.look
                 if not reload_credentials() and self.client is client:
                     if error.denied and self._options.sse == CUSTOMER and method.__name__ in _UPLOADS:
                         error.args = (f"{error}{_SSE_C_HINT}",)
@@ -663,7 +676,7 @@ class S3Store:
             raise mapped from error
         except TierdError:
             raise
-        except Exception as error:  # botocore's parsers and credential providers also raise built-in exceptions
+        except Exception as error:  # botocore's parsers also raise built-in exceptions
             raise map_error(key, error) from error
         finally:
             self._meter.finished(operation, self._monotonic_ms() - sent_ms)
@@ -769,7 +782,9 @@ def _target_params(target: DeleteTarget) -> dict[str, Any]:
 
 def _check_range_honored(key: str, params: Mapping[str, Any], response: Mapping[str, Any]) -> None:
     if "Range" in params and response["ResponseMetadata"]["HTTPStatusCode"] != _PARTIAL_CONTENT:
-        raise RequestRefused(key, "NoRange", "the server ignores Range headers, which tierd needs to read segments")
+        error = RequestRefused(key, "NoRange", "the server ignores Range headers, which tierd needs to read segments")
+        error._is_server_wide = True
+        raise error
 
 
 # The functions below are part of the released library interface. New code calls the S3Store methods instead.

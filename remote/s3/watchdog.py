@@ -101,7 +101,7 @@ class Watchdog:
         request = WatchedRequest(
             now_ms, may_be_quiet, _THREAD.connection, size_bytes, now_ms, _bytes_transferred(_THREAD.connection) or 0
         )
-        _THREAD.request = request
+        outer, _THREAD.request = _THREAD.request, request  # signing a request may send one to a token service
         self._add(request)
         try:
             yield
@@ -110,7 +110,9 @@ class Watchdog:
                 raise RequestTimedOut(f"the request to the bucket stalled: {request.hung}") from error
             raise
         finally:
-            _THREAD.request = None
+            _THREAD.request = outer
+            if outer is not None:
+                _THREAD.connection = outer.connection
             with self._changed:
                 self._watched.discard(request)
 

@@ -28,7 +28,7 @@ log = logging.getLogger(__name__)
 _CONNECTION, _CLAIMED = "remote.connection", "remote.claimed"
 _VARIABLES: Mapping[str, tuple[str, ...]] = {
     "endpoint": ("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL"),
-    "region": ("AWS_DEFAULT_REGION",),
+    "region": ("AWS_DEFAULT_REGION", "AWS_REGION"),
     "ca_bundle": ("AWS_CA_BUNDLE",),
     "path_style": (),
 }

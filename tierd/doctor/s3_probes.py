@@ -157,7 +157,9 @@ class S3Probes:
             self._store.abort_upload(self._key, secrets.token_hex(16))
         try:
             upload = self._store.create_upload(self._key, None, _portable(self._store.features))
-        except AccessRefused:
+        except AccessRefused as error:
+            if not error.denied:
+                raise
             return
         upload.abort()
 

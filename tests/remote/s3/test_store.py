@@ -351,7 +351,6 @@ def client_error(status: int, code: str, message: str = "m") -> ClientError:
         (client_error(502, "?"), RemoteUnavailable),
         (client_error(501, "NotImplemented"), RequestRefused),
         (client_error(416, "InvalidRange"), RequestRefused),
-        (client_error(301, "PermanentRedirect"), RequestRefused),
         (client_error(400, "EntityTooSmall"), RequestRefused),
         (NoCredentialsError(), AccessRefused),
         (ParamValidationError(report="r"), RequestRefused),

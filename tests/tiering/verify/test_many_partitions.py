@@ -20,6 +20,10 @@ from tierd.tiering.verify.findings import Verdict
 from tierd.tiering.verify.request_budget import Budget
 
 
+class DeniedByPolicy(AccessRefused):
+    denied = True
+
+
 def harness(store: MemoryStore) -> VerifyHarness:
     return VerifyHarness(Bucket(store, KEYS, "memory:"))
 
@@ -55,8 +59,8 @@ def test_small_partitions_share_a_listing_and_each_object_is_read_once() -> None
 @pytest.mark.parametrize(
     ("operation", "error"),
     [
-        ("list", AccessRefused("denied")),
-        ("get", AccessRefused("denied")),
+        ("list", DeniedByPolicy("denied")),
+        ("get", DeniedByPolicy("denied")),
         ("get", ObjectArchived("key", "InvalidObjectState", "archived")),
     ],
 )
@@ -72,6 +76,20 @@ def test_backup_that_is_denied_or_in_glacier_is_a_warning(operation: str, error:
     report = harness(store)(threads=None)
     assert (report.verdict, len(report.checkpoint.reports)) == (Verdict.WARNING, 2)
     assert report.warnings == (f"{KEYS.numbered_folder(Series.ACCESS)} was not checked: {error}",)
+
+
+@pytest.mark.parametrize("operation", ["list", "get"])
+def test_missing_credentials_end_the_check_of_a_backup(operation: str) -> None:
+    store = small_partitions(1)
+    store.keep(KEYS.numbered(Series.ACCESS, 1, 1), b"", None)
+
+    def refuse(called: str, key: str) -> None:
+        if called == operation and key.startswith(KEYS.numbered_folder(Series.ACCESS)):
+            raise AccessRefused("expired")
+
+    store.before = refuse
+    with pytest.raises(AccessRefused):
+        harness(store)(threads=None)
 
 
 def test_segment_committed_after_the_listing_of_its_topic_is_checked() -> None:

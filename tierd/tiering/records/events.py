@@ -64,7 +64,12 @@ class MissingRecordsError(TierdError):
 
 
 def explain(error: TierdError) -> tuple[MissingCause, str]:
-    """Return the cause for one of the UNREADABLE errors, and its message with the remedy."""
+    """Return the cause for one of the UNREADABLE errors, and its message with the remedy.
+
+    Raises *error* if it concerns the server and not the segment.
+    """
+    if isinstance(error, RequestRefused) and error._is_server_wide:
+        raise error
     if isinstance(error, KeyMissing):
         return MissingCause.KEY_MISSING, str(error)
     if isinstance(error, Archived):

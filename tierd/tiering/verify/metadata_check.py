@@ -46,6 +46,12 @@ def metadata_folders(keys: Keys) -> tuple[MetadataFolder, ...]:
     )
 
 
+def _unchecked(folder: MetadataFolder, error: Exception) -> Unchecked:
+    if isinstance(error, AccessRefused) and not error.denied:
+        raise error  # missing or expired credentials are an outage
+    return Unchecked(folder.prefix, str(error))
+
+
 def list_checks(bucket: Bucket, folder: MetadataFolder) -> list[Callable[[], Unchecked | None]]:
     """Return a function for each current object of *folder* that reads it, and raises CorruptFile if it is invalid."""
 
@@ -54,11 +60,11 @@ def list_checks(bucket: Bucket, folder: MetadataFolder) -> list[Callable[[], Unc
             with suppress(NotFound):  # deleted since the listing
                 retry_if_corrupt(lambda: folder.parse(bucket.store.get(key), key))
         except folder.tolerated as error:
-            return Unchecked(folder.prefix, str(error))
+            return _unchecked(folder, error)
         return None
 
     try:
         keys = sorted(info.key for info in bucket.store.list(folder.prefix) if bucket.keys.parse(info.key) is not None)
     except folder.tolerated as error:
-        return [partial(Unchecked, folder.prefix, str(error))]
+        return [partial(_unchecked, folder, error)]
     return [partial(check, key) for key in (keys[-1:] if folder.is_series else keys)]

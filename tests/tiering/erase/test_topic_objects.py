@@ -1,9 +1,14 @@
 """What an erasure reports when the bucket denies a request."""
 
+from types import SimpleNamespace
+
+import pytest
+
 from kit.fakes.clock import FakeClock
 from tierd.base.ids import PartitionId, Uuid
 from tierd.remote.crc import crc32c
 from tierd.remote.errors import AccessRefused, RequestRefused
+from tierd.remote.features.versioning import ObjectVersion
 from tierd.remote.memory_store import MemoryStore
 from tierd.remote.object_keys import Keys, ObjectKind, SegmentName
 from tierd.remote.store import DeleteOutcome
@@ -50,6 +55,52 @@ def test_versions_that_cannot_be_listed_are_a_failure():
     objects = TopicObjects(create_bucket(Store(FakeClock())), "t")
     assert objects.erase(PART, 1, (), ()) == []
     assert [(remainder.kind, remainder.failed) for remainder in objects.remainders] == [("not_checked", True)]
+
+
+class UnknownVersioning(MemoryStore):
+    """Refuses GetBucketVersioning. It has one old version, unless it refuses their listing with `refusal`."""
+
+    refusal = None
+
+    def __init__(self):
+        super().__init__(FakeClock())
+        self.old = [KEYS.segment(SegmentName("t", ID, 0, 0, ID), ObjectKind.LOG)]
+
+    def keeps_versions(self):
+        raise RequestRefused("", "MethodNotAllowed", "no")
+
+    def list_versions(self, prefix):
+        if self.refusal:
+            raise RequestRefused(prefix, self.refusal, "no")
+        for key in self.old:
+            yield (ObjectVersion(key=key, version_id="1", size=1, modified_ms=0, marker=False, current=False),)
+
+    def delete_versions(self, targets):
+        self.old = [key for key in self.old if (key, "1") not in targets]
+        return ()
+
+
+def test_versions_are_erased_although_the_versioning_state_is_refused():
+    store = UnknownVersioning()
+    objects = TopicObjects(create_bucket(store), "t")
+    assert (objects.erase(PART, 1, (), ()), objects.remainders, store.old) == ([], [], [])
+
+
+@pytest.mark.parametrize(("refusal", "kinds"), [("NotImplemented", []), ("InvalidRequest", ["not_checked"])])
+def test_only_a_server_without_version_listings_has_no_versions(refusal, kinds):
+    store = UnknownVersioning()
+    store.refusal = refusal
+    objects = TopicObjects(create_bucket(store), "t")
+    assert objects.erase(PART, 1, (), ()) == []
+    assert [remainder.kind for remainder in objects.remainders] == kinds
+
+
+def test_soft_delete_is_reported_for_google_cloud_storage_only():
+    store = UnknownVersioning()
+    for host, expected in (("storage.googleapis.com", [("backups", False, True)]), ("s3.example", [])):
+        store.client = SimpleNamespace(meta=SimpleNamespace(endpoint_url=f"https://{host}"))
+        remainders = TopicObjects(create_bucket(store), "t").remainders
+        assert [(found.kind, found.failed, "soft delete" in found.detail) for found in remainders] == expected
 
 
 def test_denied_abort_of_an_upload_does_not_keep_the_objects():

@@ -4,6 +4,7 @@ from collections import defaultdict
 from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass, field
 from itertools import chain
+from urllib.parse import urlsplit
 
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import PartitionId, Uuid
@@ -26,6 +27,11 @@ from tierd.tiering.model.erasure import Remainder, RemainderKind
 _MAX_PASSES = 3
 """An upload of another node may add objects while they are being deleted."""
 _MAX_REPORTED_KEYS = 6
+_NOT_IMPLEMENTED = ("NotImplemented", "MethodNotAllowed", "501")
+_SOFT_DELETE = (
+    "Google Cloud Storage keeps deleted objects restorable, by default for 7 days, unless the bucket's soft delete"
+    " policy was turned off before the erasure"
+)
 
 
 @dataclass(slots=True)
@@ -75,6 +81,11 @@ def _count_partitions(bucket: Bucket, key: TopicFileKey) -> int:
     return 0 if file is None else min(file.partitions, MAX_PARTITIONS)
 
 
+def _is_google_cloud_storage(bucket: Bucket) -> bool:
+    client = getattr(as_versioned_store(bucket.store), "client", None)  # importing S3Store would load boto3
+    return client is not None and (urlsplit(client.meta.endpoint_url).hostname or "").endswith(".googleapis.com")
+
+
 class TopicObjects:
     """The segment objects of all topics with one name, for one planning or one erasure. Thread-safe.
 
@@ -86,6 +97,8 @@ class TopicObjects:
         self._topic = topic
         self._unchecked: dict[str, str] = {}
         """The error of each kind of listing that the bucket has denied."""
+        self._has_versions = False
+        """Whether the bucket has confirmed that it keeps versions."""
         self._versioned = self._find_versioned_store()
         self._uploads: defaultdict[str, list[UploadInfo]] = defaultdict(list)
         try:
@@ -96,9 +109,13 @@ class TopicObjects:
 
     @property
     def remainders(self) -> list[Remainder]:
-        """What could not be listed so far."""
+        """What could not be listed so far, and what no listing shows."""
         details = (f"cannot list {what}: {error}" for what, error in self._unchecked.items())
-        return [Remainder(kind=RemainderKind.UNCHECKED, where=self._bucket.url, detail=d, failed=True) for d in details]
+        url = self._bucket.url
+        found = [Remainder(kind=RemainderKind.UNCHECKED, where=url, detail=d, failed=True) for d in details]
+        if _is_google_cloud_storage(self._bucket):
+            found.append(Remainder(kind=RemainderKind.BACKUPS, where=url, detail=_SOFT_DELETE))
+        return found
 
     def scan(self, part: PartitionId, is_selected: Callable[[SegmentName], bool] = lambda _: True) -> PartitionObjects:
         """List the partition's folder, and return the objects of the selected segments."""
@@ -213,13 +230,14 @@ class TopicObjects:
         """Return the store unless it is known to keep no versions."""
         store = as_versioned_store(self._bucket.store)
         try:
-            return store if store is not None and store.keeps_versions() else None
+            self._has_versions = store is not None and store.keeps_versions()
         except RequestRefused:
-            return None  # the server does not implement versioning
+            return store  # an access point, for example, refuses only this request
         except AccessRefused as error:
             if not error.denied:
                 raise
             return store
+        return store if self._has_versions else None
 
     def _list_versions(self, folder: str) -> Iterator[OldVersions]:
         listed = () if self._versioned is None else self._versioned.list_versions(folder)
@@ -234,7 +252,8 @@ class TopicObjects:
                     deletable=True,
                 )
         except (AccessRefused, RequestRefused) as error:
-            self._record_denial("old object versions (s3:ListBucketVersions)", error)
+            if self._has_versions or not (isinstance(error, RequestRefused) and error.code in _NOT_IMPLEMENTED):
+                self._record_denial("old object versions (s3:ListBucketVersions)", error)
 
     def _record_denial(self, what: str, error: AccessRefused | RequestRefused) -> None:
         if isinstance(error, AccessRefused) and not error.denied:

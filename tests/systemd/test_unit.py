@@ -51,6 +51,21 @@ def test_systemd_analyze_accepts_the_generated_unit(tmp_path, capsys, monkeypatc
     verify(Path(shutil.copy(unit, tmp_path)))
 
 
+def test_unit_requires_the_mounts_of_its_paths_and_only_waits_for_one_of_several(tmp_path, capsys) -> None:
+    def dependencies(*options: str) -> list[str]:
+        result = tierd(capsys, "init", "--dry-run", "--dir", tmp_path, "--remote", "file:/nfs/a b", *options)
+        assert result.code == 0, result.err
+        return settings_of(result.out, "RequiresMountsFor=", "After=")
+
+    required = {'RequiresMountsFor="/nfs/a b"', "RequiresMountsFor=/ssd/state"}
+    assert {*required, "RequiresMountsFor=/mnt/a"} <= set(dependencies("--data", "/mnt/a", "--state", "/ssd/state"))
+    for mode in ((), ("--mode", "watch", "--node-id", "1", "--bootstrap", "127.0.0.1:1")):
+        found = dependencies(*mode, "--data", "/mnt/a/log", "--data", "/mnt/disk-2/log", "--state", "/ssd/state")
+        assert {*required, "After=mnt.mount", "After=mnt-a-log.mount", r"After=mnt-disk\x2d2.mount"} <= set(found)
+        assert not [line for line in found if line.startswith("RequiresMountsFor=/mnt")]
+    assert "RequiresMountsFor=/var/lib/tierd/data" in UNIT.read_text()
+
+
 def test_hidden_paths_are_bound_and_others_are_made_writable() -> None:
     unit = replace(
         packaged_units()[0],

@@ -84,7 +84,7 @@ def make_plan(options: CommandLineOptions, program: Program, directory: Path | N
         python_path=program.python_path,
         readable=_with_targets([*program.directories, config.parent, *named_files(settings, is_written=False)]),
         writable=_with_targets([*directories, *audit, *_link_parents(settings)]),
-        optional=_with_targets(list(settings.data_dirs)) if len(settings.data_dirs) > 1 else (),
+        optional=_with_targets(_optional_directories(settings)),
     )
     if any(is_within(path, [home]) for path in directories):
         directories.append(home)  # otherwise systemd would change the owner of everything in it
@@ -182,6 +182,13 @@ def find_user(user: str) -> pwd.struct_passwd | None:
         return pwd.getpwuid(int(user)) if user.isdigit() else pwd.getpwnam(user)
     except KeyError:
         return None
+
+
+def _optional_directories(settings: Settings) -> list[Path]:
+    """Return the directories whose disk may be missing at startup, because there are several."""
+    if settings.is_watch:
+        return [*settings.watch.pin_dirs, *_link_parents(settings)] if len(settings.watch.log_dirs) > 1 else []
+    return list(settings.data_dirs) if len(settings.data_dirs) > 1 else []
 
 
 def _link_parents(settings: Settings) -> Iterator[Path]:

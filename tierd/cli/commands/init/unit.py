@@ -16,12 +16,15 @@ TMP_ROOTS = (Path("/tmp"), Path("/var/tmp"))  # noqa: S108 - nothing is created 
 """The directories that PrivateTmp= replaces."""
 _SYSTEM_ROOTS = (Path("/usr"), Path("/etc"), Path("/boot"), Path("/efi"))
 """The directories that ProtectSystem=full makes read-only."""
+_MAX_UNIT_NAME_CHARS = 255
 
 _UNIT = """\
 [Unit]
 Description={description}
 Wants=network-online.target
 After=network-online.target remote-fs.target{after}
+# A mount with nofail is not ordered before those targets.
+{mounts}
 
 [Service]
 Type=notify
@@ -102,7 +105,7 @@ class Unit:
     writable: Sequence[Path] = ()
     """Each may become a mount, so a log directory and its pins must be represented by a common parent."""
     optional: Sequence[Path] = ()
-    """The writable paths without which the service can start: the data directories, if there are several."""
+    """The writable paths without which the service can start: the data or log directories, if there are several."""
 
     @property
     def name(self) -> str:
@@ -116,8 +119,11 @@ def unit_name(*, is_watch: bool) -> str:
 def packaged_units() -> list[Unit]:
     """Return the units for a system package, which installs /usr/bin/tierd."""
     command, directory = ["/usr/bin/tierd"], Path("/etc/tierd")
+    data = [STATE_ROOT / "tierd" / "data"]
     return [
-        Unit(is_watch=False, command=command, config=directory / "tierd.toml", user="tierd", group="tierd"),
+        Unit(
+            is_watch=False, command=command, config=directory / "tierd.toml", user="tierd", group="tierd", writable=data
+        ),
         Unit(is_watch=True, command=command, config=directory / "watch.toml", user="kafka", group="kafka"),
     ]
 
@@ -135,6 +141,7 @@ def render_unit(unit: Unit) -> str:
         if unit.is_watch
         else "tierd, Kafka-format logs tiered to object storage",
         after=" kafka.service" if unit.is_watch else "",
+        mounts="\n".join(_mount_dependencies(unit)),
         start=_command_line([*unit.command, "serve", "-c", str(unit.config)]),
         reload=_command_line([*unit.command, "config", "reload", "-c", str(unit.config)]),
         environment="\n".join(environment),
@@ -148,6 +155,22 @@ def hidden_roots(unit: Unit) -> tuple[Path, ...]:
     """Return the directories that the service sees as empty, except for the paths that are bound into them."""
     homes = () if any(root.is_relative_to(path) for root in HOME_ROOTS for path in unit.writable) else HOME_ROOTS
     return homes if unit.is_watch else (*homes, *TMP_ROOTS)
+
+
+def _mount_dependencies(unit: Unit) -> Iterator[str]:
+    """Require the mounts of all paths, but only wait for those of optional ones. WantsMountsFor= needs systemd 256."""
+    required = {STATE_ROOT / unit.name, *unit.readable, *unit.writable}.difference(unit.optional)
+    covered = {parent for path in required for parent in path.parents}
+    yield from (f"RequiresMountsFor={_quote(path)}" for path in sorted(required - covered))
+    candidates = {point for path in unit.optional for point in (path, *path.parents)} - covered - required
+    names = (_mount_unit_name(path) for path in sorted(candidates))
+    yield from (f"After={name}" for name in names if len(name) <= _MAX_UNIT_NAME_CHARS)
+
+
+def _mount_unit_name(path: Path) -> str:
+    """Return the name of the unit that would mount *path*, like `systemd-escape --path --suffix=mount`."""
+    escaped = re.sub(rb"^\.|[^\w:./]", lambda match: b"\\x%02x" % match[0][0], bytes(path).strip(b"/"))
+    return f"{escaped.decode().replace('/', '-')}.mount"
 
 
 def _file_system_settings(unit: Unit, writable: Sequence[Path]) -> Iterator[str]:

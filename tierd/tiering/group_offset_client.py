@@ -1,15 +1,16 @@
 """Reads the committed offsets of consumer groups through a child process, which runs this module.
 
 librdkafka's admin client crashes with SIGSEGV if OffsetFetch returns NOT_COORDINATOR or COORDINATOR_NOT_AVAILABLE, as
-it does after a group's coordinator has moved. That must not end the caller, which may be uploading segments.
+it does after a group's coordinator has moved. That must not end the caller, which may be uploading segments. The
+process is needed until https://github.com/confluentinc/librdkafka/issues/5040 is fixed.
 
 The processes exchange JSON lines over a socket: first the client properties, then requests and responses.
 `tierd.ipc` is not used because it requires an event loop, which the callers do not have.
 """
 
+import ctypes
 import json
 import logging
-import resource
 import signal
 import socket
 import subprocess
@@ -25,6 +26,7 @@ from confluent_kafka.admin import AdminClient
 log = logging.getLogger(__name__)
 
 _COMMAND = (sys.executable, "-P", "-m", "tierd.tiering.group_offset_client")
+_PR_SET_DUMPABLE = 4
 _STARTUP_S = 30.0
 """How much longer than the request timeout a response may take."""
 
@@ -155,7 +157,8 @@ def _read_offsets(admin: AdminClient, groups: list[str], partitions: Partitions,
 
 
 def _serve() -> None:
-    resource.setrlimit(resource.RLIMIT_CORE, (0, 0))  # a core dump would contain the Kafka credentials
+    # A core dump would contain the Kafka credentials. RLIMIT_CORE does not apply to one that is piped to a program.
+    ctypes.CDLL(None).prctl(_PR_SET_DUMPABLE, ctypes.c_ulong(0))
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):  # the parent handles them
         signal.signal(number, signal.SIG_IGN)
     with socket.socket(fileno=0) as parent, suppress(ConnectionError), parent.makefile("rb") as lines:

@@ -176,7 +176,7 @@ def test_valid_credentials_are_kept_until_new_ones_are_obtained(cause, tokens, b
 
 def test_expired_credentials_are_not_kept(tokens, bucket, open_store):
     tokens.use("web identity")
-    store = open_store()
+    tokens.ttl_s, store = 200, open_store()
     store.get("k")
     store.client._request_signer._credentials._last[0]._expiry_time = datetime.now(UTC)
     tokens.server.default = failing(500, "InternalFailure")

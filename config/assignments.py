@@ -3,12 +3,12 @@
 from dataclasses import dataclass
 from pathlib import Path
 
+from tierd.config._topic_patterns import find_table_name_error
 from tierd.config.cautions import find_retention_in_seconds
 from tierd.config.location_types import BucketUrl, FilePath, FilePaths
 from tierd.config.problems import SettingsDraft, without_credentials
 from tierd.config.setting_names import DATA_DIRS, describes_installation, find_field
 from tierd.config.topic_definitions import BY_NAME
-from tierd.config.topic_names import find_name_error
 from tierd.config.unknown_names import UNKNOWN, describe_unknown, describe_unknown_topic_setting
 from tierd.config.watch import Properties
 
@@ -84,7 +84,7 @@ class DraftWriter:
             self.draft.warnings.extend(find_retention_in_seconds(path, value, int(into[name])))
 
     def check_topic_name(self, path: str, topic: str) -> bool:
-        reason = find_name_error(topic)
+        reason = find_table_name_error(topic)
         if reason is not None:
             self.draft.wrong(path, None, reason)
         return reason is None

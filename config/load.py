@@ -11,6 +11,7 @@ from pathlib import Path
 
 from tierd.base.errors import UsageError
 from tierd.base.text import printable
+from tierd.config._mode_scope import find_ignored_settings
 from tierd.config.build import build_settings, check_counts
 from tierd.config.cautions import find_unexpanded_references
 from tierd.config.command_line import CommandLineOptions as CommandLineOptions
@@ -121,7 +122,7 @@ def _explain_default_file(options: CommandLineOptions, error: OSError) -> str:
 
 
 def _validate(draft: SettingsDraft, *, need_data: bool) -> SettingsReport:
-    settings = None
+    settings, given = None, list(draft.sources)  # before the mode adds and replaces values
     check_counts(draft)
     if not draft.is_incomplete:  # otherwise the missing values would be reported as further problems
         draft.warnings.extend(find_unexpanded_references(draft))
@@ -130,6 +131,7 @@ def _validate(draft: SettingsDraft, *, need_data: bool) -> SettingsReport:
     if settings is not None:
         for problem in find_conflicts(settings):
             draft.add_problem(problem)
+        draft.warnings.extend(find_ignored_settings(settings, given))
     return SettingsReport(
         settings=None if draft.problems else settings,
         problems=tuple(draft.problems),

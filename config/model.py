@@ -365,7 +365,7 @@ class Settings(Section):
     set_overrides: Mapping[str, str] = {}
     """The topic settings given with --set, as Kafka-format strings."""
     topics: Mapping[str, Mapping[str, str]] = {}
-    """The settings in each `[topics."NAME"]`, as Kafka-format strings."""
+    """The settings in each `[topics."NAME"]`, by topic name or pattern, as Kafka-format strings."""
 
     @property
     def endpoints(self) -> dict[str, Endpoint]:

@@ -7,6 +7,7 @@ from tierd.base.session import ANONYMOUS
 from tierd.config.cautions import find_missing_units
 from tierd.config.model import Settings
 from tierd.config.spelling_checks import find_spelling_warnings
+from tierd.config.topic_precedence import is_internal
 from tierd.config.topic_settings import TopicSettings
 from tierd.config.units import show_bytes, show_ms
 from tierd.config.urls import parse_bucket_url
@@ -30,16 +31,21 @@ def explain(settings: Settings) -> list[str]:
 
 
 def _describe_watch_mode(settings: Settings) -> Iterator[str]:
-    watch = settings.watch
+    watch, layers = settings.watch, settings.topic_defaults
     topics = ",".join(watch.include) + (f" except {','.join(watch.exclude)}" if watch.exclude else "")
     excluded = "internal" if watch.compacted else "internal and compacted"
     yield f"watch: node {settings.node_id} of the Kafka cluster at {','.join(map(str, watch.bootstrap))}"
     yield f"Kafka log directories (read-only): {', '.join(map(str, watch.log_dirs))}; state: {settings.state_dir}"
     yield f"bucket: {settings.remote.url}; topics: {topics}; {excluded} topics are skipped"
-    if (age_ms := settings.topic_defaults.resolve_watched("").tierd_archive_max_age_ms) is None:
+    if (age_ms := layers.resolve_watched("").tierd_archive_max_age_ms) is None:
         yield "active segments: uploaded only when Kafka closes them (tierd.archive.max.age.ms=-1)"
     else:
         yield f"active segments: uploaded when their oldest unarchived record is {show_ms(age_ms)} old"
+    for table in ("", *sorted(settings.topics.keys() - {"*"})):
+        topic = layers.resolve_watched(table)
+        if not is_internal(table) and (not table or topic.lets_go or layers.resolve_watched("").lets_go):
+            limits = _describe_limits(topic.retention_ms, topic.retention_bytes) if topic.lets_go else "unlimited"
+            yield f"{f'topic {table}: ' if table else ''}archive retention: {limits}"
     if settings.listener.address.is_fallback:
         yield f"listening on {settings.listener.address} because the Kafka broker uses the default address"
 

@@ -1,16 +1,19 @@
 """Resolves a topic's effective settings from their layers, and finds conflicts between them.
 
-The precedence, from highest to lowest, is: client overrides (CreateTopics, AlterConfigs), `[topics."NAME"]`, adopted,
-`--set`, `[defaults]`, environment, built in. Each layer holds only explicit settings, as validated Kafka-format
-strings.
+The precedence, from highest to lowest, is: client overrides (CreateTopics, AlterConfigs), `[topics."NAME"]`,
+`[topics."PATTERN"]` from the most specific one, adopted, `--set`, `[defaults]`, environment, built in. Each layer holds
+only explicit settings, as validated Kafka-format strings.
 """
 
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
+from fnmatch import fnmatchcase
+from functools import cached_property
 from types import MappingProxyType
 from typing import Any
 
+from tierd.config._topic_patterns import sort_patterns
 from tierd.config.topic_definitions import (
     BY_NAME,
     RULES,
@@ -74,11 +77,11 @@ def is_internal(topic: str) -> bool:
     return topic in COMPACTED_INTERNAL_TOPICS
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, kw_only=True)
 class TopicDefaults:
     """The topic settings from tierd.toml and `--set`, which apply wherever a client has not overridden them.
 
-    See `Settings.topic_defaults`.
+    See `Settings.topic_defaults`. The topic "" stands for one that no table but `[topics."*"]` selects.
     """
 
     tiering: bool
@@ -87,6 +90,7 @@ class TopicDefaults:
     defaults: Mapping[str, str] = field(default_factory=dict)
     set_overrides: Mapping[str, str] = field(default_factory=dict)
     topics: Mapping[str, Mapping[str, str]] = field(default_factory=dict)
+    """The `[topics]` tables, by topic name or pattern."""
 
     def resolve(
         self, topic: str, created_overrides: Mapping[str, str] = _NO_OVERRIDES, *, adopted: bool = False
@@ -127,15 +131,18 @@ class TopicDefaults:
         self, topic: str, created_overrides: Mapping[str, str] = _NO_OVERRIDES, *, adopted: bool = False
     ) -> Iterator[str]:
         """Yield a message for each conflict between the topic's settings. A local retention limit above the total limit
-        is no conflict if it comes from a layer of lower precedence."""
-        wanted = {**self.topics.get(topic, _NO_OVERRIDES), **created_overrides}.get("remote.storage.enable") == "true"
+        is no conflict if it comes from a layer of lower precedence, or from a pattern other than *topic* itself."""
+        own = {**self.topics.get(topic, _NO_OVERRIDES), **created_overrides}
+        wanted = own.get("remote.storage.enable") == "true"
         if wanted and topic in LOCAL_ONLY_TOPICS:
             yield f"Invalid value true for configuration remote.storage.enable: {topic} is never tiered"
         elif created_overrides.get("remote.storage.enable") == "true" and not self.tiering:
             yield "Invalid value true for configuration remote.storage.enable: tierd runs without a bucket (--remote)"
         chosen = self._merge_layers(topic, created_overrides, adopted)
         for unit in ("ms", "bytes"):
-            yield from _limit_conflict(chosen, f"local.retention.{unit}", f"retention.{unit}")
+            local = f"local.retention.{unit}"
+            if local in own or (local in chosen and chosen[local][1] is not Source.FILE_TOPIC):
+                yield from _limit_conflict(chosen, local, f"retention.{unit}")
 
     def in_force(
         self, topic: str, created_overrides: Mapping[str, str] = _NO_OVERRIDES, *, adopted: bool = False
@@ -173,11 +180,20 @@ class TopicDefaults:
             (Source.FILE_DEFAULT, _NO_OVERRIDES if is_internal(topic) else self.defaults),
             (Source.SET, _NO_OVERRIDES if is_internal(topic) else self.set_overrides),
             (Source.ADOPTED, ADOPTED if adopted and not is_internal(topic) else _NO_OVERRIDES),
-            (Source.FILE_TOPIC, self.topics.get(topic, _NO_OVERRIDES)),
+            *((Source.FILE_TOPIC, self.topics[table]) for table in reversed(self._find_tables(topic))),
             (Source.TOPIC, created_overrides),
             (Source.FORCED, self._forced_values(topic)),
         ]
         return {name: (text, source) for source, layer in layers for name, text in layer.items() if name in BY_NAME}
+
+    @cached_property
+    def _patterns(self) -> tuple[str, ...]:
+        return sort_patterns(self.topics)
+
+    def _find_tables(self, topic: str) -> list[str]:
+        """Return the names of the `[topics]` tables that apply to *topic*, from the highest precedence."""
+        patterns = () if topic in LOCAL_ONLY_TOPICS else self._patterns
+        return [topic] * (topic in self.topics) + [pattern for pattern in patterns if fnmatchcase(topic, pattern)]
 
     def _forced_values(self, topic: str) -> Mapping[str, str]:
         return _NO_OVERRIDES if self.tiering and topic not in LOCAL_ONLY_TOPICS else {"remote.storage.enable": "false"}

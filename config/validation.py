@@ -3,6 +3,7 @@
 import os
 import re
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 from urllib.parse import urlsplit
 
@@ -87,9 +88,9 @@ def find_conflicts(settings: Settings) -> Iterator[SettingProblem]:
         yield from check_endpoint(settings.remote.s3)
     yield from find_s3_conflicts(settings.remote.s3)
     defaults = settings.topic_defaults
-    for topic in ("", *settings.topics):
-        table = f'topics."{topic}"' if topic else "defaults"
-        yield from (SettingProblem(table, None, reason) for reason in defaults.conflicts(topic))
+    yield from (SettingProblem("defaults", None, reason) for reason in replace(defaults, topics={}).conflicts(""))
+    for topic in settings.topics:
+        yield from (SettingProblem(f'topics."{topic}"', None, reason) for reason in defaults.conflicts(topic))
 
 
 def _check_listeners(settings: Settings) -> Iterator[SettingProblem]:

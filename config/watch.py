@@ -119,8 +119,8 @@ class Watch(Section):
         Setting(
             "watch.deleted.topics.retention",
             Boolean(),
-            'Apply the retention limits in [topics."NAME"] to topics that Kafka has deleted. Otherwise they stay in '
-            "the archive indefinitely.",
+            'Apply the retention limits in [topics."NAME"] and patterns to topics that Kafka has deleted. Otherwise '
+            "they stay in the archive indefinitely.",
         ),
     ] = False
     pin: Annotated[

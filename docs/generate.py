@@ -59,13 +59,14 @@ _TOPICS = """
 ## Precedence of topic settings
 
 Topic settings have Kafka's names. Set them for all topics under `[defaults]` or with `--set NAME=VALUE`, for one topic
-under `[topics."NAME"]`, or from a Kafka client. From highest to lowest precedence:
+under `[topics."NAME"]`, for several with a [pattern](configuration.md#topic-patterns), or from a Kafka client. From
+highest to lowest precedence:
 
-CreateTopics > `[topics."NAME"]` > adopted > `--set` > `[defaults]` > built in
+CreateTopics > `[topics."NAME"]` > `[topics."PATTERN"]` > adopted > `--set` > `[defaults]` > built in
 
 A topic is *adopted* if its partitions already existed when tierd first opened the data directory, so that its settings
 are unknown. Adopted topics keep all data in both tiers and do not roll segments by age. `__consumer_offsets` and
-Kafka's other internal topics are always compacted and local; `[defaults]` and `--set` do not apply to them.
+Kafka's other internal topics are always compacted and local; patterns and defaults do not apply to them.
 
 A local retention limit cannot exceed the corresponding total limit. It is capped if it comes from a source of lower
 precedence than the total limit, and rejected otherwise.

@@ -130,3 +130,10 @@ def test_invalid_topic_name_is_rejected(capsys: pytest.CaptureFixture[str], tmp_
     assert "Topic name is invalid" in result.err
     result = tierd(capsys, "config", "check", "--data", "d", "--set", f"topics.{name}.retention.ms=7d")
     assert (result.code, result.err.count("\n")) == (2, 1)
+
+
+def test_show_attributes_a_pattern_to_its_table(capsys: pytest.CaptureFixture[str], file: Path) -> None:
+    words = "config", "show", "-c", file, "--set", "topics.*.retention.bytes=1GiB", "--json", "--sources"
+    shown, expected = json.loads(tierd(capsys, *words).out), {"value": 1 << 30, "source": "--set"}
+    assert (shown['topics."*".retention.bytes'], "defaults.retention.bytes" in shown) == (expected, False)
+    assert json.loads(tierd(capsys, *words, "--topic", "a.b").out)['topics."a.b".retention.bytes'] == expected

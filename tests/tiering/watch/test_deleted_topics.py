@@ -167,6 +167,19 @@ def test_log_start_moves_first_and_objects_are_deleted_after_the_delay(tmp_path:
     run(tmp_path, test)
 
 
+def test_patterns_apply_to_deleted_topics(tmp_path: Path) -> None:
+    async def test(archive: Archive) -> None:
+        node = archive.node()
+        archive.configure(defaults=LIMITS, topics={"*": LIMITS, "ord*": {"retention.ms": "-1"}})
+        await archive.check(node)
+        assert archive.state == INTACT
+        archive.configure(topics={"ord*": LIMITS})
+        await archive.check(node)
+        assert archive.state == RELEASED
+
+    run(tmp_path, test)
+
+
 def claim_bucket(archive: Archive) -> None:
     claim = OwnerClaim(
         epoch=1,

@@ -22,7 +22,7 @@ from tierd.config.reload import UNCHANGED, Change
 from tierd.config.section import Section
 from tierd.config.setting_names import DATA_DIRS
 from tierd.config.topic_definitions import BY_NAME
-from tierd.config.topic_precedence import EffectiveSetting, Source
+from tierd.config.topic_precedence import EffectiveSetting, Source, TopicDefaults
 from tierd.config.watch import CLIENT
 
 
@@ -72,8 +72,9 @@ def show(options: CommandLineOptions, effective: bool, topic: str | None, with_s
     """
     report = load_report(options)
     settings, sources = report.require_settings(), report.sources
-    found, note = resolve_topic(settings, topic) if topic else (settings.topic_defaults.in_force(""), None)
-    rows = [*_daemon_rows(settings, sources, effective), *_topic_rows(found, topic or "", sources, effective)]
+    defaults = settings.topic_defaults if topic else replace(settings.topic_defaults, topics={})
+    found, note = resolve_topic(settings, topic) if topic else (defaults.in_force(""), None)
+    rows = [*_daemon_rows(settings, sources, effective), *_topic_rows(found, defaults, topic or "", sources, effective)]
     if note is not None:
         click.echo(f"# {note}", err=as_json)
     if not topic:
@@ -150,15 +151,16 @@ def _daemon_row(
 
 
 def _topic_rows(
-    found: list[EffectiveSetting], topic: str, sources: Mapping[str, str], effective: bool
+    found: list[EffectiveSetting], defaults: TopicDefaults, topic: str, sources: Mapping[str, str], effective: bool
 ) -> Iterator[_SettingRow]:
     table = f'topics."{topic}"' if topic else "defaults"
     for setting in found:
         path, source = f"{table}.{setting.name}", setting.source.value
         if setting.source is Source.ENVIRONMENT:
             source = sources.get(f"defaults.{setting.name}", source)
-        elif setting.source is Source.FILE_TOPIC and sources.get(path) == SET:
-            source = SET
+        elif setting.source is Source.FILE_TOPIC:
+            origin = next(name for name in defaults._find_tables(topic) if setting.name in defaults.topics[name])
+            source = SET if sources.get(f'topics."{origin}".{setting.name}') == SET else source
         if effective or setting.source is not Source.BUILT_IN:
             yield _topic_row(path, setting.name, setting.text, source)
 

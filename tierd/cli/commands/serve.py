@@ -10,7 +10,7 @@ from tierd.base.errors import TierdError
 from tierd.cli.common.file_ownership import act_as_daemon_user
 from tierd.cli.common.options import PATH, daemon_options
 from tierd.cli.common.parameter_types import PathListType, flatten
-from tierd.config.load import CommandLineOptions, SettingsReport, load
+from tierd.config.load import CommandLineOptions, SettingsReport, load_report
 from tierd.config.model import Settings
 from tierd.config.problems import list_variables
 from tierd.config.serving import load_for_serving
@@ -106,12 +106,20 @@ def run_until_stopped(
             )
     return run_daemon(
         effective,
-        lambda: _with_stored_connection(load(options, need_data=True)),
+        lambda: _reload_settings(options),
         take_over=take_over,
         recover=recover,
         apply_retention=apply_retention,
         lost=[path.absolute() for path in lost],
     )
+
+
+def _reload_settings(options: CommandLineOptions) -> Settings:
+    report = load_report(options, need_data=True)
+    settings = report.require_settings()
+    for line in report.warnings:
+        log.warning("%s", line)
+    return _with_stored_connection(settings)
 
 
 def _with_stored_connection(settings: Settings) -> Settings:

@@ -6,17 +6,12 @@ from typing import Any
 from tierd.base.errors import UsageError
 from tierd.base.ids import NO_ID
 from tierd.broker.partitions.registry import TopicRow
+from tierd.config._mode_scope import WATCH_TOPIC_SETTINGS
 from tierd.config.model import WATCH
 from tierd.config.topic_definitions import BY_NAME, SAME_AS_TOTAL, json_value
 from tierd.config.topic_precedence import EffectiveSetting, TopicDefaults, is_internal
 from tierd.config.topic_settings import TopicSettings
 from tierd.remote.metadata.kafka_topic_settings import KafkaTopicFile
-
-_WATCH_SETTINGS = frozenset(
-    {"cleanup.policy", "remote.log.copy.disable", "remote.storage.enable", "retention.bytes", "retention.ms"}
-    | {"tierd.archive.max.age.ms", "tierd.copy.lag.ms", "tierd.delete.delay.ms"}
-)
-"""The settings that apply to the archive in watch mode. Kafka's own settings govern the local log."""
 
 
 class UnknownTopic(UsageError):
@@ -46,7 +41,7 @@ def describe_topic(row: TopicRow, defaults: TopicDefaults, mode: str) -> dict[st
     """Return the summary, and each setting with the value in force and its source."""
     if _is_watched(row, mode):
         settings = {
-            item.name: item for item in defaults.in_force_watched(_kafka_name(row)) if item.name in _WATCH_SETTINGS
+            item.name: item for item in defaults.in_force_watched(_kafka_name(row)) if item.name in WATCH_TOPIC_SETTINGS
         }
     else:
         settings = {item.name: item for item in defaults.in_force(row.name, row.config, adopted=row.adopted)}

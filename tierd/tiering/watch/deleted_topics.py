@@ -4,7 +4,7 @@ import asyncio
 import logging
 from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import dataclass, replace
-from functools import partial
+from functools import cache, partial
 
 from tierd.base.errors import TierdError
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
@@ -75,6 +75,7 @@ class DeletedTopicRetention:
         self._schedules: dict[PartitionId, _Schedule] = {}
         self._deleted: set[Uuid] = set()
         """The topics whose deletion was confirmed when the cluster was last queried for them."""
+        self._settings = context.options.topics, cache(context.options.topics.resolve_watched)
         self._failures = FailureTracker()
         self._log_throttle = FailureLogThrottle()
         context.failures.add_source(refusals.failures)
@@ -129,9 +130,10 @@ class DeletedTopicRetention:
         The topic file's `config` is not consulted, so the limits can only come from tierd's own configuration.
         """
         topics = self._context.options.topics
-        settings = {
-            name: topics.resolve(name, adopted=True) for name in topics.topics if self._broker.is_selected(name)
-        }
+        if self._settings[0] is not topics:
+            self._settings = topics, cache(topics.resolve_watched)
+        names = {head.topic for head in heads.values()} if topics.topics else ()
+        settings = {name: self._settings[1](name) for name in names if self._broker.is_selected(name)}
         limited = {name: found for name, found in settings.items() if found.lets_go and found.remote_storage_enable}
         local = {part.topic_id for part in self._broker.replicas} if limited else set()
         return {

@@ -13,6 +13,7 @@ from kit.harnesses.cli import tierd
 from tierd.cli.commands.init import command, plan
 from tierd.cli.commands.init.program import find_program
 from tierd.config.load import CommandLineOptions, load
+from tierd.config.serving import load_for_serving
 
 
 @pytest.fixture
@@ -51,7 +52,21 @@ def test_commented_examples_are_valid_settings(init, tmp_path, broker, mode):
     assert init(*(broker if mode == "watch" else ())).code == 0
     file = tmp_path / "etc" / "tierd.toml"
     file.write_text(re.sub(r"(?m)^# (?!node\.id)([a-z.]+ = |\[topics)", r"\1", file.read_text()))
-    assert settings_in(tmp_path).topics == {"NAME": {"retention.ms": str(90 * 86_400_000)}}
+    report = load_for_serving(CommandLineOptions(config=file))
+    defaults = report.require_settings().topic_defaults
+    resolve = defaults.resolve_watched if mode == "watch" else defaults.resolve
+    assert [resolve(name).retention_ms // 86_400_000 for name in ("NAME", "other")] == [90, 365]
+    assert report.warnings == ()
+
+
+def test_watch_mode_asks_for_a_pin_limit_unless_one_is_given(init, tmp_path, broker):
+    assert "Choose watch.pin.max.bytes" in init(*broker).out
+    assert "FILL KAFKA'S DISK" in (tmp_path / "etc" / "tierd.toml").read_text()
+    report = load_for_serving(CommandLineOptions(config=tmp_path / "etc" / "tierd.toml"))
+    assert (report.settings.watch.pin_max_bytes, report.settings.topics, report.warnings) == (None, {}, ())
+    chosen = init(*broker, "--dir", "other", "--set", "watch.pin.max.bytes=0", "--set", "topics.*.retention.ms=9d")
+    assert (chosen.code, "Choose watch.pin.max.bytes" in chosen.out) == (0, False)
+    assert (tmp_path / "other" / "tierd.toml").read_text().count('[topics."*"]') == 1
 
 
 def test_options_are_written_with_absolute_paths(init, tmp_path):

@@ -18,6 +18,12 @@ class _Entry(NamedTuple):
     mode: str | None = None
 
 
+_PIN_LIMIT = """\
+Choose what an outage of the bucket may cost. tierd pins Kafka's segments until they are uploaded.
+Without a limit (the default, or 0), no record is lost, but pins can FILL KAFKA'S DISK.
+Above a limit, the oldest pins of segments that Kafka has deleted are dropped, which can LOSE RECORDS."""
+_RETENTION = "DELETES older records of all topics. By default, the bucket keeps everything."
+
 _TABLES: Mapping[str, tuple[_Entry, ...]] = {
     "": (
         _Entry("mode", WATCH, "Archive the partitions that the local Kafka broker leads.", WATCH),
@@ -32,6 +38,7 @@ _TABLES: Mapping[str, tuple[_Entry, ...]] = {
         _Entry("log.dirs", ["/var/lib/kafka/data"], mode=WATCH),
         _Entry("bootstrap", "127.0.0.1:9092", mode=WATCH),
         _Entry("topics.exclude", ["tmp-*"], "Topics that are not archived.", WATCH),
+        _Entry("pin.max.bytes", "100GiB", _PIN_LIMIT, WATCH),
     ),
     "watch.client": (
         _Entry("security.protocol", "sasl_ssl", "librdkafka properties for the connection to Kafka.", WATCH),
@@ -57,7 +64,7 @@ _TABLES: Mapping[str, tuple[_Entry, ...]] = {
     ),
     "defaults": (
         _Entry("local.retention.ms", "3d", "How long uploaded records also stay on the local disk.", OWN),
-        _Entry("retention.ms", "365d", "DELETES older records of all topics. By default, the bucket keeps everything."),
+        _Entry("retention.ms", "365d", _RETENTION, OWN),
         _Entry("tierd.archive.max.age.ms", "15m", "Upload records of this age from Kafka's active segments.", WATCH),
     ),
 }
@@ -65,8 +72,12 @@ _HEADER = """\
 # tierd's configuration. Commented settings are examples; `tierd config show --effective` lists all values in force.
 # After a change, run `tierd config check`, then reload or restart the service.
 # If you change a directory, allow the new one in the systemd unit too."""
+_WATCH_RETENTION = f"""
+# {_RETENTION} Uncomment both lines.
+# [topics."*"]
+# retention.ms = "365d\""""
 _FOOTER = """
-# Settings of one topic. This does not create the topic.
+# Settings of one topic, or of a pattern such as "logs-*". This does not create a topic.
 # [topics."NAME"]
 # retention.ms = "90d"
 """
@@ -96,6 +107,8 @@ def render_config(mode: str, values: Mapping[str, Value], topics: Mapping[str, M
             lines += ["", *([f"[{table}]"] if table else []), *body]
     for topic, settings in topics.items():
         lines += ["", f"[topics.{_toml(topic)}]", *_render_table([], settings)]
+    if mode == WATCH and "*" not in topics:
+        lines.append(_WATCH_RETENTION)
     return "\n".join([*lines, _FOOTER])
 
 
@@ -107,8 +120,7 @@ def render_sample_config() -> str:
 
 def _render_table(entries: list[_Entry], values: Mapping[str, Value]) -> Iterator[str]:
     for entry in entries:
-        if entry.comment:
-            yield f"# {entry.comment}"
+        yield from (f"# {line}" for line in entry.comment.splitlines())
         yield f"{'' if entry.key in values else '# '}{entry.key} = {_toml(values.get(entry.key, entry.example))}"
     for key, value in values.items():
         if all(key != entry.key for entry in entries):

@@ -36,6 +36,9 @@ def remaining_steps(plan: Plan) -> list[Step]:
     steps = [step(f"Give user {unit.user} its directories and files.", *_prepare_files(plan))]
     if url.startswith("s3:"):
         steps.append(step(f"Create the bucket of {url}, and put its credentials in {plan.environment_file.path}."))
+    if plan.settings.is_watch and "pin_max_bytes" not in plan.settings.watch.model_fields_set:
+        choice = "without a limit, pins can fill Kafka's disk during a bucket outage; with one, records can be lost"
+        steps.append(step(f"Choose watch.pin.max.bytes in {unit.config}: {choice}."))
     start: list[list[str | Path]] = [["systemctl", "daemon-reload"], ["systemctl", "enable", "--now", unit.name]]
     if plan.unit_file.path.parent != UNIT_DIRECTORY:
         start.insert(0, ["cp", "-i", plan.unit_file.path, f"{UNIT_DIRECTORY}/"])

@@ -87,7 +87,7 @@ def test_offsets_and_settings_are_recovered(kafka: Kafka, archived: ArchivedMeta
     commit(kafka.address, "simple", {"a-orders": 20, "a-reused": 30, "other": 0})
     commit(kafka.address, "ahead", {"a-orders": 5000})
     commit(kafka.address, "deleted", {"a-orders": 1})
-    with watching(kafka, tmp_path, "watch.topics.include=a-*", OFTEN) as watcher:
+    with watching(kafka, tmp_path, "watch.topics.include=a-*", "retention.ms=1h", OFTEN) as watcher:
         until("the offsets are archived", lambda: archived.offsets("simple") == {"a-orders": 20, "a-reused": 30})
         commit(kafka.address, "simple", {"a-orders": 10})
         until("the reset is archived", lambda: archived.offsets("simple")["a-orders"] == 10)
@@ -101,6 +101,9 @@ def test_offsets_and_settings_are_recovered(kafka: Kafka, archived: ArchivedMeta
         described = json.loads(tierd(capsys, "topics", "describe", "a-orders", "--json", *watcher.location_args).out)
         assert (described["retention_ms"], described["kafka"]["settings"]["retention.ms"]["value"]) == (-1, 86_400_000)
         assert "kafka-topics.sh" in tierd(capsys, "topics", "delete", "a-orders", *watcher.location_args).err
+        preview = json.loads(tierd(capsys, "retention", "--json", *watcher.location_args).out)
+        assert (preview["running"], preview["partitions"]) == (True, [])
+        assert "defaults.retention.ms is ignored in watch mode" in watcher.log.read_text()
         files = archived.files()
         watcher.run_command("copy", "--wait")
         assert archived.files() == files

@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from kit.builders.kafka_log_dirs import write_partition
 from kit.golden import golden
 from kit.harnesses.cli import fake_daemon, tierd
 from kit.servers.archive_daemon import aiven_bucket, tree
@@ -108,3 +109,19 @@ def test_unknown_topic_is_a_usage_error(capsys: pytest.CaptureFixture[str], tmp_
         result = tierd(capsys, "retention", "--dry-run", *location, "--topic", "nope")
         assert (result.code, result.out) == (2, "")
         assert "no topic 'nope'" in result.err
+
+
+def test_daemon_in_watch_mode_is_asked(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
+    with fake_daemon(tmp_path / "s", response()):
+        (tmp_path / "s" / "local").mkdir()
+        assert json.loads(tierd(capsys, "retention", "--state", tmp_path / "s", "--json").out)["running"]
+
+
+def test_imported_topic_expires_by_a_pattern_but_not_by_a_default(
+    capsys: pytest.CaptureFixture[str], tmp_path: Path
+) -> None:
+    write_partition(tmp_path / "kafka", "t-0", (0, 4, 8, 8))
+    remote = f"--remote=file:{tmp_path / 'bucket'}"
+    assert tierd(capsys, "import", "--from", tmp_path / "kafka", "--state", tmp_path / "s", remote).code == 0
+    assert "nothing expires" in tierd(capsys, "retention", remote, "--set=retention.bytes=1").out
+    assert "t-0: offsets 0 to 3" in tierd(capsys, "retention", remote, "--set=topics.*.retention.bytes=1").out

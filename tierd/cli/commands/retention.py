@@ -10,13 +10,13 @@ from typing import Any
 import click
 
 from tierd.base.text import counted
-from tierd.cli.common.control_client import NotRunning, send_request
+from tierd.cli.common.control_client import NotRunning, RequestFailed, send_request
 from tierd.cli.common.options import has_files, json_option, location_options, require_bucket_url
 from tierd.cli.common.output import print_document, size
 from tierd.cli.common.parameter_types import DurationType
 from tierd.config.load import CommandLineOptions, load
-from tierd.config.model import Settings
-from tierd.config.state_files import ARCHIVE_DATA
+from tierd.config.model import ARCHIVE, OWN, Settings
+from tierd.config.state_files import ARCHIVE_DATA, REGISTRY
 from tierd.config.topic_settings import DAY_MS
 from tierd.config.units import show_ms
 
@@ -39,7 +39,8 @@ def retention(options: CommandLineOptions, topic: str | None, within: int, as_js
     """Show which segments will be deleted from local disk and from the bucket, when, and under which limit.
 
     Nothing is changed, and the forecast assumes no new writes. If the daemon is stopped, its files are read. With
-    --remote, and in archive mode, the command reads only the bucket and applies the retention settings of its owner.
+    --remote, in archive mode, and for a stopped daemon in watch mode, the command reads only the bucket and applies the
+    retention settings of its writer.
     """
     if options.remote is not None:
         with TemporaryDirectory(prefix="tierd-") as empty_state:
@@ -53,16 +54,28 @@ def retention(options: CommandLineOptions, topic: str | None, within: int, as_js
 
 
 def _preview_daemon(settings: Settings, within_ms: int, topic: str | None) -> dict[str, Any]:
-    if settings.is_archive or (settings.state_dir / ARCHIVE_DATA).is_dir():
-        return _preview_remote(settings, within_ms, topic)
     try:
         return dict(send_request(settings.control_socket, "retention", within_ms=within_ms, topic=topic).result)
     except NotRunning:
+        if settings.mode != OWN or (settings.state_dir / ARCHIVE_DATA).is_dir():
+            return _preview_remote(settings, within_ms, topic)
         if not has_files(settings):
             raise
+    except RequestFailed:
+        if _read_stored_mode(settings) != ARCHIVE:  # only the bucket's writer applies retention
+            raise
+        return _preview_remote(settings, within_ms, topic) | {"running": True}
     from tierd.daemon.offline.retention_preview import preview_stored_state  # slow to import
 
     return preview_stored_state(settings, within_ms, topic)
+
+
+def _read_stored_mode(settings: Settings) -> str | None:
+    from tierd.broker.partitions.registry import Registry  # slow to import
+    from tierd.daemon.registry_state import stored_mode
+
+    with Registry.open_read_only(settings.state_dir / REGISTRY) as registry:
+        return None if registry is None else stored_mode(registry)
 
 
 def _preview_remote(settings: Settings, within_ms: int, topic: str | None) -> dict[str, Any]:

@@ -6,10 +6,10 @@ from dataclasses import replace
 from typing import Any
 
 from tierd.base.errors import StartRefused, UsageError
-from tierd.base.ids import PartitionId, TopicPartition
 from tierd.broker.maintenance.untiered_retention import expired_segments
 from tierd.config.model import Settings
-from tierd.daemon.offline.state_reader import ASSUMED_DEFAULTS, StoredState, open_catalog, remote_only_view
+from tierd.daemon.offline.state_reader import ASSUMED_DEFAULTS, StoredState, open_catalog
+from tierd.remote.metadata.kafka_topic_settings import read_kafka_topic_settings
 from tierd.remote.store_factory import advise_on_empty_location
 from tierd.storage.view import PartitionView
 from tierd.tiering.catalog.catalog import Catalog
@@ -17,6 +17,7 @@ from tierd.tiering.catalog.lost_segments import LostSegments
 from tierd.tiering.inventory.bucket_inventory import BucketInventory
 from tierd.tiering.retention import preview
 from tierd.tiering.retention.preview import RetentionPreview, preview_untiered
+from tierd.tiering.watch.bucket_owner_check import require_unclaimed
 
 
 def preview_stored_state(settings: Settings, within_ms: int, topic: str | None) -> dict[str, Any]:
@@ -58,26 +59,43 @@ def _previews(
 
 
 def preview_bucket(settings: Settings, inventory: BucketInventory, within_ms: int, topic: str | None) -> dict[str, Any]:
-    """Preview retention with the topic settings in the bucket. Without them, as in Aiven's buckets, nothing expires."""
-    now_ms, previews = time.time_ns() // 1_000_000, []
-    defaults = replace(settings.topic_defaults, tiering=True)
-    topics = inventory.scan().values()
-    if not topics and not inventory.has_owner:
+    """Preview retention as the bucket's writer applies it. Without settings, as in Aiven's buckets, nothing expires."""
+    now_ms, previews = time.time_ns() // 1_000_000, list[RetentionPreview]()
+    defaults, catalog = replace(settings.topic_defaults, tiering=True), inventory.catalog
+    topics = [archived for archived in inventory.scan().values() if topic in (None, archived.name)]
+    if not catalog.partitions() and not topics and not inventory.has_owner:
         url = inventory.bucket.url
         raise StartRefused(f"{url} holds no archive and no segment: {advise_on_empty_location(url)}")
-    if topic is not None and all(archived.name != topic for archived in topics):
+    if topic is not None and not topics:
         raise UsageError(f"{settings.remote.url} has no topic {topic!r}")
-    for archived in topics:
-        for number, partition in enumerate(archived.partitions if topic in (None, archived.name) else ()):
-            partition_id, name = PartitionId(archived.topic_id, number), TopicPartition(archived.name, number)
-            limits = defaults.resolve(archived.name, archived.config, adopted=not inventory.has_owner)
-            view = remote_only_view(partition_id, name, limits, partition.log_start, partition.log_end)
-            inventory.catalog.ensure_partition(partition_id, archived.name, limits.tierd_delete_delay_ms)
-            previews.append(preview.preview_partition(inventory.catalog, view, (), now_ms=now_ms, within_ms=within_ms))
+    if _is_watched(settings, inventory):
+        in_kafka = read_kafka_topic_settings(inventory.bucket.store, inventory.bucket.keys)
+        deleted = {row.topic_id for row in (in_kafka.topics if in_kafka else ()) if row.deleted_ms is not None}
+        for archived in topics:
+            if archived.topic_id not in deleted and settings.watch.wants(archived.name):
+                previews += preview.preview_watched(catalog, archived, defaults, now_ms=now_ms, within_ms=within_ms)
+    else:
+        for archived in topics:
+            adopted = not inventory.has_owner or archived.topic_id in inventory.adopted_topics
+            limits = defaults.resolve(archived.name, archived.config, adopted=adopted)
+            parts = (partition.remote.id for partition in archived.partitions)
+            catalog.ensure_partitions((part, archived.name, limits.tierd_delete_delay_ms) for part in parts)
+            previews += preview.preview_archived(catalog, archived, limits, now_ms=now_ms, within_ms=within_ms)
     blocking_reason = None
     if not inventory.has_owner:
         blocking_reason = "tierd did not write this bucket, so it has no retention settings"
     return _document([row for row in previews if not row.is_empty], now_ms, within_ms, blocking_reason, ())
+
+
+def _is_watched(settings: Settings, inventory: BucketInventory) -> bool:
+    """Whether watch mode writes the bucket, or will. After `serve --recover`, its heads can still name a broker."""
+    if not settings.is_watch and all(head.node is None for head in inventory.heads.values()):
+        return False
+    try:
+        require_unclaimed(inventory.bucket)
+    except StartRefused:
+        return False
+    return True
 
 
 def _document(

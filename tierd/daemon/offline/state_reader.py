@@ -26,6 +26,7 @@ from tierd.storage.recovery.directory_inspection import SegmentFiles, list_log_d
 from tierd.storage.segment._first_append import estimate_first_append_ms
 from tierd.storage.view import PartitionView, SegmentView
 from tierd.tiering.catalog.catalog import Catalog
+from tierd.tiering.retention.preview import remote_only_view
 
 STOPPED = Waiting(WaitReason.UNKNOWN, "tierd is not running")
 ASSUMED_DEFAULTS = (
@@ -221,31 +222,6 @@ def _scan_partition_once(path: Path, log_start: int | None, directory: Path) -> 
 def _closed_segment(files: SegmentFiles) -> LocalSegment:
     stat = files.path().stat()
     return LocalSegment(files, stat.st_size, stat.st_mtime_ns // 1_000_000)
-
-
-def remote_only_view(
-    partition_id: PartitionId, name: TopicPartition, settings: TopicSettings, log_start: int, log_end: int
-) -> PartitionView:
-    """Describe a partition that is stored only in the bucket, as input for the upload and retention policies.
-
-    The view has no local segments. It assumes that all data is flushed and that no transaction is open.
-    """
-    return PartitionView(
-        name=name,
-        id=partition_id,
-        directory=Path(),
-        settings=settings,
-        log_start=log_start,
-        local_start=log_end,
-        log_end=log_end,
-        last_stable=log_end,
-        recovery_point=log_end,
-        leader_epoch=0,
-        closed=(),
-        active_base=log_end,
-        active_bytes=0,
-        active_append_ms=None,
-    )
 
 
 def _segment_view(segment: LocalSegment, next_base: int) -> SegmentView:

@@ -112,6 +112,8 @@ class BucketInventory:
     """Their names are not unique. A partition is empty once its head has been deleted."""
     created_topics: frozenset[Uuid] = frozenset()
     """The topics that tierd itself created, according to the last scan. Their topic files have all their settings."""
+    adopted_topics: frozenset[Uuid] = frozenset()
+    """The topics whose file records that they were adopted or imported, according to the last scan."""
     deleted: tuple[TopicFile, ...] = ()
     """The topic tombstones found by the last scan."""
     deleted_with_objects: frozenset[PartitionId] = frozenset()
@@ -184,6 +186,7 @@ class BucketInventory:
         self.deleted_with_objects = frozenset(part for part in by_part if part.topic_id in deleted_ids)
         topics = _topics(own, by_head.values(), by_part)
         self.created_topics = frozenset(key for key, item in topics.items() if item.file and item.file.adopted is False)
+        self.adopted_topics = frozenset(file.topic_id for file in own if file.adopted)
         deleted = {topic_id: topics.pop(topic_id) for topic_id in deleted_ids}
         # Without its head, the leftovers of a deleted partition may be superseded or erased.
         recoverable = {part for part in by_head if part.topic_id in deleted} if self.scans_deleted else set()

@@ -84,6 +84,11 @@ class BucketPoller:
         return self._inventory.bucket
 
     @property
+    def topics(self) -> tuple[ArchivedTopic, ...]:
+        """The topics that the last scan found."""
+        return tuple(self._topics.values())
+
+    @property
     def is_drained(self) -> bool:
         """Whether a scan has succeeded, and `wait_for_changes` has returned every topic that it found."""
         return self._has_scanned and not self._pending.changed

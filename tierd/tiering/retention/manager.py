@@ -28,7 +28,7 @@ from tierd.tiering.metadata.publisher import MetadataPublisher
 from tierd.tiering.model.options import COMMIT_WITHIN_MS
 from tierd.tiering.retention.change_preview import ChangedLog, ChangePreview, RemovedRange, preview_change
 from tierd.tiering.retention.evictor import Evictor
-from tierd.tiering.retention.preview import MAX_TOTAL_ROWS, RetentionPreview, preview_partition, preview_released
+from tierd.tiering.retention.preview import RetentionPreview, limit_rows, preview_partition, preview_released
 from tierd.tiering.retention.remote_deleter import RemoteDeleter
 from tierd.tiering.retention.schedule import RetentionSchedule, local_deadline_ms, total_deadline_ms
 
@@ -271,7 +271,6 @@ class RetentionManager:
         """Preview the deletions of the next *within_ms*, from the catalog alone."""
         catalog, views = self._context.catalog, self._context.views
         found: list[RetentionPreview] = []
-        rows = 0
         for row in catalog.partitions():
             if topic is not None and row.topic != topic:
                 continue
@@ -280,11 +279,10 @@ class RetentionManager:
                 preview = preview_released(catalog, row, deleted=view is None)
             else:
                 preview = self._preview_partition(view, within_ms)
-            rows += len(preview.rows)
             if not preview.is_empty:
-                found.append(preview if rows <= MAX_TOTAL_ROWS else preview.without_rows)
+                found.append(preview)
             await asyncio.sleep(0)
-        return tuple(found)
+        return limit_rows(found)
 
     async def preview_change(self, logs: Sequence[ChangedLog], *, delete_all: bool) -> tuple[ChangePreview, ...]:
         """Preview a change to a topic, from the catalog alone. Raises RemoteUnavailable if that may be out of date."""

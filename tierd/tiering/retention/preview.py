@@ -5,10 +5,14 @@ It uses the same functions as real retention, changes nothing, and works with or
 
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import asdict, dataclass, replace
+from itertools import accumulate
+from pathlib import Path
 from typing import Any
 
-from tierd.base.ids import PartitionId, Uuid
-from tierd.config.topic_settings import DAY_MS
+from tierd.base.ids import PartitionId, TopicPartition, Uuid
+from tierd.config.topic_precedence import TopicDefaults
+from tierd.config.topic_settings import DAY_MS, TopicSettings
+from tierd.remote.status.views import ArchivedTopic
 from tierd.storage.retention import (
     RetainedSegment,
     RetentionRule,
@@ -158,6 +162,15 @@ def preview_untiered(
     return build_preview(view, expiring, (local, None), (), delay_ms=0, now_ms=now_ms)
 
 
+def limit_rows(previews: Sequence[RetentionPreview]) -> tuple[RetentionPreview, ...]:
+    """Omit the rows of the partitions that would exceed MAX_TOTAL_ROWS, so that a reply stays small."""
+    totals = accumulate(len(preview.rows) for preview in previews)
+    return tuple(
+        preview if total <= MAX_TOTAL_ROWS else preview.without_rows
+        for preview, total in zip(previews, totals, strict=True)
+    )
+
+
 def _with_rows(rows: Sequence[PreviewRow], preview: RetentionPreview) -> RetentionPreview:
     by_tier = {tier: sum(row.bytes for row in rows if row.tier == tier) for tier in (LOCAL, REMOTE)}
     return replace(
@@ -247,6 +260,50 @@ def preview_partition(
     )
     delay_ms = delete_delay_ms(catalog.partition(view.id))
     return build_preview(view, expiring, local, rows, delay_ms=delay_ms, now_ms=now_ms)
+
+
+def remote_only_view(
+    partition_id: PartitionId, name: TopicPartition, settings: TopicSettings, log_start: int, log_end: int
+) -> PartitionView:
+    """Describe a partition that is stored only in the bucket, as input for the upload and retention policies.
+
+    The view has no local segments. It assumes that all data is flushed and that no transaction is open.
+    """
+    return PartitionView(
+        name=name,
+        id=partition_id,
+        directory=Path(),
+        settings=settings,
+        log_start=log_start,
+        local_start=log_end,
+        log_end=log_end,
+        last_stable=log_end,
+        recovery_point=log_end,
+        leader_epoch=0,
+        closed=(),
+        active_base=log_end,
+        active_bytes=0,
+        active_append_ms=None,
+    )
+
+
+def preview_archived(
+    catalog: Catalog, topic: ArchivedTopic, settings: TopicSettings, *, now_ms: int, within_ms: int
+) -> Iterator[RetentionPreview]:
+    """Preview the partitions of a topic from a scan of the bucket, without their local logs."""
+    for number, partition in enumerate(topic.partitions):
+        part, name = PartitionId(topic.topic_id, number), TopicPartition(topic.name, number)
+        view = remote_only_view(part, name, settings, partition.log_start, partition.log_end)
+        yield preview_partition(catalog, view, (), now_ms=now_ms, within_ms=within_ms)
+
+
+def preview_watched(
+    catalog: Catalog, topic: ArchivedTopic, defaults: TopicDefaults, *, now_ms: int, within_ms: int
+) -> Iterator[RetentionPreview]:
+    """Like `preview_archived`, with the settings that a leader in watch mode applies. Kafka must have the topic."""
+    settings = defaults.resolve_watched(topic.name)
+    if settings.remote_storage_enable and topic.name == topic.original_name:
+        yield from preview_archived(catalog, topic, settings, now_ms=now_ms, within_ms=within_ms)
 
 
 def preview_released(catalog: Catalog, row: CatalogPartition, *, deleted: bool) -> RetentionPreview:

@@ -14,6 +14,7 @@ from tierd.tiering.service import messages as m
 from tierd.tiering.service.process import TiererProcess
 from tierd.tiering.startup.encryption_key_check import require_keys_decrypt
 from tierd.tiering.watch.cluster_client import ClusterUnavailable
+from tierd.tiering.watch.retention_preview import preview_cluster
 from tierd.tiering.watch.watch_copy import WatchCopy
 from tierd.tiering.watch.watch_tierer import WatchTierer
 
@@ -39,6 +40,7 @@ class WatchModeHandlers:
             m.SetTailedPartitions.handled_by(lambda tailed: self._tierer.set_tailed(tailed.parts)),
             m.Copy.handled_by(self._copy),
             m.PlanCopy.handled_by(self._plan_copy),
+            m.PreviewRetention.handled_by(self._preview_retention),
         )
 
     async def _open(self, request: m.OpenWatch, _: Call) -> None:
@@ -84,6 +86,10 @@ class WatchModeHandlers:
         await self._tierer.unacquired.refresh()
         report, views = self._tierer.reporter.build_report(), self._tierer.context.views
         return m.Fleet((report,), {str(view.name): report.node for _, view in views.items()})
+
+    async def _preview_retention(self, request: m.PreviewRetention, _: Call) -> m.RetentionPreviews:
+        previews = await preview_cluster(self._tierer, self._poller.topics, request.within_ms, request.topic)
+        return m.RetentionPreviews(self._tierer.retention.blocking_reason(), previews)
 
     async def _plan_copy(self, request: m.PlanCopy, _: Call) -> CommandResult:
         return await WatchCopy(self._tierer).plan(roll=request.roll)

@@ -11,7 +11,20 @@ from tierd.config.topic_precedence import ADOPTED, is_internal
 
 _DAEMON_SETTINGS: Final = (
     # The modes that ignore the settings, the reason, and patterns of their paths.
-    ((OWN, ARCHIVE), "only watch mode reads a Kafka broker's logs", ("watch.*",)),
+    (
+        (OWN, ARCHIVE),
+        "only watch mode reads a Kafka broker's logs",
+        # `serving` refuses watch.bootstrap and watch.kafka.config.
+        (
+            "watch.client*",
+            "watch.compacted",
+            "watch.deleted.*",
+            "watch.log.*",
+            "watch.pin*",
+            "watch.rescan.*",
+            "watch.topics.*",
+        ),
+    ),
     ((OWN,), "the owner of a bucket does not poll it", ("remote.refresh.interval.ms",)),
     (
         (WATCH, ARCHIVE),

@@ -51,7 +51,7 @@ def fake_daemon(state: Path, *answers: dict[str, Any]) -> Iterator[list[dict[str
                 for answer in answers:
                     stream.write(json.dumps(answer).encode() + b"\n")
 
-        thread = threading.Thread(target=serve)
+        thread = threading.Thread(target=serve, daemon=True)  # must not block the exit if no request comes
         thread.start()
         yield got
         thread.join(10)

@@ -89,7 +89,7 @@ def test_evict_dry_run_lists_verified_segments_and_deletes_nothing(tmp_path: Pat
     run_with_tierer(tmp_path, work)
 
 
-def test_copy_reports_an_unavailable_bucket(tmp_path: Path) -> None:
+def test_copy_reports_an_unavailable_bucket(tmp_path: Path, caplog) -> None:
     async def work(harness: TiererHarness) -> None:
         harness.adopt("codec-none-0")
         await harness.open(run_identity())
@@ -104,6 +104,8 @@ def test_copy_reports_an_unavailable_bucket(tmp_path: Path) -> None:
         waiting = (await harness.tierer.status())[0].waiting
         assert waiting is not None
         assert waiting.reason in ("retrying", "copying")
+        assert caplog.text.count("copy failed") < harness.tierer.context.failures.failed_uploads
+        assert len(harness.tierer.scheduler.list_waiting_partitions()) == 1
         harness.store.before = lambda operation, key: None
         assert (await harness.copy()).outcome is Outcome.DONE
 
@@ -290,6 +292,32 @@ def test_copy_reports_segments_that_wait_for_compaction(tmp_path: Path) -> None:
         assert result.outcome is Outcome.PINNED
         first = view.closed[0]
         assert [(row.copied_to, row.waiting.reason) for row in result.left] == [(first.next_base, "uncleaned")]
+        assert result.detail.endswith("for at most 1h after its last append")
+
+    run_with_tierer(tmp_path, work)
+
+
+def test_copy_with_roll_ends_the_wait_for_compaction_of_the_segments_closed_so_far(tmp_path: Path) -> None:
+    async def work(harness: TiererHarness) -> None:
+        view = harness.adopt("codec-none-0", replace(SETTINGS, cleanup_policy=frozenset({"compact"})))
+        later, loop, commands = view.closed[-1].base, asyncio.get_running_loop(), harness.tierer.commands
+        harness.local.views[view.id] = replace(
+            view, cleaned_to=0, closed=view.closed[:-1], active_base=later, active_bytes=0
+        )
+        await harness.open(run_identity())
+        plan = await commands.plan_copy(roll=True)
+        assert ([(row.start, row.stop) for row in plan.planned], plan.left) == ([(0, later)], ())
+        assert (await commands.plan_copy()).planned == (), "a dry run must not end the wait"
+
+        def close_more(operation: str, key: str) -> None:
+            loop.call_soon_threadsafe(
+                lambda: harness.local.set(view.id, closed=view.closed, active_base=view.active_base)
+            )
+
+        harness.store.before = close_more
+        result = await commands.copy(wait=True, roll=True, timeout_ms=10_000, report=no_report)
+        assert result.outcome is Outcome.DONE
+        assert [(row.copied_to, row.waiting.reason) for row in result.left] == [(later, "uncleaned")]
 
     run_with_tierer(tmp_path, work)
 

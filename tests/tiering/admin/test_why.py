@@ -53,8 +53,8 @@ def test_explains_why_a_segment_is_not_evicted() -> None:
 def test_hung_upload_is_distinguished_from_a_slow_one() -> None:
     partition, copying = view(100, 100), replace(HELD, copying=0, copying_ms=94_000)
     slow, hung = why_waiting(partition, copying), why_waiting(partition, replace(copying, unresponsive_ms=93_500))
-    assert slow == Waiting("copying", "segment 0 has been uploading for 94 s")
-    assert hung == Waiting("hung", "segment 0 has been uploading for 94 s; the bucket has not responded for 93 s")
+    assert slow == Waiting("copying", "segment 0 has been uploading for 1m 34s")
+    assert hung == Waiting("hung", "segment 0 has been uploading for 1m 34s; the bucket has not responded for 1m 33s")
     explanation = explain_upload(partition, hung, partition.closed)
     assert explanation is not None
     assert (explanation.reason, explanation.start, explanation.stop, explanation.bytes) == ("hung", 0, 10, 100)

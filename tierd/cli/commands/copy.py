@@ -26,6 +26,8 @@ def copy(
     segments and all metadata are in the bucket; failed deletes do not affect it. --dry-run neither rolls nor copies.
     In watch mode, run it on every node: each copies the partitions that its broker leads.
 
+    --roll also copies segments that wait for compaction. The bucket then keeps their superseded records.
+
     Exits with 3 if some segments cannot be copied yet; they are listed with the reason.
     """
     if timeout_ms is not None and not wait:

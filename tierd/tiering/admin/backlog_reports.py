@@ -50,11 +50,16 @@ class BacklogReports:
         except TimeoutError:
             return False
 
-    def unfinished(self) -> list[UnfinishedPartition]:
-        """Return the partitions that have a closed segment that is not uploaded, or whose remote copy is lost."""
+    def unfinished(self, *, roll: bool = False) -> list[UnfinishedPartition]:
+        """Return the partitions that have a closed segment that is not uploaded, or whose remote copy is lost.
+
+        With *roll*, leave out the waits for compaction, which `copy --roll` would end.
+        """
         rows = []
         for part, view in self._context.views.items():
             waiting = self._scheduler.waiting(part)
+            if roll and waiting is not None and waiting.reason in (WaitReason.UNCLEANED, WaitReason.CLEANING):
+                waiting = self._scheduler.plan(part, roll=True).waiting
             if waiting is None or waiting.reason in (WaitReason.ACTIVE, WaitReason.UNTIERED):
                 continue
             if waiting.reason is not WaitReason.LOST and not self._scheduler.uncopied(part):

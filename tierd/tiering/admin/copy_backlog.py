@@ -52,6 +52,11 @@ class CopyBacklog:
                 self._replan(part)
         return self._busy.keys()
 
+    def is_awaited(self, part: PartitionId) -> bool:
+        """Return whether the partition's next segment to upload was closed before the command."""
+        uncopied = self._scheduler.uncopied(part)
+        return bool(uncopied) and uncopied[0].base < self._ends.get(part, 0)
+
     async def wait(self) -> None:
         """Wait until the next progress report is due, or the uploads have ended."""
         self._scheduler_idle.clear()

@@ -4,9 +4,11 @@ import asyncio
 
 from tierd.base.errors import RemoteUnavailable
 from tierd.base.ids import PartitionId
+from tierd.config.units import show_ms
 from tierd.remote.status.failures import is_permanent, printable
 from tierd.remote.status.views import WaitReason
 from tierd.remote.wrappers.availability import MonitoredStore
+from tierd.status.text import age
 from tierd.tiering.admin.backlog_reports import BUCKET_TIMEOUT_S, BacklogReports, final_outcome, planned_row
 from tierd.tiering.admin.copy_backlog import CopyBacklog
 from tierd.tiering.core.context import TiererContext
@@ -16,6 +18,7 @@ from tierd.tiering.model.command_results import (
     CommandResult,
     Outcome,
     ProgressCallback,
+    UnfinishedPartition,
     outcome_of,
     result_if_unclaimed,
     with_failures,
@@ -24,9 +27,14 @@ from tierd.tiering.upload.scheduler import UploadScheduler
 
 _MAX_ATTEMPTS = 3
 """`copy` gives up on a partition after this many consecutive failures, at least one of them during the command."""
-_BLOCKING_REASONS = frozenset(
-    {WaitReason.OPEN_TRANSACTION, WaitReason.PAUSED, WaitReason.LOST, WaitReason.UNCLEANED, WaitReason.LAG}
-)
+_BLOCKING_REASONS = frozenset({WaitReason.OPEN_TRANSACTION, WaitReason.PAUSED, WaitReason.LOST, WaitReason.LAG})
+
+
+def _is_stuck(row: UnfinishedPartition, backlog: CopyBacklog) -> bool:
+    """A segment that a producer has filled during the command may wait for compaction as usual."""
+    if row.waiting.reason is WaitReason.UNCLEANED:
+        return backlog.is_awaited(row.part)
+    return row.waiting.reason in _BLOCKING_REASONS
 
 
 class CopyCommand:
@@ -44,16 +52,21 @@ class CopyCommand:
         for view in self._context.views.values():
             if segments := (*self._scheduler.repairs(view.id), *self._scheduler.plan(view.id, roll=roll).segments):
                 rows.append(planned_row(view, segments))
-        return await self._reports.dry_run_result(rows, self._reports.unfinished())
+        return await self._reports.dry_run_result(rows, self._reports.unfinished(roll=roll))
 
-    async def copy(self, *, wait: bool, timeout_ms: int | None, report: ProgressCallback) -> CommandResult:
+    async def copy(
+        self, *, wait: bool, timeout_ms: int | None, report: ProgressCallback, roll: bool = False
+    ) -> CommandResult:
         """Upload all eligible segments. Without *wait*, or after a timeout, they remain queued.
 
         With *wait*, also write the heads and topic files, so that readers of the bucket see the uploaded segments.
+        With *roll*, the closed segments no longer wait for compaction.
         """
         refused = result_if_unclaimed(self._context.claim)
         if refused is not None:
             return refused
+        if roll:
+            self._scheduler.end_compaction_waits()
         initial_failures = {part: self._scheduler.failures(part) for part in self._context.views}
         initial_totals = self._scheduler.totals.segments, self._scheduler.totals.bytes
         self._scheduler.retry_now()
@@ -66,7 +79,7 @@ class CopyCommand:
                 if outcome in (Outcome.DONE, Outcome.PINNED):
                     outcome, detail = await self._publish() or (outcome, detail)
         except TimeoutError:
-            outcome, detail = self._timeout_outcome(backlog, f"timed out after {timeout_ms} ms")
+            outcome, detail = self._timeout_outcome(backlog, f"timed out after {show_ms(timeout_ms or 0)}")
         finally:
             backlog.close()
         totals, left = self._scheduler.totals, self._reports.unfinished()
@@ -111,7 +124,7 @@ class CopyCommand:
             if busy and all(self._keeps_failing(part, initial_failures.get(part, 0)) for part in busy):
                 return self._failure_outcome(next(iter(busy)))
             if not busy:
-                stuck = [row for row in self._reports.unfinished() if row.waiting.reason in _BLOCKING_REASONS]
+                stuck = [row for row in self._reports.unfinished() if _is_stuck(row, backlog)]
                 return (Outcome.PINNED, stuck[0].waiting.detail) if stuck else (Outcome.DONE, "")
             await backlog.wait()
 
@@ -131,7 +144,7 @@ class CopyCommand:
             return Outcome.UNAVAILABLE, f"{detail}: {unavailable}"
         store = self._context.bucket.store
         if busy and isinstance(store, MonitoredStore) and store.calls.silent_ms >= 1000 * BUCKET_TIMEOUT_S:
-            no_response = f"the bucket has not responded for {store.calls.silent_ms // 1000} s"
+            no_response = f"the bucket has not responded for {age(store.calls.silent_ms)}"
             return Outcome.UNAVAILABLE, f"{detail}: {store.calls.refusal or no_response}"
         return Outcome.TIMEOUT, detail
 

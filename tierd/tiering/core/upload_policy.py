@@ -6,6 +6,7 @@ from dataclasses import dataclass, replace
 
 from tierd.config.units import show_ms
 from tierd.remote.status.views import ClaimState, Waiting, WaitReason
+from tierd.status.text import age
 from tierd.storage.view import PartitionView, SegmentView
 
 HUNG_MS = 10_000
@@ -28,6 +29,8 @@ class UploadInputs:
     """A description of the last failure and the next retry."""
     expired_below: int = 0
     """Segments below this offset have expired and are not uploaded."""
+    uncompacted_below: int = 0
+    """Segments that start below this offset do not wait for compaction."""
     paused: str | None = None
     """A description of the global pause, if there is one."""
     now_ms: int = 0
@@ -66,7 +69,7 @@ def plan_uploads(view: PartitionView, inputs: UploadInputs, limit: int | None = 
             _wait_for_expiry(segment, inputs)
             or _wait_for_stability(view, segment)
             or _wait_for_slice(view, segment, ready[-1].next_base if ready else uploaded_to)
-            or _wait_for_compaction(view, segment, inputs.now_ms)
+            or _wait_for_compaction(view, segment, inputs)
             or _wait_for_lag(view, segment, inputs.now_ms)
         )
         if waiting is not None:
@@ -117,10 +120,11 @@ def why_waiting(view: PartitionView, inputs: UploadInputs) -> Waiting | None:
         return plan.waiting
     segment = plan.segments[0]
     if inputs.copying is not None:
-        progress = f"segment {inputs.copying} has been uploading for {inputs.copying_ms // 1000} s"
+        progress = f"segment {inputs.copying} has been uploading for {age(inputs.copying_ms)}"
         if inputs.unresponsive_ms >= HUNG_MS:
-            unresponsive_s = inputs.unresponsive_ms // 1000
-            return Waiting(WaitReason.HUNG, f"{progress}; the bucket has not responded for {unresponsive_s} s")
+            return Waiting(
+                WaitReason.HUNG, f"{progress}; the bucket has not responded for {age(inputs.unresponsive_ms)}"
+            )
         if inputs.quota is not None:
             return Waiting(WaitReason.QUOTA, f"{progress}, throttled by {inputs.quota}")
         return Waiting(WaitReason.COPYING, progress)
@@ -172,17 +176,18 @@ def _wait_for_slice(view: PartitionView, segment: SegmentView, uploaded_to: int)
     return Waiting(WaitReason.COPYING, f"segment {segment.base} is being prepared for upload from offset {uploaded_to}")
 
 
-def _wait_for_compaction(view: PartitionView, segment: SegmentView, now_ms: int) -> Waiting | None:
+def _wait_for_compaction(view: PartitionView, segment: SegmentView, inputs: UploadInputs) -> Waiting | None:
     """Return a reason to wait if the segment's topic is compacted and the segment is not yet, or else None.
 
     The upload waits no longer than the topic's limits allow.
     """
-    if not view.settings.compacted or segment.next_base <= (view.cleaned_to or 0):
+    is_cleaned = segment.next_base <= (view.cleaned_to or 0)
+    if not view.settings.compacted or is_cleaned or segment.base < inputs.uncompacted_below:
         return None
     limit_ms = _compaction_wait_limit_ms(view)
-    if limit_ms is not None and now_ms - segment.append_ms >= limit_ms:
+    if limit_ms is not None and inputs.now_ms - segment.append_ms >= limit_ms:
         return None
-    until = "" if limit_ms is None else f", for at most {limit_ms} ms after its last append"
+    until = "" if limit_ms is None else f", for at most {show_ms(limit_ms)} after its last append"
     return Waiting(WaitReason.UNCLEANED, f"segment {segment.base} is waiting for compaction{until}")
 
 
@@ -202,8 +207,9 @@ def _wait_for_lag(view: PartitionView, segment: SegmentView, now_ms: int) -> Wai
     age_ms, lag_ms = now_ms - segment.append_ms, view.settings.tierd_copy_lag_ms
     if not 0 <= age_ms < lag_ms:
         return None
-    left_s = (lag_ms - age_ms) // 1000
-    return Waiting(WaitReason.LAG, f"tierd.copy.lag.ms delays segment {segment.base} for another {left_s} s")
+    return Waiting(
+        WaitReason.LAG, f"tierd.copy.lag.ms delays segment {segment.base} for another {age(lag_ms - age_ms)}"
+    )
 
 
 def _wait_for_roll(view: PartitionView, ready: Sequence[SegmentView], now_ms: int) -> Waiting | None:

@@ -77,7 +77,9 @@ class OwnModeHandlers:
 
     async def _copy(self, request: m.Copy, call: Call) -> CommandResult:
         commands = self._tierer.commands
-        return await commands.copy(wait=request.wait, timeout_ms=request.timeout_ms, report=call.send_progress)
+        return await commands.copy(
+            wait=request.wait, roll=request.roll, timeout_ms=request.timeout_ms, report=call.send_progress
+        )
 
     async def _evict(self, request: m.Evict, call: Call) -> CommandResult:
         commands = self._tierer.commands

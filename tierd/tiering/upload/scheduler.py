@@ -10,12 +10,13 @@ import random
 import threading
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 
 from tierd.base.backoff import Backoff
 from tierd.base.errors import RemoteUnavailable, TierdError
-from tierd.base.ids import PartitionId
+from tierd.base.ids import PartitionId, TopicPartition
+from tierd.base.log_output import FailureLogThrottle
 from tierd.remote.errors import ClaimLost
 from tierd.remote.status.failures import Failure, Operation, error_text, is_permanent, printable
 from tierd.remote.status.views import Waiting, WaitReason
@@ -113,6 +114,8 @@ class UploadScheduler:
         """The size of each segment whose data is not in the bucket yet."""
         self._deferred: dict[PartitionId, range] = {}
         """For each partition that waits for a point in time, the wall clock times at which it still has to wait."""
+        self._uncompacted_below: dict[PartitionId, int] = {}
+        self._log_throttle = FailureLogThrottle()
         self.listeners: list[Callable[[PartitionId], None]] = []
         """Called with a partition whose backlog may have changed: after a `wake`, and after every attempt."""
         self._recheck_timer: asyncio.TimerHandle | None = None
@@ -159,6 +162,11 @@ class UploadScheduler:
             self._end_backoff(part, attempt)
         self.wake_all()
 
+    def end_compaction_waits(self) -> None:
+        """Let the segments that are closed now be uploaded without compaction, for `tierd copy --roll`."""
+        views = self._context.views.items()
+        self._uncompacted_below = {part: view.active_base for part, view in views if view.settings.compacted}
+
     def forget(self, part: PartitionId) -> None:
         attempt = self._attempts.get(part)
         if attempt is not None and not attempt.uploads:
@@ -168,9 +176,12 @@ class UploadScheduler:
         self._notify_listeners(part)
 
     def plan(self, part: PartitionId, *, roll: bool = False) -> UploadPlan:
-        """Plan the partition's uploads; with *roll*, as if its active segment were closed."""
+        """Plan the partition's uploads; with *roll*, as `tierd copy --roll` would."""
         view, inputs = self._context.views[part], self._inputs(part)
-        return plan_uploads(as_if_rolled(view, inputs.now_ms) if roll else view, inputs)
+        if roll:
+            view = replace(as_if_rolled(view, inputs.now_ms), cleaning=False)  # the command waits for a running one
+            inputs = replace(inputs, uncompacted_below=view.active_base)
+        return plan_uploads(view, inputs)
 
     def queued_segments(self, part: PartitionId) -> tuple[SegmentView, ...]:
         """Return the segments that only wait for their turn or a retry; none while the partition is uploading."""
@@ -245,6 +256,11 @@ class UploadScheduler:
         row = self._context.catalog.partition(part)
         return uncopied(self._context.views[part], row.copied_to if row else None)
 
+    def list_waiting_partitions(self) -> list[TopicPartition]:
+        """Return the tiered partitions that have a closed segment to upload."""
+        tiered = (view for view in self._context.views.values() if view.settings.remote_storage_enable)
+        return [view.name for view in tiered if view.closed and self.uncopied(view.id)]
+
     @property
     def in_progress(self) -> int:
         return len(self._running)
@@ -297,6 +313,7 @@ class UploadScheduler:
             quota=None if limits is None else limits.holding_copies,
             retrying=None if attempt.error is None else _describe_retry(attempt),
             expired_below=expired_below(self._context, self._context.views[part], row.copied_to if row else None),
+            uncompacted_below=self._uncompacted_below.get(part, 0),
             paused=None if self._context.paused is None else str(self._context.paused),
             now_ms=self._context.clock.now_ms(),
         )
@@ -474,6 +491,7 @@ class UploadScheduler:
     def _on_commit(self, upload: _Upload, attempt: PartitionUploadState, replaced: list[CatalogSegment]) -> None:
         context, part, segment = self._context, upload.view.id, upload.segment
         upload.committed = True
+        self._log_throttle.well(RemoteUnavailable)
         attempt.failures, attempt.error = 0, None
         attempt.streak = attempt.streak + 1 if segment.size_bytes and not replaced else 0
         with self._totals_lock:
@@ -510,7 +528,9 @@ class UploadScheduler:
         pause_ms = backoff.delay_ms(attempt.failures) if isinstance(error, RemoteUnavailable) else backoff.max_ms
         pause_s = pause_ms / 1000 * random.uniform(0.5, 1)  # noqa: S311 (jitter)
         fields = {"base": segment.base, "failures": attempt.failures, "pause_s": pause_s}
-        log.warning("copy failed: %s", error, extra={"partition": self._context.views.name_of(part), **fields})
+        # An error of the bucket, such as a missing permission, tends to repeat for every partition until one succeeds.
+        if not isinstance(error, RemoteUnavailable) or self._log_throttle.failed(RemoteUnavailable):
+            log.warning("copy failed: %s", error, extra={"partition": self._context.views.name_of(part), **fields})
         attempt.timer = asyncio.get_running_loop().call_later(pause_s, self._retry, part, attempt)
 
     def _retry(self, part: PartitionId, attempt: PartitionUploadState) -> None:

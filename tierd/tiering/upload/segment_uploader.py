@@ -22,6 +22,7 @@ from tierd.base.clock import Clock
 from tierd.base.errors import CorruptFile, RemoteUnavailable, TierdError
 from tierd.base.ids import Uuid
 from tierd.config.topic_settings import MIB
+from tierd.config.units import show_ms
 from tierd.remote.crc import crc32c
 from tierd.remote.errors import PreconditionFailed
 from tierd.remote.object_keys import Keys, SegmentName
@@ -228,7 +229,7 @@ class SegmentUploader:
         if self._stopping():
             raise UploadCancelled(f"upload of {self._path} was cancelled")
         if self._resources.clock.monotonic_ms() - self._started_ms > self._resources.abandon_ms:
-            raise RemoteUnavailable(f"upload of {self._path} timed out after {self._resources.abandon_ms} ms")
+            raise RemoteUnavailable(f"upload of {self._path} timed out after {show_ms(self._resources.abandon_ms)}")
 
     # --- the objects -------------------------------------------------------------------------------------------------
     def _upload(self, row: CatalogSegment) -> Callable[[], tuple[CatalogSegment, bytes]]:

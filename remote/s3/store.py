@@ -38,6 +38,7 @@ from tierd.remote.features.glacier import ColdObject, GlacierState, GlacierStatu
 from tierd.remote.features.versioning import ObjectVersion
 from tierd.remote.object_limits import check_object_size
 from tierd.remote.s3._credential_cache import CredentialCache, CredentialsUnavailable
+from tierd.remote.s3._endpoint_notice import EndpointNotice
 from tierd.remote.s3.capabilities import S3Features, Support
 from tierd.remote.s3.checksums import checksum_params
 from tierd.remote.s3.client import S3Options
@@ -174,6 +175,7 @@ class S3Store:
         self.retrier = Retrier(policy, clock, limiter=self._limiter)
         self._watchdog = Watchdog(clock, options.timeout_ms)
         self._requests_lock = threading.Lock()
+        self._notice = EndpointNotice(self.client.meta.endpoint_url)
         self._credentials = CredentialReloader(find_credential_files(options, os.environ), self.renew, clock=clock)
         self._credentials.start()
 
@@ -633,6 +635,7 @@ class S3Store:
         self.limits.close()
         self.retrier.close()
         self._watchdog.close()
+        self._notice.cancel()
         self._direct.close()
 
     def retried(self, key: str, method: Callable[..., Any], **params: Any) -> Any:
@@ -662,6 +665,7 @@ class S3Store:
             self.limits.upload(len(small_body))
         sent_bytes, direct = body_size(params.get("Body")), self._direct
         self._count(operation, key, sent_bytes)
+        self._notice.start()
         sent_ms = self._monotonic_ms()
         try:
             with self._watchdog.request(sent_bytes, may_be_quiet=operation == _SLOW_OPERATION):
@@ -670,6 +674,7 @@ class S3Store:
                 else:
                     response = getattr(client, operation)(Bucket=self.bucket, **params)
         except ClientError as error:
+            self._notice.cancel()
             self._clock.saw(http_headers(error.response).get("date"))
             if isinstance(mapped := map_error(key, error), Throttled):
                 self._hedging.record_throttling()
@@ -680,6 +685,7 @@ class S3Store:
             raise map_error(key, error) from error
         finally:
             self._meter.finished(operation, self._monotonic_ms() - sent_ms)
+        self._notice.cancel()
         check_response(key, operation, response)
         headers = http_headers(response)
         self._clock.saw(headers.get("date"))

@@ -64,7 +64,7 @@ _SUMMARIES = {
     Operation.ACCESS_FILE: "cannot write ACLs and quotas",
     Operation.KAFKA_METADATA: "cannot write Kafka's group offsets and topic settings",
     Operation.NODE_REPORT: "cannot write the node report",
-    Operation.CLAIM: "cannot establish bucket ownership",
+    Operation.CLAIM: "cannot read or write the claim",
     Operation.RETENTION: "cannot apply retention",
     Operation.SWEEP: "cannot sweep orphaned objects",
     Operation.MAINTENANCE: "a background task failed",

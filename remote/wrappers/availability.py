@@ -4,16 +4,32 @@ import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from itertools import count
-from typing import TypeVar
+from typing import Protocol, TypeVar
 
 from tierd.base.clock import Clock
 from tierd.base.errors import RemoteUnavailable
-from tierd.remote.errors import AccessRefused, BucketFull, BucketMissing, SourceChanged, Throttled
+from tierd.remote.errors import (
+    AccessRefused,
+    BucketFull,
+    BucketMissing,
+    NotFound,
+    PreconditionFailed,
+    SourceChanged,
+    Throttled,
+)
 from tierd.remote.store import PART_BYTES, DeleteOutcome, ObjectInfo, ObjectStore, Upload, UploadData, UploadInfo
 
 Item = TypeVar("Item")
 
 _REFUSALS = (AccessRefused, BucketMissing, BucketFull, Throttled)
+
+
+class _Observer(Protocol):
+    """Receives the result of each call, in the caller's thread. *begun_ms* is monotonic."""
+
+    def succeeded(self, *, is_listing: bool) -> None: ...
+
+    def failed(self, error: RemoteUnavailable, begun_ms: int, *, is_listing: bool) -> None: ...
 
 
 class _ThreadState(threading.local):
@@ -36,8 +52,9 @@ def report_queued() -> None:
 class AvailabilityTracker:
     """Records the calls in flight, and how long no call has received a usable response."""
 
-    def __init__(self, clock: Clock) -> None:
+    def __init__(self, clock: Clock, _observer: _Observer | None = None) -> None:
         self._clock = clock
+        self._observer = _observer
         self._lock = threading.Lock()
         self._numbers = count()
         self._in_flight: dict[int, int] = {}
@@ -60,7 +77,7 @@ class AvailabilityTracker:
                 self._in_flight[number] = self._clock.monotonic_ms()
 
     @contextmanager
-    def one(self) -> Iterator[None]:
+    def one(self, *, _is_listing: bool = False) -> Iterator[None]:
         """Track one call. Any result other than RemoteUnavailable, even NotFound, shows that the bucket is
         available."""
         number, begun_ms = next(self._numbers), self._clock.monotonic_ms()
@@ -69,14 +86,20 @@ class AvailabilityTracker:
             self._in_flight[number] = begun_ms
             if self._since_ms is None:
                 self._since_ms = begun_ms
-        answered, refusal = True, None
+        answered, refusal, is_usable = True, None, False
         try:
             yield
+            is_usable = True
+        except (NotFound, PreconditionFailed):
+            is_usable = True
+            raise
         except SourceChanged:
             raise  # a local failure, which must not report an outage
         except RemoteUnavailable as error:
             answered = False
             refusal = str(error) if isinstance(error, _REFUSALS) else None
+            if (observer := self._observer) is not None:
+                observer.failed(error, begun_ms, is_listing=_is_listing)
             raise
         finally:
             _THREAD.call = outer_call
@@ -85,6 +108,8 @@ class AvailabilityTracker:
                 self.refusal = refusal
                 if answered:
                     self._since_ms = self._clock.monotonic_ms() if self._in_flight else None
+            if is_usable and (observer := self._observer) is not None:
+                observer.succeeded(is_listing=_is_listing)
 
     @property
     def silent_ms(self) -> int:
@@ -123,9 +148,9 @@ class MonitoredUpload:
 class MonitoredStore:
     """Wraps the store *plain* and reports its calls to an `AvailabilityTracker`."""
 
-    def __init__(self, plain: ObjectStore, clock: Clock) -> None:
+    def __init__(self, plain: ObjectStore, clock: Clock, _observer: _Observer | None = None) -> None:
         self.plain = plain
-        self.calls = AvailabilityTracker(clock)
+        self.calls = AvailabilityTracker(clock, _observer)
 
     def put(
         self,
@@ -173,7 +198,7 @@ class MonitoredStore:
         return self._track_listing(lambda: self.plain.list_folders(prefix))
 
     def _track_listing(self, begin: Callable[[], Iterator[Item]]) -> Iterator[Item]:
-        with self.calls.one():
+        with self.calls.one(_is_listing=True):
             items = begin()
             item = next(items, None)
         while item is not None:
@@ -196,4 +221,5 @@ class MonitoredStore:
         return self.plain.now_ms()
 
     def close(self) -> None:
+        self.calls._observer = None  # the calls that this interrupts are no outage
         self.plain.close()

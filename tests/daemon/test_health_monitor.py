@@ -12,15 +12,20 @@ from broker.file_tier import FileTier
 from broker.running import RunningBroker, settings
 from kit.builders.certificates import CertificateAuthority
 from kit.fakes.clock import FakeClock
+from kit.harnesses.daemon_ops import until
 from tierd.base.clock import SystemClock
 from tierd.base.errors import CorruptFile, RemoteUnavailable
 from tierd.config.listeners import Endpoint, Tls
 from tierd.config.location_types import HostPort
 from tierd.daemon.health_monitor import HealthMonitor
+from tierd.remote.status.views import Claim, ClaimState
+from tierd.status.outage import Outage
+from tierd.storage.fs.posix_disk import PosixDisk
 from tierd.tiering.model.pin_space import PinSpace
 from tierd.tiering.service import messages
 from tierd.tiering.service.counters import TiererCounters
 from tierd.tiering.service.heartbeat import Heartbeat, HeartbeatTimeouts
+from tierd.tiering.verify.last_failure import VerifyFailure, record_failure
 from tierd.web.http_server import Health, HealthState
 
 
@@ -186,3 +191,40 @@ def test_expired_certificate_is_reported(tmp_path: Path) -> None:
         assert found["GOOD"] == pytest.approx(found["OLD"] + 3 * 86_400, abs=60)
     finally:
         broker.stop()
+
+
+def test_outage_replaces_the_reasons_that_it_explains(broker):
+    outage = Outage(endpoint="http://s3:9000", since_ms=0, cause="refused", symptoms=frozenset({"request failed: "}))
+    heartbeat = Heartbeat(AsyncMock(return_value=messages.Health(outage=outage)), Mock(), HeartbeatTimeouts())
+    claim = Claim(state=ClaimState.PENDING, epoch=0, detail="cannot claim s3://b/: a/key: request failed: refused")
+    monitor = HealthMonitor(
+        broker.broker, Mock(heartbeat=heartbeat, claim=claim, problem=f"cannot scan: {claim.detail}")
+    )
+    broker.run(monitor.refresh())
+    assert broker.call(monitor.health).reasons == (str(outage),)
+
+
+def test_changes_are_logged_without_a_request(broker, client, caplog, monkeypatch):
+    monkeypatch.setattr("tierd.daemon.health_monitor._CHECK_INTERVAL_S", 0.01)
+    caplog.set_level("INFO", "tierd.daemon")
+    client.create("t")
+    task = broker.call(lambda: asyncio.ensure_future(HealthMonitor(broker.broker, None).log_changes()))
+
+    def wait_for_lines(count):
+        return until(
+            "the log", lambda: lines if len(lines := [t for t in caplog.messages if "health" in t]) >= count else None
+        )
+
+    broker.log("t").compaction.problem = "wrong\nCRC"
+    wait_for_lines(1)
+    broker.log("t").compaction.problem = None
+    wait_for_lines(2)
+    failure, used = VerifyFailure(failed_ms=0, count=1, deep=False), broker.broker.settings
+    used.state_dir.mkdir(exist_ok=True)
+    record_failure(PosixDisk(), used.state_dir, used.remote.url, failure)
+    assert wait_for_lines(3) == [
+        r"health changed from ok to degraded: t-0: compaction failed: wrong\nCRC",
+        "health changed from degraded to ok",
+        f"health changed from ok to degraded: {failure}",
+    ]
+    broker.call(task.cancel)

@@ -35,7 +35,15 @@ def test_upload_resumes_after_an_outage(tmp_path: Path, weed_server: SeaweedServ
         daemon_ops.until("the connection is cut", lambda: s3_link.is_cut)
         daemon_ops.until("the copy is tried again", lambda: daemon_ops.wait_reason(tierd, "cut") == "retrying")
         assert tierd.run_command("copy", "--wait", "--json", expect=5).stdout.startswith("{")
-        assert "bucket" in tierd.run_command("evict", expect=5).stderr
+        for command in (("copy", "--wait"), ("evict",), ("status",), ("why", "cut-0")):
+            ended = tierd.run_command(*command, expect=None)
+            text = " ".join((ended.stdout + ended.stderr).split())
+            assert (text.count(f"cannot reach {s3_link.endpoint} since "), text.count(s3_link.endpoint)) == (1, 1), text
+            assert "; 1 partition waits; retrying" in text
+            assert ended.returncode == (5 if command[0] in ("copy", "evict") else 0)
+        (reason,) = tierd.status()["health"]["reasons"]
+        assert reason.startswith("cannot reach ")
+        assert "upload" in [row["operation"] for row in tierd.status()["failures"]]
         sent += daemon_ops.fill(tierd, "cut", 1, start=len(sent))
         row = tierd.partition("cut")
         assert row["copied_to"] == row["local_start"] == first, "segments that are not uploaded must stay on disk"
@@ -54,3 +62,6 @@ def test_upload_resumes_after_an_outage(tmp_path: Path, weed_server: SeaweedServ
         assert committed[-1][1] == len(sent)
         assert bucket.find_orphans(remote_bucket, daemon_ops.state_dir_of(tierd)) == []
         assert tierd.stop() == 0
+        _, during = tierd.log.read_text().split("bucket unreachable: ")
+        during, _ = during.split("bucket reachable again after ")
+        assert "copy failed" not in during

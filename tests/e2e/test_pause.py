@@ -38,11 +38,11 @@ def test_reads_continue_while_paused_and_pause_survives_a_kill(
         left = run_command("copy", "--wait", code=3)
         assert "uploads are paused by `tierd pause`" in left.err
         assert remote_bucket.glob("t-*.rsm-manifest") == copied
-        assert "uploads are paused by `tierd pause`" in run_command("status").out
+        assert run_command("status").out.splitlines()[1].startswith("uploads paused since ")
         for command in (("status",), ("why", "t-0")):
             assert r"network\nwork" in run_command(*command).out
         assert "tierd resume" in run_command("why", "t-0").out
         assert "resumed" in run_command("resume").out
         run_command("copy", "--wait")
         assert len(remote_bucket.glob("t-*.rsm-manifest")) > len(copied)
-        assert "uploads are paused" not in run_command("status").out
+        assert "paused" not in run_command("status").out

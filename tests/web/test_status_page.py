@@ -150,3 +150,17 @@ def test_note_does_not_repeat_a_problem():
     assert (
         render(status_document(conditions=["Kafka is down"], bucket={"notes": ["Kafka is down"]})).count("is down") == 1
     )
+
+
+def test_pause_is_in_the_banner():
+    pause = {"since_ms": 0, "why": "<b>move", "detail": "paused by `tierd pause`"}
+    page = render(status_document(partition_row(), pause=pause, bucket={"notes": [pause["detail"]]}))
+    assert "OK uploads paused since 1970-01-01 00:00:00 UTC: &lt;b&gt;move Archive lag" in text_of(page)
+    assert 'class="verdict blocked"' in page
+    assert "Notes" not in text_of(page)
+
+
+def test_long_endpoint_is_not_cut():
+    endpoint = "https://bucket.vpce-0123456789abcdef0-abcdefgh.s3.eu-central-1.vpce.example:21100"
+    conditions = [f"cannot reach {endpoint} since", f'failed: "{endpoint}/{"key/" * 30}"']
+    assert text_of(render(status_document(conditions=conditions))).count(endpoint) == 2

@@ -11,6 +11,8 @@ import threading
 from collections.abc import Hashable
 from datetime import UTC, datetime
 
+from tierd.base._outage_log_filter import OUTAGE_LOG_FILTER
+
 log = logging.getLogger(__name__)
 
 TEXT, JSON = "text", "json"
@@ -59,6 +61,7 @@ def configure_logging(level: str, log_format: str = TEXT, process: str = "broker
     """
     handler = logging.StreamHandler(sys.stderr)
     handler.setFormatter(JsonFormatter(process) if log_format == JSON else KeyValueFormatter())
+    handler.addFilter(OUTAGE_LOG_FILTER)
     logging.basicConfig(handlers=[handler], level=logging.WARNING, force=True)
     logging.getLogger("tierd").setLevel(level.upper())
     # APScheduler warns when a job is due while it is still running. That is expected: the next run catches up.

@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Iterable
+from typing import Any
 
 from tierd.base.errors import TierdError
 from tierd.broker.broker import Broker
@@ -9,6 +10,7 @@ from tierd.broker.monitoring.problems import Problem, ProblemKind
 from tierd.broker.monitoring.status import TIERER_WAIT_S
 from tierd.broker.monitoring.unarchived_partitions import unarchived_partitions
 from tierd.remote.status.failures import Failure, Operation
+from tierd.status.outage import Outage
 from tierd.tiering.service import messages as m
 from tierd.tiering.service.client import TiererClient
 
@@ -22,6 +24,16 @@ async def all_failures(broker: Broker, tierer: TiererClient | None) -> tuple[lis
         return [], []
     remote = [*export_failures(broker), *await _tierer_failures(tierer)]
     return [*unarchived_partitions(broker.partitions), *remote], _problems(remote)
+
+
+async def add_outage(tierer: TiererClient | None, document: dict[str, Any], rows: Iterable[Any]) -> dict[str, Any]:
+    """Return *document* with the key `outage`, which also replaces the `detail` of those *rows* that it explains."""
+    outage: Outage | None = None
+    if tierer is not None:
+        await tierer.heartbeat.refresh()
+        if (outage := tierer.heartbeat.outage) is not None:
+            outage.replace_details(rows)
+    return {**document, "outage": None if outage is None else str(outage)}
 
 
 def export_failures(broker: Broker) -> list[Failure]:

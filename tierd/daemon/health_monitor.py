@@ -1,6 +1,7 @@
 """Computes /health, /metrics and the systemd status line on demand from the state of the broker and the tierer."""
 
 import asyncio
+import logging
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 
@@ -8,7 +9,7 @@ from tierd import __version__
 from tierd.base.errors import TierdError
 from tierd.base.text import counted
 from tierd.broker.broker import Broker
-from tierd.broker.monitoring.problems import Problem, ProblemKind, list_problems
+from tierd.broker.monitoring.problems import Problem, ProblemKind, list_problems, scan_problems
 from tierd.broker.monitoring.status import TIERER_WAIT_S, build_status
 from tierd.broker.partitions.data_dirs import DataDir
 from tierd.daemon.archiving_failures import all_failures, export_failures
@@ -16,15 +17,23 @@ from tierd.daemon.commands.sweep_gaps_pause import call_tierer
 from tierd.remote.status.failures import Failure, Operation
 from tierd.remote.status.views import ClaimState
 from tierd.remote.wrappers.latency import BOUNDS_MS
+from tierd.status.outage import Outage
+from tierd.status.text import sanitize
 from tierd.tiering.core.bucket_usage import UsageRow
 from tierd.tiering.model.pin_space import PinSpace
 from tierd.tiering.service import messages as m
 from tierd.tiering.service.client import TiererClient
+from tierd.tiering.verify.last_failure import read_failure
 from tierd.tiering.verify.last_success import read_last_success_ms
 from tierd.web.http_server import Health, HealthState
 from tierd.web.metrics import Distribution, Sample, broker_samples, partition_samples
 from tierd.wire.api_versions import ApiKey
 
+log = logging.getLogger(__name__)
+
+_CHECK_INTERVAL_S = 5.0
+_PARTITIONS_PER_CHECK = 100
+"""With more partitions, they are scanned less often, so that the idle cost does not grow with their number."""
 _MAX_LISTED = 5
 """How many problems of each kind /health lists. `tierd status` lists all."""
 
@@ -38,6 +47,33 @@ class HealthMonitor:
     def __init__(self, broker: Broker, tierer: TiererClient | None) -> None:
         self._broker = broker
         self._tierer = tierer
+        self._problems: Sequence[Problem] = ()
+        """The partitions' problems at the last call of `health`."""
+        self._logged = HealthState.OK
+
+    @property
+    def outage(self) -> Outage | None:
+        return None if self._tierer is None else self._tierer.heartbeat.outage
+
+    async def log_changes(self) -> None:
+        """Log each change of the health's state, until cancelled."""
+        unscanned = 0
+        while True:
+            await asyncio.sleep(_CHECK_INTERVAL_S)
+            if (unscanned := unscanned - _PARTITIONS_PER_CHECK) <= 0:
+                self._problems, unscanned = await scan_problems(self._broker.partitions), self._partition_count
+            if self.health(self._problems).state is not self._logged:
+                await self.refresh()  # the last heartbeat may not have the cause yet
+                self._log_change(self.health(self._problems))
+
+    def _log_change(self, health: Health) -> None:
+        if health.state is self._logged:
+            return
+        before, self._logged = self._logged, health.state
+        first, *others = health.reasons or ("",)
+        more = f" (and {counted(len(others), 'more reason')}; see `tierd status`)" if others else ""
+        level = {HealthState.OK: logging.INFO, HealthState.DEGRADED: logging.WARNING}.get(health.state, logging.ERROR)
+        log.log(level, "health changed from %s to %s%s%s", before, health.state, first and f": {sanitize(first)}", more)
 
     def summary(self) -> str:
         """Return the status line for systemd."""
@@ -70,7 +106,8 @@ class HealthMonitor:
         failing, degraded = self.list_conditions()
         if self._tierer is not None:
             degraded += [*self._tierer.heartbeat.failures, *map(str, export_failures(self._broker))]
-        degraded += _summarize(list_problems(self._broker.partitions) if problems is None else problems)
+        self._problems = list_problems(self._broker.partitions) if problems is None else problems
+        degraded += _summarize(self._problems)
         state = HealthState.FAILING if failing else HealthState.DEGRADED if degraded else HealthState.OK
         claim = None if self._tierer is None else str(self._tierer.claim.state)
         details = {"version": __version__, "epoch": self._broker.partitions.epoch, "claim": claim}
@@ -100,12 +137,19 @@ class HealthMonitor:
             claim = self._tierer.claim
             if claim.state is ClaimState.LOST:
                 failing.append(f"the bucket has another owner: {claim.detail}")
-            elif claim.state is ClaimState.PENDING:
-                degraded.append(f"uploads are suspended: {claim.detail}")
-            if self._tierer.problem is not None:
-                degraded.append(self._tierer.problem)
+            pending = f"uploads are suspended: {claim.detail}" if claim.state is ClaimState.PENDING else None
+            reasons = [reason for reason in (pending, self._tierer.problem) if reason is not None]
+            if (outage := self.outage) is not None:
+                reasons = [
+                    str(outage),
+                    *(text for text in reasons if text != str(outage) and not outage.explains(text)),
+                ]
+            degraded += reasons
             degraded += [space.detail for space in self._tierer.heartbeat.pin_space if space.is_low and space.detail]
             degraded += self._tierer.heartbeat.blocking_conditions
+        settings = self._broker.settings
+        if settings.remote.url and (failure := read_failure(settings.state_dir, settings.remote.url)):
+            degraded.append(str(failure))
         return failing, degraded
 
     async def samples(self) -> Iterable[Sample]:

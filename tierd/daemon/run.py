@@ -8,11 +8,13 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from tierd.base import fd_limits
+from tierd.base._outage_log_filter import OUTAGE_LOG_FILTER
 from tierd.base.errors import TierdError
 from tierd.base.exit_codes import Exit
 from tierd.broker.broker import Broker
 from tierd.config.model import OWN, Settings
 from tierd.config.summary import explain_adopted
+from tierd.daemon.commands.auditing import with_auditing
 from tierd.daemon.commands.status_copy_evict import ControlCommands
 from tierd.daemon.config_reload import ConfigReloader, SettingsLoader
 from tierd.daemon.coverage_reporter import CoverageReporter
@@ -137,10 +139,12 @@ class _Daemon:
             log.info("%s", notice)
         self._log_excluded_topics(broker)
         monitor = HealthMonitor(broker, tierer)
+        OUTAGE_LOG_FILTER.is_outage = lambda: monitor.outage is not None
         reloader = ConfigReloader(broker, tierer, self._load_settings)
         erase = EraseCommand(broker, tierer, self._storage.disk)
         commands = ControlCommands(broker, tierer, self._settings.state_dir, erase).handlers()
-        control = ControlServer(self._settings.control_socket, {**commands, "reload": reloader.handle_request})
+        commands = with_auditing({**commands, "reload": reloader.handle_request}, broker.components.audit)
+        control = ControlServer(self._settings.control_socket, commands)
         http = self._http_server(monitor, SnapshotSource(broker, tierer, erase.list_warnings))
         stall_detector = EventLoopStallDetector(self._storage.clock)
         stall_detector.start()
@@ -210,6 +214,7 @@ class _Daemon:
         interval_s = min(_STATUS_INTERVAL_S, self._notifier.watchdog_interval_s or _STATUS_INTERVAL_S)
         stopped = asyncio.ensure_future(self._stop.wait())
         tasks = [asyncio.ensure_future(reloader.run(self._reload_requested)), asyncio.ensure_future(erase.resume())]
+        tasks.append(asyncio.ensure_future(monitor.log_changes()))
         if tierer is not None and self._settings.is_watch:
             tasks.append(asyncio.ensure_future(warn_of_split_groups(broker, tierer)))
         if tierer is not None and self._settings.mode == OWN:

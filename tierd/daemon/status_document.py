@@ -11,8 +11,10 @@ from tierd.broker.common.tasks import iter_yielding
 from tierd.broker.monitoring.problems import PARTITIONS_PER_TURN, scan_problems
 from tierd.broker.monitoring.status import TIERER_WAIT_S, build_status
 from tierd.daemon.archiving_failures import all_failures
+from tierd.daemon.commands.fleet_status import NO_RESPONSE
 from tierd.daemon.excluded_topics import list_excluded_topics
 from tierd.daemon.health_monitor import HealthMonitor
+from tierd.status.outage import Outage
 from tierd.tiering.service import messages as m
 from tierd.tiering.service.client import TiererClient
 
@@ -47,9 +49,13 @@ async def collect_status(
         document["deleted_topics"] = list(map(asdict, conditions.deleted_topics))
     health = monitor.health(await scan_problems(broker.partitions))
     failing, degraded = monitor.list_conditions()
+    outage, pause = monitor.outage, None if tierer is None else tierer.heartbeat.pause
+    document |= {**fleet_keys, "outage": None if outage is None else str(outage)}
+    if outage is not None:
+        _replace_effects(outage, document)
     return {
         **document,
-        **fleet_keys,
+        "pause": None if pause is None else pause.row(),
         "mode": broker.settings.mode,
         "health": {"status": health.state.value, "reasons": list(health.reasons)},
         "conditions": [*failing, *degraded],
@@ -57,6 +63,15 @@ async def collect_status(
         "trouble": _describe_trouble(broker, tierer, warnings),
         "pin_space": [] if tierer is None else [space.row() for space in tierer.heartbeat.pin_space],
     }
+
+
+def _replace_effects(outage: Outage, document: dict[str, Any]) -> None:
+    waits = (row["waiting"] for row in document["partitions"])
+    outage.replace_details((*document["problems"], *document["failures"], *waits))
+    if bucket := document["bucket"]:
+        bucket["notes"] = [note for note in bucket["notes"] if not outage.explains(note)]
+    if (error := document["fleet_error"]) and (outage.explains(error) or error == NO_RESPONSE):
+        document["fleet_error"] = str(outage)
 
 
 def _describe_trouble(broker: Broker, tierer: TiererClient | None, warnings: Sequence[str]) -> str | None:

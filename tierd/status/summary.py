@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Any
 
+from tierd.base.clock import format_timestamp
 from tierd.base.text import counted
 from tierd.config.model import ARCHIVE, WATCH
 from tierd.config.topic_precedence import LOCAL_ONLY_TOPICS
@@ -188,12 +189,28 @@ class Summary:
     def _conditions(self) -> Sequence[str]:
         return self.document.get("conditions") or ()
 
+    @property
+    def pause(self) -> str | None:
+        """The line that announces `tierd pause`."""
+        if (pause := self.document.get("pause")) is None:
+            return None
+        return f"uploads paused since {format_timestamp(pause['since_ms'])}{pause['why'] and ': '}{pause['why']}"
+
+    @property
+    def fleet_error(self) -> str | None:
+        error: str | None = self.document.get("fleet_error")
+        return None if self._is_announced(error) else error
+
+    def _is_announced(self, message: str | None) -> bool:
+        """Return whether *message* is that of the outage or the pause, which are shown once for all partitions."""
+        return message in (self.document.get("outage"), (self.document.get("pause") or {}).get("detail"))
+
     def fill(self) -> Iterator[None]:
         """Compute the summary. Yield after every few rows, so that the caller can serve other work in between."""
         document = self.document
         for condition in self._list_conditions():
             self.problems[condition] = Cause([Finding(None, condition)])
-        self.notes += _list_notes(document)
+        self.notes += (note for note in _list_notes(document) if not self._is_announced(note))
         for add, rows in (
             (self._add_partition, document["partitions"]),
             (self._add_problem, document.get("problems") or ()),
@@ -210,8 +227,9 @@ class Summary:
 
     def _list_conditions(self) -> Iterator[str]:
         document = self.document
-        if (conditions := document.get("conditions")) is not None:
-            yield from conditions
+        conditions = document.get("conditions")
+        yield from conditions or ()
+        if conditions is not None and document["running"]:
             if self._is_tierer_unresponsive and not any("the tierer" in condition for condition in conditions):
                 yield f"{TIERER_UNRESPONSIVE}, so the state of the bucket is unknown"
             return
@@ -251,7 +269,8 @@ class Summary:
         if is_partition:
             self.states[f"{name}-{number}"] = TopicState.PROBLEM
         finding = Finding(where, problem["detail"], None if topic is None else topic.name, is_partition)
-        _add_finding(self.problems, problem["kind"], finding)
+        if not self._is_announced(finding.detail):
+            _add_finding(self.problems, problem["kind"], finding)
 
     def _add_refused_delete(self, refusal: Row) -> None:
         detail = format_refused_delete(refusal).removeprefix(f"{refusal['where']}: ")
@@ -267,6 +286,8 @@ class Summary:
         self.states[name] = TopicState.BLOCKED
         if topic.state is not TopicState.PROBLEM:
             topic.state = TopicState.BLOCKED
+        if self._is_announced(waiting["detail"]):
+            return
         detail = format_wait(waiting["reason"], waiting["detail"])
         for condition in self._conditions:  # the cause of a pending claim is among the problems
             detail = detail.removesuffix(f": {condition.partition(': ')[2]}")

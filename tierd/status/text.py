@@ -9,7 +9,7 @@ from tierd.remote.status.failures import printable
 from tierd.remote.status.views import WaitReason
 
 _MAX_MESSAGE_CHARS = 4_000
-_LONG_NAME = re.compile(r"\S{61,}")
+_LONG_NAME = re.compile(r"(?P<endpoint>\S{0,8}https?://[^\s/]+)|\S{61,}")
 _ABBREVIATED_CHARS = 48
 _SECRETS = re.compile(
     r"""
@@ -37,8 +37,8 @@ def shorten(text: str, max_chars: int) -> str:
 
 
 def abbreviate_names(text: str) -> str:
-    """Shorten the topic names and object keys that would crowd the cause out of a message."""
-    return _LONG_NAME.sub(lambda match: cut_middle(match[0], _ABBREVIATED_CHARS), text)
+    """Shorten the topic names and object keys that would crowd the cause out of a message, but no endpoint."""
+    return _LONG_NAME.sub(lambda match: match["endpoint"] or cut_middle(match[0], _ABBREVIATED_CHARS), text)
 
 
 def cut_middle(name: str, max_chars: int) -> str:

@@ -341,7 +341,7 @@ def test_wrong_secret_is_shown_once(capsys, tmp_path):
     error = "tierd/archive.json: SignatureDoesNotMatch: check credentials"
     claim = f"cannot claim s3://b/: {error}"
     row = ROW | {"waiting": {"reason": "claim", "detail": f"the claim on the bucket is pending: {claim}"}}
-    failure = {"kind": "failing", "where": "bucket", "detail": f"cannot establish bucket ownership: {error}"}
+    failure = {"kind": "failing", "where": "bucket", "detail": f"cannot read or write the claim: {error}"}
     changes = {"partitions": [row], "conditions": [f"uploads are suspended: {claim}"], "problems": [failure]}
     lines = print_status(capsys, tmp_path, **changes)
     assert "".join(lines).count("SignatureDoesNotMatch") == 1
@@ -352,7 +352,9 @@ def test_wrong_secret_is_shown_once(capsys, tmp_path):
 def test_pause_is_shown_once(capsys, tmp_path, flags):
     pause = "uploads are paused by `tierd pause`: moving"
     rows = [ROW | {"topic": "idle"}, ROW | {"waiting": {"reason": "paused", "detail": pause}}]
-    lines = print_status(capsys, tmp_path, *flags, partitions=rows, bucket={"notes": [pause]})
+    row = {"since_ms": 0, "why": "moving\n", "detail": pause}
+    lines = print_status(capsys, tmp_path, *flags, partitions=rows, bucket={"notes": [pause]}, pause=row)
+    assert lines[1] == r"uploads paused since 1970-01-01 00:00:00 UTC: moving\n"
     assert sum("moving" in line and "MiB" not in line for line in lines) == 1
 
 
@@ -370,7 +372,7 @@ def test_unreachable_kafka_is_shown_once(capsys, tmp_path):
 def test_shortened_message_keeps_its_cause(capsys, tmp_path, others):
     key = "production/eu-central/tierd/owner/00000000000000000001.json"
     detail = (
-        f"cannot establish bucket ownership (2 attempts): {key}: the request to the bucket failed: "
+        f"cannot read or write the claim (2 attempts): {key}: the request to the bucket failed: "
         f'Could not connect to the endpoint URL: "http://127.0.0.1:9000/archive/{key}"'
     )
     changes = {
@@ -379,3 +381,15 @@ def test_shortened_message_keeps_its_cause(capsys, tmp_path, others):
         "problems": [{"kind": "failing", "where": "bucket", "detail": detail}],
     }
     assert "Could not connect" in " ".join(" ".join(print_status(capsys, tmp_path, **changes)).split())
+
+
+@pytest.mark.parametrize("flags", [(), ("--partitions",)])
+def test_outage_is_shown_once(capsys, tmp_path, flags):
+    outage = "cannot reach http://s3:9000 since 01:22:29; 2 partitions wait; retrying"
+    rows = [ROW | {"partition": number, "waiting": {"reason": "retrying", "detail": outage}} for number in (0, 1)]
+    problems = [{"kind": "failing", "where": where, "detail": outage} for where in ("bucket", "orders-0")]
+    problems.append({"kind": "lost", "where": "orders-0", "detail": "offsets 1 to 2 are lost"})
+    changes = {"partitions": rows, "problems": problems, "conditions": [outage], "fleet_error": outage}
+    lines = print_status(capsys, tmp_path, *flags, outage=outage, **changes)
+    assert lines[-3:] == ["Problems:", f"  {outage}", "  orders-0: offsets 1 to 2 are lost"]
+    assert "".join(lines).count("cannot reach") == 1

@@ -181,3 +181,26 @@ def test_failure_names_the_command_that_informs_the_daemon(capsys, bucket, tmp_p
     logs(bucket)[1].unlink()
     assert "run `tierd verify --heal`" in tierd(capsys, *words).err
     assert "--heal" not in tierd(capsys, *words, "--heal").err
+
+
+def test_failure_shows_in_status_until_a_run_that_covers_it_succeeds(capsys, tmp_path, bucket):
+    (tmp_path / "data").mkdir()
+    (tmp_path / "data.tierd").mkdir()
+    registry = Registry.open(tmp_path / "data.tierd" / "registry.sqlite")
+    registry.put("remote.url", f"file:{bucket}")
+    registry.close()
+
+    def verify(*flags):
+        code = tierd(capsys, "verify", "--data", tmp_path / "data", *flags).code
+        return code, "verification failed at " in tierd(capsys, "status", "--data", tmp_path / "data").out
+
+    resumed = ("--deep", "--resume", tmp_path / "progress.json")
+    assert verify(*resumed, "--budget-requests", "1") == (0, False)
+    path = logs(bucket)[0]
+    intact = path.read_bytes()
+    path.write_bytes(intact[:-1] + bytes([intact[-1] ^ 1]))
+    assert verify("--deep") == (1, True)
+    path.write_bytes(intact)
+    for flags in ((), ("--deep", "--sample", "50"), ("--deep", "--budget-requests", "1"), resumed):
+        assert verify(*flags) == (0, True), flags
+    assert verify("--deep") == (0, False)

@@ -20,7 +20,9 @@ from tierd.tiering.model.command_results import Outcome
 PAUSE = Pause(since_ms=1_700_000_000_000, why="the line is needed")
 
 
-def test_pause_stops_uploads_and_survives_a_restart(tmp_path: Path) -> None:
+def test_pause_stops_uploads_and_survives_a_restart(tmp_path: Path, caplog) -> None:
+    caplog.set_level("INFO", "tierd.tiering.engine")
+
     async def work(harness: TiererHarness) -> None:
         view = harness.adopt("codec-none-0")
         found = await harness.tierer.pause(PAUSE, dry=False)
@@ -45,6 +47,8 @@ def test_pause_stops_uploads_and_survives_a_restart(tmp_path: Path) -> None:
         assert again.catalog.remote_partition(view.id).copied_to == view.active_base
         await again.close()
         assert not (tmp_path / "state" / PAUSED).exists()
+        lines = [line.partition(" after ")[0] for line in caplog.messages if line.startswith("uploads ")]
+        assert lines == ["uploads paused: the line is needed", "uploads resumed"]
 
     run_with_tierer(tmp_path, work)
 

@@ -15,6 +15,7 @@ from tierd.config.verify_schedule import VerifySchedule
 from tierd.remote import crc
 from tierd.storage.view import PartitionView
 from tierd.tiering.verify import checkpoint
+from tierd.tiering.verify.last_failure import VerifyFailure, read_failure
 from tierd.tiering.verify.last_success import read_last_success_ms
 
 WEEK = 7 * DAY_MS
@@ -47,6 +48,10 @@ def last_success_ms(harness: TiererHarness) -> int | None:
     return read_last_success_ms(harness.options.state_dir, harness.tierer.context.bucket.url)
 
 
+def last_failure(harness: TiererHarness) -> VerifyFailure | None:
+    return read_failure(harness.options.state_dir, harness.tierer.context.bucket.url)
+
+
 def _segment_id_at(harness: TiererHarness, view: PartitionView, offset: int) -> Uuid | None:
     found = harness.catalog.covering(view.id, offset)
     return None if found is None else found.segment_id
@@ -59,7 +64,7 @@ def test_runs_only_in_its_window_and_when_due(tmp_path: Path) -> None:
         harness.clock.advance(NOON_MS)
         await harness.tierer.verifier.tick()
         assert read
-        assert harness.tierer.verifier.status_note() is None
+        assert last_failure(harness) is None
         read.clear()
         harness.clock.advance(WEEK - DAY_MS)
         await harness.tierer.verifier.tick()
@@ -106,14 +111,14 @@ def test_corrupt_segment_is_reported_and_uploaded_again(tmp_path: Path, caplog: 
         await harness.tierer.verifier.tick()
         assert "are corrupt in the bucket" in caplog.text
         assert last_success_ms(harness) is None
-        note = harness.tierer.verifier.status_note()
+        note = last_failure(harness)
         assert note is not None
-        assert "corrupt" in note
+        assert "2 offset ranges or metadata objects are missing or corrupt; `tierd verify --deep`" in str(note)
         await harness.local.until(lambda: _segment_id_at(harness, view, row.remote.base) != row.remote.segment_id)
         harness.clock.advance(WEEK)
         await harness.tierer.publish_head(view.id)
         await harness.tierer.verifier.tick()
-        assert harness.tierer.verifier.status_note() is None
+        assert last_failure(harness) is None
 
     with caplog.at_level(logging.INFO):
         with_verification(tmp_path, VerifySchedule(window=ALWAYS, deep=True), work)
@@ -129,3 +134,13 @@ def test_corrupt_checkpoint_is_renamed_and_replaced(tmp_path: Path) -> None:
         assert checkpoint.load_checkpoint(file) is not None
 
     with_verification(tmp_path, VerifySchedule(window=ALWAYS), work)
+
+
+def test_failure_of_an_earlier_release_is_kept(tmp_path: Path) -> None:
+    async def work(harness: TiererHarness, view: PartitionView, read: list[str]) -> None:
+        harness.catalog.put("verified_found", "2")
+        await harness.tierer.verifier.tick()
+        assert last_failure(harness) == VerifyFailure(failed_ms=0, count=2, deep=False)
+        assert harness.catalog.get("verified_found") == "0"
+
+    with_verification(tmp_path, VerifySchedule(), work)

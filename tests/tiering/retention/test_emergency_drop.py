@@ -183,7 +183,7 @@ def test_drop_records_a_gap_that_readers_skip(tmp_path: Path) -> None:
         span = f"offsets {second.base} to {second.next_base - 1} were dropped"
         assert any(
             span in line
-            for line in status_notes(harness.tierer.context, harness.tierer.scheduler, harness.tierer.disk_space, None)
+            for line in status_notes(harness.tierer.context, harness.tierer.scheduler, harness.tierer.disk_space)
         )
         copy, _, _ = explain_partition(harness.tierer, view.id)
         assert copy is not None

@@ -95,7 +95,7 @@ def test_only_uploaded_segments_are_evicted_early(tmp_path: Path) -> None:
         await harness.tierer.retention.tick_if_low_on_space()
         assert harness.local.views[view.id].local_start == middle
         tierer = harness.tierer
-        (text,) = status_notes(tierer.context, tierer.scheduler, tierer.disk_space, None)
+        (text,) = status_notes(tierer.context, tierer.scheduler, tierer.disk_space)
         assert "await upload, the most in codec-none-0" in text
         harness.local.set(view.id, recovery_point=view.active_base)  # the rest is evicted right after upload
         await harness.local.until(lambda: harness.local.views[view.id].local_start == view.active_base)

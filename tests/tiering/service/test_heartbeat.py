@@ -4,6 +4,8 @@ import asyncio
 from collections.abc import Awaitable, Callable
 
 from tierd.base.errors import RemoteUnavailable
+from tierd.status.outage import Outage
+from tierd.tiering.core.upload_pause import Pause
 from tierd.tiering.service.heartbeat import Heartbeat, HeartbeatTimeouts
 from tierd.tiering.service.messages import Health
 
@@ -63,8 +65,13 @@ def test_tierer_that_is_not_running_is_not_killed() -> None:
 
 
 def test_bucket_problems_are_reported_and_a_stuck_request_kills_the_tierer() -> None:
-    replies = [Health(0, 0), Health(999, 999, paused=True), Health(5_000, 5_000), Health(0, 9_000)]
-    replies.insert(3, Health(5_000, 0, refusal="AccessDenied: no"))
+    outage, pause = Outage(endpoint="http://s3:9000", since_ms=0, cause="no response"), Pause(since_ms=0, why="")
+    replies = [
+        Health(0, 0),
+        Health(999, 999, pause, outage=outage),
+        Health(5_000, 5_000, outage=outage),
+        Health(0, 9_000),
+    ]
     seen: list[str | None] = []
     paused: list[bool] = []
 
@@ -74,15 +81,14 @@ def test_bucket_problems_are_reported_and_a_stuck_request_kills_the_tierer() -> 
     async def run() -> None:
         killed: list[int] = []
         heartbeat = Heartbeat(ping, lambda: killed.append(1), QUICK)
-        for _ in range(5):
+        for _ in range(4):
             await heartbeat._beat()
             seen.append(heartbeat.problem)
             paused.append(heartbeat.paused)
         assert killed == [1]
-        assert paused == [False, True, False, False, False]
+        assert paused == [False, True, False, False]
 
     asyncio.run(run())
     assert seen[:2] == [None, None]
-    assert seen[2] == "the bucket has not responded for 5 s"
-    assert seen[3] == "the bucket has rejected all requests for 5 s: AccessDenied: no"
-    assert seen[4] == "a bucket request has been in flight for 9 s"
+    assert seen[2] == "cannot reach http://s3:9000 since 1970-01-01 00:00:00 UTC: no response; retrying"
+    assert seen[3] == "a bucket request has been in flight for 9 s"

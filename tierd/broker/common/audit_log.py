@@ -144,9 +144,9 @@ class Auditor:
         reason = {"why": str(message)} if message else {}
         self._write({**_truncate(fields), "outcome": ErrorCode(code).name, **_truncate(reason)})
 
-    def control_command(self, event: str, details: Mapping[str, object]) -> None:
+    def control_command(self, event: str, details: Mapping[str, object], outcome: str = OK) -> None:
         """Record an action taken on the control socket, which is open to any user who can write the state directory."""
-        self._write({"event": event, "principal": None, "address": "control socket", **details, "outcome": OK})
+        self._write({"event": event, "principal": None, "address": "control socket", **details, "outcome": outcome})
 
     def denied(self, denial: Denial) -> None:
         """Record a denied operation. Repeats are recorded each time their count doubles."""

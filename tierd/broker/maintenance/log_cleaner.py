@@ -227,7 +227,7 @@ class LogCleaner:
         self._skip_until_ms[partition.id] = self._clock.monotonic_ms() + backoff_ms
         fields = {"partition": str(partition), "why": str(error) or type(error).__name__}
         if transient:
-            log.warning("compaction postponed", extra=fields)
+            log.warning("compaction postponed", extra={**fields, "why": error if str(error) else fields["why"]})
             return
         partition.log.compaction.problem = fields["why"]
         self._counters.cleanings_failed += 1

@@ -11,7 +11,7 @@ from tierd.cli.common.fleet_output import format_fleet
 from tierd.cli.common.output import plain_table
 from tierd.remote.status.views import ClaimState, WaitReason
 from tierd.status.summary import Cause, Row, Summary, TopicSummary, Totals, describe_deleted_topic, omit_repeated
-from tierd.status.text import abbreviate_names, cut_middle, format_lag, format_wait, sanitize, size
+from tierd.status.text import abbreviate_names, cut_middle, format_lag, format_wait, sanitize, shorten, size
 from tierd.tiering.model.excluded_topics import ExcludedTopic, summarize_exclusions
 
 _SCREEN_LINES = 23
@@ -50,20 +50,20 @@ class _Section:
 def format_overview(summary: Summary, layout: Layout) -> list[str]:
     """Return the verdict, one line for each topic, and as many problems and notes as fit on the screen."""
     width = layout.width or _SCREEN_COLUMNS
-    lines = [*_wrap(_format_verdict(summary), width), "", *_format_topics(summary, layout, width)]
+    lines = [*_format_banner(summary, width), "", *_format_topics(summary, layout, width)]
     sections = _list_sections(summary, map(str, summary.problems.values()), map(str, summary.blocked.values()))
     return lines + _fit_sections(sections, max(_MIN_MESSAGE_LINES, _SCREEN_LINES - len(lines)), width)
 
 
 def format_details(summary: Summary, layout: Layout) -> Iterator[str]:
     """Yield the verdict, one line for each partition, and every problem and note in full."""
-    yield from _wrap(_format_verdict(summary), layout.width)
+    yield from _format_banner(summary, layout.width)
     for topic in _select_topics(summary, layout):
         totals = topic.totals
         sizes = f"local {size(totals.local_bytes)}, remote {size(totals.remote_bytes)}"
         yield ""
         yield from _wrap(f"{topic.name}: {counted(totals.partitions, 'partition')}, {sizes}", layout.width)
-        yield from _format_partitions(topic.rows, summary.mode, layout.width)
+        yield from _format_partitions(topic.rows, summary, layout.width)
     deleted = [row for row in _list_deleted(summary) if not layout.topics or row["topic"] in layout.topics]
     problems, blocked = (_list_findings(causes.values(), layout) for causes in (summary.problems, summary.blocked))
     pending = _Section("Pending deletion", [describe_deleted_topic(row) for row in deleted])
@@ -72,6 +72,12 @@ def format_details(summary: Summary, layout: Layout) -> Iterator[str]:
             yield from _format_heading(section)
             for message in section.messages:
                 yield from _wrap_message(section, message, layout.width)
+
+
+def _format_banner(summary: Summary, width: int | None) -> Iterator[str]:
+    yield from _wrap(_format_verdict(summary), width)
+    if summary.pause is not None:
+        yield from _wrap(summary.pause if width is None else shorten(summary.pause, 2 * width), width)
 
 
 def _format_verdict(summary: Summary) -> str:
@@ -124,12 +130,12 @@ def _format_totals(totals: Totals) -> list[str]:
     return [str(totals.partitions), size(totals.local_bytes), size(totals.remote_bytes), format_lag(totals.lag_ms)]
 
 
-def _format_partitions(partitions: Sequence[Row], mode: str | None, width: int | None) -> Iterator[str]:
+def _format_partitions(partitions: Sequence[Row], summary: Summary, width: int | None) -> Iterator[str]:
     rows = [list(_PARTITION_COLUMNS[1])]
     for row in partitions:
         offsets = (row[key] for key in ("partition", "log_start", "local_start", "copied_to", "log_end"))
         cells = ["-" if offset is None else str(offset) for offset in offsets]
-        rows.append([*cells, *_format_totals(Totals.of_partition(row, mode))[1:], ""])
+        rows.append([*cells, *_format_totals(Totals.of_partition(row, summary.mode))[1:], ""])
     first, second, *lines = plain_table(_PARTITION_COLUMNS[0], rows, range(8))
     yield from (first, second)
     for line, row in zip(lines, partitions, strict=True):
@@ -137,7 +143,7 @@ def _format_partitions(partitions: Sequence[Row], mode: str | None, width: int |
             yield line
             continue
         complete = f"{line}  {sanitize(format_wait(waiting['reason'], waiting['detail']))}"
-        fits = width is None or len(complete) <= width
+        fits = (width is None or len(complete) <= width) and waiting["detail"] != summary.document.get("outage")
         yield complete if fits else f"{line}  {_SHORT_REASONS.get(waiting['reason'], waiting['reason'])}"
 
 
@@ -155,7 +161,7 @@ def _list_sections(summary: Summary, problems: Iterable[str], blocked: Iterable[
     return [
         _Section("Problems", problems),
         _Section("Blocked uploads", blocked),
-        _Section("Nodes", list(format_fleet(document, [*problems, *notes]))),
+        _Section("Nodes", list(format_fleet({**document, "fleet_error": summary.fleet_error}, [*problems, *notes]))),
         _Section(None, [f"note: {note}" for note in notes]),
     ]
 

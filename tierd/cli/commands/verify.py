@@ -40,7 +40,7 @@ from tierd.tiering.verify.checkpoint import (
     starting_checkpoint,
 )
 from tierd.tiering.verify.findings import RangeVerdict, Verdict
-from tierd.tiering.verify.last_success import record_if_successful
+from tierd.tiering.verify.last_failure import record_verification
 from tierd.tiering.verify.local_state import LocalState, read_local_state
 from tierd.tiering.verify.request_budget import Budget
 from tierd.tiering.verify.transaction_check import UNINDEXED
@@ -49,8 +49,8 @@ from tierd.tiering.watch.transaction_repair import TransactionRepair
 
 _RANGES_PER_REQUEST = 500
 _HEAL_HINT = (
-    "the daemon was not notified, so `tierd status` may still say OK; to make it recheck these offsets and repair "
-    "what it can, run `tierd verify --heal` with the same options, but without --sample"
+    "to make the daemon recheck these offsets and repair what it can, run `tierd verify --heal` with the same "
+    "options, but without --sample"
 )
 
 
@@ -104,7 +104,7 @@ def verify(
         file = resume or (settings.state_dir / VERIFY if has_state else None)
         report = _run_verification(
             settings,
-            VerifyCheckpoint(url=url, deep=deep, percent=sample),
+            VerifyCheckpoint(url=url, deep=deep, percent=sample, started_ms=SystemClock().now_ms()),
             Budget(budget_requests, budget_bytes),
             file,
             start_over=start_over,
@@ -113,7 +113,7 @@ def verify(
         if has_state and resume is not None:
             act_as_service_user(settings)  # only now, because the checkpoint belongs to the caller
         if has_state:
-            record_if_successful(PosixDisk(), settings.state_dir, report, SystemClock().now_ms())
+            record_verification(PosixDisk(), settings.state_dir, report, SystemClock().now_ms())
     if as_json:
         print_json(_document(report))
     else:

@@ -19,6 +19,7 @@ _MESSAGES = {
     "remote": ("are still in the bucket", "nothing is in the bucket"),
 }
 """For each question: the state of the affected offsets, and the message if there are none."""
+_OUTAGE_REMEDY = "check the server, the network and the credentials; tierd continues by itself once the bucket is back"
 
 
 @click.command("why", epilog="Example: tierd why orders-0 --data data --local")
@@ -40,27 +41,33 @@ def why(options: CommandLineOptions, partition: tuple[str, int], question: str |
         from tierd.daemon.offline.why import explain_offline  # slow to import
 
         answers = explain_offline(settings, TopicPartition(topic, number))
-    failures, age_ms = answers.get("failures"), answers.get("oldest_unarchived_ms")
+    failures, age_ms, outage = answers.get("failures"), answers.get("oldest_unarchived_ms"), answers.get("outage")
     if as_json:
         fields = {"question": question, "why": answers[question], "oldest_unarchived_ms": age_ms, "failures": failures}
-        print_json({"topic": topic, "partition": number, **fields})
+        print_json({"topic": topic, "partition": number, **fields, "outage": outage})
         return 0
     has_age = question == "copy" and age_ms is not None
     if answers[question] is not None or not has_age:
-        _print_answer(f"{topic}-{number}", question, answers[question])
+        _print_answer(f"{topic}-{number}", question, answers[question], outage)
     if has_age:
         click.echo(f"oldest unarchived record: {age(age_ms)} old")
+    if outage is not None and outage != (answers[question] or {}).get("detail"):
+        click.echo(f"failing: {outage}")
     for failure in failures or ():
-        click.echo(f"failing: {failure['where']}: {failure['detail']}")
+        if failure["detail"] != outage:
+            click.echo(f"failing: {failure['where']}: {failure['detail']}")
     return 0
 
 
-def _print_answer(name: str, question: str, answer: Mapping[str, Any] | None) -> None:
+def _print_answer(name: str, question: str, answer: Mapping[str, Any] | None, outage: str | None) -> None:
     state, if_empty = _MESSAGES[question]
     if answer is None:
         click.echo(f"{name}: {if_empty}")
         return
     if answer["start"] is not None:
         click.echo(f"{name}: offsets {answer['start']} to {answer['stop'] - 1} ({size(answer['bytes'])}) {state}")
+    if answer["detail"] == outage:
+        click.echo(f"reason: {outage}\nnext: {_OUTAGE_REMEDY}")
+        return
     click.echo(f"reason: {sanitize(format_wait(answer['reason'], answer['detail']))}")
     click.echo(f"next: {answer['next']}")

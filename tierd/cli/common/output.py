@@ -101,8 +101,12 @@ def print_result(label: str, reply: Reply, *, left_label: str, as_json: bool) ->
 def _format_problems(result: Mapping[str, Any], left_label: str) -> Iterator[str]:
     """Yield the result's detail, its unfinished partitions and its failures.
 
-    The detail often starts with one of the others, which is then removed from it.
+    The detail often starts with one of the others, which is then removed from it. An outage replaces its effects.
     """
+    if outage := result.get("outage"):
+        yield outage
+        others = {key: [row for row in result[key] if row["detail"] != outage] for key in ("left", "failures")}
+        result = {**result, **others, "detail": result["detail"].removeprefix(outage)}
     left = [(f"{row['topic']}-{row['partition']}", row["reason"], row["detail"]) for row in result["left"]]
     failures = [f"{row['where']}: {row['detail']}" for row in result.get("failures", ())]
     listed = [*failures, *(text for name, _, detail in left for text in (f"{name}: {detail}", detail))]

@@ -10,6 +10,7 @@ from tierd.tiering.service import messages as m
 from tierd.tiering.service.client import TiererClient
 
 _TIMEOUT_S = 5.0
+NO_RESPONSE = f"no response within {_TIMEOUT_S:.0f} s"
 
 
 async def build_fleet_status(
@@ -31,7 +32,7 @@ async def build_fleet_status(
                     own = await tierer.call(m.GetOwnReport())
                 stored = await (read_stored() if read_stored else tierer.call(m.GetFleet()))
         except (TierdError, TimeoutError) as failure:
-            error = str(failure) or f"no response within {_TIMEOUT_S:.0f} s"
+            error = str(failure) or NO_RESPONSE
     reports = {report.node: report for report in (*stored.nodes, *own.nodes)}
     owned: dict[object, list[str]] = {}
     for name, node in sorted((stored.owners | own.owners).items()):

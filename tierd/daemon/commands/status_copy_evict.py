@@ -9,7 +9,7 @@ from typing import Any
 from tierd.base.errors import RemoteUnavailable, UsageError
 from tierd.broker.broker import Broker
 from tierd.broker.monitoring.unarchived_partitions import unarchived_partitions
-from tierd.daemon.archiving_failures import all_failures, export_failures
+from tierd.daemon.archiving_failures import add_outage, all_failures, export_failures
 from tierd.daemon.commands.fleet_status import build_fleet_status
 from tierd.daemon.commands.sweep_gaps_pause import EXIT_CODES, BucketCommands, WaitAborted, abort_on_error
 from tierd.daemon.commands.users import UserCommands
@@ -19,6 +19,7 @@ from tierd.daemon.erase.command import EraseCommand
 from tierd.daemon.status_document import collect_status
 from tierd.daemon.topics.commands import TopicCommands
 from tierd.remote.status.failures import printable
+from tierd.status.summary import TIERER_UNRESPONSIVE
 from tierd.storage.fs import ballast
 from tierd.tiering.model.command_results import CommandResult, Outcome, ProgressCallback, outcome_of, with_failures
 from tierd.tiering.service import messages as m
@@ -57,7 +58,7 @@ class ControlCommands:
             await self._broker.housekeeping.catch_up()
             if roll and not self._broker.settings.is_watch:
                 self._broker.housekeeping.report_active_segments()
-            return await _respond(tierer.call(m.PlanCopy(roll)), lambda: tierer.heartbeat.unresponsive_reason)
+            return await _respond(tierer, tierer.call(m.PlanCopy(roll)), lambda: tierer.heartbeat.unresponsive_reason)
         if roll and not self._broker.settings.is_watch:
             await self._broker.housekeeping.roll()
         await self._broker.housekeeping.catch_up()  # include segments that were closed a moment ago
@@ -69,9 +70,9 @@ class ControlCommands:
         try:
             # The tierer enforces the timeout. This one ends the command if the tierer hangs.
             async with asyncio.timeout(None if timeout_ms is None else timeout_ms / 1000 + _GRACE_S):
-                return await _respond(work, lambda: tierer.heartbeat.unresponsive_reason)
+                return await _respond(tierer, work, lambda: tierer.heartbeat.unresponsive_reason)
         except TimeoutError:
-            return _to_response(CommandResult(outcome=Outcome.TIMEOUT, detail="the tierer is not responding"))
+            return await _to_response(None, CommandResult(outcome=Outcome.TIMEOUT, detail=TIERER_UNRESPONSIVE))
 
     async def _complete_copy(self, copying: Coroutine[Any, Any, CommandResult]) -> CommandResult:
         """Wait for the tierer's result of `tierd copy`, then complete it with the broker's share of the work.
@@ -101,7 +102,7 @@ class ControlCommands:
             # Free the ballast if the disk is full, so that the eviction can be recorded.
             await asyncio.get_running_loop().run_in_executor(None, ballast.maintain_ballast, self._state_dir)
         work = tierer.run_command(m.Evict(dry=bool(request.get("dry_run"))), _reporter(progress))
-        return await _respond(work, lambda: tierer.problem)
+        return await _respond(tierer, work, lambda: tierer.problem)
 
     async def _keys(self, request: Request, progress: Progress) -> Response:
         rows = [
@@ -114,7 +115,7 @@ class ControlCommands:
     async def _rotate(self, request: Request, progress: Progress) -> Response:
         tierer = self._require_tierer()
         work = tierer.run_command(m.RotateKeys(dry=bool(request.get("dry_run"))), _reporter(progress))
-        return await _respond(work, lambda: tierer.heartbeat.unresponsive_reason)
+        return await _respond(tierer, work, lambda: tierer.heartbeat.unresponsive_reason)
 
     def _require_tierer(self) -> TiererClient:
         if self._tierer is None:
@@ -126,19 +127,22 @@ class ControlCommands:
         return self._tierer
 
 
-async def _respond(work: Coroutine[Any, Any, CommandResult], get_error: Callable[[], str | None]) -> Response:
+async def _respond(
+    tierer: TiererClient, work: Coroutine[Any, Any, CommandResult], get_error: Callable[[], str | None]
+) -> Response:
     """Respond with the result of *work*, or with UNAVAILABLE as soon as *get_error* returns a message."""
     try:
-        return _to_response(await abort_on_error(work, get_error))
+        result = await abort_on_error(work, get_error)
     except WaitAborted as error:
-        return _to_response(CommandResult(outcome=Outcome.UNAVAILABLE, detail=str(error)))
+        result = CommandResult(outcome=Outcome.UNAVAILABLE, detail=str(error))
+    return await _to_response(tierer, result)
 
 
 def _reporter(progress: Progress) -> ProgressCallback:
     return lambda update: progress(asdict(update) | {"detail": ""})
 
 
-def _to_response(result: CommandResult) -> Response:
+async def _to_response(tierer: TiererClient | None, result: CommandResult) -> Response:
     left = [
         {
             "topic": row.topic,
@@ -167,4 +171,7 @@ def _to_response(result: CommandResult) -> Response:
         "bytes": result.bytes,
     }
     failures = [failure.row() for failure in result.failures]
-    return Response({**totals, "left": left, "planned": planned, "failures": failures}, EXIT_CODES[result.outcome])
+    document = await add_outage(
+        tierer, {"left": left, "planned": planned, "failures": failures}, (totals, *left, *failures)
+    )
+    return Response({**totals, **document}, EXIT_CODES[result.outcome])

@@ -13,7 +13,7 @@ from tierd.broker.maintenance.untiered_retention import expired_segments
 from tierd.broker.monitoring.status import local_waiting
 from tierd.broker.partitions.partition import Partition
 from tierd.broker.transactions.state_machine import TransactionError
-from tierd.daemon.archiving_failures import all_failures
+from tierd.daemon.archiving_failures import add_outage, all_failures
 from tierd.daemon.commands.sweep_gaps_pause import call_tierer
 from tierd.daemon.excluded_topics import list_excluded_topics
 from tierd.remote.status.failures import Operation, printable
@@ -124,7 +124,9 @@ class QueryCommands:
         names = ("copy", "local", "remote")
         documents = {name: explanation_document(why) for name, why in zip(names, answers, strict=True)}
         age_ms = None if partition is None else await self._unarchived_age_ms(partition)
-        return Response({**documents, "oldest_unarchived_ms": age_ms, "failures": [row.row() for row in failures]})
+        rows = [row.row() for row in failures]
+        document = {**documents, "oldest_unarchived_ms": age_ms, "failures": rows}
+        return Response(await add_outage(self._tierer, document, (*documents.values(), *rows)))
 
     async def _explain_exclusion(self, topic: str) -> Explanation | None:
         """Explain a topic that watch mode does not select, and that the uploader therefore does not know."""

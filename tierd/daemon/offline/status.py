@@ -13,21 +13,25 @@ from tierd.broker.monitoring.problems import Problem, ProblemKind, describe_lost
 from tierd.broker.monitoring.status import PartitionStatus, untiered
 from tierd.broker.partitions.registry import TopicRow
 from tierd.config.model import ARCHIVE, OWN, WATCH, Settings
-from tierd.config.state_files import ARCHIVE_DATA, COPIES, SET_ASIDE
+from tierd.config.state_files import ARCHIVE_DATA, COPIES, PAUSED, SET_ASIDE
 from tierd.config.topic_precedence import is_internal
 from tierd.daemon.offline.state_reader import STOPPED, StoredPartition, StoredState, open_catalog
+from tierd.daemon.remote_binding import with_stored_remote
 from tierd.storage.fs.node_and_topic_ids import read_identity
 from tierd.storage.fs.posix_disk import PosixDisk
 from tierd.storage.logdir.log_directory import NO_TOPIC_ID
 from tierd.storage.state.offset_gaps import GapFile, RecordedGaps
 from tierd.tiering.catalog.catalog import Catalog
 from tierd.tiering.catalog.status_queries import list_deleted_topics
+from tierd.tiering.core.upload_pause import read_pause
 from tierd.tiering.inventory.bucket_inventory import NameCandidate, assign_names
+from tierd.tiering.verify.last_failure import read_failure
 
 _NO_ID = f"{NO_TOPIC_ID}; if Kafka never assigned one, run `tierd assign-ids` (docs/import.md)"
 _UNKNOWN_KEYS = (
     *("epoch", "claim", "tierer_responding", "conditions", "warnings", "trouble", "set_aside", "unidentified"),
     *("health", "bucket", "failures", "excluded_topics", "pin_space", "fleet", "unreadable_nodes", "fleet_error"),
+    "outage",
 )
 
 
@@ -61,11 +65,20 @@ def offline_status(settings: Settings) -> dict[str, object]:
         "running": False,
         "mode": mode,
         **dict.fromkeys(_UNKNOWN_KEYS),
+        "conditions": _list_conditions(settings),
+        "pause": None if (pause := read_pause(settings.state_dir / PAUSED)) is None else pause.row(),
         "directories": directories,
         "problems": [problem.row() for problem in problems],
         "deleted_topics": list(map(asdict, deleted)),
         "partitions": rows,
     }
+
+
+def _list_conditions(settings: Settings) -> list[str] | None:
+    """Return the only condition that is known without a daemon: a failed verification."""
+    url = settings.remote.url or with_stored_remote(settings).remote.url
+    failure = None if url is None else read_failure(settings.state_dir, url)
+    return None if failure is None else [str(failure)]
 
 
 def _find_mode(settings: Settings) -> str:

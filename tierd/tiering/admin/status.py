@@ -68,10 +68,8 @@ def _unarchived_age_ms(context: TiererContext, part: PartitionId, uncopied_ms: i
     return max(uncopied_ms or 0, context.clock.now_ms() - view.unarchived_since_ms)
 
 
-def status_notes(
-    context: TiererContext, scheduler: UploadScheduler, disk_space: DiskSpaceMonitor, verify_note: str | None
-) -> list[str]:
-    """Return the messages that are not about one partition. *verify_note* is that of the scheduled verification."""
+def status_notes(context: TiererContext, scheduler: UploadScheduler, disk_space: DiskSpaceMonitor) -> list[str]:
+    """Return the messages that are not about one partition."""
     waiting: dict[Path, list[tuple[str, SegmentView]]] = {}
     for part, view in context.views.items():
         segments = waiting.setdefault(view.directory.parent, [])
@@ -83,5 +81,5 @@ def status_notes(
         *context.probe_warnings,
         *context.config_warnings,
         *describe_all_dropped(context),
-        *(entry for entry in (*disk_notes, verify_note, paused) if entry is not None),
+        *(entry for entry in (*disk_notes, paused) if entry is not None),
     ]

@@ -36,7 +36,12 @@ async def report_capabilities(context: TiererContext) -> None:
 
 
 async def has_conditional_writes(context: TiererContext) -> bool:
-    return await context.blocking(lambda: _prober_of(context.bucket).has_conditional_writes())
+    begun_ms = context.clock.monotonic_ms()
+    try:
+        return await context.blocking(lambda: _prober_of(context.bucket).has_conditional_writes())
+    except RemoteUnavailable as error:  # the prober bypasses the monitored store
+        context.outages.failed(error, begun_ms, is_listing=False)
+        raise
 
 
 async def require_ranged_reads(context: TiererContext) -> None:

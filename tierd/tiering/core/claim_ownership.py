@@ -47,7 +47,7 @@ class BucketClaimOwnership(Ownership):
         except TierdError as error:  # includes a newer claim that cannot be read: nothing is written meanwhile
             if not isinstance(error, RemoteUnavailable):
                 log.error("cannot verify bucket ownership: %s", error)
-            context.claim_status.verify_error = f"cannot verify bucket ownership: {printable(str(error))}"
+            context.claim_status.verify_error = f"cannot read the claim: {printable(str(error))}"
             context.failures.failed(Operation.CLAIM, error)
             return False
         context.claim_status.verify_error = None

@@ -7,7 +7,7 @@ from typing import TypeVar
 from tierd.base.clock import Clock
 from tierd.base.ids import PartitionId, Uuid
 from tierd.config.state_files import PAUSED
-from tierd.remote.status.failures import Operation
+from tierd.remote.status.failures import Failure, Operation
 from tierd.remote.status.views import Claim, ClaimState, RemotePartition
 from tierd.remote.store_factory import Bucket
 from tierd.remote.transfer.priority import Priority
@@ -19,6 +19,7 @@ from tierd.tiering.catalog.schema import CatalogSegment
 from tierd.tiering.catalog.segment_lifecycle import CopyState
 from tierd.tiering.core.clock_guard import ClockGuard
 from tierd.tiering.core.failure_tracker import FailureTracker
+from tierd.tiering.core.outage_detector import OutageDetector
 from tierd.tiering.core.ownership import ClaimStatus, Ownership
 from tierd.tiering.core.partition_views import PartitionViews
 from tierd.tiering.core.upload_pause import Pause, read_pause
@@ -46,6 +47,8 @@ class TiererContext:
     drop_cached: Callable[[Uuid], None] = lambda _: None
     """Removes a segment from the read caches."""
     failures: FailureTracker = field(default_factory=FailureTracker)
+    outages: OutageDetector = field(init=False)
+    """The tierer process replaces it with the one that observes its store."""
     views: PartitionViews = field(init=False)
     claim_status: ClaimStatus = field(init=False)
     ownership: Ownership = field(init=False)
@@ -63,6 +66,7 @@ class TiererContext:
     """Warnings about harmful bucket configuration, such as lifecycle rules."""
 
     def __post_init__(self, create_ownership: Callable[["TiererContext"], Ownership]) -> None:
+        self.outages = OutageDetector(self.bucket.url, self.clock)
         self.views = PartitionViews(self.catalog)
         self.claim_status = ClaimStatus(self.failures, lambda claim: self.local.claim_changed(claim))
         self.ownership = create_ownership(self)
@@ -99,6 +103,11 @@ class TiererContext:
         view, row = self.views.get(part), self.catalog.partition(part)
         topic = view.name.topic if view is not None else row.topic if row is not None else str(part.topic_id)
         self.failures.failed(operation, error, part, topic=topic, partition=part.partition)
+
+    def list_unexplained_failures(self) -> list[Failure]:
+        """Return the current failures, except those that are effects of an outage."""
+        outage = self.outages.current()
+        return [failure for failure in self.failures.current() if outage is None or not outage.explains(failure.error)]
 
     def notify_broker(self, part: PartitionId) -> None:
         """Send the partition's current remote state to the broker."""

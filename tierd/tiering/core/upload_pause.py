@@ -22,6 +22,10 @@ class Pause:
         reason = f": {printable(self.why)}" if self.why else ""
         return f"uploads are paused by `tierd pause` since {format_utc(self.since_ms)}{reason}"
 
+    def row(self) -> dict[str, object]:
+        """Return the `pause` of `tierd status --json`."""
+        return {**asdict(self), "detail": str(self)}
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PauseResult:

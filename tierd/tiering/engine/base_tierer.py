@@ -13,9 +13,10 @@ from tierd.base.disk import Disk
 from tierd.base.errors import DiskFull
 from tierd.base.ids import PartitionId, Uuid
 from tierd.config.state_files import PAUSED, SET_ASIDE
-from tierd.remote.status.failures import BUCKET_ERRORS, Failure, Operation
+from tierd.remote.status.failures import BUCKET_ERRORS, Failure, Operation, printable
 from tierd.remote.status.views import RemoteStatus
 from tierd.remote.store_factory import Bucket
+from tierd.status.text import age
 from tierd.storage.fs.posix_disk import PosixDisk
 from tierd.storage.state.quarantine import Quarantine
 from tierd.tiering.admin.copy_and_evict import CopyAndEvictCommands
@@ -102,6 +103,8 @@ class BaseTierer:
     def schedule(self, *extra_jobs: tuple[Job, int]) -> None:
         """Start the periodic jobs. Each of *extra_jobs* is given with its interval in milliseconds."""
         options = self.context.options
+        if self.context.paused is not None:
+            log.warning("%s", self.context.paused)
         self._jobs.start(
             (self._verify_ownership, options.owner_interval_ms),
             (self.publisher.tick, options.remote.head_interval_ms),
@@ -126,6 +129,13 @@ class BaseTierer:
         """Detect a takeover even while there is nothing to upload, because the broker accepts writes until it is
         fenced."""
         await self.context.ownership.verify(self.context.options.owner_interval_ms // 2)
+
+    def retry_after_outage(self) -> None:
+        """Repeat the uploads, heads and ownership check now, whose errors are reported until they succeed."""
+        if not self.context.stopping:
+            self._spawn(self._verify_ownership())
+            self._spawn(self.publisher.tick())
+            self.scheduler.retry_now()
 
     async def delete_expired(self) -> None:
         await self.retention.deleter.tick()
@@ -196,6 +206,7 @@ class BaseTierer:
                 path = context.options.state_dir / PAUSED
                 await asyncio.to_thread(save_pause, path, after, self._disk)
                 context.paused = after
+                _log_pause(before, after, context.clock.now_ms())
                 self.scheduler.wake_all()
         return PauseResult(before=before, after=after, segments=len(waiting), bytes=size_bytes, in_progress=in_progress)
 
@@ -208,7 +219,7 @@ class BaseTierer:
 
     def notes(self) -> list[str]:
         """Return the `tierd status` messages about the bucket, the disks and the upload backlog."""
-        return status_notes(self.context, self.scheduler, self.disk_space, self.verifier.status_note())
+        return status_notes(self.context, self.scheduler, self.disk_space)
 
     async def close(self) -> None:
         """Abandon uploads and close the store and the catalog. Idempotent.
@@ -228,3 +239,10 @@ class BaseTierer:
 
     async def _on_stopping(self) -> None:
         """A hook that `close` calls after the last metadata writes and before it closes the store."""
+
+
+def _log_pause(before: Pause | None, after: Pause | None, now_ms: int) -> None:
+    if after is not None:
+        log.warning("uploads paused%s", f": {printable(after.why)}" if after.why else "")
+    elif before is not None:
+        log.info("uploads resumed after %s", age(now_ms - before.since_ms))

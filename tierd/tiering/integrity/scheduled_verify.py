@@ -11,14 +11,13 @@ from functools import partial
 from tierd.base.disk import Disk
 from tierd.base.errors import CorruptFile, TierdError
 from tierd.base.ids import PartitionId
-from tierd.base.text import counted
 from tierd.config.state_files import VERIFY_BY_CLOCK
 from tierd.config.verify_schedule import DayWindow, VerifySchedule, parse_window
 from tierd.remote.transfer.priority import Priority
 from tierd.tiering.core.context import TiererContext
 from tierd.tiering.verify.checkpoint import VerifyCheckpoint, load_checkpoint, save_checkpoint, starting_checkpoint
 from tierd.tiering.verify.findings import Verdict
-from tierd.tiering.verify.last_success import record_if_successful
+from tierd.tiering.verify.last_failure import VerifyFailure, record_failure, record_verification
 from tierd.tiering.verify.local_state import read_local_state
 from tierd.tiering.verify.request_budget import Budget
 from tierd.tiering.verify.verifier import Verifier, VerifyReport
@@ -42,6 +41,7 @@ class ScheduledVerifier:
 
     async def tick(self) -> None:
         """If a run is due, verify until the window closes. This does not require ownership of the bucket."""
+        await self._migrate_failure()
         settings, context = self._context.options.remote.verify, self._context
         if settings.window is None or not self._is_due(settings):
             return
@@ -59,7 +59,7 @@ class ScheduledVerifier:
             return
         self._report(report)
         now_ms = context.clock.now_ms()
-        await asyncio.to_thread(record_if_successful, self._disk, context.options.state_dir, report, now_ms)
+        await asyncio.to_thread(record_verification, self._disk, context.options.state_dir, report, now_ms)
 
     def _is_due(self, settings: VerifySchedule) -> bool:
         done_ms = self._context.catalog.get(_DONE_MS)
@@ -67,7 +67,12 @@ class ScheduledVerifier:
 
     def _verify(self, settings: VerifySchedule, window: DayWindow) -> VerifyReport:
         context = self._context
-        fresh = VerifyCheckpoint(url=context.bucket.url, deep=settings.deep, percent=settings.sample_percent)
+        fresh = VerifyCheckpoint(
+            url=context.bucket.url,
+            deep=settings.deep,
+            percent=settings.sample_percent,
+            started_ms=context.clock.now_ms(),
+        )
         checkpoint = starting_checkpoint(load_checkpoint(self._file), fresh, start_over=False)
 
         def is_open() -> bool:
@@ -108,17 +113,16 @@ class ScheduledVerifier:
         if not report.complete:
             return
         context, checkpoint = self._context, report.checkpoint
-        failures = len(corrupt) + len(report.problems)
         context.catalog.put(_DONE_MS, str(context.clock.now_ms()))
-        context.catalog.put(_FOUND, str(failures))
         spent = {"requests": checkpoint.requests, "bytes": checkpoint.bytes}
         summary = {"verdict": report.verdict, "partitions": len(checkpoint.reports), **spent}
         log.info("scheduled verification completed", extra=summary)
 
-    def status_note(self) -> str | None:
-        """Return a line for `tierd status` if the last complete run found problems."""
-        found = self._context.catalog.get(_FOUND)
-        if found is None or found == "0":
-            return None
-        failures = counted(int(found), "corrupt range or metadata object", "corrupt ranges or metadata objects")
-        return f"scheduled verification found {failures}; run `tierd verify` for details"
+    async def _migrate_failure(self) -> None:
+        """Move the result of a failed run from the catalog, where earlier releases kept it, to its file."""
+        context = self._context
+        if count := int(context.catalog.get(_FOUND) or 0):
+            failed_ms, deep = int(context.catalog.get(_DONE_MS) or 0), context.options.remote.verify.deep
+            failure = VerifyFailure(failed_ms=failed_ms, count=count, deep=deep)
+            await asyncio.to_thread(record_failure, self._disk, context.options.state_dir, context.bucket.url, failure)
+            context.catalog.put(_FOUND, "0")

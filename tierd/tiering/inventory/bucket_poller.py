@@ -3,6 +3,7 @@
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import count
@@ -77,6 +78,7 @@ class BucketPoller:
         self._reported_error: str | None = None
         self._config_warnings: tuple[str, ...] = ()
         self._has_changes = asyncio.Event()
+        self._retry = asyncio.Event()
         self._log_throttle = FailureLogThrottle()
 
     @property
@@ -131,7 +133,10 @@ class BucketPoller:
         for scans in count():
             if scans % scans_per_day == 0:
                 await self.bucket.transfers.run(self.log_config_warnings, Priority.BACKGROUND)
-            await asyncio.sleep(self._interval_s)
+            self._retry.clear()
+            with suppress(TimeoutError):
+                async with asyncio.timeout(self._interval_s):
+                    await self._retry.wait()
             try:
                 await self._scan(Priority.BULK, incremental=incremental and (scans + 1) % scans_per_day > 0)
             except TierdError as error:
@@ -139,6 +144,10 @@ class BucketPoller:
             else:
                 self._log_throttle.well("scan")
                 self._set_error(self._inventory.error)
+
+    def retry_failed_scan(self) -> None:
+        if self._error is not None:
+            self._retry.set()
 
     async def rescan(self) -> None:
         """Scan now. Raises RemoteUnavailable, DiskFull."""
@@ -206,7 +215,7 @@ class BucketPoller:
     def _on_scan_failed(self, error: TierdError) -> None:
         times = self._log_throttle.failed("scan")
         if times is not None:
-            log.warning("cannot scan the bucket", extra={"times": times, "why": str(error)})
+            log.warning("cannot scan the bucket", extra={"times": times, "why": error})
         self._set_error(f"cannot scan the bucket, so recent changes are not visible: {error}")
 
     def _set_error(self, error: str | None) -> None:

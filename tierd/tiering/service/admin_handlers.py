@@ -7,8 +7,9 @@ from tierd.base.errors import UsageError
 from tierd.base.ids import PartitionId
 from tierd.ipc.rpc import Call
 from tierd.remote.key_length_limit import check_topic_name
-from tierd.remote.status.failures import summarize
+from tierd.remote.status.failures import Operation, summarize
 from tierd.remote.status.views import Waiting, WaitReason
+from tierd.status.outage import Outage
 from tierd.tiering.admin.why import Explanation, explain_local_segment, explain_remote_segment, explain_upload
 from tierd.tiering.catalog.kept_segments import without_kept
 from tierd.tiering.catalog.status_queries import list_deleted_topics
@@ -61,8 +62,9 @@ def register_uploader_handlers(process: TiererProcess, tierer: BaseTierer) -> No
     def add_health(health: m.Health) -> m.Health:
         return replace(
             health,
-            paused=context.paused is not None,
-            failures=tuple(summarize(context.failures.current())),
+            pause=context.paused,
+            outage=health.outage and _count_waiting(tierer, health.outage),
+            failures=tuple(summarize(context.list_unexplained_failures())),
             failed_uploads=context.failures.failed_uploads,
         )
 
@@ -87,6 +89,13 @@ def register_uploader_handlers(process: TiererProcess, tierer: BaseTierer) -> No
         m.AcceptGap.handled_by(accept_gap),
         m.SetPause.handled_by(lambda request, _: tierer.pause(request.pause, dry=request.dry)),
     )
+
+
+def _count_waiting(tierer: BaseTierer, outage: Outage) -> Outage:
+    """Count the partitions that have a segment to upload, or that watch mode cannot take over during *outage*."""
+    unarchived = (row for row in tierer.context.failures.current() if row.operation is Operation.ARCHIVE)
+    waiting = {row.where for row in unarchived if row.partition is not None and outage.explains(row.error)}
+    return replace(outage, waiting_partitions=len(waiting | set(map(str, tierer.scheduler.list_waiting_partitions()))))
 
 
 async def _send_status(tierer: BaseTierer, call: Call) -> None:

@@ -10,6 +10,9 @@ from contextlib import suppress
 from dataclasses import dataclass
 
 from tierd.base.errors import TierdError
+from tierd.status.outage import Outage
+from tierd.tiering.core.outage_detector import SILENCE_MS
+from tierd.tiering.core.upload_pause import Pause
 from tierd.tiering.model.pin_space import PinSpace
 from tierd.tiering.service.messages import Health
 
@@ -31,8 +34,8 @@ class HeartbeatTimeouts:
     """Report the tierer as unresponsive after this long without a reply."""
     kill_after_ms: int = 60_000
     """Kill the tierer after this long without a reply."""
-    bucket_report_after_ms: int = 60_000
-    """Report the bucket as unavailable after this long without a successful request."""
+    bucket_report_after_ms: int = SILENCE_MS
+    """After this long without a successful request, an outage is a `problem`, for which commands stop waiting."""
     bucket_kill_after_ms: int = 1_800_000
     """Kill the tierer if a single bucket request has been in flight for this long."""
 
@@ -59,7 +62,15 @@ class Heartbeat:
 
     @property
     def paused(self) -> bool:
-        return self._health.paused
+        return self.pause is not None
+
+    @property
+    def pause(self) -> Pause | None:
+        return self._health.pause
+
+    @property
+    def outage(self) -> Outage | None:
+        return self._health.outage
 
     @property
     def pinned_bytes(self) -> int:
@@ -97,11 +108,8 @@ class Heartbeat:
         """A description of the current problem with the tierer or the bucket, or None."""
         if self.unresponsive_reason is not None:
             return self.unresponsive_reason
-        if self._health.bucket_unresponsive_ms >= self._timeouts.bucket_report_after_ms:
-            seconds, refusal = self._health.bucket_unresponsive_ms // 1000, self._health.refusal
-            if refusal is not None:
-                return f"the bucket has rejected all requests for {seconds} s: {refusal}"
-            return f"the bucket has not responded for {seconds} s"
+        if self.outage is not None and self.bucket_unresponsive_ms >= self._timeouts.bucket_report_after_ms:
+            return str(self.outage)
         if self._health.oldest_call_ms >= 2 * self._timeouts.bucket_report_after_ms:
             return f"a bucket request has been in flight for {self._health.oldest_call_ms // 1000} s"
         return None

@@ -13,6 +13,7 @@ from tierd.remote.object_keys import KafkaSeries, Series
 from tierd.remote.status.failures import Failure
 from tierd.remote.status.views import ArchivedTopic, Claim, RemotePartition, RemoteStatus, TopicOrigin
 from tierd.remote.wrappers.latency import Latencies
+from tierd.status.outage import Outage
 from tierd.storage.view import AbortedTxn, FollowedPartition, LogSeed, PartitionView, TimestampOffset
 from tierd.tiering.admin.why import Explanation
 from tierd.tiering.catalog.refused_deletes import RefusedDelete
@@ -58,18 +59,17 @@ class Health:
     """Time since the first failed bucket request, if none has succeeded since."""
     oldest_call_ms: int = 0
     """Age of the oldest bucket request in flight."""
-    paused: bool = False
-    """Uploads are suspended by `tierd pause`."""
+    pause: Pause | None = None
+    """Set while uploads are suspended by `tierd pause`."""
     blocking_conditions: tuple[str, ...] = ()
     """Watch mode: conditions, other than bucket errors, that prevent pinning or uploading."""
     pinned_bytes: int = 0
     """Watch mode: size of the segments that Kafka has deleted and that are not uploaded yet."""
     pin_space: tuple[PinSpace, ...] = ()
     """Watch mode: the forecast for each file system that has a log directory."""
-    refusal: str | None = None
-    """The bucket's error message, if it is reachable but rejects every request."""
+    outage: Outage | None = None
     failures: tuple[str, ...] = ()
-    """A summary of the archiving failures, of bounded size."""
+    """A summary of the archiving failures that `outage` does not explain, of bounded size."""
     failed_uploads: int = 0
     """Failed attempts to upload a segment, since this process started."""
     latencies: tuple[Latencies, ...] = ()

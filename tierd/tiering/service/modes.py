@@ -18,6 +18,7 @@ from tierd.remote.segment.keyring import load_key_ring
 from tierd.remote.store_factory import Bucket
 from tierd.remote.wrappers.read_only import ReadOnlyStore
 from tierd.tiering.catalog.catalog import Catalog
+from tierd.tiering.engine.base_tierer import BaseTierer
 from tierd.tiering.engine.own_tierer import OwnTierer
 from tierd.tiering.erase.own_eraser import OwnEraser
 from tierd.tiering.inventory.bucket_inventory import BucketInventory
@@ -30,7 +31,7 @@ from tierd.tiering.service.own_handlers import BrokerProxy, OwnModeHandlers
 from tierd.tiering.service.poller_handlers import register_archive_handlers, register_poller_handlers
 from tierd.tiering.service.process import TiererProcess
 from tierd.tiering.service.read_handlers import ReadHandlers
-from tierd.tiering.service.resources import open_catalog, reader_options
+from tierd.tiering.service.resources import Resources, open_catalog, reader_options
 from tierd.tiering.service.watch_handlers import WatchModeHandlers
 from tierd.tiering.watch.broker_access import open_broker_access
 from tierd.tiering.watch.deleted_topics import DeletedTopicRetention
@@ -60,6 +61,7 @@ async def assemble_own_mode(process: TiererProcess, options: TiererOptions) -> N
     process.cleanup.push_async_callback(tierer.close)
     ReadHandlers(reader, on_corrupt=tierer.recheck_object).register(process.rpc)
     register_uploader_handlers(process, tierer)
+    _connect_outages(resources, tierer)
     OwnModeHandlers(process, tierer).register()
     purge_cache = partial(reader.purge, resources.catalog.find_committed)
     eraser = OwnEraser(tierer.context, tierer.publisher, tierer.scheduler, purge_cache)
@@ -93,12 +95,23 @@ async def assemble_watch_mode(process: TiererProcess, options: TiererOptions) ->
         _start_deleted_topic_retention(process, tierer, inventory)
     process.cleanup.push_async_callback(tierer.close)  # writes the pending heads, then closes the store
     register_uploader_handlers(process, tierer)
+    _connect_outages(resources, tierer)
+    _call_after_outages(resources, poller.retry_failed_scan)
     WatchModeHandlers(process, tierer, poller).register()
     eraser = WatchEraser(tierer, poller.rescan)
     poller.on_erased = eraser.observe
     process.spawn(eraser.run())
     process.rpc.register(m.PlanErasure.handled_by(lambda plan, _: eraser.plan(plan.target, plan.before_ms)))
     _register_erase_handlers(process, eraser)
+
+
+def _connect_outages(resources: Resources, tierer: BaseTierer) -> None:
+    tierer.context.outages = resources.outages
+    _call_after_outages(resources, tierer.retry_after_outage)
+
+
+def _call_after_outages(resources: Resources, callback: Callable[[], None]) -> None:
+    resources.outages.listeners.append(partial(asyncio.get_running_loop().call_soon_threadsafe, callback))
 
 
 def _register_erase_handlers(process: TiererProcess, eraser: OwnEraser | WatchEraser) -> None:
@@ -122,6 +135,7 @@ async def assemble_archive_mode(process: TiererProcess, options: TiererOptions) 
     inventory = BucketInventory(resources.bucket, resources.catalog)
     _, poller = _serve_inventory(process, options, inventory, lambda part, start, stop: False)
     process.cleanup.callback(resources.store.close)
+    _call_after_outages(resources, poller.retry_failed_scan)
     register_archive_handlers(process, poller)
 
 

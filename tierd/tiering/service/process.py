@@ -13,6 +13,7 @@ from contextlib import AsyncExitStack
 from dataclasses import replace
 from typing import Any
 
+from tierd.base._outage_log_filter import OUTAGE_LOG_FILTER
 from tierd.base.clock import Clock, SystemClock
 from tierd.base.disk import Disk
 from tierd.ipc.child_main import Fatal, run_child
@@ -58,6 +59,7 @@ class TiererProcess:
         """Open the catalog and the bucket, and register the bucket's health, rate limits and usage counters."""
         resources = await open_resources(options, ring, self.clock, self.disk, read_only=read_only)
         usage, calls = resources.usage, resources.store.calls
+        OUTAGE_LOG_FILTER.is_outage = lambda: resources.outages.is_active
 
         async def get_usage(request: m.GetUsage, _: Call) -> tuple[UsageRow, ...]:
             rows = tuple(usage.since_start()) if request.since_start else await usage.rows(request.month)
@@ -68,7 +70,7 @@ class TiererProcess:
                 health,
                 bucket_unresponsive_ms=calls.silent_ms,
                 oldest_call_ms=calls.oldest_ms,
-                refusal=calls.refusal,
+                outage=resources.outages.current(calls.silent_ms),
                 latencies=usage.meter.latencies.snapshot(),
             )
 

@@ -11,6 +11,8 @@ from tierd.base.clock import Clock
 from tierd.base.disk import Disk
 from tierd.base.errors import StartRefused
 from tierd.config.state_files import CATALOG, TIERER_LOCK, USAGE
+from tierd.config.units import show_ms
+from tierd.remote.s3._endpoint_notice import describe_endpoint
 from tierd.remote.segment.keyring import KeyRing
 from tierd.remote.store_factory import Bucket, create_limits, open_store
 from tierd.remote.wrappers.availability import MonitoredStore
@@ -19,6 +21,7 @@ from tierd.remote.wrappers.read_only import ReadOnlyStore
 from tierd.storage.fs.database import DatabaseDamaged, quarantine_database
 from tierd.tiering.catalog.catalog import Catalog
 from tierd.tiering.core.bucket_usage import UsageTracker
+from tierd.tiering.core.outage_detector import OutageDetector
 from tierd.tiering.model.options import TiererOptions
 from tierd.tiering.reader import ReaderOptions
 
@@ -36,6 +39,7 @@ class Resources:
     """Wraps `store`."""
     limits: RateLimits
     """The rate limits of `store`."""
+    outages: OutageDetector
 
 
 async def open_resources(
@@ -50,9 +54,11 @@ async def open_resources(
     limits = create_limits(remote, clock)
     plain = open_store(remote.url, remote, disk=disk, clock=clock, meter=usage.meter, limits=limits)
     catalog.use_prefix(plain.keys)
-    store = MonitoredStore(ReadOnlyStore(plain.store) if read_only else plain.store, clock)
+    client = getattr(plain.store, "client", None)  # only an S3 store has one, and importing its class is slow
+    outages = OutageDetector(remote.url if client is None else describe_endpoint(client.meta.endpoint_url), clock)
+    store = MonitoredStore(ReadOnlyStore(plain.store) if read_only else plain.store, clock, outages)
     limits.told.append(store.calls.went_on)
-    return Resources(catalog, usage, store, replace(plain, store=store, ring=ring, limits=limits), limits)
+    return Resources(catalog, usage, store, replace(plain, store=store, ring=ring, limits=limits), limits, outages)
 
 
 def open_catalog(path: Path) -> Catalog:
@@ -77,7 +83,8 @@ async def _take_lock(path: Path, wait_ms: int, clock: Clock) -> None:
             if clock.monotonic_ms() - started_ms > wait_ms:
                 os.close(fd)
                 raise StartRefused(
-                    f"cannot lock {path}: another tierer still holds it after {wait_ms} ms ({error}); stop that process"
+                    f"cannot lock {path}: another tierer still holds it after {show_ms(wait_ms)} ({error});"
+                    " stop that process"
                 ) from error
         else:
             return

@@ -69,7 +69,7 @@ class WatchModeHandlers:
                 await poller.initial_scan()
                 await tierer.context.blocking(partial(require_keys_decrypt, catalog, poller.bucket))
             except (*BUCKET_ERRORS, ClusterUnavailable) as error:
-                log.warning("cannot open the archive; retrying", extra={"why": str(error)})
+                log.warning("cannot open the archive; retrying", extra={"why": error})
                 tierer.context.claim_status.record_failure(tierer.context.bucket.url, error)
                 await asyncio.sleep(delay_s)
             else:

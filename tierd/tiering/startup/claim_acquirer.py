@@ -256,7 +256,7 @@ class ClaimAcquirer:
             yield delay_s * random.uniform(0.5, 1)  # noqa: S311 (jitter)
 
     def _record_failure(self, error: TierdError, previous_epoch: int | None = None) -> None:
-        log.warning("cannot claim the bucket yet", extra={"detail": str(error)})
+        log.warning("cannot claim the bucket yet", extra={"detail": error})
         self._error, now_ms, full = error, self._reconciler.clock.monotonic_ms(), isinstance(error, BucketFull)
         if not is_permanent(error):
             self._permanent_since_ms = None

@@ -1,6 +1,6 @@
 """The verification checkpoint: a file with the progress and results so far, from which the next run resumes."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from tierd.base.disk import Disk, write_atomically
@@ -49,6 +49,8 @@ class VerifyCheckpoint:
     deep: bool
     percent: float
     turn: int = 0
+    started_ms: int = 0
+    """When the first run of the pass started. 0 if it was that of an earlier release."""
     requests: int = 0
     bytes: int = 0
     reports: tuple[PartitionReport, ...] = ()
@@ -82,4 +84,4 @@ def starting_checkpoint(
     if saved.cursor is not None and not start_over:
         return saved
     turn = saved.turn if saved.cursor is not None else saved.turn + 1
-    return VerifyCheckpoint(url=fresh.url, deep=fresh.deep, percent=fresh.percent, turn=turn)
+    return replace(fresh, turn=turn)

@@ -28,7 +28,7 @@ def record_if_successful(disk: Disk, state_dir: Path, report: "VerifyReport", no
     """Record *now_ms* if the run has completed a pass over the bucket without a failure. Blocking."""
     if report.complete and report.verdict is not Verdict.FAILURE:
         try:
-            write_atomically(disk, _path(state_dir, report.checkpoint.url), b"%d\n" % now_ms)
+            write_atomically(disk, success_path(state_dir, report.checkpoint.url), b"%d\n" % now_ms)
         except (DiskFull, OSError) as error:
             log.warning("cannot record the time of the verification: %s", error)
 
@@ -36,10 +36,10 @@ def record_if_successful(disk: Disk, state_dir: Path, report: "VerifyReport", no
 def read_last_success_ms(state_dir: Path, url: str) -> int | None:
     """Return None if no success is recorded, or the record is unreadable. Blocking."""
     try:
-        return int(read_file(_path(state_dir, url), _MAX_BYTES))
+        return int(read_file(success_path(state_dir, url), _MAX_BYTES))
     except (OSError, CorruptFile, ValueError):
         return None
 
 
-def _path(state_dir: Path, url: str) -> Path:
+def success_path(state_dir: Path, url: str) -> Path:
     return state_dir / f"{VERIFIED_PREFIX}{hashlib.sha256(os.fsencode(url)).hexdigest()[:16]}"

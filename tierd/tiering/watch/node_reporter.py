@@ -126,5 +126,7 @@ class NodeReporter:
         return counts, self._describe_problems(), self.stopped.exclusions.refresh()
 
     def _describe_problems(self) -> str | None:
-        failures = [failure for failure in self.context.failures.current() if failure.operation is Operation.ARCHIVE]
+        failures = [
+            failure for failure in self.context.list_unexplained_failures() if failure.operation is Operation.ARCHIVE
+        ]
         return "; ".join([*self.disk_warnings(), *summarize(failures), *self.pipeline.notes()]) or None

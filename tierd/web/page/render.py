@@ -64,7 +64,7 @@ def render_page(snapshot: Snapshot, view: View) -> str:
         _render_verdict(summary),
         tag("dl", *_render_tiles(snapshot), class_="tiles"),
         render_partitions(summary, view) if view.topic else render_topics(summary, view),
-        _render_nodes(document),
+        _render_nodes(summary),
         _render_section("Pending deletion", _render_messages(map(describe_deleted_topic, deleted), len(deleted))),
         _render_section("Notes", _render_messages(notes, len(notes))),
         _render_directories(summary),
@@ -102,18 +102,20 @@ def _render_verdict(summary: Summary) -> Html:
         unknown_nodes = tag(
             "strong", f"{counted(count, 'watch mode node has', 'watch mode nodes have')} no current report."
         )
-    elif document.get("fleet_error"):
+    elif summary.fleet_error:
         unknown_nodes = tag("strong", "The reports of other nodes cannot be read.")
+    pause = tag("strong", shorten(summary.pause, _MAX_MESSAGE_CHARS)) if summary.pause else None
+    is_ok = summary.verdict is Verdict.OK
     problems, blocked = (
         _render_messages(map(_render_cause, causes.values()), len(causes))
         for causes in (summary.problems, summary.blocked)
     )
     return tag(
         "section",
-        tag("header", tag("h2", name), tag("p", meaning), unknown_nodes),
+        tag("header", tag("h2", name), None if pause and is_ok else tag("p", meaning), pause, unknown_nodes),
         problems,
         blocked and join(tag("h3", "Blocked uploads"), blocked),
-        class_=f"verdict {summary.verdict}",
+        class_=f"verdict {'blocked' if pause and is_ok else summary.verdict}",
     )
 
 
@@ -178,13 +180,14 @@ def _render_plain_table(name: str, wide: str, numbers: Sequence[str], rows: Sequ
     return tag("table", tag("thead", head), tag("tbody", *rows)) if rows else None
 
 
-def _render_nodes(document: Row) -> Html | None:
+def _render_nodes(summary: Summary) -> Html | None:
+    document = summary.document
     nodes = sorted(document.get("fleet") or (), key=lambda node: not (node["stale"] or node["trouble"]))
     messages = [
         f"node {node['node']}: archive lag unknown; cannot read its report: {node['error']}"
         for node in document.get("unreadable_nodes") or ()
     ]
-    if error := document.get("fleet_error"):
+    if error := summary.fleet_error:
         messages.insert(0, f"cannot read the reports of other nodes: {error}")
     if len(nodes) > PAGE_ROWS:
         messages.insert(0, f"{counted(len(nodes) - PAGE_ROWS, 'node is', 'nodes are')} not shown; run `tierd status`")

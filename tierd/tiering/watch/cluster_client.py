@@ -228,7 +228,8 @@ def list_offsets(
     spec: Callable[[], OffsetSpec] = OffsetSpec.latest,
 ) -> dict[TopicPartition, ListOffsetsResultInfo]:
     """Query all leaders at once. Partitions without a response are omitted."""
-    remaining, responses = iter(partitions), {}
+    remaining = iter(partitions)
+    responses: dict[KafkaPartition, Future[ListOffsetsResultInfo]] = {}
     while specs := {KafkaPartition(name.topic, name.partition): spec() for name in islice(remaining, _LIST_BATCH)}:
         responses |= client.list_offsets(specs, isolation_level=isolation, request_timeout=timeout_s)
     return {

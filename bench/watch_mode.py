@@ -2,8 +2,8 @@
 
     python -m bench.watch_mode [idle] [busy] [scan] [memory] [--partitions 5000] [--seconds 60] [--rounds 5]
 
-Kafka is measured alternately with and without tierd. The bucket is a directory on the same disk. `scan` and `memory`
-need no Kafka.
+Kafka is measured alternately with and without tierd. `idle` uses MinIO, and `busy` a directory on the same disk.
+`scan` and `memory` need no Kafka.
 """
 
 import asyncio
@@ -36,6 +36,7 @@ from bench.produce_fetch import batch_of
 from kit.harnesses.daemon_ops import until
 from kit.harnesses.long_archive import LongArchive, measure_node
 from kit.servers import kafka as kafka_kit
+from kit.servers import minio
 from kit.servers.watch_daemon import WatchDaemon, watching
 from tierd.base.clock import SystemClock
 from tierd.base.ids import Uuid
@@ -144,6 +145,17 @@ def _watching(kafka: kafka_kit.Kafka, home: Path) -> Iterator[WatchDaemon]:
     shutil.rmtree(home)
 
 
+@contextmanager
+def _watching_with_s3(kafka: kafka_kit.Kafka, home: Path, s3: minio.S3Server) -> Iterator[WatchDaemon]:
+    home.mkdir()
+    url, extra = f"s3://{s3.bucket('idle')}/kafka/", [f"--set=remote.s3.endpoint={s3.endpoint}"]
+    watcher = WatchDaemon(home / "tierd", url, home / "state", extra, s3.env, kafka_config=kafka.configuration)
+    try:
+        yield watcher.start()
+    finally:
+        watcher.stop()
+
+
 def _commit_offsets(kafka: kafka_kit.Kafka, topic: str, partitions: int) -> None:
     """Create a consumer group with an offset in every partition. Without a group, tierd starts no offset reader."""
     with closing(Consumer({"bootstrap.servers": kafka.address, "group.id": "bench"})) as consumer:
@@ -174,7 +186,7 @@ def _idle(kafka: kafka_kit.Kafka, home: Path, partitions: int, seconds: int) -> 
 
     click.echo(f"{partitions} partitions, {seconds} s without tierd, then as long with it", err=True)
     rows = [(ALONE, timed(idle, {"kafka": kafka.pid}), {"kafka": private_mib(kafka.pid)})]
-    with _watching(kafka, home) as watcher:
+    with minio.running() as s3, _watching_with_s3(kafka, home, s3) as watcher:
         until("status lists all partitions", lambda: len(watcher.status()["partitions"]) >= partitions, timeout_s=600)
         watcher.run_command("copy", "--wait", "--roll", timeout_s=1_200)  # the state after the age limit has passed
         pins = kafka.data.with_name(f"{kafka.data.name}.tierd-pins")

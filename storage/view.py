@@ -90,6 +90,8 @@ class FollowedPartition:
     leader_epoch: int
     directory_identity: str | None = None
     """Set if tierd assigned the topic id. Kafka's directory is then recognized by this, not by `partition.metadata`."""
+    log_start: int = 0
+    """Kafka had deleted the records below this offset when tierd first saw the partition."""
 
 
 class FileSpan(NamedTuple):

@@ -112,8 +112,9 @@ class FollowedLog(Log):
     def follow(self, files: FollowedPartition | None) -> None:
         """Set the readable range of the local replica; None means that there is no replica any more."""
         before, self._files = self._files, files
-        if files is not None and (self._lowest_local_start is None or files.start < self._lowest_local_start):
-            self._lowest_local_start = files.start
+        if files is not None:
+            lowest = files.start if self._lowest_local_start is None else min(files.start, self._lowest_local_start)
+            self._lowest_local_start = max(lowest, files.log_start)
         if before is not None and (files is None or _must_relist(before, files)):
             self.rest()
             self._deleted_below = 0

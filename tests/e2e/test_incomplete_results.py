@@ -3,6 +3,7 @@
 import json
 import os
 import time
+from contextlib import closing
 
 import pytest
 from confluent_kafka import Consumer, Producer, TopicPartition
@@ -64,8 +65,10 @@ def test_watch_mode(tmp_path, capsys):
         next(iter(admin.delete_records([TopicPartition("pre", 0, 5)]).values())).result(START_S)
         del admin
         commit(kafka.address, "cut", 25)
-        with watching(kafka, tmp_path) as watcher:
+        with watching(kafka, tmp_path, "remote.refresh.interval.ms=1h") as watcher:
             watcher.run_command("copy", "--wait", "--roll")
+            with closing(Consumer({"bootstrap.servers": watcher.address, "group.id": "g"})) as consumer:
+                assert consumer.get_watermark_offsets(TopicPartition("pre", 0), START_S) == (5, 6)
         until_ms = now_ms()
 
         kafka.stop()
@@ -113,6 +116,7 @@ def test_watch_mode(tmp_path, capsys):
     assert [json.loads(line)["offset"] for line in run("cat", "pre", "--json").out.splitlines()] == [5]
     assert run("cat", "stale", "--until", covered_ms).err == ""
     run("verify", "--deep")
+    assert "fut-0: " in run("retention", "--set", "topics.*.retention.ms=1m").out
 
 
 def test_own_mode(tmp_path, capsys):

@@ -53,7 +53,7 @@ def cat(bucket, topics, *flags, until_ms=None):
         process = command("reader/cat", "cat", topic, "--remote", bucket.url, "--json", *flags, usage_errors=True)
         for row in map(json.loads, process.out.splitlines()):
             reading.add(topic, row["partition"], row["offset"], row["value"] and row["value"].encode())
-        if process.exit_code or "has no end marker in the archive yet" in process.err:
+        if process.exit_code or re.search("has no end marker in the archive yet|at an unknown time", process.err):
             reading.noted_from_ms[topic] = 0
         elif end := re.search(r"^note: .*the archive of .* ends (?:at|between) (.*?) UTC", process.err, re.MULTILINE):
             reading.noted_from_ms[topic] = int(datetime.fromisoformat(f"{end[1]}Z").timestamp() * 1000)

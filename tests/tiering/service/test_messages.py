@@ -20,6 +20,7 @@ from tierd.config.topic_settings import TopicSettings
 from tierd.ipc.channel import MAX_FDS, Channel, ChannelClosed, socket_pair
 from tierd.ipc.codec import BadMessage, decode, encode
 from tierd.ipc.rpc import CallFailed, ErrorReply, Notification, Request, RpcPeer, pack, response_types, unpack
+from tierd.remote.metadata._stopped_topic import StoppedTopic
 from tierd.remote.metadata.claims import ClaimHolder
 from tierd.remote.metadata.kafka_topic_settings import KafkaTopicFile, KafkaTopicSettings
 from tierd.remote.metadata.node_reports import NodeReport
@@ -47,6 +48,7 @@ from tierd.tiering.core.upload_pause import Pause, PauseResult
 from tierd.tiering.gc.sweep_result import SweepResult, SweptRow
 from tierd.tiering.integrity.gap_manager import GapRow
 from tierd.tiering.model.command_results import CommandProgress, CommandResult, KeyUsage, Outcome, UnfinishedPartition
+from tierd.tiering.model.coverage_report import CoverageReport
 from tierd.tiering.model.erasure import (
     ErasedPartition,
     ErasePlan,
@@ -186,6 +188,12 @@ def samples() -> list[tuple[Any, ...]]:
         (m.HoldUploads(PART), None),
         (m.VerifyRange(PART, 5, 7), True),
         (m.WriteBackup(Series.ACCESS, b"\0\xff"), None),
+        (
+            m.WriteCoverage(
+                CoverageReport(stopped_topics=(StoppedTopic(topic="t", topic_id=PART.topic_id, reason="r", seen_ms=1),))
+            ),
+            None,
+        ),
         (m.ReadBackup(Series.GROUPS), b"\0\xff"),
         (m.EvictLocal(PART, 4), 4),
         (m.MoveLogStart(PART, 4), 4),

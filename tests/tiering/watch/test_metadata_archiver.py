@@ -471,4 +471,4 @@ def test_commit_keeps_the_leader_epoch_in_which_it_was_first_seen():
         raw = encode_kafka_groups(KafkaGroupFile(GroupFile(1, merge_groups(groups, seen, [topic], ArchiveIds()))))
         groups = parse_kafka_groups(raw, "").offsets.groups
         found.append(groups[0].offsets[0].log_epoch)
-    assert found == [2, 2, 3, 0]  # beyond the end, only the client's epoch is known to have had the offset
+    assert found == [2, 2, 3, None]

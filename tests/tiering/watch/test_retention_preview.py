@@ -50,6 +50,13 @@ def test_previews_agree_with_retention(tmp_path, assignment, log_start):
         await tierer.pipeline.run_once()
         assert context.views.get(part) is None
         assert await preview(topics) == expected
+        options = context.options
+        context.options = replace(options, watch=replace(options.watch, exclude=("orders",)))
+        tierer.exclusions._inputs = None  # the patterns cannot change in a running daemon
+        assert await preview(topics) == []
+        await tierer.reporter.write()
+        assert preview_bucket(settings, node.inventory, 0, None)["partitions"] == []
+        context.options = options
         cluster.led_by = {}  # Kafka has deleted the topic
         assert await preview(topics) == []
 

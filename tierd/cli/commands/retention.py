@@ -1,14 +1,15 @@
 """`tierd retention`: previews which segments retention will delete, when, and why."""
 
+import re
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
-from datetime import UTC, datetime
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
 import click
 
+from tierd.base.clock import format_timestamp
 from tierd.base.text import counted
 from tierd.cli.common.control_client import NotRunning, RequestFailed, send_request
 from tierd.cli.common.options import has_files, json_option, location_options, require_bucket_url
@@ -133,4 +134,4 @@ def _format_due(at_ms: int | None, now_ms: int) -> str:
         return "when the bucket's owner deletes it"
     if at_ms <= now_ms:
         return "now"
-    return datetime.fromtimestamp(at_ms / 1000, UTC).strftime("%Y-%m-%d %H:%M UTC")
+    return re.sub(r":\d\d UTC$", " UTC", format_timestamp(at_ms))

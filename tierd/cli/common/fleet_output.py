@@ -25,7 +25,7 @@ def format_fleet(document: Mapping[str, Any], shown: Sequence[str] = ()) -> Iter
         new = [problem for problem in problems if not any(problem in text for text in shown)]
         yield _format_node(node) + ("; repeated messages omitted" if len(new) < len(problems) else "")
         stopped = (item for item in node.get("stopped_topics", ()) if item["reason"] not in (node["trouble"] or ""))
-        new += (f"topic {item['topic']} is no longer archived ({item['reason']})" for item in stopped)
+        new += (f"topic {item['topic']} is no longer archived or expired ({item['reason']})" for item in stopped)
         yield from _format_problems(new)
     for node in document.get("unreadable_nodes") or ():
         yield f"node {node['node']}: archive lag unknown; cannot read its report: {printable(node['error'])}"

@@ -116,7 +116,10 @@ class QueryCommands:
             answers = await self._explain_if_known(partition)
             answers = (Explanation(reason="unarchived", detail=printable(unarchived.error)), *answers[1:])
         elif (partition is None or partition.archived) and (excluded := await self._explain_exclusion(topic)):
-            answers = (excluded, *(await self._explain_if_known(partition))[1:])
+            _, local, remote = await self._explain_if_known(partition)
+            if remote is None and partition is not None and partition.remote and partition.remote.size_bytes:
+                remote = replace(excluded, detail=f"retention applies only to archived topics: {excluded.detail}")
+            answers = (excluded, local, remote)
         elif partition is None:
             raise UsageError(f"there is no partition {topic}-{number}")
         else:

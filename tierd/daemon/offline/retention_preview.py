@@ -62,6 +62,7 @@ def preview_bucket(settings: Settings, inventory: BucketInventory, within_ms: in
     """Preview retention as the bucket's writer applies it. Without settings, as in Aiven's buckets, nothing expires."""
     now_ms, previews = time.time_ns() // 1_000_000, list[RetentionPreview]()
     defaults, catalog = replace(settings.topic_defaults, tiering=True), inventory.catalog
+    inventory.reads_coverage = True
     topics = [archived for archived in inventory.scan().values() if topic in (None, archived.name)]
     if not catalog.partitions() and not topics and not inventory.has_owner:
         url = inventory.bucket.url
@@ -72,7 +73,8 @@ def preview_bucket(settings: Settings, inventory: BucketInventory, within_ms: in
         in_kafka = read_kafka_topic_settings(inventory.bucket.store, inventory.bucket.keys)
         deleted = {row.topic_id for row in (in_kafka.topics if in_kafka else ()) if row.deleted_ms is not None}
         for archived in topics:
-            if archived.topic_id not in deleted and settings.watch.wants(archived.name):
+            is_stopped = inventory.coverage.is_stopped(archived) or not settings.watch.wants(archived.name)
+            if archived.topic_id not in deleted and not is_stopped:
                 previews += preview.preview_watched(catalog, archived, defaults, now_ms=now_ms, within_ms=within_ms)
     else:
         for archived in topics:

@@ -150,6 +150,7 @@ def _describe_end(
     time_ms, kind = min(ends_ms.values()), NotCoveredKind.ARCHIVE_END
     first, last = format_timestamp(time_ms), format_timestamp(max(ends_ms.values()))
     when = f"at {first}" if first == last else f"between {first} and {last}, depending on the partition"
+    when = when if time_ms else "at an unknown time"  # a new partition whose topic file is not written yet
     subject = f"topic {topic.name}"
     if len(ends_ms) == 1:
         subject = f"{topic.name}-{min(ends_ms)}"

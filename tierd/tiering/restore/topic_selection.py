@@ -97,7 +97,10 @@ def _find_planned(contents: ArchiveContents, planned: PlannedTopic) -> ArchivedT
     deleted = contents.inventory.deleted_topics.get(planned.source) if contents.include_deleted else None
     if (topic := deleted or next(live, None)) is None:
         url = contents.inventory.bucket.url
-        raise StartRefused(f"cannot resume: topic {planned.name!r} is no longer in {url}; restore to another directory")
+        state = f"is no longer in {url}; restore to another directory"
+        if planned.source in contents.tombstones and not contents.include_deleted:
+            state = "has been deleted since; restore to another directory with --include-deleted"
+        raise StartRefused(f"cannot resume: topic {planned.name!r} {state}")
     return replace(topic, name=planned.name)
 
 

@@ -14,6 +14,7 @@ from pathlib import Path
 from tierd.base.errors import CorruptFile
 from tierd.storage.format import file_names
 from tierd.storage.format.batch_header import HEADER_BYTES, BatchHeader, parse_header
+from tierd.storage.segment._first_append import find_earliest_ms
 from tierd.tiering.upload.segment_slice import LogBoundary
 
 _INDEX_ENTRY = struct.Struct(">ii")
@@ -50,10 +51,8 @@ class LogFile:
         return 0 if boundary is None else boundary.position
 
     def read_timestamp_ms(self, position: int, modified_ms: int) -> int:
-        """Return the timestamp of the batch at *position*, or the file's *modified_ms* if it has no plausible one."""
-        header = self.read_header(position)
-        is_plausible = header is not None and 0 <= header.max_timestamp_ms <= modified_ms
-        return header.max_timestamp_ms if header is not None and is_plausible else modified_ms
+        """Estimate when the batch at *position* was appended. Without a plausible timestamp, that is *modified_ms*."""
+        return find_earliest_ms(self.fd, position, 0, modified_ms) or modified_ms
 
     def read_header(self, position: int) -> BatchHeader | None:
         try:

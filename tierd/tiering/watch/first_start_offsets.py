@@ -34,7 +34,11 @@ class FirstStartOffsets:
         if part not in self._seen:
             start = max([replica.bases[0], *(entry.start for entry in read_epochs(replica.directory)[:1])])
             self._seen.setdefault(part, start if start > (replica.expired or replica.bases)[0] else 0)
-        if ends is not None and (confirmed := min(self._seen.get(part, 0), ends.log_start)) > self.of(part):
+        return self.of(part) if ends is None else self.confirm(part, ends)
+
+    def confirm(self, part: PartitionId, ends: EndOffsets) -> int:
+        """Like `observe`, without I/O."""
+        if (confirmed := min(self._seen.get(part, 0), ends.log_start)) > self.of(part):
             self._confirmed[part] = confirmed
         return self.of(part)
 

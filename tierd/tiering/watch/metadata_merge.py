@@ -177,11 +177,10 @@ class _OffsetMerger:
 
 
 def _with_log_epoch(entry: GroupOffset, end: HighWatermark | None) -> GroupOffset:
-    """Record the leader epoch in which a commit is first seen. *end* was queried after the commit."""
+    """Record the leader epoch in which the log is first seen to reach a commit. *end* was queried after the commit."""
     if entry.log_epoch is not None or end is None or end.leader_epoch is None or end.leader_epoch < 0:
         return entry
-    # If a consumer has read beyond the end of the log, the log has been truncated since that consumer's epoch.
-    return replace(entry, log_epoch=end.leader_epoch if entry.offset <= end.offset else entry.leader_epoch)
+    return replace(entry, log_epoch=end.leader_epoch) if entry.offset <= end.offset else entry
 
 
 def _key(entry: GroupOffset) -> _OffsetKey:

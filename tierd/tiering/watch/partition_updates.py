@@ -56,7 +56,7 @@ class PartitionUpdates:
 
 
 def describe_replica(
-    replica: Replica, pinned: PinnedSegments | None, ends: EndOffsets, topic_partitions: int
+    replica: Replica, pinned: PinnedSegments | None, ends: EndOffsets, topic_partitions: int, first_start: int = 0
 ) -> FollowedPartition:
     """Describe a Kafka replica for tierd's broker process, which serves it to consumers.
 
@@ -69,6 +69,7 @@ def describe_replica(
         topic_partitions=topic_partitions,
         directories=(replica.directory,) if pinned is None else (replica.directory, pinned.directory),
         start=replica.bases[0] if pinned is None else contiguous_start(pinned.closed, replica.bases[0]),
+        log_start=first_start,
         active_base=replica.bases[-1],
         high_watermark=ends.high_watermark,
         last_stable=ends.decided_to,

@@ -193,7 +193,8 @@ class WatchPipeline:
         if replica is None or ends is None or not self.broker.is_current(replica):
             return None
         partitions = len(self.broker.topics[replica.name.topic].partitions)
-        return describe_replica(replica, self.pin_manager.pins.segments(part), ends, partitions)
+        pins = self.pin_manager.pins
+        return describe_replica(replica, pins.segments(part), ends, partitions, pins.first_starts.confirm(part, ends))
 
     def health_problems(self) -> list[str]:
         """Problems that degrade health, apart from unarchived partitions."""

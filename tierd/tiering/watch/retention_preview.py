@@ -18,8 +18,9 @@ async def preview_cluster(
     context, pipeline, catalog = tierer.context, tierer.pipeline, tierer.leadership.inventory.catalog
     found = [row for row in await tierer.retention.preview(within_ms, only) if context.views.get(row.part) is not None]
     in_kafka = {name.topic for led in pipeline.poller.cluster.led_by.values() for name in led}
+    in_kafka -= {excluded.topic for excluded in tierer.exclusions.refresh()}
     for topic in topics:
-        if only in (None, topic.name) and topic.name in in_kafka and pipeline.broker.is_selected(topic.name):
+        if only in (None, topic.name) and topic.name in in_kafka:
             now_ms = context.clock.now_ms()
             rows = preview_watched(catalog, topic, context.options.topics, now_ms=now_ms, within_ms=within_ms)
             found += (row for row in rows if not row.is_empty and context.views.get(row.part) is None)

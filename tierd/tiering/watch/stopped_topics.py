@@ -44,5 +44,8 @@ class StoppedTopicTracker:
         self._known = {key: item for key, item in self._known.items() if key in archived_ids and key not in resumed_ids}
         newest = {topic: topic_id for _, topic, topic_id in sorted(used) if topic in reasons}
         for topic, topic_id in newest.items() if self.pipeline.poller.error is None else ():
-            self._known[topic_id] = StoppedTopic(topic=topic, topic_id=topic_id, reason=reasons[topic], seen_ms=now_ms)
+            local_ids = {part.topic_id for part in broker.last_scan.replicas.by_topic.get(topic, ())}
+            is_replaced = bool(local_ids) and topic_id not in local_ids
+            reason = f"it was deleted and created again: {reasons[topic]}" if is_replaced else reasons[topic]
+            self._known[topic_id] = StoppedTopic(topic=topic, topic_id=topic_id, reason=reason, seen_ms=now_ms)
         return tuple(self._known.values())

@@ -13,7 +13,7 @@ NEEDED_RULES = {
     "overlap-unlisted": "watch:58",
     "overlap-ranking": "watch:11",
     "head-if-match": "watch:49",
-    "note-archive-end": "own:1",
+    "note-archive-end": "own:3",
     "own-fence": "own:11",
     "own-divergence": "own:8",
     "own-periodic": "own:48",

@@ -42,7 +42,7 @@ class CoverageReporter:
             return
         try:
             await self.tierer.call(m.WriteCoverage(self._build_report(reasons)))
-        except TierdError as error:
+        except (TierdError, OSError) as error:
             log.debug("cannot write the coverage report: %s", error)
         else:
             self._written = state

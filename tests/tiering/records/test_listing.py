@@ -5,10 +5,11 @@ from dataclasses import replace
 import pytest
 
 from kit.builders.deletions import HOUR_MS, DeletionBucket, forty_records
+from kit.builders.plugin_bucket import PartitionBuilder, bucket_of
 from kit.builders.small_partitions import RequestLog
 from kit.harnesses.records import T0_MS, open_reader, read_all
 from tierd.remote.crc import crc32c
-from tierd.remote.errors import ObjectArchived
+from tierd.remote.errors import AccessRefused, ObjectArchived
 from tierd.remote.metadata.heads import Gap
 from tierd.remote.metadata.kafka_topic_settings import KafkaTopicFile, KafkaTopicSettings, encode_kafka_topics
 from tierd.remote.object_keys import KafkaSeries
@@ -110,3 +111,19 @@ def test_read_after_a_listing_knows_the_open_transactions(built, tmp_path):
     with open_reader(built.bucket, tmp_path) as archive:
         archive.listing()
         assert archive.topic("t").partitions[0].last_stable == 40
+
+
+def test_reader_needs_no_access_to_the_reports(tmp_path):
+    log = PartitionBuilder("t")
+    log.data(5000)
+    bucket = bucket_of([(log, [(0, 1)])])
+
+    def deny_reports(operation, key):
+        if key in (bucket.keys.coverage, bucket.keys.nodes_folder):
+            error = AccessRefused("AccessDenied")
+            error.denied = True
+            raise error
+
+    bucket.store.before = deny_reports
+    with open_reader(bucket, tmp_path) as archive:
+        assert [note.kind for note in archive.listing().not_covered] == ["archive_end"]

@@ -1,13 +1,14 @@
 """Reads what the writers of a bucket have reported about the end of the archive. Blocking."""
 
 import logging
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Self
 
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import PartitionId, Uuid
-from tierd.remote.errors import NotFound, RequestRefused
+from tierd.remote.errors import AccessRefused, NotFound, RequestRefused
 from tierd.remote.metadata._stopped_topic import StoppedTopic
 from tierd.remote.metadata.node_reports import NODE, NodeReport, find_latest_times
 from tierd.remote.object_keys import NodeKey
@@ -32,16 +33,13 @@ class ReportedCoverage:
         store, keys = bucket.store, bucket.keys
 
         def read(key: str) -> CoverageReport | NodeReport:
-            try:
+            with _ignoring_unreadable():
                 return COVERAGE.get(store, key)[0] if key == keys.coverage else NODE.get(store, key)[0]
-            except NotFound:
-                return CoverageReport()
-            except (CorruptFile, RequestRefused) as error:
-                log.debug("skipping an unreadable report: %s", error)
-                return CoverageReport()
+            return CoverageReport()
 
-        own = group.submit(read, keys.coverage)
-        nodes = [info.key for info in store.list(keys.nodes_folder) if isinstance(keys.parse(info.key), NodeKey)]
+        own, nodes = group.submit(read, keys.coverage), []
+        with _ignoring_unreadable():
+            nodes = [info.key for info in store.list(keys.nodes_folder) if isinstance(keys.parse(info.key), NodeKey)]
         reports = [*group.imap(read, nodes), own.result()]
         stopped = sorted((item for report in reports for item in report.stopped_topics), key=lambda item: item.seen_ms)
         points = (point for report in reports for point in report.recovery_points or ())
@@ -52,3 +50,14 @@ class ReportedCoverage:
         stopped = self.stopped_topics.get(topic.topic_id)
         points_ms = (self.recovery_points.get(partition.remote.id, 0) for partition in topic.partitions)
         return stopped is not None and stopped.seen_ms >= min(points_ms, default=0)
+
+
+@contextmanager
+def _ignoring_unreadable() -> Iterator[None]:
+    """A reader's policy need not cover the reports. S3 may also deny a missing key, depending on the policy."""
+    try:
+        yield
+    except (NotFound, CorruptFile, RequestRefused, AccessRefused) as error:
+        if isinstance(error, AccessRefused) and not error.denied:
+            raise
+        log.debug("skipping an unreadable report: %s", error)

@@ -132,8 +132,8 @@ def test_crash_that_lost_the_last_commits_keeps_the_earlier_ones(importer, archi
 
 
 @pytest.mark.e2e
-def test_recovered_group_skips_no_records(importer, tmp_path):
-    """The group has read offsets 5 to 7 of `t` before an unclean election replaced them."""
+def test_recovered_group_resumes_inside_the_log_despite_a_stale_epoch(importer, tmp_path):
+    """The commit of offset 8 in `t` has the leader epoch that ends at 5, which is no evidence of a truncation."""
     write_partition(importer.source, "late-0", [50, 60, 70])
     elected = write_partition(importer.source, "t-0", [0, 10, 20])
     with (elected / f"{0:020}.log").open("wb") as file:
@@ -145,7 +145,7 @@ def test_recovered_group_skips_no_records(importer, tmp_path):
     write_commits(importer, 0, ("g", "t", 8), ("g", "late", 3), committed_epoch=0)
     assert importer.run()[0] == 0
     with running(tmp_path / "new", importer.remote, "--recover", "--take-over") as recovered:
-        assert [committed_confluent(recovered.address, topic, "g") for topic in ("t", "late")] == [5, 50]
+        assert [committed_confluent(recovered.address, topic, "g") for topic in ("t", "late")] == [8, 50]
 
 
 def test_verify_reports_corrupt_offsets_and_another_import_repairs_them(importer, archived):

@@ -67,7 +67,8 @@ def _print_answer(name: str, question: str, answer: Mapping[str, Any] | None, ou
     if answer["start"] is not None:
         click.echo(f"{name}: offsets {answer['start']} to {answer['stop'] - 1} ({size(answer['bytes'])}) {state}")
     if answer["detail"] == outage:
-        click.echo(f"reason: {outage}\nnext: {_OUTAGE_REMEDY}")
+        reason = "; ".join(filter(None, (outage, answer.get("dropped"))))
+        click.echo(f"reason: {reason}\nnext: {_OUTAGE_REMEDY}")
         return
     click.echo(f"reason: {sanitize(format_wait(answer['reason'], answer['detail']))}")
     click.echo(f"next: {answer['next']}")

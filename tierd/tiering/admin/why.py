@@ -28,6 +28,8 @@ class Explanation:
     start: int | None = None
     stop: int | None = None
     bytes: int | None = None
+    dropped: str | None = None
+    """The part of *detail* on records that were dropped before their upload. An outage replaces only *detail*."""
 
 
 def explanation_document(why: Explanation | None) -> dict[str, Any] | None:

@@ -140,8 +140,8 @@ def _add_dropped_note(dropped: str | None, why: Explanation | None) -> Explanati
     if dropped is None:
         return why
     if why is None:
-        return Explanation(reason="dropped", detail=dropped)
-    return replace(why, detail=f"{why.detail}; {dropped}")
+        return Explanation(reason="dropped", detail=dropped, dropped=dropped)
+    return replace(why, detail=f"{why.detail}; {dropped}", dropped=dropped)
 
 
 def _retention_blocker(tierer: BaseTierer) -> Waiting | None:

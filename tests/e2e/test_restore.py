@@ -30,7 +30,8 @@ pytestmark = [pytest.mark.e2e, pytest.mark.timeout(300)]
 def restore(bucket: Path, to: Path, *how: str, expect: int = 0) -> None:
     args = ["-m", "tierd", "restore", "--remote", f"file:{bucket}", "--to", str(to), *how]
     done = subprocess.run([sys.executable, *args], capture_output=True, text=True, timeout=120, check=False)
-    unexpected = [line for line in done.stderr.splitlines() if not re.match(r"compacted[-\w]*: WARNING: ", line)]
+    expected = r"compacted[-\w]*: WARNING: |note: .*any later records have not been uploaded"
+    unexpected = [line for line in done.stderr.splitlines() if not re.match(expected, line)]
     assert (done.returncode, unexpected) == (expect, []), done
 
 

@@ -87,8 +87,10 @@ def test_segments_are_not_evicted_before_upload(tierd: Tiered) -> None:
 
 
 def _attempts(tierd: Tiered, topic: str) -> int:
-    waiting = tierd.daemon.partition(topic)["waiting"]
-    return int(waiting["detail"].split()[1]) if waiting and waiting["reason"] == "retrying" else 0
+    failures = (
+        row for row in tierd.daemon.status()["failures"] if (row["operation"], row["topic"]) == ("upload", topic)
+    )
+    return max((row["attempts"] for row in failures), default=0)
 
 
 def test_shorter_retention_advances_log_start_and_deletes_after_the_delay(tierd: Tiered) -> None:

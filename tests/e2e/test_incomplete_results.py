@@ -68,6 +68,7 @@ def test_watch_mode(tmp_path, capsys):
         with watching(kafka, tmp_path, "remote.refresh.interval.ms=1h") as watcher:
             watcher.run_command("copy", "--wait", "--roll")
             with closing(Consumer({"bootstrap.servers": watcher.address, "group.id": "g"})) as consumer:
+                until("tierd serves the topic", lambda: "pre" in consumer.list_topics(timeout=START_S).topics)
                 assert consumer.get_watermark_offsets(TopicPartition("pre", 0), START_S) == (5, 6)
         until_ms = now_ms()
 

@@ -5,6 +5,9 @@ from dataclasses import dataclass
 
 from simulation.kernel import kernel
 
+_TAKEOVER_MS = 120_000
+"""Of takeovers that begin within this time, any may win."""
+
 
 @dataclass(eq=False)
 class Entry:
@@ -30,7 +33,10 @@ class Entry:
     """When the daemon that received it was started."""
     acknowledged_ms: int | None = None
     """A time by which it had been acknowledged."""
+    node: str | None = None
+    """In own mode, the node that received it."""
     is_deleted_in_kafka: bool = False
+    is_compacted_in_kafka: bool = False
     is_erased: bool = False
     """Whether a completed erasure covers it, so that it must not be readable."""
 
@@ -52,8 +58,8 @@ class Ledger:
         """The highest offset that an erasure has named, by topic and partition."""
         self.deletions = defaultdict(list)
         """The DeleteRecords requests in own mode: the offset, and the start of the daemon. They spare later owners."""
-        self.taken_over_ms = 0
-        """When the last takeover began. It may have discarded the unarchived records of the earlier runs."""
+        self.takeovers = []
+        """The start time and the node of each takeover."""
         self.spliced_at = {}
         """By topic and partition, the offset below which the archive may keep records that an election discarded."""
 
@@ -88,7 +94,14 @@ class Ledger:
         return [entry for entry in self.entries.values() if entry.acknowledged_ms is not None]
 
     def may_be_discarded(self, entry):
-        return self.is_removable(entry) or entry.run_started_ms < self.taken_over_ms
+        """Whether it can have left the log before its upload: by compaction, or because its owner was replaced."""
+        if self.is_removable(entry) or entry.is_compacted_in_kafka:
+            return True
+        if entry.offset < self.spliced_at.get((entry.topic, entry.partition), 0):
+            return True  # the manual's limit: discarded records keep these offsets
+        last_ms = max((at_ms for at_ms, _ in self.takeovers), default=0)
+        contenders = {node for at_ms, node in self.takeovers if at_ms > last_ms - _TAKEOVER_MS}
+        return entry.run_started_ms < last_ms or bool(contenders - {entry.node})
 
     def expected(self, *, committed):
         """Return the entries that a reader must find, unless they are removable by the time it has finished."""

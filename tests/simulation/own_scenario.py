@@ -28,7 +28,8 @@ class Owner(Node):
         self.crash()
         self.started_ms = kernel.now_ms
         if flags:
-            self._held, self.ledger.taken_over_ms = None, kernel.now_ms
+            self._held = None
+            self.ledger.takeovers.append((kernel.now_ms, self.name))
         super().start(*flags)
 
     @property
@@ -145,7 +146,7 @@ class Scenario(Hosts):
         for _ in range(self.rng.randint(1, 3)):
             key, value = b"k%d" % self.rng.randrange(6), f"{node.name}{next(self._serial)}".encode()
             entry = Entry(topic, partition, key, value, kernel.now_ms, None, bool(transaction), not transaction)
-            entry.run_started_ms = node.started_ms
+            entry.run_started_ms, entry.node = node.started_ms, node.name
             entries.append(self.ledger.add(entry))
             if topic in self.compacted:
                 self._supersede(entry)

@@ -71,6 +71,7 @@ class WatchLedger(Ledger):
             entry = self.add(Entry(name, partition.number, key, value, timestamp_ms, offset, is_transactional=True))
             entry.acknowledged_ms = kernel.now_ms
         entry.is_deleted_in_kafka = bool(item.removed_by)
+        entry.is_compacted_in_kafka = Removal.COMPACTION in item.removed_by
         entry.may_be_committed = item.is_committed or offset < self.spliced_at.get((name, partition.number), 0)
         if partition.is_rewound and entry.removed_by in (None, _REWINDING):
             causes = item.removed_by & {Removal.ELECTION, Removal.COMPACTION}

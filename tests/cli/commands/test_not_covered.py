@@ -173,3 +173,9 @@ def test_earlier_topic_with_a_long_name_is_restored_under_a_valid_one(capsys, ar
     names = {row["topic"] for row in json.loads(result.out)["partitions"]}
     assert (result.code, names) == (0, {"n" * 240, f"{'n' * 226}.{old.topic_id}"})
     assert {path.name for path in (tmp_path / "data").glob("n*")} == {f"{name}-0" for name in names}
+
+
+def test_creation_time_of_an_imported_topic_does_not_cover_older_records(capsys, archive):
+    archive.add_topic("ord", created_ms=END_MS, adopted=True)
+    result = tierd(capsys, "cat", "ord", "--until", START_MS, "--remote", archive.url)
+    assert "the archive of ord-0 ends at an unknown time" in result.err

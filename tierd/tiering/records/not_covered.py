@@ -148,9 +148,7 @@ def _describe_end(
     if not ends_ms:
         return None
     time_ms, kind = min(ends_ms.values()), NotCoveredKind.ARCHIVE_END
-    first, last = format_timestamp(time_ms), format_timestamp(max(ends_ms.values()))
-    when = f"at {first}" if first == last else f"between {first} and {last}, depending on the partition"
-    when = when if time_ms else "at an unknown time"  # a new partition whose topic file is not written yet
+    when = _describe_times(ends_ms.values())
     subject = f"topic {topic.name}"
     if len(ends_ms) == 1:
         subject = f"{topic.name}-{min(ends_ms)}"
@@ -168,11 +166,19 @@ def _describe_end(
     return NotCovered(kind=kind, topic=topic.name, partitions=tuple(ends_ms), time_ms=time_ms, message=message)
 
 
+def _describe_times(ends_ms: Collection[int]) -> str:
+    if not (known := list(filter(None, ends_ms))):
+        return "at an unknown time"
+    first, last = format_timestamp(min(known)), format_timestamp(max(known))
+    when = f"at {first}" if first == last else f"between {first} and {last}, depending on the partition"
+    return when if len(known) == len(ends_ms) else f"{when}, and at an unknown time in its empty partitions"
+
+
 def _find_end_ms(contents: ArchiveContents, topic: ArchivedTopic, number: int) -> int:
-    """Return the time before which everything that was appended to the partition is known to be in the bucket."""
+    """Return the time before which everything that was appended to the partition is known to be in the bucket, or 0."""
     inventory, part = contents.inventory, PartitionId(topic.topic_id, number)
     point_ms, last = inventory.coverage.recovery_points.get(part), inventory.catalog.last(part)
-    if last is None:
-        return topic.created_ms if point_ms is None else point_ms
+    if last is None:  # only tierd's own topics have a creation time that no record precedes
+        return point_ms or (topic.created_ms if topic.topic_id in inventory.created_topics else 0)
     # A slice has the append time of its whole file, so its largest timestamp is the better bound.
     return max(point_ms or 0, last.remote.view.age_anchor_ms)

@@ -11,7 +11,7 @@ from kit.paths import REPOSITORY, TESTS
 
 NEEDED_RULES = {
     "overlap-unlisted": "watch:58",
-    "overlap-ranking": "watch:11",
+    "overlap-ranking": "watch:12",
     "head-if-match": "watch:49",
     "note-archive-end": "own:3",
     "own-fence": "own:11",

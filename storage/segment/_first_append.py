@@ -30,7 +30,7 @@ def find_earliest_ms(fd: int, position: int, not_before_ms: int, append_ms: int)
 
 
 def estimate_first_append_ms(directory: Path, base: int, append_ms: int) -> int:
-    """Return an early timestamp of the segment that lies between its creation and its last append, *append_ms*.
+    """Return the timestamp of an early batch, if it is between the segment's creation and its last append.
 
     Otherwise return the creation time, which is that of the snapshot that the roll has written.
     """

@@ -39,6 +39,16 @@ def commit(address, topic, offset):
     consumer.close()
 
 
+def restart_with_first_batch_only(kafka, topic):
+    """Start a new leader epoch in all topics, and truncate *topic* as an unclean election would."""
+    kafka.stop()
+    log = kafka.data / f"{topic}-0" / f"{0:020}.log"
+    os.truncate(log, parse_header(log.read_bytes()).size_bytes)
+    (kafka.data / ".kafka_cleanshutdown").unlink()
+    (kafka.data / "recovery-point-offset-checkpoint").unlink()
+    kafka.start()
+
+
 @pytest.mark.kafka
 def test_watch_mode(tmp_path, capsys):
     def run(*words):
@@ -72,12 +82,7 @@ def test_watch_mode(tmp_path, capsys):
                 assert consumer.get_watermark_offsets(TopicPartition("pre", 0), START_S) == (5, 6)
         until_ms = now_ms()
 
-        kafka.stop()
-        log = kafka.data / "cut-0" / f"{0:020}.log"  # as after an unclean election
-        os.truncate(log, parse_header(log.read_bytes()).size_bytes)
-        (kafka.data / ".kafka_cleanshutdown").unlink()
-        (kafka.data / "recovery-point-offset-checkpoint").unlink()
-        kafka.start()
+        restart_with_first_batch_only(kafka, "cut")
         for topic in ("stale", "cut", "fut", "sw"):
             produce(kafka.address, topic, 20)
         commit(kafka.address, "stale", 25)

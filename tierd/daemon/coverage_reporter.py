@@ -2,17 +2,15 @@
 
 import asyncio
 import logging
-from collections import defaultdict
 from dataclasses import dataclass
 
 from tierd.base.errors import TierdError
-from tierd.base.ids import Uuid
+from tierd.base.ids import PartitionId, Uuid
 from tierd.broker.broker import Broker
 from tierd.broker.partitions.partition import Partition
 from tierd.daemon.excluded_topics import find_untiered_topics
 from tierd.remote.metadata._stopped_topic import StoppedTopic
-from tierd.remote.metadata.node_reports import RecoveryPoint
-from tierd.tiering.model.coverage_report import CoverageReport
+from tierd.tiering.model.coverage_report import CoverageReport, group_recovery_points
 from tierd.tiering.service import messages as m
 from tierd.tiering.service.client import TiererClient
 
@@ -49,7 +47,7 @@ class CoverageReporter:
 
     def _build_report(self, reasons: dict[str, str]) -> CoverageReport:
         now_ms = self.broker.partitions.clock.now_ms()
-        points: dict[tuple[str, Uuid, int], list[int]] = defaultdict(list)
+        points: dict[PartitionId, tuple[str, int]] = {}
         stopped: dict[Uuid, StoppedTopic] = {}
         for partition in self.broker.partitions:
             topic, topic_id = partition.log.name.topic, partition.id.topic_id
@@ -59,14 +57,8 @@ class CoverageReporter:
                         topic=topic, topic_id=topic_id, reason=reasons[topic], seen_ms=now_ms
                     )
             elif (time_ms := _find_recovery_point_ms(partition, now_ms)) is not None:
-                points[topic, topic_id, time_ms].append(partition.id.partition)
-        return CoverageReport(
-            recovery_points=tuple(
-                RecoveryPoint(topic=topic, topic_id=topic_id, partitions=tuple(numbers), time_ms=time_ms)
-                for (topic, topic_id, time_ms), numbers in points.items()
-            ),
-            stopped_topics=tuple(stopped.values()),
-        )
+                points[partition.id] = topic, time_ms
+        return CoverageReport(recovery_points=group_recovery_points(points), stopped_topics=tuple(stopped.values()))
 
 
 def _find_recovery_point_ms(partition: Partition, now_ms: int) -> int | None:

@@ -71,7 +71,7 @@ def test_every_earlier_topic_of_the_name_is_noted(capsys, archive, tmp_path):
     ("words", "is_noted"),
     [
         ("", True),
-        ("--key nobody", True),
+        ("--key absent", True),
         (f"--since {END_MS + 1}", True),
         (f"--until {END_MS + 1}", True),
         (f"--until {END_MS}", False),

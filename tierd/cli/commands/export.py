@@ -80,6 +80,7 @@ def export(
     added, total = Commit(directory.committed.files[files_before:]), directory.committed
     would_read = dry_run and reader.selection.limit != 0
     missing = _list_missing(total.skipped, reader.gaps() if would_read else total.blocking)
+    not_covered = reader.not_covered()
     summary = {
         "url": archive.reader.inventory.bucket.url,
         "topic": topic,
@@ -95,10 +96,10 @@ def export(
         "total": _count(total),
         "complete": not missing,
         "missing": [asdict(item) | {"skipped": is_skipped} for item, is_skipped in missing],
-        "not_covered": list(map(asdict, reader.not_covered())),
+        "not_covered": list(map(asdict, not_covered)),
     }
     print_document(summary, as_json, _print_summary)
-    print_not_covered(reader.not_covered())
+    print_not_covered(not_covered)
     _print_missing(missing)
     return Exit.FAILED if missing else Exit.DONE
 

@@ -3,8 +3,11 @@
 Own mode writes one (remote/LAYOUT.md, "Coverage report"). In watch mode, the node reports have the same fields.
 """
 
+from collections import defaultdict
+from collections.abc import Mapping
 from dataclasses import dataclass
 
+from tierd.base.ids import PartitionId, Uuid
 from tierd.remote.metadata._stopped_topic import StoppedTopic
 from tierd.remote.metadata.json_document import DocumentCodec
 from tierd.remote.metadata.node_reports import RecoveryPoint
@@ -17,3 +20,14 @@ class CoverageReport:
 
 
 COVERAGE = DocumentCodec(CoverageReport)
+
+
+def group_recovery_points(points: Mapping[PartitionId, tuple[str, int]]) -> tuple[RecoveryPoint, ...]:
+    """Convert each partition's topic name and time. The partitions of a topic that have the same time share a point."""
+    grouped: dict[tuple[str, Uuid, int], list[int]] = defaultdict(list)
+    for part, (topic, time_ms) in points.items():
+        grouped[topic, part.topic_id, time_ms].append(part.partition)
+    return tuple(
+        RecoveryPoint(topic=topic, topic_id=topic_id, partitions=tuple(sorted(numbers)), time_ms=time_ms)
+        for (topic, topic_id, time_ms), numbers in grouped.items()
+    )

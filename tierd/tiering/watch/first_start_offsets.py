@@ -53,7 +53,9 @@ class FirstStartOffsets:
             write_atomically(disk, folder / FIRST_START, f"{start}\n".encode())
 
     def transfer(self, old: PartitionId, new: PartitionId) -> None:
-        self._seen[new] = min(self._seen.get(old, 0), self._seen.get(new, self._seen.get(old, 0)))
+        """Follow the pins to another topic id. The lower offset applies, so that no pinned record is skipped."""
+        start = self._seen.get(old, 0)
+        self._seen[new] = min(start, self._seen.get(new, start))
         self._confirmed.pop(new, None)
         self.forget(old)
 

@@ -1,13 +1,14 @@
 """Determines through which time each partition is archived, for `restore --consistent`. Event loop only."""
 
-from collections import defaultdict, deque
+from collections import deque
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 
-from tierd.base.ids import PartitionId, Uuid
+from tierd.base.ids import PartitionId
 from tierd.config.topic_settings import HOUR_MS
 from tierd.remote.metadata.node_reports import RecoveryPoint
 from tierd.tiering.core.context import TiererContext
+from tierd.tiering.model.coverage_report import group_recovery_points
 from tierd.tiering.watch.broker_state import BrokerState
 from tierd.tiering.watch.high_watermark_history import HighWatermarkHistory
 
@@ -54,13 +55,7 @@ class RecoveryPointTracker:
         for part in self._points.keys() - {replica.id for replica in led}:
             if self._points[part][1] < now_ms - _KEEP_MS:
                 del self._points[part]
-        grouped: dict[tuple[str, Uuid, int], list[int]] = defaultdict(list)
-        for part, (topic, time_ms) in self._points.items():
-            grouped[topic, part.topic_id, time_ms].append(part.partition)
-        return tuple(
-            RecoveryPoint(topic=topic, topic_id=topic_id, partitions=tuple(sorted(numbers)), time_ms=time_ms)
-            for (topic, topic_id, time_ms), numbers in grouped.items()
-        )
+        return group_recovery_points(self._points)
 
     def _to_wall_clock(self, time_ms: int) -> int:
         """Convert a monotonic time. If the wall clock may have been stepped since then, return the earliest reading."""

@@ -9,6 +9,7 @@ from tierd.archive.records.partition_log import PartitionLog
 from tierd.archive.records.selection import Selection
 from tierd.archive.segments.append_time import latest_plausible_ms
 from tierd.base.offset_ranges import uncovered
+from tierd.remote.byte_range import ByteRange
 from tierd.storage.log.hidden_timestamps import MAX_AHEAD_MS, SegmentTimes, TimestampCheck, plan_checks
 
 
@@ -23,6 +24,8 @@ class SegmentRead:
     """Skip the batches that are older than this, according to the time index."""
     is_unlikely: bool = False
     """Whether the partition probably ends earlier, so that the segment should not be downloaded in advance."""
+    byte_range: ByteRange | None = None
+    """The batches of these offsets, if a key index has located them."""
 
 
 @dataclass(frozen=True, slots=True)

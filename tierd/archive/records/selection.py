@@ -15,6 +15,10 @@ class Selection:
     from_offset: int | None = None
     to_offset: int | None = None
     key: bytes | None = None
+    headers: tuple[tuple[bytes, bytes], ...] = ()
+    """A record must have a header with each of these names and values."""
+    grep: str | None = None
+    """A regular expression in RE2 syntax that must match a part of the value."""
     limit: int | None = None
     """The number of records in all partitions together."""
     read_committed: bool = True

@@ -1,0 +1,3 @@
+#include "records.h"
+
+PyMethodDef key_index_methods[] = {{NULL}};

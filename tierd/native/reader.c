@@ -1,0 +1,3 @@
+#include "records.h"
+
+PyMethodDef reader_methods[] = {{NULL}};

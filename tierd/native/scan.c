@@ -1,0 +1,3 @@
+#include "records.h"
+
+PyMethodDef scan_methods[] = {{NULL}};

@@ -10,7 +10,7 @@ from datetime import datetime, timedelta
 from itertools import repeat
 from pathlib import Path
 from types import UnionType
-from typing import Literal, NamedTuple, Self
+from typing import Any, Literal, NamedTuple, Self
 
 from tierd.archive.inventory.deleted_records import Deadline, DeletedRange
 from tierd.archive.inventory.temporary_inventory import open_inventory
@@ -91,6 +91,8 @@ class Archive:
         from_offset: int | None = None,
         to_offset: int | None = None,
         key: bytes | str | None = None,
+        headers: Mapping[str, bytes | str] | Iterable[tuple[str, bytes | str]] | None = None,
+        grep: str | None = None,
         limit: int | None = None,
         isolation: Literal["read_committed", "read_uncommitted"] = "read_committed",
         max_lateness: timedelta | None = None,
@@ -103,6 +105,8 @@ class Archive:
         MissingRecordsError at offsets that cannot be read; with *on_missing*, it reports them there and continues. Both
         raise RemoteUnavailable during an outage, and UsageError once the archive is closed.
 
+        A record must have all *headers*, and its value must contain a match of *grep*, which is in RE2 syntax.
+
         After the last record, *on_not_covered* receives each part of the selection that the archive does not cover.
         Without it, these notes are logged as warnings.
         """
@@ -110,6 +114,7 @@ class Archive:
             raise UsageError(f"isolation must be read_committed or read_uncommitted, got {isolation!r}")
         _check_types(int, "an int", from_offset=from_offset, to_offset=to_offset, limit=limit)
         _check_types(bytes | str, "bytes or str", key=key)
+        _check_types(str, "a str", grep=grep)
         _check_types(timedelta, "a timedelta", max_lateness=max_lateness)
         selection = Selection(
             partitions=None if partitions is None else _to_numbers(partitions),
@@ -118,6 +123,8 @@ class Archive:
             from_offset=from_offset,
             to_offset=to_offset,
             key=key.encode() if isinstance(key, str) else key,
+            headers=_to_headers(headers),
+            grep=grep,
             limit=limit,
             read_committed=isolation == "read_committed",
             max_lateness_ms=None if max_lateness is None else max_lateness // timedelta(milliseconds=1),
@@ -208,6 +215,17 @@ def _to_numbers(partitions: int | Iterable[int]) -> tuple[int, ...]:
     if not all(isinstance(number, int) for number in numbers):
         raise UsageError(f"partitions must be an int or a list of ints, got {partitions!r}")
     return numbers
+
+
+def _to_headers(headers: Any) -> tuple[tuple[bytes, bytes], ...]:
+    def encode(text: bytes | str) -> bytes:
+        return text if isinstance(text, bytes) else text.encode(errors="surrogateescape")
+
+    pairs = headers.items() if isinstance(headers, Mapping) else headers or ()
+    try:
+        return tuple((encode(name), encode(value)) for name, value in pairs)
+    except (AttributeError, TypeError, ValueError):
+        raise UsageError(f"headers must be a dict or pairs of names and bytes or str, got {headers!r}") from None
 
 
 def _to_ms(name: str, time: Time | None) -> int | None:

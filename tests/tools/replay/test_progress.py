@@ -39,6 +39,13 @@ def test_checkpoint_format_is_stable():
     assert parse_history([RECORDED], "copy", "id", is_unwritten=False).replays == {KEY: replace(STEP, checkpoints=1)}
 
 
+def test_header_and_value_filters_are_stored_and_identify_a_replay():
+    keys = [KEY, selecting(grep=""), selecting(grep="7"), *(selecting(headers=((b"a", v),)) for v in (b"", b"\xff"))]
+    assert len({key.id for key in keys}) == len({key.transactional_id for key in keys}) == 5
+    records = [encode_checkpoint(key, "id", 0, STEP) for key in keys]
+    assert list(parse_history(records, "copy", "id", is_unwritten=False).replays) == keys
+
+
 def test_every_part_of_the_key_changes_the_id_but_times_keep_the_transactional_id():
     others = [replace(KEY, **{name: "other"}) for name in ("archive_id", "topic_id", "target")]
     others += [selecting(limit=0), selecting(read_committed=False), selecting(since_ms=2000)]
@@ -58,6 +65,7 @@ def test_checkpoints_of_a_deleted_target_are_stale(written_id, current_id, is_un
     ("record", "expected"),
     [
         (encode_checkpoint(KEY, "id", 1, STEP), "lost checkpoint 0"),
+        ((RECORDED[0], RECORDED[1].replace(b'"since_ms"', b'"later_filter"')), "later_filter.*upgrade tierd"),
         ((b"copy/x", b"[]"), "cannot parse the checkpoint copy/x"),
         ((b"copy/x", b'{"version":2}'), "newer version"),
     ],
@@ -103,6 +111,7 @@ def test_overlap_with_an_earlier_replay_is_reported(filters, is_overlapping):
 @pytest.mark.parametrize("key", [b"", b"\xff\xfe"])
 def test_printed_options_give_the_same_selection(key):
     bounds = {"since_ms": 0, "until_ms": 1_700_000_000_123, "from_offset": 0, "to_offset": 9, "max_lateness_ms": 0}
+    bounds |= {"headers": ((b"a b", b"="), (b"c", key), (b"d", b"\0")), "grep": r"it's \d+"}
     selection = Selection(partitions=(0, 2), key=key, limit=3, read_committed=False, **bounds)
     command = click.command("parse")(selection_options(lambda selection: selection))
     words = shlex.split(rerun_checks.format_selection(selection).strip("`"))

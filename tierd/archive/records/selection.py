@@ -48,6 +48,11 @@ class Selection:
         return list(range(count)) if self.partitions is None else sorted({n for n in self.partitions if n < count})
 
     @property
+    def filters_contents(self) -> bool:
+        """Whether the key, headers or value of a record can exclude it."""
+        return self.key is not None or bool(self.headers) or self.grep is not None
+
+    @property
     def horizon_ms(self) -> int | None:
         """The timestamp after whose first occurrence a partition has no selected record, or None if there is none."""
         if self.until_ms is None or self.max_lateness_ms is None:

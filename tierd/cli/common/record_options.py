@@ -4,7 +4,7 @@ import binascii
 import os
 import signal
 from base64 import b64decode
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import wraps
 from typing import Any
@@ -44,6 +44,23 @@ _SELECTION_OPTIONS = (
     click.option("--to-offset", metavar="N", type=_OFFSET, help="Select offsets below N."),
     click.option("--key", metavar="TEXT", help="Select records with this key."),
     click.option("--key-base64", metavar="BASE64", help="Select records with this binary key."),
+    click.option(
+        "--header",
+        "headers",
+        metavar="NAME=VALUE",
+        multiple=True,
+        help="Select records with this header; may be repeated.",
+    ),
+    click.option(
+        "--header-base64",
+        "encoded_headers",
+        metavar="NAME=BASE64",
+        multiple=True,
+        help="Like --header, for a binary value.",
+    ),
+    click.option(
+        "--grep", metavar="REGEX", multiple=True, help="Select records whose value contains a match (RE2 syntax)."
+    ),
     click.option("--limit", metavar="N", type=_OFFSET, help="Stop after N records in total."),
     click.option(
         "--isolation",
@@ -85,6 +102,8 @@ def selection_options(command: Callable[..., int]) -> Callable[..., int]:
             from_offset=values.pop("from_offset"),
             to_offset=values.pop("to_offset"),
             key=_parse_key(values.pop("key"), values.pop("key_base64")),
+            headers=_parse_headers(values.pop("headers"), values.pop("encoded_headers")),
+            grep=_parse_grep(values.pop("grep")),
             limit=values.pop("limit"),
             read_committed=values.pop("isolation") == "read_committed",
             max_lateness_ms=values.pop("max_lateness"),
@@ -112,10 +131,33 @@ def _parse_key(text: str | None, encoded: str | None) -> bytes | None:
         return None if text is None else os.fsencode(text)
     if text is not None:
         raise UsageError("--key and --key-base64 cannot be combined")
+    return _parse_base64("--key", encoded)
+
+
+def _parse_headers(texts: Sequence[str], encoded: Sequence[str]) -> tuple[tuple[bytes, bytes], ...]:
+    pairs = {(name, os.fsencode(value)) for name, value in map(_split_header, texts)}
+    pairs |= {(name, _parse_base64("--header", value)) for name, value in map(_split_header, encoded)}
+    return tuple(sorted(pairs))
+
+
+def _split_header(text: str) -> tuple[bytes, str]:
+    name, separator, value = text.partition("=")
+    if not separator:
+        raise UsageError(f"the header filter {text!r} is not NAME=VALUE; write NAME= for an empty value")
+    return os.fsencode(name), value
+
+
+def _parse_grep(patterns: Sequence[str]) -> str | None:
+    if len(patterns) > 1:
+        raise UsageError("--grep cannot be repeated; separate alternatives with |")
+    return patterns[0] if patterns else None
+
+
+def _parse_base64(text_option: str, encoded: str) -> bytes:
     try:
         return b64decode(encoded.rstrip("=") + "=" * (-len(encoded.rstrip("=")) % 4), altchars=b"-_", validate=True)
     except (binascii.Error, ValueError):
-        raise UsageError(f"--key-base64 {encoded!r} is not base64; use --key for a key that is text") from None
+        raise UsageError(f"{text_option}-base64 {encoded!r} is not base64; use {text_option} for text") from None
 
 
 def _locate(options: CommandLineOptions) -> tuple[Settings, str]:

@@ -182,11 +182,14 @@ def _encode_selection(selection: Selection) -> dict[str, Any]:
     """Unset filters are omitted, so that a filter of a later release does not change existing ids."""
     fields = {item.name: getattr(selection, item.name) for item in dataclasses.fields(selection)}
     fields |= {"key": None if selection.key is None else b64encode(selection.key).decode()}
+    fields |= {"headers": [[b64encode(item).decode() for item in pair] for pair in selection.headers] or None}
     return {name: value for name, value in fields.items() if value is not None}
 
 
 def _parse_selection(fields: dict[str, Any]) -> Selection:
+    """Raises TypeError for a filter of a later release, so that such a replay is never resumed without it."""
     parsers: dict[str, Any] = {"key": b64decode, "partitions": lambda row: tuple(map(int, row)), "read_committed": bool}
+    parsers |= {"headers": lambda pairs: tuple((b64decode(name), b64decode(data)) for name, data in pairs), "grep": str}
     return Selection(**{name: parsers.get(name, int)(value) for name, value in fields.items()})
 
 

@@ -1,16 +1,21 @@
 """Decides whether `tierd replay` may write to a topic, given what earlier runs have produced to it. No I/O."""
 
+import os
+import shlex
 from base64 import b64encode
 from collections.abc import Iterable, Iterator, Mapping
 from datetime import UTC, datetime, timedelta
+from itertools import starmap
 
 from tierd.archive.records.selection import Selection
 from tierd.base.errors import StartRefused
 from tierd.base.text import counted
+from tierd.remote.status.failures import printable
 from tierd.remote.status.views import ArchivedTopic
 from tierd.tools.replay.progress import Progress, ReplayKey
 
 _MAX_LISTED = 3
+_MAX_SELECTION_CHARS = 10_000
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
 
@@ -80,12 +85,19 @@ def format_selection(selection: Selection) -> str:
         "from-offset": selection.from_offset,
         "to-offset": selection.to_offset,
         "key-base64": None if selection.key is None else b64encode(selection.key).decode() or "''",
+        "grep": None if selection.grep is None else shlex.quote(selection.grep),
         "limit": selection.limit,
         "isolation": None if selection.read_committed else "read_uncommitted",
         "max-lateness": None if selection.max_lateness_ms is None else f"{selection.max_lateness_ms}ms",
     }
-    text = " ".join(f"--{name} {value}" for name, value in options.items() if value is not None)
+    words = [f"--{name} {value}" for name, value in options.items() if value is not None]
+    text = printable(" ".join([*words, *starmap(_format_header, selection.headers)]), _MAX_SELECTION_CHARS)
     return f"`{text}`" if text else "no filter"
+
+
+def _format_header(name: bytes, value: bytes) -> str:
+    suffix, value = ("", value) if os.fsdecode(value).isprintable() else ("-base64", b64encode(value))
+    return f"--header{suffix} {shlex.quote(os.fsdecode(name + b'=' + value))}"
 
 
 def _shape(key: ReplayKey) -> tuple[str, bool, bool]:

@@ -124,7 +124,7 @@ def target_warnings(target: TargetTopic, partitions: int, archived: Mapping[str,
 
 def _fully_selected_bytes(plan: ReadPlan, selection: Selection) -> int:
     """Return the size of the segments that are known to pass all filters."""
-    if selection.key is not None or selection.limit is not None:
+    if selection.filters_contents or selection.limit is not None:
         return 0
     return sum(
         segment.size_bytes

@@ -1,5 +1,6 @@
 """Collects what a bucket scan has found of one partition, including the evidence of missing records."""
 
+from bisect import bisect_left
 from collections.abc import Sequence
 from dataclasses import dataclass
 
@@ -38,6 +39,13 @@ class PartitionLog:
     """The key of the head if it does not parse. The partition may then extend past both bounds."""
     corrupt_manifest: str | None
     """The key of a corrupt manifest at or after `log_end`. The end of its segment is unknown."""
+    excluded: Sequence[Span] = ()
+    """Ascending ranges that are known to have no selected record. A plan may leave out their segments."""
+
+    def offset_before(self, offset: int, segments: int) -> int:
+        """Return the base offset that is *segments* segments before *offset*, or the log start offset."""
+        at = bisect_left(self.rows, offset, key=lambda row: row.remote.base) - segments
+        return self.log_start if at <= 0 else self.rows[at].remote.base
 
 
 def load_partition_log(contents: ArchiveContents, topic: ArchivedTopic, number: int) -> PartitionLog:

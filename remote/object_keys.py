@@ -21,6 +21,7 @@ PROBE_PREFIX = "probe-"
 _TOPIC = re.compile(r"[a-zA-Z0-9._-]{1,249}")
 _NUMBER = re.compile(r"0|[1-9][0-9]{0,9}")
 _DIGITS = re.compile(r"[0-9]+")
+_INDEX_NAME = re.compile(r"([0-9]{20})-([0-9]{20})-([0-9]{10})-([0-9]{10})-(.{22})\.keys")
 
 
 class ObjectKind(StrEnum):
@@ -71,6 +72,21 @@ class PageKey:
     first: int
     last: int
     page_id: Uuid
+
+
+@dataclass(frozen=True, slots=True)
+class _IndexKey:
+    """The key of one object of a partition's key index, for offsets *first* to *last*, both inclusive."""
+
+    topic: str
+    topic_id: Uuid
+    partition: int
+    first: int
+    last: int
+    generation: int
+    """Higher than that of every index object that its writer has seen in the partition."""
+    header_bytes: int
+    object_id: Uuid
 
 
 @dataclass(frozen=True, slots=True)
@@ -137,6 +153,7 @@ Key = (
     | TopicIdsKey
     | HeadKey
     | PageKey
+    | _IndexKey
     | ArchiveKey
     | _CoverageKey
     | OwnerKey
@@ -220,6 +237,18 @@ class Keys:
         """Return the key of the head page that lists the segments for offsets *first* to *last*, both inclusive."""
         folder = self.pages_folder(topic, topic_id, partition)
         return f"{folder}{first:0{OFFSET_DIGITS}d}-{last:0{OFFSET_DIGITS}d}-{page_id}.zst"
+
+    @property
+    def _index_folder(self) -> str:
+        return f"{self.own_folder}index/"
+
+    def _index_prefix(self, topic: str, topic_id: Uuid, partition: int | None = None) -> str:
+        """Return the folder of the key index of a topic, or of one partition."""
+        return f"{self._index_folder}{topic}-{topic_id}/" + ("" if partition is None else f"{partition}/")
+
+    def _index_object(self, key: _IndexKey) -> str:
+        name = f"{key.first:020d}-{key.last:020d}-{key.generation:010d}-{key.header_bytes:010d}-{key.object_id}.keys"
+        return self._index_prefix(key.topic, key.topic_id, key.partition) + name
 
     @property
     def owner_folder(self) -> str:
@@ -329,8 +358,8 @@ def _parse_own(parts: list[str]) -> Key | None:
         case ["partitions", folder, name] if name.endswith(".json"):
             topic, partition = _parse_topic(folder), _parse_number(name.removesuffix(".json"))
             return None if topic is None or partition is None else HeadKey(*topic, partition)
-        case ["partitions", folder, raw_partition, name]:
-            return _parse_page(folder, raw_partition, name)
+        case ["partitions" | "index" as kind, folder, raw_partition, name]:
+            return (_parse_index if kind == "index" else _parse_page)(folder, raw_partition, name)
     return None
 
 
@@ -345,6 +374,13 @@ def _parse_numbered(series: Series, name: str) -> NumberedKey | None:
     if epoch is None or sequence is None or name[EPOCH_DIGITS] != "-" or not name.endswith(".zst"):
         return None
     return NumberedKey(series, epoch, sequence)
+
+
+def _parse_index(folder: str, raw_partition: str, name: str) -> _IndexKey | None:
+    topic, partition, match = _parse_topic(folder), _parse_number(raw_partition), _INDEX_NAME.fullmatch(name)
+    if topic is None or partition is None or match is None or (object_id := _parse_id(match[5])) is None:
+        return None
+    return _IndexKey(*topic, partition, int(match[1]), int(match[2]), int(match[3]), int(match[4]), object_id)
 
 
 def _parse_page(folder: str, raw_partition: str, name: str) -> PageKey | None:

@@ -1,10 +1,12 @@
 """Downloads the segments of a read ahead of the thread that decodes them, across segments and partitions."""
 
+import threading
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future
 from dataclasses import dataclass
 
+from tierd.archive.catalog.remote_segment import RemoteSegment
 from tierd.archive.records.batch_splitter import CorruptRange
 from tierd.archive.records.plan import SegmentRead
 from tierd.archive.records.segment_indexes import Seek, find_start
@@ -15,12 +17,15 @@ from tierd.remote.byte_range import ByteRange
 from tierd.remote.segment.chunk_decoder import ChunkDecoder
 from tierd.remote.store_factory import Bucket
 from tierd.remote.transfer.task_group import TaskGroup
+from tierd.storage.format.batch_header import HEADER_BYTES
 
 _RANGE_BYTES = 4 * MIB
 _FIRST_WINDOW_BYTES = 2 * MIB
 _MAX_WINDOW_BYTES = 64 * MIB
 _MIN_COST_BYTES = MIB // 4
 """A smaller segment counts as this size, which bounds the number of segments in the window."""
+_REFILL_SHARE = 8
+"""A window of many segments is refilled after every eighth of them, because refilling visits them all."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,13 +34,34 @@ class OpenedDownload:
     seek: Seek | None
 
 
-class SegmentDownload:
-    """The decoded bytes of one segment, in ranges that are downloaded in parallel."""
+class _SharedObjects:
+    """The objects of a segment for all of its reads, so that its manifest is read and its key unwrapped only once."""
 
-    def __init__(self, bucket: Bucket, group: TaskGroup, read: SegmentRead, first_bytes: int) -> None:
+    def __init__(self, bucket: Bucket, segment: RemoteSegment) -> None:
+        self.objects, self._lock = SegmentObjects(bucket, segment), threading.Lock()
+
+    def load_decoder(self) -> ChunkDecoder:
+        with self._lock:
+            return self.objects.retry(self.objects.decoder)
+
+
+class SegmentDownload:
+    """The decoded bytes of one segment, in ranges that are downloaded in parallel.
+
+    Nothing after the read's `byte_range` is downloaded in advance, but it is delivered on demand.
+    """
+
+    def __init__(
+        self, bucket: Bucket, group: TaskGroup, read: SegmentRead, shared: _SharedObjects, first_bytes: int
+    ) -> None:
         self.read = read
         self._bucket, self._group, self._segment = bucket, group, read.row.remote
-        self._objects = SegmentObjects(bucket, self._segment)
+        self._shared, self._objects = shared, shared.objects
+        wanted = read.byte_range or ByteRange(0, self._segment.size_bytes)
+        self._expected_stop = min(wanted.stop + HEADER_BYTES, self._segment.size_bytes)
+        """It includes the next batch header, at which a reader may look."""
+        self._opening_bytes = min(wanted.length, 2 * _RANGE_BYTES)
+        self._opening_bytes += 0 if read.byte_range else self._segment.indexes_bytes
         self._ranges: deque[tuple[ByteRange, Future[bytes]]] = deque()
         self._requested_to = 0
         self._opening = group.submit(self._open, first_bytes)
@@ -47,16 +73,18 @@ class SegmentDownload:
     def request_ahead(self, window_bytes: int, range_bytes: int) -> int:
         """Request further ranges until *window_bytes* are undelivered, and return how many bytes that takes."""
         if not self._opening.done() or self._opening.exception() is not None:
-            return min(self._segment.size_bytes, 2 * _RANGE_BYTES) + self._segment.indexes_bytes
+            return self._opening_bytes
         pending_bytes = sum(part.length for part, _ in self._ranges)
-        while pending_bytes < window_bytes and self._requested_to < self._segment.size_bytes:
+        while pending_bytes < window_bytes and self._requested_to < self._expected_stop:
             pending_bytes += self._request(range_bytes)
         return pending_bytes
 
     def next_range(self) -> bytes | CorruptRange | None:
-        """Return the next requested range, or None at the end. Raises the store's errors."""
+        """Return the next range, or None at the end of the segment. Raises the store's errors."""
         if not self._ranges:
-            return None
+            if self._requested_to >= self._segment.size_bytes:
+                return None
+            self._request(min(max(self._requested_to - self._expected_stop, _MIN_COST_BYTES), _RANGE_BYTES))
         part, future = self._ranges.popleft()
         try:
             return future.result()
@@ -77,7 +105,7 @@ class SegmentDownload:
 
     def _open(self, first_bytes: int) -> OpenedDownload:
         """Runs in a task. The other methods use the ranges only after it has finished."""
-        decoder = self._objects.retry(self._objects.decoder)
+        decoder = self._shared.load_decoder()
         seek = find_start(self._bucket, self.read, decoder)
         self._requested_to = 0 if seek is None else seek.position
         self._request(first_bytes)
@@ -85,6 +113,8 @@ class SegmentDownload:
 
     def _request(self, range_bytes: int) -> int:
         stop = self._requested_to + range_bytes
+        if self._requested_to < self._expected_stop:
+            stop = min(stop, self._expected_stop)
         if self._segment.stored_bytes is not None:
             stop += -stop % self._objects.decoder().chunks.original_chunk_bytes  # so that no chunk is downloaded twice
         part = ByteRange(self._requested_to, min(stop, self._segment.size_bytes))
@@ -108,6 +138,8 @@ class ReadAhead:
         self._started: deque[SegmentDownload] = deque()
         self._max_window_bytes = max(min(_MAX_WINDOW_BYTES, bucket.transfers.memory.limit_bytes // 2), MIB)
         self._window_bytes = min(_FIRST_WINDOW_BYTES, self._max_window_bytes)
+        self._shared: _SharedObjects | None = None
+        self._skipped_fills = 0
 
     def advance_to(self, read: SegmentRead) -> SegmentDownload:
         """Return the download of *read*, and cancel what remains of the earlier ones."""
@@ -128,16 +160,20 @@ class ReadAhead:
                 return
             size_bytes = len(piece) if isinstance(piece, bytes) else piece.length
             self._on_bytes(size_bytes)
-            yield piece
             grown_bytes = self._window_bytes + 2 * max(size_bytes, _MIN_COST_BYTES)
             self._window_bytes = min(grown_bytes, self._max_window_bytes)
+            yield piece  # the reader does not resume this generator after the last piece that it needs
 
     @property
     def _range_bytes(self) -> int:
         return min(self._window_bytes // 2, _RANGE_BYTES)
 
     def _fill_window(self) -> None:
-        free_bytes, number = self._window_bytes, 0
+        self._skipped_fills += 1
+        if self._skipped_fills < len(self._started) // _REFILL_SHARE:
+            self._started[0].request_ahead(self._window_bytes, self._range_bytes)
+            return
+        free_bytes, number, self._skipped_fills = self._window_bytes, 0, 0
         while free_bytes > 0:
             if number == len(self._started):
                 if not self._waiting or (self._waiting[0].is_unlikely and not self._started[0].read.is_unlikely):
@@ -147,4 +183,7 @@ class ReadAhead:
             number += 1
 
     def _start_next(self) -> None:
-        self._started.append(SegmentDownload(self._bucket, self._group, self._waiting.popleft(), self._range_bytes))
+        read = self._waiting.popleft()
+        if self._shared is None or self._shared.objects.segment is not read.row.remote:
+            self._shared = _SharedObjects(self._bucket, read.row.remote)
+        self._started.append(SegmentDownload(self._bucket, self._group, read, self._shared, self._range_bytes))

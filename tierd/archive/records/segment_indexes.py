@@ -35,6 +35,8 @@ class Seek:
 
 def find_start(bucket: Bucket, read: SegmentRead, decoder: ChunkDecoder) -> Seek | None:
     """Return where to start, or None for the first byte. Raises the store's errors."""
+    if read.byte_range is not None:
+        return Seek(read.byte_range.start, read.start) if read.byte_range.start else None
     segment = read.row.remote
     is_in_range = read.seek_ms is None or (segment.smallest_timestamp_ms or 0) >= read.seek_ms
     if segment.size_bytes <= _UNINDEXED_BYTES or (read.start == segment.base and is_in_range):

@@ -8,7 +8,7 @@ I/O.
 import hashlib
 from bisect import bisect_left
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from itertools import accumulate
 
 import zstandard
@@ -16,6 +16,7 @@ import zstandard
 from tierd.base.bounded_input import check_json_limits
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import Uuid
+from tierd.remote.metadata._page_totals import PageTotals
 from tierd.remote.metadata.json_document import DocumentCodec, Id
 from tierd.remote.metadata.json_lines import check_decompressed_size
 from tierd.remote.object_limits import MAX_DOCUMENT_BYTES
@@ -61,6 +62,8 @@ class Page:
     page_id: Id
     sha256: str
     """The digest of the page's uncompressed JSON."""
+    totals: PageTotals | None = field(default=None, compare=False)
+    """None if an earlier release wrote the head. It is the same page with or without them."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,7 +93,7 @@ def paginate(
             plain = _CONTENT.encode(_Content(page_entries)).replace(_UNKNOWN_SMALLEST, b"")
             digest = hashlib.sha256(plain).hexdigest()
             if digest in old_by_digest:
-                yield old_by_digest[digest], None
+                yield replace(old_by_digest[digest], totals=PageTotals.of(page_entries)), None
             else:
                 check_json_limits(plain, "cannot write a head page", MAX_DOCUMENT_BYTES)
                 page = Page(
@@ -99,6 +102,7 @@ def paginate(
                     entries=len(page_entries),
                     page_id=new_id(),
                     sha256=digest,
+                    totals=PageTotals.of(page_entries),
                 )
                 yield page, zstandard.compress(plain)
 
@@ -113,7 +117,10 @@ def parse_page(raw: bytes, page: Page, where: str) -> tuple[HeadEntry, ...]:
         raise CorruptFile(where, 0, f"invalid zstd frame: {error}") from error
     if hashlib.sha256(plain).hexdigest() != page.sha256:
         raise CorruptFile(where, 0, "the page's SHA-256 differs from the one in the partition's metadata object")
-    return _CONTENT.parse(plain, where).entries
+    entries = _CONTENT.parse(plain, where).entries
+    if page.totals not in (None, PageTotals.of(entries)):
+        raise CorruptFile(where, 0, "the page's totals differ from those in the partition's metadata object")
+    return entries
 
 
 def group_by_page(entries: tuple[HeadEntry, ...], pages: Sequence[Page]) -> dict[Page, tuple[HeadEntry, ...]]:

@@ -27,6 +27,10 @@ class SegmentRead:
     byte_range: ByteRange | None = None
     """The batches of these offsets, if a key index has located them."""
 
+    @property
+    def size_bytes(self) -> int:
+        return self.row.remote.size_bytes if self.byte_range is None else self.byte_range.length
+
 
 @dataclass(frozen=True, slots=True)
 class GapStep:

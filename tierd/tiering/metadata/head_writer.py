@@ -46,6 +46,8 @@ class HeadWriter:
 
     def remember(self, part: PartitionId, stored: StoredHead | None, local_start: int | None = None) -> None:
         """Record the head from which the catalog was loaded. It is kept as if this run had written it."""
+        if stored is not None and not all(page.totals for page in stored.head.pages):
+            self._context.catalog.mark_head_dirty(part)
         if stored is not None and stored.head.entries:
             incarnation = self._context.ownership.incarnation
             assert incarnation is not None

@@ -245,7 +245,8 @@ class BucketReconciler:
         self._lower_end_offsets(parts)
         # This must follow the load, because a partition's row implies that its remote end offset is known.
         catalog.ensure_partitions((view.id, view.name.topic, view.settings.tierd_delete_delay_ms) for view in tiered)
-        return parts, plan_heads(catalog, listing, unchanged, tiered, must_fence=must_fence)
+        claimed = [claim.epoch for claim in claims]
+        return parts, plan_heads(catalog, listing, unchanged, tiered, must_fence=must_fence, claimed=claimed)
 
     def _lower_end_offsets(self, parts: Iterable[LoadedPartition]) -> None:
         """Lower each remote end offset that only a superseded segment had raised, so that uploads continue there."""

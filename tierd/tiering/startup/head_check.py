@@ -3,7 +3,7 @@
 See remote/LAYOUT.md, "When heads are written".
 """
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from tierd.archive.catalog.catalog import Catalog
@@ -12,6 +12,9 @@ from tierd.remote.metadata.heads import StoredHead
 from tierd.remote.object_keys import HeadKey, Keys
 from tierd.remote.store import ObjectInfo
 from tierd.storage.view import PartitionView
+
+_MAX_LATER_CLAIMS = 16
+"""A reader needs the claims after a head's epoch, so an idle partition's head is rewritten once there are this many."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,8 +69,13 @@ def plan_heads(
     views: Iterable[PartitionView],
     *,
     must_fence: bool,
+    claimed: Sequence[int] = (),
 ) -> HeadPlan:
-    """Select the heads to write: all if the run *must_fence* another writer, otherwise those that are out of date."""
+    """Select the heads to write: all if the run *must_fence* another writer, otherwise those that are out of date.
+
+    *claimed* has the epochs of the earlier claims, ascending.
+    """
+    oldest_epoch = claimed[-_MAX_LATER_CLAIMS] if len(claimed) >= _MAX_LATER_CLAIMS else -1
     listed = {PartitionId(key.topic_id, key.partition) for key in listing.heads}
     local_losses = {view.id for view in views if view.lost}
     outdated: list[PartitionId] = []
@@ -77,6 +85,7 @@ def plan_heads(
         if stored is not None:
             # A run may have crashed between writing an accepted gap and applying it to the catalog.
             is_current = all(catalog.is_known_gap(part, gap.start, gap.stop) for gap in stored.head.gaps)
+            is_current &= stored.head.epoch > oldest_epoch and all(page.totals for page in stored.head.pages)
             # Reading a head validates its pages, and its entries tell which compacted segments were measured.
             if not stored.head.pages and not stored.head.compacted_below:
                 known[part] = stored

@@ -1,6 +1,7 @@
 """Benchmarks that compare tierd with minimal baselines and with Kafka.
 
-See `python -m bench --help` for the local log, and `python -m bench.archive --help` for the bucket.
+See `python -m bench --help` for the local log, `python -m bench.archive --help` for the bucket, and
+`python -m bench.reading --help` for finding and reading records.
 """
 
 import sys

@@ -5,7 +5,6 @@ from dataclasses import dataclass, replace
 from functools import partial
 
 from bench.archive import first_record_rows, record_rows, scale_rows, transfer_rows, watch_row
-from bench.archive.record_rows import COMMAND_ROWS
 from bench.archive.results import Result
 from bench.archive.scenario import VARIANTS, Scenario
 from bench.archive.testbed import Testbed
@@ -13,7 +12,8 @@ from bench.archive.transfer_rows import LIFECYCLE_ROWS
 from bench.archive.workload import Payload, Shape
 
 TRANSFER_SHAPES = ("1x512MiB", "48x16MiB", "500x128KiB")
-COMMAND_SHAPES = ((Payload.SMALL_EVENTS, "4x2x32MiB"), (Payload.LARGE_EVENTS, "4x2x128MiB"))
+REPLAY_ROW = "replay-to-kafka"
+REPLAY_SHAPES = ((Payload.SMALL_EVENTS, "4x2x32MiB"), (Payload.LARGE_EVENTS, "4x2x128MiB"))
 _EVENTS = (Payload.SMALL_EVENTS, Payload.LARGE_EVENTS)
 
 
@@ -39,10 +39,10 @@ FIGURE_ROWS = {
     "scale-bytes": Row(scale_rows.measure_byte_scaling, ("8x32MiB",)),
     "idle": Row(scale_rows.measure_idle, ("10000x64KiB",)),
     "cat-since": Row(record_rows.measure_cat, ("1x1GiB",), (*_EVENTS, Payload.SMALL_BATCHES)),
-    "record-memory": Row(record_rows.measure_memory, ("2x2x32MiB",), _EVENTS),
+    "replay-memory": Row(record_rows.measure_replay_memory, ("2x2x32MiB",), _EVENTS),
 }
 TRANSFER_ROWS = (*LIFECYCLE_ROWS, *STANDALONE_TRANSFER_ROWS)
-ROWS = (*TRANSFER_ROWS, *COMMAND_ROWS, *FIGURE_ROWS)
+ROWS = (*TRANSFER_ROWS, REPLAY_ROW, *FIGURE_ROWS)
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,7 +61,7 @@ def plan_jobs(
     if not (rows or shapes or variants):
         return [
             *plan_jobs(TRANSFER_ROWS, (), (), make_scenario),
-            *plan_jobs(COMMAND_ROWS, (), (), make_scenario),
+            *plan_jobs([REPLAY_ROW], (), (), make_scenario),
             *plan_jobs(tuple(FIGURE_ROWS), (), (), make_scenario),
             *plan_jobs(LIFECYCLE_ROWS, (), tuple(VARIANTS), make_scenario),
         ]
@@ -81,10 +81,10 @@ def plan_jobs(
         if lifecycle:
             jobs.append(Job(lifecycle, scenario, partial(transfer_rows.measure_lifecycle, rows=lifecycle)))
         jobs += [Job([name], scenario, row.measure) for name, row in STANDALONE_TRANSFER_ROWS.items() if name in rows]
-    if commands := [name for name in COMMAND_ROWS if name in rows]:
+    if REPLAY_ROW in rows:
         jobs += [
-            Job(commands, replace(scenario, payload=payload), partial(record_rows.measure_commands, rows=commands))
-            for payload, shape in COMMAND_SHAPES
+            Job([REPLAY_ROW], replace(scenario, payload=payload), record_rows.measure_replay)
+            for payload, shape in REPLAY_SHAPES
             for scenario in list_scenarios([shape])
         ]
     for name, row in FIGURE_ROWS.items():

@@ -46,7 +46,7 @@ class LatencyProxy:
     """A running proxy in front of the server at *upstream* (host:port). It starts without any delay."""
 
     def __init__(self, upstream: str, tls: IssuedCertificate | None = None) -> None:
-        command = [str(_build()), "-upstream", upstream]
+        command = [str(build_go_program(SOURCE)), "-upstream", upstream]
         if tls is not None:
             command += ["-certificate", str(tls.certificate), "-key", str(tls.key)]
         # In its own process group, Ctrl-C does not stop it before its clients. It exits when its stdin closes.
@@ -71,16 +71,16 @@ class LatencyProxy:
         return line
 
 
-def _build() -> Path:
-    """Return the proxy's executable, which is compiled once for each version of the source."""
-    digest = hashlib.sha256(SOURCE.read_bytes()).hexdigest()[:12]
-    executable = Path.home() / ".cache" / "tierd-tests" / f"latency-proxy-{digest}"
+def build_go_program(source: Path) -> Path:
+    """Return the executable of *source*, which is compiled once for each version of the source."""
+    digest = hashlib.sha256(source.read_bytes()).hexdigest()[:12]
+    executable = Path.home() / ".cache" / "tierd-tests" / f"bench-{source.stem}-{digest}"
     if not executable.exists():
         if shutil.which("go") is None:
-            raise FileNotFoundError("go: the latency proxy needs Go 1.21 or newer")
+            raise FileNotFoundError(f"go: {source.name} needs Go 1.21 or newer")
         executable.parent.mkdir(parents=True, exist_ok=True)
         temporary = executable.with_suffix(f".{os.getpid()}")
         environment = {**os.environ, "CGO_ENABLED": "0"}
-        subprocess.run(["go", "build", "-o", str(temporary), str(SOURCE)], check=True, env=environment)
+        subprocess.run(["go", "build", "-o", str(temporary), str(source)], check=True, env=environment)
         temporary.replace(executable)
     return executable

@@ -1,20 +1,15 @@
-"""The rows for the commands that read records without a broker: `tierd export`, `tierd replay` and `tierd cat`."""
+"""The rows for `tierd replay`, and for a seek of `tierd cat`. `bench.reading` has the other reads without a broker."""
 
 import json
-import shutil
 import time
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
-from pathlib import Path
 from typing import Any
 
 import click
-import pyarrow.compute as pc
-import pyarrow.parquet as pq
 from confluent_kafka import TopicPartition
 from confluent_kafka.admin import AdminClient, NewTopic, OffsetSpec
-from crc32c import crc32c
 
 from bench import servers
 from bench.archive import record_scripts, topics
@@ -25,10 +20,8 @@ from bench.archive.topics import PREFIX, check_equal
 from bench.archive.workload import TOPIC
 from bench.measure import MIB
 
-COMMAND_ROWS = ("export-jsonl", "export-parquet", "replay-to-kafka")
-_EXPORT_SCRIPTS = {"jsonl": record_scripts.export_jsonl, "parquet": record_scripts.export_parquet}
-_MEMORY_TARGET_MIB = 400
-_MEMORY_GROWTH_TARGET = 1.25
+MEMORY_TARGET_MIB = 400
+MEMORY_GROWTH_TARGET = 1.25
 _CAT_RECORDS = 10
 _CAT_TARGET_MIB = 16
 _CAT_POSITIONS = (0.1, 0.5, 0.9)
@@ -41,41 +34,36 @@ class _Baseline:
     script_s: float
 
 
-def measure_commands(testbed: Testbed, rows: Collection[str]) -> Iterator[Comparison | Figure]:
-    """Compare those of `COMMAND_ROWS` that are in *rows* with their baseline, and then with its script alone."""
-    figures = []
-    for row, measurement, baseline in _measure_rows(testbed, rows):
+def measure_replay(testbed: Testbed) -> Iterator[Comparison | Figure]:
+    """Compare `tierd replay` with its baseline, and then with the baseline's script alone."""
+    row = "replay-to-kafka"
+    for measurement, baseline in _replay_to_kafka(testbed):
         baseline_s = None if baseline is None else baseline.startup_s + baseline.script_s
-        yield replace(testbed.compare(row, measurement, baseline_s, target=1), memory_target_mib=_MEMORY_TARGET_MIB)
+        yield replace(testbed.compare(row, measurement, baseline_s, target=1), memory_target_mib=MEMORY_TARGET_MIB)
         if baseline is not None:
             ratio, details = measurement.seconds / baseline.script_s, f"script {baseline.script_s:.2f} s"
-            figures.append(testbed.figure(row, "ratio to the script alone", ratio, None, details))
-    yield from figures
+            yield testbed.figure(row, "ratio to the script alone", ratio, None, details)
 
 
-def _measure_rows(testbed: Testbed, rows: Collection[str]) -> Iterator[tuple[str, Measurement, _Baseline | None]]:
-    _archive_topic(testbed)
-    for file_format in _EXPORT_SCRIPTS:
-        if (row := f"export-{file_format}") in rows:
-            yield row, *_measure_export(testbed, file_format)
-    if "replay-to-kafka" in rows:
-        with servers.kafka(testbed.directory / "kafka") as kafka:
-            if kafka is None:
-                click.echo("skipping replay-to-kafka: a real Kafka needs Java 17 and Maven", err=True)
-            else:
-                yield "replay-to-kafka", *_measure_replay(testbed, kafka.address)
+def _replay_to_kafka(testbed: Testbed) -> list[tuple[Measurement, _Baseline | None]]:
+    """Return one result, or none if there is no Kafka."""
+    with servers.kafka(testbed.directory / "kafka") as kafka:
+        if kafka is None:
+            click.echo("skipping tierd replay: a real Kafka needs Java 17 and Maven", err=True)
+            return []
+        _archive_topic(testbed)
+        return [_measure_replay(testbed, kafka.address)]
 
 
-def measure_memory(testbed: Testbed) -> Iterator[Figure]:
-    """Compare the peak memory of the commands with that for `FACTOR` times the segments."""
-    small = {row: measurement.peak_mib for row, measurement, _ in _measure_rows(testbed, COMMAND_ROWS)}
+def measure_replay_memory(testbed: Testbed) -> Iterator[Figure]:
+    """Compare the peak memory of `tierd replay` with that for `FACTOR` times the segments."""
     shape = replace(testbed.scenario.shape, segments=testbed.scenario.shape.segments * FACTOR)
-    with open_testbed(replace(testbed.scenario, shape=shape), testbed.options) as large:
-        for row, measurement, _ in _measure_rows(large, COMMAND_ROWS):
-            before_mib, peak_mib = small[row], measurement.peak_mib
-            details = f"{before_mib:.0f} to {peak_mib:.0f} MiB"
-            yield large.figure("record-memory", f"{row}, peak MiB", peak_mib, _MEMORY_TARGET_MIB)
-            yield large.figure("record-memory", f"{row}, growth", peak_mib / before_mib, _MEMORY_GROWTH_TARGET, details)
+    for small, _ in _replay_to_kafka(testbed):
+        with open_testbed(replace(testbed.scenario, shape=shape), testbed.options) as large:
+            peak_mib = _replay_to_kafka(large)[0][0].peak_mib
+        details = f"{small.peak_mib:.0f} to {peak_mib:.0f} MiB"
+        yield large.figure("replay-memory", "peak MiB", peak_mib, MEMORY_TARGET_MIB)
+        yield large.figure("replay-memory", "growth", peak_mib / small.peak_mib, MEMORY_GROWTH_TARGET, details)
 
 
 def measure_cat(testbed: Testbed) -> Iterator[Figure]:
@@ -98,46 +86,6 @@ def measure_cat(testbed: Testbed) -> Iterator[Figure]:
 def _archive_topic(testbed: Testbed) -> None:
     with topics.serve_evicted(testbed):
         topics.list_segment_objects(testbed, PREFIX)
-
-
-def _measure_export(testbed: Testbed, file_format: str) -> tuple[Measurement, _Baseline | None]:
-    row, directory = f"export-{file_format}", testbed.directory / "export"
-    baseline = expected = None
-    if testbed.scenario.with_baseline:
-        directory.mkdir()
-        baseline = _run_script(testbed, _EXPORT_SCRIPTS[file_format], directory)
-        expected = _summarize_files(directory, file_format)
-        shutil.rmtree(directory)
-    measurement, output = _run(testbed, row, "export", "--format", file_format, "--to", str(directory))
-    check_equal("exported records", json.loads(output)["records"], testbed.workload.total_records)
-    if expected is not None and (found := _summarize_files(directory, file_format)) != expected:
-        raise RuntimeError(f"the export has {found}, but the script's has {expected}")
-    shutil.rmtree(directory)
-    return measurement, baseline
-
-
-def _summarize_files(directory: Path, file_format: str) -> dict[str, int]:
-    """Return sums that do not depend on how the records are divided into files."""
-    sums: dict[str, int] = {}
-    for path in directory.rglob(f"[!_.]*.{file_format}"):
-        for name, value in _summarize_parquet(path) if file_format == "parquet" else _summarize_lines(path):
-            sums[name] = sums.get(name, 0) + value
-    return sums
-
-
-def _summarize_lines(path: Path) -> Iterator[tuple[str, int]]:
-    with path.open("rb") as file:
-        yield "line checksums", sum(map(crc32c, file))
-
-
-def _summarize_parquet(path: Path) -> Iterator[tuple[str, int]]:
-    for batch in pq.ParquetFile(path).iter_batches(8192):
-        yield f"rows with columns {[(field.name, str(field.type)) for field in batch.schema]}", len(batch)
-        for name in ("partition", "offset", "timestamp"):
-            yield name, pc.sum(batch[name]).as_py()
-        for name in ("key", "value"):
-            yield f"{name} bytes", pc.sum(pc.binary_length(batch[name])).as_py()
-        yield "headers", len(pc.list_flatten(batch["headers"]))
 
 
 def _measure_replay(testbed: Testbed, address: str) -> tuple[Measurement, _Baseline | None]:

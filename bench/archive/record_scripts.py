@@ -1,22 +1,17 @@
-"""What a user would run against `tierd archive` instead of `tierd export` and `tierd replay`.
+"""What a user would run against `tierd archive` instead of `tierd replay`.
 
-These are the baselines of the record rows. They run in the client process and return their seconds. Like the commands,
-they read committed records, check CRCs, and end when their output is durable.
+This baseline runs in the client process and returns its seconds. Like the command, it reads committed records, checks
+CRCs, and ends when its output is durable.
 """
 
 import json
-import os
 import time
 from collections import defaultdict
 from collections.abc import Iterator
-from contextlib import ExitStack, closing
+from contextlib import closing
 from dataclasses import dataclass
-from json.encoder import encode_basestring
-from pathlib import Path
 from typing import Any
 
-import pyarrow as pa
-import pyarrow.parquet as pq
 from confluent_kafka import Consumer, Producer, TopicPartition
 
 from bench.measure import MIB
@@ -26,18 +21,6 @@ _MAX_QUEUED_MESSAGES = 50_000
 """Keeps the producer below librdkafka's limits of 100,000 messages and 1 GiB."""
 _TIMEOUT_S = 60
 _COMMIT_INTERVAL_S = 2
-_ROW_GROUP_BYTES = 16 * MIB
-_SCHEMA = pa.schema(
-    [
-        ("topic", pa.string()),
-        ("partition", pa.int32()),
-        ("offset", pa.int64()),
-        ("timestamp", pa.int64()),
-        ("key", pa.binary()),
-        ("value", pa.binary()),
-        ("headers", pa.list_(pa.struct([("key", pa.binary()), ("value", pa.binary())]))),
-    ]
-)
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,58 +31,6 @@ class Source:
     topic: str
     partitions: int
     records: int
-
-
-def export_jsonl(source: Source, directory: Path) -> float:
-    """Write the same lines as `tierd export`, for keys and values that are UTF-8 and not null."""
-    started_s, quote = time.perf_counter(), encode_basestring
-    with ExitStack() as stack:
-        files = [stack.enter_context((directory / f"{n}.jsonl").open("wb")) for n in range(source.partitions)]
-        for partition, messages in _consume(source):
-            start = f'{{"topic":{quote(source.topic)},"partition":{partition},"offset":'
-            lines = []
-            for message in messages:
-                pairs = message.headers() or ()
-                headers = ",".join([f'{{"key":{quote(name)},"value":{quote(data.decode())}}}' for name, data in pairs])
-                lines.append(
-                    f'{start}{message.offset()},"timestamp":{message.timestamp()[1]},'
-                    f'"key":{quote(message.key().decode())},"value":{quote(message.value().decode())},'
-                    f'"headers":[{headers}]}}\n'
-                )
-            files[partition].write("".join(lines).encode())
-    _sync(directory)
-    return time.perf_counter() - started_s
-
-
-def export_parquet(source: Source, directory: Path) -> float:
-    """Write the same columns as `tierd export`, with the same encodings and row group size."""
-    started_s = time.perf_counter()
-    options: dict[str, Any] = {"use_dictionary": _SCHEMA.names[:2], "write_statistics": _SCHEMA.names[:4]}
-    writers = [pq.ParquetWriter(directory / f"{n}.parquet", _SCHEMA, **options) for n in range(source.partitions)]
-    pending: dict[int, list[pa.RecordBatch]] = defaultdict(list)
-    pending_bytes = [0] * source.partitions
-    for partition, messages in _consume(source):
-        columns: list[Any] = [
-            pa.repeat(pa.scalar(source.topic), len(messages)),
-            pa.repeat(pa.scalar(partition, pa.int32()), len(messages)),
-            [message.offset() for message in messages],
-            [message.timestamp()[1] for message in messages],
-            [message.key() for message in messages],
-            [message.value() for message in messages],
-            [message.headers() or () for message in messages],
-        ]
-        batch = pa.record_batch(columns, schema=_SCHEMA)
-        pending[partition].append(batch)
-        pending_bytes[partition] += batch.get_total_buffer_size()
-        if pending_bytes[partition] >= _ROW_GROUP_BYTES:
-            writers[partition].write_table(pa.Table.from_batches(pending.pop(partition)))
-            pending_bytes[partition] = 0
-    for partition, batches in pending.items():
-        writers[partition].write_table(pa.Table.from_batches(batches))
-    for writer in writers:
-        writer.close()
-    _sync(directory)
-    return time.perf_counter() - started_s
 
 
 def replay(source: Source, address: str, topic: str, progress_topic: str) -> float:
@@ -164,12 +95,3 @@ def _consume(source: Source) -> Iterator[tuple[int, list[Any]]]:
                     raise RuntimeError(message.error())
                 by_partition[message.partition()].append(message)
             yield from by_partition.items()
-
-
-def _sync(directory: Path) -> None:
-    for path in (*directory.iterdir(), directory):
-        fd = os.open(path, os.O_RDONLY)
-        try:
-            os.fsync(fd)
-        finally:
-            os.close(fd)

@@ -74,7 +74,8 @@ class Figure:
     details: str = ""
 
     def format_cells(self) -> list[str]:
-        value = _mark_miss(f"{self.value:.{2 if self.value < 20 else 0}f}", self.value, self.target)
+        digits = 0 if isinstance(self.value, int) or self.value >= 20 else 2
+        value = _mark_miss(f"{self.value:.{digits}f}", self.value, self.target)
         return [self.row, self.case, self.measure, value, f"{self.target:g}" if self.target else "", self.details]
 
 

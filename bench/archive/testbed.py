@@ -9,12 +9,12 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass, field
 from multiprocessing.pool import Pool
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import IO, Any, TypeVar
 
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import rsa
@@ -81,16 +81,13 @@ class _SelectedArchive(_SelectedDaemon, ArchiveDaemon):
     """`tierd archive` under the interpreter *python*."""
 
 
-class Testbed:
-    """Runs tierd and the baseline in one scenario. Outside measurements, the proxy adds no delay."""
+class CommandRunner:
+    """Runs and measures commands on a store. Outside measurements, the proxy adds no delay."""
 
-    def __init__(self, scenario: Scenario, options: RunOptions, directory: Path, store: Store, client: Pool) -> None:
-        self.scenario, self.options, self.directory, self.store = scenario, options, directory, store
-        self.workload = Workload(scenario.shape, scenario.payload)
-        self._client = client
-        settings = [*store.settings, *(_create_key(directory) if scenario.encrypted else ()), *scenario.settings]
-        self.set_arguments = [word for setting in settings for word in ("--set", setting)]
-        self._environment = {
+    def __init__(self, case: str, network: Network, options: RunOptions, directory: Path, store: Store) -> None:
+        self.case, self.network, self.options, self.directory, self.store = case, network, options, directory, store
+        self.set_arguments = _to_set_arguments(store.settings)
+        self.environment = {
             "AWS_ACCESS_KEY_ID": ACCESS_KEY,
             "AWS_SECRET_ACCESS_KEY": SECRET_KEY,
             "AWS_EC2_METADATA_DISABLED": "true",
@@ -101,13 +98,74 @@ class Testbed:
         }
 
     @contextmanager
+    def measure(self, row: str, pid: int | None, network: Network | None = None) -> Iterator[Measurement]:
+        """Measure the block under *network* (default: the runner's), with the CPU and memory of the process *pid*."""
+        measurement = Measurement()
+        os.sync()  # so that the block does not pay for the dirty pages of its setup
+        with ExitStack() as stack:
+            monitor = None
+            if pid is not None:
+                stack.enter_context(attach_profiler(self.options.profiler, row, pid))
+                monitor = stack.enter_context(closing(ProcessTreeMonitor(pid)))
+            self.store.reset(network or self.network)
+            started_s = time.perf_counter()
+            yield measurement
+            measurement.seconds = measurement.seconds or time.perf_counter() - started_s
+            measurement.traffic = self.store.reset(LOOPBACK)
+        if monitor is not None:
+            measurement.cpu_s += monitor.cpu_s
+            measurement.peak_mib = max(measurement.peak_mib, monitor.peak_mib)
+
+    def run_command(
+        self, measurement: Measurement, *words: str, profile_as: str | None = None, stdout: IO[bytes] | None = None
+    ) -> str:
+        """Run `tierd WORDS`, record it in *measurement*, and return its output. Raise unless it exits with 0."""
+        command = [self.options.python, "-m", "tierd", *words]
+        cpu_before_s, started_s = _reaped_cpu_s(), time.perf_counter()
+        with (
+            subprocess.Popen(
+                command,
+                stdout=stdout or subprocess.PIPE,
+                stderr=subprocess.PIPE,
+                text=True,
+                env=os.environ | self.environment,
+            ) as process,
+            attach_profiler(profile_as and self.options.profiler, profile_as or "", process.pid),
+            closing(ProcessTreeMonitor(process.pid)) as monitor,
+        ):
+            try:
+                output, errors = process.communicate(timeout=STEP_TIMEOUT_S)
+            finally:
+                process.kill()
+            measurement.seconds += time.perf_counter() - started_s
+            measurement.cpu_s += _reaped_cpu_s() - cpu_before_s
+        measurement.peak_mib = max(measurement.peak_mib, monitor.peak_mib)
+        output = output or ""
+        if process.returncode != 0:
+            raise RuntimeError(f"tierd {words[0]} exited with {process.returncode}: {output[-2000:]}{errors[-2000:]}")
+        return output
+
+    def figure(self, row: str, measure: str, value: float, target: float | None, details: str = "") -> Figure:
+        return Figure(row=row, case=self.case, measure=measure, value=value, target=target, details=details)
+
+
+class Testbed(CommandRunner):
+    """Runs tierd's daemons and the baseline in one scenario."""
+
+    def __init__(self, scenario: Scenario, options: RunOptions, directory: Path, store: Store, client: Pool) -> None:
+        super().__init__(str(scenario), scenario.network, options, directory, store)
+        self.scenario, self.workload, self._client = scenario, Workload(scenario.shape, scenario.payload), client
+        encryption = _create_key(directory) if scenario.encrypted else ()
+        self.set_arguments += _to_set_arguments([*encryption, *scenario.settings])
+
+    @contextmanager
     def serve(self, name: str, *arguments: str, remote: bool = True) -> Iterator[Daemon]:
         """Run `tierd serve` with the data directory and the bucket prefix *name*, and kill it afterwards."""
         daemon = _SelectedDaemon(
             self.directory / name,
             self.store.url(name) if remote else None,
             extra=[*(self.set_arguments if remote else ()), *arguments],
-            env=self._environment,
+            env=self.environment,
             python=self.options.python,
         )
         with _running(daemon):
@@ -122,52 +180,11 @@ class Testbed:
                 self.store.url(prefix),
                 Path(name, "state"),
                 extra=self.set_arguments,
-                env=self._environment,
+                env=self.environment,
                 python=self.options.python,
             )
             with _running(daemon):
                 yield daemon
-
-    @contextmanager
-    def measure(self, row: str, pid: int | None, network: Network | None = None) -> Iterator[Measurement]:
-        """Measure the block under *network* (default: the scenario's), with the CPU and memory of the process *pid*."""
-        measurement = Measurement()
-        os.sync()  # so that the block does not pay for the dirty pages of its setup
-        with ExitStack() as stack:
-            monitor = None
-            if pid is not None:
-                stack.enter_context(attach_profiler(self.options.profiler, row, pid))
-                monitor = stack.enter_context(closing(ProcessTreeMonitor(pid)))
-            self.store.reset(network or self.scenario.network)
-            started_s = time.perf_counter()
-            yield measurement
-            measurement.seconds = measurement.seconds or time.perf_counter() - started_s
-            measurement.traffic = self.store.reset(LOOPBACK)
-        if monitor is not None:
-            measurement.cpu_s += monitor.cpu_s
-            measurement.peak_mib = max(measurement.peak_mib, monitor.peak_mib)
-
-    def run_command(self, measurement: Measurement, *words: str, profile_as: str | None = None) -> str:
-        """Run `tierd WORDS`, record it in *measurement*, and return its output. Raise unless it exits with 0."""
-        command = [self.options.python, "-m", "tierd", *words]
-        cpu_before_s, started_s = _reaped_cpu_s(), time.perf_counter()
-        with (
-            subprocess.Popen(
-                command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, env=os.environ | self._environment
-            ) as process,
-            attach_profiler(profile_as and self.options.profiler, profile_as or "", process.pid),
-            closing(ProcessTreeMonitor(process.pid)) as monitor,
-        ):
-            try:
-                output, errors = process.communicate(timeout=STEP_TIMEOUT_S)
-            finally:
-                process.kill()
-            measurement.seconds += time.perf_counter() - started_s
-            measurement.cpu_s += _reaped_cpu_s() - cpu_before_s
-        measurement.peak_mib = max(measurement.peak_mib, monitor.peak_mib)
-        if process.returncode != 0:
-            raise RuntimeError(f"tierd {words[0]} exited with {process.returncode}: {output[-2000:]}{errors[-2000:]}")
-        return output
 
     def measure_launch_s(self, command: str) -> float:
         """Return the time that tierd needs to load *command* and exit: the faster of two runs of its `--help`."""
@@ -195,14 +212,11 @@ class Testbed:
         """Return the result of a row. Variants have no target ratio."""
         return Comparison(
             row=row,
-            case=str(self.scenario),
+            case=self.case,
             measurement=measurement,
             baseline_s=baseline_s,
             target=None if self.scenario.variant else target,
         )
-
-    def figure(self, row: str, measure: str, value: float, target: float | None, details: str = "") -> Figure:
-        return Figure(row=row, case=str(self.scenario), measure=measure, value=value, target=target, details=details)
 
 
 @contextmanager
@@ -226,6 +240,10 @@ def _running(daemon: Daemon) -> Iterator[None]:
         raise
     finally:
         daemon.kill()
+
+
+def _to_set_arguments(settings: Iterable[str]) -> list[str]:
+    return [word for setting in settings for word in ("--set", setting)]
 
 
 def _create_key(directory: Path) -> list[str]:

@@ -72,6 +72,13 @@ def open_pack(directory: Path, name: str) -> Iterator[Any]:
         yield _Writer(write)
 
 
+def read_pack(directory: Path, name: str) -> Iterator[tuple[str, bytes]]:
+    """Yield the key and the data of each object that `open_pack` has written."""
+    with (directory / f"{name}.pack").open("rb") as pack, (directory / f"{name}.jsonl").open() as table:
+        for row in map(json.loads, table):
+            yield row["key"], pack.read(row["size"])
+
+
 @contextmanager
 def open_directory(directory: Path, name: str) -> Iterator[Any]:
     """Yield a store that writes a `file:` bucket."""

@@ -7,6 +7,7 @@ from array import array
 from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import cached_property
+from statistics import mean
 
 import zstandard
 from crc32c import crc32c
@@ -49,10 +50,14 @@ class Topic:
         return max(1, min(self.max_batch_records, self.shape.segment_bytes // (3 * self.value_bytes)))
 
     @cached_property
-    def segment_batches(self) -> int:
+    def stored_record_bytes(self) -> float:
+        """The average of a sample."""
         rng = random.Random(0)
-        sizes = [HEADER_BYTES + len(self._encode_payload(rng)) for _ in range(50)]
-        return max(1, round(self.shape.segment_bytes * len(sizes) / sum(sizes)))
+        return mean(HEADER_BYTES + len(self._encode_payload(rng)) for _ in range(200)) / self.batch_records
+
+    @cached_property
+    def segment_batches(self) -> int:
+        return max(1, round(self.shape.segment_bytes / self.stored_record_bytes / self.batch_records))
 
     @property
     def segment_records(self) -> int:

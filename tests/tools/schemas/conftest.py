@@ -1,0 +1,41 @@
+import json
+from types import SimpleNamespace
+from urllib.parse import urlsplit
+
+import pytest
+
+from kit.builders.schema_records import running_registry, upload_topic
+from tierd.api import open_archive
+from tierd.archive.records.selection import Selection
+from tierd.cli.common.decode_options import Decoding
+
+
+@pytest.fixture
+def registry():
+    with running_registry() as found:
+        yield found
+
+
+@pytest.fixture
+def decode(registry, tmp_path, capsys):
+    """Archives the registry's topic and the topic `t`, and decodes that. A record is a value or a tuple."""
+
+    def parse(column):
+        assert not any(b"\n" in text for text in column if text)
+        return [text and json.loads(text.decode(), parse_constant=pytest.fail) for text in column]
+
+    def run(records, *, url=None, schemas_topic="_schemas"):
+        if records is not None:
+            upload_topic(tmp_path, "t", [item if isinstance(item, tuple) else (None, item) for item in records])
+            if registry.records:
+                upload_topic(tmp_path, "_schemas", registry.records)
+        keys, values = [], []
+        with open_archive(f"file:{tmp_path}") as archive:
+            decoder = Decoding(url and urlsplit(url), schemas_topic).open(archive, "t")
+            for block in archive.reader.read("t", Selection()).events():
+                decoded = decoder.decode(block.partition, block.records)
+                keys, values = keys + decoded[0], values + decoded[1]
+        failures, lines = decoder.finish(), capsys.readouterr().err.splitlines()
+        return SimpleNamespace(keys=parse(keys), values=parse(values), raw=values, failures=failures, lines=lines)
+
+    return run

@@ -1,0 +1,108 @@
+"""Turns a registry's Protobuf schemas into file descriptors, with protoc from grpcio-tools. Blocking."""
+
+import re
+import subprocess
+import sys
+from base64 import b64decode
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from functools import lru_cache
+from importlib import import_module
+from importlib.util import find_spec
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
+
+from google.protobuf.descriptor_pb2 import FileDescriptorProto, FileDescriptorSet
+
+from tierd.base.errors import UsageError
+from tierd.tools.schemas.model import INSTALL_ADVICE
+
+_SOURCE_NAME = "tierd-schema.proto"
+"""The only file name that protoc gets. The names of references are not safe as paths."""
+_TIMEOUT_S = 30
+_BASE64 = re.compile(r"[A-Za-z0-9+/]+=*")
+_BUILT_IN = re.compile(rb"(?:google/(?:protobuf|type)|confluent(?:/types?)?)/\w+\.proto", re.ASCII)
+_MAP_ENTRY = re.compile(r"\boption\s+map_entry\s*=\s*true\s*;")
+_MAP_ENTRY_MARK = 536_870_910
+"""Confluent's registry spells maps out with an option that protoc refuses. This reserved number stands in for it."""
+_CONFLUENT_FILES = {
+    "confluent/type/decimal.proto": (
+        "package confluent.type; message Decimal { bytes value = 1; uint32 precision = 2; int32 scale = 3; }"
+    ),
+    "confluent/types/decimal.proto": 'import public "confluent/type/decimal.proto";',
+    "confluent/type/variant.proto": "package confluent.type; message Variant { bytes metadata = 1; bytes value = 2; }",
+    "confluent/meta.proto": (
+        'package confluent; import "google/protobuf/descriptor.proto";'
+        "message Rule { string name = 1; string doc = 2; string expr = 3; string sql = 4; }"
+        "message Meta { string doc = 1; map<string, string> params = 2; repeated string tags = 3;"
+        " repeated Rule rules = 4; }"
+    )
+    + "".join(
+        f"extend google.protobuf.{kind.title().replace('_', '')}Options {{ Meta {kind}_meta = 1088; }}"
+        for kind in ("file", "message", "field", "enum", "enum_value")
+    ),
+}
+
+
+def compile_files(text: str, references: Sequence[tuple[str, str]]) -> list[Any]:
+    """Return the FileDescriptorProtos of a schema and of all its imports, each after its own imports.
+
+    A schema is .proto text or a descriptor in base64. Raises ValueError, or UsageError if protoc is not installed.
+    """
+    files: dict[str, Any] = {}
+    for name, source in (*references, (_SOURCE_NAME, text)):
+        _add_file(files, name, _find_built_in(name) or source)
+    return list(files.values())
+
+
+def iter_messages(messages: Sequence[Any]) -> Iterator[Any]:
+    """Yield these DescriptorProtos and those nested in them."""
+    for message in messages:
+        yield message
+        yield from iter_messages(message.nested_type)
+
+
+def _add_file(files: dict[str, Any], name: str, source: str | bytes) -> None:
+    if name in files:
+        return
+    if isinstance(source, str) and _BASE64.fullmatch(source):
+        source = b64decode(source)
+    for match in _BUILT_IN.findall(source if isinstance(source, bytes) else source.encode()):
+        if (imported := match.decode()) != name and (built_in := _find_built_in(imported)):
+            _add_file(files, imported, built_in)
+    if isinstance(source, str):
+        source = _run_protoc(source, FileDescriptorSet(file=files.values()).SerializeToString())
+    files[name] = FileDescriptorProto.FromString(source)
+    files[name].name = name
+
+
+def _find_built_in(name: str) -> str | bytes | None:
+    """Return the text or descriptor of a file that schemas may import without a reference."""
+    if name in _CONFLUENT_FILES:
+        return 'syntax = "proto3";' + _CONFLUENT_FILES[name]
+    if name.startswith("google/") and _BUILT_IN.fullmatch(name.encode()):
+        with suppress(ImportError):
+            return bytes(import_module(name.removesuffix(".proto").replace("/", ".") + "_pb2").DESCRIPTOR.serialized_pb)
+    return None
+
+
+@lru_cache(maxsize=256)
+def _run_protoc(text: str, imports: bytes) -> bytes:
+    """protoc runs in a child process, because it writes to stderr and may abort."""
+    if find_spec("grpc_tools") is None:
+        raise UsageError(f"Protobuf schemas need grpcio-tools; {INSTALL_ADVICE}")
+    with TemporaryDirectory(prefix="tierd-protoc-") as directory:
+        Path(directory, _SOURCE_NAME).write_bytes(_MAP_ENTRY.sub(f"reserved {_MAP_ENTRY_MARK};", text).encode())
+        Path(directory, "in").write_bytes(imports)
+        command = [sys.executable, "-m", "grpc_tools.protoc", "-I.", "--descriptor_set_in=in", "-oout", _SOURCE_NAME]
+        result = subprocess.run(command, cwd=directory, capture_output=True, timeout=_TIMEOUT_S)  # noqa: S603
+        if result.returncode:
+            lines = result.stderr.decode(errors="replace").replace(f"{_SOURCE_NAME}:", "line ").splitlines()
+            raise ValueError("protoc: " + next((line for line in lines if "warning" not in line.lower()), "it crashed"))
+        file = FileDescriptorSet.FromString(Path(directory, "out").read_bytes()).file[0]
+    for message in iter_messages(file.message_type):
+        if [span.start for span in message.reserved_range] == [_MAP_ENTRY_MARK]:
+            message.options.map_entry = True
+            message.ClearField("reserved_range")
+    return bytes(file.SerializeToString())

@@ -65,7 +65,7 @@ class Archive:
 
     def __init__(self, settings: Settings, url: str, *, include_deleted: bool = False) -> None:
         """Use `open_archive` instead."""
-        resources = ExitStack()
+        resources, self._settings = ExitStack(), settings
         inventory = resources.enter_context(open_inventory(settings, url))
         self._finalizer = weakref.finalize(self, resources.close)
         self.reader = ArchiveReader(inventory, include_deleted=include_deleted)

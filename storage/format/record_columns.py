@@ -39,6 +39,9 @@ class RecordColumns:
     def __len__(self) -> int:
         return len(self.offsets)
 
+    def __getitem__(self, part: slice) -> "RecordColumns":
+        return RecordColumns(*(column[part] for column in self.columns))
+
     @property
     def columns(self) -> tuple[list[Any], ...]:
         return self.offsets, self.timestamps, self.keys, self.values, self.headers
@@ -51,7 +54,7 @@ class RecordColumns:
         self.headers.append(record.headers)
 
     def first(self, count: int) -> "RecordColumns":
-        return RecordColumns(*(column[:count] for column in self.columns))
+        return self[:count]
 
     def select(
         self, start: int, stop: int, since_ms: int | None, until_ms: int | None, key: bytes | None

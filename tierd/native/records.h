@@ -60,7 +60,8 @@ static inline bool read_record(Cursor *in, Record *out) {
     if (!read_field(in, &body) || body.length < 1) return false;
     Cursor rest = {body.data + 1, body.data + body.length};
     if (!read_varint(&rest, 64, &out->timestamp_delta) || !read_varint(&rest, 32, &offset_delta) ||
-        !read_field(&rest, &out->key) || !read_field(&rest, &out->value) || !read_varint(&rest, 32, &count) || count < 0)
+        !read_field(&rest, &out->key) || !read_field(&rest, &out->value) || !read_varint(&rest, 32, &count) ||
+        count < 0)
         return false;
     out->attributes = body.data[0];
     out->offset_delta = (int32_t)offset_delta;

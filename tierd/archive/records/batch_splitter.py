@@ -43,6 +43,7 @@ class BatchSplitter:
         """Where in the segment the current batch starts."""
         self.floor = floor
         """The end offset of the batch before it."""
+        self._next = position, floor
 
     @property
     def first_intact_position(self) -> int:
@@ -52,6 +53,10 @@ class BatchSplitter:
     def skip_to(self, position: int) -> None:
         """Continue with the batch at *position*, which must not be below `first_intact_position`."""
         self.position, self.floor = position, self._segment.base
+
+    def pass_over(self, size_bytes: int, floor: int) -> None:
+        """Leave out the buffered *size_bytes* after the current batch, which the caller has checked up to *floor*."""
+        self._next = self._next[0] + size_bytes, floor
 
     def __iter__(self) -> Iterator[tuple[bytes, int, BatchHeader]]:
         data, at = self._buffer, self.position - self._buffer_start
@@ -77,10 +82,10 @@ class BatchSplitter:
             if not floor <= header.base_offset <= header.last_offset < ceiling:
                 offsets = f"{header.base_offset} to {header.last_offset}"
                 raise self.corruption(f"the batch has offsets {offsets}, expected {floor} to {ceiling - 1}")
+            self._next = self.position + header.size_bytes, header.next_offset
             yield data, at, header
-            floor = self.floor = header.next_offset
-            at += header.size_bytes
-            self.position += header.size_bytes
+            self.position, self.floor = self._next
+            at, floor = self.position - self._buffer_start, self.floor
 
     def corruption(self, reason: str) -> CorruptFile:
         """Return an error for the current batch."""

@@ -1,6 +1,7 @@
 """What a record reader yields: blocks of records, and the offset ranges that it cannot read."""
 
-from dataclasses import dataclass
+from collections.abc import Callable
+from dataclasses import dataclass, field
 from enum import StrEnum
 
 from tierd.base.errors import Archived, CorruptFile, TierdError
@@ -9,16 +10,25 @@ from tierd.storage.format.record_columns import RecordColumns
 
 UNREADABLE = (CorruptFile, KeyMissing, NotFound, RequestRefused)
 """The errors that concern one segment. Any other error, such as an outage, ends the read."""
+Formatter = Callable[[int, RecordColumns], bytes]
+"""Formats records of a partition. It must be pure, because the decoding threads call it ahead of the consumer."""
 
 
 @dataclass(frozen=True, slots=True)
 class RecordBlock:
-    """Consecutive selected records of one partition, typically about 512 KiB. It may have none."""
+    """Consecutive selected records of one partition, typically about 1 MiB. It may have none."""
 
     partition: int
     records: RecordColumns
     next_offset: int
     """Where to resume: every selected record below this offset has been yielded, or reported as missing."""
+    prepared: tuple[RecordColumns, Formatter, bytes] | None = field(default=None, compare=False, repr=False)
+    """Records that a decoding thread has formatted, its formatter, and the result."""
+
+    def format(self, formatter: Formatter) -> bytes:
+        if self.prepared is not None and self.prepared[0] is self.records and self.prepared[1] == formatter:
+            return self.prepared[2]
+        return formatter(self.partition, self.records)
 
 
 class MissingCause(StrEnum):
@@ -53,6 +63,9 @@ class MissingRecords:
                 f"offset {self.start}" if self.stop == self.start + 1 else f"offsets {self.start} to {self.stop - 1}"
             )
         return f"{self.topic}-{self.partition}: cannot read {offsets}: {self.detail}"
+
+
+Event = RecordBlock | MissingRecords
 
 
 class MissingRecordsError(TierdError):

@@ -1,28 +1,34 @@
-"""Decodes the selected records of one segment, and reports the offsets of it that cannot be read. Blocking."""
+"""Finds the batches of one segment that have to be decoded, and the offsets of it that cannot be read. Blocking."""
 
+from array import array
 from collections.abc import Generator, Iterator
 from functools import cache, cached_property
+from itertools import chain
 
+from tierd import native
+from tierd.archive.records.batch_decoder import MAX_INT64, BatchDecoder, BatchRun, to_int64
 from tierd.archive.records.batch_splitter import BatchSplitter
 from tierd.archive.records.downloads import ReadAhead
-from tierd.archive.records.events import UNREADABLE, MissingCause, MissingRecords, RecordBlock, explain
+from tierd.archive.records.events import UNREADABLE, Formatter, MissingCause, MissingRecords, explain
+from tierd.archive.records.events import Event as Event
 from tierd.archive.records.partition_log import PartitionLog
 from tierd.archive.records.plan import SegmentRead
 from tierd.archive.records.segment_indexes import Seek, load_sparse_indexes
 from tierd.archive.records.selection import Selection
 from tierd.archive.records.transactions import SegmentOutcomes, TransactionOutcomes
 from tierd.archive.segments.append_time import latest_plausible_ms
-from tierd.archive.segments.transaction_history import Outcome
+from tierd.archive.segments.transaction_history import Outcome, outcome_of
 from tierd.base.errors import CorruptFile, TierdError
 from tierd.base.offset_ranges import merge_spans
 from tierd.config.topic_settings import MIB
 from tierd.remote.store_factory import Bucket
 from tierd.storage.format.batch_header import BatchHeader
-from tierd.storage.format.record_columns import RecordColumns, decode_batch, iter_large_batch
 
-Event = RecordBlock | MissingRecords
+_Step = BatchRun | MissingRecords
 
-_BLOCK_BYTES = MIB // 2
+_BLOCK_BYTES = MIB
+_PROGRESS_BYTES = 4 * MIB
+"""An empty block follows this many bytes of skipped batches."""
 _MAX_RETRIES = 2
 """How often a segment is downloaded again from a corrupt batch on, in case only the response was corrupt."""
 _LOST = "the records were lost before they were archived; `tierd verify --deep` lists all losses"
@@ -42,13 +48,20 @@ class SegmentReader:
         read: SegmentRead,
         selection: Selection,
         transactions: TransactionOutcomes,
+        formatter: Formatter | None = None,
+        decode_ahead: bool = True,
     ) -> None:
+        """With *decode_ahead*, threads decode a few blocks ahead, and format them for `RecordBlock.format`."""
         self._bucket, self._log, self._read, self._selection = bucket, log, read, selection
         self._segment = read.row.remote
         self._transactions = transactions
+        self._decoder = BatchDecoder(log.partition, selection, _BLOCK_BYTES, formatter, self._describe_corruption)
+        self._decode_ahead = decode_ahead
         self._offset = read.start
-        """The first offset that is neither decoded nor reported."""
-        self._records, self._block_start, self._block_bytes = RecordColumns(), read.start, 0
+        """The first offset that is neither in a run nor reported."""
+        self._run = BatchRun(read.start, read.start)
+        self._decided: tuple[int, bytes] | None = None if selection.read_committed else (MAX_INT64, b"")
+        """What `_tabulate` returns, once the outcomes of transactions are loaded."""
         self._seek: Seek | None = None
         """Set until a batch has confirmed it."""
         self._corruption: CorruptFile | None = None
@@ -57,6 +70,9 @@ class SegmentReader:
 
     def events(self, downloads: ReadAhead) -> Iterator[Event]:
         """Raises RemoteUnavailable."""
+        return self._decoder.decode(self._steps(downloads), decode_ahead=self._decode_ahead)
+
+    def _steps(self, downloads: ReadAhead) -> Iterator[_Step]:
         try:
             if self._segment.size_bytes:
                 yield from self._read_valid_batches(downloads)
@@ -64,9 +80,9 @@ class SegmentReader:
             yield from self._report_error(self._read.stop, error)
         if self._offset < self._read.stop and not self.is_past_horizon:
             yield from self._skip_to(self._read.stop)
-        yield self._take_block()
+        yield self._take_run()
 
-    def _read_valid_batches(self, downloads: ReadAhead) -> Iterator[Event]:
+    def _read_valid_batches(self, downloads: ReadAhead) -> Iterator[_Step]:
         """Read the batches. After a corrupt one, continue at the next entry of the offset index."""
         download, segment = downloads.advance_to(self._read), self._segment
         opened = download.wait_until_open()
@@ -92,7 +108,7 @@ class SegmentReader:
                 self._seek = Seek(position=entry[1], offset=entry[0])
                 batches.skip_to(self._seek.position)
 
-    def _read_until_corrupt(self, batches: BatchSplitter) -> Generator[Event, None, CorruptFile | None]:
+    def _read_until_corrupt(self, batches: BatchSplitter) -> Generator[_Step, None, CorruptFile | None]:
         """Return the error at the first corrupt batch, or None if the read is complete."""
         try:
             yield from self._read_batches(batches)
@@ -100,7 +116,7 @@ class SegmentReader:
             return error
         return None
 
-    def _read_batches(self, batches: BatchSplitter) -> Iterator[Event]:
+    def _read_batches(self, batches: BatchSplitter) -> Iterator[_Step]:
         stop, horizon_ms = self._read.stop, self._selection.horizon_ms
         latest_ms = latest_plausible_ms(self._segment.append_ms)
         for data, at, header in batches:
@@ -115,6 +131,10 @@ class SegmentReader:
                 yield from self._read_batch(data, at, header, batches)
                 self.is_past_horizon = horizon_ms is not None and horizon_ms <= header.max_timestamp_ms <= latest_ms
                 self.is_past_horizon &= not header.control  # a marker has the time of its commit
+                if self._offset < stop and not self.is_past_horizon:
+                    self._add_plain_batches(at + header.size_bytes, latest_ms, batches)
+                if self._run.size_bytes >= (self._decoder.run_bytes if self._run.entries else _PROGRESS_BYTES):
+                    yield self._take_run()
             if self._offset >= stop or self.is_past_horizon:
                 return
         if self._seek is not None:
@@ -123,6 +143,8 @@ class SegmentReader:
     def _confirm_seek(self, seek: Seek, header: BatchHeader, batches: BatchSplitter) -> bool:
         """Return False for a batch before the offset of *seek*. Raise CorruptFile if the indexes were wrong."""
         if header.next_offset <= seek.offset:
+            if header.next_offset == seek.offset and seek.timestamp_ms is None and self._corruption is None:
+                self._seek = None  # compaction may have removed the offset itself
             return False
         if not seek.is_confirmed_by(header):
             raise batches.corruption("the batch contradicts the indexes")
@@ -131,31 +153,41 @@ class SegmentReader:
             self._offset = min(max(self._offset, header.base_offset), self._read.stop)
         return True
 
-    def _read_batch(self, data: bytes, at: int, header: BatchHeader, batches: BatchSplitter) -> Iterator[Event]:
+    def _read_batch(self, data: bytes, at: int, header: BatchHeader, batches: BatchSplitter) -> Iterator[_Step]:
         end = min(header.next_offset, self._read.stop)
         outcome = self._outcome(header) if self._may_match(header) else Outcome.ABORTED
+        if self._run.entries and self._run.data is not data:
+            yield self._take_run()
         if outcome is Outcome.UNKNOWN and self._outcomes.error is not None:
             yield from self._report_error(end, self._outcomes.error)
         elif outcome is Outcome.UNKNOWN:
             yield from self._report(end, MissingCause.TRANSACTION_UNKNOWN, _UNKNOWN)
         elif outcome is Outcome.COMMITTED:
-            try:
-                decoded_bytes = decode_batch(data, at, header, self._records)
-                if decoded_bytes is None:
-                    yield from self._read_large_batch(memoryview(data)[at:], header)
-                self._block_bytes += decoded_bytes or 0
-            except CorruptFile as error:
-                yield from self._report_error(end, batches.corruption(error.reason))
+            self._run.add(header, at)
         self._offset = end
-        self._block_bytes += header.size_bytes // 8  # so that skipped batches show progress too
-        if self._block_bytes >= _BLOCK_BYTES:
-            yield self._take_block()
+        self._run.data, self._run.data_position = data, batches.position - at
+        self._run.size_bytes += header.size_bytes
 
-    def _read_large_batch(self, batch: memoryview, header: BatchHeader) -> Iterator[Event]:
-        yield self._take_block()
-        for self._records in iter_large_batch(batch, header, _BLOCK_BYTES):
-            self._offset = min(max(self._offset, self._records.offsets[-1] + 1), self._read.stop)
-            yield self._take_block()
+    def _add_plain_batches(self, at: int, latest_ms: int, batches: BatchSplitter) -> None:
+        """Let the C module add the next batches to the run. It stops before one that is anything but routine."""
+        run, selection = self._run, self._selection
+        max_bytes = self._decoder.run_bytes - (run.size_bytes if run.entries else 0)
+        if native.compiled is None or max_bytes <= 0:
+            return
+        lost = [start for start, stop in self._log.lost if stop > self._offset]
+        rules = (
+            min(self._read.stop, self._segment.next_base),
+            0 if self._read.row.has_all_records else min(self._log.compacted_below, *lost, MAX_INT64),
+            to_int64(selection.since_ms, -MAX_INT64 - 1),
+            to_int64(selection.horizon_ms, MAX_INT64),
+            to_int64(latest_ms, MAX_INT64),
+            *(self._decided or (0, b"")),
+        )
+        entries, size_bytes, self._offset = native.compiled.find_batches(run.data, at, max_bytes, self._offset, rules)
+        batches.pass_over(size_bytes, self._offset)
+        run.size_bytes += size_bytes
+        if entries:
+            run.entries.append(entries)
 
     def _may_match(self, header: BatchHeader) -> bool:
         since_ms = self._selection.since_ms
@@ -165,6 +197,7 @@ class SegmentReader:
     def _outcome(self, header: BatchHeader) -> Outcome:
         if not (header.transactional and self._selection.read_committed):
             return Outcome.COMMITTED
+        self._decided = self._decided or _tabulate(self._outcomes)
         return self._outcomes.of(header.producer_id, header.base_offset)
 
     @cached_property
@@ -174,7 +207,7 @@ class SegmentReader:
         except UNREADABLE as error:
             return SegmentOutcomes(error=error)
 
-    def _skip_to(self, offset: int) -> Iterator[Event]:
+    def _skip_to(self, offset: int) -> Iterator[_Step]:
         """Advance over offsets without a valid batch, and report those that compaction does not explain."""
         if self._corruption is not None:
             yield from self._report_error(offset, self._corruption)
@@ -186,20 +219,30 @@ class SegmentReader:
                 yield from self._report(min(stop, offset), MissingCause.GAP, _LOST)
         self._offset = offset
 
-    def _report_error(self, stop: int, error: TierdError) -> Iterator[Event]:
+    def _report_error(self, stop: int, error: TierdError) -> Iterator[_Step]:
         return self._report(stop, *explain(error))
 
-    def _report(self, stop: int, cause: MissingCause, detail: str) -> Iterator[Event]:
-        """Yield the decoded records, and then the offsets up to *stop* as missing."""
+    def _report(self, stop: int, cause: MissingCause, detail: str) -> Iterator[_Step]:
+        """Yield the current run, and then the offsets up to *stop* as missing."""
         if self._offset < stop:
-            yield self._take_block()
+            yield self._take_run()
             yield MissingRecords(self._log.topic, self._log.partition, self._offset, stop, cause, detail)
-            self._offset = self._block_start = stop
+            self._offset = self._run.start = stop
 
-    def _take_block(self) -> RecordBlock:
-        selection = self._selection
-        records = self._records.select(
-            self._block_start, self._offset, selection.since_ms, selection.until_ms, selection.key
-        )
-        self._records, self._block_start, self._block_bytes = RecordColumns(), self._offset, 0
-        return RecordBlock(self._log.partition, records, self._offset)
+    def _describe_corruption(self, start: int, stop: int, position: int, reason: str) -> MissingRecords:
+        error = CorruptFile(self._segment.log_key, position, reason)
+        return MissingRecords(self._log.topic, self._log.partition, start, stop, *explain(error))
+
+    def _take_run(self) -> BatchRun:
+        run, self._run = self._run, BatchRun(self._offset, self._offset)
+        run.stop = self._offset
+        return run
+
+
+def _tabulate(outcomes: SegmentOutcomes) -> tuple[int, bytes]:
+    """Return the offset below which every outcome is known, and the aborted transactions as `Abort` in reader.c."""
+    entries = list(chain(*outcomes.aborted.values()))
+    unknown = [entry.first_offset for entry in entries if outcome_of(entry) is Outcome.UNKNOWN]
+    decided_below = 0 if outcomes.error else min([MAX_INT64, *unknown, *outcomes.unknown_from.values()])
+    aborts = sorted((entry.producer_id, entry.marker_offset, entry.first_offset) for entry in entries)
+    return decided_below, array("q", chain(*aborts)).tobytes()

@@ -1,18 +1,25 @@
-"""Formats blocks of records as lines of JSON or tab-separated text (docs/reading.md). No I/O.
+"""Formats blocks of records as lines of JSON, as tab-separated text, or by a template (docs/reading.md). No I/O.
 
-Both formats are lossless: the bytes of every key, value and header can be recovered, and null differs from empty.
+The first two are lossless: the bytes of every key, value and header can be recovered, and null differs from empty.
+The C module formats packed records, unless they have decoded fields.
 """
 
 import re
 from binascii import b2a_base64
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Sequence
 from datetime import datetime, timedelta
-from enum import StrEnum
+from enum import IntEnum, StrEnum
 from functools import lru_cache
+from itertools import chain, repeat
 from json.encoder import encode_basestring
 from typing import NamedTuple
 
+from tierd.archive.records.packed_records import PackedRecords
+from tierd.base.errors import UsageError
 from tierd.storage.format.record_columns import Headers, RecordColumns
+
+Decoded = Sequence[bytes | None] | None
+"""For each record, one line of JSON that replaces its key or value, or None."""
 
 _NON_C0_CONTROLS = "\x7f-\x9f\u061c\u200e\u200f\u2028-\u202e\u2066-\u2069"
 """DEL, C1, the line and paragraph separators, and the characters that change the direction of text."""
@@ -25,6 +32,9 @@ _SHORT_ESCAPES = {"\\": "\\\\", "\t": "\\t", "\n": "\\n", "\r": "\\r"}
 _TEXT_NULL = "\\N"
 _EPOCH = datetime(1970, 1, 1)
 _YEAR_10000_MS = 253_402_300_800_000
+_JSON_LITERALS = (b',"timestamp":', b',"key":', b',"value":', b',"headers":[', b"]}\n")
+_TEMPLATE_LETTERS = "tpoTkKsSRh%"
+_TEMPLATE_ESCAPE = re.compile(rb"\\(?:x([0-9a-fA-F]+)|(0[0-7]*)|([0-9]{1,9})|x?(.))", re.DOTALL)
 
 
 class Encoding(StrEnum):
@@ -34,21 +44,53 @@ class Encoding(StrEnum):
     BASE64 = "base64"
 
 
+class _Style(IntEnum):
+    """How the C module writes keys, values and headers."""
+
+    RAW = 0
+    TEXT = 1
+    TEXT_BASE64 = 2
+    JSON = 3
+    JSON_BASE64 = 4
+
+
+def _format_packed(records: PackedRecords, literals: Iterable[bytes], tokens: str, style: _Style) -> bytes:
+    """The tokens are those of a template, and D for the time as text."""
+    lines: bytes = records.compiled.format_lines(records.packed, tuple(literals), tokens.encode(), style)
+    return lines
+
+
 def format_json_lines(
-    topic: str, partition: int, records: RecordColumns, encoding: Encoding, *, for_terminal: bool = False
+    topic: str,
+    partition: int,
+    records: RecordColumns,
+    encoding: Encoding,
+    *,
+    for_terminal: bool = False,
+    keys: Decoded = None,
+    values: Decoded = None,
 ) -> bytes:
     """Return one JSON object per record. With UTF8, bytes that are not valid UTF-8 become {"base64": "..."}."""
-    keys, values = _json_column(records.keys, encoding), _json_column(records.values, encoding)
-    field = _json_base64 if encoding is Encoding.BASE64 else _json_text
-    distinct = {pairs: _json_headers(pairs, field) for pairs in set(records.headers)}
-    headers = [distinct[pairs] for pairs in records.headers]
-    start = b'{"topic":%b,"partition":%d,' % (_json_text(topic.encode()).replace(b"%", b"%%"), partition)
-    line = start + b'"offset":%%d,"timestamp":%%d,"key":%b,"value":%b,"headers":[%%b]}\n' % (keys.format, values.format)
-    rows = zip(records.offsets, records.timestamps, keys.items, values.items, headers, strict=True)
-    lines = b"".join([line % row for row in rows])
+    start = b'{"topic":%b,"partition":%d,"offset":' % (_json_text(topic.encode()), partition)
+    if isinstance(records, PackedRecords) and keys is None and values is None:
+        style = _Style.JSON_BASE64 if encoding is Encoding.BASE64 else _Style.JSON
+        lines = _format_packed(records, (start, *_JSON_LITERALS), "oTksh", style)
+    else:
+        lines = _json_lines(start, records, encoding, keys, values)
     if for_terminal:
         return _JSON_CONTROLS.sub(lambda match: f"\\u{ord(match[0]):04x}", lines.decode()).encode()
     return lines
+
+
+def _json_lines(start: bytes, records: RecordColumns, encoding: Encoding, *decoded: Decoded) -> bytes:
+    keys, values = map(_json_column, (records.keys, records.values), repeat(encoding), decoded)
+    field = _json_base64 if encoding is Encoding.BASE64 else _json_text
+    distinct = {pairs: _json_headers(pairs, field) for pairs in set(records.headers)}
+    headers = [distinct[pairs] for pairs in records.headers]
+    formats = b"%d", b"%d", keys.format, values.format, b"%b"
+    line = start.replace(b"%", b"%%") + b"".join(chain(*zip(formats, _JSON_LITERALS, strict=True)))
+    rows = zip(records.offsets, records.timestamps, keys.items, values.items, headers, strict=True)
+    return b"".join([line % row for row in rows])
 
 
 class _JsonColumn(NamedTuple):
@@ -57,7 +99,10 @@ class _JsonColumn(NamedTuple):
     items: list[bytes]
 
 
-def _json_column(column: list[bytes | None], encoding: Encoding) -> _JsonColumn:
+def _json_column(column: list[bytes | None], encoding: Encoding, decoded: Decoded) -> _JsonColumn:
+    if decoded is not None:
+        field = _json_base64 if encoding is Encoding.BASE64 else _json_text
+        return _JsonColumn(b"%b", [text or field(data) for text, data in zip(decoded, column, strict=True)])
     present = [data for data in column if data is not None]
     if encoding is Encoding.BASE64:
         strings = [b2a_base64(data, newline=False) for data in present]
@@ -113,17 +158,26 @@ def name_bytes(name: str) -> bytes:
     return name.encode("utf-8", "surrogateescape")
 
 
-def format_text_lines(partition: int, records: RecordColumns, encoding: Encoding) -> bytes:
+def format_text_lines(
+    partition: int, records: RecordColumns, encoding: Encoding, *, keys: Decoded = None, values: Decoded = None
+) -> bytes:
     """Return one line per record: partition, offset, time, key, value and each header, separated by tabs."""
+    if isinstance(records, PackedRecords) and keys is None and values is None:
+        style = _Style.TEXT_BASE64 if encoding is Encoding.BASE64 else _Style.TEXT
+        return _format_packed(records, (b"%d\t" % partition, b"\t", b"\t", b"\t", b"", b"\n"), "oDksh", style)
     field = _text_base64 if encoding is Encoding.BASE64 else _text_field
     headers = [_text_headers(pairs, field) if pairs else "" for pairs in records.headers]
-    times, keys, values = map(_text_time, records.timestamps), map(field, records.keys), map(field, records.values)
+    fields = _text_column(records.keys, field, keys), _text_column(records.values, field, values)
+    rows = zip(records.offsets, map(_text_time, records.timestamps), *fields, headers, strict=True)
     return "".join(
-        [
-            f"{partition}\t{offset}\t{time}\t{key}\t{value}{pairs}\n"
-            for offset, time, key, value, pairs in zip(records.offsets, times, keys, values, headers, strict=True)
-        ]
+        [f"{partition}\t{offset}\t{time}\t{key}\t{value}{pairs}\n" for offset, time, key, value, pairs in rows]
     ).encode()
+
+
+def _text_column(column: list[bytes | None], field: Callable[[bytes | None], str], decoded: Decoded) -> Iterable[str]:
+    if decoded is None:
+        return map(field, column)
+    return [_text_field(text) if text else field(data) for text, data in zip(decoded, column, strict=True)]
 
 
 def _text_field(data: bytes | None) -> str:
@@ -158,3 +212,88 @@ def _text_time(time_ms: int) -> str:
 @lru_cache(maxsize=1024)
 def _text_second(time_s: int) -> str:
     return (_EPOCH + timedelta(seconds=time_s)).isoformat()
+
+
+class Template:
+    """The format string of `cat -f`, with the tokens and backslash escapes of kcat."""
+
+    def __init__(self, text: str) -> None:
+        """Raises UsageError for an unknown token."""
+        parts = re.split("%(.?)", text, flags=re.DOTALL)
+        self._tokens = parts[1::2]
+        for token in self._tokens:
+            if not token or token not in _TEMPLATE_LETTERS:
+                known = " ".join(f"%{token}" for token in _TEMPLATE_LETTERS)
+                raise UsageError(f"unknown token {'%' + token!r} in the format {text!r}; the tokens are {known}")
+        self._literals = [_TEMPLATE_ESCAPE.sub(_unescape, name_bytes(part)) for part in parts[::2]]
+
+    def format(
+        self,
+        topic: str,
+        partition: int,
+        records: RecordColumns,
+        *,
+        for_terminal: bool = False,
+        keys: Decoded = None,
+        values: Decoded = None,
+    ) -> bytes:
+        """Fields are raw bytes, and null is empty. For a terminal, they are escaped as in the text format."""
+        if isinstance(records, PackedRecords) and not for_terminal and keys is None and values is None:
+            return _format_packed(records, *self._fill_in(topic, partition), _Style.RAW)
+        return b"".join(
+            self.format_each(topic, partition, records, for_terminal=for_terminal, keys=keys, values=values)
+        )
+
+    def format_each(
+        self,
+        topic: str,
+        partition: int,
+        records: RecordColumns,
+        *,
+        for_terminal: bool = False,
+        keys: Decoded = None,
+        values: Decoded = None,
+    ) -> list[bytes]:
+        """Return the result of `format` for each record."""
+        literals, letters = self._fill_in(topic, partition)
+        columns = [_template_column(letter, records, keys if letter in "kK" else values) for letter in letters]
+        if for_terminal:
+            columns = [[_text_field(data).encode() for data in column] for column in columns]
+        line = b"%b".join(literal.replace(b"%", b"%%") for literal in literals)
+        return [line % row for row in (zip(*columns, strict=True) if columns else [()] * len(records))]
+
+    def _fill_in(self, topic: str, partition: int) -> tuple[list[bytes], str]:
+        """Return the literals and the letters of the tokens between them, without those that are constant."""
+        constants = {"t": topic.encode(), "p": b"%d" % partition, "%": b"%"}
+        literals, letters = self._literals[:1], ""
+        for letter, literal in zip(self._tokens, self._literals[1:], strict=True):
+            if letter in constants:
+                literals[-1] += constants[letter] + literal
+            else:
+                literals.append(literal)
+                letters += letter
+        return literals, letters
+
+
+def _unescape(match: re.Match[bytes]) -> bytes:
+    """As in kcat, a number takes all digits that follow, and stands for its lowest byte."""
+    if match[4] is not None:
+        return {b"\\n": b"\n", b"\\r": b"\r", b"\\t": b"\t"}.get(match[0], match[4])
+    return bytes([(int(match[1], 16) if match[1] else int(match[2], 8) if match[2] else int(match[3])) & 0xFF])
+
+
+def _template_column(letter: str, records: RecordColumns, decoded: Decoded) -> list[bytes]:
+    if letter in "oT":
+        return [b"%d" % number for number in (records.offsets if letter == "o" else records.timestamps)]
+    if letter == "h":
+        return [
+            b",".join([name_bytes(name) + b"=" + (b"NULL" if data is None else data) for name, data in pairs])
+            for pairs in records.headers
+        ]
+    column = records.keys if letter in "kK" else records.values
+    if decoded is not None:
+        column = [text or data for text, data in zip(decoded, column, strict=True)]
+    if letter in "ks":
+        return [data or b"" for data in column]
+    sizes = [-1 if data is None else len(data) for data in column]
+    return [b"%d" % size if letter in "KS" else size.to_bytes(4, signed=True) for size in sizes]

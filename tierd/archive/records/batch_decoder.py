@@ -1,0 +1,193 @@
+"""Turns runs of checked batches into blocks of selected records. The C module does so in threads. No I/O."""
+
+import os
+import struct
+from collections import deque
+from collections.abc import Callable, Generator, Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
+from dataclasses import dataclass, field
+from functools import cache, lru_cache
+from itertools import chain
+from operator import attrgetter
+from types import ModuleType
+
+from tierd import native
+from tierd.archive.records.events import Event, Formatter, MissingRecords, RecordBlock
+from tierd.archive.records.packed_records import PackedRecords, take
+from tierd.archive.records.selection import Selection
+from tierd.archive.records.value_pattern import ValuePattern
+from tierd.base.errors import CorruptFile, TierdError
+from tierd.config.topic_settings import MIB
+from tierd.storage.format.batch_header import BatchHeader
+from tierd.storage.format.record_columns import RecordColumns, decode_batch, iter_large_batch
+
+MAX_INT64 = 2**63 - 1
+_ENTRY = struct.Struct("15q")
+"""`Entry` in tierd/native/reader.c: the fields of BatchHeader, the next offset, and the position in the data."""
+_entry_fields = attrgetter(*BatchHeader.__dataclass_fields__, "next_offset")
+_THREADS = min(8, len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1)
+_MAX_AHEAD_BYTES = 24 * MIB
+_compile_pattern = lru_cache(maxsize=4)(ValuePattern)
+
+
+@cache
+def _pool() -> ThreadPoolExecutor:
+    return ThreadPoolExecutor(_THREADS, thread_name_prefix="decode")
+
+
+os.register_at_fork(after_in_child=_pool.cache_clear)
+
+
+def to_int64(number: int | None, default: int) -> int:
+    return default if number is None else max(-MAX_INT64 - 1, min(number, MAX_INT64))
+
+
+@dataclass(slots=True)
+class BatchRun:
+    """The offsets [start, stop), and those of their batches that have to be decoded. All are in one buffer."""
+
+    start: int
+    stop: int
+    data: bytes = b""
+    data_position: int = 0
+    """Where in the segment the buffer starts."""
+    entries: list[bytes] = field(default_factory=list)
+    size_bytes: int = 0
+    """Includes the batches that are skipped."""
+
+    def add(self, header: BatchHeader, at: int) -> None:
+        self.entries.append(_ENTRY.pack(*_entry_fields(header), at))
+
+
+_Part = tuple[RecordBlock, int, int]
+"""A block, the index of the first entry that it does not cover, and the size of its records."""
+
+
+class BatchDecoder:
+    """Decodes the runs of one segment. Use it from one thread."""
+
+    def __init__(
+        self,
+        partition: int,
+        selection: Selection,
+        block_bytes: int,
+        formatter: Formatter | None,
+        describe_corruption: Callable[[int, int, int, str], MissingRecords],
+    ) -> None:
+        """*describe_corruption* gets the offset range and position of a batch that does not decode, and the reason."""
+        self._partition, self._selection, self._block_bytes = partition, selection, block_bytes
+        self._formatter, self._describe_corruption = formatter, describe_corruption
+        self._pattern = None if selection.grep is None else _compile_pattern(selection.grep)
+        self.run_bytes = block_bytes // 8
+        """The size of a run that is expected to fill one block."""
+        self._last_bytes = block_bytes
+
+    def decode(self, steps: Iterator[BatchRun | MissingRecords], *, decode_ahead: bool) -> Iterator[Event]:
+        """Yield the events of *steps* in order. The number of runs in progress grows with those that were delivered."""
+        pending: deque[tuple[BatchRun | MissingRecords, Future[_Part] | None]] = deque()
+        compiled, depth = native.compiled if decode_ahead and _THREADS > 1 else None, 0
+        try:
+            try:
+                for step in steps:
+                    if depth and compiled is not None and isinstance(step, BatchRun) and step.entries:
+                        pending.append((step, _pool().submit(self._pack, compiled, step, b"".join(step.entries), 0)))
+                    else:
+                        pending.append((step, None))
+                    while pending and (len(pending) > depth or (head := pending[0][1]) is None or head.done()):
+                        yield from self._finish(*pending.popleft())
+                        depth = min(depth + 1, _THREADS + 1, _MAX_AHEAD_BYTES // (self._last_bytes + 1))
+            except TierdError:
+                yield from self._drain(pending)
+                raise
+            yield from self._drain(pending)
+        finally:
+            for _, future in pending:
+                if future is not None:
+                    future.cancel()
+
+    def _drain(self, pending: deque[tuple[BatchRun | MissingRecords, Future[_Part] | None]]) -> Iterator[Event]:
+        while pending:
+            yield from self._finish(*pending.popleft())
+
+    def _finish(self, run: BatchRun | MissingRecords, future: Future[_Part] | None) -> Iterator[Event]:
+        """Yield the events of *run*, whose first block *future* may have."""
+        if isinstance(run, MissingRecords):
+            yield run
+            return
+        entries, index, offset, decoded_bytes = b"".join(run.entries), 0, run.start, 0
+        if not entries:
+            yield RecordBlock(self._partition, RecordColumns(), run.stop)
+        while index * _ENTRY.size < len(entries):
+            part = None
+            if native.compiled is not None:
+                part = future.result() if future else self._pack(native.compiled, run, entries, index)
+            if part is None or part[1] == index:
+                part = yield from self._decode_in_python(run, entries, index, offset)
+            block, index, self._last_bytes = part
+            future, offset, decoded_bytes = None, block.next_offset, decoded_bytes + self._last_bytes
+            yield block
+        if 2 * run.size_bytes >= self.run_bytes:
+            filling_bytes = run.size_bytes * self._block_bytes // (decoded_bytes + 1)
+            self.run_bytes = min(filling_bytes, 4 * self.run_bytes + 1, self._block_bytes)
+
+    def _pack(self, compiled: ModuleType, run: BatchRun, entries: bytes, index: int) -> _Part:
+        """Decode the entries from *index* on, as far as the C module accepts them. Runs in any thread."""
+        native.load_codecs()
+        selection, substring = self._selection, self._pattern and self._pattern.substring
+        last_ms = None if selection.until_ms is None else selection.until_ms - 1
+        times = to_int64(selection.since_ms, -MAX_INT64 - 1), to_int64(last_ms, MAX_INT64)
+        rules = run.start, run.stop, *times, selection.key, substring, tuple(chain(*selection.headers))
+        packed, index = compiled.decode_batches(run.data, entries, index, 2 * self._block_bytes, rules)
+        records: RecordColumns = PackedRecords(compiled, *packed)
+        if self._pattern is not None and substring is None:
+            records = take(records, self._pattern.find(records.values))
+        lines = None
+        if self._formatter is not None and records:
+            lines = records, self._formatter, self._formatter(self._partition, records)
+        block = RecordBlock(self._partition, records, _offset_before(run, entries, index), lines)
+        return block, index, sum(map(len, packed))
+
+    def _decode_in_python(self, run: BatchRun, entries: bytes, index: int, start: int) -> Generator[Event, None, _Part]:
+        """Decode the entry at *index*, and those after it that the C module cannot take, up to the size of a block."""
+        records, size_bytes = RecordColumns(), 0
+        for *fields, next_offset, at in _ENTRY.iter_unpack(memoryview(entries)[index * _ENTRY.size :]):
+            header = BatchHeader(*fields)
+            if size_bytes >= self._block_bytes or (size_bytes and native.compiled is not None and not header.is_legacy):
+                break
+            index += 1
+            reached, stop = max(start, header.base_offset), min(next_offset, run.stop)
+            try:
+                if (batch_bytes := decode_batch(run.data, at, header, records)) is not None:
+                    size_bytes += batch_bytes
+                    continue
+                yield self._select(records, start, reached)
+                records, start, size_bytes = RecordColumns(), reached, self._block_bytes
+                for part in iter_large_batch(memoryview(run.data)[at:], header, self._block_bytes):
+                    reached = min(max(start, part.offsets[-1] + 1), run.stop)
+                    yield self._select(part, start, reached)
+                    start = reached
+            except CorruptFile as error:
+                if reached < stop:
+                    yield self._select(records, start, reached)
+                    yield self._describe_corruption(reached, stop, run.data_position + at, error.reason)
+                    records, start = RecordColumns(), stop
+                break
+        return self._select(records, start, max(start, _offset_before(run, entries, index))), index, size_bytes
+
+    def _select(self, records: RecordColumns, start: int, stop: int) -> RecordBlock:
+        selection = self._selection
+        records = records.select(start, stop, selection.since_ms, selection.until_ms, selection.key)
+        if selection.headers:
+            wanted = {(name.decode("utf-8", "surrogateescape"), value) for name, value in selection.headers}
+            records = take(records, [index for index, pairs in enumerate(records.headers) if wanted.issubset(pairs)])
+        if self._pattern is not None:
+            records = take(records, self._pattern.find(records.values))
+        return RecordBlock(self._partition, records, stop)
+
+
+def _offset_before(run: BatchRun, entries: bytes, index: int) -> int:
+    """Return up to which offset the run is complete when the entries before *index* are."""
+    if index * _ENTRY.size == len(entries):
+        return run.stop
+    base_offset: int = _ENTRY.unpack_from(entries, index * _ENTRY.size)[0]
+    return max(run.start, base_offset)

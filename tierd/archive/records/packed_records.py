@@ -1,0 +1,76 @@
+"""Records that the C module has decoded, without a Python object for each. No I/O."""
+
+from collections.abc import Sequence
+from enum import IntEnum
+from types import ModuleType
+from typing import Any
+
+from tierd.storage.format.record_columns import RecordColumns
+
+_ROW_BYTES = 40
+"""The size of `Row` in tierd/native/packed.h."""
+
+
+class Column(IntEnum):
+    OFFSETS = 0
+    TIMESTAMPS = 1
+    KEYS = 2
+    VALUES = 3
+    HEADERS = 4
+    HEADER_NAMES = 5
+    HEADER_VALUES = 6
+
+
+class PackedRecords(RecordColumns):
+    """The bytes of the records, and a row with each record's offset, timestamp and the positions of its fields.
+
+    Each list of RecordColumns is built on first use. A change to such a list reaches neither slices nor formatters.
+    """
+
+    __slots__ = ("compiled", "data", "rows")
+
+    def __init__(self, compiled: ModuleType, data: bytes, rows: bytes) -> None:
+        self.compiled, self.data, self.rows = compiled, data, rows
+
+    def __len__(self) -> int:
+        return len(self.rows) // _ROW_BYTES
+
+    def __getattr__(self, name: str) -> list[Any]:
+        if name not in RecordColumns.__dataclass_fields__:
+            raise AttributeError(name)
+        column: list[Any] = self.compiled.column_list(self.packed, Column[name.upper()])
+        setattr(self, name, column)
+        return column
+
+    def __getitem__(self, part: slice) -> "PackedRecords":
+        start, stop, step = part.indices(len(self))
+        if step != 1:
+            raise ValueError("a slice of packed records cannot have a step")
+        return PackedRecords(self.compiled, self.data, self.rows[start * _ROW_BYTES : stop * _ROW_BYTES])
+
+    @property
+    def packed(self) -> tuple[bytes, bytes]:
+        """The argument for the functions of the C module."""
+        return self.data, self.rows
+
+    @property
+    def size_bytes(self) -> int:
+        """The memory that the records keep alive, without their lists."""
+        return len(self.data) + len(self.rows)
+
+    def arrow_buffers(self, column: Column, *, is_text: bool = False) -> tuple[int, bytes, bytes, bytes]:
+        """Return the length, validity bitmap, offsets and data of an Arrow array.
+
+        An int64 array has only data, and the list array HEADERS only offsets, which refer to HEADER_NAMES and
+        HEADER_VALUES. With *is_text*, an item that is not valid UTF-8 is null.
+        """
+        buffers: tuple[int, bytes, bytes, bytes] = self.compiled.arrow_buffers(self.packed, column, is_text)
+        return buffers
+
+
+def take(records: RecordColumns, indexes: Sequence[int]) -> RecordColumns:
+    """Return the records at *indexes*, which must not be negative."""
+    if isinstance(records, PackedRecords):
+        rows = b"".join([records.rows[index * _ROW_BYTES : (index + 1) * _ROW_BYTES] for index in indexes])
+        return PackedRecords(records.compiled, records.data, rows)
+    return RecordColumns(*([column[index] for index in indexes] for column in records.columns))

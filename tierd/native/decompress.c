@@ -1,0 +1,181 @@
+/* zlib, lz4 and zstd are loaded at run time, so that the build needs none of their headers. */
+#include "decompress.h"
+
+#include <dlfcn.h>
+
+enum { NONE, GZIP, SNAPPY, LZ4, ZSTD };
+
+/* z_stream of zlib.h */
+typedef struct {
+    const uint8_t *next_in;
+    unsigned avail_in;
+    unsigned long total_in;
+    uint8_t *next_out;
+    unsigned avail_out;
+    unsigned long total_out;
+    void *msg, *state, *zalloc, *zfree, *opaque;
+    int data_type;
+    unsigned long adler, reserved;
+} ZlibStream;
+
+static struct {
+    int (*create)(ZlibStream *, int window_bits, const char *version, int stream_bytes);
+    int (*destroy)(ZlibStream *);
+    int (*run)(ZlibStream *, int flush);
+    int (*reset)(ZlibStream *);
+} zlib;
+
+static struct {
+    size_t (*create)(void **context, unsigned version);
+    size_t (*destroy)(void *context);
+    size_t (*run)(void *context, void *out, size_t *out_bytes, const void *in, size_t *in_bytes, const void *options);
+} lz4;
+
+static struct {
+    void *(*create)(void);
+    size_t (*destroy)(void *context);
+    size_t (*run)(void *context, void *out, size_t out_bytes, const void *in, size_t in_bytes);
+    size_t (*frame_bytes)(const void *in, size_t in_bytes);
+} zstd;
+
+static _Atomic bool is_loaded[ZSTD + 1];
+
+/* load_codec(codec, path) -> whether the codec is available, from the shared library at `path` or an earlier one */
+static PyObject *load_codec(PyObject *module, PyObject *args) {
+    int codec;
+    const char *path;
+    if (!PyArg_ParseTuple(args, "iy", &codec, &path)) return NULL;
+    if (codec < NONE || codec > ZSTD) return PyErr_Format(PyExc_ValueError, "unknown codec %d", codec);
+    void *library = is_loaded[codec] ? NULL : dlopen(path, RTLD_LAZY | RTLD_LOCAL);
+    if (library && codec == GZIP)
+        is_loaded[codec] = (zlib.create = dlsym(library, "inflateInit2_")) && (zlib.run = dlsym(library, "inflate")) &&
+                           (zlib.destroy = dlsym(library, "inflateEnd")) &&
+                           (zlib.reset = dlsym(library, "inflateReset"));
+    if (library && codec == LZ4)
+        is_loaded[codec] = (lz4.create = dlsym(library, "LZ4F_createDecompressionContext")) &&
+                           (lz4.destroy = dlsym(library, "LZ4F_freeDecompressionContext")) &&
+                           (lz4.run = dlsym(library, "LZ4F_decompress"));
+    if (library && codec == ZSTD)
+        is_loaded[codec] = (zstd.create = dlsym(library, "ZSTD_createDCtx")) &&
+                           (zstd.destroy = dlsym(library, "ZSTD_freeDCtx")) &&
+                           (zstd.run = dlsym(library, "ZSTD_decompressDCtx")) &&
+                           (zstd.frame_bytes = dlsym(library, "ZSTD_findFrameCompressedSize"));
+    return PyBool_FromLong(is_loaded[codec]);
+}
+
+/* Each decoder fills the buffer from one frame, and returns the size, or FAILED. */
+#define FAILED SIZE_MAX
+
+static size_t decode_gzip(Codecs *codecs, const uint8_t *in, size_t size) {
+    enum { WINDOW_BITS = 31, FINISH = 4, STREAM_END = 1 };
+    bool is_new = !codecs->zlib;
+    if (is_new && !(codecs->zlib = calloc(1, sizeof(ZlibStream)))) return FAILED;
+    ZlibStream *stream = codecs->zlib;
+    if (is_new ? zlib.create(stream, WINDOW_BITS, "1", sizeof *stream) : zlib.reset(stream)) return FAILED;
+    stream->next_in = in, stream->avail_in = (unsigned)size;
+    stream->next_out = codecs->buffer, stream->avail_out = codecs->limit_bytes;
+    return zlib.run(stream, FINISH) == STREAM_END && !stream->avail_in ? stream->total_out : FAILED;
+}
+
+static size_t decode_lz4(Codecs *codecs, const uint8_t *in, size_t size) {
+    enum { VERSION = 100 };
+    if (!codecs->lz4 && lz4.create(&codecs->lz4, VERSION)) return FAILED;
+    size_t written = codecs->limit_bytes, read = size;
+    return lz4.run(codecs->lz4, codecs->buffer, &written, in, &read, NULL) == 0 && read == size ? written : FAILED;
+}
+
+static size_t decode_zstd(Codecs *codecs, const uint8_t *in, size_t size) {
+    enum { SINGLE_SEGMENT = 0x20, WINDOW_OF_128_MIB = 17 << 3 };
+    if (size < 6 || memcmp(in, "\x28\xb5\x2f\xfd", 4) || zstd.frame_bytes(in, size) != size) return FAILED;
+    if (!(in[4] & SINGLE_SEGMENT) && in[5] > WINDOW_OF_128_MIB) return FAILED;
+    if (!codecs->zstd && !(codecs->zstd = zstd.create())) return FAILED;
+    return zstd.run(codecs->zstd, codecs->buffer, codecs->limit_bytes, in, size); /* an error code is a huge size */
+}
+
+static inline bool read_little_endian(Cursor *in, size_t size, size_t *out) {
+    if ((size_t)(in->end - in->at) < size) return false;
+    *out = 0;
+    for (size_t i = 0; i < size; i++) *out |= (size_t)*in->at++ << 8 * i;
+    return true;
+}
+
+/* Short copies move this many bytes at once, so the buffer has as many to spare. */
+enum { STEP_BYTES = 16 };
+
+/* Decodes one block in snappy's raw format, which is a size and then literals and copies of earlier output. */
+static size_t decode_snappy_block(Cursor in, uint8_t *start, size_t capacity) {
+    size_t total = 0, done = 0, byte = 0x80;
+    for (int shift = 0; byte & 0x80; shift += 7) {
+        if (shift > 21 || !read_little_endian(&in, 1, &byte)) return FAILED;
+        total |= (byte & 0x7f) << shift;
+    }
+    if (total > capacity) return FAILED;
+    while (in.at < in.end) {
+        size_t tag = *in.at++, length = tag >> 2, distance;
+        uint8_t *out = start + done;
+        if ((tag & 3) == 0) {
+            if (length >= 60 && !read_little_endian(&in, length - 59, &length)) return FAILED;
+            if (length >= (size_t)(in.end - in.at) || length >= total - done) return FAILED;
+            if (++length <= STEP_BYTES && in.end - in.at >= STEP_BYTES)
+                memcpy(out, in.at, STEP_BYTES);
+            else
+                memcpy(out, in.at, length);
+            in.at += length;
+        } else {
+            if ((tag & 3) == 1) {
+                if (!read_little_endian(&in, 1, &distance)) return FAILED;
+                length = (length & 7) + 3, distance |= tag >> 5 << 8;
+            } else if (!(tag & 1 ? read_little_endian(&in, 4, &distance) : read_little_endian(&in, 2, &distance))) {
+                return FAILED;
+            }
+            if (++length > total - done || !distance || distance > done) return FAILED;
+            if (distance >= STEP_BYTES)
+                for (size_t i = 0; i < length; i += STEP_BYTES) memcpy(out + i, out - distance + i, STEP_BYTES);
+            else
+                for (size_t i = 0; i < length; i++) out[i] = (out - distance)[i];
+        }
+        done += length;
+    }
+    return done == total ? total : FAILED;
+}
+
+/* Java clients wrap the blocks in xerial's framing. */
+static size_t decode_snappy(Codecs *codecs, const uint8_t *in, size_t size) {
+    const uint8_t *end = in + size;
+    if (size < 16 || memcmp(in, "\x82SNAPPY", 8))
+        return decode_snappy_block((Cursor){in, end}, codecs->buffer, codecs->limit_bytes);
+    size_t done = 0;
+    for (in += 16; end - in >= 4; in += size) {
+        size = (size_t)in[0] << 24 | (size_t)in[1] << 16 | (size_t)in[2] << 8 | in[3];
+        if (size > (size_t)(end - (in += 4))) return FAILED;
+        size_t more = decode_snappy_block((Cursor){in, in + size}, codecs->buffer + done, codecs->limit_bytes - done);
+        if (more == FAILED) return FAILED;
+        done += more;
+    }
+    return in == end ? done : FAILED;
+}
+
+bool decompress(Codecs *codecs, int codec, Cursor payload, Cursor *plain) {
+    static size_t (*const decoders[])(Codecs *, const uint8_t *, size_t) = {
+        [GZIP] = decode_gzip, [SNAPPY] = decode_snappy, [LZ4] = decode_lz4, [ZSTD] = decode_zstd};
+    size_t size = (size_t)(payload.end - payload.at);
+    if (!codecs->limit_bytes || codecs->limit_bytes > MAX_PLAIN_BYTES) codecs->limit_bytes = MAX_PLAIN_BYTES;
+    *plain = payload;
+    if (size > codecs->limit_bytes || codec < NONE || codec > ZSTD) return false;
+    if (codec == NONE) return true;
+    if (codec != SNAPPY && !is_loaded[codec]) return false;
+    if (!codecs->buffer && !(codecs->buffer = malloc(codecs->limit_bytes + STEP_BYTES))) return false;
+    if ((size = decoders[codec](codecs, payload.at, size)) > codecs->limit_bytes) return false;
+    *plain = (Cursor){codecs->buffer, codecs->buffer + size};
+    return true;
+}
+
+void free_codecs(Codecs *codecs) {
+    if (codecs->zlib) zlib.destroy(codecs->zlib);
+    if (codecs->lz4) lz4.destroy(codecs->lz4);
+    if (codecs->zstd) zstd.destroy(codecs->zstd);
+    free(codecs->zlib);
+    free(codecs->buffer);
+}
+
+PyMethodDef decompress_methods[] = {{"load_codec", load_codec, METH_VARARGS}, {NULL}};

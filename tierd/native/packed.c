@@ -1,0 +1,166 @@
+/* Converts packed records to Python lists and to Arrow buffers. */
+#include "packed.h"
+
+/* The values of `Column` in packed_records.py. */
+enum { OFFSETS, TIMESTAMPS, KEYS, VALUES, HEADERS, HEADER_NAMES, HEADER_VALUES };
+
+static bool is_within(Span span, size_t size) {
+    return span.length >= -1 && (uint64_t)span.at + (uint64_t)(span.length < 0 ? 0 : span.length) <= size;
+}
+
+int parse_packed(PyObject *tuple, void *result) {
+    PyObject *data, *rows;
+    if (!PyArg_Parse(tuple, "(SS)", &data, &rows)) return 0;
+    size_t rows_bytes = (size_t)PyBytes_GET_SIZE(rows), size = (size_t)PyBytes_GET_SIZE(data);
+    Packed *packed = result;
+    *packed = (Packed){(uint8_t *)PyBytes_AS_STRING(data), (uint8_t *)PyBytes_AS_STRING(rows), size,
+                       rows_bytes / sizeof(Row)};
+    bool is_valid = PyTuple_Check(tuple) && rows_bytes % sizeof(Row) == 0;
+    for (size_t i = 0; is_valid && i < packed->count; i++) {
+        Row row = row_at(packed, i);
+        is_valid = is_within(row.key, size) && is_within(row.value, size) && is_within(row.headers, size);
+    }
+    if (!is_valid) PyErr_SetString(PyExc_ValueError, "the rows do not match the data");
+    return is_valid;
+}
+
+bool grow_output(Output *out, size_t more_bytes) {
+    if (out->has_failed) return false;
+    size_t size = output_size(out), capacity = size + size / 2 + more_bytes + 2;
+    PyGILState_STATE gil = PyGILState_Ensure();
+    if (out->bytes)
+        _PyBytes_Resize(&out->bytes, (Py_ssize_t)capacity);
+    else
+        out->bytes = PyBytes_FromStringAndSize(NULL, (Py_ssize_t)capacity);
+    PyGILState_Release(gil);
+    uint8_t *start = out->bytes ? (uint8_t *)PyBytes_AS_STRING(out->bytes) : NULL;
+    *out = start ? (Output){out->bytes, start, start + size, start + capacity, false} : (Output){.has_failed = true};
+    return start;
+}
+
+PyObject *finish_output(Output *out) {
+    if (!out->bytes) return out->has_failed ? NULL : PyBytes_FromStringAndSize(NULL, 0);
+    _PyBytes_Resize(&out->bytes, (Py_ssize_t)output_size(out));
+    return out->bytes;
+}
+
+bool is_utf8(Field field) {
+    for (Cursor in = cursor_of(field); in.at < in.end;) {
+        while (in.end - in.at > 16 && !((load_word(in.at) | load_word(in.at + 8)) & EACH_BYTE(0x80))) in.at += 16;
+        for (const uint8_t *stop = in.end - in.at > 16 ? in.at + 16 : in.end; in.at < stop;) {
+            size_t length = *in.at < 0x80 ? 1 : multibyte_length(in.at, in.end);
+            if (!length) return false;
+            in.at += length;
+        }
+    }
+    return true;
+}
+
+static PyObject *new_bytes(Field field) {
+    return field.length < 0 ? Py_NewRef(Py_None) : PyBytes_FromStringAndSize((const char *)field.data, field.length);
+}
+
+static PyObject *new_headers(Field encoded) {
+    Field name, value;
+    Py_ssize_t count = 0;
+    for (Cursor in = cursor_of(encoded); read_header(&in, &name, &value);) count++;
+    PyObject *headers = PyTuple_New(count);
+    Cursor in = cursor_of(encoded);
+    for (Py_ssize_t i = 0; headers && read_header(&in, &name, &value); i++) {
+        PyObject *text = PyUnicode_DecodeUTF8((const char *)name.data, name.length, "surrogateescape");
+        PyObject *content = text ? new_bytes(value) : NULL, *pair = content ? PyTuple_Pack(2, text, content) : NULL;
+        Py_XDECREF(text);
+        Py_XDECREF(content);
+        if (pair)
+            PyTuple_SET_ITEM(headers, i, pair);
+        else
+            Py_CLEAR(headers);
+    }
+    return headers;
+}
+
+/* column_list(packed, column) -> list */
+static PyObject *column_list(PyObject *module, PyObject *args) {
+    Packed packed;
+    int column;
+    if (!PyArg_ParseTuple(args, "O&i", parse_packed, &packed, &column)) return NULL;
+    if (column < OFFSETS || column > HEADERS) return PyErr_Format(PyExc_ValueError, "no list for column %d", column);
+    PyObject *list = PyList_New((Py_ssize_t)packed.count);
+    for (size_t i = 0; list && i < packed.count; i++) {
+        Row row = row_at(&packed, i);
+        PyObject *item = column <= TIMESTAMPS ? PyLong_FromLongLong(column == OFFSETS ? row.offset : row.timestamp_ms)
+                         : column <= VALUES   ? new_bytes(field_at(&packed, column == KEYS ? row.key : row.value))
+                                              : new_headers(field_at(&packed, row.headers));
+        if (item)
+            PyList_SET_ITEM(list, (Py_ssize_t)i, item);
+        else
+            Py_CLEAR(list);
+    }
+    return list;
+}
+
+typedef struct {
+    Output validity, offsets, data;
+    size_t count;
+} Array;
+
+static inline void append_offset(Array *array, size_t offset) { append(&array->offsets, &(int32_t){offset}, 4); }
+
+static inline void append_binary(Array *array, Field field, bool is_text) {
+    bool is_valid = field.length >= 0 && (!is_text || is_utf8(field));
+    if (array->count % 8 == 0) append(&array->validity, "", 1);
+    if (is_valid && array->validity.at) array->validity.at[-1] |= 1 << array->count % 8;
+    if (is_valid) append(&array->data, field.data, size_of(field));
+    append_offset(array, output_size(&array->data));
+    array->count++;
+}
+
+static void fill_array(Array *array, const Packed *packed, int column, bool is_text) {
+    size_t header_count = 0;
+    Field name, value;
+    for (size_t i = 0; i < packed->count; i++) {
+        Row row = row_at(packed, i);
+        Cursor in = cursor_of(field_at(packed, row.headers));
+        if (column <= TIMESTAMPS) {
+            append(&array->data, column == OFFSETS ? &row.offset : &row.timestamp_ms, sizeof(int64_t));
+        } else if (column <= VALUES) {
+            append_binary(array, field_at(packed, column == KEYS ? row.key : row.value), is_text);
+        } else if (column == HEADERS) {
+            while (read_header(&in, &name, &value)) header_count++;
+            append_offset(array, header_count);
+        } else {
+            while (read_header(&in, &name, &value))
+                append_binary(array, column == HEADER_NAMES ? name : value, is_text);
+        }
+    }
+    if (column < HEADER_NAMES) array->count = packed->count;
+}
+
+/* arrow_buffers(packed, column, is_text) -> (length, validity, offsets, data) */
+static PyObject *arrow_buffers(PyObject *module, PyObject *args) {
+    Packed packed;
+    int column, is_text;
+    if (!PyArg_ParseTuple(args, "O&ip", parse_packed, &packed, &column, &is_text)) return NULL;
+    if (column < OFFSETS || column > HEADER_VALUES) return PyErr_Format(PyExc_ValueError, "no column %d", column);
+    size_t data_bytes = 0; /* an upper bound */
+    for (size_t i = 0; i < packed.count; i++) {
+        Row row = row_at(&packed, i);
+        Span span = column == KEYS ? row.key : column == VALUES ? row.value : row.headers;
+        data_bytes += column <= TIMESTAMPS ? sizeof(int64_t) : size_of(field_at(&packed, span));
+    }
+    if (data_bytes > INT32_MAX) return PyErr_Format(PyExc_OverflowError, "the column exceeds 2 GiB");
+    Array array = {0};
+    size_t expected_count = column < HEADER_NAMES ? packed.count : data_bytes / 8;
+    reserve(&array.validity, expected_count / 8);
+    reserve(&array.offsets, 4 * (expected_count + 1));
+    reserve(&array.data, data_bytes);
+    append_offset(&array, 0);
+    Py_BEGIN_ALLOW_THREADS
+    fill_array(&array, &packed, column, is_text);
+    Py_END_ALLOW_THREADS
+    return Py_BuildValue("nNNN", (Py_ssize_t)array.count, finish_output(&array.validity), finish_output(&array.offsets),
+                         finish_output(&array.data));
+}
+
+PyMethodDef packed_methods[] = {
+    {"column_list", column_list, METH_VARARGS}, {"arrow_buffers", arrow_buffers, METH_VARARGS}, {NULL}};

@@ -22,7 +22,8 @@ for _name in [name for name in os.environ if name.startswith("AWS_")]:
     del os.environ[_name]
 os.environ.update(AWS_ENDPOINT_URL="http://127.0.0.1:1", AWS_EC2_METADATA_DISABLED="true")
 # No test reads the settings of the host. An empty TIERD_CONFIG disables /etc/tierd/tierd.toml.
-for _name in [name for name in os.environ if name.upper().startswith("TIERD_") and name != "TIERD_KAFKA_HOME"]:
+_TEST_VARIABLES = ("TIERD_KAFKA_HOME", "TIERD_FUZZ_SCALE", "TIERD_NO_EXTENSIONS")
+for _name in [name for name in os.environ if name.upper().startswith("TIERD_") and name not in _TEST_VARIABLES]:
     del os.environ[_name]
 os.environ["TIERD_CONFIG"] = ""
 # Property tests use the same examples in every run, and do not depend on the speed of the machine.

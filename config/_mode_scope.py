@@ -51,6 +51,7 @@ _DAEMON_SETTINGS: Final = (
             "remote.encryption.key.active",
             "remote.groups.interval.ms",
             "remote.head.interval.ms",
+            "remote.index.*",
             "remote.part.bytes",
             "remote.retry.max.ms",
             "remote.s3.allow.unconditional.writes",

@@ -24,7 +24,7 @@ from tierd.config.topic_precedence import TopicDefaults
 from tierd.config.topic_settings import DAY_MS, GIB, HOUR_MS, KIB, MAX_PARTITIONS, MIB
 from tierd.config.value_types import BYTES, BYTES_PER_SECOND, MILLIS, PER_SECOND, Boolean, Choice, Number
 from tierd.config.verify_schedule import VerifySchedule
-from tierd.config.watch import Watch
+from tierd.config.watch import Patterns, Watch
 
 OWN, ARCHIVE, WATCH = "own", "archive", "watch"
 
@@ -188,6 +188,13 @@ class RemoteSettings(Section):
             "--purge-versions`.",
         ),
     ] = False
+    index_topics: Annotated[
+        tuple[str, ...], Setting("remote.index.topics", Patterns(), "Topics whose key index the daemon extends.")
+    ] = ()
+    index_interval_ms: Annotated[
+        int,
+        Setting("remote.index.interval.ms", Number(1000, unit=MILLIS), "Interval at which key indexes are extended."),
+    ] = HOUR_MS
     verify: VerifySchedule = VerifySchedule()
     encryption: Encryption = Encryption()
     refresh_interval_ms: Annotated[

@@ -22,6 +22,7 @@ LIVE: Final = (
     "remote.requests.per.second",
     "remote.retry.max.ms",
     "remote.sweep.interval.ms",
+    "remote.index.",
     "remote.verify.",
     "prices.",
 )

@@ -6,6 +6,7 @@ never printed; `repr` shows only ids.
 
 import base64
 import binascii
+import hmac
 import os
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -60,6 +61,13 @@ class KeyRing:
         secret = SegmentCipher(os.urandom(DATA_KEY_BYTES), os.urandom(AAD_BYTES))
         aad = base64.b64encode(secret.aad).decode("ascii")
         return secret, ManifestEncryption(self._wrap(secret.key, self.active), aad)
+
+    def _derive(self, key_id: str, purpose: bytes) -> bytes:
+        """Return 32 bytes that only a holder of the private key can compute. Raise KeyMissing."""
+        if (key := self._keys.get(key_id)) is None:
+            raise KeyMissing(f"the encryption key {key_id!r} is needed; add it to remote.encryption.key.files")
+        prime = min(key.p, key.q)
+        return hmac.digest(prime.to_bytes((prime.bit_length() + 7) // 8, "big"), purpose, "sha256")
 
     def _wrap(self, key: bytes, key_id: str) -> str:
         wrapped = oaep.wrap(self._keys[key_id].public_numbers, key)

@@ -49,6 +49,7 @@ class Operation(StrEnum):
     CLAIM = "claim"
     RETENTION = "retention"
     SWEEP = "sweep"
+    KEY_INDEX = "key_index"
     MAINTENANCE = "maintenance"
     """Any other background task."""
 
@@ -67,6 +68,7 @@ _SUMMARIES = {
     Operation.CLAIM: "cannot read or write the claim",
     Operation.RETENTION: "cannot apply retention",
     Operation.SWEEP: "cannot sweep orphaned objects",
+    Operation.KEY_INDEX: "cannot extend the key index",
     Operation.MAINTENANCE: "a background task failed",
 }
 

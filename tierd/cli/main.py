@@ -49,6 +49,7 @@ COMMAND_GROUPS = {
         "restore": "Restore partition directories from a bucket.",
         "replay": "Produce archived records into a running cluster.",
         "export": "Write archived records to JSON Lines or Parquet files.",
+        "index": "Build the key index that makes reads by key fast.",
         "archive": "Serve a bucket to Kafka clients, read-only (archive mode).",
         "groups": "List the archived consumer groups and their offsets.",
     },

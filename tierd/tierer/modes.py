@@ -22,6 +22,7 @@ from tierd.remote.store_factory import Bucket
 from tierd.remote.wrappers.read_only import ReadOnlyStore
 from tierd.tierer import messages as m
 from tierd.tierer.admin_handlers import register_uploader_handlers
+from tierd.tierer.indexer.schedule import ScheduledIndexer
 from tierd.tierer.own_handlers import BrokerProxy, OwnModeHandlers
 from tierd.tierer.poller_handlers import register_archive_handlers, register_poller_handlers
 from tierd.tierer.process import TiererProcess
@@ -63,6 +64,7 @@ async def assemble_own_mode(process: TiererProcess, options: TiererOptions) -> N
     register_uploader_handlers(process, tierer)
     _connect_outages(resources, tierer)
     OwnModeHandlers(process, tierer).register()
+    process.spawn(ScheduledIndexer(tierer.context).run())
     purge_cache = partial(reader.purge, resources.catalog.find_committed)
     eraser = OwnEraser(tierer.context, tierer.publisher, tierer.scheduler, purge_cache)
     process.rpc.register(m.PlanErasure.handled_by(lambda plan, _: eraser.plan(plan.target, plan.before_ms, plan.local)))
@@ -101,6 +103,7 @@ async def assemble_watch_mode(process: TiererProcess, options: TiererOptions) ->
     eraser = WatchEraser(tierer, poller.rescan)
     poller.on_erased = eraser.observe
     process.spawn(eraser.run())
+    process.spawn(ScheduledIndexer(tierer.context).run())
     process.rpc.register(m.PlanErasure.handled_by(lambda plan, _: eraser.plan(plan.target, plan.before_ms)))
     _register_erase_handlers(process, eraser)
 

@@ -10,6 +10,7 @@ from tierd.archive.inventory.bucket_inventory import BucketInventory
 from tierd.archive.inventory.deleted_records import describe_deleted_records
 from tierd.archive.inventory.topic_names import list_topic_names, stored_names
 from tierd.archive.records.events import RecordBlock
+from tierd.archive.records.key_lookup import look_up_key
 from tierd.archive.records.listing import ArchiveListing, list_topics
 from tierd.archive.records.not_covered import NotCovered, NotCoveredKind, find_not_covered, select_deleted
 from tierd.archive.records.partition_log import load_partition_log
@@ -92,7 +93,8 @@ class ArchiveReader:
             *find_not_covered(contents, [topic], selection),
             *_describe_deletions(contents, topic, selection, resume_at),
         ]
-        notices = list(_corruption_notices(self.inventory))
+        logs, notices = look_up_key(self.inventory.bucket, topic, logs, selection)
+        notices += _corruption_notices(self.inventory)
         return RecordReader(self.inventory.bucket, logs, selection, resume_at, notices, notes)
 
     def check_resumable(self, name: str, selection: Selection, first_offsets: Mapping[int, int]) -> None:

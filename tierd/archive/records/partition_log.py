@@ -2,13 +2,14 @@
 
 from bisect import bisect_left
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from tierd.archive.catalog.remote_segment import RemoteSegment
 from tierd.archive.catalog.schema import CatalogSegment
 from tierd.archive.catalog.segment_loader import row_from_head
 from tierd.archive.inventory.archive_contents import ArchiveContents
 from tierd.archive.inventory.bucket_inventory import BucketInventory
+from tierd.archive.key_index.excluded_ranges import ExcludedRanges
 from tierd.base.ids import PartitionId
 from tierd.base.offset_ranges import Span
 from tierd.remote.metadata.heads import ALL_OFFSETS
@@ -39,8 +40,8 @@ class PartitionLog:
     """The key of the head if it does not parse. The partition may then extend past both bounds."""
     corrupt_manifest: str | None
     """The key of a corrupt manifest at or after `log_end`. The end of its segment is unknown."""
-    excluded: Sequence[Span] = ()
-    """Ascending ranges that are known to have no selected record. A plan may leave out their segments."""
+    excluded: ExcludedRanges = field(default_factory=ExcludedRanges)
+    """What the key index shows to have no selected record."""
 
     def offset_before(self, offset: int, segments: int) -> int:
         """Return the base offset that is *segments* segments before *offset*, or the log start offset."""

@@ -76,7 +76,9 @@ def _steps(log: PartitionLog, selection: Selection, offset: int, stop: int) -> I
         if offset >= end:
             continue
         if _may_match(segment, selection, is_hiding=segment.base in hiding):
-            yield SegmentRead(row, offset, end, None if segment.base in hiding else selection.since_ms, is_unlikely)
+            seek_ms = None if segment.base in hiding else selection.since_ms
+            for first, last, byte_range in log.excluded.remaining(segment, offset, end, seek_ms):
+                yield SegmentRead(row, first, last, seek_ms, is_unlikely, byte_range)
         offset = end
         if horizon_ms is not None and horizon_ms <= latest_plausible_ms(segment.append_ms):
             # Equal bounds may belong to a segment that has only transaction markers.

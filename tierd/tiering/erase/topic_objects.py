@@ -16,7 +16,7 @@ from tierd.remote.errors import AccessRefused, RequestRefused
 from tierd.remote.features.versioning import VersionedStore, as_versioned_store
 from tierd.remote.file.store import FileStore
 from tierd.remote.metadata.topic_files import read_topic
-from tierd.remote.object_keys import HeadKey, ObjectKind, SegmentName, SegmentObject, TopicFileKey
+from tierd.remote.object_keys import HeadKey, ObjectKind, SegmentName, SegmentObject, TopicFileKey, _IndexKey
 from tierd.remote.status.failures import printable
 from tierd.remote.store import DeleteOutcome, UploadInfo
 from tierd.remote.store_factory import Bucket
@@ -58,10 +58,12 @@ def find_partitions(bucket: Bucket, topic: str) -> set[PartitionId]:
     """Return the partitions of every topic that has had this name, if the bucket has any trace of them."""
     store, keys = bucket.store, bucket.keys
     found: set[PartitionId] = set()
-    prefixes = (keys.name_prefix(folder, topic) for folder in (keys.topics_folder, keys.partitions_folder))
+    prefixes = (
+        keys.name_prefix(folder, topic) for folder in (keys.topics_folder, keys.partitions_folder, keys._index_folder)
+    )
     listed = chain.from_iterable(map(store.list, prefixes))
     for key in (keys.parse(info.key) for info in listed):
-        if isinstance(key, HeadKey) and key.topic == topic:
+        if isinstance(key, HeadKey | _IndexKey) and key.topic == topic:
             found.add(PartitionId(key.topic_id, key.partition))
         elif isinstance(key, TopicFileKey) and key.topic == topic:
             found.update(PartitionId(key.topic_id, number) for number in range(_count_partitions(bucket, key)))
@@ -139,7 +141,7 @@ class TopicObjects:
     def erase(self, part: PartitionId, stop: int, strays: Collection[Uuid], kept: Collection[Uuid]) -> list[Remainder]:
         """Delete the *strays* and the segments that start below *stop*, except those in *kept*. Return what remains.
 
-        A segment counts as erased only once a listing no longer shows it.
+        Their key index is deleted too. A segment counts as erased only once a listing no longer shows it.
         """
 
         def is_selected(name: SegmentName) -> bool:
@@ -152,8 +154,9 @@ class TopicObjects:
                 break
             refused |= self._delete(part, found, refused.keys())
             found = self.scan(part, is_selected)
+        remainders = self._erase_index(part, None if strays else stop)
         if not found.names:
-            return []
+            return remainders
         refusal = BatchRefusal.of(refused[key] for key in found.names if key in refused)
         segments, size_bytes = found.measure(is_selected)
         why = "they are still listed after their deletion" if refusal is None else printable(refusal.why)
@@ -169,7 +172,29 @@ class TopicObjects:
             until_ms=None if refusal is None else refusal.until_ms,
             segments=segments,
         )
-        return [remainder]
+        return [remainder, *remainders]
+
+    def _erase_index(self, part: PartitionId, stop: int | None) -> list[Remainder]:
+        """Delete the objects of the key index that start below *stop*, or all. Call it after deleting the segments."""
+        store, keys = self._bucket.store, self._bucket.keys
+        folder = keys._index_prefix(self._topic, part.topic_id, part.partition)
+
+        def is_selected(key: str) -> bool:
+            return isinstance(name := keys.parse(key), _IndexKey) and (stop is None or name.first < stop)
+
+        outcomes = store.delete([info.key for info in store.list(folder) if is_selected(info.key)])
+        refused = {outcome.key: outcome for outcome in outcomes if outcome.refused is not None}
+        if self._versioned is not None:
+            refused |= purge_versions(
+                self._versioned, [old for old in self._list_versions(folder) if is_selected(old.key)]
+            )
+        if (refusal := BatchRefusal.of(refused.values())) is None:
+            return []
+        detail = f"{counted(len(refused), 'object')} with hashes of erased keys could not be deleted: "
+        detail += printable(refusal.why)
+        return [
+            Remainder(kind=RemainderKind.REFUSED, where=folder, detail=detail, failed=True, until_ms=refusal.until_ms)
+        ]
 
     def remove_temporary_files(self) -> None:
         """In a `file:` bucket, delete what crashed writers have left. Nothing shows which topic such a file is from."""

@@ -4,12 +4,22 @@ An object is deletable only if it is provably redundant: its offsets are in an a
 start offset or still on local disk, or its topic is deleted. Anything else is kept and reported.
 """
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
 
+from tierd.archive.key_index.objects import IndexObject, select_current
 from tierd.base.ids import PartitionId, Uuid
-from tierd.remote.object_keys import PROBE_PREFIX, HeadKey, Keys, ObjectKind, PageKey, SegmentName, SegmentObject
+from tierd.remote.object_keys import (
+    PROBE_PREFIX,
+    HeadKey,
+    Keys,
+    ObjectKind,
+    PageKey,
+    SegmentName,
+    SegmentObject,
+    _IndexKey,
+)
 from tierd.remote.store import ObjectInfo, UploadInfo
 
 
@@ -57,6 +67,7 @@ class KnownPartition:
     accepted: Sequence[tuple[int, int]] = ()
     """The accepted gaps."""
     log_start: int = 0
+    erased_to: int = 0
     local: tuple[int, int] | None = None
     """The offset range of the local log, if there is one."""
     in_head: frozenset[Uuid] | None = frozenset()
@@ -78,7 +89,7 @@ class KnownPartition:
 KnownPartitions = Mapping[PartitionId, KnownPartition]
 
 
-def look_up(partitions: KnownPartitions, key: SegmentName | HeadKey | PageKey) -> KnownPartition:
+def look_up(partitions: KnownPartitions, key: SegmentName | HeadKey | PageKey | _IndexKey) -> KnownPartition:
     return partitions.get(PartitionId(key.topic_id, key.partition)) or KnownPartition(live=False)
 
 
@@ -98,11 +109,14 @@ def find_leftovers(
 ) -> list[Leftover]:
     """Return the unused objects among *listed*. *partitions* must cover all of them."""
     segments: dict[SegmentName, dict[ObjectKind, ObjectInfo]] = {}
+    indexes: dict[tuple[Uuid, int], list[IndexObject]] = {}
     found: list[Leftover] = []
     for info in listed:
         key = keys.parse(info.key)
         if isinstance(key, SegmentObject):
             segments.setdefault(key.name, {})[key.kind] = info
+        elif isinstance(key, _IndexKey):
+            indexes.setdefault((key.topic_id, key.partition), []).append(IndexObject(key, info.key, info.size))
         elif is_probe(keys, info.key):
             found.append(_leftover([info], LeftoverKind.ORPHAN, "left by the startup capability probe", guard))
         elif key is None:
@@ -115,7 +129,23 @@ def find_leftovers(
         if name.segment_id not in known.rows:
             objects = [by_kind[kind] for kind in reversed(ObjectKind) if kind in by_kind]  # the manifest first
             found.append(_leftover(objects, *_classify_segment(name, ObjectKind.MANIFEST in by_kind, known), guard))
-    return found
+    return found + [item for objects in indexes.values() for item in _find_unused_indexes(objects, partitions)]
+
+
+def _find_unused_indexes(objects: Sequence[IndexObject], partitions: KnownPartitions) -> Iterator[Leftover]:
+    """Classify one partition's key index. It needs no age guard, because a read scans whatever is not indexed."""
+    current = set(select_current(objects))
+    for item in objects:
+        known, kind = look_up(partitions, item.name), LeftoverKind.ORPHAN
+        if known.deleted and not known.live:
+            kind, why = LeftoverKind.DELETED, "its topic is deleted"
+        elif item.name.last < known.log_start or item.name.first < known.erased_to:
+            why = "a key index of expired or erased segments"
+        elif item not in current:
+            why = "a superseded key index"
+        else:
+            continue
+        yield Leftover(kind=kind, keys=(item.key,), bytes=item.size_bytes, why=why)
 
 
 def is_probe(keys: Keys, key: str) -> bool:

@@ -15,7 +15,7 @@ from tierd.base.ids import PartitionId, Uuid
 from tierd.remote.errors import ClaimLost
 from tierd.remote.features.versioning import VersionedStore
 from tierd.remote.metadata.heads import read_head
-from tierd.remote.object_keys import HeadKey, ObjectKind, PageKey, SegmentName, SegmentObject
+from tierd.remote.object_keys import HeadKey, ObjectKind, PageKey, SegmentName, SegmentObject, _IndexKey
 from tierd.remote.status.failures import BUCKET_ERRORS, Operation, printable
 from tierd.remote.status.views import ClaimState
 from tierd.remote.store import DeleteOutcome, ObjectInfo
@@ -181,8 +181,8 @@ class Sweeper:
         match self._context.bucket.keys.parse(key):
             case SegmentObject(name=SegmentName(topic_id=topic_id, partition=partition)):
                 return self._context.ownership.owns(PartitionId(topic_id, partition))
-            case HeadKey(topic_id=topic_id, partition=partition) | PageKey(topic_id=topic_id, partition=partition):
-                return self._context.ownership.owns(PartitionId(topic_id, partition))
+            case HeadKey() | PageKey() | _IndexKey() as name:
+                return self._context.ownership.owns(PartitionId(name.topic_id, name.partition))
         return True
 
     def _guard(self) -> AgeGuard:
@@ -201,7 +201,7 @@ class Sweeper:
                 topics[part] = key.name.topic
                 if read_heads:
                     segments.setdefault(part, set()).add(key.name.segment_id)
-            elif isinstance(key, HeadKey | PageKey):
+            elif isinstance(key, HeadKey | PageKey | _IndexKey):
                 part = PartitionId(key.topic_id, key.partition)
                 topics[part] = key.topic
                 if read_heads and isinstance(key, PageKey):
@@ -233,6 +233,7 @@ class Sweeper:
             ranges=[(segment.base, segment.next_base) for segment in committed if segment.segment_id not in lost],
             accepted=context.catalog.gaps.spans(part),
             log_start=log_start if view is None else max(log_start, view.log_start),
+            erased_to=context.catalog.erased.of(part),
             local=None if view is None else (view.local_start, view.log_end),
             in_head=self._ids_in_head(part, topic) if listed - ids else frozenset(),
             in_catalog=row is not None,

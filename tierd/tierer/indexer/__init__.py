@@ -1,0 +1,1 @@
+"""Extends the key index on a schedule, in a low-priority child process of the tierer."""

@@ -1,0 +1,26 @@
+"""Entry point of the indexer process. The tierer runs it as `python -m tierd.tierer.indexer --fd N`."""
+
+import asyncio
+import os
+
+from tierd.base.log_output import configure_logging
+from tierd.config.model import Settings
+from tierd.ipc.child_main import child_arguments, run_child
+from tierd.tierer.indexer.messages import IndexTopic
+from tierd.tiering.indexing.report import IndexReport
+from tierd.tiering.indexing.topic_indexer import index_topic, open_for_indexing
+
+
+def _index(request: IndexTopic) -> IndexReport:
+    assert request.remote.url is not None
+    with open_for_indexing(Settings.model_construct(remote=request.remote), request.remote.url) as (bucket, archive):
+        archived = archive.topic(request.topic).partitions
+        return index_topic(bucket, archive, request.topic, tuple(n for n in request.partitions if n < len(archived)))
+
+
+if __name__ == "__main__":
+    arguments = child_arguments("tierd.tierer.indexer").parse_args()
+    configure_logging(arguments.log_level, arguments.log_format, "indexer")
+    os.nice(10)
+    route = IndexTopic.handled_by(lambda request, _: asyncio.to_thread(_index, request))
+    run_child("the indexer", arguments.fd, lambda rpc, _: rpc.register(route))

@@ -1,0 +1,76 @@
+"""Starts the indexer for the topics in `remote.index.topics`. Event loop thread only."""
+
+import asyncio
+import logging
+import sys
+from collections import defaultdict
+
+from tierd.base.errors import TierdError, WorkerGone
+from tierd.base.ids import Uuid
+from tierd.config.topic_names import matches_any
+from tierd.ipc.child_process import ChildProcess
+from tierd.remote.status.failures import Operation
+from tierd.tierer.indexer.messages import IndexTopic
+from tierd.tiering.core.context import TiererContext
+
+log = logging.getLogger(__name__)
+
+_COMMAND = (sys.executable, "-P", "-m", "tierd.tierer.indexer")
+_POLL_MS = 60_000
+
+
+class ScheduledIndexer:
+    """Indexes the partitions that this tierer uploads, so in watch mode each broker takes those that it leads."""
+
+    def __init__(self, context: TiererContext) -> None:
+        self._context = context
+        self._child = ChildProcess("the indexer", _COMMAND, context.clock, WorkerGone)
+        self._started_ms: int | None = None
+
+    async def run(self) -> None:
+        """Run until cancelled."""
+        while True:
+            await asyncio.sleep(min(self._context.options.remote.index_interval_ms, _POLL_MS) / 1000)
+            await self.tick()
+
+    async def tick(self) -> None:
+        context, now_ms = self._context, self._context.clock.monotonic_ms()
+        is_due = self._started_ms is None or now_ms - self._started_ms >= context.options.remote.index_interval_ms
+        if not (is_due and context.held and context.paused is None):
+            return
+        topics = self._select_topics()
+        context.failures.retain(Operation.KEY_INDEX, topics)
+        self._started_ms = now_ms if topics else None
+        try:
+            for (name, topic_id), partitions in topics.items():
+                await self._index(name, topic_id, tuple(partitions))
+        finally:
+            self._child.disconnect()
+            await self._child.reap()
+
+    def _select_topics(self) -> dict[tuple[str, Uuid], list[int]]:
+        context, topics = self._context, defaultdict(list)
+        patterns = context.options.remote.index_topics
+        for part, view in context.views.items() if patterns else ():
+            if matches_any(view.name.topic, patterns) and context.ownership.owns(part):
+                row = context.catalog.partition(part)
+                if row is not None and (row.copied_to or 0) > (row.log_start or 0):
+                    topics[view.name.topic, part.topic_id].append(part.partition)
+        return topics
+
+    async def _index(self, name: str, topic_id: Uuid, partitions: tuple[int, ...]) -> None:
+        context = self._context
+        try:
+            if self._child.exited.is_set():
+                await self._child.reap()
+                await self._child.start()
+            report = await self._child.rpc.call(IndexTopic(context.options.remote, f"{name}.{topic_id}", partitions))
+            if report.failures:
+                raise TierdError(report.problems[0])
+        except (TierdError, OSError) as error:
+            log.warning("cannot extend the key index: %s", error, extra={"topic": name})
+            context.failures.failed(Operation.KEY_INDEX, error, (name, topic_id), topic=name)
+            return
+        context.failures.succeeded(Operation.KEY_INDEX, (name, topic_id))
+        if report.segments:
+            log.info("extended the key index", extra={"topic": name, "segments": report.segments})

@@ -1,0 +1,121 @@
+"""Builds or extends the key index of a topic, one partition after another. Blocking."""
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import replace
+
+from tierd.archive.inventory.temporary_inventory import open_inventory
+from tierd.archive.key_index.format import IndexedRange
+from tierd.archive.key_index.objects import HashSecret, group_index_objects
+from tierd.archive.records.archive_reader import ArchiveReader
+from tierd.archive.records.downloads import ReadAhead
+from tierd.archive.records.events import UNREADABLE, MissingRecords, explain
+from tierd.archive.records.partition_log import PartitionLog
+from tierd.archive.records.plan import SegmentRead
+from tierd.archive.records.selection import Selection
+from tierd.base.ids import PartitionId
+from tierd.config.model import Settings
+from tierd.remote.errors import NotFound
+from tierd.remote.store_factory import Bucket
+from tierd.remote.transfer.priority import Priority
+from tierd.remote.wrappers.read_only import ReadOnlyStore
+from tierd.tiering.indexing.partition_index import PartitionIndex
+from tierd.tiering.indexing.range_hasher import hash_ranges
+from tierd.tiering.indexing.report import IndexReport
+
+ProgressCallback = Callable[[int, int, int], None]
+"""Takes a partition, and how many of its bytes are read and are to be read."""
+
+
+@contextmanager
+def open_for_indexing(settings: Settings, url: str) -> Iterator[tuple[Bucket, ArchiveReader]]:
+    """Yield the writable bucket, and a reader that shares its connections."""
+    with open_inventory(settings, url) as inventory:
+        assert isinstance(inventory.bucket.store, ReadOnlyStore)
+        yield replace(inventory.bucket, store=inventory.bucket.store.plain), ArchiveReader(inventory)
+
+
+def index_topic(
+    bucket: Bucket,
+    archive: ArchiveReader,
+    name: str,
+    partitions: tuple[int, ...] | None = None,
+    *,
+    dry_run: bool = False,
+    on_progress: ProgressCallback = lambda *_: None,
+) -> IndexReport:
+    """Index what *archive* finds of a topic, and write to *bucket*. Raises UsageError and the store's errors."""
+    topic, report = archive.topic(name), IndexReport()
+    logs = [plan.log for plan in archive.read(name, Selection(partitions=partitions)).plans]
+    folder = bucket.keys._index_prefix(topic.original_name, topic.topic_id)
+    listed = group_index_objects(bucket.keys, bucket.store.list(folder))
+    while logs:
+        log = logs.pop(0)  # which frees its segments afterwards
+        head = archive.inventory.heads.get(PartitionId(topic.topic_id, log.partition))
+        erased_to = 0 if head is None else head.erased_to
+        rows = (row for row in log.rows if row.remote.size_bytes and row.remote.base >= erased_to)
+        index = PartitionIndex(bucket, rows, listed[log.partition])
+        if dry_run:
+            report.segments += sum(map(len, index.runs))
+            report.source_bytes += sum(read.size_bytes for run in index.runs for read in run)
+        else:
+            _extend(bucket, index, log, report, on_progress)
+        for item in index.objects:
+            report.objects += 1
+            report.index_bytes += item.source.size_bytes
+            report.ranges += item.range_count
+            report.keys += item.key_count
+    return report
+
+
+def _extend(
+    bucket: Bucket, index: PartitionIndex, log: PartitionLog, report: IndexReport, on_progress: ProgressCallback
+) -> None:
+    reads, done_bytes = [read for run in index.runs for read in run], 0
+    total_bytes = sum(read.size_bytes for read in reads)
+
+    def count_bytes(size_bytes: int) -> None:
+        nonlocal done_bytes
+        done_bytes += size_bytes
+        on_progress(log.partition, done_bytes, total_bytes)
+
+    group = bucket.transfers.group(Priority.BULK)
+    try:
+        index.delete_unused()
+        downloads = ReadAhead(bucket, group, reads, count_bytes)
+        for run in index.runs:
+            _index_run(bucket, index, log, run, downloads, report)
+    except NotFound as error:
+        report.add_problem(f"{error}; it was deleted while it was being indexed, so repeat the command")
+    finally:
+        group.shutdown(wait=False, cancel_futures=True)
+    report.source_bytes += done_bytes
+    for problem in index.problems:
+        report.add_problem(problem)
+
+
+def _index_run(
+    bucket: Bucket,
+    index: PartitionIndex,
+    log: PartitionLog,
+    run: Sequence[SegmentRead],
+    downloads: ReadAhead,
+    report: IndexReport,
+) -> None:
+    """Report a segment that cannot be read and continue, but raise the errors of writing the index."""
+
+    def read_ranges(read: SegmentRead) -> Iterator[tuple[IndexedRange, bytes, HashSecret]]:
+        segment, offset = read.row.remote, read.start
+        try:
+            secret = HashSecret.derive(bucket.ring, segment.key_id, segment.part.topic_id)
+            for item, hashes in hash_ranges(read, downloads, secret.value):
+                yield item, hashes, secret
+                offset = item.stop
+            report.segments += 1
+        except UNREADABLE as error:
+            report.add_problem(MissingRecords(log.topic, log.partition, offset, read.stop, *explain(error)))
+
+    for read in run:
+        for found in read_ranges(read):
+            index.add(*found)
+    index.flush()

@@ -96,6 +96,13 @@ def test_kcat_reads_the_same_log_from_both_tiers(tierd: Daemon) -> None:
             assert kcat.offset_at(tierd.address, "k", sent[start].timestamp_ms) == first, where
         if where == "local":
             upload_and_evict(tierd, "k")
+    nulls_and_headers = ("-K:", "-Z", "-H", "a=1", "-H", "empty=", "-H", "null")
+    kcat.kcat(tierd.address, "-P", "-t", "k", "-p", 0, *nulls_and_headers, stdin='no key\nno value:\nk:"\\\t\n')
+    daemon_ops.copy(tierd, roll=True)
+    template = r"%t %p %o %T %K[%k] %S[%s] %h %%\x41\t\\\n"
+    expected = kcat.kcat(tierd.address, "-C", "-q", "-e", "-t", "k", "-p", 0, "-o", -5, "-f", template)
+    assert tierd.run_command("cat", "k", "--last", "5", "-f", template).stdout == expected
+    assert expected.count("\n") == 5
 
 
 @pytest.mark.kafka

@@ -14,9 +14,12 @@ from random import Random
 import pytest
 
 from kit.builders.plugin_bucket import EPOCH, PartitionBuilder
+from kit.builders.schema_records import Registry, frame, upload_topic
 from kit.harnesses.cli import tierd
 from kit.harnesses.record_outputs import parse_json_lines, parse_text_lines, upload, with_position
 from kit.harnesses.records import T0_MS, fill_randomly
+from tierd import open_archive
+from tierd.base.errors import UsageError
 from tierd.storage.format.batch import encode_batch
 from tierd.storage.format.records import Record
 
@@ -142,3 +145,82 @@ def test_closed_pipe_is_noticed_while_no_record_matches(capsys, monkeypatch, tmp
         assert "cannot read offset 1" in tierd(capsys, "cat", "t", f"--remote=file:{tmp_path}", "--key=other").err
         os.close(read_end)
         assert tierd(capsys, "cat", "t", f"--remote=file:{tmp_path}", "--key=other").err == ""
+
+
+def two_partitions(folder):
+    """The partitions take turns. The record at second n has the value `value n`, and every third has two headers."""
+    first = PartitionBuilder("t")
+    for log in (first, PartitionBuilder("t", 1, first.topic_id)):
+        for offset in range(5):
+            n = 2 * offset + log.partition
+            headers = (("a", b"x=y"), ("b", b"\0" if n else b"")) if n % 3 == 0 else (("b", None),)
+            record = Record(offset, T0_MS + 1000 * n, b"%d" % n, b"value\n%d" % n, headers)
+            log.batches.append(encode_batch([record], leader_epoch=EPOCH))
+        upload(folder, log, (0, 5))
+    return f"--remote=file:{folder}"
+
+
+def test_filters_order_and_last_work_in_every_output_form(capsys, tmp_path):
+    remote = two_partitions(tmp_path)
+    for words, keys in {
+        "--order time": "0123456789",
+        "--order time --limit 3": "012",
+        "--last 3": "879",
+        "--last 3 --order time": "789",
+        "--last 0": "",
+        "--header a=x=y": "0639",
+        "--header b=": "0",
+        "--header a=x=y --header-base64 b=AA --last 2": "69",
+        "--grep (?i)E\\n[1-4]$ --order time": "1234",
+    }.items():
+        command = ("cat", "t", remote, *words.split())
+        raw, text, lines = (tierd(capsys, *command, *form) for form in (["-f", "%k:%s,"], [], ["--json"]))
+        assert (raw.code, raw.other_err, raw.out) == (0, "", "".join(f"{key}:value\n{key}," for key in keys)), words
+        assert parse_text_lines("t", text.out) == parse_json_lines(lines.out)
+        assert b"".join(record.key for record in parse_json_lines(lines.out)) == keys.encode()
+
+
+def test_api_takes_header_and_value_filters(tmp_path):
+    two_partitions(tmp_path)
+    with open_archive(f"file:{tmp_path}") as archive:
+        for headers in ({"a": "x=y", "b": b"\0"}, [("a", b"x=y"), ("b", "\0")]):
+            assert [record.key for record in archive.read("t", headers=headers, grep="[0-6]")] == [b"6", b"3"]
+        for arguments in ({"headers": "a=b"}, {"headers": {"a": None}}, {"headers": 1}, {"grep": b"x"}, {"grep": "("}):
+            with pytest.raises(UsageError):
+                archive.read("t", **arguments)
+
+
+@pytest.mark.parametrize(
+    ("words", "expected"),
+    [
+        ("--last 1 --limit 1", "cannot be combined"),
+        ("--last -1", "is negative"),
+        ("-f %s --json", "cannot be combined with --json"),
+        ("-f %s --encoding base64", "cannot be combined with --encoding"),
+        ("--format json", "has no token"),
+        ("-f %z", "unknown token '%z'"),
+        ("--header a", "is not NAME=VALUE"),
+        ("--header-base64 a=?", "is not base64"),
+        ("--grep (", "invalid regular expression"),
+        ("--grep a --grep b", "cannot be repeated"),
+    ],
+)
+def test_invalid_options_are_usage_errors(capsys, tmp_path, words, expected):
+    result = tierd(capsys, "cat", "t", bucket_with(tmp_path, [b"v"]), *words.split())
+    assert (result.code, result.out) == (2, "")
+    assert expected in result.err
+
+
+@pytest.mark.parametrize("order", ["partition", "time"])
+def test_only_a_printed_record_that_does_not_decode_fails_the_command(capsys, tmp_path, order):
+    registry = Registry()
+    schema_id = registry.register("t-value", '"string"')
+    upload_topic(tmp_path, "_schemas", registry.records)
+    upload_topic(tmp_path, "t", [(b"k", frame(schema_id, b"\x02a")), (b"k", frame(schema_id, b"\x08b"))])
+    command = ("cat", "t", f"--remote=file:{tmp_path}", "--decode", "--order", order)
+    first, both = tierd(capsys, *command, "--limit=1", "-f", "%s"), tierd(capsys, *command, "--json")
+    assert (first.code, first.out, first.other_err) == (0, '"a"', "")
+    assert (both.code, [record.value for record in parse_json_lines(both.out)]) == (
+        1,
+        [b"a", frame(schema_id, b"\x08b")],
+    )

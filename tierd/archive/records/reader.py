@@ -1,15 +1,29 @@
-"""Reads the selected records of a topic, one partition after another, each in offset order. Blocking."""
+"""Reads the selected records of a topic, one partition after another or merged by time. Blocking."""
 
 from collections.abc import Generator, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import replace
+from functools import cached_property
 
 from tierd.archive.records.downloads import ReadAhead
-from tierd.archive.records.events import UNREADABLE, MissingCause, MissingRecords, RecordBlock, explain
+from tierd.archive.records.events import (
+    UNREADABLE,
+    Event,
+    Formatter,
+    MissingCause,
+    MissingRecords,
+    RecordBlock,
+    explain,
+)
+from tierd.archive.records.newest import NewestRecords
 from tierd.archive.records.not_covered import NotCovered, NotCoveredKind
 from tierd.archive.records.partition_log import PartitionLog
+from tierd.archive.records.pieces import PieceReader, report_gap
 from tierd.archive.records.plan import GapStep, ReadPlan, plan_partition
-from tierd.archive.records.segment_reader import Event, SegmentReader
+from tierd.archive.records.segment_reader import SegmentReader
 from tierd.archive.records.selection import Selection
+from tierd.archive.records.time_merge import PartitionEnd, Renderer, TimeMerge, continues
+from tierd.archive.records.time_order import TimeOrderedRead
 from tierd.archive.records.transactions import TransactionOutcomes
 from tierd.base.text import counted
 from tierd.remote.store_factory import Bucket
@@ -17,7 +31,6 @@ from tierd.remote.transfer.priority import Priority
 from tierd.remote.transfer.task_group import TaskGroup
 from tierd.storage.format.record_columns import RecordColumns
 
-_GAP = "the bucket has no intact segment for them; `tierd verify` has details"
 _DELETED = "they were deleted after an earlier run had stopped there; --include-deleted reads what still exists"
 _AT_THE_END = (NotCoveredKind.ARCHIVE_END, NotCoveredKind.ARCHIVING_STOPPED, NotCoveredKind.OPEN_TRANSACTION)
 _NOTABLE_BYTES = 256 * 1024 * 1024
@@ -38,45 +51,81 @@ class RecordReader:
         """*resume_at* has, by partition, the `next_offset` of the last block that an earlier run has processed."""
         self._bucket, self._resume_at = bucket, resume_at
         self.selection, self._topic_notices, self._topic_notes = selection, topic_notices, topic_notes
-        self._stopped_in: int | None = 0 if selection.limit == 0 else None
-        """The partition in which the limit or the caller has ended the read."""
+        self._unfinished = {log.partition for log in logs} if selection.limit == 0 else set()
+        """The partitions whose end was not reached, because the limit or the caller has ended the read."""
         self.plans = [plan_partition(log, selection, resume_at.get(log.partition, 0)) for log in logs]
-        self.total_bytes = sum(read.row.remote.size_bytes for plan in self.plans for read in plan.reads)
-        """The size of the segments to read."""
+        self._newest: NewestRecords | None = None
         self.done_bytes = 0
 
-    def events(self, *, skip_missing: bool = False) -> Generator[Event, None, None]:
+    @cached_property
+    def total_bytes(self) -> int:
+        """The size of the segments to read."""
+        return sum(read.size_bytes for plan in self.plans for read in plan.reads)
+
+    def keep_newest(self, count: int) -> None:
+        """Search for the newest *count* records, and restrict the read to them. Call it before any other method.
+
+        Raises UsageError if they are too many, and RemoteUnavailable.
+        """
+        if not count:
+            self.plans = [replace(plan, steps=()) for plan in self.plans]
+            return
+        with self._task_group() as group:
+            self._newest = NewestRecords(self._bucket, group, self.plans, self.selection, count)
+            self.plans = self._newest.search()
+
+    def events(self, *, skip_missing: bool = False, formatter: Formatter | None = None) -> Generator[Event, None, None]:
         """Yield the records and the missing ranges, in order. Close the generator to stop early.
 
         A missing range ends its partition unless *skip_missing* is set, so that a later run can resume there. With a
         limit it ends the read, because later partitions would use up the limit. The last block of a complete partition
-        has the end of the plan as its `next_offset`. Raises RemoteUnavailable.
+        has the end of the plan as its `next_offset`. *formatter* prepares `RecordBlock.format`.
+        Raises RemoteUnavailable.
         """
         remaining = self.selection.limit
         if remaining == 0:
             return
-        group = self._bucket.transfers.group(Priority.BULK)
-        reads = (read for plan in self.plans for read in plan.reads)
-        downloads = ReadAhead(self._bucket, group, reads, self._count_bytes)
-        try:
+        self._unfinished = {plan.log.partition for plan in self.plans}
+        with self._task_group() as group:
+            reads = (read for plan in self.plans for read in plan.reads)
+            downloads = ReadAhead(self._bucket, group, reads, self._count_bytes)
             for plan in self.plans:
-                for event in _merge_missing(self._read_partition(plan, group, downloads)):
+                for event in _merge_missing(self._read_partition(plan, group, downloads, formatter)):
                     if isinstance(event, RecordBlock) and remaining is not None:
                         if len(event.records) >= remaining:
-                            records, self._stopped_in = event.records.first(remaining), event.partition
+                            records = event.records.first(remaining)
                             yield RecordBlock(event.partition, records, records.offsets[-1] + 1)
                             return
                         remaining -= len(event.records)
                     yield event
                     if isinstance(event, MissingRecords) and not skip_missing:
                         if remaining is not None:
+                            self._unfinished.clear()
                             return
                         break
-        except GeneratorExit:
-            self._stopped_in = plan.log.partition
-            raise
-        finally:
-            group.shutdown(wait=False, cancel_futures=True)
+                self._unfinished.remove(plan.log.partition)
+
+    def merge_by_time(self, render: Renderer) -> Generator[list[bytes] | MissingRecords, None, None]:
+        """Yield the rendered records of all partitions by time, and each missing range where it may have had records.
+
+        A list may be empty. Close the generator to stop early. Raises RemoteUnavailable.
+        """
+        remaining, partitions = self.selection.limit, [plan.log.partition for plan in self.plans]
+        if remaining == 0:
+            return
+        self._unfinished = set(partitions)
+        with self._task_group() as group:
+            pieces, merge = PieceReader(self._bucket, group, self.plans, self.selection), TimeMerge(partitions, render)
+            for item in TimeOrderedRead(self.plans, pieces, merge, self._check_end, self._filter):
+                if isinstance(item, PartitionEnd):
+                    self._unfinished.remove(item.partition)
+                    continue
+                if isinstance(item, list) and remaining is not None:
+                    if len(item) >= remaining:
+                        yield item[:remaining]
+                        return
+                    remaining -= len(item)
+                yield item
 
     def gaps(self) -> Iterator[MissingRecords]:
         """Yield the missing ranges that are known without a download."""
@@ -84,7 +133,7 @@ class RecordReader:
             log = plan.log
             for step in plan.steps:
                 if isinstance(step, GapStep):
-                    yield MissingRecords(log.topic, log.partition, step.start, step.stop, MissingCause.GAP, _GAP)
+                    yield report_gap(log, step.start, step.stop)
             yield from _unknown_bounds(log, self.selection)
 
     def not_covered(self) -> list[NotCovered]:
@@ -92,9 +141,9 @@ class RecordReader:
         found = list(self._topic_notes)
         for plan in self.plans:
             found += _describe_bounds(plan, self.selection, self._resume_at.get(plan.log.partition, 0))
-        if (last := self._stopped_in) is None:
-            return found
-        return [note for note in found if note.kind not in _AT_THE_END or note.partitions[0] < last]
+        return [
+            note for note in found if note.kind not in _AT_THE_END or not self._unfinished.issuperset(note.partitions)
+        ]
 
     def notices(self) -> Iterator[str]:
         """Yield warnings about what the read may return or download needlessly."""
@@ -107,10 +156,23 @@ class RecordReader:
                     "because their smallest timestamps are not recorded; --max-lateness DURATION skips them"
                 )
 
+    def _filter(self, event: Event) -> Event:
+        return event if self._newest is None else self._newest.filter(event)
+
+    @contextmanager
+    def _task_group(self) -> Iterator[TaskGroup]:
+        group = self._bucket.transfers.group(Priority.BULK)
+        try:
+            yield group
+        finally:
+            group.shutdown(wait=False, cancel_futures=True)
+
     def _count_bytes(self, size_bytes: int) -> None:
         self.done_bytes += size_bytes
 
-    def _read_partition(self, plan: ReadPlan, group: TaskGroup, downloads: ReadAhead) -> Iterator[Event]:
+    def _read_partition(
+        self, plan: ReadPlan, group: TaskGroup, downloads: ReadAhead, formatter: Formatter | None
+    ) -> Iterator[Event]:
         log = plan.log
         if (resumed := self._resume_at.get(log.partition)) is not None:
             stop = log.log_start if self.selection.to_offset is None else min(log.log_start, self.selection.to_offset)
@@ -122,19 +184,22 @@ class RecordReader:
         for step in plan.steps:
             if isinstance(step, GapStep):
                 yield RecordBlock(log.partition, RecordColumns(), step.start)
-                yield MissingRecords(log.topic, log.partition, step.start, step.stop, MissingCause.GAP, _GAP)
+                yield report_gap(log, step.start, step.stop)
                 continue
-            reader = SegmentReader(self._bucket, log, step, self.selection, transactions)
-            done_bytes = self.done_bytes + step.row.remote.size_bytes
+            reader = SegmentReader(self._bucket, log, step, self.selection, transactions, formatter)
+            done_bytes = self.done_bytes + step.size_bytes
             for event in reader.events(downloads):
                 self.done_bytes = min(self.done_bytes, done_bytes)
-                yield event
+                yield self._filter(event)
             self.done_bytes = done_bytes
             if reader.is_past_horizon:
                 break
         yield RecordBlock(log.partition, RecordColumns(), plan.stop)
+        yield from self._check_end(plan, transactions)
+
+    def _check_end(self, plan: ReadPlan, transactions: TransactionOutcomes) -> Iterator[Event]:
         yield from _check_unstable_end(plan, self.selection, transactions)
-        yield from _unknown_bounds(log, self.selection)
+        yield from _unknown_bounds(plan.log, self.selection)
 
 
 def _check_unstable_end(plan: ReadPlan, selection: Selection, transactions: TransactionOutcomes) -> Iterator[Event]:
@@ -172,7 +237,7 @@ def _merge_missing(events: Iterator[Event]) -> Iterator[Event]:
                 if empty is None or empty.next_offset == pending.stop:
                     empty = event
                     continue
-            elif isinstance(event, MissingRecords) and _continues(pending, event):
+            elif isinstance(event, MissingRecords) and continues(pending, event):
                 pending, empty = replace(pending, stop=event.stop), None
                 continue
             yield from filter(None, (pending, empty))
@@ -182,12 +247,6 @@ def _merge_missing(events: Iterator[Event]) -> Iterator[Event]:
         else:
             yield event
     yield from filter(None, (pending, empty))
-
-
-def _continues(first: MissingRecords, second: MissingRecords) -> bool:
-    """Return whether two ranges, with no selected record between them, are adjacent or come from the same error."""
-    is_same_error = first.detail == second.detail and first.cause is not MissingCause.GAP
-    return first.cause is second.cause and (second.start == first.stop or is_same_error)
 
 
 def _describe_bounds(plan: ReadPlan, selection: Selection, resume_at: int) -> Iterator[NotCovered]:

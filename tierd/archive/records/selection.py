@@ -2,6 +2,7 @@
 
 from dataclasses import dataclass
 
+from tierd.archive.records.value_pattern import ValuePattern
 from tierd.base.errors import UsageError
 
 
@@ -26,7 +27,7 @@ class Selection:
     """Ends a partition after the first data batch with a timestamp this far past `until_ms`."""
 
     def __post_init__(self) -> None:
-        """Raise UsageError for a negative or reversed range."""
+        """Raise UsageError for a negative or reversed range, or an invalid regular expression."""
         numbers = {
             "partition": min(self.partitions or (0,)),
             "start offset": self.from_offset,
@@ -42,6 +43,8 @@ class Selection:
                 raise UsageError(f"the {name} range ends at {stop}, before its start at {start}: swap the bounds")
         if self.max_lateness_ms is not None and self.until_ms is None:
             raise UsageError("a maximum lateness requires an end time (--until)")
+        if self.grep is not None:
+            ValuePattern(self.grep)
 
     def select_partitions(self, count: int) -> list[int]:
         """Return the selected ones among the *count* partitions of a topic, ascending."""

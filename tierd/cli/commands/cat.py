@@ -3,49 +3,107 @@
 import os
 import select
 import sys
+from collections.abc import Generator
 from contextlib import closing, suppress
 
 import click
 
 from tierd.api import Archive
 from tierd.archive.records.events import MissingRecords
+from tierd.archive.records.reader import RecordReader
 from tierd.archive.records.selection import Selection
+from tierd.base.errors import UsageError
 from tierd.base.exit_codes import Exit
+from tierd.cli.common.decode_options import Decoding, decode_options
+from tierd.cli.common.parameter_types import ChoiceType, IntegerType
 from tierd.cli.common.read_notes import encoding_option, print_message, print_not_covered
 from tierd.cli.common.record_options import archive_options, selection_options
-from tierd.tools.export.record_formats import Encoding, format_json_lines, format_text_lines
+from tierd.cli.common.record_printer import RecordPrinter, pack_rows
+from tierd.tools.export.record_formats import Encoding, Template
 
 
-@click.command(epilog="Example: tierd cat orders --remote s3://my-bucket/ --since 2h --limit 10")
+@click.command(epilog="Example: tierd cat orders --remote s3://my-bucket/ --last 10")
 @click.argument("topic")
 @selection_options
+@click.option("--last", metavar="N", type=IntegerType(), help="Print only the newest N records, reading from the end.")
+@click.option(
+    "--order",
+    type=ChoiceType(("partition", "time")),
+    default="partition",
+    help="time merges the partitions by timestamp. Default: partition.",
+)
+@click.option(
+    "-f", "--format", "template", metavar="FORMAT", help="Print each record as kcat -f does, such as '%k\\t%s\\n'."
+)
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object per record.")
 @encoding_option
+@decode_options
 @archive_options
-def cat(archive: Archive, topic: str, selection: Selection, as_json: bool, encoding: Encoding) -> int:
-    """Print the records of TOPIC from the bucket, one partition after another.
+def cat(
+    archive: Archive,
+    topic: str,
+    selection: Selection,
+    last: int | None,
+    order: str,
+    template: str | None,
+    as_json: bool,
+    encoding: Encoding,
+    decoding: Decoding | None,
+) -> int:
+    """Print the records of TOPIC from the bucket, by default one partition after another.
 
     Each line has the partition, offset, time, key, value and headers, separated by tabs. Offsets that cannot be read
     are reported on stderr, and the exit code is then 1. Notes on stderr say what else the archive does not cover.
     """
+    if last is not None and selection.limit is not None:
+        raise UsageError("--last and --limit cannot be combined")
+    parsed = None if template is None else _parse_template(template, as_json, encoding)
+    decoder = decoding.open(archive, topic) if decoding else None
+    printer = RecordPrinter(topic, parsed, as_json, encoding, decoder, sys.stdout.isatty())
     reader = archive.reader.read(topic, selection)
+    if last is not None:
+        reader.keep_newest(last)
     for notice in reader.notices():
         print_message("note", notice)
-    code, is_terminal = Exit.DONE, sys.stdout.isatty()
-    with suppress(BrokenPipeError), closing(reader.events(skip_missing=True)) as events:
-        for event in events:
-            if isinstance(event, MissingRecords):
+    code = Exit.DONE
+    with (
+        suppress(BrokenPipeError),
+        closing((_by_time if order == "time" else _by_partition)(reader, printer)) as output,
+    ):
+        for item in output:
+            if isinstance(item, MissingRecords):
                 code = Exit.FAILED
-                print_message("tierd", event)
-            elif not event.records:
-                if _has_reader_exited():
-                    break
-            elif as_json:
-                _write(format_json_lines(topic, event.partition, event.records, encoding, for_terminal=is_terminal))
-            else:
-                _write(format_text_lines(event.partition, event.records, encoding))
+                print_message("tierd", item)
+            elif item:
+                _write(item)
+            elif _has_reader_exited():
+                break
     print_not_covered(reader.not_covered())
-    return code
+    return Exit.FAILED if decoder and decoder.finish() else code
+
+
+def _parse_template(text: str, as_json: bool, encoding: Encoding) -> Template:
+    if as_json or encoding is not Encoding.UTF8:
+        raise UsageError(f"-f prints raw bytes, and cannot be combined with {'--json' if as_json else '--encoding'}")
+    if not text or text.isalnum():
+        raise UsageError(f"the format {text!r} has no token; use -f '%s\\n' for the values, or --json")
+    return Template(text)
+
+
+def _by_partition(reader: RecordReader, printer: RecordPrinter) -> Generator[bytes | MissingRecords, None, None]:
+    formatter = printer.format
+    with closing(reader.events(skip_missing=True, formatter=None if printer.decoder else formatter)) as events:
+        for event in events:
+            yield event if isinstance(event, MissingRecords) else event.format(formatter) if event.records else b""
+
+
+def _by_time(reader: RecordReader, printer: RecordPrinter) -> Generator[bytes | MissingRecords, None, None]:
+    """With a limit, decoding follows the merge, so that a record which is not printed cannot fail the command."""
+    is_deferred = printer.decoder is not None and reader.selection.limit is not None
+    join = printer.format_rows if is_deferred else b"".join
+    with closing(reader.merge_by_time(pack_rows if is_deferred else printer.format_each)) as items:
+        for item in items:
+            yield item if isinstance(item, MissingRecords) else join(item)
 
 
 def _write(lines: bytes) -> None:

@@ -1,0 +1,232 @@
+"""Reads many partitions side by side, from either end, in pieces that share one download window. Blocking.
+
+A partition starts as one piece. When its turn comes, a large piece is split: a range of offsets into the next steps
+of its plan, and a large segment at entries of its offset index. A partition that waits holds no buffer.
+"""
+
+import heapq
+from bisect import bisect_left, bisect_right
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass, replace
+from itertools import accumulate, islice, pairwise, repeat
+
+from tierd.archive.catalog.remote_segment import RemoteSegment
+from tierd.archive.records.downloads import ReadAhead
+from tierd.archive.records.events import UNREADABLE, MissingCause, MissingRecords
+from tierd.archive.records.partition_log import PartitionLog
+from tierd.archive.records.plan import GapStep, ReadPlan, SegmentRead, _is_undated, _latest_possible_ms, plan_partition
+from tierd.archive.records.segment_indexes import load_sparse_indexes
+from tierd.archive.records.segment_reader import SegmentReader
+from tierd.archive.records.selection import Selection
+from tierd.archive.records.transactions import TransactionOutcomes
+from tierd.archive.segments.append_time import END_OF_TIME_MS
+from tierd.archive.segments.segment_objects import SegmentObjects
+from tierd.base.offset_ranges import uncovered
+from tierd.config.topic_settings import MIB
+from tierd.remote.byte_range import ByteRange
+from tierd.remote.store_factory import Bucket
+from tierd.remote.transfer.task_group import TaskGroup
+from tierd.storage.segment.sparse_index import OffsetEntries, TimeEntries
+
+BEFORE_ALL_MS = -(2**63)
+
+_LARGE_BYTES = MIB
+"""A larger segment is split."""
+_FIRST_PIECE_BYTES = MIB // 8
+_ALL_PIECES_BYTES = 4 * MIB
+"""Pieces double in size until one piece of each partition adds up to this, or until they reach the share below."""
+_SEGMENT_SHARE = 256
+_MAX_ROUND_PIECES = 512
+_MAX_ROUND_BYTES = 128 * MIB
+_MAX_PLANNED_SEGMENTS = 4096
+_PARALLEL_SPLITS = 16
+
+
+@dataclass(frozen=True, slots=True)
+class Unplanned:
+    """Offsets [start, stop), of which the nearest *segments* are planned next."""
+
+    start: int
+    stop: int
+    segments: int = 2
+
+    @property
+    def more_segments(self) -> int:
+        return min(8 * self.segments, _MAX_PLANNED_SEGMENTS)
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Piece:
+    number: int
+    """The position of its plan in the list of plans."""
+    step: SegmentRead | GapStep | Unplanned
+    is_large: bool
+    """Whether it has yet to be split."""
+    latest_ms: int
+    """No record of this piece is later."""
+    before_ms: int
+    """No record of the earlier segments is later. It is valid only in a backward read."""
+    earliest_ms: int
+    """No record of this piece or of a later one is earlier. It is valid only in a forward read."""
+
+    @property
+    def size_bytes(self) -> int:
+        return self.step.size_bytes if isinstance(self.step, SegmentRead) else 0
+
+
+class PieceReader:
+    """Chooses and reads pieces in rounds that double in size, so a caller that stops early has downloaded little."""
+
+    def __init__(
+        self,
+        bucket: Bucket,
+        group: TaskGroup,
+        plans: Sequence[ReadPlan],
+        selection: Selection,
+        *,
+        backward: bool = False,
+    ) -> None:
+        """With *backward*, it reads from the end and ignores gaps. It then plans the ranges of *plans* itself."""
+        self._bucket, self._group, self._plans, self._selection = bucket, group, plans, selection
+        self._direction, self._round_pieces = -1 if backward else 1, 1
+        self._steps = [] if backward else [iter(plan.steps) for plan in plans]
+        self.queues = [deque(self._rest(n, Unplanned(plan.start, plan.stop))) for n, plan in enumerate(plans)]
+        """The unread pieces of each plan, in the order of reading. The caller may clear a queue."""
+        self.transactions = [TransactionOutcomes(bucket, group, plan.log) for plan in plans]
+
+    def take_round(self, ranks: Callable[[int], Iterable[int]]) -> list[Piece]:
+        """Remove and return the pieces with the lowest ranks. *ranks* has one for each wanted piece of a queue."""
+
+        def ranked(number: int) -> Iterator[tuple[int, int, Piece]]:
+            for rank, piece in zip(ranks(number), self.queues[number], strict=False):
+                yield rank, number, piece
+                if piece.is_large:
+                    return
+
+        self._round_pieces = min(2 * self._round_pieces, _MAX_ROUND_PIECES)
+        while True:
+            merged = heapq.merge(*map(ranked, range(len(self.queues))))
+            pieces = [piece for _, _, piece in islice(merged, self._round_pieces)]
+            sizes = accumulate(0 if piece.is_large else piece.size_bytes for piece in pieces)
+            pieces = pieces[: bisect_left(list(sizes), _MAX_ROUND_BYTES) + 1]
+            if not (large := [piece for piece in pieces if piece.is_large]):
+                return [self.queues[piece.number].popleft() for piece in pieces]
+            for piece, parts in self._split_all(large):
+                queue = self.queues[piece.number]
+                queue.rotate(-(at := queue.index(piece)))
+                queue.popleft()
+                queue.extendleft(parts[:: -self._direction])
+                queue.rotate(at)
+
+    def start_downloads(self, pieces: Iterable[Piece]) -> ReadAhead:
+        reads = [piece.step for piece in pieces if isinstance(piece.step, SegmentRead) and piece.size_bytes]
+        return ReadAhead(self._bucket, self._group, reads, lambda _: None)
+
+    def open(self, number: int, read: SegmentRead) -> SegmentReader:
+        return SegmentReader(self._bucket, self._plans[number].log, read, self._selection, self.transactions[number])
+
+    def _split_all(self, pieces: list[Piece]) -> Iterator[tuple[Piece, list[Piece]]]:
+        """Yield each piece with those of its parts that may have selected records, ascending."""
+        segments = [piece for piece in pieces if isinstance(piece.step, SegmentRead)]
+        yield from zip(segments, self._group.imap(self._split_segment, segments, _PARALLEL_SPLITS), strict=True)
+        plan_next = self._plan_start if self._direction > 0 else self._plan_end
+        yield from (
+            (piece, plan_next(piece.number, piece.step)) for piece in pieces if isinstance(piece.step, Unplanned)
+        )
+
+    def _plan_start(self, number: int, span: Unplanned) -> list[Piece]:
+        steps = list(islice(self._steps[number], span.segments))
+        start = steps[-1].stop if len(steps) == span.segments else span.stop
+        rest = self._rest(number, Unplanned(start, span.stop, span.more_segments))
+        return _list_pieces(number, steps, rest) + rest
+
+    def _plan_end(self, number: int, span: Unplanned) -> list[Piece]:
+        log = self._plans[number].log
+        start = max(span.start, log.offset_before(span.stop, span.segments))
+        plan = plan_partition(log, replace(self._selection, from_offset=start, to_offset=span.stop))
+        rest = self._rest(number, Unplanned(span.start, start, span.more_segments))
+        return rest + _list_pieces(number, list(plan.reads), rest)
+
+    def _rest(self, number: int, span: Unplanned) -> list[Piece]:
+        """Return the piece that stands for *span*, if that has any offset."""
+        if span.start >= span.stop:
+            return []
+        smallest_ms, largest_ms = _time_bounds(self._plans[number].log, span.start, span.stop)
+        latest_ms = END_OF_TIME_MS if largest_ms is None else largest_ms
+        return [Piece(number, span, True, latest_ms, BEFORE_ALL_MS, smallest_ms or BEFORE_ALL_MS)]
+
+    def _split_segment(self, piece: Piece) -> list[Piece]:
+        """Runs in a task. Raises RemoteUnavailable."""
+        read = piece.step
+        assert isinstance(read, SegmentRead)
+        segment, objects = read.row.remote, SegmentObjects(self._bucket, read.row.remote)
+        try:
+            decoder = objects.retry(objects.decoder)
+            offsets, times = load_sparse_indexes(self._bucket, segment, decoder)
+        except UNREADABLE:  # reading the piece reports the error
+            return [replace(piece, is_large=False)]
+        chunk_bytes = 0 if segment.stored_bytes is None else decoder.chunks.original_chunk_bytes
+        max_bytes = max(_ALL_PIECES_BYTES // len(self._plans), segment.size_bytes // _SEGMENT_SHARE, 2 * chunk_bytes)
+        positions = [0, *offsets.positions, segment.size_bytes, segment.size_bytes]
+        parts = []
+        for first, last in pairwise(_choose_cuts(offsets, read, max_bytes, self._direction)):
+            start = read.start if first < 0 else max(read.start, segment.base + offsets.relatives[first] + 1)
+            stop = read.stop if last == len(offsets) else min(read.stop, segment.base + offsets.relatives[last] + 1)
+            latest_ms = _latest_below(times, stop, piece)
+            if start < stop and (read.seek_ms is None or latest_ms >= read.seek_ms):
+                part = ByteRange(positions[first + 1], positions[last + 2])  # an entry points at or before its offset
+                step = replace(read, start=start, stop=stop, byte_range=part)
+                parts.append(replace(piece, step=step, is_large=False, latest_ms=latest_ms))
+        return parts
+
+
+def report_gap(log: PartitionLog, start: int, stop: int) -> MissingRecords:
+    detail = "the bucket has no intact segment for them; `tierd verify` has details"
+    return MissingRecords(log.topic, log.partition, start, stop, MissingCause.GAP, detail)
+
+
+def latest_record_ms(segment: RemoteSegment) -> int:
+    return _latest_possible_ms(segment) if _is_undated(segment) else segment.largest_timestamp_ms or 0
+
+
+def _time_bounds(log: PartitionLog, start: int, stop: int) -> tuple[int | None, int | None]:
+    found = [item for row in log.rows if start < (item := row.remote).next_base and item.base < stop]
+    smallest = min((item.smallest_timestamp_ms or -1 for item in found), default=-1)
+    is_bounded = smallest >= 0 and not any(uncovered(((item.base, item.next_base) for item in found), start, stop))
+    return smallest if is_bounded else None, max(map(latest_record_ms, found), default=0)
+
+
+def _list_pieces(number: int, steps: Sequence[SegmentRead | GapStep], rest: list[Piece]) -> list[Piece]:
+    """*rest* stands for the offsets that are read after *steps*. A gap may hide records of any age."""
+    segments = [step.row.remote if isinstance(step, SegmentRead) else None for step in steps]
+    latest = [latest_record_ms(segment) if segment and segment.size_bytes else BEFORE_ALL_MS for segment in segments]
+    before = accumulate(latest, max, initial=rest[0].latest_ms if rest else BEFORE_ALL_MS)
+    smallest = [segment.smallest_timestamp_ms or -1 if segment else -1 for segment in reversed(segments)]
+    known = (time_ms if time_ms >= 0 else BEFORE_ALL_MS for time_ms in smallest)
+    earliest = list(accumulate(known, min, initial=rest[0].earliest_ms if rest else END_OF_TIME_MS))[::-1]
+    large = (isinstance(step, SegmentRead) and not step.byte_range and step.size_bytes > _LARGE_BYTES for step in steps)
+    return list(map(Piece, repeat(number), steps, large, latest, before, earliest))
+
+
+def _choose_cuts(offsets: OffsetEntries, read: SegmentRead, max_bytes: int, direction: int) -> list[int]:
+    """Return ascending numbers of index entries around *read*. -1 is the segment's start, and len(offsets) its end."""
+    first, last = offsets.floor_at(read.start - 1), offsets.floor_at(read.stop - 2) + 1
+    at, size_bytes, cuts = first if direction > 0 else last, _FIRST_PIECE_BYTES, {first, last}
+    while first <= at <= last:
+        cuts.add(at)
+        position = 0 if at < 0 else offsets.positions[at] if at < len(offsets) else read.row.remote.size_bytes
+        target = bisect_left(offsets.positions, position + direction * size_bytes)
+        at = max(at + 1, target) if direction > 0 else min(at, target) - 1
+        size_bytes = max(min(2 * size_bytes, max_bytes), _FIRST_PIECE_BYTES)
+    return sorted(cuts)
+
+
+def _latest_below(times: TimeEntries, stop: int, piece: Piece) -> int:
+    """Return a bound for the timestamps below offset *stop* in the segment of *piece*.
+
+    The next entry would do. The one after it stays a bound if one entry of an index without a checksum is corrupt.
+    """
+    at = bisect_right(times.offsets, stop - 1) + 1
+    is_complete = times.last is not None and times.last[0] == piece.latest_ms
+    return times.timestamps[at] if is_complete and at < len(times) else piece.latest_ms

@@ -1,0 +1,179 @@
+"""Merges the output of several partitions by timestamp in bounded memory, and keeps the offset order of each.
+
+A record is sorted by the latest timestamp of the selected records of its partition up to it, and then by partition.
+That is the order in which a merge takes the earliest of the partitions' next records, but it can be computed in bulk.
+"""
+
+import heapq
+import marshal
+import tempfile
+import weakref
+from bisect import bisect_right
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, field, replace
+from itertools import accumulate, count
+
+from tierd.archive.records.events import Event, MissingCause, MissingRecords, RecordBlock
+from tierd.archive.records.pieces import BEFORE_ALL_MS
+from tierd.config.topic_settings import MIB
+from tierd.storage.format.record_columns import RecordColumns
+
+Renderer = Callable[[int, RecordColumns], list[bytes]]
+"""Returns the output for each of some records of a partition."""
+Run = tuple[list[int], list[bytes]]
+"""The ascending sort keys and the output of some records."""
+
+_POOL_BYTES = 8 * MIB
+"""About this much output is sorted at once."""
+_MEMORY_BYTES = 64 * MIB
+"""Output that has to wait beyond this goes to temporary files of the same size."""
+_RECORD_OVERHEAD_BYTES = 100
+
+
+@dataclass(frozen=True, slots=True)
+class PartitionEnd:
+    """All records of the partition have been yielded."""
+
+    partition: int
+
+
+Merged = list[bytes] | MissingRecords | PartitionEnd
+
+
+class _SpillFile:
+    """A nameless temporary file, which is deleted once no run refers to it."""
+
+    def __init__(self) -> None:
+        self._file, self.size_bytes = tempfile.TemporaryFile(prefix="tierd-"), 0  # noqa: SIM115
+        weakref.finalize(self, self._file.close)
+
+    def store(self, run: Run) -> Callable[[], Run]:
+        """Return a function that loads *run*."""
+        start = self._file.seek(self.size_bytes)
+        length = self._file.write(marshal.dumps(run))
+        self.size_bytes += length
+
+        def load() -> Run:
+            self._file.seek(start)
+            loaded: Run = marshal.loads(self._file.read(length))  # noqa: S302
+            return loaded
+
+        return load
+
+
+@dataclass(slots=True, order=True)
+class _Waiting:
+    key: int
+    sequence: int
+    item: Callable[[], Run] | MissingRecords | PartitionEnd = field(compare=False)
+    memory_bytes: int = field(compare=False)
+
+
+class TimeMerge:
+    """Receives the events of all partitions, and releases their output once no earlier record can follow.
+
+    Partitions are identified by their position in *partitions*.
+    """
+
+    def __init__(self, partitions: Sequence[int], render: Renderer) -> None:
+        self._partitions, self._render = partitions, render
+        self.floors_ms = dict.fromkeys(range(len(partitions)), BEFORE_ALL_MS)
+        """The earliest time by which each unfinished partition can sort its next record. The caller may raise it."""
+        self._waiting: list[_Waiting] = []
+        self._last_missing: dict[int, _Waiting] = {}
+        """By partition, the missing range that is still waiting and has no record after it."""
+        self._sequence, self._memory_bytes, self._added_bytes = count(), 0, 0
+        self._spill: _SpillFile | None = None
+        self._pool: Run = ([], [])
+
+    @property
+    def is_due(self) -> bool:
+        """Whether enough was added to call `release`."""
+        return self._added_bytes >= _POOL_BYTES
+
+    def add(self, number: int, event: Event) -> None:
+        if isinstance(event, MissingRecords):
+            last = self._last_missing.get(number)
+            if last and isinstance(last.item, MissingRecords) and continues(last.item, event):
+                last.item = replace(last.item, stop=event.stop)
+            else:
+                self._last_missing[number] = self._push(self._floor_key(number), event)
+        elif event.records:
+            self._last_missing.pop(number, None)
+            self._add_records(number, event)
+
+    def finish(self, number: int) -> None:
+        self._push(self._floor_key(number), PartitionEnd(self._partitions[number]))
+        del self.floors_ms[number]
+
+    def release(self) -> Iterator[Merged]:
+        """Yield everything that precedes the floors. It yields at least one list, which may be empty."""
+        limit = min(map(self._floor_key, self.floors_ms), default=None)
+        self._added_bytes = loaded_bytes = 0
+        while self._waiting and (limit is None or self._waiting[0].key <= limit):
+            entry = heapq.heappop(self._waiting)
+            self._memory_bytes -= entry.memory_bytes
+            if not callable(entry.item) or loaded_bytes >= _POOL_BYTES:
+                yield self._take_sorted(entry.key)
+                loaded_bytes = 0
+            if callable(entry.item):
+                keys, lines = entry.item()
+                self._pool[0].extend(keys)
+                self._pool[1].extend(lines)
+                loaded_bytes += entry.memory_bytes or _memory_bytes(lines)
+            else:
+                self._last_missing = {at: other for at, other in self._last_missing.items() if other is not entry}
+                yield entry.item
+        yield self._take_sorted(limit)
+
+    def _floor_key(self, number: int) -> int:
+        return self.floors_ms[number] * len(self._partitions) + number
+
+    def _add_records(self, number: int, block: RecordBlock) -> None:
+        """Queue runs so small that the pool holds one of each partition."""
+        times, lines, width = (
+            block.records.timestamps,
+            self._render(block.partition, block.records),
+            len(self._partitions),
+        )
+        if times[0] < self.floors_ms[number] or times != sorted(times):
+            times = list(accumulate(times, max, initial=self.floors_ms[number]))[1:]
+        self.floors_ms[number] = times[-1]
+        keys = [time_ms * width + number for time_ms in times]
+        length = max(1, len(lines) * _POOL_BYTES // (_memory_bytes(lines) * width))
+        for at in range(0, len(lines), length):
+            self._push_run((keys[at : at + length], lines[at : at + length]))
+
+    def _push_run(self, run: Run) -> None:
+        size_bytes = _memory_bytes(run[1])
+        self._added_bytes += size_bytes
+        if self._memory_bytes < _MEMORY_BYTES:
+            self._push(run[0][0], lambda: run, size_bytes)
+            return
+        if self._spill is None or self._spill.size_bytes >= _MEMORY_BYTES:
+            self._spill = _SpillFile()
+        self._push(run[0][0], self._spill.store(run))
+
+    def _push(self, key: int, item: Callable[[], Run] | MissingRecords | PartitionEnd, size_bytes: int = 0) -> _Waiting:
+        heapq.heappush(self._waiting, entry := _Waiting(key, next(self._sequence), item, size_bytes))
+        self._memory_bytes += size_bytes
+        return entry
+
+    def _take_sorted(self, limit: int | None) -> list[bytes]:
+        """Remove the output with keys up to *limit* from the pool. The sort is stable, which keeps the offset order."""
+        keys, lines = self._pool
+        lines = [lines[at] for at in sorted(range(len(keys)), key=keys.__getitem__)]
+        keys.sort()
+        stop = len(keys) if limit is None else bisect_right(keys, limit)
+        self._pool = keys[stop:], lines[stop:]
+        return lines[:stop]
+
+
+def continues(first: MissingRecords, second: MissingRecords) -> bool:
+    """Return whether two ranges, with no selected record between them, are adjacent or come from the same error."""
+    is_same_error = first.detail == second.detail and first.cause is not MissingCause.GAP
+    return first.cause is second.cause and (second.start == first.stop or is_same_error)
+
+
+def _memory_bytes(lines: list[bytes]) -> int:
+    return sum(map(len, lines)) + len(lines) * _RECORD_OVERHEAD_BYTES

@@ -186,6 +186,8 @@ def test_tables_mark_missed_targets() -> None:
     assert slow.endswith(
         "| copy | 1x1MiB | 3.00 | 2.00 | **1.50** | 1.3 | 1.00 | **301** | 4 PUT, 1 LIST | 5 / 0 | 3 |"
     )
-    figure = Figure(row="idle", case="1x1MiB", measure="% of a core", value=2, target=2)
+    figure = Figure(row="idle", case="1x1MiB", measure="% of a core", value=2.0, target=2)
     assert "| Measure |" in printer.format(figure)
     assert printer.format(figure) == "| idle | 1x1MiB | % of a core | 2.00 | 2 | |"
+    count = Figure(row="select", case="1x1MiB", measure="requests", value=3, target=2)
+    assert printer.format(count) == "| select | 1x1MiB | requests | **3** | 2 | |"

@@ -73,7 +73,8 @@ def _encryption_params(options: "S3Options") -> dict[str, Any]:
         key = read_customer_key(options.customer_key_file)
         digest = hashlib.md5(key, usedforsecurity=False).digest()
         key_text, digest_text = (base64.b64encode(raw).decode("ascii") for raw in (key, digest))
-        return {"SSECustomerAlgorithm": "AES256", "SSECustomerKey": key_text, "SSECustomerKeyMD5": digest_text}
+        values = {"SSECustomerAlgorithm": "AES256", "SSECustomerKey": key_text, "SSECustomerKeyMD5": digest_text}
+        return values | {f"CopySource{name}": value for name, value in values.items()}
     params: dict[str, Any] = {"ServerSideEncryption": options.sse}
     if options.kms_key_id is not None:
         params["SSEKMSKeyId"] = options.kms_key_id

@@ -84,8 +84,8 @@ _DELETE_BATCH_KEYS = 1000
 _MAX_LOCK_LOOKUPS = 3
 """The Object Lock expiry is looked up for this many of the refused keys in a delete batch."""
 _PARTIAL_CONTENT = 206
-_SLOW_OPERATION = "complete_multipart_upload"
-"""This operation can take minutes, during which the server sends only whitespace."""
+_SLOW_OPERATIONS = ("complete_multipart_upload", "copy_object")
+"""These operations can take minutes, during which the server sends only whitespace."""
 _UPLOADS = ("put_object", "create_multipart_upload")
 _INTELLIGENT_TIERING = "INTELLIGENT_TIERING"
 """Listings do not show the archive tiers of this class, and an object restored from them stays readable."""
@@ -278,6 +278,13 @@ class S3Store:
             crc32c=reported_crc,
             metadata={name.lower(): value for name, value in (metadata or {}).items()},
         )
+
+    def _copy(self, source: str, key: str) -> None:
+        """Copy an object of up to 5 GiB on the server. Raise NotFound if *source* does not exist."""
+        origin = {"Bucket": self.bucket, "Key": source}
+        response = self.retried(source, self.client.copy_object, Key=key, CopySource=origin)
+        if not response.get("CopyObjectResult"):
+            raise RemoteUnavailable(f"{key}: the server did not confirm CopyObject; check the endpoint and any proxy")
 
     def begin_upload(
         self, key: str, metadata: Mapping[str, str] | None = None, *, part_bytes: int = PART_BYTES
@@ -668,7 +675,7 @@ class S3Store:
         self._notice.start()
         sent_ms = self._monotonic_ms()
         try:
-            with self._watchdog.request(sent_bytes, may_be_quiet=operation == _SLOW_OPERATION):
+            with self._watchdog.request(sent_bytes, may_be_quiet=operation in _SLOW_OPERATIONS):
                 if direct.client is client:
                     response = direct.send(operation, params)
                 else:

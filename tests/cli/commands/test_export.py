@@ -21,7 +21,7 @@ from kit.servers.archive_daemon import tree
 from tierd.archive.records import segment_reader
 from tierd.base.clock import SystemClock
 from tierd.cli.commands import export as export_command
-from tierd.tools.export.export_directory import PROGRESS
+from tierd.tools.export.file_names import PROGRESS
 from tierd.tools.export.progress import ExportJob
 
 
@@ -88,7 +88,7 @@ def test_duckdb_queries_the_files(setup, monkeypatch, file_format):
         value = "if(json_type(value) = 'OBJECT', from_base64(value->>'base64'), encode(value->>'$'))"
     with duckdb.connect(config={"autoinstall_known_extensions": False}) as db:
         files = f"'{setup.out}/*.{file_format}'"
-        assert db.sql(f"FROM {files}").columns == JSON_KEYS
+        assert db.sql(f"FROM {files}").columns == JSON_KEYS + ["time"] * (file_format == "parquet")
         if file_format == "jsonl":
             types = "topic: 'TEXT', partition: 'INT', 'offset': 'INT', timestamp: 'BIGINT', value: 'JSON'"
             files = f"read_json({files}, columns = {{{types}, headers: 'JSON[]'}})"
@@ -221,6 +221,7 @@ def test_dry_run_writes_nothing_and_lists_gaps(setup):
     [
         *("--format=parquet", "--encoding=base64", "--partition=0", "--since=1d", "--until=1d", "--from-offset=0"),
         *("--to-offset=5", "--key=", "--limit=5", "--isolation=read_uncommitted"),
+        *("--by-date", "--header=a=b", "--grep="),
     ],
 )
 def test_different_selection_is_refused(setup, option):
@@ -237,13 +238,37 @@ def test_refusal_describes_an_omitted_option(setup):
 
 
 @pytest.mark.parametrize("url", ["s3://own/out/", "HTTPS://user:secret@host/out", "file:out", "file:///out"])
-@pytest.mark.parametrize("command", [("export", "t", "--format=jsonl"), ("restore",)])
-def test_url_is_not_taken_for_a_directory(setup, monkeypatch, tmp_path, command, url):
+def test_restore_does_not_take_a_url_for_a_directory(setup, monkeypatch, tmp_path, url):
     setup.upload((0, 10))
     monkeypatch.chdir(tmp_path)
-    result = tierd(setup.capsys, *command, f"--remote=file:{setup.bucket}", "--to", url)
+    result = tierd(setup.capsys, "restore", f"--remote=file:{setup.bucket}", "--to", url)
     assert (result.code, "takes a local path" in result.err, "secret" in result.err) == (2, True, False)
     assert os.listdir() == ["bucket"]
+
+
+@pytest.mark.parametrize(
+    ("target", "message"),
+    [
+        ("HTTPS://user:secret@host/out", "the address of a server"),
+        ("s3:/own/out", "must follow two slashes"),
+        ("s3://own/out", "at most 1GiB"),
+        ("bucket/out", "inside the archive"),
+        ("file:./bucket", "inside the archive"),
+    ],
+)
+def test_invalid_target_is_refused(setup, monkeypatch, tmp_path, target, message):
+    setup.upload((0, 10))
+    monkeypatch.chdir(tmp_path)
+    before = tree(tmp_path)
+    result = setup.run("--to", target, "--file-size=2GiB")
+    assert (result.code, message in result.err, "secret" in result.err) == (2, True, False)
+    assert tree(tmp_path) == before
+
+
+def test_file_url_is_the_directory(setup):
+    setup.upload((0, 10))
+    setup.run()
+    assert setup.summary("--to", f"file://{setup.out}")["resumed"]
 
 
 def test_different_topic_is_refused(setup):
@@ -289,7 +314,7 @@ def test_damaged_directory_is_noticed(setup):
         ([], 1, "line 1 of"),
         ([lines[0], b"{\n", lines[2]], 1, "line 2 of"),
         (lines[:2], 4, "00010.jsonl is not recorded"),
-        ([lines[0].replace(b'"version":1', b'"version":2')], 4, "newer tierd"),
+        ([lines[0].replace(b'"version":1', b'"version":3')], 4, "newer tierd"),
     ):
         progress.write_bytes(b"".join(kept))
         setup.assert_fails(code, message)

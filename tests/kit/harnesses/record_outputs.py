@@ -10,6 +10,7 @@ from tierd.api import Record
 from tierd.remote.memory_store import MemoryStore
 
 JSON_KEYS = ["topic", "partition", "offset", "timestamp", "key", "value", "headers"]
+_EPOCH = datetime.fromtimestamp(0, UTC)
 _ESCAPES = {b"\\": b"\\", b"t": b"\t", b"n": b"\n", b"r": b"\r"}
 
 
@@ -60,13 +61,16 @@ def parse_text_lines(topic, text, encoding="utf8"):
 def read_export(directory, encoding="utf8"):
     """Return the records of all visible files, in the order of their names."""
     records = []
-    for path in sorted(directory.glob("[!.]*")):
+    for path in sorted(directory.rglob("[!.]*.*"), key=lambda path: path.name):
         if path.suffix == ".jsonl":
             records += parse_json_lines(path.read_bytes().decode(), encoding)
             continue
         import pyarrow.parquet as pq
 
         for row in pq.ParquetFile(path).read().to_pylist():
+            if "time" in row:
+                has_time = 0 <= row["timestamp"] < 253_402_300_800_000
+                assert row.pop("time") == (_EPOCH + timedelta(milliseconds=row["timestamp"]) if has_time else None)
             assert list(row) == JSON_KEYS
             records.append(Record(**row | {"headers": tuple((_name(h["key"]), h["value"]) for h in row["headers"])}))
     return records

@@ -16,35 +16,54 @@ from tierd.archive.records import segment_reader
 from tierd.archive.records.selection import Selection
 from tierd.base.errors import DiskFull, RemoteUnavailable
 from tierd.storage.fs.posix_disk import PosixDisk
-from tierd.tools.export import parquet_encoder
-from tierd.tools.export.export_directory import PROGRESS, open_export_directory
+from tierd.tools.export import dated_files, parquet_encoder
+from tierd.tools.export.export_directory import open_export_directory
 from tierd.tools.export.exporter import CHECKPOINT_INTERVAL_MS, Exporter, plan_remaining
-from tierd.tools.export.file_encoders import FileFormat, load_encoder
+from tierd.tools.export.file_encoders import FileContents, FileFormat, load_encoder
+from tierd.tools.export.file_names import PROGRESS
 from tierd.tools.export.progress import ExportJob
-from tierd.tools.export.record_formats import Encoding
 
 JOB = ExportJob(archive_id=None, topic="t", topic_id="id", options={}, since_ms=None, until_ms=None)
 
 
 @pytest.fixture
-def source(tmp_path, monkeypatch):
-    """A reader of two partitions that yields small blocks, and their records."""
+def source(tmp_path, monkeypatch, request):
+    """A reader of two partitions that yields small blocks, and their records. Its parameter is their disorder."""
+    disorder_ms = getattr(request, "param", 5000)
     monkeypatch.setattr(segment_reader, "_BLOCK_BYTES", 1200)
     monkeypatch.setattr(parquet_encoder, "_ROW_GROUP_BYTES", 1)
     monkeypatch.setattr(parquet_encoder, "_BUFFER_BYTES", 2000)
     first = PartitionBuilder("t")
     logs, expected = [first, PartitionBuilder("t", 1, first.topic_id)], []
     for log in logs:
-        expected += with_position("t", log.partition, fill_randomly(log, Random(log.partition), 12)[1])
+        records = fill_randomly(log, Random(log.partition), 12, disorder_ms=disorder_ms)[1]
+        expected += with_position("t", log.partition, records)
     with open_reader(bucket_of([(log, [(0, log.end)]) for log in logs]), tmp_path) as archive:
         yield archive, expected
 
 
-def export(archive, disk, path, file_format=FileFormat.JSONL, *, limit=None, file_bytes=2500, wrap=iter, clock=None):
+def export(
+    archive,
+    disk,
+    path,
+    file_format=FileFormat.JSONL,
+    *,
+    limit=None,
+    file_bytes=2500,
+    wrap=iter,
+    clock=None,
+    by_date=False,
+):
     with open_export_directory(disk, path, JOB, dry_run=False) as directory:
-        encoder = load_encoder(file_format, "t", Encoding.UTF8)
+        encoder = load_encoder(file_format, FileContents("t"))
         exporter = Exporter(
-            directory, file_format, encoder, clock or FakeClock(), file_bytes=file_bytes, skip_missing=False
+            directory,
+            file_format,
+            encoder,
+            clock or FakeClock(),
+            file_bytes=file_bytes,
+            skip_missing=False,
+            by_date=by_date,
         )
         with closing(
             plan_remaining(archive, directory.job.topic, directory, Selection(limit=limit)).events()
@@ -92,6 +111,28 @@ def test_export_resumes_after_a_failure_at_every_step(source, tmp_path, file_for
         assert all(file.read_bytes() == data for file, data in seen.items())
         assert hidden_files(path) == [PROGRESS]
     assert len(seen) > 1
+
+
+@pytest.mark.parametrize("source", [86_400_000], indirect=True)
+def test_export_by_date_resumes_after_a_power_cut_at_every_step(source, tmp_path, monkeypatch):
+    archive, expected = source
+    monkeypatch.setattr(dated_files, "_DATE_OVERHEAD_BYTES", 0)
+    monkeypatch.setattr(dated_files, "_MAX_HELD_BYTES", 1500)
+    for step in count(1):
+        root = tmp_path / str(step)
+        root.mkdir()
+        disk, path = PowerCutDisk(root, dies_at=step), root / "out"
+        with suppress(PowerCut):
+            export(archive, disk, path, limit=30, file_bytes=3500, by_date=True)
+        is_finished = disk.steps < step
+        disk.lose_unsynced(Random(step) if step % 2 and not is_finished else None)
+        if not is_finished:
+            export(archive, PosixDisk(), path, limit=30, file_bytes=10**6, by_date=True)
+        assert sorted(read_export(path), key=lambda record: record[:3]) == expected[:30], disk.trace[-3:]
+        assert hidden_files(path) == [PROGRESS]
+        if is_finished:
+            break
+    assert len(list(path.glob("date=*/part-*"))) > len(list(path.glob("date=*"))) > 1
 
 
 @pytest.mark.parametrize("file_format", FileFormat)

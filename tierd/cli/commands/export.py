@@ -1,11 +1,13 @@
 """`tierd export`: writes the selected records of an archived topic to JSON Lines or Parquet files."""
 
+import os
+import re
 from base64 import b64encode
 from collections.abc import Iterable, Iterator, Mapping
-from contextlib import closing
-from dataclasses import asdict
+from contextlib import AbstractContextManager, closing
+from dataclasses import asdict, replace
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import click
 
@@ -15,29 +17,53 @@ from tierd.archive.records.events import MissingRecords, RecordBlock
 from tierd.archive.records.reader import RecordReader
 from tierd.archive.records.selection import Selection
 from tierd.base.clock import SystemClock, format_utc
-from tierd.base.errors import DiskFull
+from tierd.base.errors import DiskFull, UsageError
 from tierd.base.exit_codes import Exit
 from tierd.base.text import counted
+from tierd.cli.common.decode_options import Decoding, decode_options
 from tierd.cli.common.options import PATH, dry_run_option, json_option
 from tierd.cli.common.output import print_document, progress_bars, size
 from tierd.cli.common.parameter_types import ChoiceType, GivenTime, SizeType
 from tierd.cli.common.read_notes import encoding_option, print_message, print_not_covered
 from tierd.cli.common.record_options import archive_options, selection_options
+from tierd.config.topic_settings import GIB
+from tierd.config.urls import BucketLocation, parse_bucket_url
 from tierd.storage.fs.posix_disk import PosixDisk
-from tierd.tools.export.export_directory import ExportDirectory, open_export_directory
+from tierd.tools.export.export_directory import open_export_directory
+from tierd.tools.export.export_target import ExportTarget
 from tierd.tools.export.exporter import Exporter, plan_remaining
-from tierd.tools.export.file_encoders import FileFormat, load_encoder
-from tierd.tools.export.progress import Commit, ExportJob
+from tierd.tools.export.file_encoders import FileContents, FileFormat, load_encoder
+from tierd.tools.export.file_names import PROGRESS
+from tierd.tools.export.progress import FLAG, Commit, ExportJob, required_version
 from tierd.tools.export.record_formats import Encoding
 
+_URL = re.compile(r"[a-z][a-z0-9+.-]{0,30}://|file:|s3:", re.IGNORECASE)
 
-@click.command(epilog="Example: tierd export orders -c tierd.toml --format parquet --to orders")
+
+def _parse_target(context: click.Context, parameter: click.Parameter, text: str) -> Path | BucketLocation:
+    """A `file:` URL is the same as its path, and a prefix is a folder."""
+    if not _URL.match(text) or os.path.lexists(text):
+        return cast(Path, PATH.convert(text, parameter, context))
+    try:
+        location = parse_bucket_url(text)
+    except ValueError as error:
+        raise click.BadParameter(f"{error}; the target is a directory or s3://BUCKET/PREFIX/") from None
+    if location.scheme == "file":
+        return Path(os.path.expanduser(location.bucket))
+    return replace(location, prefix=location.prefix and f"{location.prefix.removesuffix('/')}/")
+
+
+@click.command(epilog="Example: tierd export orders -c tierd.toml --format parquet --by-date --to s3://lake/orders/")
 @click.argument("topic")
 @click.option("--format", "file_format", type=ChoiceType(FileFormat), required=True,
               help="JSON Lines, or Parquet (needs pyarrow).")  # fmt: skip
-@click.option("--to", metavar="DIR", type=PATH, required=True, help="An empty directory, or that of an earlier run.")
+@click.option("--to", metavar="TARGET", type=click.Path(readable=False), callback=_parse_target, required=True,
+              help="A directory or s3://BUCKET/PREFIX/: an empty one, or that of an earlier run.")  # fmt: skip
+@click.option("--by-date", is_flag=True, help="Write a folder date=YYYY-MM-DD for each UTC date.")
 @selection_options
 @encoding_option
+@click.option("--text", is_flag=True, help="In Parquet, write keys and values as strings instead of binary.")
+@decode_options
 @click.option("--file-size", "file_bytes", metavar="SIZE", type=SizeType(1), default="128MiB",
               help="Start a new file at about this size before compression. Default: 128MiB.")  # fmt: skip
 @click.option("--skip-missing", is_flag=True, help="Continue a partition after offsets that cannot be read.")
@@ -48,36 +74,46 @@ def export(
     archive: Archive,
     topic: str,
     file_format: FileFormat,
-    to: Path,
+    to: Path | BucketLocation,
+    by_date: bool,
     selection: Selection,
     encoding: Encoding,
+    text: bool,
+    decoding: Decoding | None,
     file_bytes: int,
     skip_missing: bool,
     dry_run: bool,
     as_json: bool,
 ) -> int:
-    """Write the records of TOPIC from the bucket to files in DIR.
+    """Write the records of TOPIC from the archive to files in TARGET.
 
     Repeat the command to resume after an interruption, or to add the records that were uploaded since. The exit code
-    is 1 as long as DIR lacks offsets that could not be read.
+    is 1 as long as TARGET lacks offsets that could not be read, and if this run could not decode a record.
     """
-    load_encoder(file_format, topic, encoding)  # a missing library must not create the directory
-    if file_format is FileFormat.PARQUET and encoding is not Encoding.UTF8:
-        print_message("note", "--encoding has no effect on Parquet files, which have binary columns")
-    job = _describe_job(archive, topic, selection, file_format, encoding)
-    archive.reader.read(topic, selection)  # an invalid selection must not create the directory
-    with open_export_directory(PosixDisk(), to, job, dry_run=dry_run) as directory:
-        reader = plan_remaining(archive.reader, topic, directory, selection)
-        for notice in (*_resume_notices(directory, job), *reader.notices()):
+    # Usage errors come first, so that they do not create the target.
+    contents = FileContents(topic, encoding, is_text=text or decoding is not None)
+    load_encoder(file_format, contents)
+    _check_target(to, archive.reader.inventory.bucket.url, file_bytes)
+    is_parquet = file_format is FileFormat.PARQUET
+    if is_parquet and encoding is not Encoding.UTF8:
+        print_message("note", "--encoding has no effect on Parquet files; they have binary columns, or use --text")
+    decoder = decoding.open(archive, topic) if decoding else None
+    flags = {"--by-date": by_date, "--text": is_parquet and contents.is_text, "--decode": decoder is not None}
+    job = _describe_job(archive, topic, selection, file_format, encoding, flags)
+    archive.reader.read(topic, Selection(partitions=selection.partitions, to_offset=0))
+    with _open_target(to, archive, job, dry_run=dry_run) as target:
+        reader = plan_remaining(archive.reader, topic, target, selection)
+        for notice in (*_resume_notices(target, job), *reader.notices()):
             print_message("note", notice)
-        is_resumed, files_before = directory.is_resumed, len(directory.committed.files)
+        is_resumed, files_before = target.is_resumed, len(target.committed.files)
         if not dry_run:
-            new_encoder = load_encoder(file_format, directory.job.topic, encoding)  # as in the earlier files
-            exporter = Exporter(
-                directory, file_format, new_encoder, SystemClock(), file_bytes=file_bytes, skip_missing=skip_missing
-            )
+            contents = replace(contents, topic=target.job.topic, has_time=target.job.version > 1)  # as in earlier files
+            new_encoder = load_encoder(file_format, replace(contents, decode=decoder.decode if decoder else None))
+            exporter = Exporter(target, file_format, new_encoder, SystemClock(),
+                                file_bytes=file_bytes, skip_missing=skip_missing, by_date=by_date)  # fmt: skip
             _run(exporter, reader, topic, skip_missing=skip_missing)
-    added, total = Commit(directory.committed.files[files_before:]), directory.committed
+    undecodable = decoder.finish() if decoder else 0
+    added, total = Commit(target.committed.files[files_before:]), target.committed
     would_read = dry_run and reader.selection.limit != 0
     missing = _list_missing(total.skipped, reader.gaps() if would_read else total.blocking)
     not_covered = reader.not_covered()
@@ -89,26 +125,59 @@ def export(
         "format": file_format,
         "dry_run": dry_run,
         "resumed": is_resumed,
-        "since_ms": directory.job.since_ms,
-        "until_ms": directory.job.until_ms,
+        "since_ms": target.job.since_ms,
+        "until_ms": target.job.until_ms,
         "source_bytes": 0 if reader.selection.limit == 0 else reader.total_bytes,
         **_count(added),
         "total": _count(total),
         "complete": not missing,
+        "undecodable": undecodable,
         "missing": [asdict(item) | {"skipped": is_skipped} for item, is_skipped in missing],
         "not_covered": list(map(asdict, not_covered)),
     }
     print_document(summary, as_json, _print_summary)
     print_not_covered(not_covered)
     _print_missing(missing)
-    return Exit.FAILED if missing else Exit.DONE
+    return Exit.FAILED if missing or undecodable else Exit.DONE
+
+
+def _check_target(to: Path | BucketLocation, archive_url: str, file_bytes: int) -> None:
+    """Scans would list an export inside the archive's prefix, and `tierd erase` would leave its records there."""
+    source = parse_bucket_url(archive_url)
+    if isinstance(to, Path):
+        is_new = source.scheme == "file" and not (to / PROGRESS).exists()  # earlier releases allowed this
+        is_inside = is_new and Path(os.path.realpath(to)).is_relative_to(os.path.realpath(source.bucket))
+    else:
+        is_inside = (to.scheme, to.bucket) == (source.scheme, source.bucket) and to.prefix.startswith(source.prefix)
+        if file_bytes > GIB:
+            raise UsageError("--file-size is at most 1GiB for a bucket, because each file is sent in one request")
+    if is_inside:
+        raise UsageError(f"--to {to} is inside the archive {archive_url}; export to a location outside it")
+
+
+def _open_target(
+    to: Path | BucketLocation, archive: Archive, job: ExportJob, *, dry_run: bool
+) -> AbstractContextManager[ExportTarget]:
+    if isinstance(to, Path):
+        return open_export_directory(PosixDisk(), to, job, dry_run=dry_run)
+    from tierd.tools.export.export_bucket import open_export_bucket  # boto3 is slow to import
+
+    return open_export_bucket(to, archive._settings.remote, job, dry_run=dry_run)
 
 
 def _describe_job(
-    archive: Archive, topic: str, selection: Selection, file_format: FileFormat, encoding: Encoding
+    archive: Archive,
+    topic: str,
+    selection: Selection,
+    file_format: FileFormat,
+    encoding: Encoding,
+    flags: Mapping[str, bool],
 ) -> ExportJob:
     topic_id = archive.reader.topic(topic).topic_id
-    options = {
+    headers = [
+        f"{name.decode(errors='backslashreplace')}={b64encode(data).decode()}" for name, data in selection.headers
+    ]
+    values = {
         "--format": file_format,
         "--encoding": encoding if file_format is FileFormat.JSONL else None,
         "--partition": selection.partitions and ",".join(map(str, selection.partitions)),
@@ -117,15 +186,20 @@ def _describe_job(
         "--from-offset": selection.from_offset,
         "--to-offset": selection.to_offset,
         "--key-base64": None if selection.key is None else b64encode(selection.key).decode(),
+        "--header-base64": " and ".join(headers) or None,
+        "--grep": selection.grep,
         "--limit": selection.limit,
         "--isolation": "read_committed" if selection.read_committed else "read_uncommitted",
         "--max-lateness": None if selection.max_lateness_ms is None else f"{selection.max_lateness_ms}ms",
+        **{name: FLAG if is_set else None for name, is_set in flags.items()},
     }
+    options = {name: _option_text(value) for name, value in values.items()}
     return ExportJob(
+        version=required_version(options),
         archive_id=archive.reader.inventory.catalog.get(ARCHIVE_ID),
         topic=topic,
         topic_id=str(topic_id),
-        options={name: _option_text(value) for name, value in options.items()},
+        options=options,
         since_ms=selection.since_ms,
         until_ms=selection.until_ms,
     )
@@ -135,8 +209,10 @@ def _option_text(value: object) -> str | None:
     return None if value is None else value.text if isinstance(value, GivenTime) else str(value)
 
 
-def _resume_notices(directory: ExportDirectory, requested: ExportJob) -> Iterator[str]:
-    stored = directory.job
+def _resume_notices(target: ExportTarget, requested: ExportJob) -> Iterator[str]:
+    stored = target.job
+    if stored.version < requested.version:
+        yield "an earlier release began this export, so its files do not have the column time"
     for name, first_ms, now_ms in (
         ("--since", stored.since_ms, requested.since_ms),
         ("--until", stored.until_ms, requested.until_ms),
@@ -180,7 +256,8 @@ def _print_summary(summary: Mapping[str, Any]) -> None:
     else:
         click.echo(f"exported to {summary['directory']}: {_format_counts(summary)}")
     if summary["resumed"]:
-        click.echo(f"total in the directory: {_format_counts(summary['total'])}")
+        place = "bucket" if summary["directory"].startswith("s3://") else "directory"
+        click.echo(f"total in the {place}: {_format_counts(summary['total'])}")
     if not summary["complete"]:
         click.echo(f"incomplete: {counted(len(summary['missing']), 'offset range is', 'offset ranges are')} missing")
 

@@ -1,1 +1,1 @@
-"""The output formats of `tierd cat` and `tierd export`, and the resumable export of records to a directory."""
+"""The output formats of `tierd cat` and `tierd export`, and the resumable export to a directory or a bucket."""

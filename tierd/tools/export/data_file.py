@@ -1,56 +1,47 @@
 """One data file of an export while it is being written. Blocking."""
 
-import os
-from contextlib import suppress
-
-from tierd.config.topic_settings import MIB
 from tierd.storage.format.record_columns import RecordColumns
-from tierd.tools.export.export_directory import ExportDirectory
-from tierd.tools.export.file_encoders import EncoderFactory
+from tierd.tools.export.export_target import ExportTarget
+from tierd.tools.export.file_encoders import EncoderFactory, FileFormat
+from tierd.tools.export.file_names import data_file_name
 from tierd.tools.export.progress import ExportedFile
-
-_WRITEBACK_BYTES = 8 * MIB
 
 
 class DataFile:
-    """A file under its temporary name. Call `finish` or `discard`. The other methods raise DiskFull and OSError."""
+    """A file under its temporary name. Call `finish` or `discard`. The other methods raise the target's errors."""
 
-    def __init__(self, directory: ExportDirectory, name: str, partition: int, new_encoder: EncoderFactory) -> None:
-        self.partition = partition
-        self.uncompressed_bytes = 0
-        self._name, self._disk, self._path = name, directory.disk, directory.temporary_path(name)
-        self._records = self._size_bytes = self._written_back_bytes = 0
-        self._file = self._disk.open(self._path, create=True)
+    def __init__(
+        self,
+        target: ExportTarget,
+        file_format: FileFormat,
+        new_encoder: EncoderFactory,
+        partition: int,
+        first_offset: int,
+        folder: str = "",
+    ) -> None:
+        self.partition, self.folder = partition, folder
+        self.uncompressed_bytes = self._records = self._size_bytes = 0
+        self._name = folder + data_file_name(partition, first_offset, file_format)
+        self._file = target.create(self._name)
         try:
             self._encoder = new_encoder(partition, self._write)
         except BaseException:
-            self._delete()
+            self._file.discard()
             raise
 
     def add(self, records: RecordColumns) -> None:
         self.uncompressed_bytes += self._encoder.add(records)
         self._records += len(records)
 
-    def finish(self) -> ExportedFile:
-        """Complete the file, and make its content durable."""
+    def finish(self) -> list[ExportedFile]:
         self._encoder.finish()
-        self._file.fsync()
-        self._file.close()
-        return ExportedFile(self._name, self._records, self._size_bytes)
+        self._file.finish()
+        return [ExportedFile(self._name, self._records, self._size_bytes)]
 
     def discard(self) -> None:
         self._encoder.abort()
-        self._delete()
-
-    def _delete(self) -> None:
-        with suppress(OSError):  # the next run deletes the file
-            self._file.close()
-            self._disk.unlink(self._path)
+        self._file.discard()
 
     def _write(self, data: bytes) -> None:
-        self._file.pwrite(data, self._size_bytes)
+        self._file.write(data, self._size_bytes)
         self._size_bytes += len(data)
-        if self._size_bytes - self._written_back_bytes >= _WRITEBACK_BYTES:
-            # This starts the writeback without waiting for it, which leaves little for the final fsync.
-            os.posix_fadvise(self._file.fd, self._written_back_bytes, 0, os.POSIX_FADV_DONTNEED)
-            self._written_back_bytes = self._size_bytes

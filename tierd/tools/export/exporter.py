@@ -1,73 +1,84 @@
-"""Writes the events of a record reader to an export directory, and decides when to commit. Blocking."""
+"""Writes the events of a record reader to the target of an export, and decides when to commit. Blocking."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from dataclasses import replace
+from functools import partial
 
 from tierd.archive.records.archive_reader import ArchiveReader
 from tierd.archive.records.events import MissingRecords, RecordBlock
 from tierd.archive.records.reader import RecordReader
+from tierd.archive.records.segment_reader import Event
 from tierd.archive.records.selection import Selection
 from tierd.base.clock import Clock
 from tierd.base.errors import RemoteUnavailable
 from tierd.tools.export.data_file import DataFile
-from tierd.tools.export.export_directory import ExportDirectory, data_file_name, parse_data_file_name
+from tierd.tools.export.dated_files import DatedFiles
+from tierd.tools.export.export_target import ExportTarget
 from tierd.tools.export.file_encoders import EncoderFactory, FileFormat
+from tierd.tools.export.file_names import parse_data_file_name
 from tierd.tools.export.progress import Commit, Position
 
 CHECKPOINT_INTERVAL_MS = 60_000
 """Bounds the work that a kill loses when a filter or a slow link leaves the files small."""
 
 
-def plan_remaining(
-    archive: ArchiveReader, topic: str, directory: ExportDirectory, selection: Selection
-) -> RecordReader:
-    """Plan the read of the records that the directory does not have yet. *topic* is the topic's current name."""
-    job, committed = directory.job, directory.committed
+def plan_remaining(archive: ArchiveReader, topic: str, target: ExportTarget, selection: Selection) -> RecordReader:
+    """Plan the read of the records that the target does not have yet. *topic* is the topic's current name."""
+    job, committed = target.job, target.committed
     limit = None if selection.limit is None else max(0, selection.limit - committed.records)
     remaining = replace(selection, since_ms=job.since_ms, until_ms=job.until_ms, limit=limit)
     positions = {number: at.next_offset for number, at in committed.positions.items()}
-    first_offsets = dict(parse_data_file_name(file.name) for file in reversed(committed.files))
+    first_offsets = dict(sorted((parse_data_file_name(file.name) for file in committed.files), reverse=True))
     archive.check_resumable(topic, remaining, positions | first_offsets)
     return archive.read(topic, remaining, positions)
 
 
 class Exporter:
-    """One run of an export. Each file has consecutive records of one partition."""
+    """One run of an export. Each file has records of one partition, in offset order."""
 
     def __init__(
         self,
-        directory: ExportDirectory,
+        target: ExportTarget,
         file_format: FileFormat,
         new_encoder: EncoderFactory,
         clock: Clock,
         *,
         file_bytes: int,
         skip_missing: bool,
+        by_date: bool = False,
     ) -> None:
-        """A file ends with the block that takes it to *file_bytes* before compression."""
-        self._directory, self._format, self._new_encoder, self._clock = directory, file_format, new_encoder, clock
+        """A file ends with the block that takes it to *file_bytes* before compression.
+
+        With *by_date*, that is the size of a partition's files of all dates together.
+        """
+        self._target, self._clock, self._by_date = target, clock, by_date
+        self._new_file = partial(DataFile, target, file_format, new_encoder)
         self._file_bytes, self._skip_missing = file_bytes, skip_missing
-        self._file: DataFile | None = None
+        self._file: DataFile | DatedFiles | None = None
         self._pending, self._pending_bytes = Commit(), 0
         """What is not committed yet, and the uncompressed size of its finished files."""
         self._committed_ms = clock.monotonic_ms()
 
-    def run(self, events: Iterable[RecordBlock | MissingRecords]) -> None:
-        """Raises DiskFull, OSError and RemoteUnavailable. After an outage, the records read so far are committed."""
-        self._directory.start()
+    def run(self, events: Iterable[Event]) -> None:
+        """Raises RemoteUnavailable, and the errors of the target."""
+        self._target.start()
         try:
-            try:
-                for event in events:
-                    self._add(event)
-            except RemoteUnavailable:
-                self._commit()
-                raise
+            for event in self._commit_on_outage(events):
+                self._add(event)
             self._commit()
         finally:
             if self._file is not None:
                 self._file.discard()
 
-    def _add(self, event: RecordBlock | MissingRecords) -> None:
+    def _commit_on_outage(self, events: Iterable[Event]) -> Iterator[Event]:
+        """Keep the records read so far if the archive fails. An error while they are written does not get here."""
+        try:
+            yield from events
+        except RemoteUnavailable:
+            self._commit()
+            raise
+
+    def _add(self, event: Event) -> None:
         if self._file is not None and self._file.partition != event.partition:
             self._finish_file()
             if self._pending_bytes >= self._file_bytes:
@@ -86,31 +97,33 @@ class Exporter:
     def _add_block(self, block: RecordBlock) -> None:
         if block.records:
             if self._file is None:
-                name = data_file_name(block.partition, block.records.offsets[0], self._format)
-                self._file = DataFile(self._directory, name, block.partition, self._new_encoder)
+                if self._by_date:
+                    self._file = DatedFiles(self._new_file, block.partition)
+                else:
+                    self._file = self._new_file(block.partition, block.records[:1].offsets[0])
             self._file.add(block.records)
         self._move(block.partition, Position(block.next_offset))
 
     def _resume_offset(self, missing: MissingRecords) -> int:
         """A range without an end starts at the log end, which is past any open transaction that is still to be read."""
         partition = missing.partition
-        position = self._pending.positions.get(partition) or self._directory.committed.positions.get(partition)
+        position = self._pending.positions.get(partition) or self._target.committed.positions.get(partition)
         return missing.start if position is None else position.next_offset
 
     def _move(self, partition: int, position: Position) -> None:
-        if position == self._directory.committed.positions.get(partition):
+        if position == self._target.committed.positions.get(partition):
             self._pending.positions.pop(partition, None)
         else:
             self._pending.positions[partition] = position
 
     def _finish_file(self) -> None:
         if self._file is not None:
-            self._pending.files.append(self._file.finish())
+            self._pending.files += self._file.finish()
             self._pending_bytes += self._file.uncompressed_bytes
             self._file = None
 
     def _commit(self) -> None:
         self._finish_file()
         if self._pending:
-            self._directory.commit(self._pending)
+            self._target.commit(self._pending)
         self._pending, self._pending_bytes, self._committed_ms = Commit(), 0, self._clock.monotonic_ms()

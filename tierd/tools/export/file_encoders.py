@@ -1,6 +1,7 @@
 """The interface of an export's file formats, and the JSON Lines format."""
 
 from collections.abc import Callable
+from dataclasses import dataclass
 from enum import StrEnum
 from functools import partial
 from typing import Protocol
@@ -11,6 +12,11 @@ from tierd.tools.export.record_formats import Encoding, format_json_lines
 
 Write = Callable[[bytes], None]
 """Appends to a file."""
+Decode = Callable[[int, RecordColumns], tuple[list[bytes | None], list[bytes | None]]]
+"""Returns the keys and the values of a partition's records as JSON text, with None for those that it leaves alone."""
+
+VALID_TIMES_MS = range(253_402_300_800_000)
+"""The years 1970 to 9999. Other timestamps have no time and no date, because query engines overflow on them."""
 
 
 class FileFormat(StrEnum):
@@ -18,6 +24,20 @@ class FileFormat(StrEnum):
 
     JSONL = "jsonl"
     PARQUET = "parquet"
+
+
+@dataclass(frozen=True, slots=True)
+class FileContents:
+    """What the files of an export say about each record."""
+
+    topic: str
+    encoding: Encoding = Encoding.UTF8
+    """For JSON Lines."""
+    has_time: bool = True
+    """For Parquet."""
+    is_text: bool = False
+    """For Parquet. It must be set if there is a decoder."""
+    decode: Decode | None = None
 
 
 class FileEncoder(Protocol):
@@ -38,11 +58,13 @@ EncoderFactory = Callable[[int, Write], FileEncoder]
 
 
 class JsonLinesEncoder:
-    def __init__(self, topic: str, encoding: Encoding, partition: int, write: Write) -> None:
-        self._topic, self._encoding, self._partition, self._write = topic, encoding, partition, write
+    def __init__(self, contents: FileContents, partition: int, write: Write) -> None:
+        self._contents, self._partition, self._write = contents, partition, write
 
     def add(self, records: RecordColumns) -> int:
-        lines = format_json_lines(self._topic, self._partition, records, self._encoding)
+        contents, partition = self._contents, self._partition
+        keys, values = contents.decode(partition, records) if contents.decode else (None, None)
+        lines = format_json_lines(contents.topic, partition, records, contents.encoding, keys=keys, values=values)
         self._write(lines)
         return len(lines)
 
@@ -53,10 +75,10 @@ class JsonLinesEncoder:
         pass
 
 
-def load_encoder(file_format: FileFormat, topic: str, encoding: Encoding) -> EncoderFactory:
+def load_encoder(file_format: FileFormat, contents: FileContents) -> EncoderFactory:
     """Raises UsageError if the format needs a package that is not installed."""
     if file_format is FileFormat.JSONL:
-        return partial(JsonLinesEncoder, topic, encoding)
+        return partial(JsonLinesEncoder, contents)
     try:
         from tierd.tools.export.parquet_encoder import ParquetEncoder
     except ImportError as error:
@@ -64,4 +86,4 @@ def load_encoder(file_format: FileFormat, topic: str, encoding: Encoding) -> Enc
             f"--format parquet needs pyarrow, which cannot be imported ({error}); "
             "install it with `pip install pyarrow` (tierd's extra `parquet`), or use --format jsonl"
         ) from None
-    return partial(ParquetEncoder, topic)
+    return partial(ParquetEncoder, contents)

@@ -1,4 +1,4 @@
-"""The Parquet format of an export. This is the only module that imports pyarrow, which is optional."""
+"""The Parquet format of an export. Only this module and `parquet_columns` import pyarrow, which is optional."""
 
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
@@ -7,25 +7,13 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 
 from tierd.config.topic_settings import MIB
-from tierd.storage.format.record_columns import Headers, RecordColumns
-from tierd.tools.export.file_encoders import Write
-from tierd.tools.export.record_formats import name_bytes
+from tierd.storage.format.record_columns import RecordColumns
+from tierd.tools.export.file_encoders import FileContents, Write
+from tierd.tools.export.parquet_columns import create_schema, to_record_batch
 
 _ROW_GROUP_BYTES = 16 * MIB
 _BUFFER_BYTES = 4 * MIB
 """Makes the writes few, because each one has to wait for the GIL."""
-_HEADERS = pa.list_(pa.struct([("key", pa.binary()), ("value", pa.binary())]))
-_SCHEMA = pa.schema(
-    [
-        ("topic", pa.string()),
-        ("partition", pa.int32()),
-        ("offset", pa.int64()),
-        ("timestamp", pa.int64()),
-        ("key", pa.binary()),
-        ("value", pa.binary()),
-        ("headers", _HEADERS),
-    ]
-)
 _BATCH_OVERHEAD_BYTES = 4096
 """The memory of a record batch apart from its data, which matters if a filter leaves few records in each block."""
 
@@ -60,8 +48,8 @@ class _Sink:
 class ParquetEncoder:
     """Collects blocks in Arrow arrays. A second thread compresses and writes one row group while the next fills."""
 
-    def __init__(self, topic: str, partition: int, write: Write) -> None:
-        self._topic, self._partition = pa.scalar(topic, pa.string()), pa.scalar(partition, pa.int32())
+    def __init__(self, contents: FileContents, partition: int, write: Write) -> None:
+        self._contents, self._partition, self._schema = contents, partition, create_schema(contents)
         self._sink = _Sink(write)
         self._stream = pa.BufferedOutputStream(pa.PythonFile(self._sink, mode="w"), _BUFFER_BYTES)
         self._batches: list[pa.RecordBatch] = []
@@ -70,25 +58,15 @@ class ParquetEncoder:
         self._writing: Future[None] | None = None
         self._writer = pq.ParquetWriter(
             self._stream,
-            _SCHEMA,
+            self._schema,
             compression="snappy",
             write_batch_size=256,  # pages end only between batches of rows, and large pages cost memory
             use_dictionary=["topic", "partition"],
-            write_statistics=["topic", "partition", "offset", "timestamp"],
+            write_statistics=["topic", "partition", "offset", "timestamp", "time"],
         )
 
     def add(self, records: RecordColumns) -> int:
-        count = len(records)
-        columns = [
-            pa.repeat(self._topic, count),
-            pa.repeat(self._partition, count),
-            pa.array(records.offsets, pa.int64()),
-            pa.array(records.timestamps, pa.int64()),
-            pa.array(records.keys, pa.binary()),
-            pa.array(records.values, pa.binary()),
-            _header_array(records.headers),
-        ]
-        batch = pa.RecordBatch.from_arrays(columns, schema=_SCHEMA)
+        batch = to_record_batch(self._contents, self._schema, self._partition, records)
         size_bytes: int = batch.get_total_buffer_size()
         self._batches.append(batch)
         self._batches_bytes += size_bytes + _BATCH_OVERHEAD_BYTES
@@ -111,7 +89,7 @@ class ParquetEncoder:
 
     def _take_row_group(self) -> pa.Table:
         batches, self._batches, self._batches_bytes = self._batches, [], 0
-        return pa.Table.from_batches(batches, _SCHEMA)
+        return pa.Table.from_batches(batches, self._schema)
 
     def _wait_for_row_group(self) -> None:
         if self._writing is not None:
@@ -122,10 +100,3 @@ class ParquetEncoder:
         self._thread.shutdown()
         self._writer.close()
         self._stream.close()
-
-
-def _header_array(column: list[Headers]) -> pa.Array:
-    try:
-        return pa.array(column, _HEADERS)
-    except UnicodeEncodeError:
-        return pa.array([[(name_bytes(name), value) for name, value in headers] for headers in column], _HEADERS)

@@ -4,17 +4,25 @@ The file has one JSON document per line: an ExportJob, and then one Commit for e
 of the format.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace
 
 from tierd.archive.records.events import MissingRecords
 
-VERSION = 1
+FLAG = "true"
+VERSION = 2
+"""Version 2 adds the Parquet column `time` and the options below. An export without any of them is still version 1."""
+_VERSION_2_OPTIONS = ("--by-date", "--decode", "--grep", "--header-base64")
+
+
+def required_version(options: Mapping[str, str | None]) -> int:
+    """Return the version of a new export. A release refuses to continue an export of a version that it lacks."""
+    return 2 if options["--format"] == "parquet" or any(options[name] is not None for name in _VERSION_2_OPTIONS) else 1
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ExportJob:
-    """What is exported to a directory. It is fixed by the first run."""
+    """What is exported to a target. It is fixed by the first run."""
 
     version: int = VERSION
     archive_id: str | None
@@ -23,7 +31,10 @@ class ExportJob:
     """The name in the exported records. Only the id decides whether a run continues the export."""
     topic_id: str
     options: dict[str, str | None]
-    """The values of the options that determine the output, by option name. Times are as the user wrote them."""
+    """The values of the options that determine the output, by option name. Times are as the user wrote them.
+
+    A flag has the value `FLAG`.
+    """
     since_ms: int | None
     until_ms: int | None
 
@@ -49,6 +60,8 @@ class ExportJob:
 
 
 def _describe(name: str, value: str | None) -> str:
+    if value == FLAG and name in ("--by-date", "--text", "--decode"):
+        return name
     return f"no {name}" if value is None else f"{name} {value or repr(value)}"
 
 
@@ -76,6 +89,8 @@ class Commit:
     positions: dict[int, Position] = field(default_factory=dict)
     skipped: list[MissingRecords] = field(default_factory=list)
     """The missing ranges that the positions have passed."""
+    run: str = ""
+    """A random id of the run that made the commit, if its target has no lock."""
 
     def __bool__(self) -> bool:
         return bool(self.files or self.positions or self.skipped)
@@ -83,6 +98,7 @@ class Commit:
     def apply(self, later: "Commit") -> None:
         self.files += later.files
         self.positions |= later.positions
+        self.run = later.run
         for missing in later.skipped:
             last = self.skipped[-1] if self.skipped else None
             if last and (last.partition, last.stop, last.cause) == (missing.partition, missing.start, missing.cause):

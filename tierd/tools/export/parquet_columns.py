@@ -1,0 +1,109 @@
+"""The columns of a Parquet export, and the conversion of records to them (docs/export.md). No I/O."""
+
+from contextlib import suppress
+
+import pyarrow as pa
+
+from tierd.archive.records.packed_records import Column, PackedRecords
+from tierd.storage.format.record_columns import Headers, RecordColumns
+from tierd.tools.export.file_encoders import VALID_TIMES_MS, FileContents
+from tierd.tools.export.record_formats import name_bytes
+
+_HEADERS = pa.list_(pa.struct([("key", pa.binary()), ("value", pa.binary())]))
+_TIME = pa.timestamp("ms", "UTC")
+
+
+def create_schema(contents: FileContents) -> pa.Schema:
+    data_type = pa.string() if contents.is_text else pa.binary()
+    fields = [("topic", pa.string()), ("partition", pa.int32()), ("offset", pa.int64()), ("timestamp", pa.int64())]
+    fields += [("key", data_type), ("value", data_type), ("headers", _HEADERS)]
+    if contents.has_time:
+        fields.append(("time", _TIME))
+    if contents.is_text:
+        fields += [("key_bytes", pa.binary()), ("value_bytes", pa.binary())]
+    return pa.schema(fields)
+
+
+def to_record_batch(
+    contents: FileContents, schema: pa.Schema, partition: int, records: RecordColumns
+) -> pa.RecordBatch:
+    columns = dict(zip(("offset", "timestamp", "key", "value", "headers"), _to_arrays(records), strict=True))
+    columns["topic"] = pa.repeat(pa.scalar(contents.topic, pa.string()), len(records))
+    columns["partition"] = pa.repeat(pa.scalar(partition, pa.int32()), len(records))
+    times_ms = records.timestamps
+    if min(times_ms) in VALID_TIMES_MS and max(times_ms) in VALID_TIMES_MS:
+        columns["time"] = columns["timestamp"].view(_TIME)
+    else:
+        columns["time"] = pa.array([time_ms if time_ms in VALID_TIMES_MS else None for time_ms in times_ms], _TIME)
+    if contents.decode is not None:
+        keys, values = contents.decode(partition, records)
+        columns["key"], columns["key_bytes"] = _split_decoded(records.keys, keys)
+        columns["value"], columns["value_bytes"] = _split_decoded(records.values, values)
+    elif contents.is_text:
+        columns["key"], columns["key_bytes"] = _split_text(columns["key"])
+        columns["value"], columns["value_bytes"] = _split_text(columns["value"])
+    return pa.RecordBatch.from_arrays([columns[name] for name in schema.names], schema=schema)
+
+
+def _to_arrays(records: RecordColumns) -> list[pa.Array]:
+    if isinstance(records, PackedRecords):
+        pairs = [_wrap(records, column, pa.binary()) for column in (Column.HEADER_NAMES, Column.HEADER_VALUES)]
+        return [
+            _wrap(records, Column.OFFSETS, pa.int64()),
+            _wrap(records, Column.TIMESTAMPS, pa.int64()),
+            _wrap(records, Column.KEYS, pa.binary()),
+            _wrap(records, Column.VALUES, pa.binary()),
+            _wrap(records, Column.HEADERS, _HEADERS, [pa.StructArray.from_arrays(pairs, ["key", "value"])]),
+        ]
+    return [
+        pa.array(records.offsets, pa.int64()),
+        pa.array(records.timestamps, pa.int64()),
+        pa.array(records.keys, pa.binary()),
+        pa.array(records.values, pa.binary()),
+        _header_array(records.headers),
+    ]
+
+
+def _wrap(
+    records: PackedRecords, column: Column, kind: pa.DataType, children: list[pa.Array] | None = None
+) -> pa.Array:
+    length, validity, offsets, data = records.arrow_buffers(column)
+    buffers = [offsets] if children else [data] if kind == pa.int64() else [offsets, data]
+    bitmap = pa.py_buffer(validity) if validity else None
+    return pa.Array.from_buffers(kind, length, [bitmap, *map(pa.py_buffer, buffers)], children=children)
+
+
+def _header_array(column: list[Headers]) -> pa.Array:
+    try:
+        return pa.array(column, _HEADERS)
+    except UnicodeEncodeError:
+        return pa.array([[(name_bytes(name), value) for name, value in headers] for headers in column], _HEADERS)
+
+
+def _split_text(column: pa.Array) -> tuple[pa.Array, pa.Array]:
+    """Return a string column with the items that are UTF-8, and a binary column with the others."""
+    with suppress(pa.ArrowInvalid):
+        (text := column.view(pa.string())).validate(full=True)
+        return text, pa.nulls(len(column), pa.binary())
+    items = column.to_pylist()
+    return _split(items, list(map(_if_utf8, items)))
+
+
+def _split_decoded(items: list[bytes | None], decoded: list[bytes | None]) -> tuple[pa.Array, pa.Array]:
+    """Schema Registry framing starts with a zero byte. If such data is left, it is not text, even if it is UTF-8."""
+    pairs = zip(items, decoded, strict=True)
+    return _split(items, [text or (None if data and data[0] == 0 else _if_utf8(data)) for data, text in pairs])
+
+
+def _split(items: list[bytes | None], texts: list[bytes | None]) -> tuple[pa.Array, pa.Array]:
+    others = [data if text is None else None for data, text in zip(items, texts, strict=True)]
+    return pa.array(texts, pa.string()), pa.array(others, pa.binary())
+
+
+def _if_utf8(data: bytes | None) -> bytes | None:
+    try:
+        if data is not None:
+            data.decode()
+    except UnicodeDecodeError:
+        return None
+    return data

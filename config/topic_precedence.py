@@ -23,6 +23,7 @@ from tierd.config.topic_definitions import (
     to_fields,
     to_texts,
 )
+from tierd.config.topic_names import _SCHEMAS_TOPIC
 from tierd.config.topic_settings import MIB, TopicSettings
 from tierd.config.value_types import LONG_MAX
 
@@ -43,6 +44,7 @@ ADOPTED: Mapping[str, str] = MappingProxyType(
 """The settings of a topic found in a Kafka log directory: nothing is deleted, and no segment rolls by age."""
 
 _NO_OVERRIDES: Mapping[str, str] = MappingProxyType({})
+_SCHEMAS_MAX_AGE_MS = 10_000
 
 
 class Source(StrEnum):
@@ -112,8 +114,9 @@ class TopicDefaults:
 
         It counts as adopted, except that the age limit for uploads applies, because that leaves Kafka's log unchanged.
         """
-        max_age_ms = self.resolve(topic).tierd_archive_max_age_ms
-        return replace(self.resolve(topic, adopted=True), tierd_archive_max_age_ms=max_age_ms)
+        built_in = self._find_watch_defaults(topic)
+        max_age_ms = self.resolve(topic, built_in).tierd_archive_max_age_ms
+        return replace(self.resolve(topic, built_in, adopted=True), tierd_archive_max_age_ms=max_age_ms)
 
     def check(
         self, topic: str, created_overrides: Mapping[str, str] = _NO_OVERRIDES, *, adopted: bool = False
@@ -167,8 +170,25 @@ class TopicDefaults:
 
     def in_force_watched(self, topic: str) -> list[EffectiveSetting]:
         """Like `in_force`, for the settings that `resolve_watched` returns."""
-        max_age = next(setting for setting in self.in_force(topic) if setting.name == "tierd.archive.max.age.ms")
-        return [max_age if setting.name == max_age.name else setting for setting in self.in_force(topic, adopted=True)]
+        built_in = self._find_watch_defaults(topic)
+        max_age = next(item for item in self.in_force(topic, built_in) if item.name == "tierd.archive.max.age.ms")
+        found = (
+            max_age if item.name == max_age.name else item for item in self.in_force(topic, built_in, adopted=True)
+        )
+        return [replace(item, source=Source.BUILT_IN) if item.name in built_in else item for item in found]
+
+    def _find_watch_defaults(self, topic: str) -> Mapping[str, str]:
+        """Return the values that only the topic's own table overrides in watch mode.
+
+        A schema must reach the archive no later than the records that use it, and stay as long as they do.
+        """
+        if topic != _SCHEMAS_TOPIC:
+            return _NO_OVERRIDES
+        age_ms = self.resolve(topic).tierd_archive_max_age_ms
+        values = {"retention.ms": "-1", "retention.bytes": "-1"}
+        if age_ms is None or age_ms > _SCHEMAS_MAX_AGE_MS:
+            values["tierd.archive.max.age.ms"] = str(_SCHEMAS_MAX_AGE_MS)
+        return {name: text for name, text in values.items() if name not in self.topics.get(topic, _NO_OVERRIDES)}
 
     def _merge_layers(
         self, topic: str, created_overrides: Mapping[str, str], adopted: bool

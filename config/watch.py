@@ -8,7 +8,7 @@ from typing import Annotated, Final
 from tierd.config.location_types import Addresses, FilePath, FilePaths, HostPort
 from tierd.config.section import Section, Setting
 from tierd.config.spelling import parse_list
-from tierd.config.topic_names import matches_any
+from tierd.config.topic_names import _SCHEMAS_TOPIC, matches_any
 from tierd.config.topic_precedence import LOCAL_ONLY_TOPICS
 from tierd.config.topic_settings import HOUR_MS
 from tierd.config.value_types import BYTES, MILLIS, Boolean, Choice, Number
@@ -101,7 +101,10 @@ class Watch(Section):
             "cannot be given with --set.",
         ),
     ] = ClientProperties()
-    include: Annotated[tuple[str, ...], Setting("watch.topics.include", Patterns(), "Topics to archive.")] = ("*",)
+    include: Annotated[
+        tuple[str, ...],
+        Setting("watch.topics.include", Patterns(), "Topics to archive, besides _schemas."),
+    ] = ("*",)
     exclude: Annotated[
         tuple[str, ...],
         Setting("watch.topics.exclude", Patterns(), "Topics to skip. Internal topics are always skipped."),
@@ -111,7 +114,8 @@ class Watch(Section):
         Setting(
             "watch.compacted",
             Boolean(),
-            "Also upload compacted topics. Each segment is uploaded as it was when first seen closed.",
+            "Also upload compacted topics other than _schemas. Each segment is uploaded as it was when first seen "
+            "closed.",
         ),
     ] = False
     deleted_topics_retention: Annotated[
@@ -171,7 +175,7 @@ class Watch(Section):
 
     def wants(self, topic: str) -> bool:
         """Return whether the include and exclude patterns select *topic* for archiving."""
-        return is_topic_selected(topic, self.include, self.exclude)
+        return _is_archived_by_name(topic, self.include, self.exclude)
 
     def client_properties(self) -> dict[str, str]:
         """Return the configuration for librdkafka clients."""
@@ -181,3 +185,8 @@ class Watch(Section):
 def is_topic_selected(topic: str, include: Iterable[str], exclude: Iterable[str]) -> bool:
     """Return whether *topic* is selected by name. Whether it is compacted must be checked with the cluster."""
     return topic not in LOCAL_ONLY_TOPICS and matches_any(topic, include) and not matches_any(topic, exclude)
+
+
+def _is_archived_by_name(topic: str, include: Iterable[str], exclude: Iterable[str]) -> bool:
+    """Like `is_topic_selected`, but the schemas need no include pattern, because other topics depend on them."""
+    return is_topic_selected(topic, (*include, _SCHEMAS_TOPIC), exclude)

@@ -9,7 +9,9 @@ from tierd.config.location_types import HostPort
 from tierd.config.model import WATCH, Settings
 from tierd.config.server_properties import parse_kafka_config
 from tierd.config.summary import explain, find_warnings
+from tierd.config.topic_precedence import TopicDefaults
 from tierd.config.watch import Watch
+from tierd.tiering.model.watch_options import watch_options
 
 SERVER = """
 process.roles=broker
@@ -89,6 +91,28 @@ def test_internal_and_excluded_topics_are_not_selected() -> None:
     assert watch.wants("__mine")
     assert not watch.wants("tmp-1")
     assert not watch.wants("__consumer_offsets")
+
+
+def test_schemas_topic_is_selected_unless_it_is_excluded() -> None:
+    for watch, is_selected in (Watch(include=("orders",)), True), (Watch(exclude=("_*",)), False):
+        assert watch.wants("_schemas") is watch_options(watch).is_selected("_schemas") is is_selected
+        assert not watch_options(watch).is_vouched_for("_schemas")
+
+
+def test_schemas_topic_is_uploaded_early_and_only_its_own_table_expires_it() -> None:
+    def limits(topic: str, **tables: dict[str, str]) -> tuple[int | None, ...]:
+        defaults = TopicDefaults(tiering=True, topics={"*": {"retention.ms": "5", "retention.bytes": "6"}} | tables)
+        found = defaults.resolve_watched(topic)
+        shown = {item.name: int(item.text) for item in defaults.in_force_watched(topic) if item.name in names}
+        values = found.retention_ms, found.retention_bytes, found.tierd_archive_max_age_ms
+        assert [shown[name] for name in names] == [value or -1 for value in values]
+        return values
+
+    names = ("retention.ms", "retention.bytes", "tierd.archive.max.age.ms")
+    assert limits("orders") == (5, 6, 3_600_000)
+    assert limits("_schemas") == (None, None, 10_000)
+    assert limits("_schemas", **{"_*": {names[2]: "7000"}}) == (None, None, 7000)
+    assert limits("_schemas", _schemas={"retention.ms": "9", names[2]: "-1"}) == (9, None, None)
 
 
 def test_broker_options_are_required_without_server_properties(tmp_path: Path) -> None:

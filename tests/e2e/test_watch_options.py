@@ -107,6 +107,7 @@ def wait_for_status(watcher: WatchDaemon, pattern: str) -> re.Match[str]:
 def test_topics_are_selected_by_name_policy_and_permissions(kafka: Kafka, tmp_path: Path) -> None:
     wanted, *_ = (Topic(kafka, name).fill() for name in ("shop-orders", "shop-tmp", "shop-secret", "other"))
     Topic(kafka, "shop-state", cleanup_policy="compact").fill()
+    Topic(kafka, "_schemas", cleanup_policy="compact").fill(5)
     admin, secret = AdminClient({"bootstrap.servers": kafka.address}), (ResourceType.TOPIC, "shop-secret")
     rule = AclBinding(
         *secret, ResourcePatternType.LITERAL, "User:*", "*", AclOperation.DESCRIBE, AclPermissionType.ALLOW
@@ -116,11 +117,13 @@ def test_topics_are_selected_by_name_policy_and_permissions(kafka: Kafka, tmp_pa
         wanted.must_be_archived(watcher)
         wait_for_status(watcher, "topic shop-secret: archived even if compacted")
         watcher.run_command("copy", "--wait")
+        until("the active segment of _schemas is uploaded", lambda: copied(watcher).get("_schemas") == 5 or None)
         excluded = {row["topic"]: row["reason"] for row in watcher.status()["excluded_topics"]}
         assert excluded.items() >= {"shop-tmp": "excluded", "other": "not included", "shop-state": "compacted"}.items()
         assert "set watch.compacted=true" in watcher.run_command("why", "shop-state-0").stdout
         assert "not archived (cleanup.policy=compact): shop-state" in watcher.log.read_text()
-    assert {path.parts[-3][:-23] for path in (tmp_path / "bucket").rglob("*.log")} == {"shop-orders", "shop-secret"}
+    archived = {path.parts[-3][:-23] for path in (tmp_path / "bucket").rglob("*.log")}
+    assert archived == {"shop-orders", "shop-secret", "_schemas"}
 
 
 def test_fleet_shows_archive_lag_and_groups_are_warned(kafka: Kafka, tmp_path: Path) -> None:

@@ -4,6 +4,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 
 from tierd.base.ids import NO_ID, PartitionId, Uuid
+from tierd.config.topic_names import _SCHEMAS_TOPIC
 from tierd.tiering.upload.kafka_log import KafkaLog
 from tierd.watch.log_dirs.log_dir_scanner import ScanResult
 from tierd.watch.model.change_feed import ChangeFeed
@@ -92,8 +93,11 @@ class BrokerState:
         return topic
 
     def is_wanted(self, replica: Replica) -> bool:
-        topic = self._get_topic(replica)
-        return self.include_compacted or topic is None or not topic.compacted
+        return not self.skips_as_compacted(replica.name.topic, self._get_topic(replica))
+
+    def skips_as_compacted(self, name: str, topic: ClusterTopic | None) -> bool:
+        """Return whether the topic is left out because of its cleanup policy. The schemas never are."""
+        return topic is not None and topic.compacted and not self.include_compacted and name != _SCHEMAS_TOPIC
 
     def describe_log(self, topic: str, part: PartitionId) -> KafkaLog:
         """Return what is known of the partition's compaction. This broker need not have a replica."""

@@ -215,11 +215,11 @@ def test_excluded_topics_are_listed_and_logged_once(tmp_path: Path, caplog: pyte
             }
             assert len(caplog.messages) == 5
             caplog.clear()
-            broker.set_topics({**broker.topics, "_schemas": replace(compacted, deletes=False)})
+            broker.set_topics(broker.topics | dict.fromkeys(("_schemas", "_state"), replace(compacted, deletes=False)))
             watched.tierer.exclusions.refresh()
             watched.tierer.exclusions.refresh()
             assert caplog.messages == [
-                "not archived (cleanup.policy=compact): _schemas; to archive it, set watch.compacted=true"
+                "not archived (cleanup.policy=compact): _state; to archive it, set watch.compacted=true"
             ]
             assert watched.tierer.context.failures.current() == []
 

@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
-from tierd.config.watch import LINKS, Watch, is_topic_selected
+from tierd.config.watch import LINKS, Watch, _is_archived_by_name, is_topic_selected
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -26,7 +26,7 @@ class WatchOptions:
 
     def is_selected(self, topic: str) -> bool:
         """Return whether the topic's name passes the include and exclude patterns."""
-        return is_topic_selected(topic, self.include, self.exclude)
+        return _is_archived_by_name(topic, self.include, self.exclude)
 
     def is_vouched_for(self, topic: str) -> bool:
         return is_topic_selected(topic, self.vouched, ())

@@ -127,7 +127,7 @@ class ErasurePlanner:
         provisional = {part for part, replica in broker.replicas.items() if replica.is_provisional}
         parts = find_partitions(self.bucket, self.topic) | (pins.of_topic(self.topic) - provisional)
         known = broker.topics.get(self.topic)
-        is_archived = broker.is_selected(self.topic) and (broker.include_compacted or not (known and known.compacted))
+        is_archived = broker.is_selected(self.topic) and not broker.skips_as_compacted(self.topic, known)
         if cluster.topic_id is not None and (is_archived or any(part.topic_id == cluster.topic_id for part in parts)):
             parts |= {PartitionId(cluster.topic_id, number) for number in range(cluster.partitions)}
         return parts

@@ -168,8 +168,7 @@ class UnarchivedPartitions:
             return  # the cause is reported already, or the leaders are out of date
         found = {replica.name for replica in replicas.by_id.values() if self.broker.get_placement(replica) is not None}
         for name in sorted(led - found):
-            topic = self.broker.topics.get(name.topic)
-            is_excluded = topic is not None and topic.compacted and not self.broker.include_compacted
+            is_excluded = self.broker.skips_as_compacted(name.topic, self.broker.topics.get(name.topic))
             if self.broker.is_selected(name.topic) and not is_excluded:
                 reason = "this broker leads it, but no watched log directory has its log; check watch.log.dirs"
                 yield _Finding(name, reason, is_transient=True)

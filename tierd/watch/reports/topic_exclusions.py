@@ -39,7 +39,7 @@ class TopicExclusions:
         if not options.watch.is_selected(name):
             return ExcludedTopic(name, "not included", "no include pattern matches", "extend watch.topics.include")
         topic = self.poller.broker.topics.get(name)
-        if topic is not None and topic.compacted and not options.watch.compacted:
+        if topic is not None and self.poller.broker.skips_as_compacted(name, topic):
             policy = "compact,delete" if topic.deletes else "compact"
             return ExcludedTopic(name, "compacted", f"cleanup.policy={policy}", "set watch.compacted=true")
         return check_settings(name, options.topics.resolve_watched(name))

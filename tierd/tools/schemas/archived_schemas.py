@@ -14,6 +14,8 @@ from tierd.base.errors import TierdError, UsageError
 from tierd.base.text import counted
 from tierd.tools.schemas.model import Schema, SchemaId, strip_context
 
+_MAX_LEADING_INVALID = 1000
+
 
 class ArchivedSchemas:
     """A SchemaSource with every schema that was ever registered. It ignores deletions, because old records remain."""
@@ -63,6 +65,8 @@ class ArchivedSchemas:
                         self._add(topic, *row)
                     except (ValueError, KeyError, TypeError, OverflowError, RecursionError):
                         invalid += 1
+                if invalid > _MAX_LEADING_INVALID and not self._by_id:
+                    break
         if invalid and not self._by_id:
             raise TierdError(f"{topic} is not the topic of a schema registry; name that with --schemas-topic")
         if invalid:

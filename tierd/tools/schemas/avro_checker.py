@@ -13,12 +13,13 @@ _MAX_DEPTH = 200
 _MAX_EXPANSION = 256
 """The limit on the decoded size for each byte of data. Nulls and empty records take no bytes at all."""
 _SIZES = {"null": 0, "float": 4, "double": 8}
+_PRIMITIVES = (*_SIZES, "boolean", "int", "long", "bytes", "string")
 
 
 class AvroChecker:
     def __init__(self, schema: Any, named: Mapping[str, Any]) -> None:
         """The arguments are results of `fastavro.parse_schema`."""
-        self._schema, self._named = schema, named
+        self._schema, self._named = schema, {name: item for name, item in named.items() if name not in _PRIMITIVES}
         self._data, self._budget_bytes = b"", 0
 
     def check(self, data: bytes) -> None:

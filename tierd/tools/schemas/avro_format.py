@@ -23,9 +23,13 @@ _FRACTION_DIGITS = {"millis": 3, "micros": 6, "nanos": 9}
 _MAX_SCALE = 1000
 _STRUCTURE = ("type", "name", "namespace", "symbols", "size")
 
+
+def _convert(value: Any, schema: Any, _: Any) -> Any:
+    return schema["convert"](value)
+
+
 # `_prepare` gives this logical type to every type whose values need a conversion.
-for _type in ("int", "long", "float", "double", "bytes", "fixed"):
-    LOGICAL_READERS[f"{_type}-tierd"] = lambda value, schema, _: schema["convert"](value)
+LOGICAL_READERS.update({f"{kind}-tierd": _convert for kind in ("int", "long", "float", "double", "bytes", "fixed")})
 
 
 class AvroFormat:
@@ -38,8 +42,8 @@ class AvroFormat:
         self._convert_raw = schema["convert"] if isinstance(schema, dict) and schema["type"] == "bytes" else None
         # fastavro parses any schema but a record again for each read.
         wrapper = {"type": "record", "name": "_TierdRecord", "fields": [{"name": "value", "type": schema}]}
-        self._schema: Any = fastavro.parse_schema(wrapper, named)
-        self._checker = AvroChecker(self._schema["fields"][0]["type"], named)
+        parsed: Any = fastavro.parse_schema(wrapper, named)
+        self._schema, self._checker = parsed, AvroChecker(parsed["fields"][0]["type"], named)
 
     def decode(self, data: bytes) -> list[str]:
         if self._convert_raw is not None:

@@ -86,7 +86,8 @@ class OffsetMap:
     def close(self) -> None:
         """Build the lookup structure for `latest_within`. No key may be added afterwards."""
         span, latest = self.stop - self.start, self._offsets.values()
-        if span > _MARKS_PER_KEY * len(latest):
+        # A record that was not validated when it was produced can claim an offset after its batch.
+        if span > _MARKS_PER_KEY * len(latest) or max(latest, default=-1) >= self.stop:
             self._ordered = array("q", sorted(latest))
             return
         marks, start = bytearray(span), self.start

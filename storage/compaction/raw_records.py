@@ -1,7 +1,8 @@
 """Parses just enough of each record to compact and copy it. Tuples are used because there are millions of them."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
+from tierd import native
 from tierd.base.errors import CorruptFile
 from tierd.base.text import counted
 from tierd.storage.format.batch_header import HEADER_BYTES, BatchHeader
@@ -23,8 +24,7 @@ def decompress_payload(batch: memoryview, header: BatchHeader, where: str) -> by
 
 def parse_raw_records(payload: bytes, count: int, where: str) -> list[RawRecord]:
     """Parse the *count* records that make up *payload*. Raises CorruptFile."""
-    records: list[RawRecord] = []
-    end = _parse_checked(payload, range(count), records, where)
+    records, end = _parse_checked(payload, range(count), where)
     if end != len(payload):
         raise CorruptFile(where, 0, f"{counted(len(payload) - end, 'extra byte')} after {counted(count, 'record')}")
     return records
@@ -32,15 +32,18 @@ def parse_raw_records(payload: bytes, count: int, where: str) -> list[RawRecord]
 
 def records_at(payload: bytes, numbers: Iterable[int], where: str) -> list[RawRecord]:
     """Parse the records with the ascending indexes *numbers*, and skip the others. Raises CorruptFile."""
-    records: list[RawRecord] = []
-    _parse_checked(payload, numbers, records, where)
-    return records
+    return _parse_checked(payload, list(numbers), where)[0]
 
 
-def _parse_checked(payload: bytes, numbers: Iterable[int], found: list[RawRecord], where: str) -> int:
-    """Add the selected records to *found*, and return the position after the last one."""
+def _parse_checked(payload: bytes, numbers: Sequence[int], where: str) -> tuple[list[RawRecord], int]:
+    """Return the selected records, and the position after the last one."""
+    if native.compiled is not None:
+        parsed: tuple[list[RawRecord], int] | None = native.compiled.parse_raw_records(payload, numbers)
+        if parsed is not None:
+            return parsed
+    found: list[RawRecord] = []
     try:
-        return _parse(payload, numbers, found)
+        return found, _parse(payload, numbers, found)
     except (IndexError, ValueError) as error:
         raise CorruptFile(where, 0, f"invalid record after {counted(len(found), 'valid one')}: {error}") from error
 

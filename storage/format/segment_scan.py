@@ -5,8 +5,10 @@ from collections.abc import Callable, Iterator
 
 from typing_extensions import Buffer
 
+from tierd import native
 from tierd.base.errors import CorruptFile
 from tierd.storage.errors import UnknownFormat
+from tierd.storage.format._batch_walk import walk_headers
 from tierd.storage.format.batch_header import (
     HEADER_BYTES,
     MAX_DECODED_BATCH_BYTES,
@@ -61,6 +63,16 @@ class SegmentScan:
                 return
             self.good_bytes = position + header.size_bytes
             self.next_offset = header.next_offset
+            yield position, header
+            if native.compiled is not None:
+                yield from self._walk_window()
+
+    def _walk_window(self) -> Iterator[tuple[int, BatchHeader]]:
+        """Yield the following valid v2 batches that are completely inside the buffer."""
+        rest = self._window[self.good_bytes - self._window_at : self._size_bytes - self._window_at]
+        for header in walk_headers(rest, self.next_offset, self._base + MAX_RELATIVE + 1):
+            position = self.good_bytes
+            self.good_bytes, self.next_offset = position + header.size_bytes, header.next_offset
             yield position, header
 
     def require_whole(self) -> None:

@@ -151,10 +151,11 @@ class TimeEntries:
         """Parse a file that may end in zero padding. Raises CorruptFile unless its offsets are below *next_base*."""
         words = _words(raw, TIME_ENTRY_BYTES, where)
         entries = cls(base)
-        entries.timestamps = array(
-            _I64, [_signed(high << 32 | low) for high, low in zip(words[0::3], words[1::3], strict=True)]
-        )
         entries.offsets = array(_I64, [base + relative for relative in words[2::3]])
+        del words[2::3]
+        if _SWAP:
+            words[0::2], words[1::2] = words[1::2], words[0::2]
+        entries.timestamps = array(_I64, words.tobytes())
         entries.written = len(entries)
         if not (_strictly_ascending(entries.timestamps) and _ascending(entries.offsets)):
             raise CorruptFile(where, 0, "the entries of the time index do not ascend")
@@ -174,10 +175,6 @@ def _words(raw: bytes, entry_bytes: int, where: str) -> "array[int]":
     if _SWAP:
         words.byteswap()
     return words
-
-
-def _signed(value: int) -> int:
-    return value - (1 << 64) if value >> 63 else value
 
 
 def _strictly_ascending(column: "array[int]") -> bool:

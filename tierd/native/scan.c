@@ -43,31 +43,200 @@ static PyObject *finish(Output *out) {
     return result;
 }
 
+static inline void append_int64(Output *out, int64_t value) { append(out, &value, sizeof value); }
+
+/* An "O&" converter for a bound. It is clamped to 64 bits, like the values that are compared with it. */
+static int parse_bound(PyObject *number, void *out) {
+    int overflow;
+    long long value = PyLong_AsLongLongAndOverflow(number, &overflow);
+    *(int64_t *)out = overflow > 0 ? INT64_MAX : overflow < 0 ? INT64_MIN : value;
+    return !PyErr_Occurred();
+}
+
+/* An "O&" converter for the position of a buffer in its segment. Adding a buffer's length to it cannot overflow. */
+static int parse_position(PyObject *number, void *out) {
+    if (!parse_bound(number, out)) return 0;
+    if (*(uint64_t *)out > INT64_MAX / 2) PyErr_SetString(PyExc_ValueError, "the position is out of range");
+    return !PyErr_Occurred();
+}
+
+/* -- batches -- */
+
 PyDoc_STRVAR(walk_batches_doc,
              "walk_batches(buffer, origin, floor, ceiling, /) -> bytes\n\n"
-             "Check the leading v2 batches of a buffer, whose offsets must ascend within [floor, ceiling). Stop before\n"
-             "the first one that is incomplete or invalid. Return 15 int64 for each: the fields of BatchHeader, the\n"
-             "next offset, and the position after the batch, to which origin is added.");
+             "Check the leading v2 batches of a buffer, whose offsets must ascend within [floor, ceiling). Stop\n"
+             "before the first one that is incomplete or invalid. Return 15 int64 for each: the fields of\n"
+             "BatchHeader, the next offset, and the position after the batch, to which origin is added.");
 
 static PyObject *walk_batches(PyObject *module, PyObject *args) {
     Py_buffer buffer;
-    long long origin, floor, ceiling;
-    if (!PyArg_ParseTuple(args, "y*LLL", &buffer, &origin, &floor, &ceiling)) return NULL;
+    int64_t position, floor, ceiling;
+    if (!PyArg_ParseTuple(args, "y*O&O&O&", &buffer, parse_position, &position, parse_bound, &floor, parse_bound,
+                          &ceiling))
+        return NULL;
     Cursor in = cursor_of(&buffer);
     Output rows = {0};
-    uint64_t stop = origin;
     PyThreadState *state = release_gil(in);
     for (Batch batch; read_batch(&in, floor, ceiling, &batch); floor = batch.next_offset) {
-        stop += batch.size_bytes;
         append(&rows, &batch, sizeof batch);
-        append(&rows, &stop, sizeof stop);
+        append_int64(&rows, position += batch.size_bytes);
     }
     acquire_gil(state);
     PyBuffer_Release(&buffer);
     return finish(&rows);
 }
 
+PyDoc_STRVAR(skip_regular_batches_doc,
+             "skip_regular_batches(buffer, position, offset, ceiling, epoch, largest_ms, /)\n\n"
+             "The loop of FastScan._skip_regular. An epoch of None matches any. Return the new position, offset and\n"
+             "largest_ms, then as int64 arrays the three columns of ScannedBatches and the transactional producers.");
+
+static PyObject *skip_regular_batches(PyObject *module, PyObject *args) {
+    Py_buffer buffer;
+    PyObject *expected_epoch;
+    int64_t position, offset, ceiling, epoch = -1, producer_id = -1;
+    long long largest_ms;
+    if (!PyArg_ParseTuple(args, "y*O&O&O&OL", &buffer, parse_position, &position, parse_bound, &offset, parse_bound,
+                          &ceiling, &expected_epoch, &largest_ms))
+        return NULL;
+    if (expected_epoch != Py_None && !parse_bound(expected_epoch, &epoch)) return PyBuffer_Release(&buffer), NULL;
+    Cursor in = cursor_of(&buffer);
+    Output positions = {0}, bases = {0}, earlier_ms = {0}, producers = {0};
+    PyThreadState *state = release_gil(in);
+    for (Batch batch; read_batch(&in, offset, ceiling, &batch); offset = batch.next_offset) {
+        if (batch.base_offset != offset || batch.attributes & BATCH_CONTROL || batch.count <= batch.last_offset_delta ||
+            (expected_epoch != Py_None && batch.leader_epoch != epoch && batch.leader_epoch != -1))
+            break;
+        append_int64(&positions, position);
+        append_int64(&bases, offset);
+        append_int64(&earlier_ms, largest_ms);
+        if (batch.attributes & BATCH_TRANSACTIONAL && (!producers.length || batch.producer_id != producer_id))
+            append_int64(&producers, producer_id = batch.producer_id);
+        largest_ms = Py_MAX(largest_ms, batch.max_timestamp_ms);
+        position += batch.size_bytes;
+    }
+    acquire_gil(state);
+    PyBuffer_Release(&buffer);
+    return Py_BuildValue("LLLNNNN", (long long)position, (long long)offset, largest_ms, finish(&positions),
+                         finish(&bases), finish(&earlier_ms), finish(&producers));
+}
+
+static int64_t int64_at(const Py_buffer *array, Py_ssize_t index) {
+    int64_t value;
+    memcpy(&value, (const char *)array->buf + 8 * index, sizeof value);
+    return value;
+}
+
+PyDoc_STRVAR(entries_match_doc,
+             "entries_match(keys, values, entry_keys, limits, origin, exact, /) -> bool\n\n"
+             "Compare index entries with a table. Both are pairs of int64 arrays with ascending keys. The last row\n"
+             "whose key is at most an entry's, or equal to it if exact, must have a value of at most origin + limit.");
+
+static PyObject *entries_match(PyObject *module, PyObject *args) {
+    Py_buffer keys, values, entry_keys, limits;
+    int64_t origin, limit;
+    int exact;
+    if (!PyArg_ParseTuple(args, "y*y*y*y*O&p", &keys, &values, &entry_keys, &limits, parse_bound, &origin, &exact))
+        return NULL;
+    bool match = keys.len == values.len && entry_keys.len == limits.len;
+    for (Py_ssize_t entry = 0, row = -1; match && entry < limits.len / 8; entry++) {
+        int64_t key = int64_at(&entry_keys, entry);
+        while (row + 1 < keys.len / 8 && int64_at(&keys, row + 1) <= key) row++;
+        match = row >= 0 && (!exact || int64_at(&keys, row) == key) &&
+                !__builtin_add_overflow(origin, int64_at(&limits, entry), &limit) && int64_at(&values, row) <= limit;
+    }
+    PyBuffer_Release(&keys), PyBuffer_Release(&values), PyBuffer_Release(&entry_keys), PyBuffer_Release(&limits);
+    return PyBool_FromLong(match);
+}
+
+/* -- compaction -- */
+
+/* The reference in raw_records.py refuses a negative offset delta, and sees a tombstone only in the shortest varint. */
+static bool read_cleanable_record(Cursor *in, Record *out) {
+    return read_record(in, out) && out->offset_delta >= 0 &&
+           (out->value.length >= 0 || out->value.data - out->key.data == Py_MAX(out->key.length, 0) + 1);
+}
+
+/* Appends a new reference, which is NULL after an error. */
+static bool append_new(PyObject *list, PyObject *item) {
+    bool appended = item && PyList_Append(list, item) == 0;
+    Py_XDECREF(item);
+    return appended;
+}
+
+PyDoc_STRVAR(extract_keys_doc, "extract_keys(payload, count, /)\n\n"
+                               "Return the fields of BatchKeys, or None if a record has no key or is unusual.");
+
+static PyObject *extract_keys(PyObject *module, PyObject *args) {
+    Py_buffer payload;
+    int count, number = 0, longest = 0;
+    if (!PyArg_ParseTuple(args, "y*i", &payload, &count)) return NULL;
+    Cursor in = cursor_of(&payload);
+    PyObject *keys = PyList_New(0);
+    bool dense = true, tombstones = false;
+    for (Record record; keys && number < count; number++) {
+        if (!read_cleanable_record(&in, &record) || record.key.length < 0 ||
+            !append_new(keys, PyBytes_FromStringAndSize((const char *)record.key.data, record.key.length)))
+            break;
+        longest = Py_MAX(longest, record.key.length);
+        dense &= record.offset_delta == number;
+        tombstones |= record.value.length < 0;
+    }
+    PyObject *result = PyErr_Occurred()                     ? NULL
+                       : number != count || in.at != in.end ? Py_NewRef(Py_None)
+                       : Py_BuildValue("OiNN", keys, longest, PyBool_FromLong(dense), PyBool_FromLong(tombstones));
+    Py_XDECREF(keys);
+    PyBuffer_Release(&payload);
+    return result;
+}
+
+/* Reads the record at the cursor as a RawRecord. Returns NULL without an exception if it is unusual. */
+static PyObject *read_raw_record(Cursor *in, const uint8_t *payload) {
+    Cursor head = *in;
+    Py_ssize_t begin = in->at - payload;
+    Record record;
+    int64_t skipped;
+    if (!read_cleanable_record(in, &record) || !read_varint(&head, 32, &skipped) || head.at++ == head.end ||
+        !read_varint(&head, 64, &skipped))
+        return NULL;
+    return Py_BuildValue("iLy#Nnnn", record.offset_delta, (long long)record.timestamp_delta,
+                         record.key.length < 0 ? NULL : record.key.data, (Py_ssize_t)record.key.length,
+                         PyBool_FromLong(record.value.length >= 0), begin, head.at - payload, in->at - payload);
+}
+
+PyDoc_STRVAR(parse_raw_records_doc,
+             "parse_raw_records(payload, numbers, /)\n\n"
+             "Return the RawRecords with the ascending indexes in the iterable numbers, and the position after the\n"
+             "last one. Return None if a record is unusual.");
+
+static PyObject *parse_raw_records(PyObject *module, PyObject *args) {
+    Py_buffer payload;
+    PyObject *numbers, *item;
+    if (!PyArg_ParseTuple(args, "y*O", &payload, &numbers)) return NULL;
+    Cursor in = cursor_of(&payload);
+    PyObject *iterator = PyObject_GetIter(numbers), *records = iterator ? PyList_New(0) : NULL;
+    bool is_usual = records != NULL;
+    for (int64_t next = 0, number; is_usual && (item = PyIter_Next(iterator)); next++) {
+        is_usual = parse_bound(item, &number);
+        Py_DECREF(item);
+        for (Field skipped; is_usual && next < number; next++)
+            is_usual = read_field(&in, &skipped) && skipped.length >= 0;
+        is_usual = is_usual && next == number && append_new(records, read_raw_record(&in, payload.buf));
+    }
+    PyObject *result = PyErr_Occurred() ? NULL
+                       : is_usual       ? Py_BuildValue("On", records, in.at - (const uint8_t *)payload.buf)
+                                        : Py_NewRef(Py_None);
+    Py_XDECREF(iterator);
+    Py_XDECREF(records);
+    PyBuffer_Release(&payload);
+    return result;
+}
+
 PyMethodDef scan_methods[] = {
     {"walk_batches", walk_batches, METH_VARARGS, walk_batches_doc},
+    {"skip_regular_batches", skip_regular_batches, METH_VARARGS, skip_regular_batches_doc},
+    {"entries_match", entries_match, METH_VARARGS, entries_match_doc},
+    {"extract_keys", extract_keys, METH_VARARGS, extract_keys_doc},
+    {"parse_raw_records", parse_raw_records, METH_VARARGS, parse_raw_records_doc},
     {NULL},
 };

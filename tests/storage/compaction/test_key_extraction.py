@@ -47,12 +47,9 @@ def test_keys_are_extracted_across_offset_delta_widths(count: int) -> None:
     records = [Record(i, T0, b"%08d" % i, b"v", ()) for i in range(count)]
     payload = encode_records(records, 0, T0)
     keys = extract_keys(payload, count)
-    if count > 8192:
-        assert keys is None
-    else:
-        assert keys is not None
-        assert keys.dense
-        assert keys.found == [record.key for record in records]
+    assert keys is not None
+    assert keys.dense
+    assert keys.found == [record.key for record in records]
     assert extract_keys(payload, count - 1) is None
     assert extract_keys(payload, count + 1) is None
 
@@ -74,10 +71,7 @@ def test_mutated_batch_is_deferred_or_parsed_identically() -> None:
         keys = extract_keys(broken, len(records))
         if keys is None:
             continue
-        try:
-            thorough = parse_raw_records(broken, len(records), "here")
-        except CorruptFile:
-            continue  # the fast path skips timestamps without validating them
+        thorough = parse_raw_records(broken, len(records), "here")
         assert keys.found == [record[2] for record in thorough]
         assert keys.dense == ([record[0] for record in thorough] == list(range(len(records))))
         assert keys.tombstones == (not all(record[3] for record in thorough))

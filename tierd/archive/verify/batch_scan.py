@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 
 from crc32c import crc32c
 
+from tierd import native
 from tierd.archive.segments.forward_reader import ForwardReader
 from tierd.base.errors import CorruptFile
 from tierd.remote.segment.manifest import EpochStart
@@ -98,6 +99,16 @@ class FastScan:
         view = self._reader.rest_of_piece(start)[: self._size_bytes - start]
         expected_epoch, following = self.epoch_at(offset), bisect_right(self._epoch_starts, offset)
         offset_limit = min([self._offset_limit, *self._epoch_starts[following : following + 1]])
+        if native.compiled is not None:
+            self.good_bytes, next_offset, table.largest_ms, *columns, producers = native.compiled.skip_regular_batches(
+                view, start, offset, offset_limit, expected_epoch, table.largest_ms
+            )
+            if self.good_bytes > start:
+                self.next_offset = next_offset
+                for column, values in zip((table.positions, table.bases, table.earlier_ms), columns, strict=True):
+                    column.frombytes(values)
+                table.open.update(array("q", producers))
+            return
         add_position, add_base, add_time = table.positions.append, table.bases.append, table.earlier_ms.append
         unpack, at, view_bytes, largest_ms = _HEADER.unpack_from, 0, len(view), table.largest_ms
         while at + HEADER_BYTES <= view_bytes:

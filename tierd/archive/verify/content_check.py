@@ -4,10 +4,12 @@ The log arrives as a stream of pieces, so this module does not access the bucket
 for the affected offsets.
 """
 
+from array import array
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator
 from dataclasses import dataclass
 
+from tierd import native
 from tierd.archive.segments.forward_reader import ForwardReader
 from tierd.archive.segments.transaction_history import is_markerless
 from tierd.archive.verify.batch_scan import FastScan, ScannedBatches
@@ -245,7 +247,12 @@ class _Indexes:
     def _compare_offsets(self, offsets: OffsetEntries, stop: int, table: ScannedBatches) -> None:
         """Each entry must point to a batch that starts at or before its offset, so that lookups skip nothing."""
         start, self._offsets_compared = self._offsets_compared, stop
-        for relative, position in zip(offsets.relatives[start:stop], offsets.positions[start:stop], strict=True):
+        relatives, positions = offsets.relatives[start:stop], offsets.positions[start:stop]
+        if native.compiled is not None and native.compiled.entries_match(
+            table.positions, table.bases, array("q", positions), array("q", relatives), self._expected.base, True
+        ):
+            return
+        for relative, position in zip(relatives, positions, strict=True):
             at, offset = bisect_left(table.positions, position), self._expected.base + relative
             if at == len(table.positions) or table.positions[at] != position or table.bases[at] > offset:
                 reason = f"offset index: the entry for offset {offset} has the wrong position {position}"
@@ -255,7 +262,12 @@ class _Indexes:
     def _compare_times(self, times: TimeEntries, stop: int, table: ScannedBatches) -> None:
         """No batch before an entry's batch may have a later timestamp than the entry."""
         start, self._times_compared = self._times_compared, stop
-        for timestamp_ms, offset in zip(times.timestamps[start:stop], times.offsets[start:stop], strict=True):
+        timestamps, offsets = times.timestamps[start:stop], times.offsets[start:stop]
+        if native.compiled is not None and native.compiled.entries_match(
+            table.bases, table.earlier_ms, offsets, timestamps, 0, False
+        ):
+            return
+        for timestamp_ms, offset in zip(timestamps, offsets, strict=True):
             at = bisect_right(table.bases, offset) - 1  # the batch with that offset
             if at >= 0 and table.positions[at] > 0 and table.earlier_ms[at] > timestamp_ms:
                 reason = f"time index: records before offset {offset} are newer than its timestamp {timestamp_ms}"

@@ -9,6 +9,8 @@ from typing import NamedTuple
 
 from crc32c import crc32c
 
+from tierd import native
+from tierd.storage.format._batch_walk import walk_bounds
 from tierd.storage.format.batch_header import CRC_START, HEADER_BYTES, LENGTH_END, MAGIC, BatchHeader
 from tierd.storage.format.batch_stream import BatchStream
 
@@ -109,7 +111,8 @@ class ExtentBatchTableBuilder:
         at = 0
         while at < len(piece):
             if not self._stream.in_batch:
-                at = self._add_complete_batches(piece, at)
+                add = self._add_complete_batches if native.compiled is None else self._add_compiled
+                at = add(piece, at)
             taken, header = self._stream.feed(piece[at:], self._at + self._stop, self._floor)
             at += taken
             if header is not None:
@@ -138,6 +141,16 @@ class ExtentBatchTableBuilder:
             stops.append(here + stop)
             at = stop
         self._floor, self._stop = floor, here + at
+        return at
+
+    def _add_compiled(self, piece: memoryview, at: int) -> int:
+        """Like `_add_complete_batches`, with the C module."""
+        bases, nexts, stops = walk_bounds(piece[at:], self._stop, self._floor, self._ceiling)
+        if bases:
+            self._bases += bases
+            self._nexts += nexts
+            self._stops += stops
+            at, self._floor, self._stop = at + stops[-1] - self._stop, nexts[-1], stops[-1]
         return at
 
     def _add(self, header: BatchHeader) -> None:

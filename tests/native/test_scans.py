@@ -1,0 +1,275 @@
+"""Scans of batches and records give the same results and errors with the C module as without it."""
+
+import os
+import struct
+from dataclasses import astuple, replace
+from itertools import accumulate
+from random import Random
+
+import pytest
+from crc32c import crc32c
+
+from kit.builders import legacy
+from kit.checkers.file_formats import mutations
+from kit.harnesses.compaction import run_job
+from kit.harnesses.records import T0_MS, random_record
+from tierd import native
+from tierd.archive.verify import content_check
+from tierd.archive.verify.content_check import ExpectedSegment, check_content
+from tierd.archive.verify.missing_offsets import Coverage
+from tierd.base.errors import TierdError
+from tierd.base.ids import Uuid
+from tierd.remote.segment.index_bundle import IndexFiles
+from tierd.remote.segment.manifest import EpochStart
+from tierd.storage.compaction.job import CleanJob, SourceSegment
+from tierd.storage.compaction.key_extraction import extract_keys
+from tierd.storage.compaction.raw_records import parse_raw_records, records_at
+from tierd.storage.format import segment_scan
+from tierd.storage.format.batch import ControlType, encode_batch, encode_control_batch, iter_batches, parse_header
+from tierd.storage.format.batch_header import CONTROL, DELETE_HORIZON, LOG_APPEND_TIME, TRANSACTIONAL
+from tierd.storage.format.compression import Codec, compress, decompress
+from tierd.storage.format.records import Record, encode_records
+from tierd.storage.format.txn_index import AbortedEntry
+from tierd.storage.fs.posix_disk import PosixDisk
+from tierd.storage.segment.sparse_index import IndexBuilder
+from tierd.tiering.remote_reads.batch_table import ExtentBatchTableBuilder
+
+pytestmark = pytest.mark.skipif(native.compiled is None, reason="the C module is not in use")
+SCALE = int(os.environ.get("TIERD_FUZZ_SCALE", "1"))
+BASE = 100
+HEADER_FIELDS = [(0, 8), (8, 4), (12, 4), (16, 1), (21, 2), (23, 4), (27, 8), (35, 8), (43, 8), (57, 4)]
+
+
+def outcome(function, *args):
+    try:
+        return function(*args)
+    except TierdError as error:
+        return type(error), str(error)
+
+
+def assert_same(seed, function, *args):
+    """Return the result of *function*, or its error, after comparing it with that of the Python code."""
+    compiled = outcome(function, *args)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(native, "compiled", None)
+        assert compiled == outcome(function, *args), f"seed {seed}"
+    return compiled
+
+
+def with_crc(raw):
+    return raw[:17] + struct.pack(">I", crc32c(raw[21:])) + raw[21:]
+
+
+def with_payload(raw, payload):
+    return with_crc(raw[:8] + struct.pack(">i", 49 + len(payload)) + raw[12:61] + payload)
+
+
+def random_records(random, base, count):
+    records = [random_record(random, base + number, value_bytes=100) for number in range(count)]
+    if random.random() < 0.7:
+        records = [replace(record, key=b"k%d" % random.randrange(30)) for record in records]
+    return records
+
+
+def random_batch(random, base, epoch=0):
+    producer = {
+        "producer_id": random.randrange(2),
+        "producer_epoch": 0,
+        "leader_epoch": random.choice([epoch] * 9 + [-1]),
+    }
+    if random.random() < 0.1:
+        kind = random.choice(list(ControlType))
+        return encode_control_batch(base, kind, timestamp_ms=T0_MS, coordinator_epoch=0, **producer)
+    records = random_records(random, base, random.choice([1, 1, 2, 7]))
+    return encode_batch(
+        records if random.random() < 0.9 else records[::2],
+        codec=random.choice([Codec.NONE, *Codec]),
+        attributes=random.choice([0, 0, 0, TRANSACTIONAL, DELETE_HORIZON]),
+        log_append_time_ms=random.choice([None] * 7 + [T0_MS + base]),
+        **producer,
+    )
+
+
+def mutate_batch(random, raw):
+    """Change the records, their compressed form or a header field. Mostly, the CRC matches afterwards."""
+    seed, codec, choice = random.getrandbits(32), parse_header(raw).codec, random.randrange(10)
+    if choice == 0:
+        return next(mutations(raw, 1, seed))
+    if choice == 1:
+        return with_payload(raw, next(mutations(raw[61:], 1, seed)))
+    if choice < 5:
+        return with_payload(raw, compress(codec, next(mutations(decompress(codec, raw[61:]), 1, seed))))
+    at, size = random.choice(HEADER_FIELDS)
+    old, top = int.from_bytes(raw[at : at + size], "big"), 1 << 8 * size
+    flags = [old ^ flag for flag in (CONTROL, LOG_APPEND_TIME, DELETE_HORIZON)]
+    new = random.choice([old + 1, old - 1, 0, -1, top // 2, top // 2 - 1, *flags])
+    return with_crc(raw[:at] + (new % top).to_bytes(size, "big") + raw[at + size :])
+
+
+def random_log(random):
+    """Return a log, the same log with few or no mutations, and its end offset."""
+    batches, changed, end, epoch = [], [], BASE, 0
+    for _ in range(random.randint(1, 14)):
+        end, epoch = end + random.choice([0] * 9 + [2]), epoch + (random.random() < 0.1)
+        if random.random() < 0.03:
+            changed.append(raw := legacy.message_set(1, legacy.NONE, [(end, T0_MS, b"k1", b"old")]))
+        else:
+            raw = random_batch(random, end, epoch)
+            changed.append(mutate_batch(random, raw) if random.random() < 0.12 else raw)
+        batches.append(raw)
+        end = parse_header(raw).next_offset
+    return b"".join(batches), b"".join(changed), end + random.choice([0] * 8 + [-1, 1])
+
+
+def pieces(raw, size):
+    return (memoryview(raw[at : at + size]) for at in range(0, len(raw), size))
+
+
+def cases(rounds):
+    return ((seed, Random(seed)) for seed in range(rounds * SCALE))
+
+
+def test_walk_returns_the_headers_of_batches_of_every_size():
+    random, sizes = Random(1), [*range(20), *range(1480, 1500), 3100, 70_000]
+    batches = [
+        encode_batch([Record(n, -5, None, random.randbytes(size))], base_sequence=n) for n, size in enumerate(sizes)
+    ]
+    log, stops = b"".join(batches), accumulate(map(len, batches))
+    rows = list(struct.iter_unpack("15q", native.compiled.walk_batches(log, 7, 0, 2**70)))
+    assert rows == [
+        (*astuple(h), h.next_offset, 7 + stop) for (_, h), stop in zip(iter_batches(log), stops, strict=True)
+    ]
+    for at in range(len(log) - 70_000, len(log), 499):
+        damaged = log[:at] + bytes([log[at] ^ 1]) + log[at + 1 :]
+        assert len(native.compiled.walk_batches(damaged, 0, 0, 100)) == 120 * (len(batches) - 1)
+
+
+@pytest.mark.parametrize("position", [-1, 2**63])
+def test_walk_refuses_an_impossible_position(position):
+    with pytest.raises(ValueError, match="out of range"):
+        native.compiled.walk_batches(b"", position, 0, 1)
+
+
+def test_segment_scan(monkeypatch):
+    def scan(raw, size_bytes):
+        found = segment_scan.SegmentScan(lambda at, length: raw[at : at + length], size_bytes, BASE)
+        batches = [(at, header, bytes(found.batch(header)), found.next_offset) for at, header in found]
+        return batches, found.good_bytes, repr(found.problem)
+
+    for seed, random in cases(300):
+        monkeypatch.setattr(segment_scan, "WINDOW_BYTES", random.choice([200, 1000, 1 << 20]))
+        _, raw, _ = random_log(random)
+        assert_same(seed, scan, raw, len(raw) + random.choice([0, 0, 0, -1, 1]))
+
+
+def test_batch_table_of_a_remote_read():
+    def build(raw, end, piece_bytes):
+        builder = ExtentBatchTableBuilder("log", 1000, floor=BASE, ceiling=end)
+        for piece in pieces(raw, piece_bytes):
+            builder.feed(piece)
+        return builder.table()
+
+    for seed, random in cases(300):
+        assert_same(seed, build, *random_log(random)[1:], random.choice([200, 1000, 1 << 20]))
+
+
+def test_content_check(monkeypatch):
+    def check(expected, raw, files, piece_bytes):
+        coverage = Coverage(BASE, expected.next_base)
+        return check_content(expected, pieces(raw, piece_bytes), files, coverage), coverage
+
+    reasons = ""
+    for seed, random in cases(500):
+        monkeypatch.setattr(content_check, "_MAX_TABLE_ROWS", random.choice([2, 4096]))
+        (intact, raw, end), builder, epochs = random_log(random), IndexBuilder(BASE), {}
+        for at, header in iter_batches(intact):
+            builder.note(at, header.size_bytes, header.last_offset, header.max_timestamp_ms, 100)
+            epochs.setdefault(max(header.leader_epoch, 0), header.base_offset)
+        column = random.choice([builder.offsets.positions, builder.offsets.relatives, builder.times.timestamps, None])
+        if column:
+            at = random.randrange(len(column))
+            column[at] = max(column[at] + random.choice([-3000, -2, -1, 1]), 0)
+        expected = ExpectedSegment(
+            log_key="log",
+            indexes_key="indexes",
+            segment_id=Uuid(bytes(16)),
+            base=BASE,
+            next_base=end,
+            size_bytes=len(raw),
+            largest_timestamp_ms=builder.max_timestamp_ms,
+            epochs=tuple(EpochStart(*entry) for entry in epochs.items() if random.random() < 0.9),
+        )
+        files = IndexFiles(
+            offset=builder.offsets.to_bytes(),
+            timestamp=builder.times.to_bytes(),
+            producer_snapshot=b"",
+            leader_epoch=b"0\n0\n",
+            transaction=None,
+        )
+        findings, _ = assert_same(seed, check, expected, raw, files, random.choice([200, 1000, 1 << 20]))
+        reasons += "".join(finding.reason for finding in findings)
+    for text in ("wrong position", "are newer than", "leader epoch 1", "CRC", "no entry for the transaction"):
+        assert text in reasons
+
+
+def test_records_for_compaction():
+    for seed, random in cases(60):
+        count = random.choice([1, 3, 70])
+        payload = encode_records(random_records(random, 0, count), 0, T0_MS)
+        assert native.compiled.parse_raw_records(payload, range(count))[1] == len(payload)
+        for raw in (payload, *mutations(payload, 15, seed)):
+            numbers = sorted(random.sample(range(count + 1), random.randint(0, count) // 2))
+            assert_same(seed, extract_keys, raw, count)
+            assert_same(seed, parse_raw_records, raw, count, "log")
+            assert_same(seed, records_at, raw, numbers, "log")
+
+
+@pytest.mark.parametrize(
+    "body",
+    [b"\0\0\0\2k\x81\0\0", b"\0\0\0\x81\0\1\0", b"\0\0\1\2k\0\0", b"\0\x80\0\x80\0\x82\0k\0\0"],
+    ids=["long null value", "long null key", "negative offset delta", "long varints"],
+)
+def test_unusual_records_for_compaction(body):
+    payload = bytes([2 * len(body)]) + body
+    assert_same(0, extract_keys, payload, 1)
+    assert_same(0, parse_raw_records, payload, 1, "log")
+
+
+class UnsyncedDisk(PosixDisk):
+    def fsync_file(self, path):
+        pass
+
+
+def test_compaction_writes_the_same_files(tmp_path):
+    def compact(job):
+        return run_job(job, UnsyncedDisk()), {path.name: path.read_bytes() for path in tmp_path.glob("*.cleaned")}
+
+    for suffix in ("index", "timeindex"):
+        (tmp_path / f"{BASE:020}.{suffix}").touch()
+    completed = 0
+    for seed, random in cases(150):
+        (intact, raw, end), aborted, first = random_log(random), [], {}
+        for at, header in iter_batches(intact):
+            if header.transactional:
+                start = first.setdefault(header.producer_id, header.base_offset)
+            if header.control and first.pop(header.producer_id) and intact[at + 69] == ControlType.ABORT:
+                aborted.append(AbortedEntry(header.producer_id, start, header.base_offset, start))
+        (tmp_path / f"{BASE:020}.log").write_bytes(raw)
+        job = CleanJob(
+            directory=tmp_path,
+            sources=(SourceSegment(base=BASE, next_base=end, size_bytes=len(raw), append_ms=T0_MS),),
+            first_dirty=random.choice([BASE, random.randint(BASE, end)]),
+            stop=end,
+            now_ms=T0_MS + 1000 * random.randint(BASE, end),
+            delete_retention_ms=5000,
+            segment_bytes=1 << 20,
+            index_bytes=1 << 20,
+            index_interval_bytes=100,
+            keep_deletes=random.random() < 0.2,
+            aborted=tuple(aborted),
+            last_batches=(),
+            memory_bytes=random.choice([2000, 1 << 20]),
+            reserve_bytes=0,
+        )
+        completed += isinstance(assert_same(seed, compact, job)[1], dict)
+    assert completed > 75

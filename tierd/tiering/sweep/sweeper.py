@@ -14,7 +14,7 @@ from tierd.base.errors import CorruptFile
 from tierd.base.ids import PartitionId, Uuid
 from tierd.remote.errors import ClaimLost
 from tierd.remote.features.versioning import VersionedStore
-from tierd.remote.metadata.heads import read_head
+from tierd.remote.metadata.heads import load_head_as, read_head
 from tierd.remote.object_keys import HeadKey, ObjectKind, PageKey, SegmentName, SegmentObject, _IndexKey
 from tierd.remote.status.failures import BUCKET_ERRORS, Operation, printable
 from tierd.remote.status.views import ClaimState
@@ -173,15 +173,27 @@ class Sweeper:
         yield abandoned
 
     def _classify(self, folder: Sequence[ObjectInfo], views: Views) -> list[Leftover]:
-        partitions = self._load_partitions((info.key for info in folder), views)
-        return find_leftovers(self._context.bucket.keys, folder, partitions, self._guard())
+        keys = self._context.bucket.keys
+        partitions = dict(self._load_partitions((info.key for info in folder), views))
+        if folder and isinstance(name := keys.parse(folder[0].key), _IndexKey):
+            part = PartitionId(name.topic_id, name.partition)
+            if not self._context.ownership.owns(part):
+                partitions[part] = self._describe_from_head(name)
+        return find_leftovers(keys, folder, partitions, self._guard())
+
+    def _describe_from_head(self, name: _IndexKey) -> KnownPartition:
+        """Any instance may sweep a key index, because a topic that Kafka has deleted has no leader."""
+        bucket = self._context.bucket
+        key = bucket.keys.head(name.topic, name.topic_id, name.partition)
+        head, _ = load_head_as(bucket.store, key, lambda stored: stored, on_rotten=lambda raw, why: None)
+        return KnownPartition() if head is None else KnownPartition(log_start=head.log_start, erased_to=head.erased_end)
 
     def _is_ours(self, key: str) -> bool:
-        """Return False for the objects of partitions that another tierd owns."""
+        """Return False for the objects of partitions that another tierd owns, except for their key index."""
         match self._context.bucket.keys.parse(key):
             case SegmentObject(name=SegmentName(topic_id=topic_id, partition=partition)):
                 return self._context.ownership.owns(PartitionId(topic_id, partition))
-            case HeadKey() | PageKey() | _IndexKey() as name:
+            case HeadKey() | PageKey() as name:
                 return self._context.ownership.owns(PartitionId(name.topic_id, name.partition))
         return True
 

@@ -5,9 +5,11 @@ RUN := $(VENV)/bin/python
 # One worker more than two cores, because many tests wait for a disk, a process or a timer.
 WORKERS ?= 3
 MINUTES ?= 10
+FUZZ_SCALE ?= 50
 RUNTIME := $(VENV)/.installed
 TEST := $(VENV)/.installed-test
 DEV := $(VENV)/.installed-dev
+C_SOURCES := $(wildcard tierd/native/*.[ch])
 
 # Packages are installed without bytecode, which is faster. Python then caches the modules that are really imported.
 unexport PYTHONDONTWRITEBYTECODE
@@ -16,13 +18,17 @@ unexport PYTHONDONTWRITEBYTECODE
 PYTEST := PYTHONMALLOC=default $(RUN) -X dev -m pytest -q --tx "$(WORKERS)*popen//python=$(RUN) -X dev" \
 	--dist loadfile --no-loadscope-reorder
 
-.PHONY: demo test test-integration check full chaos simulate bench peers fuzz docs package lowest clean
+.PHONY: demo test test-python test-integration check full chaos simulate bench peers fuzz fuzz-native docs package lowest clean
 
 demo: $(RUNTIME)
 	$(RUN) -m tierd demo --mib 256
 
 test: $(TEST)
 	$(PYTEST) -m "not integration and not full and not chaos"
+
+test-python: $(TEST)
+	TIERD_NO_EXTENSIONS=1 $(PYTEST) -m "not integration and not full and not chaos" \
+		tests/archive/records/test_reader.py tests/tools/export
 
 # Real servers on a shared machine can fail for reasons of their own. A failed test runs once more, five tests at most,
 # and both tracebacks are shown.
@@ -54,7 +60,17 @@ bench: $(DEV)
 	$(RUN) -m bench.watch_mode
 	$(RUN) -m bench.status_page
 
-fuzz: $(TEST)
+# Python's own allocator would hide an overrun of a small object. The interpreter does not free everything at exit.
+fuzz-native: SANITIZED := $(abspath $(VENV))/sanitized
+fuzz-native: $(TEST)
+	mkdir -p $(SANITIZED)
+	gcc -O1 -g -shared -fPIC -fsanitize=address,undefined -fno-sanitize-recover=all -fvisibility=hidden \
+		-I"$$($(RUN) -c 'import sysconfig; print(sysconfig.get_path("include"))')" \
+		$(filter %.c,$(C_SOURCES)) -o $(SANITIZED)/_compiled.so
+	LD_PRELOAD="$$(gcc -print-file-name=libasan.so) libstdc++.so.6" ASAN_OPTIONS=detect_leaks=0 PYTHONMALLOC=malloc \
+		TIERD_FUZZ_SCALE=$(FUZZ_SCALE) $(RUN) .ci/sanitized.py $(SANITIZED)/_compiled.so -q -s --timeout 7200 tests/native
+
+fuzz: fuzz-native
 	$(RUN) -m pytest -q -m full --timeout 7200 tests/wire/test_fuzzing.py tests/broker/test_fuzz.py \
 		tests/storage/format/test_legacy_fuzz.py
 
@@ -73,11 +89,12 @@ lowest: $(RUNTIME)
 $(RUNTIME): REQUIREMENT := .
 $(TEST): REQUIREMENT := .[test]
 $(DEV): REQUIREMENT := .[dev]
-$(RUNTIME) $(TEST) $(DEV): pyproject.toml
+$(RUNTIME) $(TEST) $(DEV): pyproject.toml setup.py $(C_SOURCES)
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "tierd needs Python 3.11 or newer: make PYTHON=...")'
 	test -x $(RUN) || $(PYTHON) -m venv $(VENV)
+	rm -f tierd/native/*.so
 	if [ -t 1 ]; then quiet=; else quiet=-q; fi; $(RUN) -m pip install $$quiet --no-compile -e '$(REQUIREMENT)'
 	touch $(sort $(RUNTIME) $@)
 
 clean:
-	rm -rf $(VENV) build dist *.egg-info
+	rm -rf $(VENV) build dist *.egg-info tierd/native/*.so

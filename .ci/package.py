@@ -46,6 +46,7 @@ def use(wheel: Path, work: Path) -> None:
     elsewhere.mkdir()
     there = str(place / "bin" / "python")
     run(sys.executable, "-m", "pip", "--python", there, "install", "-q", "--no-compile", str(wheel), cwd=elsewhere)
+    run(there, "-c", "import tierd.native._compiled", cwd=elsewhere)  # so the sdist had all C sources
     tierd = str(place / "bin" / "tierd")
     print(run(tierd, "--version", cwd=elsewhere).strip())
     report = json.loads(run(tierd, "demo", "--mib", "32", "--json", cwd=elsewhere))

@@ -61,7 +61,7 @@ class RecordColumns:
     ) -> "RecordColumns":
         """Return the records with offsets in [start, stop), timestamps in [since_ms, until_ms) and the given key."""
         records = self if key is None else self._where([candidate == key for candidate in self.keys])
-        if records and not start <= records.offsets[0] <= records.offsets[-1] < stop:
+        if records and not start <= min(records.offsets) <= max(records.offsets) < stop:
             records = records._where([start <= offset < stop for offset in records.offsets])
         if records and since_ms is not None and min(records.timestamps) < since_ms:
             records = records._where([time_ms >= since_ms for time_ms in records.timestamps])

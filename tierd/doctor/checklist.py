@@ -25,7 +25,7 @@ from tierd.config.state_files import REGISTRY
 from tierd.config.watch import LINKS, is_secret
 from tierd.daemon.startup.settings_check import NOT_COMPARED, check_settings, list_addresses
 from tierd.doctor import bucket as bucket_checks
-from tierd.doctor import daemon, directories, disks, limits
+from tierd.doctor import daemon, decoder, directories, disks, limits
 from tierd.doctor.directories import Directory
 from tierd.doctor.results import NEEDS_WRITES, Result, blocked_by, failed, list_names, not_checked, passed, warned
 from tierd.doctor.runner import REQUEST_TIMEOUT_S, Runner
@@ -190,6 +190,7 @@ class _Checklist:
         self._check_disks()
         self._runner.run("open files", self._check_open_files, _DISK_REMEDY)
         self._runner.run("inotify", self._check_inotify, _DISK_REMEDY)
+        self._runner.report("decoder", decoder.check_decoder())
         if mode_of(self._settings).reads_broker_files:
             self._check_log_directories()
             self._check_kafka()

@@ -20,8 +20,12 @@ _CODEC_LIBRARIES = {
 """Each codec's number, the Python extension that contains or links its C library, and the system's library."""
 
 
+def is_disabled() -> bool:
+    return os.environ.get(DISABLING_VARIABLE, "") not in ("", "0")
+
+
 def _load() -> tuple[ModuleType | None, str]:
-    if os.environ.get(DISABLING_VARIABLE, "") not in ("", "0"):
+    if is_disabled():
         return None, f"{DISABLING_VARIABLE} is set"
     try:
         return import_module("tierd.native._compiled"), ""

@@ -12,14 +12,15 @@ static const char HEX[] = "0123456789abcdef";
 
 /* These return nonzero if any byte of the word is below the limit, or is equal to the byte. */
 static inline uint64_t has_below(uint64_t word, uint8_t limit) {
-    return (word - EACH_BYTE(limit)) & ~word & EACH_BYTE(0x80);
+    return (word - EACH_BYTE(limit)) & ~word & HIGH_BITS;
 }
 static inline uint64_t has_byte(uint64_t word, uint8_t byte) { return has_below(word ^ EACH_BYTE(byte), 1); }
 
 static void append_number(Output *out, int64_t number) {
     char digits[20], *end = digits + sizeof digits, *at = end;
     uint64_t rest = number < 0 ? -(uint64_t)number : (uint64_t)number;
-    do *--at = (char)('0' + rest % 10);
+    for (; rest >= 100; rest /= 100) *--at = HEX[(uint8_t)(rest % 100) % 10], *--at = HEX[(uint8_t)(rest % 100) / 10];
+    do *--at = HEX[rest % 10];
     while (rest /= 10);
     if (number < 0) *--at = '-';
     append(out, at, (size_t)(end - at));
@@ -75,17 +76,45 @@ static inline uint8_t *put_json_byte(uint8_t *to, uint8_t byte) {
     return to + 1;
 }
 
-static void append_json_string(Output *out, Field field) {
-    static const char SHORT[0x20] = {['\b'] = 'b', ['\t'] = 't', ['\n'] = 'n', ['\f'] = 'f', ['\r'] = 'r'};
-    if (!reserve(out, 6 * size_of(field) + 2)) return;
-    uint8_t *to = out->at;
-    *to++ = '"';
-    for (Cursor in = cursor_of(field); in.at < in.end;) {
-        if (in.end - in.at >= 8 && !has_below(load_word(in.at), 0x20)) {
-#pragma GCC unroll 8
-            for (int i = 0; i < 8; i++) to = put_json_byte(to, *in.at++);
-            continue;
+#ifdef __x86_64__
+#include <tmmintrin.h>
+
+/* By the set of eight bytes that need a backslash, where each output byte comes from. Index 8 is the backslash. */
+static uint8_t expansions[256][16], expanded_bytes[256];
+
+__attribute__((constructor)) static void fill_expansions(void) {
+    for (int set = 0; set < 256; set++)
+        for (int i = 0; i < 8; i++) {
+            if (set >> i & 1) expansions[set][expanded_bytes[set]++] = 8;
+            expansions[set][expanded_bytes[set]++] = (uint8_t)i;
         }
+}
+
+/* Escapes eight bytes at a time, up to a control character. */
+__attribute__((target("ssse3"))) static uint8_t *put_json_words(uint8_t *to, Cursor *in) {
+    const __m128i quotes = _mm_set1_epi8('"'), backslashes = _mm_set1_epi8('\\');
+    const uint8_t *at = in->at, *end = in->end;
+    for (; end - at >= 8 && !has_below(load_word(at), 0x20); at += 8) {
+        __m128i bytes = _mm_unpacklo_epi64(_mm_loadl_epi64((const __m128i *)at), backslashes);
+        __m128i is_special = _mm_or_si128(_mm_cmpeq_epi8(bytes, quotes), _mm_cmpeq_epi8(bytes, backslashes));
+        uint8_t set = (uint8_t)_mm_movemask_epi8(is_special);
+        _mm_storeu_si128((__m128i *)to, _mm_shuffle_epi8(bytes, _mm_loadu_si128((const __m128i *)expansions[set])));
+        to += expanded_bytes[set];
+    }
+    in->at = at;
+    return to;
+}
+#endif
+
+static void append_json_characters(Output *out, Field field) {
+    static const char SHORT[0x20] = {['\b'] = 'b', ['\t'] = 't', ['\n'] = 'n', ['\f'] = 'f', ['\r'] = 'r'};
+    if (!reserve(out, 6 * size_of(field))) return;
+    uint8_t *to = out->at;
+    for (Cursor in = cursor_of(field); in.at < in.end;) {
+#ifdef __x86_64__
+        if (in.end - in.at >= 8 && __builtin_cpu_supports("ssse3")) to = put_json_words(to, &in);
+        if (in.at == in.end) break;
+#endif
         uint8_t byte = *in.at++;
         if (byte >= 0x20)
             to = put_json_byte(to, byte);
@@ -94,8 +123,17 @@ static void append_json_string(Output *out, Field field) {
         else
             memcpy(to, "\\u00", 4), to[4] = HEX[byte >> 4], to[5] = HEX[byte & 15], to += 6;
     }
-    *to++ = '"';
     out->at = to;
+}
+
+/* A long string is escaped in pieces, because space for the worst case is reserved. */
+static void append_json_string(Output *out, Field rest) {
+    enum { PIECE_BYTES = 16384 };
+    APPEND_LITERAL(out, "\"");
+    for (; rest.length > PIECE_BYTES; rest.data += PIECE_BYTES, rest.length -= PIECE_BYTES)
+        append_json_characters(out, (Field){rest.data, PIECE_BYTES});
+    append_json_characters(out, rest);
+    APPEND_LITERAL(out, "\"");
 }
 
 static void append_json(Output *out, Field field, bool is_base64) {
@@ -122,7 +160,7 @@ static void append_text(Output *out, Field field, uint8_t separator) {
     uint8_t *to = out->at;
     for (Cursor in = cursor_of(field); in.at < in.end;) {
         if (in.end - in.at >= 8) {
-            uint64_t word = load_word(in.at), above_tilde = (word | (word + EACH_BYTE(1))) & EACH_BYTE(0x80);
+            uint64_t word = load_word(in.at), above_tilde = (word | (word + EACH_BYTE(1))) & HIGH_BITS;
             if (!(above_tilde | has_below(word, 0x20) | has_byte(word, '\\') | has_byte(word, separator))) {
                 memcpy(to, in.at, 8), to += 8, in.at += 8;
                 continue;

@@ -46,12 +46,13 @@ PyObject *finish_output(Output *out) {
 
 bool is_utf8(Field field) {
     for (Cursor in = cursor_of(field); in.at < in.end;) {
-        while (in.end - in.at > 16 && !((load_word(in.at) | load_word(in.at + 8)) & EACH_BYTE(0x80))) in.at += 16;
-        for (const uint8_t *stop = in.end - in.at > 16 ? in.at + 16 : in.end; in.at < stop;) {
-            size_t length = *in.at < 0x80 ? 1 : multibyte_length(in.at, in.end);
-            if (!length) return false;
-            in.at += length;
-        }
+        for (; in.end - in.at >= 32; in.at += 32)
+            if ((load_word(in.at) | load_word(in.at + 8) | load_word(in.at + 16) | load_word(in.at + 24)) & HIGH_BITS)
+                break;
+        while (in.end - in.at >= 8 && !(load_word(in.at) & HIGH_BITS)) in.at += 8;
+        while (in.at < in.end && *in.at < 0x80) in.at++;
+        for (size_t length; in.at < in.end && *in.at >= 0x80; in.at += length)
+            if (!(length = multibyte_length(in.at, in.end))) return false;
     }
     return true;
 }

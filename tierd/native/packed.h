@@ -71,6 +71,7 @@ static inline size_t multibyte_length(const uint8_t *at, const uint8_t *end) {
 bool is_utf8(Field field);
 
 #define EACH_BYTE(byte) (UINT64_C(0x0101010101010101) * (byte))
+#define HIGH_BITS EACH_BYTE(0x80)
 
 static inline uint64_t load_word(const uint8_t *at) {
     uint64_t word;

@@ -114,17 +114,14 @@ static inline bool is_selected(const Record *record, const Row *row, const Filte
 }
 
 static bool pack_batch(const Batch *batch, Cursor in, const Filter *filter, Output *data, Output *rows) {
-    int64_t previous_delta = -1;
     for (int64_t i = 0; i < batch->count; i++) {
         Record record;
         Row row = {.timestamp_ms = batch->max_timestamp_ms};
-        if (!read_record(&in, &record) || record.offset_delta <= previous_delta ||
-            record.offset_delta > batch->last_offset_delta ||
+        if (!read_record(&in, &record) || record.offset_delta < 0 || record.offset_delta > batch->last_offset_delta ||
             __builtin_add_overflow(batch->base_offset, record.offset_delta, &row.offset) ||
             (!(batch->attributes & BATCH_LOG_APPEND_TIME) &&
              __builtin_add_overflow(batch->base_timestamp_ms, record.timestamp_delta, &row.timestamp_ms)))
             return false;
-        previous_delta = record.offset_delta;
         if (!is_selected(&record, &row, filter)) continue;
         const uint8_t *first = record.key.data;
         uint32_t at = (uint32_t)output_size(data);

@@ -7,9 +7,10 @@ from random import Random
 import pytest
 
 from kit.harnesses.record_outputs import parse_json_lines, parse_text_lines, with_position
+from tierd.base.errors import UsageError
 from tierd.storage.format.record_columns import RecordColumns
 from tierd.storage.format.records import Record
-from tierd.tools.export.record_formats import Encoding, format_json_lines, format_text_lines
+from tierd.tools.export.record_formats import Encoding, Template, format_json_lines, format_text_lines
 
 TEXT = [*map(chr, range(0xA1)), "é", "😀", "\u202e", "\u2066", "\u2028", "\u061c", "\\N", "\\x41", "%b", "null"]
 VALID = [text.encode() for text in TEXT]
@@ -78,3 +79,38 @@ def test_text_line_has_the_documented_form():
     record = Record(41, 1_782_907_200_125, b"", None, (("a=b", b"c=d"), ("n", b"\\N\t\x1b\xff")))
     line = b"0\t41\t2026-07-01T12:00:00.125Z\t\t\\N\ta\\x3db=c=d\tn=\\\\N\\t\\x1b\\xff\n"
     assert format_text_lines(0, columns_of([record]), Encoding.UTF8) == line
+
+
+SAMPLE = [
+    Record(0, 5, b"k", b"v\0x", (("a", b"1"), ("b", None), ("c", b""))),
+    Record(1, 6, None, None),
+    Record(2, 7, b"", b""),
+]
+
+
+def test_template_prints_what_kcat_prints():
+    assert Template(r"%k|%K|%s|%S|%R|%T|%h|%%|%t%p%o\n").format("t", 0, columns_of(SAMPLE)) == (
+        b"k|1|v\0x|3|\0\0\0\3|5|a=1,b=NULL,c=|%|t00\n|-1||-1|\xff\xff\xff\xff|6||%|t01\n|0||0|\0\0\0\0|7||%|t02\n"
+    )
+    escapes = Template(r"\x41|\x4|\x041|\x41b|\xg|\xff|\0|\\n|\q|\t\r|\%k" + "\\")
+    assert escapes.format("t", 0, columns_of(SAMPLE[:1])) == b"A|\4|A|\x1b|g|\xff|\0|\\n|q|\t\r|\\k\\"
+
+
+def test_template_escapes_fields_but_not_its_own_text_for_a_terminal():
+    records = columns_of([Record(0, 0, b"\x1b[2J", b"\x9b\n", (("\a", b"\r"),))])
+    shown = Template(r"%k\t%s\t%h\t%R\n").format("t", 0, records, for_terminal=True)
+    assert shown == b"\\x1b[2J\t\\x9b\\n\t\\x07=\\r\t\\x00\\x00\\x00\\x02\n"
+
+
+@pytest.mark.parametrize(("text", "token"), [("%z", "%z"), ("100%", "%"), ("%D", "%D")])
+def test_unknown_token_is_refused(text, token):
+    with pytest.raises(UsageError, match=f"unknown token '{token}'.*%k"):
+        Template(text)
+
+
+def test_decoded_fields_replace_the_bytes_in_every_format():
+    records, decoded = columns_of(SAMPLE), {"keys": [None, None, b"0"], "values": [b'{"a":"%d"}', None, None]}
+    lines = map(json.loads, format_json_lines("t", 0, records, Encoding.BASE64, **decoded).splitlines())
+    assert [(line["key"], line["value"]) for line in lines] == [("aw==", {"a": "%d"}), (None, None), (0, "")]
+    assert b'\tk\t{"a":"%d"}\ta=1' in format_text_lines(0, records, Encoding.UTF8, **decoded)
+    assert Template("%k %s %S").format_each("t", 0, records, **decoded) == [b'k {"a":"%d"} 10', b"  -1", b"0  0"]

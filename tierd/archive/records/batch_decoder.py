@@ -155,18 +155,21 @@ class BatchDecoder:
             if size_bytes >= self._block_bytes or (size_bytes and native.compiled is not None and not header.is_legacy):
                 break
             index += 1
-            reached, stop = max(start, header.base_offset), min(next_offset, run.stop)
+            count, reached, stop = len(records), max(start, header.base_offset), min(next_offset, run.stop)
             try:
                 if (batch_bytes := decode_batch(run.data, at, header, records)) is not None:
+                    _check_offsets(records.offsets[count:], header)
                     size_bytes += batch_bytes
                     continue
                 yield self._select(records, start, reached)
                 records, start, size_bytes = RecordColumns(), reached, self._block_bytes
                 for part in iter_large_batch(memoryview(run.data)[at:], header, self._block_bytes):
+                    _check_offsets(part.offsets, header)
                     reached = min(max(start, part.offsets[-1] + 1), run.stop)
                     yield self._select(part, start, reached)
                     start = reached
             except CorruptFile as error:
+                records = records[:count]
                 if reached < stop:
                     yield self._select(records, start, reached)
                     yield self._describe_corruption(reached, stop, run.data_position + at, error.reason)
@@ -183,6 +186,12 @@ class BatchDecoder:
         if self._pattern is not None:
             records = take(records, self._pattern.find(records.values))
         return RecordBlock(self._partition, records, stop)
+
+
+def _check_offsets(offsets: list[int], header: BatchHeader) -> None:
+    """Raise CorruptFile for a record outside its batch, which a selection by offset would drop silently."""
+    if offsets and not header.is_legacy and not header.base_offset <= min(offsets) <= max(offsets) < header.next_offset:
+        raise CorruptFile("", 0, "a record has an offset outside its batch")
 
 
 def _offset_before(run: BatchRun, entries: bytes, index: int) -> int:

@@ -1,0 +1,195 @@
+"""The C module and the Python code read the same records, and report the same missing offsets and errors."""
+
+import os
+import struct
+from itertools import pairwise
+from random import Random
+
+import cramjam
+import pytest
+import zstandard
+
+from kit.builders.plugin_bucket import PartitionBuilder, bucket_of
+from kit.harnesses.records import T0_MS, fill_randomly, open_reader, random_record
+from tierd import native
+from tierd.archive.records import downloads, segment_indexes, segment_reader
+from tierd.archive.records.batch_decoder import BatchDecoder, BatchRun
+from tierd.archive.records.events import MissingCause, MissingRecords
+from tierd.archive.records.packed_records import PackedRecords
+from tierd.archive.records.selection import Selection
+from tierd.remote.crc import crc32c
+from tierd.storage.format.batch import encode_batch
+from tierd.storage.format.batch_header import HEADER_BYTES, LOG_APPEND_TIME, encode_header, parse_header
+from tierd.storage.format.compression import Codec, compress
+from tierd.storage.format.records import Record
+
+pytestmark = pytest.mark.skipif(native.compiled is None, reason="needs the C module")
+SCALE = int(os.environ.get("TIERD_FUZZ_SCALE", "1"))
+
+
+def flatten(events):
+    """Return the records and missing ranges in order, and where to resume. Block boundaries may differ."""
+    found, offset = [], 0
+    for event in events:
+        if isinstance(event, MissingRecords):
+            found.append(event)
+        else:
+            assert all(offset <= record < event.next_offset for record in event.records.offsets)
+            found += map(Record, *event.records.columns)
+            offset = event.next_offset
+    return found, offset
+
+
+def read_with_both(read):
+    result = flatten(read())
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(native, "compiled", None)
+        assert result == flatten(read())
+    return result[0]
+
+
+def mutate(random, data):
+    data = bytearray(data)
+    for _ in range(random.choice([1, 1, 3])):
+        at = random.randrange(min(len(data), random.choice([12, 10**6])) + 1)
+        new = random.choice(
+            [b"", b"\0", b"\1", b"\x80", b"\xff" * 4 + b"\x0f", b"\xfe" * 9 + b"\1", random.randbytes(1)]
+        )
+        data[at : at + random.choice([0, 1, 1, 1, len(new), 10**6])] = new
+    return bytes(data)
+
+
+def random_filters(random, end):
+    since_ms, until_ms = sorted(T0_MS + random.randrange(1000 * end) for _ in range(2))
+    filters = {
+        "since_ms": random.choice([since_ms, -(2**70)]),
+        "until_ms": random.choice([until_ms, 2**70]),
+        "key": random.choice([b"", b"k1"]),
+        "headers": random.choice([((b"a", b"1"),), ((b"a", b""),), ((b"a", b"1"), (b"\xc3\xa9\xff", b""))]),
+        "grep": random.choice(["ex", "^t.*t$", "", "\0"]),
+    }
+    return {name: value for name, value in filters.items() if random.random() < 0.2}
+
+
+def random_batch(random, base, *, is_damaged):
+    records = [random_record(random, base + n) for n in range(random.randint(1, 5))]
+    records[-1].value = random.choice([records[-1].value, random.randbytes(random.randint(1, 40)) * 30])
+    batch = encode_batch(records, attributes=random.choice([0, 0, LOG_APPEND_TIME]))
+    header, payload, codec = parse_header(batch), batch[HEADER_BYTES:], random.randrange(5)
+    damage = random.choice(["records", "records", "compressed", "compressed", "header"]) if is_damaged else None
+    payload = mutate(random, payload) if damage == "records" else payload
+    if codec == Codec.SNAPPY and random.random() < 0.5:
+        payload = bytes(cramjam.snappy.compress_raw(payload))
+    elif codec == Codec.ZSTD and random.random() < 0.5:  # as the Java client writes it
+        stream = zstandard.ZstdCompressor(level=1).compressobj()
+        payload = stream.compress(payload) + stream.flush()
+    else:
+        payload = compress(codec, payload)
+    payload = mutate(random, payload) if damage == "compressed" else payload
+    header.attributes, header.size_bytes = header.attributes | codec, HEADER_BYTES + len(payload)
+    if damage == "header":
+        changes = [
+            ("count", -1),
+            ("count", 2),
+            ("count", 2**31 - 1),
+            ("base_timestamp_ms", 2**63 - 1),
+            ("attributes", 5),
+        ]
+        setattr(header, *random.choice(changes))
+    return encode_header(header) + payload
+
+
+def decode(batches, selection, block_bytes=2000, start=0):
+    run = BatchRun(start, parse_header(batches[-1]).next_offset, b"".join(batches))
+    for batch in batches:
+        run.add(parse_header(batch), run.size_bytes)
+        run.size_bytes += len(batch)
+
+    def describe(start, stop, position, reason):
+        return MissingRecords("t", 0, start, stop, MissingCause.CORRUPT, f"{position}: {reason}")
+
+    return BatchDecoder(0, selection, block_bytes, None, describe).decode(iter([run]), decode_ahead=False)
+
+
+def test_mutated_batches_give_the_same_records_and_errors():
+    errors = 0
+    for seed in range(600 * SCALE):
+        random, batches = Random(seed), []
+        for _ in range(random.randint(1, 4)):
+            base = parse_header(batches[-1]).next_offset + random.choice([0, 2]) if batches else 0
+            batches.append(random_batch(random, base, is_damaged=random.random() < 0.5))
+        selection = Selection(**random_filters(random, 15))
+        found = read_with_both(lambda: decode(batches, selection))  # noqa: B023
+        errors += any(isinstance(item, MissingRecords) for item in found)
+    assert errors > 300 * SCALE
+
+
+def test_valid_batches_of_every_codec_are_not_left_to_python():
+    assert native.load_codecs() == []
+    batches = [random_batch(Random(seed), 10 * seed, is_damaged=False) for seed in range(100)]
+    batches += [encode_batch([Record(1000 + codec, 0, None, b"abc" * 70_000)], codec=codec) for codec in range(5)]
+    assert {type(block.records) for block in decode(batches, Selection())} == {PackedRecords}
+    assert read_with_both(lambda: decode(batches, Selection()))[-1].value == b"abc" * 70_000
+
+
+def test_record_outside_its_batch_is_reported():
+    batch = encode_batch([Record(0, 0), Record(5, 0)])
+    header = parse_header(batch)
+    header.last_offset_delta = 1
+    (missing,) = read_with_both(lambda: decode([encode_header(header) + batch[HEADER_BYTES:]], Selection()))
+    assert (missing.start, missing.stop, missing.detail) == (0, 2, "0: a record has an offset outside its batch")
+
+
+@pytest.mark.parametrize("seed", range(6 * SCALE))
+def test_damaged_and_compacted_archives_give_the_same_events(tmp_path, monkeypatch, seed):
+    random, log = Random(seed), PartitionBuilder("t")
+    monkeypatch.setattr(segment_indexes, "_UNINDEXED_BYTES", 0)
+    monkeypatch.setattr(downloads, "_RANGE_BYTES", random.choice([3000, 100_000]))
+    monkeypatch.setattr(segment_reader, "_BLOCK_BYTES", random.choice([3000, 100_000]))
+    starts = fill_randomly(log, random, 90)[2]
+    ranges = list(pairwise([0, starts[30], starts[60], log.end]))
+    if seed % 2:
+        log.batches = [raw for raw in log.batches if parse_header(raw).transactional or random.random() < 0.7]
+    if seed % 3 == 0:
+        del ranges[1]  # some outcomes are then unknown
+    bucket = bucket_of([(log, ranges)])
+    objects = {info.key: bucket.store.get(info.key) for info in bucket.store.list("") if info.key.endswith(".log")}
+    with open_reader(bucket, tmp_path) as archive:
+        for _ in range(10):
+            key = random.choice(sorted(objects, key=lambda key: key.rsplit("/", 1)[1]))
+            data, positions = bytearray(objects[key]), [0]
+            while (following := positions[-1] + parse_header(data, positions[-1]).size_bytes) < len(data):
+                positions.append(following)
+            data[random.choice([random.randrange(len(data)), random.choice(positions) + 7])] ^= random.randrange(4)
+            bucket.store.put(key, bytes(data), crc32c=crc32c(data))
+            filters = random_filters(random, log.end) | {"read_committed": random.random() < 0.7}
+            if random.random() < 0.3:
+                filters["from_offset"], filters["to_offset"] = sorted(random.sample(range(log.end), 2))
+            if "until_ms" in filters:
+                filters["max_lateness_ms"] = 0
+            read_with_both(lambda: archive.read("t", Selection(**filters)).events(skip_missing=True))  # noqa: B023
+            bucket.store.put(key, objects[key], crc32c=crc32c(objects[key]))
+
+
+def test_small_transactional_batches_cost_no_python_each(tmp_path, monkeypatch):
+    log, checked = PartitionBuilder("t"), []
+    for number in range(100):
+        log.data(T0_MS, producer=(number % 3, 0))
+        log.marker(T0_MS, (number % 3, 0), abort=number % 2 == 1)
+    original = segment_reader.SegmentReader._may_match
+    monkeypatch.setattr(segment_reader.SegmentReader, "_may_match", lambda *args: checked.append(1) or original(*args))
+    with open_reader(bucket_of([(log, [(0, log.end)])]), tmp_path) as archive:
+        records, _ = flatten(archive.read("t", Selection()).events())
+    assert ([record.offset for record in records], len(checked)) == (list(range(0, 200, 4)), 1)
+
+
+def test_positions_outside_the_data_are_refused():
+    for at, length in ((4, 1), (0, 5), (2**32 - 1, 2), (0, -2)):
+        with pytest.raises(ValueError, match="do not match"):
+            native.compiled.column_list((b"data", struct.pack("qqIi16x", 0, 0, at, length)), 2)
+    batch = encode_batch([Record(0, 0)])
+    for position in (-1, 1, 2**62):
+        run = BatchRun(0, 1)
+        run.add(parse_header(batch), position)
+        result = native.compiled.decode_batches(batch, run.entries[0], 0, 100, (0, 1, 0, 1, None, None, ()))
+        assert result == ((b"", b""), 0)

@@ -88,6 +88,7 @@ class Checker:
         committed = frozen.check(lambda: readers.cat(snapshot, topics))
         if any(entry.is_erased for entry in self.ledger.entries.values()):
             frozen.check(lambda: readers.cat(snapshot, topics, "--include-deleted"))
+        self._check_key_index(snapshot, topics, committed)
         self._require(expected[False], everything)
         self._require(expected[True], committed)
         report, accepted = readers.verify(snapshot), self.ledger.accepted_losses
@@ -105,6 +106,24 @@ class Checker:
                 )
         committed.errors += everything.errors  # such as a gap after the last stable offset
         return committed, report
+
+    def _check_key_index(self, snapshot, topics, reference):
+        if not snapshot.keys(".keys") or not reference.records or reference.errors:
+            return
+        entries = self.ledger.entries
+        key = entries[max(reference.records.values())].key
+        found = readers.cat(snapshot, topics, "--key", key.decode())
+        expected = {place: value for place, value in reference.records.items() if entries[value].key == key}
+        if found.errors or found.records != expected:
+            raise Violation(f"3: {found.reader} differs in {found.records.items() ^ expected.items()} {found.errors}")
+
+    def check_index_erased(self, keys_before, erased):
+        """Check that no object of the key index has outlived an erasure of its offsets. *erased* is a result row."""
+        for key in set(keys_before).intersection(self.bucket.keys(".keys")):
+            _, _, topic, partition, name = key.split("/")
+            is_selected = topic.endswith(erased["topic_id"]) and int(partition) == erased["partition"]
+            if is_selected and int(name[:20]) < erased["erased_to"]:
+                raise Violation(f"2: {key} has hashes of erased keys")
 
     def _is_splice(self, topic, partition, found):
         """Whether `verify` has rightly found discarded records, which readers cannot tell from others."""

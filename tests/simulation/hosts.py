@@ -23,6 +23,10 @@ class Hosts(ABC):
         self._failovers = rng.choice([0, 2, 5])
         """How many more hosts may be replaced while they hold back a request."""
 
+    def choose_index_settings(self):
+        """In some seeds, the daemons extend the key index while they upload, erase and sweep."""
+        return {"remote.index.topics": "*", "remote.index.interval.ms": 20_000} if self.rng.random() < 0.25 else {}
+
     def start_faults(self):
         self.bucket.faults = Faults.choose(self.rng)
         self.bucket.before_send = self._interrupt

@@ -6,6 +6,7 @@ from simulation import kafka_client, readers
 from simulation.bucket import MAX_DELAY_S
 from simulation.kernel import kernel
 from simulation.own_scenario import Scenario, Transaction
+from simulation.programs import command
 from tierd.base.errors import RemoteUnavailable
 
 
@@ -363,6 +364,36 @@ def topic_is_created_by_another_owner(case):
     assert kafka_client.earliest_offset(case.a, "u", 0) == 0
     assert not readers.fetch(case.a, case.ledger.topics).errors
     case.finish(case.a)
+
+
+def indexer_crashes_after_it_has_written_erased_keys(case):
+    def intercept(process, name, key, _):
+        if process.name == "b/index" and name == "put":
+            assert case.a.command("erase", "t", "--yes")[0] == 0
+        elif process.name == "b/index" and name == "head":
+            process.kill()
+
+    case.bucket.before_send = intercept
+    command("b/index", "index", "t", "--remote", case.bucket.url)
+    assert len(case.bucket.keys(".keys")) == 1
+    assert case.a.command("sweep")[0] == 0
+    assert not case.bucket.keys(".keys")
+
+
+def scheduled_index_reports_a_failure_and_recovers(case):
+    (key,) = case.bucket.keys(".log")
+    raw, metadata = case.bucket.store.get(key), case.bucket.store.head(key).metadata
+    case.a.stop()
+    case.a.settings = {**case.a.settings, "remote.index.topics": "t", "remote.index.interval.ms": 5_000}
+    case.start(case.a)
+    for stored, failures, objects in ((raw[:-1] + b"?", ["key_index"], 0), (raw, [], 1)):
+        case.bucket.store.keep(key, stored, metadata)
+        kernel.sleep(15)
+        assert [row["operation"] for row in case.a.observe()["failures"]] == failures
+        assert len(case.bucket.keys(".keys")) == objects
+    case.checker.check_snapshot()
+    case.erase(case.a)
+    assert not case.bucket.keys(".keys")
 
 
 CASES = {

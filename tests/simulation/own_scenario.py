@@ -98,6 +98,7 @@ class Scenario(Hosts):
             "log.cleaner.backoff.ms": 3_000,
             "log.cleaner.dedupe.buffer.size": "1MiB",
             "remote.head.interval.ms": rng.choice([1_000, 10_000, 60_000]),
+            **self.choose_index_settings(),
         }
         self.nodes = [Owner(name, root, self.bucket, settings, self.ledger) for name in hosts]
         self.compacted = set()
@@ -309,6 +310,7 @@ class Scenario(Hosts):
         places = [(topic, partition) for partition in range(ledger.topics[topic])]
         before = {place: ledger.deleted_below[place] for place in places}
         ledger.deleted_below.update(dict.fromkeys(places, 2**63))
+        indexes = self.bucket.keys(".keys")
         code, result = node.command("erase", topic, "--yes", timeout_s=30)
         if code != 0:  # the daemon may complete it later, up to offsets that it has not reported
             before = dict.fromkeys(places, 2**63 if code is None or code < 0 else 0) | {
@@ -317,6 +319,7 @@ class Scenario(Hosts):
             }
         ledger.deleted_below.update(before)
         for row in result["partitions"] if code == 0 else ():
+            self.checker.check_index_erased(indexes, row)
             place = topic, row["partition"]
             ledger.deleted_below[place] = max(before[place], row["erased_to"])
             for entry in held:

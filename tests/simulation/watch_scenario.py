@@ -65,6 +65,7 @@ class Scenario(Hosts):
         self.ledger = WatchLedger(self.cluster, self.bucket)
         self.checker = Checker(self.ledger, self.bucket, qualify)
         settings = {
+            **self.choose_index_settings(),
             "watch.compacted": "true",
             "watch.pin": rng.choice(["links", "links", "links", "descriptors"]),
             "watch.rescan.interval.ms": rng.choice([5_000, 10_000]),
@@ -203,10 +204,12 @@ class Scenario(Hosts):
             return
         ledger, name = self.ledger, self.rng.choice(self.cluster.topics).name
         ledger.erasing.append(name)
+        indexes = self.bucket.keys(".keys")
         code, result = node.command("erase", name, "--yes", timeout_s=30)
         if code == 0:  # otherwise the daemon may complete it later, up to offsets that it has not reported
             ledger.erasing.remove(name)
             for row in result["partitions"]:
+                self.checker.check_index_erased(indexes, row)
                 place = qualify(name, row["topic_id"]), row["partition"]
                 for entry in ledger.of(*place):
                     entry.is_erased |= entry.offset < row["erased_to"]

@@ -107,6 +107,16 @@ def test_generated_records_and_group_offsets_are_exact(replay, tmp_path, target)
     assert target.committed(group, replay.topic) == translated
 
 
+def test_header_and_value_filters_select_records_and_identify_the_replay(replay, tmp_path):
+    source = replay.source = random_source(tmp_path / "random", 2, 40)
+    expected = {number: [item for item in rows if item.value == b"text"] for number, rows in source.records.items()}
+    assert replay("--grep", "^text$")["records"] == sum(map(len, expected.values())) > 0
+    assert contents(replay.received()) == contents(expected)
+    assert replay("--grep", "^text$")["records"] == 0
+    assert "select with `--grep '^text$'`" in replay.refusal("--grep", "^text$", "--header", "a=1")
+    assert "select with `--grep '^text$'`" in replay.refusal()
+
+
 @pytest.mark.full
 @pytest.mark.parametrize(("recording", "folder"), [("legacy", "data"), ("kafka", "clean")])
 def test_golden_topics_equal_what_a_consumer_of_the_source_gets(replay, target, tmp_path, recording, folder):

@@ -13,7 +13,7 @@ from tierd.cli.common.options import dry_run_option, json_option, location_optio
 from tierd.cli.common.output import print_document, progress_bars, size
 from tierd.cli.common.parameter_types import PartitionListType
 from tierd.cli.common.read_notes import print_message
-from tierd.cli.common.record_options import _interrupt_on_sigterm, _locate
+from tierd.cli.common.record_options import interrupt_on_sigterm, locate_archive
 from tierd.config.load import CommandLineOptions
 from tierd.tiering.indexing.topic_indexer import index_topic, open_for_indexing
 
@@ -35,10 +35,10 @@ def index(
     It reads the segments that are not indexed yet, and writes objects under tierd/index/ in the bucket. Repeat the
     command to resume after an interruption, or to add new segments. Exits with 1 if a segment cannot be read.
     """
-    settings, url = _locate(options)
+    settings, url = locate_archive(options)
     numbers = tuple(number for group in partitions for number in group) or None
     reuse_freed_buffers()
-    with _interrupt_on_sigterm(), open_for_indexing(settings, url) as (bucket, archive), progress_bars() as bars:
+    with interrupt_on_sigterm(), open_for_indexing(settings, url) as (bucket, archive), progress_bars() as bars:
         task = bars.add_task(topic, total=None, detail="")
 
         def show(partition: int, done_bytes: int, total_bytes: int) -> None:

@@ -82,9 +82,9 @@ def archive_options(command: Callable[..., int]) -> Callable[..., int]:
 
     @wraps(command)
     def wrapper(options: CommandLineOptions, include_deleted: bool, **values: Any) -> int:
-        settings, url = _locate(options)
+        settings, url = locate_archive(options)
         reuse_freed_buffers()
-        with _interrupt_on_sigterm(), Archive(settings, url, include_deleted=include_deleted) as archive:
+        with interrupt_on_sigterm(), Archive(settings, url, include_deleted=include_deleted) as archive:
             return command(archive, **values)
 
     return include_deleted_option(remote_option(set_option(location_options(wrapper))))
@@ -117,7 +117,7 @@ def selection_options(command: Callable[..., int]) -> Callable[..., int]:
 
 
 @contextmanager
-def _interrupt_on_sigterm() -> Iterator[None]:
+def interrupt_on_sigterm() -> Iterator[None]:
     """Treat SIGTERM like Ctrl-C, so that temporary files are deleted and a replay ends its transaction."""
     previous = signal.signal(signal.SIGTERM, signal.default_int_handler)
     try:
@@ -160,7 +160,7 @@ def _parse_base64(text_option: str, encoded: str) -> bytes:
         raise UsageError(f"{text_option}-base64 {encoded!r} is not base64; use {text_option} for text") from None
 
 
-def _locate(options: CommandLineOptions) -> tuple[Settings, str]:
+def locate_archive(options: CommandLineOptions) -> tuple[Settings, str]:
     """Return the settings and the bucket URL. A state directory that the options name supplies the defaults."""
     settings = load_for_reading(options)
     if selects_installation(options):

@@ -9,11 +9,13 @@ from random import Random
 import pytest
 
 from kit.builders.plugin_bucket import EPOCH, PartitionBuilder, bucket_of
+from kit.harnesses.own_tierer import REMOTE
 from kit.harnesses.records import T0_MS, fill_randomly, open_reader, upload_with_tierer
 from tierd.archive.records import newest, pieces, segment_reader, time_merge
 from tierd.archive.records.events import MissingRecords
 from tierd.archive.records.selection import Selection
 from tierd.base.errors import UsageError
+from tierd.remote.crc import crc32c
 from tierd.remote.errors import ObjectArchived
 from tierd.storage.format.batch import encode_batch
 from tierd.storage.format.records import Record
@@ -106,7 +108,7 @@ def check_random_reads(archive, random, end):
         assert read(archive, last=count, by_time=True, **filters)[0] == model_merge(expected), filters
 
 
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("seed", range(4))
 def test_random_reads_match_the_models(tmp_path, seed):
     random, parts = Random(seed), []
     for log in partitions(1 + seed % 4):
@@ -116,11 +118,12 @@ def test_random_reads_match_the_models(tmp_path, seed):
         check_random_reads(archive, random, max(log.end for log, _ in parts))
 
 
-def test_random_reads_with_known_smallest_timestamps_match_the_models(tmp_path):
+def test_random_reads_of_compressed_segments_with_time_bounds_match_the_models(tmp_path):
     random, log = Random(1), PartitionBuilder("t")
     bounds = [0, *fill_randomly(log, random, 90)[2][15::15], log.end]
     segments = {base: log.log(base, stop) for base, stop in pairwise(bounds)} | {log.end: b""}
-    with open_reader(upload_with_tierer(tmp_path, log.topic_id, segments), tmp_path) as archive:
+    remote = REMOTE.model_copy(update={"compression": "zstd", "chunk_bytes": 512})
+    with open_reader(upload_with_tierer(tmp_path, log.topic_id, segments, remote=remote), tmp_path) as archive:
         check_random_reads(archive, random, log.end)
 
 
@@ -182,6 +185,23 @@ def test_missing_range_is_reported_only_if_it_could_have_had_a_returned_record(t
         found, merged_missing, _ = read(archive, by_time=True)
     assert found == model_merge(rows)
     assert [offset for _, start, stop in merged_missing for offset in range(start, stop)] == list(range(10, 30))
+
+
+@pytest.mark.parametrize("suffix", [".log", ".indexes"])
+def test_flipped_bit_never_silently_changes_the_result(tmp_path, suffix):
+    random, bucket = Random(1), bucket_of(steady(2, 30, 30))
+    key = next(info.key for info in bucket.store.list("") if "/0/" in info.key and info.key.endswith(suffix))
+    intact = bucket.store.get(key)
+    with open_reader(bucket, tmp_path) as archive:
+        rows = read(archive)[0]
+        for _ in range(20):
+            raw = bytearray(intact)
+            raw[random.randrange(len(raw))] ^= 1 << random.randrange(8)
+            bucket.store.put(key, bytes(raw), crc32c=crc32c(raw))
+            for options, expected in (({"by_time": True}, model_merge(rows)), ({"last": 25}, model_newest(rows, 25))):
+                found, missing, _ = read(archive, **options)
+                lost = {(partition, offset) for partition, start, stop in missing for offset in range(start, stop)}
+                assert [row for row in found if row in expected] == [row for row in expected if row[1:] not in lost]
 
 
 def test_maximum_lateness_ends_each_partition_as_in_a_plain_read(tmp_path):

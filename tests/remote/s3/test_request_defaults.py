@@ -169,6 +169,9 @@ def test_sse_c_key_is_sent_with_data_requests_and_never_logged(
         assert sent.with_(SSE_C + "key") == sent.with_(SSE_C + "key-md5") == sent.with_(SSE_C + "algorithm") == DATA
         assert {headers[SSE_C + "key"] for operation in DATA for headers in sent.headers[operation]} == {text}
         assert {headers[SSE_C + "key-md5"] for operation in DATA for headers in sent.headers[operation]} == {digest}
+        store._copy(STEM + ".indexes", "copy")
+        assert store.get("copy") == store.get(STEM + ".indexes")
+        assert sent.with_("x-amz-copy-source-server-side-encryption-customer-key") == {"CopyObject"}
         with opened(weed_server.endpoint) as other, pytest.raises(ClientError):
             other.client.get_object(Bucket=store.bucket, Key=STEM + ".indexes")
         shown = repr(store) + repr(store._options) + "".join(sent.urls) + caplog.text

@@ -1,7 +1,6 @@
 """`tierd export`: writes the selected records of an archived topic to JSON Lines or Parquet files."""
 
 import os
-import re
 from base64 import b64encode
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, closing
@@ -26,6 +25,7 @@ from tierd.cli.common.output import print_document, progress_bars, size
 from tierd.cli.common.parameter_types import ChoiceType, GivenTime, SizeType
 from tierd.cli.common.read_notes import encoding_option, print_message, print_not_covered
 from tierd.cli.common.record_options import archive_options, selection_options
+from tierd.config.paths import _URL
 from tierd.config.topic_settings import GIB
 from tierd.config.urls import BucketLocation, parse_bucket_url
 from tierd.storage.fs.posix_disk import PosixDisk
@@ -36,8 +36,6 @@ from tierd.tools.export.file_encoders import FileContents, FileFormat, load_enco
 from tierd.tools.export.file_names import PROGRESS
 from tierd.tools.export.progress import FLAG, Commit, ExportJob, required_version
 from tierd.tools.export.record_formats import Encoding
-
-_URL = re.compile(r"[a-z][a-z0-9+.-]{0,30}://|file:|s3:", re.IGNORECASE)
 
 
 def _parse_target(context: click.Context, parameter: click.Parameter, text: str) -> Path | BucketLocation:

@@ -16,7 +16,7 @@ from typing import BinaryIO, cast
 
 from tierd.base.bounded_input import LimitExceeded, describe_excess
 from tierd.base.clock import SystemClock
-from tierd.base.errors import DiskFull, StartRefused, TierdError
+from tierd.base.errors import DiskFull, RemoteUnavailable, StartRefused, TierdError
 from tierd.config.model import RemoteSettings
 from tierd.config.s3 import StorageClass
 from tierd.config.urls import BucketLocation
@@ -70,6 +70,8 @@ class ExportBucket(ExportTarget):
     def load(self) -> None:
         try:
             super().load()
+        except RemoteUnavailable:
+            raise
         except TierdError:
             if self._head_progress() != self._etag:  # the listing is newer than the progress that was read
                 raise self._conflict() from None

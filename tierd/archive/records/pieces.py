@@ -173,7 +173,7 @@ class PieceReader:
         for first, last in pairwise(_choose_cuts(offsets, read, max_bytes, self._direction)):
             start = read.start if first < 0 else max(read.start, segment.base + offsets.relatives[first] + 1)
             stop = read.stop if last == len(offsets) else min(read.stop, segment.base + offsets.relatives[last] + 1)
-            latest_ms = _latest_below(times, stop, piece)
+            latest_ms = _latest_below(times, stop, segment)
             if start < stop and (read.seek_ms is None or latest_ms >= read.seek_ms):
                 part = ByteRange(positions[first + 1], positions[last + 2])  # an entry points at or before its offset
                 step = replace(read, start=start, stop=stop, byte_range=part)
@@ -222,11 +222,11 @@ def _choose_cuts(offsets: OffsetEntries, read: SegmentRead, max_bytes: int, dire
     return sorted(cuts)
 
 
-def _latest_below(times: TimeEntries, stop: int, piece: Piece) -> int:
-    """Return a bound for the timestamps below offset *stop* in the segment of *piece*.
+def _latest_below(times: TimeEntries, stop: int, segment: RemoteSegment) -> int:
+    """Return a bound for the timestamps below offset *stop* in *segment*.
 
     The next entry would do. The one after it stays a bound if one entry of an index without a checksum is corrupt.
     """
     at = bisect_right(times.offsets, stop - 1) + 1
-    is_complete = times.last is not None and times.last[0] == piece.latest_ms
-    return times.timestamps[at] if is_complete and at < len(times) else piece.latest_ms
+    is_dated = latest_record_ms(segment) == segment.largest_timestamp_ms
+    return times.timestamps[at] if is_dated and at < len(times) else latest_record_ms(segment)

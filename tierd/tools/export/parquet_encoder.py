@@ -60,6 +60,7 @@ class ParquetEncoder:
             self._stream,
             self._schema,
             compression="snappy",
+            data_page_size=128 * 1024,  # a page is compressed while it is in the CPU cache
             write_batch_size=256,  # pages end only between batches of rows, and large pages cost memory
             use_dictionary=["topic", "partition"],
             write_statistics=["topic", "partition", "offset", "timestamp", "time"],

@@ -28,7 +28,7 @@ test: $(TEST)
 
 test-python: $(TEST)
 	TIERD_NO_EXTENSIONS=1 $(PYTEST) -m "not integration and not full and not chaos" \
-		tests/archive/records/test_reader.py tests/tools/export
+		tests/archive/records tests/tools/export tests/storage/format tests/worker tests/cli/commands/test_cat.py
 
 # Real servers on a shared machine can fail for reasons of their own. A failed test runs once more, five tests at most,
 # and both tracebacks are shown.

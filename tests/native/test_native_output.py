@@ -33,7 +33,7 @@ def pack(records):
     for batch in batches:
         run.add(parse_header(batch), run.size_bytes)
         run.size_bytes += len(batch)
-    (block,) = BatchDecoder(0, Selection(), 1 << 22, None, None).decode(iter([run]), decode_ahead=False)
+    (block,) = BatchDecoder(0, Selection(), 1 << 22, None, None).decode(iter([run]))
     assert isinstance(block.records, PackedRecords)
     return block.records
 
@@ -79,18 +79,11 @@ def test_lists_and_slices_are_identical():
 
 
 def to_list(packed, column, kind):
-    length, *buffers = packed.arrow_buffers(column, is_text=kind == pa.string())
+    length, *buffers = packed.arrow_buffers(column)
     buffers = list(map(pa.py_buffer, buffers))
     array = pa.Array.from_buffers(kind, length, [None, buffers[2]] if kind == pa.int64() else buffers)
     array.validate(full=True)
     return array.to_pylist()
-
-
-def text_or_none(data):
-    try:
-        return None if data is None else data.decode()
-    except UnicodeDecodeError:
-        return None
 
 
 def test_arrow_buffers_have_the_columns():
@@ -99,7 +92,7 @@ def test_arrow_buffers_have_the_columns():
         assert to_list(packed, Column.OFFSETS, pa.int64()) == plain.offsets
         assert to_list(packed, Column.TIMESTAMPS, pa.int64()) == plain.timestamps
         assert to_list(packed, Column.KEYS, pa.binary()) == plain.keys
-        assert to_list(packed, Column.VALUES, pa.string()) == list(map(text_or_none, plain.values))
+        assert to_list(packed, Column.VALUES, pa.binary()) == plain.values
         names, values = (to_list(packed, column, pa.binary()) for column in (Column.HEADER_NAMES, Column.HEADER_VALUES))
         pairs, ends = (
             list(zip(names, values, strict=True)),

@@ -2,6 +2,8 @@
 
 import os
 import struct
+import threading
+from concurrent.futures import ThreadPoolExecutor
 from itertools import pairwise
 from random import Random
 
@@ -12,11 +14,12 @@ import zstandard
 from kit.builders.plugin_bucket import PartitionBuilder, bucket_of
 from kit.harnesses.records import T0_MS, fill_randomly, open_reader, random_record
 from tierd import native
-from tierd.archive.records import downloads, segment_indexes, segment_reader
+from tierd.archive.records import batch_decoder, downloads, segment_indexes, segment_reader
 from tierd.archive.records.batch_decoder import BatchDecoder, BatchRun
 from tierd.archive.records.events import MissingCause, MissingRecords
 from tierd.archive.records.packed_records import PackedRecords
 from tierd.archive.records.selection import Selection
+from tierd.base.errors import RemoteUnavailable
 from tierd.remote.crc import crc32c
 from tierd.storage.format.batch import encode_batch
 from tierd.storage.format.batch_header import HEADER_BYTES, LOG_APPEND_TIME, encode_header, parse_header
@@ -108,7 +111,7 @@ def decode(batches, selection, block_bytes=2000, start=0):
     def describe(start, stop, position, reason):
         return MissingRecords("t", 0, start, stop, MissingCause.CORRUPT, f"{position}: {reason}")
 
-    return BatchDecoder(0, selection, block_bytes, None, describe).decode(iter([run]), decode_ahead=False)
+    return BatchDecoder(0, selection, block_bytes, None, describe).decode(iter([run]))
 
 
 def test_mutated_batches_give_the_same_records_and_errors():
@@ -181,6 +184,38 @@ def test_small_transactional_batches_cost_no_python_each(tmp_path, monkeypatch):
     with open_reader(bucket_of([(log, [(0, log.end)])]), tmp_path) as archive:
         records, _ = flatten(archive.read("t", Selection()).events())
     assert ([record.offset for record in records], len(checked)) == (list(range(0, 200, 4)), 1)
+
+
+@pytest.mark.parametrize("has_threads", [True, False])
+def test_blocks_are_formatted_ahead_in_order_and_precede_an_error(monkeypatch, has_threads):
+    threads, pulled, lines = set(), [], []
+
+    def formatter(partition, records):
+        threads.add(threading.current_thread())
+        return b"%d" % records.offsets[0]
+
+    def runs():
+        for offset in range(50):
+            pulled.append(offset)
+            run = BatchRun(offset, offset + 1, encode_batch([Record(offset, 0)]))
+            run.add(parse_header(run.data), 0)
+            yield run
+        raise RemoteUnavailable("down")
+
+    def consume():
+        for block in BatchDecoder(0, Selection(), 1000, formatter, None).decode(runs()):
+            assert len(pulled) - len(lines) <= 4
+            lines.append(block.format(formatter))
+
+    with ThreadPoolExecutor(2) as pool:
+        if not has_threads:
+            pool.shutdown()  # as after the main thread has ended
+        monkeypatch.setattr(batch_decoder, "_pool", lambda: pool)
+        monkeypatch.setattr(batch_decoder, "_THREADS", 2)
+        with pytest.raises(RemoteUnavailable):
+            consume()
+    assert lines == [b"%d" % offset for offset in range(50)]
+    assert (len(threads) > 1) == has_threads
 
 
 def test_positions_outside_the_data_are_refused():

@@ -10,6 +10,39 @@ typedef enum { RAW, TEXT, TEXT_BASE64, JSON, JSON_BASE64 } Style;
 
 static const char HEX[] = "0123456789abcdef";
 
+/* Returns the length of the valid UTF-8 sequence of 2 to 4 bytes at `at`, or 0. */
+static inline size_t multibyte_length(const uint8_t *at, const uint8_t *end) {
+    size_t length = at[0] < 0xc2 ? 0 : at[0] < 0xe0 ? 2 : at[0] < 0xf0 ? 3 : at[0] < 0xf5 ? 4 : 0;
+    if (!length || (size_t)(end - at) < length) return 0;
+    if (at[1] < (at[0] == 0xe0 ? 0xa0 : at[0] == 0xf0 ? 0x90 : 0x80)) return 0; /* overlong */
+    if (at[1] > (at[0] == 0xed ? 0x9f : at[0] == 0xf4 ? 0x8f : 0xbf)) return 0; /* surrogate, or above U+10FFFF */
+    for (size_t i = 2; i < length; i++)
+        if ((at[i] & 0xc0) != 0x80) return 0;
+    return length;
+}
+
+#define EACH_BYTE(byte) (UINT64_C(0x0101010101010101) * (byte))
+#define HIGH_BITS EACH_BYTE(0x80)
+
+static inline uint64_t load_word(const uint8_t *at) {
+    uint64_t word;
+    memcpy(&word, at, sizeof word);
+    return word;
+}
+
+static bool is_utf8(Field field) {
+    for (Cursor in = cursor_of(field); in.at < in.end;) {
+        for (; in.end - in.at >= 32; in.at += 32)
+            if ((load_word(in.at) | load_word(in.at + 8) | load_word(in.at + 16) | load_word(in.at + 24)) & HIGH_BITS)
+                break;
+        while (in.end - in.at >= 8 && !(load_word(in.at) & HIGH_BITS)) in.at += 8;
+        while (in.at < in.end && *in.at < 0x80) in.at++;
+        for (size_t length; in.at < in.end && *in.at >= 0x80; in.at += length)
+            if (!(length = multibyte_length(in.at, in.end))) return false;
+    }
+    return true;
+}
+
 /* These return nonzero if any byte of the word is below the limit, or is equal to the byte. */
 static inline uint64_t has_below(uint64_t word, uint8_t limit) {
     return (word - EACH_BYTE(limit)) & ~word & HIGH_BITS;

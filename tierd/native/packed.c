@@ -10,12 +10,12 @@ static bool is_within(Span span, size_t size) {
 
 int parse_packed(PyObject *tuple, void *result) {
     PyObject *data, *rows;
-    if (!PyArg_Parse(tuple, "(SS)", &data, &rows)) return 0;
+    if (!PyArg_ParseTuple(tuple, "SS", &data, &rows)) return 0;
     size_t rows_bytes = (size_t)PyBytes_GET_SIZE(rows), size = (size_t)PyBytes_GET_SIZE(data);
     Packed *packed = result;
     *packed = (Packed){(uint8_t *)PyBytes_AS_STRING(data), (uint8_t *)PyBytes_AS_STRING(rows), size,
                        rows_bytes / sizeof(Row)};
-    bool is_valid = PyTuple_Check(tuple) && rows_bytes % sizeof(Row) == 0;
+    bool is_valid = rows_bytes % sizeof(Row) == 0;
     for (size_t i = 0; is_valid && i < packed->count; i++) {
         Row row = row_at(packed, i);
         is_valid = is_within(row.key, size) && is_within(row.value, size) && is_within(row.headers, size);
@@ -42,19 +42,6 @@ PyObject *finish_output(Output *out) {
     if (!out->bytes) return out->has_failed ? NULL : PyBytes_FromStringAndSize(NULL, 0);
     _PyBytes_Resize(&out->bytes, (Py_ssize_t)output_size(out));
     return out->bytes;
-}
-
-bool is_utf8(Field field) {
-    for (Cursor in = cursor_of(field); in.at < in.end;) {
-        for (; in.end - in.at >= 32; in.at += 32)
-            if ((load_word(in.at) | load_word(in.at + 8) | load_word(in.at + 16) | load_word(in.at + 24)) & HIGH_BITS)
-                break;
-        while (in.end - in.at >= 8 && !(load_word(in.at) & HIGH_BITS)) in.at += 8;
-        while (in.at < in.end && *in.at < 0x80) in.at++;
-        for (size_t length; in.at < in.end && *in.at >= 0x80; in.at += length)
-            if (!(length = multibyte_length(in.at, in.end))) return false;
-    }
-    return true;
 }
 
 static PyObject *new_bytes(Field field) {
@@ -107,16 +94,16 @@ typedef struct {
 
 static inline void append_offset(Array *array, size_t offset) { append(&array->offsets, &(int32_t){offset}, 4); }
 
-static inline void append_binary(Array *array, Field field, bool is_text) {
-    bool is_valid = field.length >= 0 && (!is_text || is_utf8(field));
+static inline void append_binary(Array *array, Field field) {
+    bool is_valid = field.length >= 0;
     if (array->count % 8 == 0) append(&array->validity, "", 1);
     if (is_valid && array->validity.at) array->validity.at[-1] |= 1 << array->count % 8;
-    if (is_valid) append(&array->data, field.data, size_of(field));
+    append(&array->data, field.data, size_of(field));
     append_offset(array, output_size(&array->data));
     array->count++;
 }
 
-static void fill_array(Array *array, const Packed *packed, int column, bool is_text) {
+static void fill_array(Array *array, const Packed *packed, int column) {
     size_t header_count = 0;
     Field name, value;
     for (size_t i = 0; i < packed->count; i++) {
@@ -125,23 +112,23 @@ static void fill_array(Array *array, const Packed *packed, int column, bool is_t
         if (column <= TIMESTAMPS) {
             append(&array->data, column == OFFSETS ? &row.offset : &row.timestamp_ms, sizeof(int64_t));
         } else if (column <= VALUES) {
-            append_binary(array, field_at(packed, column == KEYS ? row.key : row.value), is_text);
+            append_binary(array, field_at(packed, column == KEYS ? row.key : row.value));
         } else if (column == HEADERS) {
             while (read_header(&in, &name, &value)) header_count++;
             append_offset(array, header_count);
         } else {
             while (read_header(&in, &name, &value))
-                append_binary(array, column == HEADER_NAMES ? name : value, is_text);
+                append_binary(array, column == HEADER_NAMES ? name : value);
         }
     }
     if (column < HEADER_NAMES) array->count = packed->count;
 }
 
-/* arrow_buffers(packed, column, is_text) -> (length, validity, offsets, data) */
+/* arrow_buffers(packed, column) -> (length, validity, offsets, data) */
 static PyObject *arrow_buffers(PyObject *module, PyObject *args) {
     Packed packed;
-    int column, is_text;
-    if (!PyArg_ParseTuple(args, "O&ip", parse_packed, &packed, &column, &is_text)) return NULL;
+    int column;
+    if (!PyArg_ParseTuple(args, "O&i", parse_packed, &packed, &column)) return NULL;
     if (column < OFFSETS || column > HEADER_VALUES) return PyErr_Format(PyExc_ValueError, "no column %d", column);
     size_t data_bytes = 0; /* an upper bound */
     for (size_t i = 0; i < packed.count; i++) {
@@ -157,7 +144,7 @@ static PyObject *arrow_buffers(PyObject *module, PyObject *args) {
     reserve(&array.data, data_bytes);
     append_offset(&array, 0);
     Py_BEGIN_ALLOW_THREADS
-    fill_array(&array, &packed, column, is_text);
+    fill_array(&array, &packed, column);
     Py_END_ALLOW_THREADS
     return Py_BuildValue("nNNN", (Py_ssize_t)array.count, finish_output(&array.validity), finish_output(&array.offsets),
                          finish_output(&array.data));

@@ -57,26 +57,4 @@ static inline void append(Output *out, const void *data, size_t size) {
     out->at += size;
 }
 
-/* Returns the length of the valid UTF-8 sequence of 2 to 4 bytes at `at`, or 0. */
-static inline size_t multibyte_length(const uint8_t *at, const uint8_t *end) {
-    size_t length = at[0] < 0xc2 ? 0 : at[0] < 0xe0 ? 2 : at[0] < 0xf0 ? 3 : at[0] < 0xf5 ? 4 : 0;
-    if (!length || (size_t)(end - at) < length) return 0;
-    if (at[1] < (at[0] == 0xe0 ? 0xa0 : at[0] == 0xf0 ? 0x90 : 0x80)) return 0; /* overlong */
-    if (at[1] > (at[0] == 0xed ? 0x9f : at[0] == 0xf4 ? 0x8f : 0xbf)) return 0; /* surrogate, or above U+10FFFF */
-    for (size_t i = 2; i < length; i++)
-        if ((at[i] & 0xc0) != 0x80) return 0;
-    return length;
-}
-
-bool is_utf8(Field field);
-
-#define EACH_BYTE(byte) (UINT64_C(0x0101010101010101) * (byte))
-#define HIGH_BITS EACH_BYTE(0x80)
-
-static inline uint64_t load_word(const uint8_t *at) {
-    uint64_t word;
-    memcpy(&word, at, sizeof word);
-    return word;
-}
-
 #endif

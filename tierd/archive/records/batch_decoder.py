@@ -5,6 +5,7 @@ import struct
 from collections import deque
 from collections.abc import Callable, Generator, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cache, lru_cache
 from itertools import chain
@@ -59,6 +60,7 @@ class BatchRun:
         self.entries.append(_ENTRY.pack(*_entry_fields(header), at))
 
 
+_Step = BatchRun | MissingRecords | TierdError
 _Part = tuple[RecordBlock, int, int]
 """A block, the index of the first entry that it does not cover, and the size of its records."""
 
@@ -80,37 +82,36 @@ class BatchDecoder:
         self._pattern = None if selection.grep is None else _compile_pattern(selection.grep)
         self.run_bytes = block_bytes // 8
         """The size of a run that is expected to fill one block."""
-        self._last_bytes = block_bytes
+        self._last_bytes = 0
+        """The size of the last run and of its records."""
 
-    def decode(self, steps: Iterator[BatchRun | MissingRecords], *, decode_ahead: bool) -> Iterator[Event]:
+    def decode(self, steps: Iterator[BatchRun | MissingRecords]) -> Iterator[Event]:
         """Yield the events of *steps* in order. The number of runs in progress grows with those that were delivered."""
-        pending: deque[tuple[BatchRun | MissingRecords, Future[_Part] | None]] = deque()
-        compiled, depth = native.compiled if decode_ahead and _THREADS > 1 else None, 0
+        pending: deque[tuple[_Step, Future[_Part] | None]] = deque()
+        depth = 0
         try:
-            try:
-                for step in steps:
-                    if depth and compiled is not None and isinstance(step, BatchRun) and step.entries:
-                        pending.append((step, _pool().submit(self._pack, compiled, step, b"".join(step.entries), 0)))
-                    else:
-                        pending.append((step, None))
-                    while pending and (len(pending) > depth or (head := pending[0][1]) is None or head.done()):
-                        yield from self._finish(*pending.popleft())
-                        depth = min(depth + 1, _THREADS + 1, _MAX_AHEAD_BYTES // (self._last_bytes + 1))
-            except TierdError:
-                yield from self._drain(pending)
-                raise
-            yield from self._drain(pending)
+            for step in _end_with_error(steps):
+                pending.append((step, self._submit(step) if depth and _THREADS > 1 else None))
+                while pending and (len(pending) > depth or (head := pending[0][1]) is None or head.done()):
+                    yield from self._finish(*pending.popleft())
+                    depth = min(depth + 1, _THREADS + 1, _MAX_AHEAD_BYTES // (self._last_bytes + 1))
+            while pending:
+                yield from self._finish(*pending.popleft())
         finally:
             for _, future in pending:
                 if future is not None:
                     future.cancel()
 
-    def _drain(self, pending: deque[tuple[BatchRun | MissingRecords, Future[_Part] | None]]) -> Iterator[Event]:
-        while pending:
-            yield from self._finish(*pending.popleft())
+    def _submit(self, run: _Step) -> Future[_Part] | None:
+        if native.compiled is not None and isinstance(run, BatchRun) and run.entries:
+            with suppress(RuntimeError):  # the main thread has ended, or no thread can be started
+                return _pool().submit(self._pack, native.compiled, run, b"".join(run.entries), 0)
+        return None
 
-    def _finish(self, run: BatchRun | MissingRecords, future: Future[_Part] | None) -> Iterator[Event]:
+    def _finish(self, run: _Step, future: Future[_Part] | None) -> Iterator[Event]:
         """Yield the events of *run*, whose first block *future* may have."""
+        if isinstance(run, TierdError):
+            raise run
         if isinstance(run, MissingRecords):
             yield run
             return
@@ -123,9 +124,10 @@ class BatchDecoder:
                 part = future.result() if future else self._pack(native.compiled, run, entries, index)
             if part is None or part[1] == index:
                 part = yield from self._decode_in_python(run, entries, index, offset)
-            block, index, self._last_bytes = part
-            future, offset, decoded_bytes = None, block.next_offset, decoded_bytes + self._last_bytes
+            block, index, size_bytes = part
+            future, offset, decoded_bytes = None, block.next_offset, decoded_bytes + size_bytes
             yield block
+        self._last_bytes = run.size_bytes + decoded_bytes
         if 2 * run.size_bytes >= self.run_bytes:
             filling_bytes = run.size_bytes * self._block_bytes // (decoded_bytes + 1)
             self.run_bytes = min(filling_bytes, 4 * self.run_bytes + 1, self._block_bytes)
@@ -186,6 +188,14 @@ class BatchDecoder:
         if self._pattern is not None:
             records = take(records, self._pattern.find(records.values))
         return RecordBlock(self._partition, records, stop)
+
+
+def _end_with_error(steps: Iterator[BatchRun | MissingRecords]) -> Iterator[_Step]:
+    """Yield an error as the last step, so that it is raised after the records that precede it."""
+    try:
+        yield from steps
+    except TierdError as error:
+        yield error
 
 
 def _check_offsets(offsets: list[int], header: BatchHeader) -> None:

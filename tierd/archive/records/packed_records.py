@@ -58,13 +58,13 @@ class PackedRecords(RecordColumns):
         """The memory that the records keep alive, without their lists."""
         return len(self.data) + len(self.rows)
 
-    def arrow_buffers(self, column: Column, *, is_text: bool = False) -> tuple[int, bytes, bytes, bytes]:
+    def arrow_buffers(self, column: Column) -> tuple[int, bytes, bytes, bytes]:
         """Return the length, validity bitmap, offsets and data of an Arrow array.
 
         An int64 array has only data, and the list array HEADERS only offsets, which refer to HEADER_NAMES and
-        HEADER_VALUES. With *is_text*, an item that is not valid UTF-8 is null.
+        HEADER_VALUES.
         """
-        buffers: tuple[int, bytes, bytes, bytes] = self.compiled.arrow_buffers(self.packed, column, is_text)
+        buffers: tuple[int, bytes, bytes, bytes] = self.compiled.arrow_buffers(self.packed, column)
         return buffers
 
 

@@ -49,14 +49,12 @@ class SegmentReader:
         selection: Selection,
         transactions: TransactionOutcomes,
         formatter: Formatter | None = None,
-        decode_ahead: bool = True,
     ) -> None:
-        """With *decode_ahead*, threads decode a few blocks ahead, and format them for `RecordBlock.format`."""
+        """Threads decode a few blocks ahead, and with a *formatter* also prepare `RecordBlock.format`."""
         self._bucket, self._log, self._read, self._selection = bucket, log, read, selection
         self._segment = read.row.remote
         self._transactions = transactions
         self._decoder = BatchDecoder(log.partition, selection, _BLOCK_BYTES, formatter, self._describe_corruption)
-        self._decode_ahead = decode_ahead
         self._offset = read.start
         """The first offset that is neither in a run nor reported."""
         self._run = BatchRun(read.start, read.start)
@@ -70,7 +68,7 @@ class SegmentReader:
 
     def events(self, downloads: ReadAhead) -> Iterator[Event]:
         """Raises RemoteUnavailable."""
-        return self._decoder.decode(self._steps(downloads), decode_ahead=self._decode_ahead)
+        return self._decoder.decode(self._steps(downloads))
 
     def _steps(self, downloads: ReadAhead) -> Iterator[_Step]:
         try:

@@ -20,18 +20,20 @@ def _bucket(batches, per_segment):
 def test_the_window_grows_although_each_segment_ends_with_its_first_range(tmp_path):
     bucket = _bucket(200, 1)
     with open_reader(bucket, tmp_path) as archive, bucket.transfers.group() as group:
-        reads = archive.read("t", Selection()).plans[0].reads
-        downloads = ReadAhead(bucket, group, reads, lambda _: None)
+        reads = list(archive.read("t", Selection()).plans[0].reads)
+        downloads = ReadAhead(bucket, group, waiting := iter(reads), lambda _: None)
         for read in reads[:50]:
             downloads.advance_to(read).wait_until_open()
             next(downloads.ranges())
         assert len(downloads._started) > 64
+        assert next(waiting) is not reads[-1]
 
 
 def test_bytes_after_the_byte_range_are_downloaded_only_on_demand(tmp_path):
     bucket = _bucket(20, 20)
     with open_reader(bucket, tmp_path) as archive, bucket.transfers.group() as group:
-        read = replace(archive.read("t", Selection()).plans[0].reads[0], byte_range=ByteRange(100, 300))
+        read = next(iter(archive.read("t", Selection()).plans[0].reads))
+        read = replace(read, byte_range=ByteRange(100, 300))
         downloads, stored = ReadAhead(bucket, group, [read], lambda _: None), bucket.store.get(read.row.remote.log_key)
         download = downloads.advance_to(read)
         assert download.wait_until_open().seek.position == 100

@@ -134,7 +134,8 @@ class ReadAhead:
         self, bucket: Bucket, group: TaskGroup, reads: Iterable[SegmentRead], on_bytes: Callable[[int], None]
     ) -> None:
         self._bucket, self._group, self._on_bytes = bucket, group, on_bytes
-        self._waiting = deque(reads)
+        self._reads = iter(reads)
+        self._next: SegmentRead | None = None
         self._started: deque[SegmentDownload] = deque()
         self._max_window_bytes = max(min(_MAX_WINDOW_BYTES, bucket.transfers.memory.limit_bytes // 2), MIB)
         self._window_bytes = min(_FIRST_WINDOW_BYTES, self._max_window_bytes)
@@ -146,9 +147,10 @@ class ReadAhead:
         while self._started and self._started[0].read is not read:
             self._started.popleft().cancel()
         if not self._started:
-            while self._waiting[0] is not read:
-                self._waiting.popleft()
-            self._start_next()
+            while (waiting := self._peek()) is not read:
+                assert waiting is not None
+                self._next = None
+            self._start(read)
         self._fill_window()
         return self._started[0]
 
@@ -176,14 +178,19 @@ class ReadAhead:
         free_bytes, number, self._skipped_fills = self._window_bytes, 0, 0
         while free_bytes > 0:
             if number == len(self._started):
-                if not self._waiting or (self._waiting[0].is_unlikely and not self._started[0].read.is_unlikely):
+                if (read := self._peek()) is None or (read.is_unlikely and not self._started[0].read.is_unlikely):
                     return
-                self._start_next()
+                self._start(read)
             free_bytes -= max(self._started[number].request_ahead(free_bytes, self._range_bytes), _MIN_COST_BYTES)
             number += 1
 
-    def _start_next(self) -> None:
-        read = self._waiting.popleft()
+    def _peek(self) -> SegmentRead | None:
+        """Return the next read that has not been started. A lazy plan is loaded only as far as this needs."""
+        self._next = self._next or next(self._reads, None)
+        return self._next
+
+    def _start(self, read: SegmentRead) -> None:
+        self._next = None
         if self._shared is None or self._shared.objects.segment is not read.row.remote:
             self._shared = _SharedObjects(self._bucket, read.row.remote)
         self._started.append(SegmentDownload(self._bucket, self._group, read, self._shared, self._range_bytes))

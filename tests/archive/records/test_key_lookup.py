@@ -1,6 +1,7 @@
 """The key index makes a read cheaper, and never changes its records."""
 
 import struct
+from dataclasses import replace
 from itertools import pairwise
 from random import Random
 
@@ -12,6 +13,7 @@ from kit.builders.small_partitions import RequestLog
 from kit.harnesses.key_index import index_keys, keyed_log, run_index, store
 from kit.harnesses.records import T0_MS, open_reader, read_all
 from tierd.archive.records import archive_reader, key_lookup
+from tierd.archive.records.plan import plan_partition
 from tierd.archive.records.selection import Selection
 from tierd.remote.crc import crc32c
 from tierd.remote.errors import AccessRefused
@@ -175,3 +177,15 @@ def test_a_large_scan_recommends_the_index(tmp_path, monkeypatch):
             notices = list(archive.read("t", Selection(key=b"k1")).notices())
         assert ["`tierd index t`" in notice for notice in notices] == [True] * expected
         run_index(bucket, tmp_path)
+
+
+@pytest.mark.parametrize(("evidence", "reads"), [({}, 0), ({"compacted_below": 0}, 1), ({"lost": [(12, 13)]}, 1)])
+def test_a_range_that_may_have_lost_records_is_read(tmp_path, evidence, reads):
+    log, ranges = keyed_log(20, 10)
+    del log.batches[12]
+    bucket, selection = bucket_of([(log, ranges)]), Selection(key=b"other")
+    run_index(bucket, tmp_path)
+    with open_reader(bucket, tmp_path) as archive:
+        logs = [replace(archive.read("t", Selection()).plans[0].log, **evidence)]
+        (found,), _ = key_lookup.look_up_key(bucket, archive.topic("t"), logs, selection)
+        assert [read.start <= 12 < read.stop for read in plan_partition(found, selection).reads] == [True] * reads

@@ -1,5 +1,6 @@
 """Building, extending, erasing and sweeping the key index."""
 
+import asyncio
 import json
 from dataclasses import replace
 from random import Random
@@ -9,6 +10,7 @@ from cryptography.hazmat.primitives.asymmetric import rsa
 
 from kit.builders.plugin_bucket import bucket_of
 from kit.builders.small_partitions import RequestLog
+from kit.fakes.clock import FakeClock
 from kit.harnesses.cli import tierd
 from kit.harnesses.key_index import index_keys, keyed_log, run_index, store
 from kit.harnesses.own_tierer import KEYS, REMOTE, TiererHarness, run_identity, run_with_tierer
@@ -134,6 +136,24 @@ def test_an_encrypted_index_needs_the_very_key(tmp_path):
     for other in (replace(bucket, ring=ring("k")), replace(bucket, ring=KeyRing({}))):
         _, reads, notices = lookup(other, tmp_path, b"k13")
         assert (reads, len(notices), run_index(other, tmp_path).failures, index_keys(bucket)) == (2, 1, 2, before)
+
+
+def test_a_run_after_a_key_rotation_replaces_the_objects(tmp_path):
+    keys = {name: rsa.generate_private_key(public_exponent=65537, key_size=2048) for name in ("old", "new")}
+    log, _ = keyed_log(20, 10)
+    segments = {base: log.log(base, base + 10) for base in (0, 10)}
+    bucket = upload_with_tierer(tmp_path, log.topic_id, segments, ring=KeyRing(keys, "old"))
+    run_index(bucket, tmp_path)
+
+    async def rotate():
+        harness = TiererHarness(tmp_path, bucket.store, FakeClock(), ring=KeyRing(keys, "new"))
+        await harness.open(run_identity())
+        await harness.tierer.rotation.rotate(lambda _: None)
+        await harness.close()
+
+    asyncio.run(rotate())
+    assert run_index(bucket, tmp_path).segments == 1
+    assert lookup(replace(bucket, ring=KeyRing({"new": keys["new"]})), tmp_path, b"other") == ([], 0, [])
 
 
 def test_the_command_reports_an_unreadable_segment_and_indexes_the_others(tmp_path, capsys):

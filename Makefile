@@ -28,7 +28,9 @@ test: $(TEST)
 
 test-python: $(TEST)
 	TIERD_NO_EXTENSIONS=1 $(PYTEST) -m "not integration and not full and not chaos" \
-		tests/archive/records tests/tools/export tests/storage/format tests/worker tests/cli/commands/test_cat.py
+		tests/archive/records/test_reader.py tests/archive/records/test_key_lookup.py tests/cli/commands/test_cat.py \
+		tests/tools/export/test_exporter.py tests/archive/verify/test_content_check.py tests/tools/restore/test_restorer.py \
+		tests/storage/compaction/test_cleaner.py tests/storage/format/test_segment_scan.py tests/worker
 
 # Real servers on a shared machine can fail for reasons of their own. A failed test runs once more, five tests at most,
 # and both tracebacks are shown.

@@ -4,6 +4,7 @@ import os
 import struct
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from itertools import pairwise
 from random import Random
 
@@ -153,6 +154,13 @@ def test_damaged_and_compacted_archives_give_the_same_events(tmp_path, monkeypat
     ranges = list(pairwise([0, starts[30], starts[60], log.end]))
     if seed % 2:
         log.batches = [raw for raw in log.batches if parse_header(raw).transactional or random.random() < 0.7]
+        evidence = {"lost": [(starts[10], starts[25])], "compacted_below": starts[75]}
+        create = segment_reader.SegmentReader.__init__
+        monkeypatch.setattr(
+            segment_reader.SegmentReader,
+            "__init__",
+            lambda self, bucket, partition, *rest: create(self, bucket, replace(partition, **evidence), *rest),
+        )
     if seed % 3 == 0:
         del ranges[1]  # some outcomes are then unknown
     bucket = bucket_of([(log, ranges)])

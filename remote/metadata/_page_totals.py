@@ -4,10 +4,15 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Protocol, Self
 
+from tierd.base.ids import Uuid
+from tierd.remote.metadata._segment_tag import TAG_MODULUS, segment_tag
+
 
 class SegmentFacts(Protocol):
     """The fields that a head entry and a catalog's segment share."""
 
+    @property
+    def segment_id(self) -> Uuid: ...
     @property
     def base(self) -> int: ...
     @property
@@ -38,6 +43,8 @@ class PageTotals:
     largest_timestamp_ms: int | None
     append_ms: int | None
     """The latest append time, or None if a segment has none."""
+    segments_tag: int
+    """The sum of the segments' tags, by which the key index recognizes them."""
 
     @classmethod
     def of(cls, entries: Sequence[SegmentFacts]) -> Self:
@@ -53,4 +60,5 @@ class PageTotals:
             smallest_timestamp_ms=min(smallest + largest, default=None),
             largest_timestamp_ms=max(smallest + largest, default=None),
             append_ms=max((entry.append_ms or 0 for entry in entries), default=0) if is_dated else None,
+            segments_tag=sum(map(segment_tag, segments)) % TAG_MODULUS,
         )

@@ -14,6 +14,7 @@ from tierd.archive.records.selection import Selection
 from tierd.archive.records.time_range import TimeRange, find_time_range
 from tierd.remote.crc import crc32c
 from tierd.remote.errors import AccessRefused, ObjectArchived
+from tierd.remote.metadata._page_totals import PageTotals
 from tierd.remote.metadata.heads import Gap
 from tierd.remote.metadata.kafka_topic_settings import KafkaTopicFile, KafkaTopicSettings, encode_kafka_topics
 from tierd.remote.object_keys import KafkaSeries
@@ -60,8 +61,9 @@ def test_recorded_timestamps_are_exact_unless_the_segment_has_deleted_records(bu
         rows = archive.read("t", Selection()).plans[0].log.rows
     segments = [replace(row.remote, smallest_timestamp_ms=T0_MS - row.remote.base) for row in rows]
     requests = RequestLog(built.store)
-    assert find_time_range(built.bucket, segments, 0) == TimeRange(T0_MS - 30, T0_MS + 39_000, True)
-    assert not find_time_range(built.bucket, segments, 1).is_min_exact
+    totals = [PageTotals.of(segments)]
+    assert find_time_range(built.bucket, totals, segments[0], 0) == TimeRange(T0_MS - 30, T0_MS + 39_000, True)
+    assert not find_time_range(built.bucket, totals, segments[0], 1).is_min_exact
     assert not requests.gets
 
 

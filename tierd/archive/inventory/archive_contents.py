@@ -1,8 +1,11 @@
 """Presents a bucket scan to readers and restores: the topics by name, and their segments, with or without deletions."""
 
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import closing, suppress
 from dataclasses import dataclass, replace
+from functools import cached_property
 
+from tierd.archive.catalog.catalog import IN_MEMORY, Catalog
 from tierd.archive.catalog.epoch_history import epochs_from_manifests, missing_ranges
 from tierd.archive.catalog.remote_segment import RemoteSegment
 from tierd.archive.catalog.schema import CatalogSegment
@@ -16,11 +19,17 @@ from tierd.archive.inventory.deleted_records import (
     topic_deadline,
 )
 from tierd.archive.inventory.head_summary import HeadSummary
+from tierd.archive.inventory.partition_scanner import PartitionScanner
+from tierd.archive.inventory.scan_depth import ScanDepth
+from tierd.archive.inventory.segment_list import OlderSegments, SegmentList, SegmentWindow, TimeFilter
 from tierd.archive.verify.missing_offsets import LossEvidence
 from tierd.base.clock import SystemClock
+from tierd.base.errors import CorruptFile
 from tierd.base.ids import PartitionId, Uuid
 from tierd.base.offset_ranges import Span
+from tierd.remote.metadata.heads import ALL_OFFSETS
 from tierd.remote.metadata.topic_files import TopicFile
+from tierd.remote.object_keys import HeadKey
 from tierd.remote.segment.manifest import EpochStart
 from tierd.remote.status.views import ArchivedPartition, ArchivedTopic
 
@@ -30,10 +39,13 @@ class PartitionContents:
     view: ArchivedPartition
     """If deletions are included, it starts at the first recoverable offset."""
     rows: Sequence[CatalogSegment]
-    """The authoritative segments that have offsets of *view*, ascending."""
+    """The authoritative segments that have offsets of *view*, ascending. A lazy scan omits the older ones."""
     evidence: LossEvidence
     deleted: DeletedSegments
-    """What is deleted but recoverable, whether or not it is included. In a deleted topic, that is everything."""
+    """What is deleted but recoverable, whether or not it is included. In a deleted topic, that is everything.
+
+    After a lazy scan, use `ArchiveContents.deleted_segments` instead.
+    """
 
 
 class ArchiveContents:
@@ -44,12 +56,19 @@ class ArchiveContents:
     """
 
     def __init__(
-        self, inventory: BucketInventory, names: Collection[str] | None = None, *, include_deleted: bool = False
+        self,
+        inventory: BucketInventory,
+        names: Collection[str] | None = None,
+        *,
+        include_deleted: bool = False,
+        depth: ScanDepth | None = None,
     ) -> None:
-        """Scan the bucket. Blocking. Raises like `BucketInventory.scan`."""
-        self.inventory, self.include_deleted = inventory, include_deleted
+        """Scan the bucket, completely if deletions are included. Blocking. Raises like `BucketInventory.scan`."""
+        self.inventory, self.include_deleted, self._names = inventory, include_deleted, names
         inventory.scans_deleted = inventory.reads_coverage = True
-        self.live = {topic.name: topic for topic in inventory.scan(names=names).values()}
+        topics = inventory.scan(names=names, depth=None if include_deleted else depth)
+        self.live = {topic.name: topic for topic in topics.values()}
+        self._lists: dict[PartitionId, SegmentList] = {}
         self.now_ms = inventory.bucket.store.now_ms() or SystemClock().now_ms()
         newest_first = sorted(inventory.deleted, key=lambda file: (file.deleted_ms, file.topic_id), reverse=True)
         self.tombstones: Mapping[Uuid, TopicFile] = {file.topic_id: file for file in newest_first}
@@ -94,23 +113,73 @@ class ArchiveContents:
         found = (self.deleted_segments(topic, number).select(may_match) for number in range(len(topic.partitions)))
         return [item for item in found if item is not None]
 
-    def deleted_segments(self, topic: ArchivedTopic, number: int) -> DeletedSegments:
-        """Return `partition(topic, number).deleted`, which needs no query if nothing was ever deleted."""
-        if topic.partitions[number].log_start or topic.topic_id in self.tombstones:
+    def deleted_segments(
+        self,
+        topic: ArchivedTopic,
+        number: int,
+        wanted: TimeFilter = lambda _: True,
+        offsets: Span = (0, ALL_OFFSETS),
+    ) -> DeletedSegments:
+        """Return `partition(topic, number).deleted`, or a part of it that has the *wanted* segments in *offsets*."""
+        part, log_start = PartitionId(topic.topic_id, number), topic.partitions[number].log_start
+        if self.inventory.listed_from(part):
+            head, segments = self.inventory.heads[part], self.segment_list(topic, number)
+            rows = list(segments.rows(max(offsets[0], head.spans[0][0]), min(offsets[1], log_start), wanted))
+            with suppress(CorruptFile):  # a corrupt head has no deleted records
+                return self._find_deleted(topic, number, _without_unlisted(rows, head, log_start), head)
+        elif log_start or topic.topic_id in self.tombstones:
             return self.partition(topic, number).deleted
         return DeletedSegments(number)
 
     def partition(self, topic: ArchivedTopic, number: int) -> PartitionContents:
         part, view = PartitionId(topic.topic_id, number), topic.partitions[number]
         head, tombstone = self.inventory.heads.get(part), self.tombstones.get(topic.topic_id)
-        evidence = LossEvidence.of(head, topic.config)
-        rows = self.inventory.catalog.segments(part, CopyState.COPY_FINISHED)
+        evidence, listed_from = LossEvidence.of(head, topic.config), self.inventory.listed_from(part)
+        rows = self.inventory.catalog.segments_between(part, listed_from)
+        rows = [row for row in rows if row.state is CopyState.COPY_FINISHED]
         live = [row for row in rows if row.remote.next_base > view.log_start]
         if head is None:
             if tombstone is not None and (removed := (tombstone.deleted_offsets or {}).get(number)):
                 view = _with_offsets(view, removed, ())
             return PartitionContents(view, live, evidence, DeletedSegments(number))
-        rows = [*_released_rows(rows, head), *live]
+        rows = _without_unlisted(rows, head, view.log_start)
+        deleted = self._find_deleted(topic, number, rows, head)
+        if not self.include_deleted or not deleted.segments or deleted.start >= view.log_start:
+            return PartitionContents(view, live, evidence, deleted)
+        rows = [row for row in rows if row.remote.next_base > deleted.start]
+        view = _with_offsets(view, (deleted.start, view.log_end), rows)
+        return PartitionContents(view, rows, replace(evidence, log_start=deleted.start), deleted)
+
+    def segment_list(self, topic: ArchivedTopic, number: int, found: PartitionContents | None = None) -> SegmentList:
+        """Return the segments of `partition(topic, number)`, which is *found*, even those that a lazy scan omits."""
+        inventory, part = self.inventory, PartitionId(topic.topic_id, number)
+        if part in self._lists:
+            return self._lists[part]
+        found, head = found or self.partition(topic, number), inventory.heads.get(part)
+        start, keys = inventory.listed_from(part), inventory.bucket.keys
+        tail = SegmentWindow.of((start or found.view.log_start, found.view.log_end), found.rows, head, keys)
+        if head is None or not start:
+            corrupt = (key for key in inventory.unreadable if _is_head_of(keys.parse(key), part))
+            return SegmentList(tail, next(corrupt, None))
+        older = OlderSegments(PartitionScanner(inventory.bucket, inventory.catalog), head, inventory.runs_of(part))
+        self._lists[part] = SegmentList(tail, None, older, lambda: self._complete_lists.get(part))
+        return self._lists[part]
+
+    @cached_property
+    def _complete_lists(self) -> dict[PartitionId, SegmentList]:
+        """The result of a complete scan. It uses an inventory of its own, because a read may be in progress."""
+        with closing(Catalog.open(IN_MEMORY)) as catalog:
+            complete = ArchiveContents(BucketInventory(self.inventory.bucket, catalog), self._names)
+            return {
+                PartitionId(topic.topic_id, number): complete.segment_list(topic, number)
+                for topic in complete.live.values()
+                for number in range(len(topic.partitions))
+            }
+
+    def _find_deleted(
+        self, topic: ArchivedTopic, number: int, rows: Sequence[CatalogSegment], head: HeadSummary
+    ) -> DeletedSegments:
+        view, tombstone = topic.partitions[number], self.tombstones.get(topic.topic_id)
         stop = view.log_start if tombstone is None else view.log_end
         segments = [
             row.remote
@@ -118,15 +187,10 @@ class ArchiveContents:
             if row.remote.size_bytes and max(row.remote.base, head.erased_to) < min(row.remote.next_base, stop)
         ]
         if not segments:
-            return PartitionContents(view, live, evidence, DeletedSegments(number))
+            return DeletedSegments(number)
         start = max(segments[0].base, head.erased_to)
         deadlines = segment_deadlines(segments, head, topic.config, tombstone)
-        deleted = DeletedSegments(number, start, stop, list(zip(segments, deadlines, strict=True)))
-        if not self.include_deleted or start >= view.log_start:
-            return PartitionContents(view, live, evidence, deleted)
-        rows = [row for row in rows if row.remote.next_base > start]
-        view = _with_offsets(view, (start, view.log_end), rows)
-        return PartitionContents(view, rows, replace(evidence, log_start=start), deleted)
+        return DeletedSegments(number, start, stop, list(zip(segments, deadlines, strict=True)))
 
 
 def find_topic(topics: Mapping[str, ArchivedTopic], name: str) -> ArchivedTopic | None:
@@ -134,11 +198,15 @@ def find_topic(topics: Mapping[str, ArchivedTopic], name: str) -> ArchivedTopic 
     return topics.get(name) or next((item for item in topics.values() if name == f"{item.name}.{item.topic_id}"), None)
 
 
-def _released_rows(rows: Sequence[CatalogSegment], head: HeadSummary) -> list[CatalogSegment]:
-    """Return the rows below the log start offset that the head lists. Others may have outlived what superseded them."""
-    below = [row for row in rows if row.remote.next_base <= head.log_start]
-    named = {entry.segment_id for entry in head.read_newest_first()} if below else set()
-    return [row for row in below if row.remote.segment_id in named]
+def _without_unlisted(rows: Sequence[CatalogSegment], head: HeadSummary, log_start: int) -> list[CatalogSegment]:
+    """Drop the rows below *log_start* that the head does not list. They may have outlived what superseded them."""
+    below = [row.remote for row in rows if row.remote.next_base <= log_start]
+    named = {entry.segment_id for entry in head.read_between(below[0].base, below[-1].next_base)} if below else set()
+    return [row for row in rows if row.remote.next_base > log_start or row.remote.segment_id in named]
+
+
+def _is_head_of(key: object, part: PartitionId) -> bool:
+    return isinstance(key, HeadKey) and PartitionId(key.topic_id, key.partition) == part
 
 
 def _with_offsets(view: ArchivedPartition, offsets: Span, rows: Sequence[CatalogSegment]) -> ArchivedPartition:

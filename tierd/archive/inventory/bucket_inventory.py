@@ -7,28 +7,31 @@ import logging
 from collections import defaultdict
 from collections.abc import Collection, Container, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
 
 from tierd.archive.catalog.catalog import ARCHIVE_ID, Catalog
 from tierd.archive.catalog.overlap_resolution import RunStart, list_run_starts
 from tierd.archive.catalog.segment_loader import ListedSegment
+from tierd.archive.inventory.claim_cache import ClaimCache
 from tierd.archive.inventory.document_cache import DocumentCache
 from tierd.archive.inventory.head_summary import HeadSummary, load_summary
 from tierd.archive.inventory.holder_index import HolderIndex
 from tierd.archive.inventory.object_lister import ObjectLister, SpilledListing
-from tierd.archive.inventory.partition_scanner import PartitionInventory, PartitionScanner
+from tierd.archive.inventory.partition_scanner import PartitionInventory, PartitionScanner, RunsAfter
 from tierd.archive.inventory.reported_coverage import ReportedCoverage
+from tierd.archive.inventory.scan_depth import ScanDepth
 from tierd.archive.inventory.spill_file import SpillFile
-from tierd.archive.inventory.tail_scan import TailScan, plan_tail_scan
+from tierd.archive.inventory.tail_scan import TailScan, plan_tail_scan, scan_end
 from tierd.archive.segments.segment_cache import NO_CACHE, SegmentCache
 from tierd.archive.segments.stoppable_group import stoppable_group
-from tierd.base.errors import RemoteUnavailable
+from tierd.base.errors import CorruptFile, RemoteUnavailable
 from tierd.base.ids import PartitionId, Uuid
 from tierd.base.offset_ranges import Span
 from tierd.base.text import counted
 from tierd.config.topic_precedence import is_internal
 from tierd.config.topic_settings import MAX_PARTITIONS
 from tierd.remote.metadata.archive_id import Archive, check_archive, read_archive
-from tierd.remote.metadata.claims import CLAIM, OwnerClaim
+from tierd.remote.metadata.claims import OwnerClaim
 from tierd.remote.metadata.topic_files import TOPIC, TopicFile
 from tierd.remote.object_keys import HeadKey, Keys, ObjectKind, OwnerKey, SegmentName, TopicFileKey
 from tierd.remote.status.views import ArchivedPartition, ArchivedTopic, RemotePartition
@@ -127,9 +130,8 @@ class BucketInventory:
     """Those of `heads` that record an erasure."""
     holders: HolderIndex = field(default_factory=HolderIndex)
     """From the node reports, which a scan reads only if a partition has missing offsets that are not accepted."""
-    _claims: DocumentCache[OwnerClaim] = field(init=False)
-    _known_claims: Sequence[OwnerClaim] = ()
-    """Replaced only when the claims change, so that identity shows whether they have."""
+    _claims: ClaimCache = field(init=False)
+    _is_lazy: bool = False
     _files: DocumentCache[TopicFile] = field(init=False)
     _heads: DocumentCache[HeadSummary] = field(init=False)
     _lister: ObjectLister = field(init=False)
@@ -138,9 +140,11 @@ class BucketInventory:
 
     def __post_init__(self) -> None:
         store, spill = self.bucket.store, SpillFile(self.catalog.directory)
-        self._claims = DocumentCache(lambda key: CLAIM.get(store, key)[0])
+        self._claims = ClaimCache(self.bucket)
         self._files = DocumentCache(lambda key: TOPIC.get(store, key)[0])
-        self._heads = DocumentCache(lambda key: load_summary(self.bucket, key, spill, self._heads.last(key)))
+        self._heads = DocumentCache(
+            lambda key: load_summary(self.bucket, key, spill, self._heads.last(key), is_lazy=self._is_lazy)
+        )
         self._lister = ObjectLister(self.bucket, spill)
 
     def take_changes(self) -> InventoryChanges:
@@ -148,19 +152,37 @@ class BucketInventory:
         found, self._changes = self._changes, InventoryChanges()
         return found
 
-    def scan(self, *, incremental: bool = False, names: Collection[str] | None = None) -> dict[Uuid, ArchivedTopic]:
+    def scan(
+        self, *, incremental: bool = False, names: Collection[str] | None = None, depth: ScanDepth | None = None
+    ) -> dict[Uuid, ArchivedTopic]:
         """Scan the bucket and return all topics, or only those whose keys have one of the *names*.
 
         The inventory forgets the topics that a scan leaves out.
         With *incremental*, partitions with an unchanged head are not listed again, and those whose head has only grown
         are listed from their previous end, provided that every partition has a head.
+        With a *depth*, only the end of long partitions is listed. A lazy scan that finds a corrupt page is repeated
+        without it.
         Raises WrongBucket, RemoteUnavailable, DiskFull, OSError; the previous results then remain valid.
         """
-        with stoppable_group(self.bucket) as (bucket, group):
-            return self._scan(bucket, group, names, incremental=incremental)
+        was_lazy, self._is_lazy = self._is_lazy, depth is not None and depth.is_lazy
+        if was_lazy and not self._is_lazy:
+            self._heads = DocumentCache(self._heads.read)  # their pages have not been checked
+        try:
+            with stoppable_group(self.bucket) as (bucket, group):
+                return self._scan(bucket, group, names, depth, incremental=incremental)
+        except CorruptFile:
+            if not self._is_lazy:
+                raise
+        return self.scan(names=names)
 
     def _scan(
-        self, bucket: Bucket, group: TaskGroup, names: Collection[str] | None, *, incremental: bool
+        self,
+        bucket: Bucket,
+        group: TaskGroup,
+        names: Collection[str] | None,
+        depth: ScanDepth | None,
+        *,
+        incremental: bool,
     ) -> dict[Uuid, ArchivedTopic]:
         keys = bucket.keys
         folders = None if names is None else group.submit(self._lister.find_partition_folders, group, names)
@@ -173,19 +195,28 @@ class BucketInventory:
             for key, head in heads.items()
             if key == keys.head(head.topic, head.topic_id, head.partition) and head.partition < MAX_PARTITIONS
         }
-        unchanged = self._unchanged(by_head) if incremental else {}
-        tails = self._plan_tail_scans(by_head, unchanged) if incremental else {}
-        changed = [head for part, head in by_head.items() if part not in unchanged and part not in tails]
-        # Objects are listed after the heads, which must not be newer.
-        if unchanged or tails:
-            by_part = self._lister.list_folders(group, (_folder_of(keys, head) for head in changed))
-        elif folders is not None:  # a head may be newer than the search for folders
-            by_part = self._lister.list_folders(group, {*folders.result(), *(_folder_of(keys, h) for h in changed)})
-        else:
-            by_part = self._lister.list_bucket(group)
         own = [file for key, file in files.items() if key == keys.topic_file(file.topic, file.topic_id)]
-        self.deleted = tuple(file for file in own if file.deleted_ms is not None)
-        deleted_ids = {file.topic_id for file in self.deleted}
+        tombstones = tuple(file for file in own if file.deleted_ms is not None)
+        deleted_ids = {file.topic_id for file in tombstones}
+        live_heads = {part: head for part, head in by_head.items() if part.topic_id not in deleted_ids}
+        long = {} if depth is None else depth.find_long(live_heads)
+        # Objects are listed after the heads, which must not be newer.
+        incremental = incremental and not self._partitions.keys() - by_head.keys()
+        if self._is_lazy:
+            unchanged, tails = self._scan_ends(bucket, group, long), {}
+        else:
+            unchanged = self._unchanged(by_head) if incremental else {}
+            tails = self._plan_tail_scans(by_head if incremental else long, unchanged)
+        skipped = unchanged.keys() | tails.keys()
+        changed = [_folder_of(keys, head) for part, head in by_head.items() if part not in skipped]
+        if incremental and skipped:
+            by_part = self._lister.list_folders(group, changed)
+        elif folders is not None:  # a head may be newer than the search for folders
+            others = set(folders.result()) - {_folder_of(keys, by_head[part]) for part in skipped}
+            by_part = self._lister.list_folders(group, {*others, *changed})
+        else:
+            by_part = self._lister.list_bucket(group, skipped)
+        self.deleted = tombstones
         self.deleted_with_objects = frozenset(part for part in by_part if part.topic_id in deleted_ids)
         topics = _topics(own, by_head.values(), by_part)
         self.created_topics = frozenset(key for key, item in topics.items() if item.file and item.file.adopted is False)
@@ -197,7 +228,7 @@ class BucketInventory:
             raise RemoteUnavailable(f"{self.bucket.url} no longer has any topic; check that the storage is mounted")
         scanned = {part: item for part, item in unchanged.items() if part.topic_id in topics}
         outdated: list[_ScanInputs] = []
-        for part in (by_part.keys() | by_head.keys()) - unchanged.keys() - tails.keys():
+        for part in (by_part.keys() | by_head.keys()) - skipped:
             if part.topic_id not in topics and part not in recoverable:
                 continue
             inputs = part, by_part.get(part), by_head.get(part)
@@ -230,6 +261,14 @@ class BucketInventory:
         entry = self._partitions.get(part)
         return () if entry is None else entry.inventory.broken_outer_segments
 
+    def listed_from(self, part: PartitionId) -> int:
+        """Return the partition's `PartitionInventory.listed_from`."""
+        entry = self._partitions.get(part)
+        return 0 if entry is None else entry.inventory.listed_from
+
+    def runs_of(self, part: PartitionId) -> RunsAfter:
+        return partial(self._claims.runs_after, part)
+
     def is_uploaded_past(self, part: PartitionId, start: int, stop: int) -> bool:
         """Return whether the remote end offset is at or after the end of [start, stop). Thread-safe."""
         entry = self._partitions.get(part)
@@ -248,7 +287,7 @@ class BucketInventory:
     @property
     def unreadable(self) -> tuple[str, ...]:
         """The keys of the claims, topic files and heads that failed to parse in the last scan."""
-        return (*self._claims.unreadable, *self._files.unreadable, *self._heads.unreadable)
+        return (*self._claims.documents.unreadable, *self._files.unreadable, *self._heads.unreadable)
 
     @property
     def error(self) -> str | None:
@@ -266,16 +305,14 @@ class BucketInventory:
         """Check the archive id and refresh the claims. Return the topic files and the heads, by key."""
         keys = self.bucket.keys
         archive = group.submit(read_archive, self.bucket.store, keys)
-        claims = group.submit(self._listed, keys.owner_folder, OwnerKey, self._claims)
+        claims = group.submit(self._listed, keys.owner_folder, OwnerKey, self._claims.documents)
         files = group.submit(self._listed, keys.topics_folder, TopicFileKey, self._files, names)
         heads = group.submit(self._listed, keys.partitions_folder, HeadKey, self._heads, names)
         self._check_archive(archive.result())
-        read_claims = group.submit(self._claims.refresh, claims.result(), group)
+        read_claims = group.submit(self._claims.refresh, claims.result(), is_lazy=self._is_lazy)
         read_files = group.submit(self._files.refresh, files.result(), group)
         read_heads = self._heads.refresh(heads.result(), group)
-        found = [claim for _, claim in sorted(read_claims.result().items())]
-        if found != self._known_claims:
-            self._known_claims = found
+        read_claims.result()
         return read_files.result(), read_heads
 
     def _check_archive(self, found: Archive | None) -> None:
@@ -298,8 +335,6 @@ class BucketInventory:
         ]
 
     def _unchanged(self, heads: Mapping[PartitionId, HeadSummary]) -> dict[PartitionId, PartitionInventory]:
-        if self._partitions.keys() - heads.keys():
-            return {}
         return {
             part: scanned.inventory
             for part, scanned in self._partitions.items()
@@ -309,15 +344,27 @@ class BucketInventory:
     def _plan_tail_scans(
         self, heads: Mapping[PartitionId, HeadSummary], unchanged: Container[PartitionId]
     ) -> dict[PartitionId, TailScan]:
-        if self._partitions.keys() - heads.keys():
-            return {}
         return {
             part: tail
             for part, scanned in self._partitions.items()
-            if part not in unchanged
-            and scanned.claims is self._known_claims
-            and (tail := plan_tail_scan(scanned.inventory, heads[part])) is not None
+            if part in heads
+            and part not in unchanged
+            and scanned.claims is self._claims.known
+            and (tail := plan_tail_scan(scanned.inventory, heads[part], self.runs_of(part))) is not None
         }
+
+    def _scan_ends(
+        self, bucket: Bucket, group: TaskGroup, heads: Mapping[PartitionId, HeadSummary]
+    ) -> dict[PartitionId, PartitionInventory]:
+        """Return the results of the partitions that need no complete listing."""
+        scanner = PartitionScanner(bucket, self.catalog, self.segment_cache, self.reads_history)
+
+        def scan(part: PartitionId) -> PartitionInventory | None:
+            self._partitions.pop(part, None)  # a failed attempt changes the catalog too
+            found = scan_end(scanner, heads[part], self.runs_of(part))
+            return found and self._record(part, heads[part].topic, _Scanned(found, None, (), ()))
+
+        return {part: found for part, found in zip(heads, group.imap(scan, heads), strict=True) if found}
 
     def _current(
         self, part: PartitionId, listed: SpilledListing | None, head: HeadSummary | None
@@ -326,10 +373,10 @@ class BucketInventory:
         before = self._partitions.get(part)
         if before is None or before.inventory.is_provisional or before.fingerprint != self._fingerprint(listed, head):
             return None
-        if before.claims is not self._known_claims:
+        if before.claims is not self._claims.known:
             if before.runs != self._runs(part):
                 return None
-            self._partitions[part] = replace(before, claims=self._known_claims)
+            self._partitions[part] = replace(before, claims=self._claims.known)
         return before.inventory
 
     def _fingerprint(self, listed: SpilledListing | None, head: HeadSummary | None) -> int:
@@ -339,7 +386,7 @@ class BucketInventory:
         return hash((None if listed is None else listed.fingerprint, head_etag or head))
 
     def _runs(self, part: PartitionId) -> Sequence[RunStart]:
-        return list_run_starts(self._known_claims, part)
+        return list_run_starts(self._claims.known, part)
 
     def _scan_partition(
         self, bucket: Bucket, part: PartitionId, listed: SpilledListing | None, head: HeadSummary | None
@@ -348,14 +395,15 @@ class BucketInventory:
         if head is not None and part in self.deleted_with_objects:
             segments = _without_replaced(segments, head)
         scanner = PartitionScanner(bucket, self.catalog, self.segment_cache, self.reads_history)
-        inventory = replace(scanner.scan(part, segments, None if head is None else head.read_head(), runs), head=head)
+        found = scanner.scan(part, segments, None if head is None else head.read_head(), self.runs_of(part))
+        inventory = replace(found, head=head)
         topic = listed.topic if listed else head.topic if head else ""
-        return self._record(part, topic, _Scanned(inventory, self._fingerprint(listed, head), self._known_claims, runs))
+        return self._record(part, topic, _Scanned(inventory, self._fingerprint(listed, head), self._claims.known, runs))
 
     def _scan_tail(self, bucket: Bucket, part: PartitionId, tail: TailScan) -> PartitionInventory:
         runs = self._runs(part)
-        inventory = tail.run(PartitionScanner(bucket, self.catalog, self.segment_cache), runs)
-        return self._record(part, tail.head.topic, _Scanned(inventory, None, self._known_claims, runs))
+        inventory = tail.run(PartitionScanner(bucket, self.catalog, self.segment_cache), self.runs_of(part))
+        return self._record(part, tail.head.topic, _Scanned(inventory, None, self._claims.known, runs))
 
     def _record(self, part: PartitionId, topic: str, scanned: _Scanned) -> PartitionInventory:
         inventory = scanned.inventory

@@ -9,6 +9,7 @@ from functools import partial
 from itertools import count
 
 from tierd.archive.inventory.bucket_inventory import BucketInventory
+from tierd.archive.inventory.scan_depth import FOR_REFRESH, ScanDepth
 from tierd.base.errors import StartRefused, TierdError
 from tierd.base.ids import PartitionId, Uuid
 from tierd.base.log_output import FailureLogThrottle
@@ -127,7 +128,8 @@ class BucketPoller:
     async def run(self, *, incremental: bool = False) -> None:
         """Rescan at the configured interval. Only unexpected errors are raised.
 
-        With *incremental*, a scan relies on the partition heads to find changes, and lists all objects only once a day.
+        One scan a day lists all objects. The others list only the end of long partitions, or with *incremental* rely on
+        the partition heads to find changes.
         """
         scans_per_day = max(1, round(_DAY_S / self._interval_s))
         for scans in count():
@@ -138,7 +140,10 @@ class BucketPoller:
                 async with asyncio.timeout(self._interval_s):
                     await self._retry.wait()
             try:
-                await self._scan(Priority.BULK, incremental=incremental and (scans + 1) % scans_per_day > 0)
+                if (scans + 1) % scans_per_day == 0:
+                    await self._scan(Priority.BULK)
+                else:
+                    await self._scan(Priority.BULK, incremental=incremental, depth=None if incremental else FOR_REFRESH)
             except TierdError as error:
                 self._on_scan_failed(error)
             else:
@@ -176,9 +181,9 @@ class BucketPoller:
             self._has_changes.clear()
         return topics, removed, self._error
 
-    async def _scan(self, priority: Priority, *, incremental: bool = False) -> None:
+    async def _scan(self, priority: Priority, *, incremental: bool = False, depth: ScanDepth | None = None) -> None:
         async with self._scanning:
-            await self._scan_inventory(priority, incremental=incremental)
+            await self._scan_inventory(priority, partial(self._inventory.scan, incremental=incremental, depth=depth))
             heads = self._inventory.erased_heads
             if erased := {part: head for part, head in heads.items() if head.erased_end > self._erased.get(part, 0)}:
                 self.on_erased(erased)
@@ -186,9 +191,9 @@ class BucketPoller:
                     await self._purge_cache()
                 self._erased.update((part, head.erased_end) for part, head in erased.items())
 
-    async def _scan_inventory(self, priority: Priority, *, incremental: bool) -> None:
+    async def _scan_inventory(self, priority: Priority, scan: Callable[[], dict[Uuid, ArchivedTopic]]) -> None:
         try:
-            topics = await self.bucket.transfers.run(partial(self._inventory.scan, incremental=incremental), priority)
+            topics = await self.bucket.transfers.run(scan, priority)
         finally:
             changes = self._inventory.take_changes()
             for segment_id in changes.removed:

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field, fields, replace
-from functools import partial
+from functools import lru_cache, partial
 from itertools import islice
 from typing import Any
 
@@ -10,6 +10,7 @@ from pydantic import TypeAdapter
 
 from tierd.archive.inventory.spill_file import Spilled, SpillFile
 from tierd.base.offset_ranges import Span, merge_spans
+from tierd.remote.metadata._page_totals import PageTotals
 from tierd.remote.metadata.head_pages import HeadEntry, Page
 from tierd.remote.metadata.heads import Head, HeadFields, load_head_as, read_page
 from tierd.remote.store_factory import Bucket
@@ -21,6 +22,25 @@ def parse_entry(line: bytes) -> HeadEntry:
     return _ENTRY.validate_json(line)
 
 
+def _spill_entries(entries: Sequence[HeadEntry], spill: SpillFile) -> tuple[int, Spilled]:
+    raw = b"\n".join(map(_ENTRY.serializer.to_json, entries))
+    return hash(raw), spill.put(raw)
+
+
+@dataclass(slots=True)
+class _DeferredPage:
+    """A page that is downloaded on first use."""
+
+    load: Callable[[], Sequence[HeadEntry]]
+    spill: SpillFile
+    stored: Spilled | None = None
+
+    def read(self) -> bytes:
+        if self.stored is None:
+            self.stored = _spill_entries(self.load(), self.spill)[1]
+        return self.stored.read()
+
+
 @dataclass(frozen=True, slots=True)
 class EntryBlock:
     """The entries of one page, or those in the head object itself if *page* is None."""
@@ -28,23 +48,38 @@ class EntryBlock:
     page: Page | None
     count: int
     spans: tuple[Span, ...]
+    totals: PageTotals
     content_hash: int
-    stored: Spilled = field(compare=False)
+    stored: Spilled | _DeferredPage = field(compare=False)
 
     @classmethod
     def of(cls, page: Page | None, entries: Sequence[HeadEntry], spill: SpillFile) -> "EntryBlock":
-        raw = b"\n".join(map(_ENTRY.serializer.to_json, entries))
         spans = merge_spans((entry.base, entry.next_base) for entry in entries)
-        return cls(page, len(entries), tuple(spans), hash(raw), spill.put(raw))
+        return cls(page, len(entries), tuple(spans), PageTotals.of(entries), *_spill_entries(entries, spill))
+
+    def overlaps(self, start: int, stop: int) -> bool:
+        return bool(self.spans) and start < self.spans[-1][1] and self.spans[0][0] < stop
+
+    def read_entries(self) -> Sequence[HeadEntry]:
+        return _parse_block(self.stored.read())
 
     def read_lines(self) -> list[bytes]:
         """Return the entries as input for `parse_entry`. Equal entries have equal lines. Blocking. Raises OSError."""
         return self.stored.read().splitlines()
 
 
+@lru_cache(maxsize=4)
+def _parse_block(raw: bytes) -> Sequence[HeadEntry]:
+    """The steps of a read use the same few pages in turn."""
+    return tuple(map(parse_entry, raw.splitlines()))
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HeadSummary(HeadFields):
-    """A head whose size in memory depends on its pages and gaps, but not on its entries. Thread-safe."""
+    """A head whose size in memory depends on its pages and gaps, but not on its entries. Thread-safe.
+
+    If it was loaded lazily, reading entries may download a page, and raise CorruptFile or RemoteUnavailable.
+    """
 
     blocks: tuple[EntryBlock, ...]
     spans: tuple[Span, ...]
@@ -62,6 +97,16 @@ class HeadSummary(HeadFields):
             lines = (line for block in reversed(self.blocks) for line in reversed(block.read_lines()))
             yield from map(parse_entry, islice(lines, 1, None))
 
+    def read_between(self, start: int, stop: int) -> Iterator[HeadEntry]:
+        """Yield the entries that have offsets in [start, stop), ascending."""
+        entries = (entry for block in self.blocks if block.overlaps(start, stop) for entry in block.read_entries())
+        return (entry for entry in entries if start < entry.next_base and entry.base < stop)
+
+    def read_backwards(self, stop: int) -> Iterator[HeadEntry]:
+        """Yield the entries that start below *stop*, descending."""
+        blocks = (block for block in reversed(self.blocks) if block.overlaps(0, stop))
+        return (entry for block in blocks for entry in reversed(block.read_entries()) if entry.base < stop)
+
     def read_head(self) -> Head:
         """Return the complete head. Blocking. Raises OSError."""
         return self.with_entries(tuple(parse_entry(line) for block in self.blocks for line in block.read_lines()))
@@ -70,12 +115,22 @@ class HeadSummary(HeadFields):
         return Head(**_field_values(self), entries=entries)
 
 
-def load_summary(bucket: Bucket, key: str, spill: SpillFile, before: HeadSummary | None) -> HeadSummary | None:
-    """Read a head like `load_head`, one page at a time. The pages of its earlier version *before* are not read."""
+def load_summary(
+    bucket: Bucket, key: str, spill: SpillFile, before: HeadSummary | None, *, is_lazy: bool = False
+) -> HeadSummary | None:
+    """Read a head like `load_head`, one page at a time. The pages of its earlier version *before* are not read.
+
+    With *is_lazy*, a page is read only if its reference lacks totals or shows a gap.
+    """
     known = {block.page: block for block in before.blocks} if before else {}
 
     def load_page(head: Head, page: Page) -> EntryBlock:
-        return known.get(page) or EntryBlock.of(page, read_page(bucket.store, bucket.keys, head, page), spill)
+        if page in known:
+            return known[page]
+        load = partial(read_page, bucket.store, bucket.keys, replace(head, entries=()), page)
+        if not is_lazy or page.totals is None or page.totals.offsets != page.stop - page.start:
+            return EntryBlock.of(page, load(), spill)
+        return EntryBlock(page, page.entries, ((page.start, page.stop),), page.totals, 0, _DeferredPage(load, spill))
 
     return load_head_as(bucket.store, key, partial(_summarize, load_page, spill))[0]
 

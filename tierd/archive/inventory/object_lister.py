@@ -1,7 +1,7 @@
 """Lists the segment objects of many partitions into a spill file, so that memory does not limit a scan. Blocking."""
 
 import json
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass
 from functools import partial
 from itertools import groupby, islice
@@ -63,9 +63,12 @@ class ObjectLister:
         self._spill = spill
         self._known: dict[int, _Chunk] = {}
 
-    def list_bucket(self, group: TaskGroup) -> dict[PartitionId, SpilledListing]:
-        """List all topics. Raises RemoteUnavailable."""
-        folders = [self._bucket.keys.topic_folder(*topic) for topic in list_topics(self._bucket)]
+    def list_bucket(self, group: TaskGroup, skipped: Collection[PartitionId]) -> dict[PartitionId, SpilledListing]:
+        """List all topics, except for the partitions *skipped*. Raises RemoteUnavailable."""
+        keys, topics, divided = self._bucket.keys, [*list_topics(self._bucket)], {part.topic_id for part in skipped}
+        folders = [keys.topic_folder(*topic) for topic in topics if topic[1] not in divided]
+        listed = group.imap(lambda topic: list_partitions(self._bucket, *topic), (t for t in topics if t[1] in divided))
+        folders += [key.folder(keys) for found in listed for key in found if key.part not in skipped]
         by_part = self.list_folders(group, folders)
         self._known = {chunk.fingerprint: chunk for listing in by_part.values() for chunk in listing.chunks}
         return by_part

@@ -2,12 +2,12 @@
 
 import json
 import logging
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 
 from tierd.archive.catalog.catalog import Catalog
-from tierd.archive.catalog.epoch_history import epochs_from_manifests, missing_ranges, newest_segment
+from tierd.archive.catalog.epoch_history import epochs_from_manifests, last_epoch, missing_ranges, newest_segment
 from tierd.archive.catalog.lost_segments import describe_fault
 from tierd.archive.catalog.overlap_resolution import (
     OverlapCriteria,
@@ -39,6 +39,9 @@ from tierd.storage.view import LogSeed
 
 log = logging.getLogger(__name__)
 
+RunsAfter = Callable[[int], Sequence[RunStart]]
+"""Returns a partition's runs from the claims: at least those after the given epoch."""
+
 
 @dataclass(frozen=True, slots=True)
 class PartitionInventory:
@@ -59,6 +62,8 @@ class PartitionInventory:
     """Whether something could not be read, so that the next scan must retry even if the listing is unchanged."""
     broken_outer_segments: tuple[SegmentName, ...] = ()
     """Unloadable committed segments before or after the view's offset range. They are not reported as gaps."""
+    listed_from: int = 0
+    """If not 0, the catalog lacks the segments below this offset, and `view` describes them from the head."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,18 +91,19 @@ class PartitionScanner:
         part: PartitionId,
         listed: Sequence[ListedSegment],
         head: Head | None,
-        runs: Sequence[RunStart],
+        runs_after: RunsAfter,
         *,
         from_base: int = 0,
     ) -> PartitionInventory:
         """Update the partition's catalog rows from a listing, and return its resulting state.
 
-        *listed* has the partition's segments, and *runs* comes from the claims. Catalog rows that start below
-        *from_base* are ignored. Raises RemoteUnavailable.
+        *listed* has the partition's segments. Catalog rows that start below *from_base* are ignored.
+        Raises RemoteUnavailable.
         """
-        head = head and limit_to_own_run(head, runs)
         known = {row.remote.segment_id: row for row in self.catalog.segments_between(part, from_base)}
         rows = self._rows(listed, head, known)
+        runs = _find_runs(rows, head, runs_after)
+        head = head and limit_to_own_run(head, runs)
         selection, history = self._select(part, rows, head, runs)
         authoritative = selection.readable
         removed, rearranged = self._update_catalog(part, rows, authoritative, known)
@@ -115,6 +121,17 @@ class PartitionScanner:
             is_provisional=history.is_provisional or any(found.committed for found in broken),
             broken_outer_segments=_outer_segments(broken, view, head),
         )
+
+    def find_readable(self, listed: Sequence[ListedSegment], head: Head, runs_after: RunsAfter) -> list[CatalogSegment]:
+        """Return the segments that `scan` would, without using the catalog. Raises RemoteUnavailable."""
+        rows = self._rows(listed, head, {})
+        return select_segments(*self._with_missing(rows, head, _find_runs(rows, head, runs_after))).readable
+
+    def _with_missing(
+        self, rows: dict[Uuid, CatalogSegment], head: Head | None, runs: Sequence[RunStart]
+    ) -> tuple[list[CatalogSegment], OverlapCriteria]:
+        missing = [] if head is None else rows_from_head(self.bucket.keys, head, except_for=rows)
+        return [*rows.values(), *missing], OverlapCriteria.of(head, runs, (row.remote.segment_id for row in missing))
 
     def _pending_gaps(
         self, lost: Sequence[Span], authoritative: Sequence[CatalogSegment], head: Head
@@ -171,11 +188,10 @@ class PartitionScanner:
         self, part: PartitionId, rows: dict[Uuid, CatalogSegment], head: Head | None, runs: Sequence[RunStart]
     ) -> tuple[SegmentSelection, LogHistory]:
         """Return the partition's segments, and the history at the end of the readable ones."""
-        missing = [] if head is None else rows_from_head(self.bucket.keys, head, except_for=rows)
-        criteria = OverlapCriteria.of(head, runs, (row.remote.segment_id for row in missing))
+        candidates, criteria = self._with_missing(rows, head, runs)
         newest = find_history_segment(rows.values(), criteria)
         epochs = () if newest is None else self._checkpoint(part, newest)
-        selection = select_segments([*rows.values(), *missing], criteria, epochs)
+        selection = select_segments(candidates, criteria, epochs)
         if criteria.has_owner and not self.reads_history:
             return selection, LogHistory(is_provisional=True)
         readable = selection.readable
@@ -255,6 +271,15 @@ class PartitionScanner:
         except (NotFound, CorruptFile) as error:
             log.warning("cannot read a manifest: %s", error)
             return 0
+
+
+def _find_runs(rows: dict[Uuid, CatalogSegment], head: Head | None, runs_after: RunsAfter) -> Sequence[RunStart]:
+    """Return the runs that can matter. Only an unlisted segment of an unknown writer can be older than the head."""
+    if head is None:
+        return runs_after(-1)
+    named = {entry.segment_id for entry in head.entries}
+    others = (row for key, row in rows.items() if key not in named and row.owner_epoch is None)
+    return runs_after(min([head.epoch, *map(last_epoch, others)]))
 
 
 def _outer_segments(

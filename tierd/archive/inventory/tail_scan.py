@@ -1,4 +1,4 @@
-"""Rescans only the end of a partition that has new segments, so that the cost does not depend on its length. Blocking.
+"""Scans only the end of a partition, so that the cost does not depend on its length. Blocking.
 
 Watch mode can add a segment to a partition every minute. Damage to its older objects is found by the daily full scan.
 """
@@ -7,13 +7,12 @@ from bisect import bisect_left
 from collections.abc import Container, Sequence
 from dataclasses import dataclass, replace
 
-from tierd.archive.catalog.overlap_resolution import RunStart
 from tierd.archive.catalog.segment_lifecycle import CopyState
 from tierd.archive.catalog.segment_loader import list_segments
 from tierd.archive.inventory.head_summary import HeadSummary, parse_entry
-from tierd.archive.inventory.partition_scanner import PartitionInventory, PartitionScanner
+from tierd.archive.inventory.partition_scanner import PartitionInventory, PartitionScanner, RunsAfter
 from tierd.base.ids import PartitionId
-from tierd.base.offset_ranges import merge_spans
+from tierd.base.offset_ranges import merge_spans, uncovered
 from tierd.remote.metadata.head_pages import HeadEntry, Page
 
 _OVERLAP_SEGMENTS = 3
@@ -32,15 +31,10 @@ class TailScan:
     entries: tuple[HeadEntry, ...]
     expired: Sequence[HeadEntry]
 
-    def run(self, scanner: PartitionScanner, runs: Sequence[RunStart]) -> PartitionInventory:
+    def run(self, scanner: PartitionScanner, runs_after: RunsAfter) -> PartitionInventory:
         """Update the catalog, and return what a full scan would. Raises RemoteUnavailable."""
-        head, start, store, keys = self.head, self.entries[0].base, scanner.bucket.store, scanner.bucket.keys
-        part, catalog = PartitionId(head.topic_id, head.partition), scanner.catalog
-        folder = keys.partition_folder(head.topic, head.topic_id, head.partition)
-        listed = list_segments(store, keys, folder, start_after=f"{folder}{start:020}")
-        log_start = max(start, head.log_start)
-        tail_head = replace(head.with_entries(self.entries), log_start=log_start, begun_at=log_start)
-        tail = scanner.scan(part, listed, tail_head, runs, from_base=start)
+        head, start, catalog = self.head, self.entries[0].base, scanner.catalog
+        part, tail = PartitionId(head.topic_id, head.partition), _scan_from(scanner, head, self.entries, runs_after)
         expired = [row for e in self.expired if (row := catalog.segment(part, e.base, e.segment_id)) is not None]
         if expired:
             catalog.mark_delete_started(*expired)
@@ -67,14 +61,70 @@ class TailScan:
         )
 
 
-def plan_tail_scan(before: PartitionInventory, head: HeadSummary) -> TailScan | None:
-    """Return a scan of the tail, or None unless the same leader has only appended segments and applied retention."""
+def scan_end(scanner: PartitionScanner, head: HeadSummary, runs_after: RunsAfter) -> PartitionInventory | None:
+    """Scan the last segments of a partition, and describe the others from its head.
+
+    Return None if that could differ from a complete scan. Raises CorruptFile for a page, and RemoteUnavailable.
+    """
+    entries: list[HeadEntry] = []
+    newest_first = head.read_newest_first()
+    while sum(entry.size_bytes > 0 for entry in entries) < _OVERLAP_SEGMENTS:
+        if (entry := next(newest_first, None)) is None or entry.next_base <= head.log_start:
+            return None
+        entries.insert(0, entry)
+    has_overlaps = sum(block.totals.offsets for block in head.blocks) != sum(stop - at for at, stop in head.spans)
+    if has_overlaps or _has_reused_offsets(head, runs_after):
+        return None
+    tail, start = _scan_from(scanner, head, tuple(entries), runs_after), entries[0].base
+    readable = scanner.catalog.ids_in(PartitionId(head.topic_id, head.partition), start, entries[-1].next_base)
+    if any(entry.segment_id not in readable for entry in entries):
+        return None
+    live = [block for block in head.blocks if block.overlaps(head.log_start, tail.view.log_end)]
+    remote = replace(
+        tail.view.remote,
+        start=min(start, next(max(at, head.log_start) for at, stop in head.spans if stop > head.log_start)),
+        log_start=head.log_start,
+        size_bytes=sum(block.totals.size_bytes for block in live),  # an estimate
+        lost=(*uncovered(head.spans, head.log_start, start), *tail.view.remote.lost),
+    )
+    return replace(
+        tail,
+        view=replace(tail.view, remote=remote, log_start=head.log_start),
+        newest_ms=max([tail.newest_ms, *(block.totals.append_ms or 0 for block in live)]),
+        head=head,
+        is_provisional=True,
+        listed_from=start,
+    )
+
+
+def _scan_from(
+    scanner: PartitionScanner, head: HeadSummary, entries: tuple[HeadEntry, ...], runs_after: RunsAfter
+) -> PartitionInventory:
+    """Scan the partition as if it began with the head's last *entries*."""
+    start, store, keys = entries[0].base, scanner.bucket.store, scanner.bucket.keys
+    folder = keys.partition_folder(head.topic, head.topic_id, head.partition)
+    listed = list_segments(store, keys, folder, start_after=f"{folder}{start:020}")
+    log_start = max(start, head.log_start)
+    tail_head = replace(head.with_entries(entries), log_start=log_start, begun_at=log_start)
+    return scanner.scan(PartitionId(head.topic_id, head.partition), listed, tail_head, runs_after, from_base=start)
+
+
+def _has_reused_offsets(head: HeadSummary, runs_after: RunsAfter) -> bool:
+    """Return whether a later run began to append below the head's end, so that any entry may be superseded."""
+    end = max(head.log_start, head.copied_to or 0, head.spans[-1][1])
+    return any(run.epoch > head.epoch and run.first_append < end for run in runs_after(head.epoch))
+
+
+def plan_tail_scan(before: PartitionInventory, head: HeadSummary, runs_after: RunsAfter) -> TailScan | None:
+    """Return a scan of the tail, or None unless the same writer has only appended segments and applied retention."""
     old = before.head
-    if old is None or head.node is None or before.is_provisional or before.view.awaited or not head.spans:
+    if old is None or before.is_provisional or before.view.awaited or not head.spans:
         return None
     if (old.topic, old.epoch, old.node, old.gaps) != (head.topic, head.epoch, head.node, head.gaps):
         return None
     if head.erased_end != old.erased_end or head.log_start < old.log_start or head.released_to < old.released_to:
+        return None
+    if _has_reused_offsets(head, runs_after):
         return None
     shared = _shared_pages(old, head)
     old_items, new_items = _read_items(old, shared), _read_items(head, shared)

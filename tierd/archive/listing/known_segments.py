@@ -1,15 +1,15 @@
-"""Lists the objects of segments that the catalog knows, to check them. Blocking. Raises RemoteUnavailable."""
+"""Lists the objects of segments that the catalog or a head knows, to check them. Blocking. Raises RemoteUnavailable."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
 from itertools import islice, takewhile
 
 from tierd.archive.catalog.lost_segments import find_faults
 from tierd.archive.catalog.schema import CatalogSegment
 from tierd.archive.listing.folders import group_by_partition
-from tierd.archive.listing.request_plan import PAGE_SEGMENTS
+from tierd.archive.listing.request_plan import PAGE_SEGMENTS, plan_prefixes
 from tierd.base.ids import PartitionId
-from tierd.remote.object_keys import Keys
+from tierd.remote.object_keys import OFFSET_DIGITS, Keys
 from tierd.remote.store import ObjectInfo, ObjectStore
 from tierd.remote.store_factory import Bucket
 
@@ -27,6 +27,13 @@ def list_objects(store: ObjectStore, keys: Keys, rows: Sequence[CatalogSegment])
     begin, end = (keys.at_base(*place, row.remote.base) for row in (wanted[0], wanted[-1]))
     listed = store.list(keys.partition_folder(*place), start_after=begin)
     return list(takewhile(lambda info: info.key[: len(end)] <= end, listed))
+
+
+def list_bases(store: ObjectStore, folder: str, start: int, stop: int, segments: int) -> Iterator[ObjectInfo]:
+    """List the objects in a partition's *folder* with base offsets in [start, stop), which are about *segments*."""
+    begin, end = (f"{folder}{offset:0{OFFSET_DIGITS}d}" for offset in (start, stop))
+    for prefix in plan_prefixes(start, stop, segments):
+        yield from takewhile(lambda info: info.key < end, store.list(folder + prefix, start_after=begin))
 
 
 def list_pages(bucket: Bucket, rows: Sequence[CatalogSegment]) -> list[ObjectInfo]:

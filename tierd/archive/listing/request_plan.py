@@ -13,11 +13,14 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
 from tierd.base.ids import PartitionId, Uuid
+from tierd.remote.object_keys import OFFSET_DIGITS
 
 PAGE_SEGMENTS = 333
 """With three objects each, this many segments and one more key fit into a response of 1,000 keys."""
 MAX_LISTED_SEGMENTS = 20_000
 """The catalog rows and listed objects of this many segments take about 50 MB."""
+_REQUEST_SEGMENTS = 50
+"""A request costs about as much as this many more segments in a response."""
 
 
 def is_small_topic(segments: int, partitions: int, *, saves_requests: bool = False) -> bool:
@@ -60,6 +63,23 @@ def _split(parts: Sequence[PartitionId], digits: str, segments: Mapping[Partitio
             yield ListingGroup((part,), segments[part])
     for prefix, members in longer.items():
         yield from _split(members, prefix, segments)
+
+
+def plan_prefixes(start: int, stop: int, segments: int) -> list[str]:
+    """Return ascending name prefixes that cover the base offsets [start, stop), among which are about *segments*.
+
+    A listing can start at any key, but only a prefix keeps it from filling its last response with later keys.
+    """
+    plans = []
+    for digits in range(OFFSET_DIGITS):
+        end, prefixes = stop + -stop % 10**digits, []
+        surplus = min(-segments % PAGE_SEGMENTS, (end - stop) * segments // max(1, stop - start))
+        while end > start:
+            zeros = len(str(end)) - len(str(end).rstrip("0"))
+            end -= 10**zeros
+            prefixes.append(f"{end:0{OFFSET_DIGITS}d}"[: OFFSET_DIGITS - zeros])
+        plans.append((len(prefixes) * _REQUEST_SEGMENTS + surplus, prefixes[::-1]))
+    return min(plans, key=lambda plan: plan[0])[1]
 
 
 def split_into_rounds(groups: Iterable[ListingGroup]) -> Iterator[list[ListingGroup]]:

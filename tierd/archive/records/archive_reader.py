@@ -1,6 +1,7 @@
 """The entry point for reading records from a bucket: finds topics and plans reads. Blocking."""
 
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from dataclasses import replace
 from difflib import get_close_matches
 from types import MappingProxyType
@@ -8,6 +9,7 @@ from types import MappingProxyType
 from tierd.archive.inventory.archive_contents import ArchiveContents, find_topic
 from tierd.archive.inventory.bucket_inventory import BucketInventory
 from tierd.archive.inventory.deleted_records import describe_deleted_records
+from tierd.archive.inventory.scan_depth import FOR_LISTING, FOR_READING, ScanDepth
 from tierd.archive.inventory.topic_names import list_topic_names, stored_names
 from tierd.archive.records.events import RecordBlock
 from tierd.archive.records.key_lookup import look_up_key
@@ -17,7 +19,7 @@ from tierd.archive.records.partition_log import load_partition_log
 from tierd.archive.records.reader import RecordReader
 from tierd.archive.records.selection import Selection
 from tierd.archive.segments.stoppable_group import stoppable_group
-from tierd.base.errors import StartRefused, UsageError
+from tierd.base.errors import CorruptFile, StartRefused, UsageError
 from tierd.base.ids import PartitionId
 from tierd.base.text import counted
 from tierd.remote.metadata.kafka_topic_settings import read_kafka_topic_settings
@@ -34,6 +36,8 @@ class ArchiveReader:
 
     def __init__(self, inventory: BucketInventory, *, include_deleted: bool = False) -> None:
         self.inventory, self.include_deleted = inventory, include_deleted
+        self.read_depth: ScanDepth | None = FOR_READING
+        self.listing_depth: ScanDepth | None = FOR_LISTING
         self._contents: ArchiveContents | None = None
         self._names: frozenset[str] | None = None
         """The names to which the last scan was limited."""
@@ -47,22 +51,31 @@ class ArchiveReader:
 
         Raises UsageError if there is none, StartRefused if the bucket has no archive, and RemoteUnavailable.
         """
-        contents = self._scan(stored_names(name))
+        contents = self._scan(stored_names(name), self.read_depth)
         return self._find(contents, contents.readable, name)
 
     def namesakes(self, name: str) -> list[ArchivedTopic]:
         """Return the other live and recoverable topics with the same original name. Raises like `topic`."""
-        topic, contents = self.topic(name), self._scan(stored_names(name))
+        topic, contents = self.topic(name), self._scan(stored_names(name), self.read_depth)
         topics = (*contents.live.values(), *contents.recoverable.values())
         return [item for item in topics if item.original_name == topic.original_name and item is not topic]
 
-    def listing(self, name: str | None = None) -> ArchiveListing:
-        """Scan again, and describe the live and the recoverable topics, or one of them. Raises like `topic`."""
+    def listing(self, name: str | None = None, *, check: bool = False) -> ArchiveListing:
+        """Scan again, and describe the live and the recoverable topics, or one of them. Raises like `topic`.
+
+        The older objects of a large archive are listed only with *check*, or if a page of a head is corrupt.
+        """
+        if not check:
+            with suppress(CorruptFile):
+                return self._list(name, self.listing_depth)
+        return self._list(name, None)
+
+    def _list(self, name: str | None, depth: ScanDepth | None) -> ArchiveListing:
         self._contents, self.inventory.reads_history = None, False
         with stoppable_group(self.inventory.bucket) as (bucket, group):
             kafka_topics = group.submit(read_kafka_topic_settings, bucket.store, bucket.keys)
             try:
-                contents = self._scan(None if name is None else stored_names(name))
+                contents = self._scan(None if name is None else stored_names(name), depth)
             finally:
                 self._contents, self.inventory.reads_history = None, True
             topics = contents.recoverable | contents.live
@@ -82,7 +95,7 @@ class ArchiveReader:
         self, name: str, selection: Selection, resume_at: Mapping[int, int] = MappingProxyType({})
     ) -> RecordReader:
         """Plan a read. Raises UsageError for an unknown partition, and otherwise like `topic`."""
-        topic, contents = self.topic(name), self._scan(stored_names(name))
+        topic, contents = self.topic(name), self._scan(stored_names(name), self.read_depth)
         count = len(topic.partitions)
         numbers = range(count) if selection.partitions is None else sorted(set(selection.partitions))
         if numbers and numbers[-1] >= count:
@@ -102,7 +115,7 @@ class ArchiveReader:
 
         *first_offsets* has the first offset that it wrote of each partition, or its position if it wrote none.
         """
-        topic, contents = self.topic(name), self._scan(stored_names(name))
+        topic, contents = self.topic(name), self._scan(stored_names(name), self.read_depth)
         for number, first in first_offsets.items() if self.include_deleted else ():
             stop = min(first, topic.partitions[number].log_start) if number < len(topic.partitions) else 0
             if stop <= (selection.from_offset or 0):
@@ -117,11 +130,11 @@ class ArchiveReader:
                         "resume it; start again with a new target"
                     )
 
-    def _scan(self, names: frozenset[str] | None) -> ArchiveContents:
+    def _scan(self, names: frozenset[str] | None, depth: ScanDepth | None) -> ArchiveContents:
         is_covered = self._names is None or (names is not None and names <= self._names)
         if self._contents is None or not is_covered:
             self._contents = None  # a failed scan has changed the inventory
-            self._contents = ArchiveContents(self.inventory, names, include_deleted=self.include_deleted)
+            self._contents = ArchiveContents(self.inventory, names, include_deleted=self.include_deleted, depth=depth)
             self._names = names
         return self._contents
 
@@ -156,8 +169,9 @@ def _describe_deletions(
     if contents.include_deleted:
         messages = list(contents.describe_unknown_loss(topic))
     else:
-        found = (select_deleted(contents, topic, number, selection, resume_at.get(number, 0)) for number in numbers)
-        ranges = list(filter(None, found))
+        with contents.inventory.bucket.transfers.group() as group:
+            found = group.imap(lambda n: select_deleted(contents, topic, n, selection, resume_at.get(n, 0)), numbers)
+            ranges = list(filter(None, found))
         sentences = describe_deleted_records(topic.name, ranges, contents.now_ms)
         messages = [f"{sentence}; left out without --include-deleted" for sentence in sentences]
         numbers = [item.partition for item in ranges]

@@ -2,13 +2,14 @@
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
 from itertools import islice
 
 from tierd.archive.key_index.excluded_ranges import ExcludedRanges, join_ranges
 from tierd.archive.key_index.format import IndexedRange
 from tierd.archive.key_index.objects import IndexObject, group_index_objects, select_current
 from tierd.archive.records.partition_log import PartitionLog
-from tierd.archive.records.plan import plan_partition
+from tierd.archive.records.plan import may_match, plan_partition
 from tierd.archive.records.selection import Selection
 from tierd.base.errors import CorruptFile, TierdError
 from tierd.base.offset_ranges import Span, uncovered
@@ -67,7 +68,7 @@ def _look_up(
     requests = [(item, plan.log) for plan, objects in plans for item in objects]
     largest_bytes = max([1, *(item.name.header_bytes for item, _ in requests)])
     window = min(max(_BYTES_IN_FLIGHT // largest_bytes, 1), _OBJECTS_IN_FLIGHT)
-    found, errors, scanned_bytes = [], [], 0
+    found, errors, scanned_bytes, wanted = [], [], 0, partial(may_match, selection=selection)
     with bucket.transfers.group() as group:
         results = group.imap(lambda request: _query(bucket, *request, key), requests, window)
         for plan, objects in plans:
@@ -77,7 +78,7 @@ def _look_up(
             errors += [answer.error for answer in answers if answer.error is not None]
             spans = uncovered([span for answer in answers for span in answer.offsets], plan.start, plan.stop)
             if offsets := sum(stop - start for start, stop in spans):
-                size_bytes = sum(read.size_bytes for read in plan.reads)
+                size_bytes = plan.log.segments.estimate_bytes(plan.start, plan.stop, wanted)
                 scanned_bytes += size_bytes * offsets // (plan.stop - plan.start)
     return found, errors, scanned_bytes
 

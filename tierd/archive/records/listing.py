@@ -1,18 +1,23 @@
 """Describes the topics and partitions of an archive, for `tierd ls` and `Archive.topics`. Blocking."""
 
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from itertools import islice
 
+from tierd.archive.catalog.remote_segment import RemoteSegment
+from tierd.archive.catalog.segment_loader import rows_from_head
 from tierd.archive.inventory.archive_contents import ArchiveContents
 from tierd.archive.inventory.deleted_records import Deadline, DeletedRange
+from tierd.archive.inventory.head_summary import HeadSummary
 from tierd.archive.records.not_covered import NotCovered
 from tierd.archive.records.time_range import find_time_range
 from tierd.base.ids import PartitionId, Uuid
 from tierd.base.offset_ranges import Span, merge_spans, uncovered
+from tierd.remote.metadata._page_totals import PageTotals
+from tierd.remote.metadata.heads import ALL_OFFSETS
 from tierd.remote.metadata.kafka_topic_settings import KafkaTopicFile
-from tierd.remote.object_keys import HeadKey, ObjectKind, TopicFileKey
+from tierd.remote.object_keys import HeadKey, Keys, ObjectKind, TopicFileKey
 from tierd.remote.status.views import ArchivedTopic
 from tierd.remote.transfer.task_group import TaskGroup
 
@@ -44,6 +49,8 @@ class PartitionInfo:
     gaps: tuple[OffsetGap, ...]
     deleted: DeletedRange | None
     """The offsets that only `include_deleted` reads."""
+    is_checked: bool = True
+    """False if only the newest objects were listed. The other fields then rely on the head, and omit lost objects."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -78,7 +85,7 @@ class ArchiveListing:
 def list_topics(
     contents: ArchiveContents, topics: Sequence[ArchivedTopic], kafka: KafkaTopicFile | None, group: TaskGroup
 ) -> ArchiveListing:
-    """Describe *topics*, with at most one small request per partition. Raises RemoteUnavailable."""
+    """Describe *topics*, with a few requests per partition. Raises CorruptFile for a page, and RemoteUnavailable."""
     inventory = contents.inventory
     unreadable: dict[Uuid, list[str]] = defaultdict(list)
     for key in inventory.unreadable:
@@ -123,7 +130,12 @@ def _describe_topic(contents: ArchiveContents, topic: ArchivedTopic, parts: tupl
 def _describe_partition(contents: ArchiveContents, topic: ArchivedTopic, number: int) -> PartitionInfo:
     found, head = contents.partition(topic, number), contents.inventory.heads.get(PartitionId(topic.topic_id, number))
     view, segments = found.view, [row.remote for row in found.rows if row.remote.size_bytes]
-    times = find_time_range(contents.inventory.bucket, segments, view.log_start)
+    bucket, listed_from = contents.inventory.bucket, contents.inventory.listed_from(PartitionId(topic.topic_id, number))
+    totals, first = [PageTotals.of(segments)], next(iter(segments), None)
+    if head is not None and view.log_start < listed_from:
+        totals = [*_sum_entries(head, view.log_start, listed_from), *totals]
+        first = _find_first_inexact(bucket.keys, head, totals[0])
+    times = find_time_range(bucket, totals, first, view.log_start)
     recorded = ((max(start, view.log_start), stop) for start, stop in found.evidence.lost if stop > view.log_start)
     accepted = [(gap.start, gap.stop) for gap in head.gaps] if head else []
     return PartitionInfo(
@@ -133,11 +145,29 @@ def _describe_partition(contents: ArchiveContents, topic: ArchivedTopic, number:
         min_timestamp_ms=times.min_ms,
         max_timestamp_ms=times.max_ms,
         is_min_timestamp_exact=times.is_min_exact,
-        segments=len(segments),
-        size_bytes=sum(segment.size_bytes for segment in segments),
+        segments=sum(item.segments for item in totals),
+        size_bytes=sum(item.size_bytes for item in totals),
         gaps=_split_gaps(merge_spans([*view.remote.lost, *recorded]), accepted),
-        deleted=found.deleted.select(),
+        deleted=(contents.deleted_segments(topic, number) if listed_from else found.deleted).select(),
+        is_checked=listed_from <= view.log_start,
     )
+
+
+def _sum_entries(head: HeadSummary, start: int, stop: int) -> Iterator[PageTotals]:
+    """Yield the totals of the entries in offsets [start, stop). Only a page that spans a bound is read."""
+    for block in (block for block in head.blocks if block.overlaps(start, stop)):
+        first, end = block.spans[0][0], block.spans[-1][1]
+        is_inside = start <= first and end <= stop
+        yield block.totals if is_inside else PageTotals.of([*head.read_between(max(start, first), min(stop, end))])
+
+
+def _find_first_inexact(keys: Keys, head: HeadSummary, oldest: PageTotals) -> RemoteSegment | None:
+    """Return the first segment for `find_time_range`, or None if that need not know it."""
+    is_page_whole = not any(block.spans[0][0] < head.log_start < block.spans[-1][1] for block in head.blocks)
+    if is_page_whole and 0 < oldest.segments == oldest.bounded_segments:
+        return None
+    first = next(entry for entry in head.read_between(head.log_start, ALL_OFFSETS) if entry.size_bytes)
+    return rows_from_head(keys, head.with_entries((first,)), except_for=())[0].remote
 
 
 def _split_gaps(missing: Sequence[Span], accepted: Sequence[Span]) -> tuple[OffsetGap, ...]:

@@ -16,6 +16,7 @@ from tierd.archive.records.selection import Selection
 from tierd.base.clock import format_timestamp
 from tierd.base.ids import PartitionId, Uuid
 from tierd.base.text import counted
+from tierd.remote.metadata.heads import ALL_OFFSETS
 from tierd.remote.status.failures import printable
 from tierd.remote.status.views import ArchivedTopic
 
@@ -105,8 +106,9 @@ def select_deleted(
 ) -> DeletedRange | None:
     """Return the deleted offsets of a partition that *selection* could include."""
     start = max(selection.from_offset or 0, resume_at)
-    deleted = contents.deleted_segments(topic, number)
-    return deleted.select(partial(may_match, selection=selection), start, selection.to_offset)
+    wanted, stop = partial(may_match, selection=selection), selection.to_offset
+    deleted = contents.deleted_segments(topic, number, wanted, (start, ALL_OFFSETS if stop is None else stop))
+    return deleted.select(wanted, start, stop)
 
 
 def _describe_namesake(
@@ -130,9 +132,10 @@ def _may_have_selected(contents: ArchiveContents, topic: ArchivedTopic, number: 
     found = contents.partition(topic, number)
     start = max(found.view.log_start, selection.from_offset or 0)
     stop = found.view.log_end if selection.to_offset is None else selection.to_offset
+    rows = contents.segment_list(topic, number, found).rows(start, stop, partial(may_match, selection=selection))
     return any(
         segment.size_bytes and max(start, segment.base) < min(stop, segment.next_base) and may_match(segment, selection)
-        for segment in (row.remote for row in found.rows)
+        for segment in (row.remote for row in rows)
     )
 
 

@@ -1,19 +1,16 @@
 """Collects what a bucket scan has found of one partition, including the evidence of missing records."""
 
-from bisect import bisect_left
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
-from tierd.archive.catalog.remote_segment import RemoteSegment
 from tierd.archive.catalog.schema import CatalogSegment
-from tierd.archive.catalog.segment_loader import row_from_head
 from tierd.archive.inventory.archive_contents import ArchiveContents
-from tierd.archive.inventory.bucket_inventory import BucketInventory
+from tierd.archive.inventory.segment_list import ExclusionTest, SegmentList
 from tierd.archive.key_index.excluded_ranges import ExcludedRanges
 from tierd.base.ids import PartitionId
 from tierd.base.offset_ranges import Span
 from tierd.remote.metadata.heads import ALL_OFFSETS
-from tierd.remote.object_keys import HeadKey, ObjectKind, SegmentName
+from tierd.remote.object_keys import ObjectKind
 from tierd.remote.status.views import ArchivedTopic
 
 
@@ -28,25 +25,34 @@ class PartitionLog:
     last_stable: int
     archived_from: int
     """The offset at which watch mode began to archive the partition, or 0 if that is not recorded."""
-    rows: Sequence[CatalogSegment]
-    """The readable segments, ascending. Those of different replicas may overlap with identical records."""
-    lost_segments: Sequence[RemoteSegment]
-    """The segments that the head lists, but whose objects are missing."""
+    segments: SegmentList
     lost: Sequence[Span]
     """The offsets that the head records as lost. A segment may span them."""
     compacted_below: int
     """Below this offset, compaction may explain an offset without a record."""
-    corrupt_head: str | None
-    """The key of the head if it does not parse. The partition may then extend past both bounds."""
     corrupt_manifest: str | None
     """The key of a corrupt manifest at or after `log_end`. The end of its segment is unknown."""
     excluded: ExcludedRanges = field(default_factory=ExcludedRanges)
     """What the key index shows to have no selected record."""
 
+    @property
+    def corrupt_head(self) -> str | None:
+        """The key of the head if it does not parse. The partition may then extend past both bounds."""
+        return self.segments.corrupt_head
+
+    @property
+    def is_excluded(self) -> ExclusionTest | None:
+        return self.excluded.covers if self.excluded else None
+
+    @property
+    def rows(self) -> list[CatalogSegment]:
+        """All readable segments, ascending. This lists the whole partition. Raises RemoteUnavailable."""
+        return list(self.segments.rows(self.log_start, self.log_end))
+
     def offset_before(self, offset: int, segments: int) -> int:
         """Return the base offset that is *segments* segments before *offset*, or the log start offset."""
-        at = bisect_left(self.rows, offset, key=lambda row: row.remote.base) - segments
-        return self.log_start if at <= 0 else self.rows[at].remote.base
+        bases = self.segments.bases_before(offset, segments)
+        return self.log_start if len(bases) < segments else max(self.log_start, bases[-1])
 
 
 def load_partition_log(contents: ArchiveContents, topic: ArchivedTopic, number: int) -> PartitionLog:
@@ -64,32 +70,8 @@ def load_partition_log(contents: ArchiveContents, topic: ArchivedTopic, number: 
         # If the last segments are missing, an open transaction must not end the read before their gap.
         last_stable=view.last_stable if view.readable_to >= log_end else log_end,
         archived_from=0 if head is None else head.begun_at or 0,
-        rows=found.rows,
-        lost_segments=_find_lost_segments(inventory, part, view.remote.lost),
+        segments=contents.segment_list(topic, number, found),
         lost=evidence.lost,
         compacted_below=(evidence.compacted_below or 0) if is_recorded else ALL_OFFSETS,
-        corrupt_head=_find_corrupt_head(inventory, part),
         corrupt_manifest=next((keys.segment(n, ObjectKind.MANIFEST) for n in broken if n.base >= view.log_end), None),
     )
-
-
-def _find_lost_segments(inventory: BucketInventory, part: PartitionId, lost: Sequence[Span]) -> list[RemoteSegment]:
-    if not lost or (head := inventory.heads.get(part)) is None:
-        return []
-    return [
-        row_from_head(
-            inventory.bucket.keys,
-            SegmentName(head.topic, head.topic_id, head.partition, entry.base, entry.segment_id),
-            entry,
-        ).remote
-        for entry in head.read_newest_first()
-        if any(start < entry.next_base and entry.base < stop for start, stop in lost)
-    ]
-
-
-def _find_corrupt_head(inventory: BucketInventory, part: PartitionId) -> str | None:
-    for key in inventory.unreadable:
-        parsed = inventory.bucket.keys.parse(key)
-        if isinstance(parsed, HeadKey) and PartitionId(parsed.topic_id, parsed.partition) == part:
-            return key
-    return None

@@ -15,14 +15,20 @@ from tierd.archive.catalog.remote_segment import RemoteSegment
 from tierd.archive.records.downloads import ReadAhead
 from tierd.archive.records.events import UNREADABLE, MissingCause, MissingRecords
 from tierd.archive.records.partition_log import PartitionLog
-from tierd.archive.records.plan import GapStep, ReadPlan, SegmentRead, _is_undated, _latest_possible_ms, plan_partition
+from tierd.archive.records.plan import (
+    GapStep,
+    ReadPlan,
+    SegmentRead,
+    find_time_bounds,
+    latest_record_ms,
+    plan_partition,
+)
 from tierd.archive.records.segment_indexes import load_sparse_indexes
 from tierd.archive.records.segment_reader import SegmentReader
 from tierd.archive.records.selection import Selection
 from tierd.archive.records.transactions import TransactionOutcomes
 from tierd.archive.segments.append_time import END_OF_TIME_MS
 from tierd.archive.segments.segment_objects import SegmentObjects
-from tierd.base.offset_ranges import uncovered
 from tierd.config.topic_settings import MIB
 from tierd.remote.byte_range import ByteRange
 from tierd.remote.store_factory import Bucket
@@ -90,7 +96,7 @@ class PieceReader:
         """With *backward*, it reads from the end and ignores gaps. It then plans the ranges of *plans* itself."""
         self._bucket, self._group, self._plans, self._selection = bucket, group, plans, selection
         self._direction, self._round_pieces = -1 if backward else 1, 1
-        self._steps = [] if backward else [iter(plan.steps) for plan in plans]
+        self._steps = [] if backward else [plan.consume() for plan in plans]
         self.queues = [deque(self._rest(n, Unplanned(plan.start, plan.stop))) for n, plan in enumerate(plans)]
         """The unread pieces of each plan, in the order of reading. The caller may clear a queue."""
         self.transactions = [TransactionOutcomes(bucket, group, plan.log) for plan in plans]
@@ -152,8 +158,7 @@ class PieceReader:
         """Return the piece that stands for *span*, if that has any offset."""
         if span.start >= span.stop:
             return []
-        smallest_ms, largest_ms = _time_bounds(self._plans[number].log, span.start, span.stop)
-        latest_ms = END_OF_TIME_MS if largest_ms is None else largest_ms
+        smallest_ms, latest_ms = find_time_bounds(self._plans[number].log, span.start, span.stop)
         return [Piece(number, span, True, latest_ms, BEFORE_ALL_MS, smallest_ms or BEFORE_ALL_MS)]
 
     def _split_segment(self, piece: Piece) -> list[Piece]:
@@ -184,17 +189,6 @@ class PieceReader:
 def report_gap(log: PartitionLog, start: int, stop: int) -> MissingRecords:
     detail = "the bucket has no intact segment for them; `tierd verify` has details"
     return MissingRecords(log.topic, log.partition, start, stop, MissingCause.GAP, detail)
-
-
-def latest_record_ms(segment: RemoteSegment) -> int:
-    return _latest_possible_ms(segment) if _is_undated(segment) else segment.largest_timestamp_ms or 0
-
-
-def _time_bounds(log: PartitionLog, start: int, stop: int) -> tuple[int | None, int | None]:
-    found = [item for row in log.rows if start < (item := row.remote).next_base and item.base < stop]
-    smallest = min((item.smallest_timestamp_ms or -1 for item in found), default=-1)
-    is_bounded = smallest >= 0 and not any(uncovered(((item.base, item.next_base) for item in found), start, stop))
-    return smallest if is_bounded else None, max(map(latest_record_ms, found), default=0)
 
 
 def _list_pieces(number: int, steps: Sequence[SegmentRead | GapStep], rest: list[Piece]) -> list[Piece]:

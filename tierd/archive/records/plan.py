@@ -1,16 +1,25 @@
-"""Decides which segments of a partition a selection needs, and which of its offsets no segment has. No I/O."""
+"""Decides which segments of a partition a selection needs, and which of its offsets no segment has.
 
-from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+The steps of a plan are computed as they are used, which loads only the parts of the `SegmentList` that they need.
+"""
+
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from itertools import count, groupby, starmap
 
 from tierd.archive.catalog.remote_segment import RemoteSegment
 from tierd.archive.catalog.schema import CatalogSegment
+from tierd.archive.inventory.segment_list import SegmentWindow, TimeBounds
 from tierd.archive.records.partition_log import PartitionLog
 from tierd.archive.records.selection import Selection
-from tierd.archive.segments.append_time import latest_plausible_ms
-from tierd.base.offset_ranges import uncovered
+from tierd.archive.segments.append_time import END_OF_TIME_MS, latest_plausible_ms
+from tierd.base.offset_ranges import merge_spans, uncovered
 from tierd.remote.byte_range import ByteRange
 from tierd.storage.log.hidden_timestamps import MAX_AHEAD_MS, SegmentTimes, TimestampCheck, plan_checks
+
+_MAX_KEPT_READS = 2_000
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -26,6 +35,8 @@ class SegmentRead:
     """Whether the partition probably ends earlier, so that the segment should not be downloaded in advance."""
     byte_range: ByteRange | None = None
     """The batches of these offsets, if a key index has located them."""
+    window: SegmentWindow | None = field(default=None, repr=False)
+    """Keeps the neighbouring segments loaded, because they have the outcomes of its transactions."""
 
     @property
     def size_bytes(self) -> int:
@@ -40,19 +51,73 @@ class GapStep:
     stop: int
 
 
+class LazySteps:
+    """Computes steps on first use, and yields the same objects to every iterator. Use it from one thread at a time."""
+
+    def __init__(
+        self, source: Iterable[SegmentRead | GapStep], estimate_bytes: Callable[[], int | None] = lambda: None
+    ) -> None:
+        self._source, self.estimate_bytes = iter(source), estimate_bytes
+        self._steps: list[SegmentRead | GapStep | None] = []
+        self._error: BaseException | None = None
+        """Ended the source. Without it, the steps so far would pass for the whole plan."""
+
+    def __iter__(self) -> Iterator[SegmentRead | GapStep]:
+        return (step for _, step in self._enumerate() if step is not None)
+
+    def consume(self) -> Iterator[SegmentRead | GapStep]:
+        """Like iterating, but free the reads that are far behind. Later iterators omit those."""
+        kept: deque[int] = deque()
+        for at, step in self._enumerate():
+            if step is None:
+                raise RuntimeError("a long plan can be consumed only once")
+            if isinstance(step, SegmentRead):
+                kept.append(at)
+                if len(kept) > _MAX_KEPT_READS:
+                    self._steps[kept.popleft()] = None
+            yield step
+
+    def _enumerate(self) -> Iterator[tuple[int, SegmentRead | GapStep | None]]:
+        for at in count():
+            if at == len(self._steps):
+                if self._error is not None:
+                    raise self._error
+                try:
+                    self._steps.append(next(self._source))
+                except StopIteration:
+                    return
+                except BaseException as error:
+                    self._error = error
+                    raise
+            yield at, self._steps[at]
+
+
 @dataclass(frozen=True, slots=True)
 class ReadPlan:
-    """The steps that yield the selected records in offsets [start, stop). Offsets between the steps have none."""
+    """The steps that yield the selected records in offsets [start, stop). Offsets between the steps have none.
+
+    Using the steps blocks, and may raise RemoteUnavailable.
+    """
 
     log: PartitionLog
     start: int
     stop: int
-    steps: tuple[SegmentRead | GapStep, ...]
+    steps: Iterable[SegmentRead | GapStep]
 
     @property
-    def reads(self) -> list[SegmentRead]:
+    def reads(self) -> Iterator[SegmentRead]:
         """The steps that download a segment."""
-        return [step for step in self.steps if isinstance(step, SegmentRead) and step.row.remote.size_bytes]
+        return (step for step in self.steps if isinstance(step, SegmentRead) and step.row.remote.size_bytes)
+
+    @property
+    def size_bytes(self) -> int:
+        """The size of the reads. That of a long plan comes from the head, and includes lost segments."""
+        estimate = self.steps.estimate_bytes() if isinstance(self.steps, LazySteps) else None
+        return sum(read.size_bytes for read in self.reads) if estimate is None else estimate
+
+    def consume(self) -> Iterator[SegmentRead | GapStep]:
+        """Yield the steps to the one reader that performs them, in bounded memory."""
+        return self.steps.consume() if isinstance(self.steps, LazySteps) else iter(self.steps)
 
 
 def plan_partition(log: PartitionLog, selection: Selection, resume_at: int = 0) -> ReadPlan:
@@ -60,54 +125,87 @@ def plan_partition(log: PartitionLog, selection: Selection, resume_at: int = 0) 
     stop = log.last_stable if selection.read_committed else log.log_end
     if selection.to_offset is not None:
         stop = min(stop, selection.to_offset)
-    return ReadPlan(log, start, max(start, stop), tuple(_steps(log, selection, start, stop)))
+    steps = _join_gaps(_steps(log, selection, start, stop))
+    return ReadPlan(
+        log, start, max(start, stop), LazySteps(steps, partial(_estimate_bytes, log, selection, start, stop))
+    )
 
 
-def _steps(log: PartitionLog, selection: Selection, offset: int, stop: int) -> Iterator[SegmentRead | GapStep]:
-    hiding, horizon_ms = _hiding_timestamps(log.rows, selection.since_ms), selection.horizon_ms
-    is_unlikely = False
-    for row in log.rows:
-        segment = row.remote
-        if offset < min(segment.base, stop):
-            is_too_old = selection.since_ms is not None and _latest_possible_ms(segment) < selection.since_ms
-            yield from _gaps(log, selection, offset, min(segment.base, stop), is_too_old=is_too_old)
-            offset = segment.base
-        end = min(segment.next_base, stop)
-        if offset >= end:
-            continue
-        if _may_match(segment, selection, is_hiding=segment.base in hiding):
-            seek_ms = None if segment.base in hiding else selection.since_ms
-            for first, last, byte_range in log.excluded.remaining(segment, offset, end, seek_ms):
-                yield SegmentRead(row, first, last, seek_ms, is_unlikely, byte_range)
-        offset = end
-        if horizon_ms is not None and horizon_ms <= latest_plausible_ms(segment.append_ms):
-            # Equal bounds may belong to a segment that has only transaction markers.
-            if horizon_ms <= (segment.smallest_timestamp_ms or -1) < (segment.largest_timestamp_ms or -1):
-                return
-            # The largest timestamp may be that of a transaction marker, which says nothing about the records.
-            is_unlikely |= (segment.largest_timestamp_ms or -1) >= horizon_ms
-    if offset < stop:
-        yield from _gaps(log, selection, offset, stop, is_too_old=False)
+def _steps(log: PartitionLog, selection: Selection, start: int, stop: int) -> Iterator[SegmentRead | GapStep]:
+    horizon_ms, is_unlikely, wanted = selection.horizon_ms, False, partial(_affects_plan, selection)
+    for (first, last), window in log.segments.windows(start, stop, wanted, log.is_excluded):
+        hiding, offset = _hiding_timestamps(window.rows, selection.since_ms), first
+        for row in window.rows:
+            segment = row.remote
+            if offset < min(segment.base, last):
+                is_too_old = selection.since_ms is not None and _latest_possible_ms(segment) < selection.since_ms
+                yield from _gaps(window, selection, offset, min(segment.base, last), is_too_old=is_too_old)
+                offset = segment.base
+            end = min(segment.next_base, last)
+            if offset >= end:
+                continue
+            if _may_match(segment, selection, is_hiding=segment.base in hiding):
+                seek_ms = None if segment.base in hiding else selection.since_ms
+                for begin, until, byte_range in log.excluded.remaining(segment, offset, end, seek_ms):
+                    yield SegmentRead(row, begin, until, seek_ms, is_unlikely, byte_range, window)
+            offset = end
+            if horizon_ms is not None and horizon_ms <= latest_plausible_ms(segment.append_ms):
+                # Equal bounds may belong to a segment that has only transaction markers.
+                if horizon_ms <= (segment.smallest_timestamp_ms or -1) < (segment.largest_timestamp_ms or -1):
+                    return
+                # The largest timestamp may be that of a transaction marker, which says nothing about the records.
+                is_unlikely |= (segment.largest_timestamp_ms or -1) >= horizon_ms
+        if offset < last:
+            yield from _gaps(window, selection, offset, last, is_too_old=False)
 
 
-def _gaps(log: PartitionLog, selection: Selection, start: int, stop: int, *, is_too_old: bool) -> Iterator[GapStep]:
+def _join_gaps(steps: Iterable[SegmentRead | GapStep]) -> Iterator[SegmentRead | GapStep]:
+    """Join the parts of a gap that spans windows."""
+    for is_gap, run in groupby(steps, lambda step: isinstance(step, GapStep)):
+        if is_gap:
+            yield from starmap(GapStep, merge_spans((step.start, step.stop) for step in run))
+        else:
+            yield from run
+
+
+def _affects_plan(selection: Selection, bounds: TimeBounds) -> bool:
+    """Return whether segments with these bounds may be read, or may end the partition."""
+    horizon_ms, largest_ms = selection.horizon_ms, bounds.largest_timestamp_ms or -1
+    may_end = horizon_ms is not None and largest_ms >= horizon_ms and largest_ms > bounds.smallest_timestamp_ms
+    return may_end or may_match(bounds, selection)
+
+
+def _estimate_bytes(log: PartitionLog, selection: Selection, start: int, stop: int) -> int | None:
+    """Return the size of a plan without listing its segments, or None if it is short or may end early."""
+    if selection.horizon_ms is not None:
+        return None
+    segments, size_bytes = log.segments.measure_older(
+        start, stop, partial(may_match, selection=selection), log.is_excluded
+    )
+    if segments < _MAX_KEPT_READS // 2:
+        return None
+    tail = _steps(log, selection, max(start, log.segments.tail.start), stop)
+    return size_bytes + sum(step.size_bytes for step in tail if isinstance(step, SegmentRead))
+
+
+def _gaps(window: SegmentWindow, selection: Selection, start: int, stop: int, *, is_too_old: bool) -> Iterator[GapStep]:
     """Yield the parts of the gap [start, stop) that are not known to be outside the time range.
 
     The timestamps of a lost segment decide for its offsets, and *is_too_old* for all others.
     """
-    lost = [((segment.base, segment.next_base), may_match(segment, selection)) for segment in log.lost_segments]
+    lost = [((segment.base, segment.next_base), may_match(segment, selection)) for segment in window.lost_segments]
     outside = [span for span, is_inside in lost if not is_inside]
     if is_too_old:
         outside += uncovered((span for span, _ in lost), start, stop)
     return (GapStep(*span) for span in uncovered(outside, start, stop))
 
 
-def may_match(segment: RemoteSegment, selection: Selection) -> bool:
+def may_match(segment: RemoteSegment | TimeBounds, selection: Selection) -> bool:
     """Return whether a segment that is not read may have records in the time range."""
     return _may_match(segment, selection, is_hiding=_is_undated(segment))
 
 
-def _may_match(segment: RemoteSegment, selection: Selection, *, is_hiding: bool) -> bool:
+def _may_match(segment: RemoteSegment | TimeBounds, selection: Selection, *, is_hiding: bool) -> bool:
     """Return False only if all records of the segment are outside the time range."""
     smallest_ms = segment.smallest_timestamp_ms
     if selection.until_ms is not None and smallest_ms is not None and smallest_ms >= max(selection.until_ms, 0):
@@ -117,12 +215,25 @@ def _may_match(segment: RemoteSegment, selection: Selection, *, is_hiding: bool)
     return (_latest_possible_ms(segment) if is_hiding else segment.largest_timestamp_ms or 0) >= selection.since_ms
 
 
-def _latest_possible_ms(segment: RemoteSegment) -> int:
+def latest_record_ms(segment: RemoteSegment | TimeBounds) -> int:
+    """Return a bound for the timestamps in the segment."""
+    return _latest_possible_ms(segment) if _is_undated(segment) else segment.largest_timestamp_ms or 0
+
+
+def find_time_bounds(log: PartitionLog, start: int, stop: int) -> tuple[int | None, int]:
+    """Return loose bounds for the timestamps in offsets [start, stop), without I/O. The lower one may be unknown."""
+    found = list(log.segments.time_bounds(start, stop))
+    smallest_ms = min((item.smallest_timestamp_ms or -1 for item in found), default=-1)
+    is_bounded = smallest_ms >= 0 and not log.segments.has_gap(start, stop)
+    return smallest_ms if is_bounded else None, min(max(map(latest_record_ms, found), default=0), END_OF_TIME_MS)
+
+
+def _latest_possible_ms(segment: RemoteSegment | TimeBounds) -> int:
     """Return a bound for the unknown timestamps in the segment, and in a gap before it."""
     return max(segment.append_ms + MAX_AHEAD_MS, segment.largest_timestamp_ms or 0)
 
 
-def _is_undated(segment: RemoteSegment) -> bool:
+def _is_undated(segment: RemoteSegment | TimeBounds) -> bool:
     """Whether it is known that some batch headers of the segment have no max timestamp."""
     return not segment.largest_timestamp_ms or (segment.smallest_timestamp_ms or 0) < 0
 

@@ -4,6 +4,7 @@ from collections.abc import Generator, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import cached_property
+from itertools import takewhile
 
 from tierd.archive.records.downloads import ReadAhead
 from tierd.archive.records.events import (
@@ -19,7 +20,7 @@ from tierd.archive.records.newest import NewestRecords
 from tierd.archive.records.not_covered import NotCovered, NotCoveredKind
 from tierd.archive.records.partition_log import PartitionLog
 from tierd.archive.records.pieces import PieceReader, report_gap
-from tierd.archive.records.plan import GapStep, ReadPlan, plan_partition
+from tierd.archive.records.plan import GapStep, ReadPlan, SegmentRead, plan_partition
 from tierd.archive.records.segment_reader import SegmentReader
 from tierd.archive.records.selection import Selection
 from tierd.archive.records.time_merge import PartitionEnd, Renderer, TimeMerge, continues
@@ -34,6 +35,7 @@ from tierd.storage.format.record_columns import RecordColumns
 _DELETED = "they were deleted after an earlier run had stopped there; --include-deleted reads what still exists"
 _AT_THE_END = (NotCoveredKind.ARCHIVE_END, NotCoveredKind.ARCHIVING_STOPPED, NotCoveredKind.OPEN_TRANSACTION)
 _NOTABLE_BYTES = 256 * 1024 * 1024
+_PLANS_IN_FLIGHT = 16
 
 
 class RecordReader:
@@ -60,7 +62,8 @@ class RecordReader:
     @cached_property
     def total_bytes(self) -> int:
         """The size of the segments to read."""
-        return sum(read.size_bytes for plan in self.plans for read in plan.reads)
+        with self._task_group() as group:
+            return sum(group.imap(lambda plan: plan.size_bytes, self.plans, _PLANS_IN_FLIGHT))
 
     def keep_newest(self, count: int) -> None:
         """Search for the newest *count* records, and restrict the read to them. Call it before any other method.
@@ -87,7 +90,9 @@ class RecordReader:
             return
         self._unfinished = {plan.log.partition for plan in self.plans}
         with self._task_group() as group:
-            reads = (read for plan in self.plans for read in plan.reads)
+            if remaining is None:
+                self._load_first_steps(group)
+            reads = (read for plan in self.plans for read in self._while_unfinished(plan))
             downloads = ReadAhead(self._bucket, group, reads, self._count_bytes)
             for plan in self.plans:
                 for event in _merge_missing(self._read_partition(plan, group, downloads, formatter)):
@@ -115,6 +120,7 @@ class RecordReader:
             return
         self._unfinished = set(partitions)
         with self._task_group() as group:
+            self._load_first_steps(group)
             pieces, merge = PieceReader(self._bucket, group, self.plans, self.selection), TimeMerge(partitions, render)
             for item in TimeOrderedRead(self.plans, pieces, merge, self._check_end, self._filter):
                 if isinstance(item, PartitionEnd):
@@ -156,6 +162,14 @@ class RecordReader:
                     "because their smallest timestamps are not recorded; --max-lateness DURATION skips them"
                 )
 
+    def _load_first_steps(self, group: TaskGroup) -> None:
+        """Make the first requests of all plans in parallel."""
+        list(group.imap(lambda plan: next(iter(plan.steps), None), self.plans, _PLANS_IN_FLIGHT))
+
+    def _while_unfinished(self, plan: ReadPlan) -> Iterator[SegmentRead]:
+        """Yield the reads of *plan*. If its partition ends early, the rest is never loaded."""
+        return takewhile(lambda _: plan.log.partition in self._unfinished, plan.reads)
+
     def _filter(self, event: Event) -> Event:
         return event if self._newest is None else self._newest.filter(event)
 
@@ -181,7 +195,7 @@ class RecordReader:
             if resumed < stop:
                 yield MissingRecords(log.topic, log.partition, resumed, stop, MissingCause.DELETED, _DELETED)
         transactions = TransactionOutcomes(self._bucket, group, log)
-        for step in plan.steps:
+        for step in plan.consume():
             if isinstance(step, GapStep):
                 yield RecordBlock(log.partition, RecordColumns(), step.start)
                 yield report_gap(log, step.start, step.stop)
@@ -276,8 +290,8 @@ def _describe_bounds(plan: ReadPlan, selection: Selection, resume_at: int) -> It
 
 def _unbounded_sizes(plan: ReadPlan, until_ms: int) -> Iterator[int]:
     """Yield the sizes of the segments after the end time that are read only because they might have late records."""
-    is_past = False
-    for read in plan.reads:
+    is_past, bounds = False, plan.log.segments.time_bounds(plan.start, plan.stop)
+    for read in plan.reads if any(item.smallest_timestamp_ms in (None, -1) for item in bounds) else ():
         segment = read.row.remote
         if is_past and segment.smallest_timestamp_ms is None:
             yield segment.size_bytes

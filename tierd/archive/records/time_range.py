@@ -5,6 +5,7 @@ from dataclasses import dataclass
 
 from tierd.archive.catalog.remote_segment import RemoteSegment
 from tierd.archive.records.events import UNREADABLE
+from tierd.remote.metadata._page_totals import PageTotals
 from tierd.remote.store_factory import Bucket
 from tierd.storage.format.batch_header import HEADER_BYTES, parse_header
 
@@ -19,26 +20,20 @@ class TimeRange:
     """False if a segment does not record its smallest timestamp, or if the first one also has deleted records."""
 
 
-def find_time_range(bucket: Bucket, segments: Sequence[RemoteSegment], log_start: int) -> TimeRange:
-    """*segments* are ascending and not empty. Makes at most one small request. Raises RemoteUnavailable."""
-    if not segments:
+def find_time_range(
+    bucket: Bucket, totals: Sequence[PageTotals], first: RemoteSegment | None, log_start: int
+) -> TimeRange:
+    """*totals* describe the partition's segments, and *first* is the first with objects. It can be None if its smallest
+    timestamp is known and it has no deleted records. Makes at most one small request. Raises RemoteUnavailable."""
+    bounds = (time_ms for item in totals for time_ms in (item.smallest_timestamp_ms, item.largest_timestamp_ms))
+    if not (known := [time_ms for time_ms in bounds if time_ms is not None]):
         return TimeRange()
-    known = [
-        time_ms
-        for segment in segments
-        for time_ms in (segment.smallest_timestamp_ms, segment.largest_timestamp_ms)
-        if time_ms is not None and time_ms >= 0
-    ]
-    if not known:
-        return TimeRange()
-    first = segments[0]
-    if not _has_smallest(first) and 0 <= (first_ms := _read_first_ms(bucket, first)) <= max(known):
+    is_exact = all(item.bounded_segments == item.segments for item in totals)
+    if first is None:
+        return TimeRange(min(known), max(known), is_exact)
+    if not PageTotals.of([first]).bounded_segments and 0 <= (first_ms := _read_first_ms(bucket, first)) <= max(known):
         known.append(first_ms)
-    return TimeRange(min(known), max(known), first.base >= log_start and all(map(_has_smallest, segments)))
-
-
-def _has_smallest(segment: RemoteSegment) -> bool:
-    return segment.smallest_timestamp_ms is not None and segment.smallest_timestamp_ms >= 0
+    return TimeRange(min(known), max(known), is_exact and first.base >= log_start)
 
 
 def _read_first_ms(bucket: Bucket, segment: RemoteSegment) -> int:

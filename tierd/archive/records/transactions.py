@@ -3,22 +3,26 @@
 An abort is recorded in the transaction index of the segment that has its marker, which may be many segments later.
 Later indexes are therefore read until an entry shows that no earlier transaction was still open, as Kafka does. If a
 gap, an unreadable index or the end of the log comes first, a producer snapshot shows which outcomes are unknown.
+The segments after a window are loaded only if the snapshot at its end has such a transaction open.
 """
 
 from bisect import bisect_left, bisect_right
 from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass, field
 from itertools import pairwise
 
 from tierd.archive.catalog.remote_segment import RemoteSegment
+from tierd.archive.catalog.schema import CatalogSegment
 from tierd.archive.inventory.producer_state import read_seed
+from tierd.archive.inventory.segment_list import SegmentWindow
 from tierd.archive.records.events import UNREADABLE
 from tierd.archive.records.partition_log import PartitionLog
 from tierd.archive.segments.open_transactions import read_aborted
 from tierd.archive.segments.transaction_history import Outcome, outcome_of
 from tierd.base.errors import TierdError
+from tierd.remote.errors import NotFound
 from tierd.remote.store_factory import Bucket
 from tierd.remote.transfer.task_group import TaskGroup
 from tierd.storage.format.snapshot_file import open_transactions, parse_snapshot
@@ -60,22 +64,49 @@ class SegmentOutcomes:
 
 
 class TransactionOutcomes:
-    """Loads the outcomes for the segments of one partition, which are requested in ascending order."""
+    """Loads the outcomes for the segments of one partition, which are best requested in ascending order."""
 
     def __init__(self, bucket: Bucket, group: TaskGroup, log: PartitionLog) -> None:
-        self._bucket, self._group = bucket, group
-        self._segments = [row.remote for row in log.rows if row.remote.size_bytes]
-        self._with_aborts = [at for at, item in enumerate(self._segments) if item.layout.transaction is not None]
-        self._gap_starts = [
-            before.remote.next_base
-            for before, after in pairwise(log.rows)
-            if before.remote.next_base < after.remote.base
-        ]
-        self._indexes: dict[int, Future[list[AbortedEntry]]] = {}
+        self._bucket, self._group, self._list = bucket, group, log.segments
         self._open: tuple[RemoteSegment, dict[int, int]] | None = None
+        self._indexes: dict[int, Future[list[AbortedEntry]]]
+        self._use(SegmentWindow(0, 0, ()), ())
 
     def in_segment(self, segment: RemoteSegment) -> SegmentOutcomes:
         """Raises an UNREADABLE error if the segment's own indexes cannot be read, and RemoteUnavailable."""
+        if not self._has(segment):
+            window = self._list.window_at(segment.base)
+            self._use(window, window.rows)
+            if not self._has(segment):  # it was deleted during the read
+                raise NotFound(segment.indexes_key)
+        while (outcomes := self._search(segment)) is None:
+            end, indexes = self._window.stop, self._indexes
+            window = self._list.window_at(end)
+            self._use(window, [*self._rows, *(row for row in window.rows if row.remote.base >= end)])
+            self._indexes = indexes
+        return outcomes
+
+    def check_last_snapshot(self) -> None:
+        """Raise an UNREADABLE error if the last stable offset may be too low, because an older snapshot supplied it."""
+        if last := next((row.remote for row in reversed(self._list.tail.rows) if row.remote.size_bytes), None):
+            self._open_after(last)
+
+    def _use(self, window: SegmentWindow, rows: Sequence[CatalogSegment]) -> None:
+        """Search *rows*, which end with those of *window*."""
+        self._window, self._rows = window, rows
+        self._segments = [row.remote for row in rows if row.remote.size_bytes]
+        self._with_aborts = [at for at, item in enumerate(self._segments) if item.layout.transaction is not None]
+        self._gap_starts = [
+            before.remote.next_base for before, after in pairwise(rows) if before.remote.next_base < after.remote.base
+        ]
+        self._indexes = {}
+
+    def _has(self, segment: RemoteSegment) -> bool:
+        at = self._number_of(segment.base)
+        return at < len(self._segments) and self._segments[at].segment_id == segment.segment_id
+
+    def _search(self, segment: RemoteSegment) -> SegmentOutcomes | None:
+        """Return None if later segments are needed."""
         own, outcomes = self._number_of(segment.base), SegmentOutcomes()
         gap = bisect_left(self._gap_starts, segment.next_base)
         end = self._number_of(self._gap_starts[gap]) if gap < len(self._gap_starts) else len(self._segments)
@@ -89,16 +120,22 @@ class TransactionOutcomes:
                 if end == own:
                     raise
                 break
+        if end == len(self._segments) and self._window is not self._list.tail:
+            return outcomes if self._is_decided(segment) else None
         try:
             outcomes.unknown_from = self._open_after(self._segments[end - 1])
         except UNREADABLE:
             outcomes.unknown_from = self._open_after(segment)
         return outcomes
 
-    def check_last_snapshot(self) -> None:
-        """Raise an UNREADABLE error if the last stable offset may be too low, because an older snapshot supplied it."""
-        if self._segments:
-            self._open_after(self._segments[-1])
+    def _is_decided(self, segment: RemoteSegment) -> bool:
+        """Return whether the last loaded segment shows that all transactions of *segment* have ended."""
+        last = self._segments[-1]
+        try:
+            is_open = any(first < segment.next_base for first in self._open_after(last).values())
+        except UNREADABLE:
+            return False
+        return last.layout.producer_snapshot.length > 0 and not is_open
 
     def _number_of(self, base: int) -> int:
         """Return the number of segments that start below *base*."""

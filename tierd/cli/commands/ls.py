@@ -12,6 +12,7 @@ from tierd.archive.inventory.deleted_records import describe_deadline
 from tierd.archive.records.listing import ArchiveListing, OffsetGap, PartitionInfo, TopicInfo
 from tierd.base.clock import format_timestamp
 from tierd.base.exit_codes import Exit
+from tierd.base.text import counted
 from tierd.cli.common.options import json_option
 from tierd.cli.common.output import format_offsets, format_range, plain_table, print_json, size
 from tierd.cli.common.read_notes import print_not_covered
@@ -37,29 +38,37 @@ def _accept_url_as_argument(command: Callable[..., int]) -> Callable[..., int]:
 
 @click.command("ls", epilog="Example: tierd ls orders --remote s3://my-bucket/logs/")
 @click.argument("topic", required=False)
+@click.option("--check", is_flag=True, help="List every object to find missing segments, even in a large archive.")
 @json_option
 @_accept_url_as_argument
 @archive_options
-def ls(archive: Archive, topic: str | None, as_json: bool) -> int:
+def ls(archive: Archive, topic: str | None, check: bool, as_json: bool) -> int:
     """List the topics in a bucket, or the partitions of TOPIC, with their offsets, size, gaps and time range.
 
     A bucket URL in place of TOPIC is the same as --remote. OLDEST and NEWEST are record timestamps; ~ marks an
     estimate. Deleted topics and records are shown while they are recoverable, with their deadline. With
     --include-deleted, the offsets, sizes and times include the deleted records.
 
-    Exits with 1 if a partition has a gap or metadata is corrupt. Segments are not read; `tierd verify` checks them.
+    Exits with 1 if a partition has a gap or metadata is corrupt. In a large archive, only --check finds the older gaps
+    that are not recorded. Segments are not read; `tierd verify` checks them.
     """
-    listing = archive.reader.listing(topic)
+    listing = archive.reader.listing(topic, check=check)
     problems = list(_problems(listing))
+    unchecked = sum(not part.is_checked for item in listing.topics for part in item.partitions)
     if as_json:
         url = archive.reader.inventory.bucket.url
         topics, notes = list(map(asdict, listing.topics)), list(map(asdict, listing.not_covered))
-        print_json({"url": url, "topics": topics, "problems": problems, "not_covered": notes})
+        print_json(
+            {"url": url, "topics": topics, "problems": problems, "not_covered": notes, "is_checked": not unchecked}
+        )
     else:
         lines = _topic_table(listing) if topic is None else _partition_tables(listing)
         click.echo("\n".join(lines))
         if not archive.reader.include_deleted and any(p.deleted for item in listing.topics for p in item.partitions):
             click.echo("--include-deleted lets cat, export, replay and restore read what is recoverable", err=True)
+    if unchecked:
+        subject = f"the older objects of {counted(unchecked, 'partition')}"
+        click.echo(f"{subject} were not listed, so only their recorded gaps are shown; --check lists them", err=True)
     print_not_covered(listing.not_covered)
     for problem in problems:
         click.echo(problem, err=True)

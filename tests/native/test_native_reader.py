@@ -136,6 +136,23 @@ def test_valid_batches_of_every_codec_are_not_left_to_python():
     assert read_with_both(lambda: decode(batches, Selection()))[-1].value == b"abc" * 70_000
 
 
+@pytest.mark.parametrize("period_bytes", [100, 300_000])
+def test_zstd_batch_may_exceed_its_window_but_a_match_may_not(period_bytes):
+    value = Random(1).randbytes(period_bytes) * (300_000 // period_bytes)
+    batch = encode_batch([Record(0, 0, None, value), Record(1, 0, None, value)])
+    stream, header = zstandard.ZstdCompressor().compressobj(), parse_header(batch)
+    payload = bytearray(stream.compress(batch[HEADER_BYTES:]) + stream.flush())
+    payload[5] = 7 << 3  # a window of 128 KiB
+    header.attributes, header.size_bytes = Codec.ZSTD, HEADER_BYTES + len(payload)
+    batches = [encode_header(header) + payload]
+    found = read_with_both(lambda: decode(batches, Selection()))
+    if period_bytes == 100:
+        assert [record.value for record in found] == [value, value]
+        assert isinstance(next(decode(batches, Selection())).records, PackedRecords)
+    else:
+        assert found[-1].cause is MissingCause.CORRUPT
+
+
 def test_record_outside_its_batch_is_reported():
     batch = encode_batch([Record(0, 0), Record(5, 0)])
     header = parse_header(batch)

@@ -5,6 +5,7 @@
 
 enum { BATCH_HEADER_BYTES = 61, BATCH_LENGTH_END = 12, BATCH_CRC_START = 21 };
 enum { BATCH_CODEC = 7, BATCH_LOG_APPEND_TIME = 8, BATCH_TRANSACTIONAL = 0x10, BATCH_CONTROL = 0x20 };
+enum { BATCH_DELETE_HORIZON = 0x40 };
 
 /* The fields of BatchHeader in its order, then the offset after the batch. */
 typedef struct {

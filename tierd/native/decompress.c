@@ -31,10 +31,17 @@ static struct {
     size_t (*run)(void *context, void *out, size_t *out_bytes, const void *in, size_t *in_bytes, const void *options);
 } lz4;
 
+/* ZSTD_inBuffer and ZSTD_outBuffer of zstd.h */
+typedef struct {
+    const void *data;
+    size_t size, at;
+} ZstdBuffer;
+
 static struct {
     void *(*create)(void);
     size_t (*destroy)(void *context);
     size_t (*run)(void *context, void *out, size_t out_bytes, const void *in, size_t in_bytes);
+    size_t (*stream)(void *context, ZstdBuffer *out, ZstdBuffer *in);
     size_t (*frame_bytes)(const void *in, size_t in_bytes);
 } zstd;
 
@@ -59,6 +66,7 @@ static PyObject *load_codec(PyObject *module, PyObject *args) {
         is_loaded[codec] = (zstd.create = dlsym(library, "ZSTD_createDCtx")) &&
                            (zstd.destroy = dlsym(library, "ZSTD_freeDCtx")) &&
                            (zstd.run = dlsym(library, "ZSTD_decompressDCtx")) &&
+                           (zstd.stream = dlsym(library, "ZSTD_decompressStream")) &&
                            (zstd.frame_bytes = dlsym(library, "ZSTD_findFrameCompressedSize"));
     return PyBool_FromLong(is_loaded[codec]);
 }
@@ -84,12 +92,31 @@ static size_t decode_lz4(Codecs *codecs, const uint8_t *in, size_t size) {
     return lz4.run(codecs->lz4, codecs->buffer, &written, in, &read, NULL) == 0 && read == size ? written : FAILED;
 }
 
+/* Uses a new context and the chunk size of the Python code, because both decide which invalid matches are noticed. */
+static size_t stream_zstd(Codecs *codecs, ZstdBuffer in) {
+    enum { CHUNK_BYTES = 256 << 10 };
+    void *context = zstd.create();
+    size_t done = 0, status = FAILED;
+    while (context) {
+        ZstdBuffer out = {codecs->buffer + done, Py_MIN((size_t)CHUNK_BYTES, codecs->limit_bytes - done), 0};
+        status = zstd.stream(context, &out, &in);
+        done += out.at;
+        if (status == 0 || status > SIZE_MAX / 2 || out.at == 0) break; /* complete, invalid, or too large */
+    }
+    zstd.destroy(context);
+    return status == 0 ? done : FAILED;
+}
+
 static size_t decode_zstd(Codecs *codecs, const uint8_t *in, size_t size) {
     enum { SINGLE_SEGMENT = 0x20, WINDOW_OF_128_MIB = 17 << 3 };
     if (size < 6 || memcmp(in, "\x28\xb5\x2f\xfd", 4) || zstd.frame_bytes(in, size) != size) return FAILED;
     if (!(in[4] & SINGLE_SEGMENT) && in[5] > WINDOW_OF_128_MIB) return FAILED;
     if (!codecs->zstd && !(codecs->zstd = zstd.create())) return FAILED;
-    return zstd.run(codecs->zstd, codecs->buffer, codecs->limit_bytes, in, size); /* an error code is a huge size */
+    /* Decoding in one call is faster, but ignores the window. It is therefore used only for data that fits into it. */
+    size_t window = in[4] & SINGLE_SEGMENT ? SIZE_MAX : (size_t)1024 << (in[5] >> 3);
+    size_t capacity = Py_MIN(codecs->limit_bytes, window);
+    size_t result = size > window ? FAILED : zstd.run(codecs->zstd, codecs->buffer, capacity, in, size);
+    return result <= capacity ? result : stream_zstd(codecs, (ZstdBuffer){in, size, 0}); /* an error code is huge */
 }
 
 static inline bool read_little_endian(Cursor *in, size_t size, size_t *out) {

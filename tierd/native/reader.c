@@ -3,7 +3,7 @@
 #include "decompress.h"
 #include "packed.h"
 
-enum { BATCH_DELETE_HORIZON = 0x40, MAX_RECORDS = 100000 };
+enum { MAX_RECORDS = 100000 };
 
 /* A batch to decode. */
 typedef struct {

@@ -11,6 +11,7 @@ import pytest
 from kit.builders.plugin_bucket import EPOCH, PartitionBuilder, bucket_of
 from kit.harnesses.own_tierer import REMOTE
 from kit.harnesses.records import T0_MS, fill_randomly, open_reader, upload_with_tierer
+from tierd.archive.inventory.scan_depth import ScanDepth
 from tierd.archive.records import newest, pieces, segment_reader, time_merge
 from tierd.archive.records.events import MissingRecords
 from tierd.archive.records.selection import Selection
@@ -124,6 +125,7 @@ def test_random_reads_of_compressed_segments_with_time_bounds_match_the_models(t
     segments = {base: log.log(base, stop) for base, stop in pairwise(bounds)} | {log.end: b""}
     remote = REMOTE.model_copy(update={"compression": "zstd", "chunk_bytes": 512})
     with open_reader(upload_with_tierer(tmp_path, log.topic_id, segments, remote=remote), tmp_path) as archive:
+        archive.read_depth = ScanDepth(partition_entries=0, is_lazy=True)
         check_random_reads(archive, random, log.end)
 
 

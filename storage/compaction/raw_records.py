@@ -19,7 +19,13 @@ _MAX_SHIFT = 63
 
 def decompress_payload(batch: memoryview, header: BatchHeader, where: str) -> bytes:
     """Return the decompressed records of a batch. Raises CorruptFile."""
-    return decompress(header.codec, batch[HEADER_BYTES : header.size_bytes], where=where)
+    payload, codec = batch[HEADER_BYTES : header.size_bytes], header.codec
+    if native.compiled is not None and codec:
+        native.load_codecs()
+        plain: bytes | None = native.compiled.decompress_payload(payload, codec)
+        if plain is not None:
+            return plain
+    return decompress(codec, payload, where=where)
 
 
 def parse_raw_records(payload: bytes, count: int, where: str) -> list[RawRecord]:

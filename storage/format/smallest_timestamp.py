@@ -10,6 +10,7 @@ from typing_extensions import Buffer
 
 from tierd.base.errors import CorruptFile
 from tierd.storage.format import varint
+from tierd.storage.format._batch_walk import BatchSummary, summarize_batches, summarize_records
 from tierd.storage.format.batch_header import HEADER_BYTES, NO_TIMESTAMP, BatchHeader
 from tierd.storage.format.compression import decompress_chunks
 from tierd.storage.format.records import iter_records
@@ -39,7 +40,8 @@ class _WorkLimitError(Exception):
 class SmallestTimestampScan:
     """Accumulates the smallest timestamp of a segment's data records. Bad records never raise.
 
-    The work is limited in proportion to the stored bytes, so the result depends only on the segment's content.
+    The work is limited in proportion to the stored bytes, so the result depends only on the segment's content and on
+    the C module. With it, batches need less work, and fewer segments reach the limit.
     """
 
     def __init__(self) -> None:
@@ -75,14 +77,28 @@ class SmallestTimestampScan:
         elif header.size_bytes > MAX_BATCH_BYTES or header.count < 0:
             self._is_complete = False
         elif self._is_complete:
-            self._work_limit = _INITIAL_WORK + _WORK_PER_STORED_BYTE * (position + header.size_bytes)
+            self._work_limit = _work_limit_at(position + header.size_bytes)
             try:
                 found_ms = self._read_wrapper(header, batch) if header.is_legacy else self._read_batch(header, batch)
                 self.smallest_ms = min(self.smallest_ms, found_ms)
             except (CorruptFile, ValueError, _WorkLimitError):
                 self._is_complete = False
 
+    def _add_run(self, buffer: memoryview, position: int, floor: int, ceiling: int, epoch: int) -> BatchSummary | None:
+        """Include the run that `summarize_batches` finds in *buffer*, which starts at *position*, and return it."""
+        max_work = _work_limit_at(position) - self._work if self._is_complete else 0
+        run = summarize_batches(
+            buffer[:MAX_BATCH_BYTES], floor, ceiling, epoch, None if self.smallest_ms < 0 else max_work
+        )
+        if run is not None and run.smallest_ms >= 0:
+            self.smallest_ms = min(self.smallest_ms, run.smallest_ms)
+            self._work += run.work
+        return run
+
     def _read_batch(self, header: BatchHeader, batch: memoryview) -> int:
+        if (records := summarize_records(batch, header, MAX_BATCH_BYTES)) is not None:
+            self._add_work(records.work)
+            return records.smallest_ms
         self._add_work(_RECORD_WORK * header.count)
         payload = batch[HEADER_BYTES:]
         chunks = self._decompress(header.codec, payload) if header.codec else (payload,)
@@ -107,6 +123,10 @@ class SmallestTimestampScan:
         self._work += work
         if self._work > self._work_limit:
             raise _WorkLimitError
+
+
+def _work_limit_at(position: int) -> int:
+    return _INITIAL_WORK + _WORK_PER_STORED_BYTE * position
 
 
 def _find_smallest_delta(chunks: Iterable[Buffer], count: int) -> int:

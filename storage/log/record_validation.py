@@ -2,16 +2,26 @@
 thread or process and retry the append with the result."""
 
 from dataclasses import dataclass, replace
+from math import inf
 from typing import Final, Protocol
 
+from tierd import native
 from tierd.base.errors import CorruptFile, TierdError
 from tierd.storage.errors import InvalidRecord, InvalidTimestamp, RecordError
+from tierd.storage.format._batch_walk import summarize_records
 from tierd.storage.format.batch_header import LOG_APPEND_TIME, BatchHeader, parse_header
 from tierd.storage.format.compression import LIMIT_BYTES, Codec
 from tierd.storage.format.records import iter_records
 
 MAX_INLINE_RECORDS: Final = 200
 MAX_INLINE_BYTES: Final = 64 * 1024
+"""The limits of inline validation in Python. The second also applies to compressed batches in the C module."""
+_MAX_INLINE_HEADERS: Final = 2000
+_MAX_INLINE_PLAIN_BYTES: Final = 1024 * 1024
+_MAX_INLINE_RATIO: Final = 16
+"""The C module validates any number of records inline, up to this size and compression ratio."""
+_MAX_RECHECKED_BYTES: Final = 4096
+"""If the C module does not accept a batch, Python finds the reason inline only for a small, uncompressed one."""
 _MAX_INLINE_RECORD_BYTES: Final = 16 * 1024
 """A larger compressed record is not validated inline, because a few bytes can expand enormously."""
 _NO_TIMESTAMP: Final = -1
@@ -73,19 +83,26 @@ class ValidationDeferred(TierdError):
 def validate_records(batch: memoryview, header: BatchHeader, look: RecordChecks) -> ValidationResult:
     """Validate all records against the checks in *look*, however long that takes."""
     try:
-        return _validate(batch, header, look, LIMIT_BYTES)
+        return _accept(batch, header, look, LIMIT_BYTES) or _validate(batch, header, look, LIMIT_BYTES)
     except CorruptFile as error:
         return ValidationResult(broken=f"the records of the batch cannot be decoded: {error.reason}")
 
 
 def validate_records_inline(batch: memoryview, header: BatchHeader, look: RecordChecks) -> ValidationResult:
-    """Validate the records if that takes only a millisecond or two. Otherwise raise ValidationDeferred."""
-    if header.count > MAX_INLINE_RECORDS or header.size_bytes > MAX_INLINE_BYTES:
+    """Validate the records if that takes at most a few milliseconds. Otherwise raise ValidationDeferred."""
+    is_compressed, size_bytes = header.codec != Codec.NONE, header.size_bytes
+    if native.compiled is not None and not (is_compressed and size_bytes > MAX_INLINE_BYTES):
+        limit_bytes = min(max(MAX_INLINE_BYTES, _MAX_INLINE_RATIO * size_bytes), _MAX_INLINE_PLAIN_BYTES)
+        if (result := _accept(batch, header, look, limit_bytes)) is not None:
+            return result
+        if is_compressed or size_bytes > _MAX_RECHECKED_BYTES:
+            raise ValidationDeferred(look)
+    if header.count > MAX_INLINE_RECORDS or size_bytes > MAX_INLINE_BYTES:
         raise ValidationDeferred(look)
-    if header.codec == Codec.NONE:
+    if not is_compressed:
         return validate_records(batch, header, look)
     try:
-        return _validate(batch, header, look, _MAX_INLINE_RECORD_BYTES)
+        return _validate(batch, header, look, _MAX_INLINE_RECORD_BYTES, _MAX_INLINE_HEADERS)
     except CorruptFile as error:
         raise ValidationDeferred(look) from error  # the cause may be just a large record
 
@@ -95,7 +112,20 @@ def validate_batch_bytes(batch: memoryview, look: RecordChecks) -> ValidationRes
     return validate_records(batch, parse_header(batch), look)
 
 
-def _validate(batch: memoryview, header: BatchHeader, checks: RecordChecks, limit_bytes: int) -> ValidationResult:
+def _accept(batch: memoryview, header: BatchHeader, checks: RecordChecks, limit_bytes: int) -> ValidationResult | None:
+    """Return the result if the C module finds that all records pass. Otherwise `_validate` must decide."""
+    records = summarize_records(batch, header, limit_bytes)
+    if records is None or (checks.decode and not records.is_dense) or (checks.keys and not records.has_keys):
+        return None
+    min_ms, max_ms = checks.between_ms or (-inf, inf)
+    if records.smallest_ms < min_ms or records.largest_ms > max_ms:
+        return None
+    return ValidationResult(max(records.largest_ms, _NO_TIMESTAMP))
+
+
+def _validate(
+    batch: memoryview, header: BatchHeader, checks: RecordChecks, limit_bytes: int, headers_left: float = inf
+) -> ValidationResult:
     min_ms, max_ms = checks.between_ms or (0, 0)
     out_of_range: list[RecordError] = []
     keyless: list[int] = []
@@ -103,6 +133,8 @@ def _validate(batch: memoryview, header: BatchHeader, checks: RecordChecks, limi
     if header.log_append_time:  # only the broker may set this bit, which would hide the record timestamps
         header = replace(header, attributes=header.attributes & ~LOG_APPEND_TIME)
     for i, record in enumerate(iter_records(batch, header, checks.where, limit_bytes=limit_bytes)):
+        if (headers_left := headers_left - len(record.headers)) < 0:
+            raise ValidationDeferred(checks)
         time_ms = record.timestamp_ms
         if time_ms > largest:
             largest = time_ms

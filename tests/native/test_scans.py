@@ -7,6 +7,7 @@ from itertools import accumulate
 from random import Random
 
 import pytest
+import zstandard
 from crc32c import crc32c
 
 from kit.builders import legacy
@@ -17,22 +18,25 @@ from tierd import native
 from tierd.archive.verify import content_check
 from tierd.archive.verify.content_check import ExpectedSegment, check_content
 from tierd.archive.verify.missing_offsets import Coverage
-from tierd.base.errors import TierdError
+from tierd.base.errors import CorruptFile, TierdError
 from tierd.base.ids import Uuid
 from tierd.remote.segment.index_bundle import IndexFiles
 from tierd.remote.segment.manifest import EpochStart
 from tierd.storage.compaction.job import CleanJob, SourceSegment
 from tierd.storage.compaction.key_extraction import extract_keys
 from tierd.storage.compaction.raw_records import parse_raw_records, records_at
-from tierd.storage.format import segment_scan
+from tierd.storage.format import segment_scan, smallest_timestamp
 from tierd.storage.format.batch import ControlType, encode_batch, encode_control_batch, iter_batches, parse_header
 from tierd.storage.format.batch_header import CONTROL, DELETE_HORIZON, LOG_APPEND_TIME, TRANSACTIONAL
 from tierd.storage.format.compression import Codec, compress, decompress
 from tierd.storage.format.records import Record, encode_records
 from tierd.storage.format.txn_index import AbortedEntry
 from tierd.storage.fs.posix_disk import PosixDisk
+from tierd.storage.log import record_validation
+from tierd.storage.log.record_validation import RecordChecks, validate_records, validate_records_inline
 from tierd.storage.segment.sparse_index import IndexBuilder
 from tierd.tiering.remote_reads.batch_table import ExtentBatchTableBuilder
+from tierd.tiering.upload.batch_validator import BatchValidator
 
 pytestmark = pytest.mark.skipif(native.compiled is None, reason="the C module is not in use")
 SCALE = int(os.environ.get("TIERD_FUZZ_SCALE", "1"))
@@ -210,6 +214,86 @@ def test_content_check(monkeypatch):
         reasons += "".join(finding.reason for finding in findings)
     for text in ("wrong position", "are newer than", "leader epoch 1", "CRC", "no entry for the transaction"):
         assert text in reasons
+
+
+def validate_upload(raw, end, piece_bytes, scans=True, reports=False):
+    seen = []
+    on_batch = (lambda *batch: seen.append(batch)) if reports else None
+    validator = BatchValidator(BASE, end, "log", on_batch, scan_timestamps=scans)
+    for piece in pieces(raw, piece_bytes):
+        validator.feed(piece)
+    validator.finish()
+    fields = {name: value for name, value in vars(validator).items() if not name.startswith("_")}
+    return validator.smallest_ms, validator.next_offset, fields, seen
+
+
+def test_upload_validation():
+    smallest = set()
+    for seed, random in cases(800):
+        options = random.choice([200, 1000, 1 << 20]), random.random() < 0.8, random.random() < 0.3
+        smallest.add(assert_same(seed, validate_upload, *random_log(random)[1:], *options)[0])
+    assert {None, -1, CorruptFile} < smallest
+
+
+def test_timestamp_scan_of_small_compressed_batches_stays_within_its_limit(monkeypatch):
+    monkeypatch.setattr(smallest_timestamp, "_INITIAL_WORK", 20_000)
+    pairs = [[Record(n, T0_MS), Record(n + 1, T0_MS - n)] for n in range(BASE, 200, 2)]
+    raw = b"".join(encode_batch(pair, codec=Codec.SNAPPY) for pair in pairs)
+    assert validate_upload(raw, 200, 1000)[0] == T0_MS - 198
+    monkeypatch.setattr(native, "compiled", None)
+    assert validate_upload(raw, 200, 1000)[0] is None
+
+
+def test_work_limit_does_not_depend_on_the_piece_size(monkeypatch):
+    monkeypatch.setattr(smallest_timestamp, "_INITIAL_WORK", 0)
+    results = []
+    for value_bytes in range(0, 3000, 100):
+        pairs = [[Record(n, T0_MS), Record(n + 1, T0_MS - 1, None, bytes(value_bytes))] for n in range(BASE, 120, 2)]
+        raw = b"".join(encode_batch(pair, codec=Codec.GZIP) for pair in pairs)
+        results.append({validate_upload(raw, 120, piece_bytes)[0] for piece_bytes in (50, 333, 1 << 20)})
+    assert set(map(frozenset, results)) == {frozenset([None]), frozenset([T0_MS - 1])}
+
+
+def test_produce_validation():
+    passed = 0
+    for seed, random in cases(2000):
+        raw = random_batch(random, 0)
+        raw = mutate_batch(random, raw) if seed % 2 else raw
+        between_ms = random.choice([(), (T0_MS - 4000, T0_MS + 9000), (-(2**64), 2**64)])
+        checks = RecordChecks("t-0", between_ms, random.random() < 0.7, random.random() < 0.5)
+        if isinstance(header := outcome(parse_header, raw), tuple) or header.is_legacy:
+            continue
+        result = assert_same(seed, validate_records, memoryview(raw), header, checks)
+        inline = outcome(validate_records_inline, memoryview(raw), header, checks)
+        assert inline == result or inline[0] is record_validation.ValidationDeferred, f"seed {seed}"
+        passed += outcome(result.check) is None
+    assert 500 < passed < 1500
+
+
+def test_zstd_match_beyond_the_window_is_refused():
+    value, packer = Random(1).randbytes(300_000), zstandard.ZstdCompressor().compressobj()
+    raw = encode_batch([Record(0, T0_MS, None, value), Record(1, T0_MS, None, value)])
+    frame = packer.compress(raw[61:]) + packer.flush()
+    raw = with_payload(raw[:22] + bytes([Codec.ZSTD]) + raw[23:], frame[:5] + bytes([7 << 3]) + frame[6:])  # 128 KiB
+    assert assert_same(0, validate_records, memoryview(raw), parse_header(raw), RecordChecks("t-0", (), True)).broken
+
+
+@pytest.mark.parametrize(
+    ("codec", "count", "value_bytes", "key", "is_inline"),
+    [
+        *[(codec, 1000, 10, b"k", True) for codec in Codec],
+        (Codec.NONE, 1000, 1000, b"k", True),
+        (Codec.NONE, 1100, 1000, b"k", False),
+        (Codec.ZSTD, 10, 10_000, b"k", False),
+        (Codec.NONE, 3, 10, None, True),
+        (Codec.NONE, 3, 10_000, None, False),
+        (Codec.ZSTD, 3, 10, None, False),
+    ],
+)
+def test_inline_validation_is_limited_by_size(codec, count, value_bytes, key, is_inline):
+    raw = encode_batch([Record(n, T0_MS, key, bytes(value_bytes)) for n in range(count)], codec=codec)
+    arguments = memoryview(raw), parse_header(raw), RecordChecks("t-0", (), True, True)
+    assert (outcome(validate_records_inline, *arguments) == validate_records(*arguments)) == is_inline
 
 
 def test_records_for_compaction():

@@ -1,11 +1,10 @@
 /* Scans of batches and records for uploads, remote reads, verification, produce validation and compaction. */
 #include "batches.h"
+#include "decompress.h"
 
-/* Releasing the GIL for less work than this costs more than it gains. */
-enum { MIN_BYTES_WITHOUT_GIL = 64 * 1024 };
-
-static PyThreadState *release_gil(Cursor in) {
-    return in.end - in.at >= MIN_BYTES_WITHOUT_GIL ? PyEval_SaveThread() : NULL;
+/* Releases the GIL once there is enough work. Getting it back can take milliseconds, and a scan may stop at once. */
+static void release_gil(PyThreadState **state, int64_t work_bytes) {
+    if (!*state && work_bytes >= 64 * 1024) *state = PyEval_SaveThread();
 }
 
 static void acquire_gil(PyThreadState *state) {
@@ -76,8 +75,9 @@ static PyObject *walk_batches(PyObject *module, PyObject *args) {
         return NULL;
     Cursor in = cursor_of(&buffer);
     Output rows = {0};
-    PyThreadState *state = release_gil(in);
+    PyThreadState *state = NULL;
     for (Batch batch; read_batch(&in, floor, ceiling, &batch); floor = batch.next_offset) {
+        release_gil(&state, buffer.len - (in.end - in.at));
         append(&rows, &batch, sizeof batch);
         append_int64(&rows, position += batch.size_bytes);
     }
@@ -102,8 +102,9 @@ static PyObject *skip_regular_batches(PyObject *module, PyObject *args) {
     if (expected_epoch != Py_None && !parse_bound(expected_epoch, &epoch)) return PyBuffer_Release(&buffer), NULL;
     Cursor in = cursor_of(&buffer);
     Output positions = {0}, bases = {0}, earlier_ms = {0}, producers = {0};
-    PyThreadState *state = release_gil(in);
+    PyThreadState *state = NULL;
     for (Batch batch; read_batch(&in, offset, ceiling, &batch); offset = batch.next_offset) {
+        release_gil(&state, buffer.len - (in.end - in.at));
         if (batch.base_offset != offset || batch.attributes & BATCH_CONTROL || batch.count <= batch.last_offset_delta ||
             (expected_epoch != Py_None && batch.leader_epoch != epoch && batch.leader_epoch != -1))
             break;
@@ -149,7 +150,144 @@ static PyObject *entries_match(PyObject *module, PyObject *args) {
     return PyBool_FromLong(match);
 }
 
+/* -- timestamps, for uploads and produce validation -- */
+
+typedef struct {
+    int64_t smallest_ms, largest_ms, plain_bytes;
+    bool has_keys, is_dense;
+} RecordSummary;
+
+/* Returns false unless the payload is exactly `count` valid records, and at least one. */
+static bool summarize_payload(Codecs *codecs, int codec, Cursor payload, int64_t count, int64_t base_ms,
+                              RecordSummary *out) {
+    Cursor in;
+    Record record;
+    if (count < 1 || !decompress(codecs, codec, payload, &in)) return false;
+    *out = (RecordSummary){INT64_MAX, INT64_MIN, in.end - in.at, true, true};
+    for (int64_t number = 0, time_ms; number < count; number++) {
+        if (!read_record(&in, &record) || __builtin_add_overflow(base_ms, record.timestamp_delta, &time_ms))
+            return false;
+        out->smallest_ms = Py_MIN(out->smallest_ms, time_ms);
+        out->largest_ms = Py_MAX(out->largest_ms, time_ms);
+        out->has_keys &= record.key.length >= 0;
+        out->is_dense &= record.offset_delta == number;
+    }
+    return in.at == in.end;
+}
+
+/* The cost of a timestamp scan, in the units of smallest_timestamp.py. */
+enum { RECORD_WORK = 16, COMPRESSED_BATCH_WORK = 2048 };
+enum { BATCH_DELETE_HORIZON = 0x40 };
+
+static int64_t work_of(int codec, int64_t count, int64_t plain_bytes) {
+    return RECORD_WORK * count + (codec ? COMPRESSED_BATCH_WORK + plain_bytes : 0);
+}
+
+PyDoc_STRVAR(summarize_records_doc,
+             "summarize_records(payload, codec, count, base_ms, limit_bytes, /)\n\n"
+             "Return the fields of RecordSummary in _batch_walk.py. Return None if the payload is unusual, or larger\n"
+             "than limit_bytes before or after decompression.");
+
+static PyObject *summarize_records(PyObject *module, PyObject *args) {
+    Py_buffer payload;
+    int codec, count;
+    long long base_ms;
+    Py_ssize_t limit_bytes;
+    if (!PyArg_ParseTuple(args, "y*iiLn", &payload, &codec, &count, &base_ms, &limit_bytes)) return NULL;
+    Codecs codecs = {.limit_bytes = Py_MAX(limit_bytes, 1)};
+    RecordSummary found;
+    PyThreadState *state = NULL;
+    release_gil(&state, payload.len);
+    bool is_usual = summarize_payload(&codecs, codec, cursor_of(&payload), count, base_ms, &found);
+    free_codecs(&codecs);
+    acquire_gil(state);
+    PyBuffer_Release(&payload);
+    if (!is_usual) Py_RETURN_NONE;
+    return Py_BuildValue("LLNNL", (long long)found.smallest_ms, (long long)found.largest_ms,
+                         PyBool_FromLong(found.has_keys), PyBool_FromLong(found.is_dense),
+                         (long long)work_of(codec, count, found.plain_bytes));
+}
+
+typedef struct {
+    long long size_bytes, next_offset, batches, records, attributes, largest_ms, largest_at, smallest_ms, work;
+} BatchSummary;
+
+/* SmallestTimestampScan.add_batch for a data batch. Returns false unless every record has a timestamp. */
+static bool scan_timestamps(Codecs *codecs, const Batch *batch, const uint8_t *end, int64_t max_work,
+                            BatchSummary *out) {
+    int64_t max_ms = batch->max_timestamp_ms, base_ms = batch->base_timestamp_ms, work = 0;
+    RecordSummary found = {.smallest_ms = max_ms};
+    if (!batch->count) return true;
+    if (max_ms < 0 || (max_ms < base_ms && !(batch->attributes & (BATCH_LOG_APPEND_TIME | BATCH_DELETE_HORIZON))))
+        return false;
+    if (!(batch->attributes & BATCH_LOG_APPEND_TIME) && !(batch->count == 1 && base_ms == max_ms)) {
+        int codec = batch->attributes & BATCH_CODEC;
+        Cursor payload = {end - batch->size_bytes + BATCH_HEADER_BYTES, end};
+        if (out->work >= max_work || !summarize_payload(codecs, codec, payload, batch->count, base_ms, &found))
+            return false;
+        work = work_of(codec, batch->count, found.plain_bytes);
+        if (found.smallest_ms < 0 || work > max_work - out->work) return false;
+    }
+    out->work += work;
+    out->smallest_ms = out->smallest_ms < 0 ? found.smallest_ms : Py_MIN(out->smallest_ms, found.smallest_ms);
+    return true;
+}
+
+PyDoc_STRVAR(summarize_batches_doc,
+             "summarize_batches(buffer, floor, ceiling, epoch, max_work, /)\n\n"
+             "Like walk_batches, but return the fields of BatchSummary in _batch_walk.py, and also stop before a\n"
+             "control batch or a later leader epoch. Unless max_work is negative, find the smallest timestamp too.");
+
+static PyObject *summarize_batches(PyObject *module, PyObject *args) {
+    Py_buffer buffer;
+    int64_t floor, ceiling, epoch, max_work;
+    if (!PyArg_ParseTuple(args, "y*O&O&O&O&", &buffer, parse_bound, &floor, parse_bound, &ceiling, parse_bound, &epoch,
+                          parse_bound, &max_work))
+        return NULL;
+    Cursor in = cursor_of(&buffer);
+    Codecs codecs = {0};
+    BatchSummary sum = {.next_offset = floor, .largest_ms = INT64_MIN, .smallest_ms = -1};
+    PyThreadState *state = NULL;
+    for (Batch batch; read_batch(&in, sum.next_offset, ceiling, &batch); sum.next_offset = batch.next_offset) {
+        release_gil(&state, sum.size_bytes + sum.work + batch.size_bytes);
+        if (batch.attributes & BATCH_CONTROL || batch.leader_epoch > epoch ||
+            (max_work >= 0 && !scan_timestamps(&codecs, &batch, in.at, max_work, &sum)))
+            break;
+        if (batch.max_timestamp_ms > sum.largest_ms)
+            sum.largest_ms = batch.max_timestamp_ms, sum.largest_at = sum.size_bytes;
+        sum.size_bytes += batch.size_bytes;
+        sum.batches++;
+        sum.records += batch.count;
+        sum.attributes |= batch.attributes;
+    }
+    free_codecs(&codecs);
+    acquire_gil(state);
+    PyBuffer_Release(&buffer);
+    return Py_BuildValue("LLLLLLLLL", sum.size_bytes, sum.next_offset, sum.batches, sum.records, sum.attributes,
+                         sum.largest_ms, sum.largest_at, sum.smallest_ms, sum.work);
+}
+
 /* -- compaction -- */
+
+PyDoc_STRVAR(decompress_payload_doc, "decompress_payload(payload, codec, /)\n\n"
+                                     "Return the records of a batch, or None if they are unusual or large.");
+
+static PyObject *decompress_payload(PyObject *module, PyObject *args) {
+    Py_buffer payload;
+    int codec;
+    if (!PyArg_ParseTuple(args, "y*i", &payload, &codec)) return NULL;
+    Codecs codecs = {0};
+    Cursor plain;
+    PyThreadState *state = NULL;
+    release_gil(&state, payload.len);
+    bool is_usual = decompress(&codecs, codec, cursor_of(&payload), &plain);
+    acquire_gil(state);
+    PyObject *result =
+        is_usual ? PyBytes_FromStringAndSize((const char *)plain.at, plain.end - plain.at) : Py_NewRef(Py_None);
+    free_codecs(&codecs);
+    PyBuffer_Release(&payload);
+    return result;
+}
 
 /* The reference in raw_records.py refuses a negative offset delta, and sees a tombstone only in the shortest varint. */
 static bool read_cleanable_record(Cursor *in, Record *out) {
@@ -236,6 +374,9 @@ PyMethodDef scan_methods[] = {
     {"walk_batches", walk_batches, METH_VARARGS, walk_batches_doc},
     {"skip_regular_batches", skip_regular_batches, METH_VARARGS, skip_regular_batches_doc},
     {"entries_match", entries_match, METH_VARARGS, entries_match_doc},
+    {"summarize_records", summarize_records, METH_VARARGS, summarize_records_doc},
+    {"summarize_batches", summarize_batches, METH_VARARGS, summarize_batches_doc},
+    {"decompress_payload", decompress_payload, METH_VARARGS, decompress_payload_doc},
     {"extract_keys", extract_keys, METH_VARARGS, extract_keys_doc},
     {"parse_raw_records", parse_raw_records, METH_VARARGS, parse_raw_records_doc},
     {NULL},

@@ -5,6 +5,7 @@ import os
 import signal
 import time
 from collections.abc import Iterator, Mapping
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -13,16 +14,24 @@ import pytest
 from broker.client import T0, Client, batch, offsets_of
 from broker.running import RunningBroker, running
 from kit.harnesses.daemon_ops import until
+from tierd import native
 from tierd.base.clock import SystemClock
 from tierd.base.errors import WorkerGone
 from tierd.base.ids import TopicPartition
 from tierd.broker.produce import deferred_validation
 from tierd.broker.produce.transaction_check import TransactionCheck
 from tierd.broker.transactions.ports import VerificationQuery
-from tierd.storage.format.batch import encode_batch
+from tierd.storage.format.batch import encode_batch, parse_header
 from tierd.storage.format.compression import Codec
 from tierd.storage.format.records import Record
-from tierd.storage.log.record_validation import MAX_INLINE_RECORDS, RecordChecks, ValidationResult, validate_batch_bytes
+from tierd.storage.log.record_validation import (
+    MAX_INLINE_RECORDS,
+    RecordChecks,
+    ValidationDeferred,
+    ValidationResult,
+    validate_batch_bytes,
+    validate_records_inline,
+)
 from tierd.wire.api_versions import ApiKey
 from tierd.wire.errors import ErrorCode
 from tierd.worker.client import WorkerClient
@@ -62,6 +71,13 @@ def many() -> dict[int, bytes]:
         t0: bytes(encode_batch([Record(n, t0 + (n == MANY - 1), b"k", b"") for n in range(MANY)], codec=Codec.ZSTD))
         for t0 in (T0, FUTURE)
     }
+
+
+@pytest.fixture(autouse=True)
+def _python_limits(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Without the C module, a batch of MAX_INLINE_RECORDS + 1 records is deferred, and one of MANY takes long."""
+    monkeypatch.setenv(native.DISABLING_VARIABLE, "1")
+    monkeypatch.setattr(native, "compiled", None)
 
 
 @pytest.fixture
@@ -357,3 +373,10 @@ def test_transaction_that_ended_during_validation_rejects_the_batch(
         send_produce(client, "t", raw, transactional_id="x")
         broker.call(validator.released.set)
         assert produced(client).error_code == error
+
+
+@pytest.mark.parametrize(("headers", "is_inline"), [(10, True), (1000, False)])
+def test_compressed_batch_with_very_many_headers_is_deferred(headers: int, is_inline: bool) -> None:
+    raw = encode_batch([Record(n, T0, None, None, (("", None),) * headers) for n in range(20)], codec=Codec.ZSTD)
+    with nullcontext() if is_inline else pytest.raises(ValidationDeferred):
+        assert validate_records_inline(memoryview(raw), parse_header(raw), RecordChecks("t-0")).largest_ms == T0

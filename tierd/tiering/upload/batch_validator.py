@@ -14,8 +14,10 @@ from contextlib import nullcontext
 
 from crc32c import crc32c
 
+from tierd import native
 from tierd.base.errors import CorruptFile
 from tierd.remote.segment.manifest import EpochStart
+from tierd.storage.format._batch_walk import summarize_batches, walk_headers
 from tierd.storage.format.batch_header import (
     CONTROL,
     CRC_START,
@@ -100,7 +102,9 @@ class BatchValidator:
         at = 0
         while at < len(part):
             if not self._stream.in_batch:
-                at = self._complete_batches(part, at)
+                before, at = at, self._complete_batches(part, at + self._add_run(part[at:]))
+                if at > before:
+                    continue
             taken, header = self._stream.feed(part[at:], self._position, self._next)
             if self._scan is not None:
                 self._scan_split_batch(self._scan, part[at : at + taken], header)
@@ -120,14 +124,35 @@ class BatchValidator:
             batch, self._split_batch = self._split_batch, bytearray()
             scan.add_batch(header, memoryview(batch), self._position)
 
+    def _add_run(self, part: memoryview) -> int:
+        """Check the leading data batches of the current leader epoch with the C module, and return their size."""
+        start, bounds = self._position, (self._next, self._end, self.epochs[-1].epoch if self.epochs else -1)
+        scan = self._scan
+        run = summarize_batches(part, *bounds, None) if scan is None else scan._add_run(part, start, *bounds)
+        if run is None:
+            return 0
+        if self._on_batch is not None:
+            for header in walk_headers(part[: run.size_bytes], self._next, self._end):
+                self._on_batch(self._position, header)
+                self._position += header.size_bytes
+        if self.largest_ms is None or run.largest_ms > self.largest_ms:
+            self.largest_ms, self.largest_at = run.largest_ms, start + run.largest_at
+        self._next, self._position = run.next_offset, start + run.size_bytes
+        self.records += run.records
+        self.batches += run.batches
+        self.has_transactions |= bool(run.attributes & TRANSACTIONAL)
+        return run.size_bytes
+
     def _complete_batches(self, part: memoryview, at: int) -> int:  # noqa: C901 - a call per batch is too slow
-        """Fast path: check the complete v2 batches in *part* from *at* on, and return where they end."""
+        """Fast path: check the complete v2 batches in *part* from *at* on, and return where they end. With the C
+        module, check only the one at which it has stopped."""
         unpack, end, start = _FIELDS.unpack_from, len(part), self._position - at
         next_offset, end_offset, on_batch, scan = self._next, self._end, self._on_batch, self._scan
         known_epoch = self.epochs[-1].epoch if self.epochs else -1
         known_ms = _BELOW_ANY_MS if self.largest_ms is None else self.largest_ms
         largest_at, records, batches = self.largest_at, 0, 0
-        while end - at >= HEADER_BYTES:
+        last_start = end - HEADER_BYTES if native.compiled is None else min(at, end - HEADER_BYTES)
+        while at <= last_start:
             base, length, epoch, magic, crc, attributes, delta, first_ms, largest_ms, count = unpack(part, at)
             stop = at + length + LENGTH_END
             if stop > end or magic != MAGIC or length < _MIN_LENGTH:

@@ -85,13 +85,14 @@ def random_batch(random, base, epoch=0):
         kind = random.choice(list(ControlType))
         return encode_control_batch(base, kind, timestamp_ms=T0_MS, coordinator_epoch=0, **producer)
     records = random_records(random, base, random.choice([1, 1, 2, 7]))
-    return encode_batch(
+    raw = encode_batch(
         records if random.random() < 0.9 else records[::2],
         codec=random.choice([Codec.NONE, *Codec]),
         attributes=random.choice([0, 0, 0, TRANSACTIONAL, DELETE_HORIZON]),
         log_append_time_ms=random.choice([None] * 7 + [T0_MS + base]),
         **producer,
     )
+    return legacy.with_max_timestamp(raw, 2 * T0_MS) if random.random() < 0.15 else raw
 
 
 def mutate_batch(random, raw):
@@ -247,8 +248,9 @@ def test_timestamp_scan_of_small_compressed_batches_stays_within_its_limit(monke
 def test_work_limit_does_not_depend_on_the_piece_size(monkeypatch):
     monkeypatch.setattr(smallest_timestamp, "_INITIAL_WORK", 0)
     results = []
-    for value_bytes in range(0, 3000, 100):
-        pairs = [[Record(n, T0_MS), Record(n + 1, T0_MS - 1, None, bytes(value_bytes))] for n in range(BASE, 120, 2)]
+    for value_bytes in range(0, 30_000, 500):
+        pairs = [[Record(n, T0_MS), Record(n + 1, T0_MS - 1)] for n in range(BASE, 120, 2)]
+        pairs[-1][1].value = bytes(value_bytes)
         raw = b"".join(encode_batch(pair, codec=Codec.GZIP) for pair in pairs)
         results.append({validate_upload(raw, 120, piece_bytes)[0] for piece_bytes in (50, 333, 1 << 20)})
     assert set(map(frozenset, results)) == {frozenset([None]), frozenset([T0_MS - 1])}
@@ -267,7 +269,7 @@ def test_produce_validation():
         inline = outcome(validate_records_inline, memoryview(raw), header, checks)
         assert inline == result or inline[0] is record_validation.ValidationDeferred, f"seed {seed}"
         passed += outcome(result.check) is None
-    assert 500 < passed < 1500
+    assert 500 < passed / SCALE < 1500
 
 
 def test_zstd_match_beyond_the_window_is_refused():

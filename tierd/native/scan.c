@@ -177,7 +177,6 @@ static bool summarize_payload(Codecs *codecs, int codec, Cursor payload, int64_t
 
 /* The cost of a timestamp scan, in the units of smallest_timestamp.py. */
 enum { RECORD_WORK = 16, COMPRESSED_BATCH_WORK = 2048 };
-enum { BATCH_DELETE_HORIZON = 0x40 };
 
 static int64_t work_of(int codec, int64_t count, int64_t plain_bytes) {
     return RECORD_WORK * count + (codec ? COMPRESSED_BATCH_WORK + plain_bytes : 0);

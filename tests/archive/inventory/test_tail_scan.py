@@ -14,6 +14,7 @@ from kit.harnesses.watch_tierer import KEYS, WatchTiererHarness
 from tierd.archive.catalog.catalog import Catalog
 from tierd.archive.catalog.segment_lifecycle import CopyState
 from tierd.archive.inventory.bucket_inventory import BucketInventory
+from tierd.archive.inventory.scan_depth import ScanDepth
 from tierd.base.clock import SystemClock
 from tierd.base.ids import PartitionId, TopicPartition
 from tierd.remote.memory_store import MemoryStore
@@ -23,6 +24,7 @@ from tierd.remote.store_factory import Bucket
 from tierd.watch.model.head_coverage import missing_ranges, with_entries, with_lower_log_start
 
 NAME, SEGMENTS = TopicPartition("orders", 0), 40
+REFRESH = ScanDepth(partition_entries=0, is_lazy=False)
 
 
 @pytest.fixture(scope="module")
@@ -115,19 +117,21 @@ class Writers:
         return [info.key for info in self.source.list(folder) if info.key.startswith(stems)]
 
 
-def scan(inventory: BucketInventory, part: PartitionId) -> object:
-    (topic,) = inventory.scan(incremental=True).values()
+def scan(inventory: BucketInventory, part: PartitionId, depth: ScanDepth | None = None) -> object:
+    (topic,) = inventory.scan(incremental=depth is None, depth=depth).values()
     rows = inventory.catalog.segments(part, CopyState.COPY_FINISHED)
     readable = [row.remote.segment_id for row in rows if row.remote.next_base > topic.partitions[0].log_start]
     return topic.partitions, inventory.durable_ranges(part)[1], readable
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize(("seed", "depth"), [(0, None), (1, None), (2, None), (3, REFRESH), (4, REFRESH)])
 def test_incremental_scan_equals_complete_scan(
-    uploaded: MemoryStore, seed: int, monkeypatch: pytest.MonkeyPatch
+    uploaded: MemoryStore, seed: int, depth: ScanDepth | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("tierd.remote.metadata.head_pages.MAX_PAGE_ENTRIES", 4)
     writers = Writers(uploaded, seed)
+    if seed == 4:  # as in own mode
+        writers.head = replace(writers.head, node=None, begun_at=None)
     bucket = Bucket(writers.store, KEYS, "memory:")
     actions = [writers.append] * 6 + [writers.skip, writers.fill, writers.fill, writers.accept]
     actions += [writers.lose, writers.expire, writers.delete_expired, writers.rewind]
@@ -137,4 +141,22 @@ def test_incremental_scan_equals_complete_scan(
             for action in writers.random.choices(actions, k=writers.random.randint(1, 2)):
                 writers.publish(action())
             with closing(Catalog.open(Path(":memory:"))) as empty:
-                assert scan(inventory, writers.part) == scan(BucketInventory(bucket, empty), writers.part)
+                assert scan(inventory, writers.part, depth) == scan(BucketInventory(bucket, empty), writers.part)
+
+
+def test_refresh_finds_new_segments_at_once_and_old_damage_after_a_failed_read(uploaded: MemoryStore) -> None:
+    writers = Writers(uploaded, 0)
+    writers.publish(replace(with_entries(writers.head, writers._upload(writers.entries[2:30])), node=None))
+    with closing(Catalog.open(Path(":memory:"))) as catalog:
+        inventory = BucketInventory(Bucket(writers.store, KEYS, "memory:"), catalog)
+
+        def refresh() -> object:
+            (view,) = inventory.scan(depth=REFRESH)[writers.part.topic_id].partitions
+            return view.log_end, view.remote.lost
+
+        assert refresh() == (60, ())
+        writers._upload(writers.entries[30:31])
+        writers._delete([writers.entries[5]])
+        assert refresh() == (62, ())
+        inventory.damaged.add(writers.part)
+        assert refresh() == refresh() == (62, ((10, 12),))

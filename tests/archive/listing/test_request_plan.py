@@ -9,6 +9,7 @@ from tierd.archive.listing.request_plan import (
     ListingGroup,
     is_small_topic,
     plan_listings,
+    plan_prefixes,
     split_into_rounds,
 )
 from tierd.base.ids import PartitionId, Uuid
@@ -52,3 +53,15 @@ def test_topic_is_small_up_to_one_page_or_a_limit_per_partition(
 def test_rounds_bound_the_segments_in_memory() -> None:
     groups = [ListingGroup((), segments) for segments in (50_000, 9_000, 9_000, 9_000)]
     assert [len(current) for current in split_into_rounds(groups)] == [1, 2, 1]
+
+
+def test_prefixes_cover_each_base_offset_once_with_few_requests():
+    draw = random.Random(0)
+    for _ in range(300):
+        start = max(0, 10 ** draw.randrange(19) * draw.randrange(9) - draw.randrange(50))
+        stop, segments = start + draw.randint(1, 10 ** draw.randrange(9)), draw.randint(1, 400)
+        prefixes = plan_prefixes(start, stop, segments)
+        assert (prefixes, len(prefixes) <= 7) == (sorted(prefixes), True)
+        for offset in (start, stop - 1, draw.randrange(start, stop)):
+            assert sum(f"{offset:020}".startswith(prefix) for prefix in prefixes) == 1
+    assert plan_prefixes(99_990, 100_004, 14) == ["0" * 15, "0" * 14 + "10000"]

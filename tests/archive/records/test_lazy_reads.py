@@ -1,5 +1,6 @@
 """A read that loads pages and listings on demand returns what a complete scan does, and costs what it selects."""
 
+import json
 import os
 import random
 from dataclasses import replace
@@ -10,6 +11,8 @@ import pytest
 from kit.builders.deletions import DeletionBucket
 from kit.builders.plugin_bucket import EPOCH, PartitionBuilder
 from kit.builders.small_partitions import RequestLog
+from kit.harnesses.cli import tierd
+from kit.harnesses.key_index import keyed_log
 from kit.harnesses.records import T0_MS, fill_randomly, open_reader, read_all
 from tierd.archive.catalog.segment_loader import list_segments
 from tierd.archive.inventory.scan_depth import ScanDepth
@@ -17,12 +20,14 @@ from tierd.archive.records.events import MissingRecords
 from tierd.archive.records.selection import Selection
 from tierd.base.errors import RemoteUnavailable
 from tierd.remote.crc import crc32c
+from tierd.remote.errors import ObjectArchived
 from tierd.remote.metadata.claims import ClaimHolder, OwnerClaim, TopicStart, put_claim
 from tierd.remote.metadata.heads import HEAD, Gap
 from tierd.remote.object_keys import ObjectKind
 from tierd.remote.segment.user_metadata import SegmentExtras, to_metadata
 from tierd.storage.format.batch import iter_batches
 from tierd.storage.format.records import iter_records
+from tierd.tiering.indexing.topic_indexer import index_topic
 
 LAZY = ScanDepth(partition_entries=0, is_lazy=True)
 ROUNDS = int(os.environ.get("TIERD_FUZZ_SCALE", "1"))
@@ -345,3 +350,64 @@ def test_long_plan_is_measured_without_a_listing_and_frees_its_reads(tmp_path, m
         assert (plan.size_bytes, requests.lists) == (len(log.log()), 0)
         assert [plan.log.offset_before(19, count) for count in (1, 8, 30)] == [18, 11, 0]
         assert (len(list(plan.consume())), len(list(plan.steps))) == (20, 4)
+
+
+def test_error_of_a_later_window_is_not_blamed_on_an_earlier_segment(tmp_path):
+    def refuse(operation, key):
+        if key == page:
+            raise ObjectArchived(key, "InvalidObjectState", "in Glacier")
+
+    bucket, events = LongBucket(), []
+    page, bucket.store.before = bucket.pages(bucket.add_regular(33))[3], refuse
+    with open_reader(bucket.bucket, tmp_path) as archive:
+        archive.read_depth = LAZY
+        with pytest.raises(ObjectArchived):
+            events.extend(archive.read("t", Selection()).events(skip_missing=True))
+    assert events
+    assert not any(isinstance(event, MissingRecords) for event in events)
+
+
+def test_indexed_key_reads_only_its_page(tmp_path):
+    bucket, (log, ranges) = LongBucket(), keyed_log(43, 1)
+    bucket.add_with_bounds(log, ranges)
+    with open_reader(bucket.bucket, tmp_path) as archive:
+        archive.read_depth = LAZY
+        index_topic(bucket.bucket, archive, "t")
+    with open_reader(bucket.bucket, tmp_path) as archive:
+        archive.read_depth, requests = LAZY, RequestLog(bucket.store)
+        assert [record.offset for record in read_all(archive, "t", key=b"k17")[0]] == [17]
+    assert [key for key in requests.gets if key.endswith(".zst")] == bucket.pages(log)[3:4]
+
+
+@pytest.mark.parametrize("seed", range(4 * ROUNDS))
+def test_newest_records_equal_those_of_a_complete_scan(readers, seed):
+    def read(archive):
+        for selection, count in requests:
+            reader = archive.read("t", replace(selection, limit=None, max_lateness_ms=None))
+            reader.keep_newest(count)
+            blocks = (event for event in reader.events(skip_missing=True) if not isinstance(event, MissingRecords))
+            yield [offset for block in blocks for offset in block.records.offsets]
+
+    bucket = RandomArchive(seed)
+    bucket.damage()
+    requests = [(bucket.select()[0], count) for count in (1, 10, 60)]
+    lazy, complete = readers(bucket, lambda archive: list(read(archive)))
+    assert lazy == complete
+
+
+def test_ls_says_when_it_has_not_listed_the_objects(tmp_path, capsys, monkeypatch):
+    bucket = LongBucket()
+    log = bucket.add_regular(12)
+    bucket.store.delete([info.key for info in bucket.segments(log)[2].objects.values()])
+    for info in bucket.store.list(bucket.keys.prefix):
+        path = tmp_path / info.key.removeprefix(bucket.keys.prefix)
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_bytes(bucket.store.get(info.key))
+
+    def ls(*words):
+        result = tierd(capsys, "ls", "--json", f"file:{tmp_path}", *words)
+        return result.code, json.loads(result.out)["is_checked"], "--check lists them" in result.err
+
+    assert ls() == (1, True, False)
+    monkeypatch.setattr("tierd.archive.records.archive_reader.FOR_LISTING", LAZY)
+    assert (ls(), ls("--check")) == ((0, False, True), (1, True, False))

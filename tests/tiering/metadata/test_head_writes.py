@@ -14,7 +14,7 @@ from tierd.archive.catalog.catalog import HEADS_MS
 from tierd.archive.catalog.topic_state import TopicState
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.remote.metadata import head_pages
-from tierd.remote.metadata.heads import Gap, Head, read_head
+from tierd.remote.metadata.heads import HEAD, Gap, Head, StoredHead, read_head
 from tierd.storage.view import PartitionView
 from tierd.tiering.metadata import head_writer
 from tierd.tiering.startup.bucket_reconciler import HEADS_EPOCH
@@ -164,11 +164,20 @@ def _overwrite_page(harness: TiererHarness, view: PartitionView) -> None:
     harness.store.keep(_page_key(harness), b"garbage", None)
 
 
+def _drop_totals(harness: TiererHarness, view: PartitionView) -> None:
+    """Leave the head, and the catalog's record of it, as an earlier release would."""
+    head = HEAD.get(harness.store, _head_key(view))[0]
+    head = replace(head, pages=tuple(replace(page, totals=None) for page in head.pages))
+    stored = StoredHead(head, HEAD.put(harness.store, _head_key(view), head).etag)
+    harness.catalog.heads.finish_write(harness.catalog.heads.begin_write(view.id), stored)
+
+
 _CAUSES: dict[str, Callable[[TiererHarness, PartitionView], object]] = {
     "head is missing": lambda harness, view: harness.store.delete([_head_key(view)]),
     "head is corrupt": lambda harness, view: harness.store.keep(_head_key(view), b"garbage", None),
     "page is missing": lambda harness, view: harness.store.delete([_page_key(harness)]),
     "page is corrupt": _overwrite_page,
+    "pages have no totals": _drop_totals,
     "crash during a write": lambda harness, view: harness.catalog.heads.begin_write(view.id),
     "earlier release ran": lambda harness, view: harness.catalog.put(HEADS_EPOCH, "0"),
     "log lost records": lambda harness, view: harness.local.views.update({view.id: replace(view, lost=((900, 901),))}),
@@ -186,9 +195,27 @@ def test_restart_rewrites_an_outdated_head(tmp_path: Path, cause: str, monkeypat
         await again.tierer.publisher.tick()
         head = head_of(again, view)
         assert (head.epoch, len(head.entries)) == (again.tierer.context.claim.epoch, len(view.closed))
+        assert all(page.totals for page in head.pages)
         await again.close()
 
     monkeypatch.setattr(head_pages, "MAX_PAGE_ENTRIES", 2)
+    run_with_tierer(tmp_path, work)
+
+
+def test_idle_head_stays_within_a_few_claims_of_the_newest(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def work(harness: TiererHarness) -> None:
+        view, epochs = harness.adopt("codec-none-0"), []
+        await harness.open(run_identity())
+        await harness.copy()
+        first = head_of(harness, view).epoch
+        for _ in range(4):
+            harness = await restart(harness)
+            await harness.tierer.publisher.tick()
+            epochs.append(head_of(harness, view).epoch - first)
+        assert epochs == [0, 2, 2, 4]
+        await harness.close()
+
+    monkeypatch.setattr("tierd.tiering.startup.head_check._MAX_LATER_CLAIMS", 2)
     run_with_tierer(tmp_path, work)
 
 

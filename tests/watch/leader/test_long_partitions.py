@@ -132,6 +132,28 @@ def test_incremental_heads_and_scans_equal_complete_ones(tmp_path: Path, seed: i
     asyncio.run(run())
 
 
+def test_idle_leader_adds_totals_to_the_pages_of_an_earlier_release(tmp_path: Path) -> None:
+    async def run() -> None:
+        long = LongPartition(tmp_path)
+        try:
+            await long.start()
+        finally:
+            await long.close()
+        key, before = KEYS.head("orders", long.part.topic_id, 0), long.head
+        stored = HEAD.get(long.store, key)[0]
+        HEAD.put(long.store, key, replace(stored, pages=tuple(replace(page, totals=None) for page in stored.pages)))
+        again = WatchTiererHarness(tmp_path, long.store, tmp_path / "data", 1, "127.0.0.1:1", "*")
+        again.tierer.pipeline.poller.cluster = long.cluster  # type: ignore[assignment]
+        try:
+            await again.tierer.join_archive()
+            await again.run_cycle()
+        finally:
+            await again.close()
+        assert [(page, page.totals) for page in long.head.pages] == [(page, page.totals) for page in before.pages]
+
+    asyncio.run(run())
+
+
 def test_changed_pages_are_rebuilt_and_another_writer_is_noticed(tmp_path: Path) -> None:
     async def run() -> None:
         long = LongPartition(tmp_path)

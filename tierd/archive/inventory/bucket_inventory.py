@@ -130,6 +130,8 @@ class BucketInventory:
     """Those of `heads` that record an erasure."""
     holders: HolderIndex = field(default_factory=HolderIndex)
     """From the node reports, which a scan reads only if a partition has missing offsets that are not accepted."""
+    damaged: set[PartitionId] = field(default_factory=set)
+    """The partitions in which a read has failed. The next scan lists them completely, whatever its depth."""
     _claims: ClaimCache = field(init=False)
     _is_lazy: bool = False
     _files: DocumentCache[TopicFile] = field(init=False)
@@ -198,8 +200,9 @@ class BucketInventory:
         own = [file for key, file in files.items() if key == keys.topic_file(file.topic, file.topic_id)]
         tombstones = tuple(file for file in own if file.deleted_ms is not None)
         deleted_ids = {file.topic_id for file in tombstones}
-        live_heads = {part: head for part, head in by_head.items() if part.topic_id not in deleted_ids}
-        long = {} if depth is None else depth.find_long(live_heads)
+        damaged, self.damaged = self.damaged, set()
+        intact = {part: h for part, h in by_head.items() if part.topic_id not in deleted_ids and part not in damaged}
+        long = {} if depth is None else depth.find_long(intact)
         # Objects are listed after the heads, which must not be newer.
         incremental = incremental and not self._partitions.keys() - by_head.keys()
         if self._is_lazy:

@@ -1,7 +1,7 @@
 """Reads the selected records of a topic, one partition after another or merged by time. Blocking."""
 
 from collections.abc import Generator, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from functools import cached_property
 from itertools import takewhile
@@ -168,7 +168,8 @@ class RecordReader:
 
     def _while_unfinished(self, plan: ReadPlan) -> Iterator[SegmentRead]:
         """Yield the reads of *plan*. If its partition ends early, the rest is never loaded."""
-        return takewhile(lambda _: plan.log.partition in self._unfinished, plan.reads)
+        with suppress(*UNREADABLE):  # the plan raises it again in its turn, so that no earlier segment is blamed
+            yield from takewhile(lambda _: plan.log.partition in self._unfinished, plan.reads)
 
     def _filter(self, event: Event) -> Event:
         return event if self._newest is None else self._newest.filter(event)

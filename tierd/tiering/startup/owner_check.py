@@ -56,7 +56,8 @@ def foreign_claim_error(bucket: Bucket, newest: OwnerClaim, *, has_partitions: b
 
 def _refuse_if_alive(bucket: Bucket, newest: OwnerClaim, server_ms: Callable[[], int]) -> None:
     """Raise StartRefused if the owner wrote metadata so recently that it may still be running."""
-    written_ms = max((info.modified_ms for info in bucket.store.list(bucket.keys.own_folder)), default=0)
+    listed, index = bucket.store.list(bucket.keys.own_folder), bucket.keys._index_folder  # any host can write the index
+    written_ms = max((info.modified_ms for info in listed if not info.key.startswith(index)), default=0)
     ago_ms = server_ms() - written_ms
     if ago_ms < ALIVE_MS:
         raise StartRefused(

@@ -1,17 +1,19 @@
 """Adds ranges to the key index of one partition, and keeps the number of its objects small. Blocking."""
 
 import os
-from collections.abc import Iterable, Sequence
+from collections import defaultdict
+from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from tierd.archive.catalog.remote_segment import RemoteSegment
-from tierd.archive.catalog.schema import CatalogSegment
-from tierd.archive.key_index.excluded_ranges import join_ranges
+from tierd.archive.key_index.excluded_ranges import ExcludedRanges, join_ranges
 from tierd.archive.key_index.format import MAX_RANGES, IndexedRange, encode_index
 from tierd.archive.key_index.hashes import HASH_BYTES
 from tierd.archive.key_index.objects import HashSecret, IndexObject, select_current
-from tierd.archive.records.plan import SegmentRead
+from tierd.archive.records.partition_log import PartitionLog
+from tierd.archive.records.plan import SegmentRead, plan_partition
+from tierd.archive.records.selection import Selection
 from tierd.base.errors import CorruptFile, TierdError
 from tierd.base.ids import Uuid
 from tierd.remote.byte_range import ByteRange
@@ -29,6 +31,8 @@ _CHECKPOINT_RANGES = 2048
 _MERGE_RATIO = 8
 _ALWAYS_MERGED_KEYS = 20_000
 """The previous object is merged into a new one if it has no more keys than this, or up to the ratio times its keys."""
+_KEYS_PER_RANGE = 100
+"""In that comparison, a range counts as this many keys, because a merge lists its segment."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,29 +48,41 @@ class UsableObject:
 class PartitionIndex:
     """One partition's index during one run. Methods raise the store's errors."""
 
-    def __init__(self, bucket: Bucket, rows: Iterable[CatalogSegment], listed: Sequence[IndexObject]) -> None:
-        """Read the headers of the *listed* objects, and find what they lack of the segments in *rows*."""
-        self._bucket, self._listed, self._corrupt = bucket, list(listed), list[IndexObject]()
+    def __init__(self, bucket: Bucket, log: PartitionLog, erased_to: int, listed: Sequence[IndexObject]) -> None:
+        self._bucket, self._log, self._erased_to = bucket, log, erased_to
+        self._listed, self._corrupt = list(listed), list[IndexObject]()
         self._generation = max((item.name.generation for item in listed), default=0)
         self._usable: dict[str, UsableObject] = {}
+        self._segments: dict[int, RemoteSegment] = {}
+        """By tag, the segments that are to be indexed, and those of merged objects."""
         self._ranges: list[IndexedRange] = []
         self._hashes: list[bytes] = []
         self._key_count = self._added_ranges = 0
         self._secret: HashSecret | None = None
         self.problems: list[str] = []
-        by_tag = {segment_tag(row.remote): row for row in rows}
-        self._segments = {tag: row.remote for tag, row in by_tag.items()}
-        indexed = {item.tag: item for item in self._read_headers() if not item.position}
-        self.runs: list[list[SegmentRead]] = [[]]
-        """What is not indexed, in runs of consecutive segments. An object never spans two runs."""
-        for tag, row in by_tag.items():
-            done, segment = indexed.get(tag), row.remote
-            if done is not None and self.runs[-1]:
-                self.runs.append([])
-            if done is None or done.end:
-                start, position = (segment.base, 0) if done is None else (done.stop, done.end)
-                part = ByteRange(position, segment.size_bytes)
-                self.runs[-1].append(SegmentRead(row, start, segment.next_base, byte_range=part))
+
+    def find_unindexed(self) -> list[list[SegmentRead]]:
+        """Return what the objects lack, in runs between which there is none. A new object must not span two runs.
+
+        A segment counts as indexed only under its current encryption key. Those that are indexed under the key of the
+        newest segment are not listed, so that a run costs little more in a long partition.
+        """
+        indexed, newest = self._read_headers(), self._log.segments.tail.rows[-1:]
+        known = (item for key_id in {None, *(row.remote.key_id for row in newest)} for item in indexed[key_id].values())
+        log = replace(self._log, excluded=ExcludedRanges(item for item in known if not item.end))
+        runs: list[list[SegmentRead]] = []
+        names, stop = [item.source.name for item in self.objects], 0
+        for read in plan_partition(log, Selection(read_committed=False)).reads:
+            segment, tag = read.row.remote, segment_tag(read.row.remote)
+            done = indexed[segment.key_id].get(tag)
+            if segment.base < self._erased_to or (done is not None and not done.end):
+                continue
+            start, position = (segment.base, 0) if done is None else (done.stop, done.end)
+            if not runs or (stop < start and any(stop <= name.last and name.first < start for name in names)):
+                runs.append([])
+            self._segments[tag], stop = segment, segment.next_base
+            runs[-1].append(SegmentRead(read.row, start, stop, byte_range=ByteRange(position, segment.size_bytes)))
+        return runs
 
     @property
     def objects(self) -> list[UsableObject]:
@@ -115,8 +131,8 @@ class PartitionIndex:
                 self._bucket.store.delete(unused)
             self._listed = [item for item in self._listed if item.key in kept]
 
-    def _read_headers(self) -> list[IndexedRange]:
-        """Return the indexed ranges. Those whose segment has another encryption key since a rotation do not count."""
+    def _read_headers(self) -> defaultdict[str | None, dict[int, IndexedRange]]:
+        """Return the indexed beginning of each segment, by encryption key and tag."""
 
         def read(source: IndexObject) -> list[IndexedRange]:
             try:
@@ -129,20 +145,26 @@ class PartitionIndex:
             if header is None:
                 return []
             self._usable[source.key] = UsableObject(source, header.key_id, header.key_count, len(header.ranges))
-            return join_ranges(item for item in header.ranges if self._is_current(item, header.key_id))
+            return join_ranges(header.ranges)
 
+        current, by_key = select_current(self._listed), defaultdict[str | None, list[IndexedRange]](list)
         with self._bucket.transfers.group() as group:
-            return join_ranges(item for found in group.imap(read, select_current(self._listed), 8) for item in found)
-
-    def _is_current(self, item: IndexedRange, key_id: str | None) -> bool:
-        return item.tag in self._segments and self._segments[item.tag].key_id == key_id
+            for source, ranges in zip(current, group.imap(read, current, 8), strict=True):
+                if ranges:
+                    by_key[self._usable[source.key].key_id] += ranges
+        indexed = defaultdict[str | None, dict[int, IndexedRange]](dict)
+        for key_id, ranges in by_key.items():
+            indexed[key_id] = {item.tag: item for item in join_ranges(ranges) if not item.position}
+        return indexed
 
     def _has_room(self, key_count: int, range_count: int) -> bool:
         return self._key_count + key_count <= _MAX_KEYS and len(self._ranges) + range_count <= MAX_RANGES
 
     def _merge(self, previous: UsableObject, secret: HashSecret) -> bool:
         """Put the ranges of *previous* before the added ones if it is small enough, and return whether it is."""
-        is_small = previous.key_count <= max(_MERGE_RATIO * self._key_count, _ALWAYS_MERGED_KEYS)
+        added_keys = self._key_count + _KEYS_PER_RANGE * len(self._ranges)
+        limit = max(_MERGE_RATIO * added_keys, _ALWAYS_MERGED_KEYS)
+        is_small = previous.key_count + _KEYS_PER_RANGE * previous.range_count <= limit
         if not (is_small and self._has_room(previous.key_count, previous.range_count)):
             return False
         if previous.key_id != secret.key_id:
@@ -157,7 +179,11 @@ class PartitionIndex:
             self._corrupt.append(previous.source)
             self.problems.append(f"{error}; repeat the command to index its segments again")
             return False
-        kept = [number for number, item in enumerate(header.ranges) if self._is_current(item, header.key_id)]
+        name = previous.source.name
+        rows = self._log.segments.rows(max(name.first, self._log.log_start), name.last + 1)
+        live = {segment_tag(row.remote): row.remote for row in rows if row.remote.base >= self._erased_to}
+        self._segments |= live
+        kept = [number for number, item in enumerate(header.ranges) if item.tag in live]
         self._ranges[:0] = [header.ranges[number] for number in kept]
         self._hashes[:0] = [hashes[number] for number in kept]
         self._key_count += sum(len(hashes[number]) for number in kept) // HASH_BYTES

@@ -52,14 +52,13 @@ def index_topic(
     while logs:
         log = logs.pop(0)  # which frees its segments afterwards
         head = archive.inventory.heads.get(PartitionId(topic.topic_id, log.partition))
-        erased_to = 0 if head is None else head.erased_to
-        rows = (row for row in log.rows if row.remote.size_bytes and row.remote.base >= erased_to)
-        index = PartitionIndex(bucket, rows, listed[log.partition])
+        index = PartitionIndex(bucket, log, 0 if head is None else head.erased_to, listed[log.partition])
+        runs = index.find_unindexed()
         if dry_run:
-            report.segments += sum(map(len, index.runs))
-            report.source_bytes += sum(read.size_bytes for run in index.runs for read in run)
+            report.segments += sum(map(len, runs))
+            report.source_bytes += sum(read.size_bytes for run in runs for read in run)
         else:
-            _extend(bucket, index, log, report, on_progress)
+            _extend(bucket, index, log, runs, report, on_progress)
         for item in index.objects:
             report.objects += 1
             report.index_bytes += item.source.size_bytes
@@ -69,9 +68,14 @@ def index_topic(
 
 
 def _extend(
-    bucket: Bucket, index: PartitionIndex, log: PartitionLog, report: IndexReport, on_progress: ProgressCallback
+    bucket: Bucket,
+    index: PartitionIndex,
+    log: PartitionLog,
+    runs: Sequence[Sequence[SegmentRead]],
+    report: IndexReport,
+    on_progress: ProgressCallback,
 ) -> None:
-    reads, done_bytes = [read for run in index.runs for read in run], 0
+    reads, done_bytes = [read for run in runs for read in run], 0
     total_bytes = sum(read.size_bytes for read in reads)
 
     def count_bytes(size_bytes: int) -> None:
@@ -83,7 +87,7 @@ def _extend(
     try:
         index.delete_unused()
         downloads = ReadAhead(bucket, group, reads, count_bytes)
-        for run in index.runs:
+        for run in runs:
             _index_run(bucket, index, log, run, downloads, report)
     except NotFound as error:
         report.add_problem(f"{error}; it was deleted while it was being indexed, so repeat the command")

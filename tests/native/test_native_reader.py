@@ -136,17 +136,18 @@ def test_valid_batches_of_every_codec_are_not_left_to_python():
     assert read_with_both(lambda: decode(batches, Selection()))[-1].value == b"abc" * 70_000
 
 
-@pytest.mark.parametrize("period_bytes", [100, 300_000])
-def test_zstd_batch_may_exceed_its_window_but_a_match_may_not(period_bytes):
-    value = Random(1).randbytes(period_bytes) * (300_000 // period_bytes)
+@pytest.mark.parametrize("window_log", [17, 21])
+def test_zstd_batch_may_exceed_its_window_but_a_match_may_not(window_log):
+    value = Random(1).randbytes(300_000)
     batch = encode_batch([Record(0, 0, None, value), Record(1, 0, None, value)])
-    stream, header = zstandard.ZstdCompressor().compressobj(), parse_header(batch)
+    parameters = zstandard.ZstdCompressionParameters.from_level(3, window_log=window_log)
+    stream, header = zstandard.ZstdCompressor(compression_params=parameters).compressobj(), parse_header(batch)
     payload = bytearray(stream.compress(batch[HEADER_BYTES:]) + stream.flush())
     payload[5] = 7 << 3  # a window of 128 KiB
     header.attributes, header.size_bytes = Codec.ZSTD, HEADER_BYTES + len(payload)
     batches = [encode_header(header) + payload]
     found = read_with_both(lambda: decode(batches, Selection()))
-    if period_bytes == 100:
+    if window_log == 17:
         assert [record.value for record in found] == [value, value]
         assert isinstance(next(decode(batches, Selection())).records, PackedRecords)
     else:

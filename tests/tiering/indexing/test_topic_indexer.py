@@ -8,6 +8,7 @@ from random import Random
 import pytest
 from cryptography.hazmat.primitives.asymmetric import rsa
 
+from kit.builders.deletions import DeletionBucket
 from kit.builders.plugin_bucket import bucket_of
 from kit.builders.small_partitions import RequestLog
 from kit.fakes.clock import FakeClock
@@ -60,6 +61,24 @@ def test_frequent_runs_read_each_segment_once_and_leave_few_objects(tmp_path, mo
         assert sum(count for key, count in requests.gets.items() if key.endswith(".log")) == 1
         assert len(index_keys(bucket)) <= 2
     assert (run_index(bucket, tmp_path).segments, lookup(bucket, tmp_path, b"k7")) == (0, ([7], 1, []))
+
+
+def test_a_run_reads_only_the_pages_with_new_or_replaced_segments(tmp_path, monkeypatch):
+    monkeypatch.setattr("tierd.remote.metadata.head_pages.MAX_PAGE_ENTRIES", 10)
+    archive, (log, ranges) = DeletionBucket(), keyed_log(75, 1)
+    archive.add(log, ranges[:74], copied_to=74)
+    run_index(archive.bucket, tmp_path)
+    other, _ = keyed_log(75, 1, key_of=lambda _: b"new")
+    other.topic_id = log.topic_id
+    archive.remove_segments(log, 25)
+    archive.add(other, [ranges[25], ranges[74]])
+    assert lookup(archive.bucket, tmp_path, b"new") == ([25, 74], 2, [])
+    requests = RequestLog(archive.store)
+    assert run_index(archive.bucket, tmp_path, dry_run=True).segments == 2
+    assert sum(key.endswith(".zst") for key in requests.gets) <= 2
+    run_index(archive.bucket, tmp_path)
+    assert lookup(archive.bucket, tmp_path, b"new") == ([25, 74], 2, [])
+    assert lookup(archive.bucket, tmp_path, b"k30") == ([30], 1, [])
 
 
 def test_an_interrupted_run_resumes_inside_a_segment(tmp_path, monkeypatch):

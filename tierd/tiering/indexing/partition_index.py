@@ -106,8 +106,9 @@ class PartitionIndex:
         """Write the added ranges, together with those of small objects before them."""
         if self._secret is None or not self._ranges:
             return
+        start = self._ranges[0].start
         for previous in sorted(self.objects, key=lambda item: item.source.name.last, reverse=True):
-            if previous.source.name.last < self._ranges[0].start and not self._merge(previous, self._secret):
+            if previous.source.name.last < start and not self._merge(previous, self._secret):
                 break
         ranges, oldest = self._ranges, min(self._ranges, key=lambda item: item.start)
         data, header_bytes = encode_index(ranges, self._hashes, self._secret.key_id, self._secret.check)

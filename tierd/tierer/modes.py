@@ -157,7 +157,7 @@ def _serve_inventory(
     )
     # A corrupt read starts no repair, even in watch mode. There, offsets are read from the bucket only after they have
     # left Kafka's log and the pins, so no local segment could be uploaded again.
-    ReadHandlers(reader).register(process.rpc)
+    ReadHandlers(reader, on_corrupt=lambda part, _: inventory.damaged.add(part)).register(process.rpc)
     register_poller_handlers(process, poller)
     return reader, poller
 

@@ -9,6 +9,7 @@ import errno
 import functools
 import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from itertools import islice
 from pathlib import Path
 from typing import TypeVar
 
@@ -190,7 +191,7 @@ class FileStore:
                 continue  # deleted during the listing
             yield ObjectInfo(key=key, size=info.size, etag=info.etag, modified_ms=info.modified_ms)
 
-    def _walk(self, prefix: str, after: str) -> Iterator[tuple[str, Path]]:
+    def _walk(self, prefix: str, after: str, per_folder: int | None = None) -> Iterator[tuple[str, Path]]:
         self._folders.check_there()
         folder = prefix[: prefix.rfind("/") + 1]
         try:
@@ -198,12 +199,12 @@ class FileStore:
         except RequestRefused:
             return
         with map_os_errors(prefix):
-            yield from _walk_files(str(start), folder, prefix, after)
+            yield from _walk_files(str(start), folder, prefix, after, per_folder)
         self._folders.check_there()  # if the file system was unmounted meanwhile, the listing is incomplete
 
     def list_folders(self, prefix: str) -> Iterator[str]:
         last = None
-        for key, _ in self._walk(prefix, ""):
+        for key, _ in self._walk(prefix, "", per_folder=1):
             cut = key.find("/", len(prefix)) + 1
             if cut and key[:cut] != last:
                 last = key[:cut]
@@ -300,8 +301,11 @@ def _read_pieces(key: str, fd: int, first: int, total_bytes: int) -> Iterator[by
         yield piece
 
 
-def _walk_files(folder: str, key: str, prefix: str, after: str) -> Iterator[tuple[str, Path]]:
-    """Yield in order the keys under *folder*, whose own key is *key*, that start with *prefix* and follow *after*."""
+def _walk_files(folder: str, key: str, prefix: str, after: str, per_folder: int | None) -> Iterator[tuple[str, Path]]:
+    """Yield in order the keys under *folder*, whose own key is *key*, that start with *prefix* and follow *after*.
+
+    *per_folder* limits the keys from each folder that extends *prefix*.
+    """
     for name, path in list_children(folder, top=not key, prefix=prefix[len(key) :].partition("/")[0]):
         full = key + name
         if not name.endswith("/"):
@@ -309,7 +313,8 @@ def _walk_files(folder: str, key: str, prefix: str, after: str) -> Iterator[tupl
                 yield full, Path(path)  # build a Path only for matches, since most entries are skipped
         elif (full.startswith(prefix) or prefix.startswith(full)) and (after < full or after.startswith(full)):
             try:
-                yield from _walk_files(path, full, prefix, after)
+                found = _walk_files(path, full, prefix, after, per_folder)
+                yield from islice(found, per_folder if len(full) > len(prefix) else None)
             except PermissionError:
                 if key or _is_tierd_folder(full):
                     raise

@@ -1,7 +1,6 @@
 """A read that loads pages and listings on demand returns what a complete scan does, and costs what it selects."""
 
 import json
-import os
 import random
 from dataclasses import replace
 from itertools import pairwise
@@ -30,7 +29,6 @@ from tierd.storage.format.records import iter_records
 from tierd.tiering.indexing.topic_indexer import index_topic
 
 LAZY = ScanDepth(partition_entries=0, is_lazy=True)
-ROUNDS = int(os.environ.get("TIERD_FUZZ_SCALE", "1"))
 STEP_MS = 600_000
 """The time between two offsets of `add_regular`."""
 
@@ -229,7 +227,7 @@ def readers(tmp_path):
     return run
 
 
-@pytest.mark.parametrize("seed", range(16 * ROUNDS))
+@pytest.mark.parametrize("seed", range(20))
 def test_lazy_read_equals_complete_scan(readers, seed):
     bucket = RandomArchive(seed)
     bucket.damage()
@@ -239,7 +237,7 @@ def test_lazy_read_equals_complete_scan(readers, seed):
         assert found == expected, request
 
 
-@pytest.mark.parametrize("seed", range(6 * ROUNDS))
+@pytest.mark.parametrize("seed", range(6))
 def test_listing_from_heads_equals_complete_one_if_all_changes_are_recorded(readers, seed):
     bucket = RandomArchive(seed)
     log_start = bucket.random.choice([0, bucket.random.randrange(bucket.end), bucket.ranges[5][0]])
@@ -379,7 +377,7 @@ def test_indexed_key_reads_only_its_page(tmp_path):
     assert [key for key in requests.gets if key.endswith(".zst")] == bucket.pages(log)[3:4]
 
 
-@pytest.mark.parametrize("seed", range(4 * ROUNDS))
+@pytest.mark.parametrize("seed", range(4))
 def test_newest_records_equal_those_of_a_complete_scan(readers, seed):
     def read(archive):
         for selection, count in requests:

@@ -33,7 +33,8 @@ def list_bases(store: ObjectStore, folder: str, start: int, stop: int, segments:
     """List the objects in a partition's *folder* with base offsets in [start, stop), which are about *segments*."""
     begin, end = (f"{folder}{offset:0{OFFSET_DIGITS}d}" for offset in (start, stop))
     for prefix in plan_prefixes(start, stop, segments):
-        yield from takewhile(lambda info: info.key < end, store.list(folder + prefix, start_after=begin))
+        listed = store.list(folder + prefix, start_after=begin if begin.startswith(folder + prefix) else None)
+        yield from takewhile(lambda info: info.key < end, listed)
 
 
 def list_pages(bucket: Bucket, rows: Sequence[CatalogSegment]) -> list[ObjectInfo]:

@@ -298,9 +298,10 @@ def test_unreadable_page_falls_back_to_a_complete_scan(readers, page, raw):
     assert lazy[0] == [*range(31), (31, None, "corrupt")]
 
 
-def test_wrong_totals_make_the_head_corrupt(readers):
+@pytest.mark.parametrize("log_start", [2, 10])
+def test_wrong_totals_make_the_head_corrupt(readers, log_start):
     bucket = LongBucket()
-    key = bucket.head_key(bucket.add_regular(31, log_start=2))
+    key = bucket.head_key(bucket.add_regular(31, log_start=log_start))
     bucket.put(key, bucket.store.get(key).replace(b'"segments":5', b'"segments":4', 1))
     lazy, complete = readers(bucket, lambda archive: archive.listing())
     assert (lazy, lazy.unreadable) == (complete, (key,))

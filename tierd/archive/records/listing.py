@@ -12,6 +12,7 @@ from tierd.archive.inventory.deleted_records import Deadline, DeletedRange
 from tierd.archive.inventory.head_summary import HeadSummary
 from tierd.archive.records.not_covered import NotCovered
 from tierd.archive.records.time_range import find_time_range
+from tierd.base.errors import CorruptFile
 from tierd.base.ids import PartitionId, Uuid
 from tierd.base.offset_ranges import Span, merge_spans, uncovered
 from tierd.remote.metadata._page_totals import PageTotals
@@ -135,6 +136,9 @@ def _describe_partition(contents: ArchiveContents, topic: ArchivedTopic, number:
     if head is not None and view.log_start < listed_from:
         totals = [*_sum_entries(head, view.log_start, listed_from), *totals]
         first = _find_first_inexact(bucket.keys, head, totals[0])
+    deleted = contents.deleted_segments(topic, number) if listed_from else found.deleted
+    if listed_from and (corrupt := contents.segment_list(topic, number).corrupt_head):
+        raise CorruptFile(corrupt, 0, "a page with deleted segments is corrupt")
     times = find_time_range(bucket, totals, first, view.log_start)
     recorded = ((max(start, view.log_start), stop) for start, stop in found.evidence.lost if stop > view.log_start)
     accepted = [(gap.start, gap.stop) for gap in head.gaps] if head else []
@@ -148,7 +152,7 @@ def _describe_partition(contents: ArchiveContents, topic: ArchivedTopic, number:
         segments=sum(item.segments for item in totals),
         size_bytes=sum(item.size_bytes for item in totals),
         gaps=_split_gaps(merge_spans([*view.remote.lost, *recorded]), accepted),
-        deleted=(contents.deleted_segments(topic, number) if listed_from else found.deleted).select(),
+        deleted=deleted.select(),
         is_checked=listed_from <= view.log_start,
     )
 

@@ -23,6 +23,7 @@ from tierd.remote.errors import ObjectArchived
 from tierd.remote.metadata.claims import ClaimHolder, OwnerClaim, TopicStart, put_claim
 from tierd.remote.metadata.heads import HEAD, Gap
 from tierd.remote.object_keys import ObjectKind
+from tierd.remote.segment.manifest import EpochStart
 from tierd.remote.segment.user_metadata import SegmentExtras, to_metadata
 from tierd.storage.format.batch import iter_batches
 from tierd.storage.format.records import iter_records
@@ -248,6 +249,27 @@ def test_listing_from_heads_equals_complete_one_if_all_changes_are_recorded(read
     (part,) = lazy.topics[0].partitions
     assert replace(part, is_checked=True) == complete.topics[0].partitions[0]
     assert lazy.not_covered == complete.not_covered
+
+
+def test_window_widens_to_a_replacement_that_starts_before_the_selection(readers):
+    bucket = LongBucket()
+    log = bucket.add_regular(30)
+    bucket.store.delete([info.key for item in bucket.segments(log)[5:15] for info in item.objects.values()])
+    log.upload(bucket.store, (5, 15))
+    lazy, complete = readers(bucket, lambda archive: observe(archive, Selection(from_offset=12, to_offset=14), {}))
+    assert (lazy, lazy[0]) == (complete, [12, 13])
+
+
+def test_stale_head_does_not_delete_the_records_of_a_later_run(readers):
+    bucket = LongBucket()
+    log = bucket.add_regular(30, log_start=20)
+    bucket.claim(log, EPOCH + 1, 10)
+    later = {"epochs": (EpochStart(EPOCH + 1, 10),)}
+    bucket.change_head(
+        log, lambda head: replace(head, entries=tuple(replace(e, **later) if e.base >= 10 else e for e in head.entries))
+    )
+    lazy, complete = readers(bucket, lambda archive: observe(archive, Selection(), {}))
+    assert (lazy, lazy[0]) == (complete, [*range(10, 30)])
 
 
 def test_only_a_checked_listing_finds_an_old_lost_segment(readers):

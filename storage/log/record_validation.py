@@ -89,7 +89,7 @@ def validate_records(batch: memoryview, header: BatchHeader, look: RecordChecks)
 
 
 def validate_records_inline(batch: memoryview, header: BatchHeader, look: RecordChecks) -> ValidationResult:
-    """Validate the records if that takes at most a few milliseconds. Otherwise raise ValidationDeferred."""
+    """Validate the records within the limits of ENGINE.md, "Append". Otherwise raise ValidationDeferred."""
     is_compressed, size_bytes = header.codec != Codec.NONE, header.size_bytes
     if native.compiled is not None and not (is_compressed and size_bytes > MAX_INLINE_BYTES):
         limit_bytes = min(max(MAX_INLINE_BYTES, _MAX_INLINE_RATIO * size_bytes), _MAX_INLINE_PLAIN_BYTES)

@@ -2,8 +2,11 @@
 
 import os
 import struct
+import subprocess
+import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from ctypes.util import find_library
 from dataclasses import replace
 from itertools import pairwise
 from random import Random
@@ -134,6 +137,36 @@ def test_valid_batches_of_every_codec_are_not_left_to_python():
     batches += [encode_batch([Record(1000 + codec, 0, None, b"abc" * 70_000)], codec=codec) for codec in range(5)]
     assert {type(block.records) for block in decode(batches, Selection())} == {PackedRecords}
     assert read_with_both(lambda: decode(batches, Selection()))[-1].value == b"abc" * 70_000
+
+
+@pytest.mark.skipif(not find_library("zstd"), reason="needs the system's libzstd")
+def test_zstd_is_decoded_in_a_program_that_links_another_version():
+    script = """
+import ctypes, zstandard
+from tierd import native
+ctypes.CDLL("libzstd.so.1", ctypes.RTLD_GLOBAL)
+native.load_codecs()
+for plain in b"abc", b"abc" * 70_000:
+    assert native.compiled.decompress_payload(zstandard.compress(plain), 4) == plain
+"""
+    environment = os.environ | {"MALLOC_PERTURB_": "1"}  # so that uninitialized memory is not zero
+    assert subprocess.run([sys.executable, "-c", script], env=environment, check=False).returncode == 0
+
+
+def test_batches_that_are_left_to_python_share_a_block():
+    batches = []
+    for offset in range(20):
+        batch = encode_batch([Record(offset, 0)], codec=Codec.GZIP)
+        header, payload = parse_header(batch), batch[HEADER_BYTES:] + compress(Codec.GZIP, b"")  # two frames
+        header.size_bytes = HEADER_BYTES + len(payload)
+        batches.append(encode_header(header) + payload)
+    assert [block.records.offsets for block in decode(batches, Selection())] == [list(range(20))]
+
+
+def test_filter_that_drops_everything_does_not_make_one_long_call():
+    batch = encode_batch([Record(0, 0, None, bytes(7 << 20))], codec=Codec.ZSTD)
+    batches = [struct.pack(">q", offset) + batch[8:] for offset in range(12)]
+    assert [block.next_offset for block in decode(batches, Selection(key=b"k"))] == [10, 12]
 
 
 @pytest.mark.parametrize("window_log", [17, 21])

@@ -9,7 +9,7 @@ def check_decoder() -> Result:
         return passed(f"records are decoded in Python, because {native.DISABLING_VARIABLE} is set")
     if native.compiled is None:
         return warned(
-            f"records are decoded slowly in Python, because the C module is missing: {native.unavailable_reason}",
+            f"records are decoded slowly in Python, because the C module is unavailable: {native.unavailable_reason}",
             "install a C compiler and Python's headers (`apt install gcc python3-dev`), and install tierd again",
         )
     if missing := native.load_codecs():

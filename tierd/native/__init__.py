@@ -9,6 +9,7 @@ import os
 from functools import cache
 from importlib import import_module
 from importlib.util import find_spec
+from pathlib import Path
 from types import ModuleType
 
 DISABLING_VARIABLE = "TIERD_NO_EXTENSIONS"
@@ -18,19 +19,29 @@ _CODEC_LIBRARIES = {
     "zstd": (4, "zstandard._cffi", "libzstd.so.1"),
 }
 """Each codec's number, the Python extension that contains or links its C library, and the system's library."""
+_GLOBAL_LIBRARIES = ""
 
 
 def is_disabled() -> bool:
     return os.environ.get(DISABLING_VARIABLE, "") not in ("", "0")
 
 
+def _is_stale(module: Path, sources: Path) -> bool:
+    """Whether a C file of a checkout has changed since the build. In an installed package, file times mean nothing."""
+    is_checkout = (sources.parents[1] / ".git").exists()
+    return is_checkout and any(path.stat().st_mtime > module.stat().st_mtime for path in sources.glob("*.[ch]"))
+
+
 def _load() -> tuple[ModuleType | None, str]:
     if is_disabled():
         return None, f"{DISABLING_VARIABLE} is set"
     try:
-        return import_module("tierd.native._compiled"), ""
+        module = import_module("tierd.native._compiled")
     except ImportError as error:
         return None, str(error)
+    if _is_stale(Path(module.__file__ or ""), Path(__file__).parent):
+        return None, "it is older than its source files"
+    return module, ""
 
 
 compiled, unavailable_reason = _load()
@@ -39,10 +50,16 @@ compiled, unavailable_reason = _load()
 @cache
 def load_codecs() -> list[str]:
     """Let the module use the compression libraries. Return the codecs without one, whose batches are left to Python."""
+    import cramjam
+
+    if compiled is not None:
+        compiled.load_snappy(cramjam.snappy.decompress_raw_into)
     missing = []
     for name, (codec, extension, system_library) in _CODEC_LIBRARIES.items():
         spec = find_spec(extension)
-        paths = [spec.origin, system_library] if spec and spec.origin and spec.has_location else [system_library]
+        bundled = [spec.origin] if spec and spec.origin and spec.has_location else []
+        # A global copy comes first. The bundled one would call into it, and crash if their versions differ.
+        paths = [_GLOBAL_LIBRARIES, *bundled, system_library]
         if compiled is None or not any(compiled.load_codec(codec, os.fsencode(path)) for path in paths):
             missing.append(name)
     return missing

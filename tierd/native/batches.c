@@ -43,33 +43,21 @@ static uint32_t skip_lane(uint32_t crc) {
            lane_tables[3][crc >> 24];
 }
 
-static uint64_t word_at(const uint8_t *at) {
-    uint64_t word;
-    memcpy(&word, at, sizeof word);
-    return word;
-}
-
 CRC_TARGET static uint32_t crc32c(const uint8_t *at, const uint8_t *end) {
     uint64_t crc = UINT32_MAX;
     /* The instruction takes three cycles and can start in every cycle, so three lanes are three times as fast. */
     for (; has_crc_instruction && end - at >= 3 * LANE_BYTES; at += 3 * LANE_BYTES) {
         uint64_t second = 0, third = 0;
         for (int i = 0; i < LANE_BYTES; i += 8) {
-            CRC_WORD(crc, word_at(at + i));
-            CRC_WORD(second, word_at(at + i + LANE_BYTES));
-            CRC_WORD(third, word_at(at + i + 2 * LANE_BYTES));
+            CRC_WORD(crc, load_word(at + i));
+            CRC_WORD(second, load_word(at + i + LANE_BYTES));
+            CRC_WORD(third, load_word(at + i + 2 * LANE_BYTES));
         }
         crc = skip_lane(skip_lane(crc) ^ second) ^ third;
     }
-    for (; has_crc_instruction && end - at >= 8; at += 8) CRC_WORD(crc, word_at(at));
+    for (; has_crc_instruction && end - at >= 8; at += 8) CRC_WORD(crc, load_word(at));
     while (at < end) crc = crc_byte(crc, *at++);
     return ~crc;
-}
-
-/* Reads a signed big-endian integer. Eight bytes must be readable. */
-static int64_t integer_at(const uint8_t *at, int bytes) {
-    uint64_t word = PY_LITTLE_ENDIAN ? __builtin_bswap64(word_at(at)) : word_at(at);
-    return (int64_t)word >> (64 - 8 * bytes);
 }
 
 bool read_batch(Cursor *in, int64_t floor, int64_t ceiling, Batch *out) {

@@ -13,6 +13,24 @@ typedef struct {
         max_timestamp_ms, producer_id, producer_epoch, base_sequence, count, next_offset;
 } Batch;
 
+typedef struct {
+    Batch batch;
+    int64_t position;
+} BatchRow;
+
+/* Reads a signed big-endian integer. Eight bytes must be readable. */
+static inline int64_t integer_at(const uint8_t *at, int bytes) {
+    uint64_t word = PY_LITTLE_ENDIAN ? __builtin_bswap64(load_word(at)) : load_word(at);
+    return (int64_t)word >> (64 - 8 * bytes);
+}
+
+/* BatchHeader.lacks_max_timestamp */
+static inline bool lacks_max_timestamp(const Batch *batch) {
+    int64_t max_ms = batch->max_timestamp_ms;
+    return !(batch->attributes & BATCH_LOG_APPEND_TIME) &&
+           (max_ms < 0 || (max_ms < batch->base_timestamp_ms && !(batch->attributes & BATCH_DELETE_HORIZON)));
+}
+
 /* Reads the batch at the cursor and moves past it. Returns false, without moving, unless it is a complete v2 batch
  * whose CRC matches and whose offsets are within [floor, ceiling). It does not check the count or the codec. */
 bool read_batch(Cursor *in, int64_t floor, int64_t ceiling, Batch *out);

@@ -45,15 +45,19 @@ static struct {
     size_t (*frame_bytes)(const void *in, size_t in_bytes);
 } zstd;
 
+static PyObject *snappy_decompress_into;
+
 static _Atomic bool is_loaded[ZSTD + 1];
 
-/* load_codec(codec, path) -> whether the codec is available, from the shared library at `path` or an earlier one */
+/* load_codec(codec, path) -> whether the codec is available, from the shared library at `path` or an earlier one
+ *
+ * An empty path stands for the program and its global libraries. */
 static PyObject *load_codec(PyObject *module, PyObject *args) {
     int codec;
     const char *path;
     if (!PyArg_ParseTuple(args, "iy", &codec, &path)) return NULL;
     if (codec < NONE || codec > ZSTD) return PyErr_Format(PyExc_ValueError, "unknown codec %d", codec);
-    void *library = is_loaded[codec] ? NULL : dlopen(path, RTLD_LAZY | RTLD_LOCAL);
+    void *library = is_loaded[codec] ? NULL : dlopen(*path ? path : NULL, RTLD_LAZY | RTLD_LOCAL);
     if (library && codec == GZIP)
         is_loaded[codec] = (zlib.create = dlsym(library, "inflateInit2_")) && (zlib.run = dlsym(library, "inflate")) &&
                            (zlib.destroy = dlsym(library, "inflateEnd")) &&
@@ -69,6 +73,13 @@ static PyObject *load_codec(PyObject *module, PyObject *args) {
                            (zstd.stream = dlsym(library, "ZSTD_decompressStream")) &&
                            (zstd.frame_bytes = dlsym(library, "ZSTD_findFrameCompressedSize"));
     return PyBool_FromLong(is_loaded[codec]);
+}
+
+/* load_snappy(function) -> None. The function gets a block and a buffer, and returns the decompressed size. */
+static PyObject *load_snappy(PyObject *module, PyObject *function) {
+    if (!is_loaded[SNAPPY]) snappy_decompress_into = Py_NewRef(function);
+    is_loaded[SNAPPY] = true;
+    Py_RETURN_NONE;
 }
 
 /* Each decoder fills the buffer from one frame, and returns the size, or FAILED. */
@@ -119,51 +130,17 @@ static size_t decode_zstd(Codecs *codecs, const uint8_t *in, size_t size) {
     return result <= capacity ? result : stream_zstd(codecs, (ZstdBuffer){in, size, 0}); /* an error code is huge */
 }
 
-static inline bool read_little_endian(Cursor *in, size_t size, size_t *out) {
-    if ((size_t)(in->end - in->at) < size) return false;
-    *out = 0;
-    for (size_t i = 0; i < size; i++) *out |= (size_t)*in->at++ << 8 * i;
-    return true;
-}
-
-/* Short copies move this many bytes at once, so the buffer has as many to spare. */
-enum { STEP_BYTES = 16 };
-
-/* Decodes one block in snappy's raw format, which is a size and then literals and copies of earlier output. */
-static size_t decode_snappy_block(Cursor in, uint8_t *start, size_t capacity) {
-    size_t total = 0, done = 0, byte = 0x80;
-    for (int shift = 0; byte & 0x80; shift += 7) {
-        if (shift > 21 || !read_little_endian(&in, 1, &byte)) return FAILED;
-        total |= (byte & 0x7f) << shift;
-    }
-    if (total > capacity) return FAILED;
-    while (in.at < in.end) {
-        size_t tag = *in.at++, length = tag >> 2, distance;
-        uint8_t *out = start + done;
-        if ((tag & 3) == 0) {
-            if (length >= 60 && !read_little_endian(&in, length - 59, &length)) return FAILED;
-            if (length >= (size_t)(in.end - in.at) || length >= total - done) return FAILED;
-            if (++length <= STEP_BYTES && in.end - in.at >= STEP_BYTES)
-                memcpy(out, in.at, STEP_BYTES);
-            else
-                memcpy(out, in.at, length);
-            in.at += length;
-        } else {
-            if ((tag & 3) == 1) {
-                if (!read_little_endian(&in, 1, &distance)) return FAILED;
-                length = (length & 7) + 3, distance |= tag >> 5 << 8;
-            } else if (!(tag & 1 ? read_little_endian(&in, 4, &distance) : read_little_endian(&in, 2, &distance))) {
-                return FAILED;
-            }
-            if (++length > total - done || !distance || distance > done) return FAILED;
-            if (distance >= STEP_BYTES)
-                for (size_t i = 0; i < length; i += STEP_BYTES) memcpy(out + i, out - distance + i, STEP_BYTES);
-            else
-                for (size_t i = 0; i < length; i++) out[i] = (out - distance)[i];
-        }
-        done += length;
-    }
-    return done == total ? total : FAILED;
+/* cramjam has no C interface, so it is called through Python. It releases the GIL while it works. */
+static size_t decode_snappy_block(Cursor in, uint8_t *out, size_t capacity) {
+    PyGILState_STATE gil = PyGILState_Ensure();
+    PyObject *result = PyObject_CallFunction(snappy_decompress_into, "NN",
+                                             PyMemoryView_FromMemory((char *)in.at, in.end - in.at, PyBUF_READ),
+                                             PyMemoryView_FromMemory((char *)out, (Py_ssize_t)capacity, PyBUF_WRITE));
+    size_t size = result ? PyLong_AsSize_t(result) : FAILED;
+    Py_XDECREF(result);
+    PyErr_Clear();
+    PyGILState_Release(gil);
+    return size <= capacity ? size : FAILED;
 }
 
 /* Java clients wrap the blocks in xerial's framing. */
@@ -190,8 +167,8 @@ bool decompress(Codecs *codecs, int codec, Cursor payload, Cursor *plain) {
     *plain = payload;
     if (size > codecs->limit_bytes || codec < NONE || codec > ZSTD) return false;
     if (codec == NONE) return true;
-    if (codec != SNAPPY && !is_loaded[codec]) return false;
-    if (!codecs->buffer && !(codecs->buffer = malloc(codecs->limit_bytes + STEP_BYTES))) return false;
+    if (!is_loaded[codec]) return false;
+    if (!codecs->buffer && !(codecs->buffer = malloc(codecs->limit_bytes))) return false;
     if ((size = decoders[codec](codecs, payload.at, size)) > codecs->limit_bytes) return false;
     *plain = (Cursor){codecs->buffer, codecs->buffer + size};
     return true;
@@ -205,4 +182,5 @@ void free_codecs(Codecs *codecs) {
     free(codecs->buffer);
 }
 
-PyMethodDef decompress_methods[] = {{"load_codec", load_codec, METH_VARARGS}, {NULL}};
+PyMethodDef decompress_methods[] = {
+    {"load_codec", load_codec, METH_VARARGS}, {"load_snappy", load_snappy, METH_O}, {NULL}};

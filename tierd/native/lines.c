@@ -24,12 +24,6 @@ static inline size_t multibyte_length(const uint8_t *at, const uint8_t *end) {
 #define EACH_BYTE(byte) (UINT64_C(0x0101010101010101) * (byte))
 #define HIGH_BITS EACH_BYTE(0x80)
 
-static inline uint64_t load_word(const uint8_t *at) {
-    uint64_t word;
-    memcpy(&word, at, sizeof word);
-    return word;
-}
-
 static bool is_utf8(Field field) {
     for (Cursor in = cursor_of(field); in.at < in.end;) {
         for (; in.end - in.at >= 32; in.at += 32)

@@ -4,12 +4,8 @@
 #include "packed.h"
 
 enum { MAX_RECORDS = 100000 };
-
-/* A batch to decode. */
-typedef struct {
-    Batch batch;
-    int64_t position;
-} Entry;
+/* A call cannot be interrupted, so it returns after this many decompressed bytes even if the filter drops them all. */
+enum { MAX_SCANNED_BYTES = 64 << 20 };
 
 typedef struct {
     int64_t producer_id, marker_offset, first_offset;
@@ -22,10 +18,8 @@ typedef struct {
 } Rules;
 
 static bool may_match(const Batch *batch, int64_t since_ms) {
-    int64_t max_ms = batch->max_timestamp_ms;
-    bool lacks_max = !(batch->attributes & BATCH_LOG_APPEND_TIME) &&
-                     (max_ms < 0 || (max_ms < batch->base_timestamp_ms && !(batch->attributes & BATCH_DELETE_HORIZON)));
-    return (max_ms >= since_ms || lacks_max) && batch->count && !(batch->attributes & BATCH_CONTROL);
+    return (batch->max_timestamp_ms >= since_ms || lacks_max_timestamp(batch)) && batch->count &&
+           !(batch->attributes & BATCH_CONTROL);
 }
 
 static bool is_aborted(const Batch *batch, const Rules *rules) {
@@ -45,12 +39,10 @@ static bool is_aborted(const Batch *batch, const Rules *rules) {
 
 /* Returns whether the batch, which precedes the cursor, needs no decision of the Python code. */
 static bool is_plain(const Batch *batch, Cursor after, int64_t floor, const Rules *rules) {
-    if (batch->base_offset > floor) { /* the CRC does not cover the offset, so the next batch must confirm a jump */
-        if (batch->base_offset > rules->gaps_below || after.end - after.at < 8) return false;
-        uint64_t following = 0;
-        for (int i = 0; i < 8; i++) following = following << 8 | after.at[i];
-        if ((int64_t)following < batch->next_offset) return false;
-    }
+    /* The CRC does not cover the offset, so the next batch must confirm a jump. */
+    if (batch->base_offset > floor && (batch->base_offset > rules->gaps_below || after.end - after.at < 8 ||
+                                       integer_at(after.at, 8) < batch->next_offset))
+        return false;
     if (batch->attributes & BATCH_CONTROL) return true;
     if (rules->horizon_ms <= batch->max_timestamp_ms && batch->max_timestamp_ms <= rules->plausible_ms) return false;
     return !(batch->attributes & BATCH_TRANSACTIONAL) || batch->base_offset < rules->decided_below ||
@@ -70,7 +62,7 @@ static PyObject *find_batches(PyObject *module, PyObject *args) {
     if (first < 0 || first > PyBytes_GET_SIZE(data)) return PyErr_Format(PyExc_ValueError, "invalid position");
     const uint8_t *start = (uint8_t *)PyBytes_AS_STRING(data);
     Cursor in = {start + first, start + PyBytes_GET_SIZE(data)};
-    Entry entry = {.position = first};
+    BatchRow entry = {.position = first};
     Batch *batch = &entry.batch;
     Output entries = {0};
     reserve(&entries, (size_t)Py_MAX(0, Py_MIN(max_bytes, in.end - in.at)) / 2);
@@ -134,7 +126,7 @@ static bool pack_batch(const Batch *batch, Cursor in, const Filter *filter, Outp
     return in.at == in.end;
 }
 
-static bool unpack_entry(const Entry *entry, Field source, Codecs *codecs, Cursor *plain) {
+static bool unpack_entry(const BatchRow *entry, Field source, Codecs *codecs, Cursor *plain) {
     const Batch *batch = &entry->batch;
     if (batch->magic != 2 || batch->count < 0 || batch->count > MAX_RECORDS || entry->position < 0 ||
         batch->size_bytes < BATCH_HEADER_BYTES || batch->size_bytes > source.length - entry->position)
@@ -167,16 +159,18 @@ static PyObject *decode_batches(PyObject *module, PyObject *args) {
     reserve(&data, (size_t)max_bytes);
     reserve(&rows, (size_t)max_bytes / 4);
     Py_BEGIN_ALLOW_THREADS
-    for (; index < PyBytes_GET_SIZE(entries) / (Py_ssize_t)sizeof(Entry); index++) {
+    for (size_t scanned_bytes = 0; index < PyBytes_GET_SIZE(entries) / (Py_ssize_t)sizeof(BatchRow); index++) {
         size_t data_bytes = output_size(&data), rows_bytes = output_size(&rows);
-        if (data_bytes + rows_bytes >= (size_t)max_bytes) break;
-        Entry entry;
+        if (data_bytes + rows_bytes >= (size_t)max_bytes || scanned_bytes >= MAX_SCANNED_BYTES) break;
+        BatchRow entry;
         Cursor plain;
         memcpy(&entry, PyBytes_AS_STRING(entries) + index * sizeof entry, sizeof entry);
-        if (unpack_entry(&entry, batches, &codecs, &plain) && pack_batch(&entry.batch, plain, &filter, &data, &rows))
-            continue;
-        if (data.start && rows.start) data.at = data.start + data_bytes, rows.at = rows.start + rows_bytes;
-        break;
+        if (!unpack_entry(&entry, batches, &codecs, &plain)) break;
+        if (!pack_batch(&entry.batch, plain, &filter, &data, &rows)) {
+            if (data.start && rows.start) data.at = data.start + data_bytes, rows.at = rows.start + rows_bytes;
+            break;
+        }
+        scanned_bytes += (size_t)(plain.end - plain.at);
     }
     free_codecs(&codecs);
     Py_END_ALLOW_THREADS

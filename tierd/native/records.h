@@ -26,6 +26,16 @@ typedef struct {
     Cursor headers; /* the bytes after the header count */
 } Record;
 
+static inline size_t size_of(Field field) { return field.length < 0 ? 0 : (size_t)field.length; }
+
+static inline Cursor cursor_of(Field field) { return (Cursor){field.data, field.data + size_of(field)}; }
+
+static inline uint64_t load_word(const uint8_t *at) {
+    uint64_t word;
+    memcpy(&word, at, sizeof word);
+    return word;
+}
+
 /* Reads a zigzag varint that fits into `bits` bits. */
 static inline bool read_varint(Cursor *in, int bits, int64_t *out) {
     uint64_t value = 0;

@@ -1,6 +1,7 @@
 /* Scans of batches and records for uploads, remote reads, verification, produce validation and compaction. */
 #include "batches.h"
 #include "decompress.h"
+#include "output.h"
 
 /* Releases the GIL once there is enough work. Getting it back can take milliseconds, and a scan may stop at once. */
 static void release_gil(PyThreadState **state, int64_t work_bytes) {
@@ -11,38 +12,15 @@ static void acquire_gil(PyThreadState *state) {
     if (state) PyEval_RestoreThread(state);
 }
 
-static Cursor cursor_of(const Py_buffer *buffer) {
+static Cursor cursor_of_buffer(const Py_buffer *buffer) {
     return (Cursor){buffer->buf, (const uint8_t *)buffer->buf + buffer->len};
 }
 
-/* A growing buffer that needs no GIL. `finish` reports a failed allocation. */
-typedef struct {
-    char *data;
-    size_t length, capacity;
-    bool failed;
-} Output;
-
-static inline void append(Output *out, const void *data, size_t length) {
-    if (length >= out->capacity - out->length) {
-        size_t capacity = 2 * (out->length + length) + 256;
-        char *grown = PyMem_RawRealloc(out->data, capacity);
-        out->failed |= !grown;
-        if (!grown) return;
-        out->data = grown;
-        out->capacity = capacity;
-    }
-    memcpy(out->data + out->length, data, length);
-    out->length += length;
+/* Appends a value for the batch before `rest`. The first call reserves space as if all batches had that size. */
+static inline void append_for_batch(Output *out, const void *value, size_t size, const Batch *batch, Cursor rest) {
+    if (!out->start) reserve(out, size * (size_t)(1 + (rest.end - rest.at) / batch->size_bytes));
+    append(out, value, size);
 }
-
-/* Frees the buffer and returns its contents as bytes. */
-static PyObject *finish(Output *out) {
-    PyObject *result = out->failed ? PyErr_NoMemory() : PyBytes_FromStringAndSize(out->data, out->length);
-    PyMem_RawFree(out->data);
-    return result;
-}
-
-static inline void append_int64(Output *out, int64_t value) { append(out, &value, sizeof value); }
 
 /* An "O&" converter for a bound. It is clamped to 64 bits, like the values that are compared with it. */
 static int parse_bound(PyObject *number, void *out) {
@@ -73,17 +51,17 @@ static PyObject *walk_batches(PyObject *module, PyObject *args) {
     if (!PyArg_ParseTuple(args, "y*O&O&O&", &buffer, parse_position, &position, parse_bound, &floor, parse_bound,
                           &ceiling))
         return NULL;
-    Cursor in = cursor_of(&buffer);
+    Cursor in = cursor_of_buffer(&buffer);
     Output rows = {0};
     PyThreadState *state = NULL;
     for (Batch batch; read_batch(&in, floor, ceiling, &batch); floor = batch.next_offset) {
         release_gil(&state, buffer.len - (in.end - in.at));
-        append(&rows, &batch, sizeof batch);
-        append_int64(&rows, position += batch.size_bytes);
+        position += batch.size_bytes;
+        append_for_batch(&rows, &(BatchRow){batch, position}, sizeof(BatchRow), &batch, in);
     }
     acquire_gil(state);
     PyBuffer_Release(&buffer);
-    return finish(&rows);
+    return finish_output(&rows);
 }
 
 PyDoc_STRVAR(skip_regular_batches_doc,
@@ -100,7 +78,7 @@ static PyObject *skip_regular_batches(PyObject *module, PyObject *args) {
                           &ceiling, &expected_epoch, &largest_ms))
         return NULL;
     if (expected_epoch != Py_None && !parse_bound(expected_epoch, &epoch)) return PyBuffer_Release(&buffer), NULL;
-    Cursor in = cursor_of(&buffer);
+    Cursor in = cursor_of_buffer(&buffer);
     Output positions = {0}, bases = {0}, earlier_ms = {0}, producers = {0};
     PyThreadState *state = NULL;
     for (Batch batch; read_batch(&in, offset, ceiling, &batch); offset = batch.next_offset) {
@@ -108,18 +86,20 @@ static PyObject *skip_regular_batches(PyObject *module, PyObject *args) {
         if (batch.base_offset != offset || batch.attributes & BATCH_CONTROL || batch.count <= batch.last_offset_delta ||
             (expected_epoch != Py_None && batch.leader_epoch != epoch && batch.leader_epoch != -1))
             break;
-        append_int64(&positions, position);
-        append_int64(&bases, offset);
-        append_int64(&earlier_ms, largest_ms);
-        if (batch.attributes & BATCH_TRANSACTIONAL && (!producers.length || batch.producer_id != producer_id))
-            append_int64(&producers, producer_id = batch.producer_id);
+        append_for_batch(&positions, &position, sizeof position, &batch, in);
+        append_for_batch(&bases, &offset, sizeof offset, &batch, in);
+        append_for_batch(&earlier_ms, &largest_ms, sizeof largest_ms, &batch, in);
+        if (batch.attributes & BATCH_TRANSACTIONAL && (!producers.start || batch.producer_id != producer_id)) {
+            producer_id = batch.producer_id;
+            append_for_batch(&producers, &producer_id, sizeof producer_id, &batch, in);
+        }
         largest_ms = Py_MAX(largest_ms, batch.max_timestamp_ms);
         position += batch.size_bytes;
     }
     acquire_gil(state);
     PyBuffer_Release(&buffer);
-    return Py_BuildValue("LLLNNNN", (long long)position, (long long)offset, largest_ms, finish(&positions),
-                         finish(&bases), finish(&earlier_ms), finish(&producers));
+    return Py_BuildValue("LLLNNNN", (long long)position, (long long)offset, largest_ms, finish_output(&positions),
+                         finish_output(&bases), finish_output(&earlier_ms), finish_output(&producers));
 }
 
 static int64_t int64_at(const Py_buffer *array, Py_ssize_t index) {
@@ -197,7 +177,7 @@ static PyObject *summarize_records(PyObject *module, PyObject *args) {
     RecordSummary found;
     PyThreadState *state = NULL;
     release_gil(&state, payload.len);
-    bool is_usual = summarize_payload(&codecs, codec, cursor_of(&payload), count, base_ms, &found);
+    bool is_usual = summarize_payload(&codecs, codec, cursor_of_buffer(&payload), count, base_ms, &found);
     free_codecs(&codecs);
     acquire_gil(state);
     PyBuffer_Release(&payload);
@@ -217,8 +197,7 @@ static bool scan_timestamps(Codecs *codecs, const Batch *batch, const uint8_t *e
     int64_t max_ms = batch->max_timestamp_ms, base_ms = batch->base_timestamp_ms, work = 0;
     RecordSummary found = {.smallest_ms = max_ms};
     if (!batch->count) return true;
-    if (max_ms < 0 || (max_ms < base_ms && !(batch->attributes & (BATCH_LOG_APPEND_TIME | BATCH_DELETE_HORIZON))))
-        return false;
+    if (max_ms < 0 || lacks_max_timestamp(batch)) return false;
     if (!(batch->attributes & BATCH_LOG_APPEND_TIME) && !(batch->count == 1 && base_ms == max_ms)) {
         int codec = batch->attributes & BATCH_CODEC;
         Cursor payload = {end - batch->size_bytes + BATCH_HEADER_BYTES, end};
@@ -243,7 +222,7 @@ static PyObject *summarize_batches(PyObject *module, PyObject *args) {
     if (!PyArg_ParseTuple(args, "y*O&O&O&O&", &buffer, parse_bound, &floor, parse_bound, &ceiling, parse_bound, &epoch,
                           parse_bound, &max_work))
         return NULL;
-    Cursor in = cursor_of(&buffer);
+    Cursor in = cursor_of_buffer(&buffer);
     Codecs codecs = {0};
     BatchSummary sum = {.next_offset = floor, .largest_ms = INT64_MIN, .smallest_ms = -1};
     PyThreadState *state = NULL;
@@ -279,7 +258,7 @@ static PyObject *decompress_payload(PyObject *module, PyObject *args) {
     Cursor plain;
     PyThreadState *state = NULL;
     release_gil(&state, payload.len);
-    bool is_usual = decompress(&codecs, codec, cursor_of(&payload), &plain);
+    bool is_usual = decompress(&codecs, codec, cursor_of_buffer(&payload), &plain);
     acquire_gil(state);
     PyObject *result =
         is_usual ? PyBytes_FromStringAndSize((const char *)plain.at, plain.end - plain.at) : Py_NewRef(Py_None);
@@ -308,7 +287,7 @@ static PyObject *extract_keys(PyObject *module, PyObject *args) {
     Py_buffer payload;
     int count, number = 0, longest = 0;
     if (!PyArg_ParseTuple(args, "y*i", &payload, &count)) return NULL;
-    Cursor in = cursor_of(&payload);
+    Cursor in = cursor_of_buffer(&payload);
     PyObject *keys = PyList_New(0);
     bool dense = true, tombstones = false;
     for (Record record; keys && number < count; number++) {
@@ -350,7 +329,7 @@ static PyObject *parse_raw_records(PyObject *module, PyObject *args) {
     Py_buffer payload;
     PyObject *numbers, *item;
     if (!PyArg_ParseTuple(args, "y*O", &payload, &numbers)) return NULL;
-    Cursor in = cursor_of(&payload);
+    Cursor in = cursor_of_buffer(&payload);
     PyObject *iterator = PyObject_GetIter(numbers), *records = iterator ? PyList_New(0) : NULL;
     bool is_usual = records != NULL;
     for (int64_t next = 0, number; is_usual && (item = PyIter_Next(iterator)); next++) {

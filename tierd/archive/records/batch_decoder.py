@@ -24,7 +24,7 @@ from tierd.storage.format.record_columns import RecordColumns, decode_batch, ite
 
 MAX_INT64 = 2**63 - 1
 _ENTRY = struct.Struct("15q")
-"""`Entry` in tierd/native/reader.c: the fields of BatchHeader, the next offset, and the position in the data."""
+"""`BatchRow` in tierd/native/batches.h: the fields of BatchHeader, the next offset, and the position in the data."""
 _entry_fields = attrgetter(*BatchHeader.__dataclass_fields__, "next_offset")
 _THREADS = min(8, len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1)
 _MAX_AHEAD_BYTES = 24 * MIB
@@ -150,11 +150,11 @@ class BatchDecoder:
         return block, index, sum(map(len, packed))
 
     def _decode_in_python(self, run: BatchRun, entries: bytes, index: int, start: int) -> Generator[Event, None, _Part]:
-        """Decode the entry at *index*, and those after it that the C module cannot take, up to the size of a block."""
+        """Decode the entries from *index* on, up to the size of a block or the first corrupt one."""
         records, size_bytes = RecordColumns(), 0
         for *fields, next_offset, at in _ENTRY.iter_unpack(memoryview(entries)[index * _ENTRY.size :]):
             header = BatchHeader(*fields)
-            if size_bytes >= self._block_bytes or (size_bytes and native.compiled is not None and not header.is_legacy):
+            if size_bytes >= self._block_bytes:
                 break
             index += 1
             count, reached, stop = len(records), max(start, header.base_offset), min(next_offset, run.stop)

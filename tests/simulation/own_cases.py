@@ -396,6 +396,25 @@ def scheduled_index_reports_a_failure_and_recovers(case):
     assert not case.bucket.keys(".keys")
 
 
+def pause_stops_a_scheduled_index_run(case):
+    def intercept(process, name, key, _):
+        if name == "get" and key.endswith(".log"):
+            case.bucket.before_send = lambda *_: None
+            assert case.a.command("pause")[0] == 0
+            kernel.sleep(3)
+
+    case.a.stop()
+    case.a.settings = {**case.a.settings, "remote.index.topics": "t", "remote.index.interval.ms": 20_000}
+    case.start(case.a)
+    case.bucket.before_send = intercept
+    kernel.sleep(45)
+    assert case.bucket.before_send is not intercept
+    assert not case.bucket.keys(".keys")
+    assert case.a.command("resume")[0] == 0
+    kernel.sleep(25)
+    assert len(case.bucket.keys(".keys")) == 1
+
+
 CASES = {
     function.__name__: lambda rng, root, function=function: function(Case(rng, root))
     for function in list(globals().values())

@@ -81,6 +81,41 @@ def test_a_run_reads_only_the_pages_with_new_or_replaced_segments(tmp_path, monk
     assert lookup(archive.bucket, tmp_path, b"k30") == ([30], 1, [])
 
 
+@pytest.mark.parametrize("max_keys", [4, 22, 30, 1000])
+@pytest.mark.parametrize("replaced", [[38], [20, 38], [0, 18, 24]])
+def test_one_run_completes_the_index_after_segments_were_replaced(tmp_path, monkeypatch, replaced, max_keys):
+    monkeypatch.setattr(partition_index, "_MAX_KEYS", 20)
+    log, ranges = keyed_log(42, 2)
+    bucket = bucket_of([(log, ranges[:-1])])
+    run_index(bucket, tmp_path)
+    assert spans(bucket) == [(0, 19), (20, 39)]
+    monkeypatch.setattr(partition_index, "_MAX_KEYS", max_keys)
+    for base in replaced:
+        names = (info.key for info in bucket.store.list(""))
+        bucket.store.delete([key for key in names if f"/{base:020d}-" in key and "/index/" not in key])
+        log.upload(bucket.store, (base, base + 2))
+    for segments in (len(replaced), 1):
+        assert run_index(bucket, tmp_path).segments == segments
+        assert lookup(bucket, tmp_path, b"other") == ([], 0, [])
+        log.upload(bucket.store, ranges[-1])
+
+
+def test_an_unusable_object_that_starts_with_expired_segments_is_replaced(tmp_path):
+    archive, (log, ranges) = DeletionBucket(), keyed_log(30, 10)
+    archive.add(log, ranges[1:], copied_to=30, log_start=10)
+    other_log, _ = keyed_log(30, 10)
+    other_log.topic_id = Uuid(bytes(range(16)))
+    other = bucket_of([(other_log, ranges)])
+    run_index(other, tmp_path)
+    (key,) = index_keys(other)
+    name = replace(other.keys.parse(key), topic_id=log.topic_id)
+    store(archive.bucket, archive.bucket.keys._index_object(name), other.store.get(key))
+    offsets, reads, (notice,) = lookup(archive.bucket, tmp_path, b"k15")
+    assert (offsets, reads, "another topic" in notice) == ([15], 2, True)
+    run_index(archive.bucket, tmp_path)
+    assert (spans(archive.bucket), lookup(archive.bucket, tmp_path, b"k15")) == ([(10, 29)], ([15], 1, []))
+
+
 def test_an_interrupted_run_resumes_inside_a_segment(tmp_path, monkeypatch):
     monkeypatch.setattr(range_hasher, "_RANGE_BYTES", 1)
     monkeypatch.setattr(partition_index, "_CHECKPOINT_RANGES", 4)

@@ -65,6 +65,8 @@ class IndexObject:
 
         header = retry_if_corrupt(read)
         if header is not None and self._secret(bucket, header).check != header.check:
+            if header.key_id is None:
+                raise CorruptFile(self.key, 0, "the object was built for another topic")
             raise KeyMissing(f"{self.key} was built with another encryption key named {header.key_id!r}")
         return header
 
@@ -116,14 +118,14 @@ def group_index_objects(keys: Keys, listed: Iterable[ObjectInfo]) -> defaultdict
     return found
 
 
-def select_current(objects: Iterable[IndexObject]) -> list[IndexObject]:
-    """Return those of one partition's *objects* that are not superseded, oldest first.
+def select_current(objects: Iterable[IndexObject], log_start: int) -> list[IndexObject]:
+    """Return those of one partition's *objects* that are neither expired nor superseded, oldest first.
 
-    An object is superseded if newer ones span all of its offsets. Age is a total order, so that two concurrent writers
-    never delete each other's objects.
+    An object is superseded if newer ones span all of its offsets from *log_start* on. Age is a total order, so that two
+    concurrent writers never delete each other's objects.
     """
     current: list[IndexObject] = []
-    spanned: list[Span] = []
+    spanned: list[Span] = [(0, log_start)]
     for item in sorted(objects, key=lambda item: (item.name.generation, item.key), reverse=True):
         if not covers(spanned, item.name.first, item.name.last + 1):
             current.append(item)

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from tierd.archive.catalog.remote_segment import RemoteSegment
 from tierd.archive.records.batch_splitter import CorruptRange
 from tierd.archive.records.plan import SegmentRead
-from tierd.archive.records.segment_indexes import Seek, find_start
+from tierd.archive.records.segment_indexes import Seek, find_start, needs_indexes
 from tierd.archive.segments.segment_objects import SegmentObjects
 from tierd.base.errors import CorruptFile
 from tierd.config.topic_settings import MIB
@@ -61,10 +61,14 @@ class SegmentDownload:
         self._expected_stop = min(wanted.stop + HEADER_BYTES, self._segment.size_bytes)
         """It includes the next batch header, at which a reader may look."""
         self._opening_bytes = min(wanted.length, 2 * _RANGE_BYTES)
-        self._opening_bytes += 0 if read.byte_range else self._segment.indexes_bytes
+        self._opening_bytes += self._segment.indexes_bytes if needs_indexes(read) else 0
         self._ranges: deque[tuple[ByteRange, Future[bytes]]] = deque()
         self._requested_to = 0
-        self._opening = group.submit(self._open, first_bytes)
+        if self._segment.stored_bytes is not None or needs_indexes(read):
+            self._opening = group.submit(self._open, first_bytes)
+        else:  # opening needs no request, and a task is a large part of what a small segment costs
+            self._opening = Future()
+            self._opening.set_result(self._open(first_bytes))
 
     def wait_until_open(self) -> OpenedDownload:
         """Raises CorruptFile, KeyMissing and the store's errors."""
@@ -104,7 +108,7 @@ class SegmentDownload:
             self._ranges.pop()[1].cancel()
 
     def _open(self, first_bytes: int) -> OpenedDownload:
-        """Runs in a task. The other methods use the ranges only after it has finished."""
+        """May run in a task. The other methods use the ranges only after it has finished."""
         decoder = self._shared.load_decoder()
         seek = find_start(self._bucket, self.read, decoder)
         self._requested_to = 0 if seek is None else seek.position
@@ -131,13 +135,18 @@ class ReadAhead:
     """
 
     def __init__(
-        self, bucket: Bucket, group: TaskGroup, reads: Iterable[SegmentRead], on_bytes: Callable[[int], None]
+        self,
+        bucket: Bucket,
+        group: TaskGroup,
+        reads: Iterable[SegmentRead],
+        on_bytes: Callable[[int], None],
+        max_window_bytes: int = _MAX_WINDOW_BYTES,
     ) -> None:
         self._bucket, self._group, self._on_bytes = bucket, group, on_bytes
         self._reads = iter(reads)
         self._next: SegmentRead | None = None
         self._started: deque[SegmentDownload] = deque()
-        self._max_window_bytes = max(min(_MAX_WINDOW_BYTES, bucket.transfers.memory.limit_bytes // 2), MIB)
+        self._max_window_bytes = max(min(max_window_bytes, bucket.transfers.memory.limit_bytes // 2), MIB)
         self._window_bytes = min(_FIRST_WINDOW_BYTES, self._max_window_bytes)
         self._shared: _SharedObjects | None = None
         self._skipped_fills = 0

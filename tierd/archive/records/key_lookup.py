@@ -63,7 +63,7 @@ def _look_up(
 ) -> tuple[list[PartitionLog], list[TierdError], int]:
     listed, plans = group_index_objects(bucket.keys, bucket.store.list(prefix)), []
     for log in logs:
-        plan, current = plan_partition(log, selection), select_current(listed[log.partition])
+        plan, current = plan_partition(log, selection), select_current(listed[log.partition], log.log_start)
         plans.append((plan, [item for item in current if item.name.first < plan.stop and plan.start <= item.name.last]))
     requests = [(item, plan.log) for plan, objects in plans for item in objects]
     largest_bytes = max([1, *(item.name.header_bytes for item, _ in requests)])

@@ -33,14 +33,19 @@ class Seek:
         return header.base_offset <= self.offset and self.timestamp_ms in (None, header.max_timestamp_ms)
 
 
-def find_start(bucket: Bucket, read: SegmentRead, decoder: ChunkDecoder) -> Seek | None:
-    """Return where to start, or None for the first byte. Raises the store's errors."""
-    if read.byte_range is not None:
-        return Seek(read.byte_range.start, read.start) if read.byte_range.start else None
+def needs_indexes(read: SegmentRead) -> bool:
+    """Return whether `find_start` downloads the segment's indexes."""
     segment = read.row.remote
     is_in_range = read.seek_ms is None or (segment.smallest_timestamp_ms or 0) >= read.seek_ms
-    if segment.size_bytes <= _UNINDEXED_BYTES or (read.start == segment.base and is_in_range):
-        return None
+    starts_inside = read.start != segment.base or not is_in_range
+    return starts_inside and read.byte_range is None and segment.size_bytes > _UNINDEXED_BYTES
+
+
+def find_start(bucket: Bucket, read: SegmentRead, decoder: ChunkDecoder) -> Seek | None:
+    """Return where to start, or None for the first byte. Raises the store's errors."""
+    if not needs_indexes(read):
+        return Seek(read.byte_range.start, read.start) if read.byte_range and read.byte_range.start else None
+    segment = read.row.remote
     offsets, times = load_sparse_indexes(bucket, segment, decoder)
     entry = None if read.seek_ms is None else times.entry_at(read.seek_ms - 1)
     if entry is not None and entry[1] >= read.start:

@@ -17,6 +17,7 @@ log = logging.getLogger(__name__)
 
 _COMMAND = (sys.executable, "-P", "-m", "tierd.tierer.indexer")
 _POLL_MS = 60_000
+_STOP_CHECK_S = 1
 
 
 class ScheduledIndexer:
@@ -36,17 +37,35 @@ class ScheduledIndexer:
     async def tick(self) -> None:
         context, now_ms = self._context, self._context.clock.monotonic_ms()
         is_due = self._started_ms is None or now_ms - self._started_ms >= context.options.remote.index_interval_ms
-        if not (is_due and context.held and context.paused is None):
+        if not (is_due and self._may_write):
             return
         topics = self._select_topics()
         context.failures.retain(Operation.KEY_INDEX, topics)
         self._started_ms = now_ms if topics else None
         try:
             for (name, topic_id), partitions in topics.items():
-                await self._index(name, topic_id, tuple(partitions))
+                if not await self._index_while_allowed(name, topic_id, tuple(partitions)):
+                    self._started_ms = None
+                    break
         finally:
             self._child.disconnect()
             await self._child.reap()
+
+    @property
+    def _may_write(self) -> bool:
+        return self._context.held and self._context.paused is None
+
+    async def _index_while_allowed(self, name: str, topic_id: Uuid, partitions: tuple[int, ...]) -> bool:
+        """Return False as soon as the daemon is paused or fenced, because a run can take hours."""
+        work = asyncio.create_task(self._index(name, topic_id, partitions))
+        try:
+            while self._may_write:
+                if (await asyncio.wait([work], timeout=_STOP_CHECK_S))[0]:
+                    work.result()
+                    return True
+            return False
+        finally:
+            work.cancel()
 
     def _select_topics(self) -> dict[tuple[str, Uuid], list[int]]:
         context, topics = self._context, defaultdict(list)

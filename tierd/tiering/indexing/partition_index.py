@@ -2,17 +2,16 @@
 
 import os
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 
-from tierd.archive.catalog.remote_segment import RemoteSegment
 from tierd.archive.key_index.excluded_ranges import ExcludedRanges, join_ranges
 from tierd.archive.key_index.format import MAX_RANGES, IndexedRange, encode_index
 from tierd.archive.key_index.hashes import HASH_BYTES
 from tierd.archive.key_index.objects import HashSecret, IndexObject, select_current
 from tierd.archive.records.partition_log import PartitionLog
-from tierd.archive.records.plan import SegmentRead, plan_partition
+from tierd.archive.records.plan import ReadPlan, SegmentRead, plan_partition
 from tierd.archive.records.selection import Selection
 from tierd.base.errors import CorruptFile, TierdError
 from tierd.base.ids import Uuid
@@ -22,15 +21,16 @@ from tierd.remote.errors import AccessRefused, KeyMissing, NotFound, ObjectArchi
 from tierd.remote.features.versioning import as_versioned_store
 from tierd.remote.metadata._segment_tag import segment_tag
 from tierd.remote.object_keys import _IndexKey
+from tierd.remote.status.views import ArchivedTopic
 from tierd.remote.store_factory import Bucket
 
-_MAX_KEYS = 12_000_000
-"""Per object. It then has 36 MB, and writing it takes about 130 MB of memory."""
+_MAX_KEYS = 4_000_000
+"""Per object. It then has 12 MB, and writing it takes about 40 MB of memory."""
 _CHECKPOINT_RANGES = 2048
 """An interrupted run loses at most this many ranges, or 1 GiB."""
 _MERGE_RATIO = 8
 _ALWAYS_MERGED_KEYS = 20_000
-"""The previous object is merged into a new one if it has no more keys than this, or up to the ratio times its keys."""
+"""An object is merged if it has no more keys than this, or up to the ratio times those that it is merged with."""
 _KEYS_PER_RANGE = 100
 """In that comparison, a range counts as this many keys, because a merge lists its segment."""
 
@@ -48,50 +48,52 @@ class UsableObject:
 class PartitionIndex:
     """One partition's index during one run. Methods raise the store's errors."""
 
-    def __init__(self, bucket: Bucket, log: PartitionLog, erased_to: int, listed: Sequence[IndexObject]) -> None:
-        self._bucket, self._log, self._erased_to = bucket, log, erased_to
+    def __init__(
+        self, bucket: Bucket, topic: ArchivedTopic, log: PartitionLog, erased_to: int, listed: Sequence[IndexObject]
+    ) -> None:
+        """Reads the header of each object."""
+        self._bucket, self._topic, self._log, self._erased_to = bucket, topic, log, erased_to
         self._listed, self._corrupt = list(listed), list[IndexObject]()
         self._generation = max((item.name.generation for item in listed), default=0)
         self._usable: dict[str, UsableObject] = {}
-        self._segments: dict[int, RemoteSegment] = {}
-        """By tag, the segments that are to be indexed, and those of merged objects."""
+        self._log_keys: dict[int, str] = {}
+        """By tag, the `.log` object of each segment that this run has found to be readable."""
         self._ranges: list[IndexedRange] = []
         self._hashes: list[bytes] = []
         self._key_count = self._added_ranges = 0
         self._secret: HashSecret | None = None
         self.problems: list[str] = []
-
-    def find_unindexed(self) -> list[list[SegmentRead]]:
-        """Return what the objects lack, in runs between which there is none. A new object must not span two runs.
-
-        A segment counts as indexed only under its current encryption key. Those that are indexed under the key of the
-        newest segment are not listed, so that a run costs little more in a long partition.
-        """
-        indexed, newest = self._read_headers(), self._log.segments.tail.rows[-1:]
-        known = (item for key_id in {None, *(row.remote.key_id for row in newest)} for item in indexed[key_id].values())
-        log = replace(self._log, excluded=ExcludedRanges(item for item in known if not item.end))
-        runs: list[list[SegmentRead]] = []
-        names, stop = [item.source.name for item in self.objects], 0
-        for read in plan_partition(log, Selection(read_committed=False)).reads:
-            segment, tag = read.row.remote, segment_tag(read.row.remote)
-            done = indexed[segment.key_id].get(tag)
-            if segment.base < self._erased_to or (done is not None and not done.end):
-                continue
-            start, position = (segment.base, 0) if done is None else (done.stop, done.end)
-            if not runs or (stop < start and any(stop <= name.last and name.first < start for name in names)):
-                runs.append([])
-            self._segments[tag], stop = segment, segment.next_base
-            runs[-1].append(SegmentRead(read.row, start, stop, byte_range=ByteRange(position, segment.size_bytes)))
-        return runs
+        self._indexed = self._read_headers()
 
     @property
     def objects(self) -> list[UsableObject]:
-        return [self._usable[item.key] for item in select_current(self._listed) if item.key in self._usable]
+        return [self._usable[item.key] for item in self._current if item.key in self._usable]
+
+    def plan(self) -> ReadPlan:
+        """Plan a read that omits the segments that are indexed under the encryption key of the newest one.
+
+        They are not listed, so that a run costs little more in a long partition.
+        """
+        key_ids = {None, *(row.remote.key_id for row in self._log.segments.tail.rows[-1:])}
+        complete = (item for key_id in key_ids for item in self._indexed[key_id].values() if not item.end)
+        return plan_partition(replace(self._log, excluded=ExcludedRanges(complete)), Selection(read_committed=False))
+
+    def find_unindexed(self, plan: ReadPlan) -> Iterator[SegmentRead]:
+        """Yield what the objects lack. A segment counts as indexed only under its current encryption key."""
+        for step in plan.consume():
+            if isinstance(step, SegmentRead) and (segment := step.row.remote).size_bytes:
+                done = self._indexed[segment.key_id].get(tag := segment_tag(segment))
+                if segment.base >= self._erased_to and (done is None or done.end):
+                    self._log_keys[tag] = segment.log_key
+                    start, position = (segment.base, 0) if done is None else (done.stop, done.end)
+                    remainder = ByteRange(position, segment.size_bytes)
+                    yield SegmentRead(step.row, start, segment.next_base, byte_range=remainder)
 
     def add(self, item: IndexedRange, hashes: bytes, secret: HashSecret) -> None:
-        """Add the next range of a run."""
+        """Add the next range of what `find_unindexed` has yielded."""
         key_count = len(hashes) // HASH_BYTES
-        if secret != self._secret or self._added_ranges >= _CHECKPOINT_RANGES or not self._has_room(key_count, 1):
+        is_full = self._added_ranges >= _CHECKPOINT_RANGES or not self._has_room(key_count, 1)
+        if is_full or secret != self._secret or self._skips_indexed_offsets(item):
             self.flush()
         self._secret = secret
         self._added_ranges += 1
@@ -103,34 +105,41 @@ class PartitionIndex:
             self._key_count += key_count
 
     def flush(self) -> None:
-        """Write the added ranges, together with those of small objects before them."""
+        """Write the added ranges, together with those of small objects before and around them.
+
+        The new object supersedes all that it spans, so objects that overlap are merged together or not at all.
+        """
         if self._secret is None or not self._ranges:
             return
-        start = self._ranges[0].start
-        for previous in sorted(self.objects, key=lambda item: item.source.name.last, reverse=True):
-            if previous.source.name.last < start and not self._merge(previous, self._secret):
+        start, secret = self._ranges[0].start, self._secret
+        for group in reversed(_group_overlapping(self._current)):
+            if group[0].name.first <= start and not self._merge(group, secret):
                 break
         ranges, oldest = self._ranges, min(self._ranges, key=lambda item: item.start)
-        data, header_bytes = encode_index(ranges, self._hashes, self._secret.key_id, self._secret.check)
+        data, header_bytes = encode_index(ranges, self._hashes, secret.key_id, secret.check)
         key_count, self._ranges, self._hashes, self._key_count, self._added_ranges = self._key_count, [], [], 0, 0
-        segment, last = self._segments[oldest.tag], max(item.stop for item in ranges) - 1
         self._generation += 1
-        place = segment.topic, segment.part.topic_id, segment.part.partition
+        place = self._topic.original_name, self._topic.topic_id, self._log.partition
+        last = max(item.stop for item in ranges) - 1
         name = _IndexKey(*place, oldest.start, last, self._generation, header_bytes, Uuid(os.urandom(16)))
         written = IndexObject(name, self._bucket.keys._index_object(name), len(data))
         self._bucket.store.put(written.key, data, crc32c=crc32c(data))
-        self._withdraw_if_erased(written, segment)
+        self._withdraw_if_erased(written, self._log_keys[oldest.tag])
         self._listed.append(written)
-        self._usable[written.key] = UsableObject(written, self._secret.key_id, key_count, len(ranges))
+        self._usable[written.key] = UsableObject(written, secret.key_id, key_count, len(ranges))
         self.delete_unused()
 
     def delete_unused(self) -> None:
-        """Delete the superseded and the corrupt objects. Readers ignore them, so a refusal is left to the sweep."""
-        kept = {item.key for item in select_current(self._listed)} - {item.key for item in self._corrupt}
+        """Delete the expired, superseded and corrupt objects. Readers ignore them, so the bucket may refuse."""
+        kept = {item.key for item in self._current} - {item.key for item in self._corrupt}
         if unused := [item.key for item in self._listed if item.key not in kept]:
             with suppress(AccessRefused, RequestRefused):
                 self._bucket.store.delete(unused)
             self._listed = [item for item in self._listed if item.key in kept]
+
+    @property
+    def _current(self) -> list[IndexObject]:
+        return select_current(self._listed, self._log.log_start)
 
     def _read_headers(self) -> defaultdict[str | None, dict[int, IndexedRange]]:
         """Return the indexed beginning of each segment, by encryption key and tag."""
@@ -148,7 +157,7 @@ class PartitionIndex:
             self._usable[source.key] = UsableObject(source, header.key_id, header.key_count, len(header.ranges))
             return join_ranges(header.ranges)
 
-        current, by_key = select_current(self._listed), defaultdict[str | None, list[IndexedRange]](list)
+        current, by_key = self._current, defaultdict[str | None, list[IndexedRange]](list)
         with self._bucket.transfers.group() as group:
             for source, ranges in zip(current, group.imap(read, current, 8), strict=True):
                 if ranges:
@@ -161,43 +170,54 @@ class PartitionIndex:
     def _has_room(self, key_count: int, range_count: int) -> bool:
         return self._key_count + key_count <= _MAX_KEYS and len(self._ranges) + range_count <= MAX_RANGES
 
-    def _merge(self, previous: UsableObject, secret: HashSecret) -> bool:
-        """Put the ranges of *previous* before the added ones if it is small enough, and return whether it is."""
-        added_keys = self._key_count + _KEYS_PER_RANGE * len(self._ranges)
-        limit = max(_MERGE_RATIO * added_keys, _ALWAYS_MERGED_KEYS)
-        is_small = previous.key_count + _KEYS_PER_RANGE * previous.range_count <= limit
-        if not (is_small and self._has_room(previous.key_count, previous.range_count)):
+    def _skips_indexed_offsets(self, item: IndexedRange) -> bool:
+        """Return whether an object lies between the added ranges and *item*, so that one with both would hide it."""
+        stop = self._ranges[-1].stop if self._ranges else item.start
+        return stop < item.start and any(stop <= old.name.last and old.name.first < item.start for old in self._listed)
+
+    def _merge(self, group: Sequence[IndexObject], secret: HashSecret) -> bool:
+        """Put the ranges of *group* before the added ones. Return False if it is unusable or too large."""
+        objects = [self._usable[item.key] for item in group if item.key in self._usable]
+        if [item.key_id for item in objects] != [secret.key_id] * len(group):
             return False
-        if previous.key_id != secret.key_id:
+        *others, largest = sorted(item.key_count + _KEYS_PER_RANGE * item.range_count for item in objects)
+        other_keys = sum(others) + self._key_count + _KEYS_PER_RANGE * len(self._ranges)
+        has_room = self._has_room(sum(item.key_count for item in objects), sum(item.range_count for item in objects))
+        if largest > max(_MERGE_RATIO * other_keys, _ALWAYS_MERGED_KEYS) or not has_room:
             return False
-        try:
-            header = previous.source.read_header(self._bucket)
-            assert header is not None
-            hashes = previous.source.read_hashes(self._bucket, header)
-        except NotFound:  # another writer has merged it
-            return False
-        except CorruptFile as error:
-            self._corrupt.append(previous.source)
-            self.problems.append(f"{error}; repeat the command to index its segments again")
-            return False
-        name = previous.source.name
-        rows = self._log.segments.rows(max(name.first, self._log.log_start), name.last + 1)
-        live = {segment_tag(row.remote): row.remote for row in rows if row.remote.base >= self._erased_to}
-        self._segments |= live
-        kept = [number for number, item in enumerate(header.ranges) if item.tag in live]
-        self._ranges[:0] = [header.ranges[number] for number in kept]
-        self._hashes[:0] = [hashes[number] for number in kept]
-        self._key_count += sum(len(hashes[number]) for number in kept) // HASH_BYTES
+        merged: dict[IndexedRange, bytes] = {}
+        for source in group:
+            try:
+                merged |= self._read_live_ranges(source)
+            except NotFound:  # another writer has merged it
+                return False
+            except CorruptFile as error:
+                self._corrupt.append(source)
+                self.problems.append(f"{error}; repeat the command to index its segments again")
+                return False
+        self._ranges[:0], self._hashes[:0] = merged, merged.values()
+        self._key_count += sum(map(len, merged.values())) // HASH_BYTES
         return True
 
-    def _withdraw_if_erased(self, written: IndexObject, oldest: RemoteSegment) -> None:
+    def _read_live_ranges(self, source: IndexObject) -> dict[IndexedRange, bytes]:
+        """Return the hashes of each range whose segment is not expired, erased or replaced."""
+        header = source.read_header(self._bucket)
+        assert header is not None
+        if not all(item.tag in self._log_keys for item in header.ranges):
+            for row in self._log.segments.rows(max(source.name.first, self._log.log_start), source.name.last + 1):
+                if row.remote.base >= self._erased_to:
+                    self._log_keys[segment_tag(row.remote)] = row.remote.log_key
+        found = zip(header.ranges, source.read_hashes(self._bucket, header), strict=True)
+        return {item: hashes for item, hashes in found if item.tag in self._log_keys}
+
+    def _withdraw_if_erased(self, written: IndexObject, oldest_log_key: str) -> None:
         """Delete a new object, and raise NotFound, if its oldest segment is gone.
 
         An erasure deletes the segments before it lists the index, so either it finds the object or this check fails.
         """
         store = self._bucket.store
         try:
-            store.head(oldest.log_key)
+            store.head(oldest_log_key)
         except NotFound:
             outcomes = store.delete([written.key])
             if (versioned := as_versioned_store(store)) is not None and versioned.keeps_versions():
@@ -208,3 +228,15 @@ class PartitionIndex:
             if refusals := [outcome.refused for outcome in outcomes if outcome.refused]:
                 raise TierdError(f"cannot delete {written.key}, whose segments were deleted: {refusals[0]}") from None
             raise
+
+
+def _group_overlapping(objects: Sequence[IndexObject]) -> list[list[IndexObject]]:
+    """Return the objects in offset order, in groups that share no offset."""
+    groups: list[list[IndexObject]] = []
+    last = -1
+    for item in sorted(objects, key=lambda item: item.name.first):
+        if item.name.first > last:
+            groups.append([])
+        groups[-1].append(item)
+        last = max(last, item.name.last)
+    return groups

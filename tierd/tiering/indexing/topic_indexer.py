@@ -1,8 +1,9 @@
 """Builds or extends the key index of a topic, one partition after another. Blocking."""
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
+from itertools import tee
 
 from tierd.archive.inventory.temporary_inventory import open_inventory
 from tierd.archive.key_index.format import IndexedRange
@@ -10,7 +11,6 @@ from tierd.archive.key_index.objects import HashSecret, group_index_objects
 from tierd.archive.records.archive_reader import ArchiveReader
 from tierd.archive.records.downloads import ReadAhead
 from tierd.archive.records.events import UNREADABLE, MissingRecords, explain
-from tierd.archive.records.partition_log import PartitionLog
 from tierd.archive.records.plan import SegmentRead
 from tierd.archive.records.selection import Selection
 from tierd.base.ids import PartitionId
@@ -22,6 +22,9 @@ from tierd.remote.wrappers.read_only import ReadOnlyStore
 from tierd.tiering.indexing.partition_index import PartitionIndex
 from tierd.tiering.indexing.range_hasher import hash_ranges
 from tierd.tiering.indexing.report import IndexReport
+
+_WINDOW_BYTES = 16 * 1024 * 1024
+"""One thread hashes the keys, so a larger window would only hold more memory."""
 
 ProgressCallback = Callable[[int, int, int], None]
 """Takes a partition, and how many of its bytes are read and are to be read."""
@@ -52,13 +55,13 @@ def index_topic(
     while logs:
         log = logs.pop(0)  # which frees its segments afterwards
         head = archive.inventory.heads.get(PartitionId(topic.topic_id, log.partition))
-        index = PartitionIndex(bucket, log, 0 if head is None else head.erased_to, listed[log.partition])
-        runs = index.find_unindexed()
+        index = PartitionIndex(bucket, topic, log, 0 if head is None else head.erased_end, listed[log.partition])
         if dry_run:
-            report.segments += sum(map(len, runs))
-            report.source_bytes += sum(read.size_bytes for run in runs for read in run)
+            for read in index.find_unindexed(index.plan()):
+                report.segments += 1
+                report.source_bytes += read.size_bytes
         else:
-            _extend(bucket, index, log, runs, report, on_progress)
+            _extend(bucket, index, report, on_progress)
         for item in index.objects:
             report.objects += 1
             report.index_bytes += item.source.size_bytes
@@ -67,46 +70,14 @@ def index_topic(
     return report
 
 
-def _extend(
-    bucket: Bucket,
-    index: PartitionIndex,
-    log: PartitionLog,
-    runs: Sequence[Sequence[SegmentRead]],
-    report: IndexReport,
-    on_progress: ProgressCallback,
-) -> None:
-    reads, done_bytes = [read for run in runs for read in run], 0
-    total_bytes = sum(read.size_bytes for read in reads)
+def _extend(bucket: Bucket, index: PartitionIndex, report: IndexReport, on_progress: ProgressCallback) -> None:
+    """Report a segment that cannot be read and continue, but raise the errors of writing the index."""
+    plan = index.plan()
+    log, before_bytes, total_bytes = plan.log, report.source_bytes, plan.size_bytes
 
     def count_bytes(size_bytes: int) -> None:
-        nonlocal done_bytes
-        done_bytes += size_bytes
-        on_progress(log.partition, done_bytes, total_bytes)
-
-    group = bucket.transfers.group(Priority.BULK)
-    try:
-        index.delete_unused()
-        downloads = ReadAhead(bucket, group, reads, count_bytes)
-        for run in runs:
-            _index_run(bucket, index, log, run, downloads, report)
-    except NotFound as error:
-        report.add_problem(f"{error}; it was deleted while it was being indexed, so repeat the command")
-    finally:
-        group.shutdown(wait=False, cancel_futures=True)
-    report.source_bytes += done_bytes
-    for problem in index.problems:
-        report.add_problem(problem)
-
-
-def _index_run(
-    bucket: Bucket,
-    index: PartitionIndex,
-    log: PartitionLog,
-    run: Sequence[SegmentRead],
-    downloads: ReadAhead,
-    report: IndexReport,
-) -> None:
-    """Report a segment that cannot be read and continue, but raise the errors of writing the index."""
+        report.source_bytes += size_bytes
+        on_progress(log.partition, report.source_bytes - before_bytes, total_bytes)
 
     def read_ranges(read: SegmentRead) -> Iterator[tuple[IndexedRange, bytes, HashSecret]]:
         segment, offset = read.row.remote, read.start
@@ -119,7 +90,17 @@ def _index_run(
         except UNREADABLE as error:
             report.add_problem(MissingRecords(log.topic, log.partition, offset, read.stop, *explain(error)))
 
-    for read in run:
-        for found in read_ranges(read):
-            index.add(*found)
-    index.flush()
+    group, (reads, ahead) = bucket.transfers.group(Priority.BULK), tee(index.find_unindexed(plan))
+    downloads = ReadAhead(bucket, group, ahead, count_bytes, _WINDOW_BYTES)
+    try:
+        index.delete_unused()
+        for read in reads:
+            for found in read_ranges(read):
+                index.add(*found)
+        index.flush()
+    except NotFound as error:
+        report.add_problem(f"{error}; it was deleted while it was being indexed, so repeat the command")
+    finally:
+        group.shutdown(wait=False, cancel_futures=True)
+    for problem in index.problems:
+        report.add_problem(problem)

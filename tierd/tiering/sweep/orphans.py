@@ -134,18 +134,16 @@ def find_leftovers(
 
 def _find_unused_indexes(objects: Sequence[IndexObject], partitions: KnownPartitions) -> Iterator[Leftover]:
     """Classify one partition's key index. It needs no age guard, because a read scans whatever is not indexed."""
-    current = set(select_current(objects))
+    known = look_up(partitions, objects[0].name)
+    current = set(select_current(objects, known.log_start))
     for item in objects:
-        known, kind = look_up(partitions, item.name), LeftoverKind.ORPHAN
         if known.deleted and not known.live:
-            kind, why = LeftoverKind.DELETED, "its topic is deleted"
-        elif item.name.last < known.log_start or item.name.first < known.erased_to:
-            why = "a key index of expired or erased segments"
-        elif item not in current:
-            why = "a superseded key index"
-        else:
-            continue
-        yield Leftover(kind=kind, keys=(item.key,), bytes=item.size_bytes, why=why)
+            yield Leftover(
+                kind=LeftoverKind.DELETED, keys=(item.key,), bytes=item.size_bytes, why="its topic is deleted"
+            )
+        elif item not in current or item.name.first < known.erased_to:
+            why = "a key index that is superseded, or whose segments are expired or erased"
+            yield Leftover(kind=LeftoverKind.ORPHAN, keys=(item.key,), bytes=item.size_bytes, why=why)
 
 
 def is_probe(keys: Keys, key: str) -> bool:

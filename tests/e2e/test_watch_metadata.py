@@ -229,3 +229,27 @@ def test_doctor_names_missing_permissions_and_another_cluster(kafka: Kafka, tmp_
         assert "1 topic (doctor-hidden)" in doctor(capsys, *words).text("kafka topics")
     with denied(kafka, (ResourceType.BROKER, "kafka-cluster", AclOperation.DESCRIBE)):
         until("the ACL applies", lambda: doctor(capsys, *words).problems.get("kafka cluster") == "warn")
+
+
+@pytest.mark.full
+def test_schemas_topic_needs_no_permission_and_is_restored_compacted(kafka, archived, tmp_path, capsys) -> None:
+    fill(kafka, "s-orders")
+    fill(kafka, "_schemas", cleanup_policy="compact")
+    remote = f"--remote=file:{tmp_path / 'bucket'}"
+    with denied(kafka, (ResourceType.TOPIC, "_schemas", AclOperation.DESCRIBE_CONFIGS)):
+        with denied(kafka, (ResourceType.TOPIC, "_schemas", AclOperation.DESCRIBE)):
+            with watching(kafka, tmp_path, "watch.topics.include=s-*") as watcher:
+                watcher.run_command("copy", "--wait", "--roll")
+                status = watcher.status()
+                assert status["health"]["status"] == "ok"
+                assert (
+                    "grant Describe" in {row["topic"]: row["remedy"] for row in status["excluded_topics"]}["_schemas"]
+                )
+            assert tierd(capsys, "restore", remote, "--to", tmp_path / "preview", "--consistent", "--dry-run").code == 0
+        with watching(kafka, tmp_path, "watch.topics.include=s-*") as watcher:
+            watcher.run_command("copy", "--wait", "--roll")
+    delete(kafka, "_schemas")
+    result = tierd(capsys, "restore", remote, "--to", tmp_path / "restored", "--consistent", "--json")
+    settings = {row["topic"]: row["settings"] for row in json.loads(result.out)["topics"]}
+    assert (result.code, settings["_schemas"].get("cleanup.policy")) == (0, "compact")
+    assert len(tierd(capsys, "cat", "_schemas", remote).out.splitlines()) == RECORDS

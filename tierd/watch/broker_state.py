@@ -23,6 +23,7 @@ class BrokerState:
     include_compacted: bool
     is_selected: Callable[[str], bool] = lambda _: True
     """Returns whether a topic name is selected for archiving."""
+    is_included: Callable[[str], bool] = lambda _: True
     last_scan: ScanResult = field(default_factory=ScanResult)
     topics: Mapping[str, ClusterTopic] = field(default_factory=dict)
     assigned_ids: Mapping[Uuid, Uuid] = field(default_factory=dict)
@@ -98,6 +99,13 @@ class BrokerState:
     def skips_as_compacted(self, name: str, topic: ClusterTopic | None) -> bool:
         """Return whether the topic is left out because of its cleanup policy. The schemas never are."""
         return topic is not None and topic.compacted and not self.include_compacted and name != _SCHEMAS_TOPIC
+
+    def skips_as_unlisted(self, name: str) -> bool:
+        """Return whether the cluster does not list a topic that no include pattern asks for, which is no failure.
+
+        That is `_schemas`, if the Kafka user may describe only the included topics.
+        """
+        return name not in self.topics and not self.is_included(name)
 
     def describe_log(self, topic: str, part: PartitionId) -> KafkaLog:
         """Return what is known of the partition's compaction. This broker need not have a replica."""

@@ -142,7 +142,9 @@ class WatchTierer(BaseTierer):
         context, watch = self.context, self.context.options.watch
         assert watch is not None
         assert isinstance(context.ownership, LeaderOwnership)
-        broker = BrokerState(context.options.node_id, watch.compacted, watch.is_selected, changes=changes)
+        broker = BrokerState(
+            context.options.node_id, watch.compacted, watch.is_selected, watch.is_included, changes=changes
+        )
         broker.assigned_ids = load_assigned_ids(context.catalog)
         dropped = DroppedPins(context.catalog)
         ids = TopicIdResolver(context, broker, access.log_dirs, inventory)

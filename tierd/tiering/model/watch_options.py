@@ -28,6 +28,10 @@ class WatchOptions:
         """Return whether the topic's name passes the include and exclude patterns."""
         return _is_archived_by_name(topic, self.include, self.exclude)
 
+    def is_included(self, topic: str) -> bool:
+        """Return whether an include pattern matches. `_schemas` can be selected without one."""
+        return is_topic_selected(topic, self.include, ())
+
     def is_vouched_for(self, topic: str) -> bool:
         return is_topic_selected(topic, self.vouched, ())
 

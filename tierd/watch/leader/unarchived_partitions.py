@@ -100,7 +100,7 @@ class UnarchivedPartitions:
             self._missing, self._missing_inputs = list(self._find_missing()), inputs
 
     def _check_replica(self, replica: Replica) -> _Finding | None:
-        if not self.broker.is_wanted(replica):
+        if not self.broker.is_wanted(replica) or self.broker.skips_as_unlisted(replica.name.topic):
             return None
         if self.broker.is_in_sync(replica) and not self.ids.is_confirmed(replica):
             return self._check_unconfirmed(replica)

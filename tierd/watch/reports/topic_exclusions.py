@@ -7,6 +7,7 @@ replica on this broker; the instances on the other brokers report the rest.
 from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
 
+from tierd.config.topic_names import _SCHEMAS_TOPIC
 from tierd.tiering.core.context import TiererContext
 from tierd.watch.cluster.cluster_poller import ClusterPoller
 from tierd.watch.model.excluded_topics import ExcludedTopic, ExclusionLog, check_internal, check_settings
@@ -23,8 +24,10 @@ class TopicExclusions:
     def refresh(self) -> tuple[ExcludedTopic, ...]:
         """Return the excluded topics by name, and log new ones. Does no work unless metadata or settings changed."""
         led_by, topics = self.poller.cluster.led_by, self.poller.broker.topics
-        if (inputs := (led_by, topics, self.context.options.topics)) != self._inputs:
-            names = {name.topic for led in led_by.values() for name in led} | topics.keys()
+        on_disk = () if self.poller.needs_metadata else self.poller.broker.last_scan.replicas.by_topic
+        schemas = {_SCHEMAS_TOPIC} if _SCHEMAS_TOPIC in on_disk else set()
+        if (inputs := (led_by, topics, schemas, self.context.options.topics)) != self._inputs:
+            names = {name.topic for led in led_by.values() for name in led} | topics.keys() | schemas
             self._inputs, self._excluded = inputs, tuple(filter(None, map(self._check, sorted(names))))
             self._log.update(self._excluded)
         return self._excluded
@@ -38,6 +41,9 @@ class TopicExclusions:
             return ExcludedTopic(name, "excluded", f"excluded by the pattern {pattern}", "change watch.topics.exclude")
         if not options.watch.is_selected(name):
             return ExcludedTopic(name, "not included", "no include pattern matches", "extend watch.topics.include")
+        if name in self.poller.broker.last_scan.replicas.by_topic and self.poller.broker.skips_as_unlisted(name):
+            remedy = "grant Describe on it to the user in watch.client"
+            return ExcludedTopic(name, "not included", "the cluster does not list it", remedy)
         topic = self.poller.broker.topics.get(name)
         if topic is not None and self.poller.broker.skips_as_compacted(name, topic):
             policy = "compact,delete" if topic.deletes else "compact"

@@ -3,6 +3,7 @@
 import json
 import warnings
 from contextlib import contextmanager
+from hashlib import md5
 from urllib.parse import unquote, urlsplit
 from uuid import UUID
 
@@ -27,7 +28,6 @@ class Registry:
             "subject": subject,
             "version": 1 + sum(item["subject"] == subject for item in self.schemas),
             "id": number,
-            "guid": str(UUID(int=number)),
             "schema": schema if isinstance(schema, str) else json.dumps(schema),
             "deleted": False,
         }
@@ -35,7 +35,10 @@ class Registry:
             value["schemaType"] = kind
         if references:
             value["references"] = [dict(zip(("name", "subject", "version"), item, strict=True)) for item in references]
-        self.schemas.append(value := value | fields)
+        value |= fields
+        hashed = b"".join(f"{name}{target}".encode() + version.to_bytes(4) for name, target, version in references)
+        guid = UUID(bytes=md5(value["schema"].encode() + hashed, usedforsecurity=False).digest())
+        self.schemas.append(value | {"guid": str(guid)})  # only the REST API has it
         self.write({"keytype": "SCHEMA", "subject": subject, "version": value["version"], "magic": 1}, value)
         return value["id"]
 

@@ -108,7 +108,7 @@ def test_corrupt_and_hostile_avro_is_reported(registry, decode):
         (record("Endless", next="Endless"), bytes(100), "nested deeper"),
         (["null", "int"], b"\x01\x02", "invalid union index at byte 0"),
         ({"type": "enum", "name": "E", "symbols": ["A"]}, b"\x01", "invalid enum index"),
-        ('"int"', b"\x02\x02", "ends at byte 1"),
+        ('"int"', b"\x02\x02", "1 unexpected byte after the value"),
         ('"int"', avro_long(2**31), "invalid int"),
         ('"long"', b"\xff" * 100, "more than 64 bits"),
         ('"boolean"', b"\x02", "invalid boolean"),
@@ -178,6 +178,7 @@ def test_protobuf_messages_are_found_by_their_indexes(registry, decode, as_text)
         registry.schemas, registry.records = [], []
         registry.register("money", MONEY, "PROTOBUF")
         registry.register("t-value", ORDER, "PROTOBUF", [("../pay/money.proto", "money", 1)])
+        headers = [(name, b"\1" + UUID(registry.schemas[-1]["guid"]).bytes + data[17:]) for name, data in headers]
     result = decode([*values, (None, bare, tuple(headers))])
     assert result.lines == []
     assert result.values == [

@@ -4,6 +4,7 @@ import json
 import ssl
 import sys
 from base64 import b64encode
+from hashlib import md5
 from uuid import UUID
 
 import click
@@ -27,7 +28,7 @@ def wrapper(field, kind, name="R"):
 def test_deleted_schemas_still_decode_and_other_records_are_ignored(registry, decode):
     registry.write({"keytype": "NOOP", "magic": 0}, None)
     registry.write({"keytype": "CONFIG", "subject": None, "magic": 0}, {"compatibilityLevel": "NONE"})
-    number = registry.register("t-value", INT, guid=None, md5=b64encode(bytes(16)).decode())
+    number = registry.register("t-value", INT, md5=b64encode(bytes(16)).decode())
     key = json.loads(registry.records[-1][0])
     registry.write(key, registry.schemas[0] | {"deleted": True, "references": None})
     registry.write({"keytype": "DELETE_SUBJECT", "subject": "t-value"}, {"subject": "t-value", "version": 1})
@@ -37,6 +38,18 @@ def test_deleted_schemas_still_decode_and_other_records_are_ignored(registry, de
     registry.write(key | {"seq": 2, "node": 1}, registry.schemas[0] | lost_race)
     result = decode([frame(number, b"\x02"), (None, b"\x04", (("__value_schema_id", b"\x01" + UUID(int=0).bytes),))])
     assert (result.values, result.lines) == ([1, 2], [])
+
+
+def test_guid_in_a_header_is_the_hash_of_the_schema_with_its_metadata_and_rules(registry, decode):
+    metadata = {"tags": {"R.a": ["PII", "X"]}, "properties": {"params": "1"}, "sensitive": []}
+    rule = {"name": "n", "doc": None, "kind": "CONDITION", "tags": ["T"], "params": {"k": "v"}, "disabled": False}
+    registry.register("inner", INT)
+    fields = {"metadata": metadata, "ruleSet": {"domainRules": [rule, {"name": "m", "disabled": True}]}}
+    registry.register("t-value", INT, references=[("I", "inner", 1)], **fields)
+    registry.register("t-value", STRING, metadata={})
+    hashed = {b'"int"Iinner\0\0\0\1\1R.aPIIXparams1\1nCONDITIONTkvm\1': b"\x02", b'"string"\1': b"\x02a"}
+    headers = [(("__value_schema_id", b"\1" + md5(data, usedforsecurity=False).digest()),) for data in hashed]
+    assert decode([(None, *pair) for pair in zip(hashed.values(), headers, strict=True)]).values == [1, "a"]
 
 
 def test_reused_version_and_context_select_the_right_reference(registry, decode):
@@ -91,9 +104,9 @@ def test_gaps_invalid_records_and_late_schemas_are_noted(decode, tmp_path):
 
 
 def test_missing_or_wrong_schemas_topic_is_an_error(decode):
-    with pytest.raises(UsageError, match=r"pass --schema-registry URL .* has no topic '_schemas'"):
+    with pytest.raises(UsageError, match=r"has no topic '_schemas'.*; pass --schema-registry URL"):
         decode([b"v"])
-    with pytest.raises(TierdError, match="is not the topic of a schema registry"):
+    with pytest.raises(UsageError, match="the archived topic t is not the topic of a schema registry"):
         decode(None, schemas_topic="t")
 
 
@@ -165,9 +178,12 @@ def test_options_imply_decoding_and_are_validated(monkeypatch):
         assert "hunter2" not in str(raised.value)
     with pytest.raises(UsageError, match="cannot be combined"):
         parse("--schema-registry=http://127.0.0.1:1", "--schemas-topic=s")
-    monkeypatch.setitem(sys.modules, "fastavro", None)
-    with pytest.raises(UsageError, match="pip install fastavro"):
-        parse("--decode")
+    for missing in (("fastavro",), ("google", "google.protobuf", "grpc_tools")):
+        with monkeypatch.context() as patch:
+            for name in missing:
+                patch.setitem(sys.modules, name, None)
+            with pytest.raises(UsageError, match="pip install fastavro"):
+                parse("--decode")
 
 
 def test_https_requires_a_trusted_certificate(decode, tmp_path_factory, monkeypatch):

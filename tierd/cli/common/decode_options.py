@@ -11,13 +11,14 @@ from urllib.parse import SplitResult
 import click
 
 from tierd.api import Archive
+from tierd.archive.records.selection import Selection
 from tierd.base.errors import UsageError
 from tierd.cli.common.read_notes import print_message
 from tierd.config.topic_names import _SCHEMAS_TOPIC
 from tierd.config.urls import parse_http_url
 from tierd.tools.schemas.archived_schemas import ArchivedSchemas
 from tierd.tools.schemas.decoder import RecordDecoder
-from tierd.tools.schemas.model import INSTALL_ADVICE, SchemaSource
+from tierd.tools.schemas.model import SchemaSource
 from tierd.tools.schemas.registry_client import USER_INFO_VARIABLE, RegistryClient
 
 
@@ -27,6 +28,7 @@ class Decoding:
 
     registry: SplitResult | None = field(repr=False)
     schemas_topic: str
+    is_filtered: bool = False
 
     def open(self, archive: Archive, topic: str) -> RecordDecoder:
         """Call it before planning the read of *topic*, because it may scan the bucket. Raises like that read."""
@@ -35,13 +37,20 @@ class Decoding:
             source = ArchivedSchemas(archive.reader, self.schemas_topic, partial(print_message, "note"))
         else:
             source = RegistryClient(self.registry, os.environ.get(USER_INFO_VARIABLE))
-        return RecordDecoder(source, archive.reader.topic(topic).original_name, print_message)
+        return RecordDecoder(
+            source, archive.reader.topic(topic).original_name, print_message, is_filtered=self.is_filtered
+        )
 
 
 def decode_options(command: Callable[..., int]) -> Callable[..., int]:
-    """Add --decode and the options that imply it, and pass the keyword argument `decoding`: a Decoding or None."""
+    """Add --decode and the options that imply it, and pass the keyword argument `decoding`: a Decoding or None.
 
-    @click.option("--decode", is_flag=True, help="Decode Avro, Protobuf and JSON Schema records to JSON.")
+    Put it below `selection_options`.
+    """
+
+    @click.option(
+        "--decode", is_flag=True, help="Decode Avro, Protobuf and JSON Schema records to JSON, after filtering."
+    )
     @click.option("--schema-registry", metavar="URL", help="Decode with the schemas of this registry.")
     @click.option(
         "--schemas-topic",
@@ -56,10 +65,14 @@ def decode_options(command: Callable[..., int]) -> Callable[..., int]:
             return command(*arguments, decoding=None, **values)
         if schema_registry is not None and schemas_topic is not None:
             raise UsageError("--schema-registry and --schemas-topic cannot be combined")
-        if not (find_spec("fastavro") and find_spec("google.protobuf")):
-            raise UsageError(f"--decode needs libraries that are missing; {INSTALL_ADVICE}")
+        if not (find_spec("fastavro") and find_spec("grpc_tools")):
+            raise UsageError(
+                "--decode needs tierd's extra `schemas`: pip install fastavro grpcio-tools googleapis-common-protos"
+            )
         registry = None if schema_registry is None else _parse_registry(schema_registry)
-        return command(*arguments, decoding=Decoding(registry, schemas_topic or _SCHEMAS_TOPIC), **values)
+        selection = values.get("selection") or Selection()
+        is_filtered = selection.key is not None or selection.grep is not None
+        return command(*arguments, decoding=Decoding(registry, schemas_topic or _SCHEMAS_TOPIC, is_filtered), **values)
 
     return wrapper
 

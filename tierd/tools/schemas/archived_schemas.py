@@ -3,18 +3,22 @@
 import json
 from base64 import b64decode
 from collections import defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import closing
+from hashlib import md5
+from typing import Any
 from uuid import UUID
 
 from tierd.archive.records.archive_reader import ArchiveReader
 from tierd.archive.records.events import MissingRecords
 from tierd.archive.records.selection import Selection
-from tierd.base.errors import TierdError, UsageError
+from tierd.base.errors import UsageError
 from tierd.base.text import counted
+from tierd.config.topic_names import _SCHEMAS_TOPIC
 from tierd.tools.schemas.model import Schema, SchemaId, strip_context
 
 _MAX_LEADING_INVALID = 1000
+_MAP_FIELDS = ("tags", "properties", "params")
 
 
 class ArchivedSchemas:
@@ -23,7 +27,7 @@ class ArchivedSchemas:
     def __init__(self, reader: ArchiveReader, topic: str, note: Callable[[str], None]) -> None:
         """Read *topic* and all earlier topics of that name, or only one if it is given as `<topic>.<id>`.
 
-        This invalidates the plans of *reader*. Blocking. Raises UsageError, StartRefused and RemoteUnavailable.
+        Call it before planning a read with *reader*. Blocking. Raises UsageError, StartRefused and RemoteUnavailable.
         """
         self.name = f"the archived topic {topic}"
         self._by_id: defaultdict[SchemaId, list[Schema]] = defaultdict(list)
@@ -34,9 +38,8 @@ class ArchivedSchemas:
         try:
             found = reader.topic(topic)
         except UsageError as error:
-            raise UsageError(
-                f"--decode needs the schemas: pass --schema-registry URL or --schemas-topic NAME, because {error}"
-            ) from None
+            advice = "; pass --schema-registry URL or --schemas-topic NAME" if topic == _SCHEMAS_TOPIC else ""
+            raise UsageError(f"cannot read the schemas: {error}{advice}") from None
         for item in (found, *(reader.namesakes(topic) if topic == found.original_name else ())):
             self._load(reader, f"{item.original_name}.{item.topic_id}", note)
 
@@ -68,17 +71,15 @@ class ArchivedSchemas:
                 if invalid > _MAX_LEADING_INVALID and not self._by_id:
                     break
         if invalid and not self._by_id:
-            raise TierdError(f"{topic} is not the topic of a schema registry; name that with --schemas-topic")
+            raise UsageError(f"{self.name} is not the topic of a schema registry; correct --schemas-topic")
         if invalid:
-            note(f"{topic}: skipped {counted(invalid, 'record')} of an unknown format")
+            note(f"{self.name}: skipped {counted(invalid, 'record')} of an unknown format")
 
     def _add(self, topic: str, offset: int, time_ms: int, raw_key: bytes | None, raw_value: bytes | None) -> None:
         key = json.loads(raw_key or b"")
         if key["keytype"] != "SCHEMA" or not raw_value or (value := json.loads(raw_value)) is None:
             return
-        ids: list[SchemaId] = [int(value["id"])]
-        if value.get("guid") or value.get("md5"):
-            ids.append(UUID(str(value["guid"])) if value.get("guid") else UUID(bytes=b64decode(value["md5"])))
+        ids: list[SchemaId] = [int(value["id"]), _derive_guid(value)]
         schema = Schema.parse(value, origin=topic, offset=offset, registered_ms=-1 if value.get("deleted") else time_ms)
         versions = self._versions.setdefault((topic, schema.subject, int(value["version"])), [])
         if versions and key.get("seq") not in (None, offset):
@@ -87,3 +88,31 @@ class ArchivedSchemas:
         self._subjects.add(strip_context(schema.subject))
         for schema_id in ids:
             self._by_id[schema_id].append(schema)
+
+
+def _derive_guid(value: Any) -> UUID:
+    """Return the id that Confluent's serializers put into a header. The topic has it only for encrypted metadata."""
+    if value.get("md5"):
+        return UUID(bytes=b64decode(value["md5"]))
+    digest = md5(usedforsecurity=False)
+    for name, marker in (("schema", b""), ("references", b""), ("metadata", b"\1"), ("ruleSet", b"\1")):
+        if value.get(name) is not None:
+            digest.update(marker + b"".join(_flatten(value[name])))
+    return UUID(bytes=digest.digest())
+
+
+def _flatten(item: Any, *, is_map: bool = False) -> Iterator[bytes]:
+    """Yield what the registry hashes of a JSON value, in stored order: no field names, but the keys of maps."""
+    match item:
+        case str():
+            yield item.encode(errors="replace")
+        case bool():
+            yield b"\1" if item else b""
+        case int():
+            yield item.to_bytes(4, signed=True)
+        case list():
+            for element in item:
+                yield from _flatten(element)
+        case dict():
+            for name, field in item.items():
+                yield from _flatten([name, field]) if is_map else _flatten(field, is_map=name in _MAP_FIELDS)

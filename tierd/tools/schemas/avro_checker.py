@@ -7,6 +7,7 @@ overflows the C stack on deeply nested records.
 from collections.abc import Mapping
 from typing import Any
 
+from tierd.base.text import counted
 from tierd.tools.schemas.model import MAX_JSON_BYTES, VALUE_BYTES, read_long
 
 _MAX_DEPTH = 200
@@ -29,8 +30,10 @@ class AvroChecker:
             end = self._skip(self._schema, 0, 0)
         except IndexError:
             end = len(data) + 1
-        if end != len(data):
-            raise ValueError("the data ends early" if end > len(data) else f"the value ends at byte {end} of the data")
+        if end > len(data):
+            raise ValueError("the data ends early")
+        if end < len(data):
+            raise ValueError(f"{counted(len(data) - end, 'unexpected byte')} after the value")
 
     def _skip(self, schema: Any, at: int, depth: int) -> int:
         """Return the end of the value that starts at *at*."""

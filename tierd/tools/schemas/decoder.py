@@ -6,7 +6,6 @@ from functools import lru_cache
 from typing import NamedTuple, Protocol
 from uuid import UUID
 
-from tierd.base.errors import TierdError
 from tierd.base.text import counted
 from tierd.storage.format.record_columns import Headers, RecordColumns
 from tierd.tools.schemas.json_format import JsonFormat
@@ -39,12 +38,18 @@ class _Candidates(NamedTuple):
 class RecordDecoder:
     """Decodes the records of one topic. Use it from one thread."""
 
-    def __init__(self, source: SchemaSource, topic: str, report: Callable[[str, str], None]) -> None:
-        """*topic* is the name that it had in Kafka. *report* gets a label and a message with untrusted text."""
+    def __init__(
+        self, source: SchemaSource, topic: str, report: Callable[[str, str], None], *, is_filtered: bool = False
+    ) -> None:
+        """*topic* is the name that it had in Kafka. *report* gets a label and a message with untrusted text.
+
+        *is_filtered* means that the records are selected by their key or value.
+        """
         self._source, self._topic, self._report = source, topic, report
         self._find = lru_cache(maxsize=1024)(self._load)
         self._reported: Counter[SchemaId | None] = Counter()
         self._has_noted_age = False
+        self._has_no_match = is_filtered
         self.failures = 0
         """The number of keys and values that could not be decoded."""
 
@@ -53,10 +58,13 @@ class RecordDecoder:
 
         These are nulls, data without the framing, and failures. Raises TierdError if the source is unavailable.
         """
+        self._has_no_match = False
         return self._decode_column(partition, records, "key"), self._decode_column(partition, records, "value")
 
     def finish(self) -> int:
         """Report and return the number of failures."""
+        if self._has_no_match:
+            self._report("note", "no record matches; --key and --grep see the stored bytes, not the decoded JSON")
         if self.failures:
             self._report("tierd", f"could not decode {counted(self.failures, 'key or value', 'keys or values')}")
         return self.failures
@@ -147,7 +155,7 @@ def _split_frame(data: bytes, headers: Headers, header_name: str) -> tuple[Schem
 
 
 def _compile(kind: str, text: str, references: Sequence[tuple[str, str]]) -> _Format:
-    """Import only the library that is needed. Raises DecodeError, or UsageError if protoc is missing."""
+    """Import only the library that is needed. Raises DecodeError."""
     build: Callable[[str, Sequence[tuple[str, str]]], _Format]
     if kind == "AVRO":
         from tierd.tools.schemas.avro_format import AvroFormat as build
@@ -159,7 +167,7 @@ def _compile(kind: str, text: str, references: Sequence[tuple[str, str]]) -> _Fo
         raise DecodeError(f"the schema type {kind} is not supported")
     try:
         return build(text, references)
-    except (TierdError, OSError):
+    except OSError:
         raise
     except Exception as error:  # noqa: BLE001
         raise DecodeError(f"the schema is invalid: {_describe(error)}") from None

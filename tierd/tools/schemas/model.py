@@ -12,7 +12,6 @@ MAX_JSON_BYTES = 128 * 1024 * 1024
 """The limit on the estimated memory for the decoded form of a record."""
 VALUE_BYTES = 32
 """The estimate for one decoded value, without its name and content."""
-INSTALL_ADVICE = "install tierd's extra `schemas`: pip install fastavro grpcio-tools googleapis-common-protos"
 _MAX_REFERENCES = 200
 
 SchemaId = int | UUID

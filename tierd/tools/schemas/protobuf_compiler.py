@@ -8,15 +8,11 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from functools import lru_cache
 from importlib import import_module
-from importlib.util import find_spec
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
 from google.protobuf.descriptor_pb2 import FileDescriptorProto, FileDescriptorSet
-
-from tierd.base.errors import UsageError
-from tierd.tools.schemas.model import INSTALL_ADVICE
 
 _SOURCE_NAME = "tierd-schema.proto"
 """The only file name that protoc gets. The names of references are not safe as paths."""
@@ -48,7 +44,7 @@ _CONFLUENT_FILES = {
 def compile_files(text: str, references: Sequence[tuple[str, str]]) -> list[Any]:
     """Return the FileDescriptorProtos of a schema and of all its imports, each after its own imports.
 
-    A schema is .proto text or a descriptor in base64. Raises ValueError, or UsageError if protoc is not installed.
+    A schema is .proto text or a descriptor in base64. Raises ValueError.
     """
     files: dict[str, Any] = {}
     for name, source in (*references, (_SOURCE_NAME, text)):
@@ -90,8 +86,6 @@ def _find_built_in(name: str) -> str | bytes | None:
 @lru_cache(maxsize=256)
 def _run_protoc(text: str, imports: bytes) -> bytes:
     """protoc runs in a child process, because it writes to stderr and may abort."""
-    if find_spec("grpc_tools") is None:
-        raise UsageError(f"Protobuf schemas need grpcio-tools; {INSTALL_ADVICE}")
     with TemporaryDirectory(prefix="tierd-protoc-") as directory:
         Path(directory, _SOURCE_NAME).write_bytes(_MAP_ENTRY.sub(f"reserved {_MAP_ENTRY_MARK};", text).encode())
         Path(directory, "in").write_bytes(imports)

@@ -252,8 +252,6 @@ def test_restore_does_not_take_a_url_for_a_directory(setup, monkeypatch, tmp_pat
         ("HTTPS://user:secret@host/out", "the address of a server"),
         ("s3:/own/out", "must follow two slashes"),
         ("s3://own/out", "at most 1GiB"),
-        ("bucket/out", "inside the archive"),
-        ("file:./bucket", "inside the archive"),
     ],
 )
 def test_invalid_target_is_refused(setup, monkeypatch, tmp_path, target, message):
@@ -263,6 +261,15 @@ def test_invalid_target_is_refused(setup, monkeypatch, tmp_path, target, message
     result = setup.run("--to", target, "--file-size=2GiB")
     assert (result.code, message in result.err, "secret" in result.err) == (2, True, False)
     assert tree(tmp_path) == before
+
+
+def test_directory_may_be_inside_a_directory_bucket(setup):
+    setup.upload((0, 10))
+    setup.out = setup.bucket / "out"
+    setup.summary()
+    setup.upload((10, 20))
+    setup.summary()
+    assert setup.offsets() == list(range(20))
 
 
 def test_file_url_is_the_directory(setup):

@@ -155,8 +155,34 @@ def test_decode_keeps_what_it_cannot_decode(topic, file_format):
     else:
         values = [json.loads(line)["value"] for line in topic.files()[0].read_text().splitlines()]
         assert values == [{"n": 42}, unknown.decode(), "plain", {"base64": "/w=="}, None]
-    assert "--decode, which this command omits" in topic.export(file_format=file_format, code=4).err
+    assert "(--decode, which this command omits)" in topic.export(file_format=file_format, code=4).err
     assert topic.version() == 2
+
+
+def test_decoded_string_has_no_quotes_in_parquet(topic):
+    registry = Registry()
+    registry.register("t-value", '"string"')
+    registry.register("t-value", "{}", "JSON")
+    upload_topic(topic.bucket, "_schemas", registry.records)
+    surrogate = frame(2, rb'"\ud800"')
+    topic.add([MIDNIGHT_MS] * 3, [frame(1, b'\x06k"0'), frame(1, b"\0"), surrogate])
+    topic.export("--decode")
+    assert query(f"SELECT key, key_bytes FROM '{topic.out}/*.parquet'") == [
+        ('k"0', None),
+        ("", None),
+        (None, surrogate),
+    ]
+    for option, is_noted in (("--key=k", True), ("--grep=^k", True), ("--grep=k", False), ("--from-offset=9", False)):
+        result = tierd(topic.capsys, "cat", "t", f"--remote=file:{topic.bucket}", "--decode", option)
+        assert ("see the stored bytes" in result.err) is is_noted
+
+
+def test_other_header_filter_is_named_as_it_was_given(topic):
+    topic.add([MIDNIGHT_MS])
+    topic.export("--header=a=")
+    assert (
+        "(--header a=, not --header a=1 --header 'b=x y')" in topic.export("--header=a=1", "--header=b=x y", code=4).err
+    )
 
 
 def test_export_of_the_previous_release_keeps_its_columns(topic):

@@ -149,6 +149,8 @@ def test_foreign_and_damaged_prefixes_are_refused(monkeypatch):
         store.keep(key, b"", None)
     with pytest.raises(StartRefused, match="has other files, such as notes; export to an empty prefix"):
         load(store)
+    with pytest.raises(RemoteUnavailable, match="cannot export to s3://b/out/: killed"):
+        load(store.view(dying_at(0)))
     store.delete(["out/notes"])
     run(load(store))
     store.delete([max(store.files())])

@@ -2,7 +2,7 @@
 
 import os
 from contextlib import closing, suppress
-from itertools import count
+from itertools import count, takewhile
 from random import Random
 
 import pytest
@@ -133,6 +133,11 @@ def test_export_by_date_resumes_after_a_power_cut_at_every_step(source, tmp_path
         if is_finished:
             break
     assert len(list(path.glob("date=*/part-*"))) > len(list(path.glob("date=*"))) > 1
+    # The fake disk makes a rename durable with either of its directories. POSIX does not promise that.
+    for file in path.glob("date=*/part-*"):
+        renamed = next(at for at, text in enumerate(disk.trace) if text.endswith(f".tmp {file.name}"))
+        following = takewhile(lambda text: text.startswith(("replace", "fsync_dir")), disk.trace[renamed:])
+        assert f"fsync_dir {file.parent.name}" in following
 
 
 @pytest.mark.parametrize("file_format", FileFormat)

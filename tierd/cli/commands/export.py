@@ -1,6 +1,7 @@
 """`tierd export`: writes the selected records of an archived topic to JSON Lines or Parquet files."""
 
 import os
+import shlex
 from base64 import b64encode
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, closing
@@ -12,7 +13,7 @@ import click
 
 from tierd.api import Archive
 from tierd.archive.catalog.catalog import ARCHIVE_ID
-from tierd.archive.records.events import MissingRecords, RecordBlock
+from tierd.archive.records.events import Formatter, MissingRecords, RecordBlock
 from tierd.archive.records.reader import RecordReader
 from tierd.archive.records.selection import Selection
 from tierd.base.clock import SystemClock, format_utc
@@ -33,7 +34,6 @@ from tierd.tools.export.export_directory import open_export_directory
 from tierd.tools.export.export_target import ExportTarget
 from tierd.tools.export.exporter import Exporter, plan_remaining
 from tierd.tools.export.file_encoders import FileContents, FileFormat, load_encoder
-from tierd.tools.export.file_names import PROGRESS
 from tierd.tools.export.progress import FLAG, Commit, ExportJob, required_version
 from tierd.tools.export.record_formats import Encoding
 
@@ -91,14 +91,15 @@ def export(
     # Usage errors come first, so that they do not create the target.
     contents = FileContents(topic, encoding, is_text=text or decoding is not None)
     load_encoder(file_format, contents)
-    _check_target(to, archive.reader.inventory.bucket.url, file_bytes)
+    if isinstance(to, BucketLocation):
+        _check_bucket_target(to, archive.reader.inventory.bucket.url, file_bytes)
     is_parquet = file_format is FileFormat.PARQUET
     if is_parquet and encoding is not Encoding.UTF8:
         print_message("note", "--encoding has no effect on Parquet files; they have binary columns, or use --text")
     decoder = decoding.open(archive, topic) if decoding else None
-    flags = {"--by-date": by_date, "--text": is_parquet and contents.is_text, "--decode": decoder is not None}
+    flags = {"--by-date": by_date, "--text": is_parquet and text and not decoder, "--decode": decoder is not None}
     job = _describe_job(archive, topic, selection, file_format, encoding, flags)
-    archive.reader.read(topic, Selection(partitions=selection.partitions, to_offset=0))
+    archive.reader.read(topic, Selection(partitions=selection.partitions, to_offset=0))  # checks the partitions
     with _open_target(to, archive, job, dry_run=dry_run) as target:
         reader = plan_remaining(archive.reader, topic, target, selection)
         for notice in (*_resume_notices(target, job), *reader.notices()):
@@ -106,10 +107,12 @@ def export(
         is_resumed, files_before = target.is_resumed, len(target.committed.files)
         if not dry_run:
             contents = replace(contents, topic=target.job.topic, has_time=target.job.version > 1)  # as in earlier files
-            new_encoder = load_encoder(file_format, replace(contents, decode=decoder.decode if decoder else None))
-            exporter = Exporter(target, file_format, new_encoder, SystemClock(),
+            contents = replace(contents, decode=decoder.decode if decoder else None)
+            exporter = Exporter(target, file_format, load_encoder(file_format, contents), SystemClock(),
                                 file_bytes=file_bytes, skip_missing=skip_missing, by_date=by_date)  # fmt: skip
-            _run(exporter, reader, topic, skip_missing=skip_missing)
+            # A decoder is not thread-safe, and records that are split by date would be formatted twice.
+            formatter = None if is_parquet or decoder or by_date else contents.format_json_lines
+            _run(exporter, reader, topic, formatter, skip_missing=skip_missing)
     undecodable = decoder.finish() if decoder else 0
     added, total = Commit(target.committed.files[files_before:]), target.committed
     would_read = dry_run and reader.selection.limit != 0
@@ -139,18 +142,13 @@ def export(
     return Exit.FAILED if missing or undecodable else Exit.DONE
 
 
-def _check_target(to: Path | BucketLocation, archive_url: str, file_bytes: int) -> None:
-    """Scans would list an export inside the archive's prefix, and `tierd erase` would leave its records there."""
+def _check_bucket_target(to: BucketLocation, archive_url: str, file_bytes: int) -> None:
+    """Inside the archive's prefix, its scans would list the export, and its lifecycle rules would apply."""
     source = parse_bucket_url(archive_url)
-    if isinstance(to, Path):
-        is_new = source.scheme == "file" and not (to / PROGRESS).exists()  # earlier releases allowed this
-        is_inside = is_new and Path(os.path.realpath(to)).is_relative_to(os.path.realpath(source.bucket))
-    else:
-        is_inside = (to.scheme, to.bucket) == (source.scheme, source.bucket) and to.prefix.startswith(source.prefix)
-        if file_bytes > GIB:
-            raise UsageError("--file-size is at most 1GiB for a bucket, because each file is sent in one request")
-    if is_inside:
-        raise UsageError(f"--to {to} is inside the archive {archive_url}; export to a location outside it")
+    if file_bytes > GIB:
+        raise UsageError("--file-size is at most 1GiB for a bucket, because each file is sent in one request")
+    if (to.scheme, to.bucket) == (source.scheme, source.bucket) and to.prefix.startswith(source.prefix):
+        raise UsageError(f"--to {to} is inside the archive {archive_url}; export to a prefix outside it")
 
 
 def _open_target(
@@ -172,9 +170,7 @@ def _describe_job(
     flags: Mapping[str, bool],
 ) -> ExportJob:
     topic_id = archive.reader.topic(topic).topic_id
-    headers = [
-        f"{name.decode(errors='backslashreplace')}={b64encode(data).decode()}" for name, data in selection.headers
-    ]
+    headers = [shlex.quote(b"=".join(pair).decode(errors="backslashreplace")) for pair in selection.headers]
     values = {
         "--format": file_format,
         "--encoding": encoding if file_format is FileFormat.JSONL else None,
@@ -184,7 +180,7 @@ def _describe_job(
         "--from-offset": selection.from_offset,
         "--to-offset": selection.to_offset,
         "--key-base64": None if selection.key is None else b64encode(selection.key).decode(),
-        "--header-base64": " and ".join(headers) or None,
+        "--header": " --header ".join(headers) or None,
         "--grep": selection.grep,
         "--limit": selection.limit,
         "--isolation": "read_committed" if selection.read_committed else "read_uncommitted",
@@ -219,8 +215,10 @@ def _resume_notices(target: ExportTarget, requested: ExportJob) -> Iterator[str]
             yield f"{name} {stored.options[name]} means {format_utc(first_ms)}, as in the first run"
 
 
-def _run(exporter: Exporter, reader: RecordReader, topic: str, *, skip_missing: bool) -> None:
-    with progress_bars() as bars, closing(reader.events(skip_missing=skip_missing)) as events:
+def _run(
+    exporter: Exporter, reader: RecordReader, topic: str, formatter: Formatter | None, *, skip_missing: bool
+) -> None:
+    with progress_bars() as bars, closing(reader.events(skip_missing=skip_missing, formatter=formatter)) as events:
         task = bars.add_task(topic, total=reader.total_bytes, detail="")
 
         def track() -> Iterator[RecordBlock | MissingRecords]:

@@ -1,6 +1,6 @@
 """One data file of an export while it is being written. Blocking."""
 
-from tierd.storage.format.record_columns import RecordColumns
+from tierd.archive.records.events import RecordBlock
 from tierd.tools.export.export_target import ExportTarget
 from tierd.tools.export.file_encoders import EncoderFactory, FileFormat
 from tierd.tools.export.file_names import data_file_name
@@ -24,14 +24,14 @@ class DataFile:
         self._name = folder + data_file_name(partition, first_offset, file_format)
         self._file = target.create(self._name)
         try:
-            self._encoder = new_encoder(partition, self._write)
+            self._encoder = new_encoder(self._write)
         except BaseException:
             self._file.discard()
             raise
 
-    def add(self, records: RecordColumns) -> None:
-        self.uncompressed_bytes += self._encoder.add(records)
-        self._records += len(records)
+    def add(self, block: RecordBlock) -> None:
+        self.uncompressed_bytes += self._encoder.add(block)
+        self._records += len(block.records)
 
     def finish(self) -> list[ExportedFile]:
         self._encoder.finish()

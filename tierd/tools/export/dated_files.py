@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from datetime import date, timedelta
 from itertools import chain
 
+from tierd.archive.records.events import RecordBlock
 from tierd.archive.records.packed_records import PackedRecords, take
 from tierd.config.topic_settings import MIB
 from tierd.storage.format.record_columns import RecordColumns
@@ -71,10 +72,10 @@ class DatedFiles:
     def uncompressed_bytes(self) -> int:
         return self._finished_bytes + self._held_bytes + (self._open.uncompressed_bytes if self._open else 0)
 
-    def add(self, records: RecordColumns) -> None:
-        for folder, part in _split_by_date(records):
+    def add(self, block: RecordBlock) -> None:
+        for folder, part in _split_by_date(block.records):
             if self._open is not None and self._open.folder == folder:
-                self._open.add(part)
+                self._open.add(self._to_block(part))
             else:
                 self._held_bytes += self._held[folder].add(part)
         if self._held_bytes > _MAX_HELD_BYTES:
@@ -98,7 +99,10 @@ class DatedFiles:
             self._held_bytes -= held.size_bytes
             self._open = self._new_file(self.partition, held.blocks[0][:1].offsets[0], folder)
             while held.blocks:
-                self._open.add(held.blocks.pop(0))
+                self._open.add(self._to_block(held.blocks.pop(0)))
+
+    def _to_block(self, records: RecordColumns) -> RecordBlock:
+        return RecordBlock(self.partition, records, records[-1:].offsets[0] + 1)
 
     def _finish_open(self) -> None:
         if self._open is not None:

@@ -70,8 +70,8 @@ class ExportBucket(ExportTarget):
     def load(self) -> None:
         try:
             super().load()
-        except RemoteUnavailable:
-            raise
+        except RemoteUnavailable as error:  # the command uses two buckets, and the store's message names neither
+            raise type(error)(f"cannot export to {self.location}: {error}") from error
         except TierdError:
             if self._head_progress() != self._etag:  # the listing is newer than the progress that was read
                 raise self._conflict() from None

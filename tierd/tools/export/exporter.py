@@ -101,7 +101,7 @@ class Exporter:
                     self._file = DatedFiles(self._new_file, block.partition)
                 else:
                     self._file = self._new_file(block.partition, block.records[:1].offsets[0])
-            self._file.add(block.records)
+            self._file.add(block)
         self._move(block.partition, Position(block.next_offset))
 
     def _resume_offset(self, missing: MissingRecords) -> int:

@@ -6,6 +6,7 @@ from enum import StrEnum
 from functools import partial
 from typing import Protocol
 
+from tierd.archive.records.events import RecordBlock
 from tierd.base.errors import UsageError
 from tierd.storage.format.record_columns import RecordColumns
 from tierd.tools.export.record_formats import Encoding, format_json_lines
@@ -39,11 +40,15 @@ class FileContents:
     """For Parquet. It must be set if there is a decoder."""
     decode: Decode | None = None
 
+    def format_json_lines(self, partition: int, records: RecordColumns) -> bytes:
+        keys, values = self.decode(partition, records) if self.decode else (None, None)
+        return format_json_lines(self.topic, partition, records, self.encoding, keys=keys, values=values)
+
 
 class FileEncoder(Protocol):
     """Encodes records of one partition as one file. Its methods raise the errors of its `Write` function."""
 
-    def add(self, records: RecordColumns) -> int:
+    def add(self, block: RecordBlock) -> int:
         """Return the size of the records before compression."""
 
     def finish(self) -> None:
@@ -53,18 +58,15 @@ class FileEncoder(Protocol):
         """Release the encoder without writing anything more."""
 
 
-EncoderFactory = Callable[[int, Write], FileEncoder]
-"""Starts a file for a partition number."""
+EncoderFactory = Callable[[Write], FileEncoder]
 
 
 class JsonLinesEncoder:
-    def __init__(self, contents: FileContents, partition: int, write: Write) -> None:
-        self._contents, self._partition, self._write = contents, partition, write
+    def __init__(self, contents: FileContents, write: Write) -> None:
+        self._contents, self._write = contents, write
 
-    def add(self, records: RecordColumns) -> int:
-        contents, partition = self._contents, self._partition
-        keys, values = contents.decode(partition, records) if contents.decode else (None, None)
-        lines = format_json_lines(contents.topic, partition, records, contents.encoding, keys=keys, values=values)
+    def add(self, block: RecordBlock) -> int:
+        lines = block.format(self._contents.format_json_lines)
         self._write(lines)
         return len(lines)
 

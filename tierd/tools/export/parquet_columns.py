@@ -1,5 +1,6 @@
 """The columns of a Parquet export, and the conversion of records to them (docs/export.md). No I/O."""
 
+import json
 from contextlib import suppress
 
 import pyarrow as pa
@@ -90,9 +91,15 @@ def _split_text(column: pa.Array) -> tuple[pa.Array, pa.Array]:
 
 
 def _split_decoded(items: list[bytes | None], decoded: list[bytes | None]) -> tuple[pa.Array, pa.Array]:
-    """Schema Registry framing starts with a zero byte. If such data is left, it is not text, even if it is UTF-8."""
-    pairs = zip(items, decoded, strict=True)
-    return _split(items, [text or (None if data and data[0] == 0 else _if_utf8(data)) for data, text in pairs])
+    return _split(items, list(map(_choose_text, items, decoded)))
+
+
+def _choose_text(data: bytes | None, decoded: bytes | None) -> bytes | None:
+    if decoded is None:  # data that still has the framing is not text, even if it is UTF-8
+        return None if data and data[0] == 0 else _if_utf8(data)
+    if decoded.startswith(b'"'):  # a string gets no quotes, like a key that was never framed
+        return _if_utf8(json.loads(decoded).encode(errors="surrogatepass"))
+    return decoded
 
 
 def _split(items: list[bytes | None], texts: list[bytes | None]) -> tuple[pa.Array, pa.Array]:

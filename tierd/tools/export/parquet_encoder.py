@@ -6,8 +6,8 @@ from contextlib import suppress
 import pyarrow as pa
 import pyarrow.parquet as pq
 
+from tierd.archive.records.events import RecordBlock
 from tierd.config.topic_settings import MIB
-from tierd.storage.format.record_columns import RecordColumns
 from tierd.tools.export.file_encoders import FileContents, Write
 from tierd.tools.export.parquet_columns import create_schema, to_record_batch
 
@@ -48,8 +48,8 @@ class _Sink:
 class ParquetEncoder:
     """Collects blocks in Arrow arrays. A second thread compresses and writes one row group while the next fills."""
 
-    def __init__(self, contents: FileContents, partition: int, write: Write) -> None:
-        self._contents, self._partition, self._schema = contents, partition, create_schema(contents)
+    def __init__(self, contents: FileContents, write: Write) -> None:
+        self._contents, self._schema = contents, create_schema(contents)
         self._sink = _Sink(write)
         self._stream = pa.BufferedOutputStream(pa.PythonFile(self._sink, mode="w"), _BUFFER_BYTES)
         self._batches: list[pa.RecordBatch] = []
@@ -66,8 +66,8 @@ class ParquetEncoder:
             write_statistics=["topic", "partition", "offset", "timestamp", "time"],
         )
 
-    def add(self, records: RecordColumns) -> int:
-        batch = to_record_batch(self._contents, self._schema, self._partition, records)
+    def add(self, block: RecordBlock) -> int:
+        batch = to_record_batch(self._contents, self._schema, block.partition, block.records)
         size_bytes: int = batch.get_total_buffer_size()
         self._batches.append(batch)
         self._batches_bytes += size_bytes + _BATCH_OVERHEAD_BYTES

@@ -12,7 +12,7 @@ from tierd.archive.records.events import MissingRecords
 FLAG = "true"
 VERSION = 2
 """Version 2 adds the Parquet column `time` and the options below. An export without any of them is still version 1."""
-_VERSION_2_OPTIONS = ("--by-date", "--decode", "--grep", "--header-base64")
+_VERSION_2_OPTIONS = ("--by-date", "--decode", "--grep", "--header")
 
 
 def required_version(options: Mapping[str, str | None]) -> int:

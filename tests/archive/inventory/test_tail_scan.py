@@ -144,7 +144,7 @@ def test_incremental_scan_equals_complete_scan(
                 assert scan(inventory, writers.part, depth) == scan(BucketInventory(bucket, empty), writers.part)
 
 
-def test_refresh_finds_new_segments_at_once_and_old_damage_after_a_failed_read(uploaded: MemoryStore) -> None:
+def test_refresh_finds_new_and_restored_segments_at_once_and_old_damage_after_a_failed_read(uploaded) -> None:
     writers = Writers(uploaded, 0)
     writers.publish(replace(with_entries(writers.head, writers._upload(writers.entries[2:30])), node=None))
     with closing(Catalog.open(Path(":memory:"))) as catalog:
@@ -160,3 +160,5 @@ def test_refresh_finds_new_segments_at_once_and_old_damage_after_a_failed_read(u
         assert refresh() == (62, ())
         inventory.damaged.add(writers.part)
         assert refresh() == refresh() == (62, ((10, 12),))
+        writers._upload([writers.entries[5]])
+        assert refresh() == (62, ())

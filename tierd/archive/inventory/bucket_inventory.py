@@ -26,7 +26,7 @@ from tierd.archive.segments.segment_cache import NO_CACHE, SegmentCache
 from tierd.archive.segments.stoppable_group import stoppable_group
 from tierd.base.errors import CorruptFile, RemoteUnavailable
 from tierd.base.ids import PartitionId, Uuid
-from tierd.base.offset_ranges import Span
+from tierd.base.offset_ranges import Span, uncovered
 from tierd.base.text import counted
 from tierd.config.topic_precedence import is_internal
 from tierd.config.topic_settings import MAX_PARTITIONS
@@ -131,7 +131,7 @@ class BucketInventory:
     holders: HolderIndex = field(default_factory=HolderIndex)
     """From the node reports, which a scan reads only if a partition has missing offsets that are not accepted."""
     damaged: set[PartitionId] = field(default_factory=set)
-    """The partitions in which a read has failed. The next scan lists them completely, whatever its depth."""
+    """The partitions in which a read has failed. The next scan lists them completely, unless it is incremental."""
     _claims: ClaimCache = field(init=False)
     _is_lazy: bool = False
     _files: DocumentCache[TopicFile] = field(init=False)
@@ -200,7 +200,7 @@ class BucketInventory:
         own = [file for key, file in files.items() if key == keys.topic_file(file.topic, file.topic_id)]
         tombstones = tuple(file for file in own if file.deleted_ms is not None)
         deleted_ids = {file.topic_id for file in tombstones}
-        damaged, self.damaged = self.damaged, set()
+        damaged = self._take_damaged()
         intact = {part: h for part, h in by_head.items() if part.topic_id not in deleted_ids and part not in damaged}
         long = {} if depth is None else depth.find_long(intact)
         # Objects are listed after the heads, which must not be newer.
@@ -337,6 +337,12 @@ class BucketInventory:
             if isinstance(key := keys.parse(info.key), TopicFileKey | HeadKey) and key.topic == name
         ]
 
+    def _take_damaged(self) -> set[PartitionId]:
+        """Return the partitions to list completely. Lost objects can be put back without a change of the head."""
+        damaged, self.damaged = self.damaged, set()
+        scanned = {} if self._is_lazy else self._partitions
+        return damaged | {part for part, item in scanned.items() if _has_lost_objects(item.inventory)}
+
     def _unchanged(self, heads: Mapping[PartitionId, HeadSummary]) -> dict[PartitionId, PartitionInventory]:
         return {
             part: scanned.inventory
@@ -444,6 +450,12 @@ class BucketInventory:
 
 def _folder_of(keys: Keys, head: HeadSummary) -> str:
     return keys.partition_folder(head.topic, head.topic_id, head.partition)
+
+
+def _has_lost_objects(found: PartitionInventory) -> bool:
+    """Return whether the head lists a segment for some of the partition's missing offsets."""
+    listed = found.head.spans if found.head else ()
+    return any(uncovered(listed, *span) != [span] for span in found.view.remote.lost)
 
 
 def _without_replaced(segments: Iterable[ListedSegment], head: HeadSummary) -> list[ListedSegment]:

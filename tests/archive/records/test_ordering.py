@@ -15,7 +15,7 @@ from tierd.archive.inventory.scan_depth import ScanDepth
 from tierd.archive.records import newest, pieces, segment_reader, time_merge
 from tierd.archive.records.events import MissingRecords
 from tierd.archive.records.selection import Selection
-from tierd.base.errors import UsageError
+from tierd.base.errors import DiskFull, UsageError
 from tierd.remote.crc import crc32c
 from tierd.remote.errors import ObjectArchived
 from tierd.storage.format.batch import encode_batch
@@ -231,10 +231,9 @@ def test_too_many_newest_records_are_refused(tmp_path, monkeypatch):
             read(archive, last=21)
 
 
-def test_waiting_output_beyond_the_budget_is_in_files_that_are_freed(tmp_path, monkeypatch):
-    files, create = [], time_merge.tempfile.TemporaryFile
-    monkeypatch.setattr(time_merge.tempfile, "TemporaryFile", lambda **_: files.append(create()) or files[-1])
+def test_waiting_output_beyond_the_budget_needs_space_for_a_temporary_file(tmp_path, monkeypatch):
     with open_reader(bucket_of(steady(20, 30, 15)), tmp_path) as archive:
         assert read(archive, by_time=True)[0] == model_merge(read(archive)[0])
-    assert len(files) > 2
-    assert all(file.closed for file in files)
+        monkeypatch.setattr("os.pwrite", lambda *_: 0)
+        with pytest.raises(DiskFull, match="No space left on device; free space there, set TMPDIR"):
+            read(archive, by_time=True)

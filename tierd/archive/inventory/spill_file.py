@@ -6,6 +6,7 @@ import tempfile
 import threading
 import weakref
 from collections import defaultdict, deque
+from contextlib import suppress
 from pathlib import Path
 
 import zstandard
@@ -65,16 +66,19 @@ class SpillFile:
 
     def put(self, data: bytes) -> Spilled:
         """Store *data*. It stays in memory if there is no directory or the write fails, as on a full disk."""
+        if self.directory is not None:
+            with suppress(OSError):
+                return self.write(data)
+        return InMemory(zstandard.compress(data, 1))
+
+    def write(self, data: bytes) -> OnDisk:
+        """Store *data* in the file. Raises OSError."""
         packed = zstandard.compress(data, 1)
-        if self.directory is None:
-            return InMemory(packed)
-        try:
-            position = self._allocate(_slot_bytes(len(packed)))
-            stored = OnDisk(self, position, packed)
-            is_written = os.pwrite(self._descriptor, packed, position) == len(packed)
-        except OSError:
-            return InMemory(packed)
-        return stored if is_written else InMemory(packed)
+        position = self._allocate(_slot_bytes(len(packed)))
+        stored = OnDisk(self, position, packed)
+        if os.pwrite(self._descriptor, packed, position) < len(packed):
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+        return stored
 
     def read_slot(self, position: int, size_bytes: int) -> bytes:
         return os.pread(self._descriptor, size_bytes, position)

@@ -7,14 +7,16 @@ That is the order in which a merge takes the earliest of the partitions' next re
 import heapq
 import marshal
 import tempfile
-import weakref
 from bisect import bisect_right
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import accumulate, count
+from pathlib import Path
 
+from tierd.archive.inventory.spill_file import SpillFile
 from tierd.archive.records.events import Event, MissingCause, MissingRecords, RecordBlock
 from tierd.archive.records.pieces import BEFORE_ALL_MS
+from tierd.base.errors import DiskFull
 from tierd.config.topic_settings import MIB
 from tierd.storage.format.record_columns import RecordColumns
 
@@ -26,7 +28,7 @@ Run = tuple[list[int], list[bytes]]
 _POOL_BYTES = 8 * MIB
 """About this much output is sorted at once."""
 _MEMORY_BYTES = 64 * MIB
-"""Output that has to wait beyond this goes to temporary files of the same size."""
+"""Output that has to wait beyond this goes to a temporary file."""
 _RECORD_OVERHEAD_BYTES = 100
 
 
@@ -38,27 +40,6 @@ class PartitionEnd:
 
 
 Merged = list[bytes] | MissingRecords | PartitionEnd
-
-
-class _SpillFile:
-    """A nameless temporary file, which is deleted once no run refers to it."""
-
-    def __init__(self) -> None:
-        self._file, self.size_bytes = tempfile.TemporaryFile(prefix="tierd-"), 0  # noqa: SIM115
-        weakref.finalize(self, self._file.close)
-
-    def store(self, run: Run) -> Callable[[], Run]:
-        """Return a function that loads *run*."""
-        start = self._file.seek(self.size_bytes)
-        length = self._file.write(marshal.dumps(run))
-        self.size_bytes += length
-
-        def load() -> Run:
-            self._file.seek(start)
-            loaded: Run = marshal.loads(self._file.read(length))  # noqa: S302
-            return loaded
-
-        return load
 
 
 @dataclass(slots=True, order=True)
@@ -83,7 +64,7 @@ class TimeMerge:
         self._last_missing: dict[int, _Waiting] = {}
         """By partition, the missing range that is still waiting and has no record after it."""
         self._sequence, self._memory_bytes, self._added_bytes = count(), 0, 0
-        self._spill: _SpillFile | None = None
+        self._spill = SpillFile(Path(tempfile.gettempdir()))
         self._pool: Run = ([], [])
 
     @property
@@ -92,6 +73,7 @@ class TimeMerge:
         return self._added_bytes >= _POOL_BYTES
 
     def add(self, number: int, event: Event) -> None:
+        """Raises DiskFull."""
         if isinstance(event, MissingRecords):
             last = self._last_missing.get(number)
             if last and isinstance(last.item, MissingRecords) and continues(last.item, event):
@@ -131,11 +113,8 @@ class TimeMerge:
 
     def _add_records(self, number: int, block: RecordBlock) -> None:
         """Queue runs so small that the pool holds one of each partition."""
-        times, lines, width = (
-            block.records.timestamps,
-            self._render(block.partition, block.records),
-            len(self._partitions),
-        )
+        times, width = block.records.timestamps, len(self._partitions)
+        lines = self._render(block.partition, block.records)
         if times[0] < self.floors_ms[number] or times != sorted(times):
             times = list(accumulate(times, max, initial=self.floors_ms[number]))[1:]
         self.floors_ms[number] = times[-1]
@@ -150,9 +129,14 @@ class TimeMerge:
         if self._memory_bytes < _MEMORY_BYTES:
             self._push(run[0][0], lambda: run, size_bytes)
             return
-        if self._spill is None or self._spill.size_bytes >= _MEMORY_BYTES:
-            self._spill = _SpillFile()
-        self._push(run[0][0], self._spill.store(run))
+        try:
+            stored = self._spill.write(marshal.dumps(run))
+        except OSError as error:
+            raise DiskFull(
+                f"cannot write the records that wait for --order time to {self._spill.directory}: {error.strerror}; "
+                "free space there, set TMPDIR to another directory, or select fewer records"
+            ) from None
+        self._push(run[0][0], lambda: marshal.loads(stored.read()))  # noqa: S302
 
     def _push(self, key: int, item: Callable[[], Run] | MissingRecords | PartitionEnd, size_bytes: int = 0) -> _Waiting:
         heapq.heappush(self._waiting, entry := _Waiting(key, next(self._sequence), item, size_bytes))

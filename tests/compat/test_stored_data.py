@@ -1,6 +1,7 @@
 """Data directories, state directories, pins and buckets written by a release open complete."""
 
 import shutil
+from functools import partial
 
 import pytest
 from confluent_kafka import admin
@@ -11,6 +12,7 @@ from kit.clients import transactions
 from kit.harnesses.daemon_ops import until
 from kit.servers import kafka
 from kit.servers.daemon import running
+from tierd.archive.inventory.scan_depth import ScanDepth
 
 pytestmark = pytest.mark.e2e
 
@@ -95,6 +97,21 @@ def test_bucket_is_read_without_a_broker(release, expected, mode, tmp_path, caps
             found = archive.read(topic, since=1, on_missing=missing.append)
             assert [[record.offset, record.value.decode()] for record in found] == records
     assert [(item.topic, item.cause) for item in missing] == [("gap", "gap")]
+
+
+@pytest.mark.parametrize("mode", ["own", "watch"])
+def test_selective_reads_from_the_head_return_parts_of_a_complete_read(release, expected, mode, tmp_path, capsys):
+    config = unpack(release, mode, tmp_path, capsys).root / "tierd.toml"
+    with tierd.open_archive(config=config) as complete, tierd.open_archive(config=config) as lazy:
+        lazy.reader.read_depth = ScanDepth(partition_entries=0, is_lazy=True)
+        for topic in expected[mode]["archived"]:
+            records = list(complete.read(topic, on_missing=id, on_not_covered=id))
+            read = partial(lazy.read, topic, on_missing=id, on_not_covered=id)
+            middle = records[len(records) // 3 :][:8]
+            times = [record.timestamp for record in middle] or [0]
+            since, until = min(times), max(times) + 1
+            assert list(read(since=since, until=until)) == [r for r in records if since <= r.timestamp < until]
+            assert list(read(from_offset=middle[0].offset if middle else 0, limit=8)) == middle
 
 
 @pytest.mark.kafka

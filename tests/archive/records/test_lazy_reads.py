@@ -1,5 +1,6 @@
 """A read that loads pages and listings on demand returns what a complete scan does, and costs what it selects."""
 
+import gc
 import json
 import random
 from dataclasses import replace
@@ -360,8 +361,8 @@ def test_plan_that_failed_to_load_does_not_pass_for_a_shorter_one(tmp_path):
                 list(plan.steps)
 
 
-def test_long_plan_is_measured_without_a_listing_and_frees_its_reads(tmp_path, monkeypatch):
-    monkeypatch.setattr("tierd.archive.records.plan._MAX_KEPT_READS", 4)
+def test_long_plan_is_measured_without_a_listing(tmp_path, monkeypatch):
+    monkeypatch.setattr("tierd.archive.records.plan.KEPT_SEGMENTS", 4)
     bucket = LongBucket()
     log = bucket.add_regular(20)
     with open_reader(bucket.bucket, tmp_path) as archive:
@@ -370,7 +371,32 @@ def test_long_plan_is_measured_without_a_listing_and_frees_its_reads(tmp_path, m
         requests = RequestLog(bucket.store)
         assert (plan.size_bytes, requests.lists) == (len(log.log()), 0)
         assert [plan.log.offset_before(19, count) for count in (1, 8, 30)] == [18, 11, 0]
-        assert (len(list(plan.consume())), len(list(plan.steps))) == (20, 4)
+
+
+def test_short_plan_is_listed_once(tmp_path):
+    bucket = LongBucket()
+    bucket.add_regular(20)
+    with open_reader(bucket.bucket, tmp_path) as archive:
+        archive.read_depth = LAZY
+        reader = archive.read("t", Selection(from_offset=3, to_offset=9))
+        assert reader.total_bytes
+        requests = RequestLog(bucket.store)
+        assert (sum(len(event.records) for event in reader.events()), list(reader.gaps()), requests.lists) == (6, [], 0)
+
+
+@pytest.mark.parametrize("last", [None, 100])
+def test_segments_are_freed_after_every_use_of_a_plan(tmp_path, monkeypatch, last):
+    monkeypatch.setattr("tierd.archive.inventory.segment_list.KEPT_SEGMENTS", 0)
+    bucket = LongBucket()
+    bucket.add_regular(40)
+    with open_reader(bucket.bucket, tmp_path) as archive:
+        archive.read_depth = LAZY
+        reader = archive.read("t", Selection())
+        if last:
+            reader.keep_newest(last)
+        assert (list(reader.gaps()), sum(len(event.records) for event in reader.events())) == ([], 40)
+        gc.collect()
+        assert not reader.plans[0].log.segments._windows
 
 
 def test_error_of_a_later_window_is_not_blamed_on_an_earlier_segment(tmp_path):

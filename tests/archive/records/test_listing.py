@@ -58,7 +58,7 @@ def test_objects_in_glacier_are_listed(built, listed, caplog):
 def test_recorded_timestamps_are_exact_unless_the_segment_has_deleted_records(built, tmp_path):
     built.add(forty_records())
     with open_reader(built.bucket, tmp_path) as archive:
-        rows = archive.read("t", Selection()).plans[0].log.rows
+        rows = [read.row for read in archive.read("t", Selection()).plans[0].reads]
     segments = [replace(row.remote, smallest_timestamp_ms=T0_MS - row.remote.base) for row in rows]
     requests = RequestLog(built.store)
     totals = [PageTotals.of(segments)]

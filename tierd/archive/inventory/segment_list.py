@@ -1,7 +1,7 @@
 """A partition's segments for readers. Those of a long partition are listed window by window, on demand. Blocking."""
 
-from array import array
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from heapq import merge
 from itertools import islice
@@ -24,17 +24,20 @@ from tierd.remote.metadata.head_pages import HeadEntry
 from tierd.remote.metadata.heads import ALL_OFFSETS, Head
 from tierd.remote.object_keys import Keys
 
+KEPT_SEGMENTS = 128
+"""The first windows of a partition stay loaded up to this many segments, so that a short plan is listed only once."""
 _FIRST_WINDOW_SEGMENTS = 40
 _MAX_BRIDGED_SEGMENTS = 30
 """Listing this many segments that are not needed is cheaper than another request."""
 
 
 class TimeBounds(NamedTuple):
-    """The times of one or more segments, with the meaning that they have in a `RemoteSegment`."""
+    """The times and size of one or more segments, with the meaning that they have in a `RemoteSegment`."""
 
     smallest_timestamp_ms: int
     largest_timestamp_ms: int | None
     append_ms: int
+    size_bytes: int
 
 
 TimeFilter = Callable[[TimeBounds], bool]
@@ -143,6 +146,8 @@ class SegmentList:
         """The key of the head if it or one of its pages does not parse. Loading a window may set it."""
         self._older, self._scan_completely = older, scan_completely
         self._windows: WeakSet[SegmentWindow] = WeakSet()
+        """The windows that are kept, or that a read refers to."""
+        self._kept: list[SegmentWindow] = []
 
     def windows(
         self, start: int, stop: int, wanted: TimeFilter = lambda _: True, is_excluded: ExclusionTest | None = None
@@ -204,21 +209,15 @@ class SegmentList:
 
     def estimate_bytes(self, start: int, stop: int, wanted: Callable[[TimeBounds | RemoteSegment], bool]) -> int:
         """Return about the size of the wanted segments in [start, stop). No page is read, and each counts in full."""
-        older = (block.totals.size_bytes for block in self._older_blocks(start, stop) if wanted(_block_bounds(block)))
-        return sum(older) + sum(item.size_bytes for item in self._tail_segments(start, stop) if wanted(item))
+        return sum(item.size_bytes for item in self.time_bounds(start, stop) if wanted(item))
 
-    def measure_older(
+    def older_entries(
         self, start: int, stop: int, wanted: TimeFilter, is_excluded: ExclusionTest | None
-    ) -> tuple[int, int]:
-        """Return the number and size of the wanted segments in [start, stop) before the tail, according to the head."""
-        if self._older is None:
-            return 0, 0
-        try:
-            entries = self._older.entries(start, min(stop, self.tail.start), wanted, is_excluded)
-            sizes = array("q", (entry.size_bytes for entry in entries))
-        except CorruptFile:
-            return 0, 0  # `windows` deals with it
-        return len(sizes), sum(sizes)
+    ) -> Iterator[HeadEntry]:
+        """Yield the head's wanted entries in [start, stop) before the tail. They end early at a corrupt page."""
+        if self._older is not None:
+            with suppress(CorruptFile):  # `windows` deals with it
+                yield from self._older.entries(start, min(stop, self.tail.start), wanted, is_excluded)
 
     def _tail_segments(self, start: int, stop: int) -> Iterator[RemoteSegment]:
         return (row.remote for row in self.tail.rows if start < row.remote.next_base and row.remote.base < stop)
@@ -235,6 +234,8 @@ class SegmentList:
             return self.tail
         window = self._older.load(start, stop)
         self._windows.add(window)
+        if sum(len(item.rows) + 1 for item in (*self._kept, window)) <= KEPT_SEGMENTS:
+            self._kept.append(window)
         return window
 
     def _stop_using_pages(self) -> None:
@@ -247,14 +248,14 @@ def _entry_bounds(entry: HeadEntry) -> TimeBounds:
     """An unknown smallest timestamp counts as -1, because such a segment may hide timestamps."""
     smallest_ms = -1 if entry.smallest_timestamp_ms is None else entry.smallest_timestamp_ms
     append_ms = END_OF_TIME_MS if entry.append_ms is None and entry.size_bytes else entry.append_ms or 0
-    return TimeBounds(smallest_ms, entry.largest_timestamp_ms, append_ms)
+    return TimeBounds(smallest_ms, entry.largest_timestamp_ms, append_ms, entry.size_bytes)
 
 
 def _block_bounds(block: EntryBlock) -> TimeBounds:
     totals = block.totals
     smallest_ms = totals.smallest_timestamp_ms if totals.bounded_segments == block.count else None
     append_ms = END_OF_TIME_MS if totals.append_ms is None else totals.append_ms
-    return TimeBounds(smallest_ms or -1, totals.largest_timestamp_ms, append_ms)
+    return TimeBounds(smallest_ms or -1, totals.largest_timestamp_ms, append_ms, totals.size_bytes)
 
 
 def _join_spans(spans: Iterable[Span], segment_offsets: int) -> Iterator[Span]:

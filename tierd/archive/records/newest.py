@@ -109,7 +109,7 @@ class NewestRecords:
         if missing_to > self._starts[number]:
             highest.append(self._highest_rank(number, piece.latest_ms, missing_to))
         if ranks or highest:
-            self._found[number].append((read, max([*ranks, *highest])))
+            self._found[number].append((replace(read, window=None), max([*ranks, *highest])))
         for rank in ranks:
             (heapq.heappush if len(self._newest) < self._count else heapq.heappushpop)(self._newest, rank)
         if len(self._newest) > MAX_NEWEST_RECORDS:
@@ -124,10 +124,10 @@ class NewestRecords:
             selection = replace(selection, since_ms=cutoff >> _TIME_SHIFT)
         plans = []
         for plan, start, stop, found in zip(self._plans, self._starts, self._stops, self._found, strict=True):
-            recent = plan_partition(plan.log, replace(selection, from_offset=start, to_offset=stop))
+            recent = ReadPlan(plan.log, selection, start, stop)
             reads = [replace(read, start=max(read.start, start)) for read, rank in found if rank >= cutoff]
             gaps = [step for step in recent.steps if isinstance(step, GapStep)]
-            plans.append(replace(plan, steps=tuple(sorted([*reads, *gaps], key=attrgetter("start")))))
+            plans.append(replace(plan, fixed_steps=sorted([*reads, *gaps], key=attrgetter("start"))))
         return plans
 
 
@@ -135,9 +135,10 @@ def _find_stop(bucket: Bucket, group: TaskGroup, plan: ReadPlan, selection: Sele
     """Return the offset at which the maximum lateness ends a read from the start, or the end of *plan*."""
     if selection.horizon_ms is not None:
         selection = replace(selection, since_ms=selection.until_ms)
-        probe, transactions = plan_partition(plan.log, selection), TransactionOutcomes(bucket, group, plan.log)
-        downloads = ReadAhead(bucket, group, probe.reads, lambda _: None)
-        for read in probe.reads:
+        steps, ahead = plan_partition(plan.log, selection).steps_with_lookahead()
+        downloads = ReadAhead(bucket, group, ahead, lambda _: None)
+        transactions = TransactionOutcomes(bucket, group, plan.log)
+        for read in (step for step in steps if isinstance(step, SegmentRead)):
             reader = SegmentReader(bucket, plan.log, read, selection, transactions)
             stops = [event.next_offset for event in reader.events(downloads) if isinstance(event, RecordBlock)]
             if reader.is_past_horizon:

@@ -3,7 +3,6 @@
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
-from tierd.archive.catalog.schema import CatalogSegment
 from tierd.archive.inventory.archive_contents import ArchiveContents
 from tierd.archive.inventory.segment_list import ExclusionTest, SegmentList
 from tierd.archive.key_index.excluded_ranges import ExcludedRanges
@@ -43,11 +42,6 @@ class PartitionLog:
     @property
     def is_excluded(self) -> ExclusionTest | None:
         return self.excluded.covers if self.excluded else None
-
-    @property
-    def rows(self) -> list[CatalogSegment]:
-        """All readable segments, ascending. This lists the whole partition. Raises RemoteUnavailable."""
-        return list(self.segments.rows(self.log_start, self.log_end))
 
     def offset_before(self, offset: int, segments: int) -> int:
         """Return the base offset that is *segments* segments before *offset*, or the log start offset."""

@@ -15,14 +15,7 @@ from tierd.archive.catalog.remote_segment import RemoteSegment
 from tierd.archive.records.downloads import ReadAhead
 from tierd.archive.records.events import UNREADABLE, MissingCause, MissingRecords
 from tierd.archive.records.partition_log import PartitionLog
-from tierd.archive.records.plan import (
-    GapStep,
-    ReadPlan,
-    SegmentRead,
-    find_time_bounds,
-    latest_record_ms,
-    plan_partition,
-)
+from tierd.archive.records.plan import ReadPlan, SegmentRead, Step, find_time_bounds, latest_record_ms
 from tierd.archive.records.segment_indexes import load_sparse_indexes
 from tierd.archive.records.segment_reader import SegmentReader
 from tierd.archive.records.selection import Selection
@@ -45,7 +38,9 @@ _ALL_PIECES_BYTES = 4 * MIB
 _SEGMENT_SHARE = 256
 _MAX_ROUND_PIECES = 512
 _MAX_ROUND_BYTES = 128 * MIB
-_MAX_PLANNED_SEGMENTS = 4096
+_ALL_PLANNED_SEGMENTS = 4096
+_MIN_PLANNED_SEGMENTS = 32
+"""A partition is planned ahead by its share of the first number, but at least by the second."""
 _PARALLEL_SPLITS = 16
 
 
@@ -57,16 +52,12 @@ class Unplanned:
     stop: int
     segments: int = 2
 
-    @property
-    def more_segments(self) -> int:
-        return min(8 * self.segments, _MAX_PLANNED_SEGMENTS)
-
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Piece:
     number: int
     """The position of its plan in the list of plans."""
-    step: SegmentRead | GapStep | Unplanned
+    step: Step | Unplanned
     is_large: bool
     """Whether it has yet to be split."""
     latest_ms: int
@@ -96,7 +87,7 @@ class PieceReader:
         """With *backward*, it reads from the end and ignores gaps. It then plans the ranges of *plans* itself."""
         self._bucket, self._group, self._plans, self._selection = bucket, group, plans, selection
         self._direction, self._round_pieces = -1 if backward else 1, 1
-        self._steps = [] if backward else [plan.consume() for plan in plans]
+        self._steps = [] if backward else [plan.steps for plan in plans]
         self.queues = [deque(self._rest(n, Unplanned(plan.start, plan.stop))) for n, plan in enumerate(plans)]
         """The unread pieces of each plan, in the order of reading. The caller may clear a queue."""
         self.transactions = [TransactionOutcomes(bucket, group, plan.log) for plan in plans]
@@ -118,7 +109,7 @@ class PieceReader:
             pieces = pieces[: bisect_left(list(sizes), _MAX_ROUND_BYTES) + 1]
             if not (large := [piece for piece in pieces if piece.is_large]):
                 return [self.queues[piece.number].popleft() for piece in pieces]
-            for piece, parts in self._split_all(large):
+            for piece, parts in zip(large, self._group.imap(self._split, large, _PARALLEL_SPLITS), strict=True):
                 queue = self.queues[piece.number]
                 queue.rotate(-(at := queue.index(piece)))
                 queue.popleft()
@@ -132,27 +123,21 @@ class PieceReader:
     def open(self, number: int, read: SegmentRead) -> SegmentReader:
         return SegmentReader(self._bucket, self._plans[number].log, read, self._selection, self.transactions[number])
 
-    def _split_all(self, pieces: list[Piece]) -> Iterator[tuple[Piece, list[Piece]]]:
-        """Yield each piece with those of its parts that may have selected records, ascending."""
-        segments = [piece for piece in pieces if isinstance(piece.step, SegmentRead)]
-        yield from zip(segments, self._group.imap(self._split_segment, segments, _PARALLEL_SPLITS), strict=True)
-        plan_next = self._plan_start if self._direction > 0 else self._plan_end
-        yield from (
-            (piece, plan_next(piece.number, piece.step)) for piece in pieces if isinstance(piece.step, Unplanned)
-        )
-
-    def _plan_start(self, number: int, span: Unplanned) -> list[Piece]:
-        steps = list(islice(self._steps[number], span.segments))
-        start = steps[-1].stop if len(steps) == span.segments else span.stop
-        rest = self._rest(number, Unplanned(start, span.stop, span.more_segments))
-        return _list_pieces(number, steps, rest) + rest
-
-    def _plan_end(self, number: int, span: Unplanned) -> list[Piece]:
+    def _split(self, piece: Piece) -> list[Piece]:
+        """Return those parts of a large piece that may have selected records, ascending. Runs in a task."""
+        number, span = piece.number, piece.step
+        if not isinstance(span, Unplanned):
+            return self._split_segment(piece)
+        more = min(8 * span.segments, max(_ALL_PLANNED_SEGMENTS // len(self._plans), _MIN_PLANNED_SEGMENTS))
+        if self._direction > 0:
+            steps = list(islice(self._steps[number], span.segments))
+            start = steps[-1].stop if len(steps) == span.segments else span.stop
+            rest = self._rest(number, Unplanned(start, span.stop, more))
+            return _list_pieces(number, steps, rest) + rest
         log = self._plans[number].log
         start = max(span.start, log.offset_before(span.stop, span.segments))
-        plan = plan_partition(log, replace(self._selection, from_offset=start, to_offset=span.stop))
-        rest = self._rest(number, Unplanned(span.start, start, span.more_segments))
-        return rest + _list_pieces(number, list(plan.reads), rest)
+        rest = self._rest(number, Unplanned(span.start, start, more))
+        return rest + _list_pieces(number, list(ReadPlan(log, self._selection, start, span.stop).reads), rest)
 
     def _rest(self, number: int, span: Unplanned) -> list[Piece]:
         """Return the piece that stands for *span*, if that has any offset."""
@@ -162,7 +147,6 @@ class PieceReader:
         return [Piece(number, span, True, latest_ms, BEFORE_ALL_MS, smallest_ms or BEFORE_ALL_MS)]
 
     def _split_segment(self, piece: Piece) -> list[Piece]:
-        """Runs in a task. Raises RemoteUnavailable."""
         read = piece.step
         assert isinstance(read, SegmentRead)
         segment, objects = read.row.remote, SegmentObjects(self._bucket, read.row.remote)
@@ -191,7 +175,7 @@ def report_gap(log: PartitionLog, start: int, stop: int) -> MissingRecords:
     return MissingRecords(log.topic, log.partition, start, stop, MissingCause.GAP, detail)
 
 
-def _list_pieces(number: int, steps: Sequence[SegmentRead | GapStep], rest: list[Piece]) -> list[Piece]:
+def _list_pieces(number: int, steps: Sequence[Step], rest: list[Piece]) -> list[Piece]:
     """*rest* stands for the offsets that are read after *steps*. A gap may hide records of any age."""
     segments = [step.row.remote if isinstance(step, SegmentRead) else None for step in steps]
     latest = [latest_record_ms(segment) if segment and segment.size_bytes else BEFORE_ALL_MS for segment in segments]

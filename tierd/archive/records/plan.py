@@ -1,25 +1,24 @@
 """Decides which segments of a partition a selection needs, and which of its offsets no segment has.
 
-The steps of a plan are computed as they are used, which loads only the parts of the `SegmentList` that they need.
+A plan does not store its steps. Each iteration computes them, and loads the parts of the `SegmentList` that it reaches.
 """
 
-from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from itertools import count, groupby, starmap
+from itertools import chain, groupby, islice, starmap, tee
 
 from tierd.archive.catalog.remote_segment import RemoteSegment
 from tierd.archive.catalog.schema import CatalogSegment
-from tierd.archive.inventory.segment_list import SegmentWindow, TimeBounds
+from tierd.archive.inventory.segment_list import KEPT_SEGMENTS, SegmentWindow, TimeBounds
 from tierd.archive.records.partition_log import PartitionLog
 from tierd.archive.records.selection import Selection
 from tierd.archive.segments.append_time import END_OF_TIME_MS, latest_plausible_ms
+from tierd.base.errors import TierdError
 from tierd.base.offset_ranges import merge_spans, uncovered
 from tierd.remote.byte_range import ByteRange
+from tierd.remote.metadata.head_pages import HeadEntry
 from tierd.storage.log.hidden_timestamps import MAX_AHEAD_MS, SegmentTimes, TimestampCheck, plan_checks
-
-_MAX_KEPT_READS = 2_000
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -51,73 +50,57 @@ class GapStep:
     stop: int
 
 
-class LazySteps:
-    """Computes steps on first use, and yields the same objects to every iterator. Use it from one thread at a time."""
-
-    def __init__(
-        self, source: Iterable[SegmentRead | GapStep], estimate_bytes: Callable[[], int | None] = lambda: None
-    ) -> None:
-        self._source, self.estimate_bytes = iter(source), estimate_bytes
-        self._steps: list[SegmentRead | GapStep | None] = []
-        self._error: BaseException | None = None
-        """Ended the source. Without it, the steps so far would pass for the whole plan."""
-
-    def __iter__(self) -> Iterator[SegmentRead | GapStep]:
-        return (step for _, step in self._enumerate() if step is not None)
-
-    def consume(self) -> Iterator[SegmentRead | GapStep]:
-        """Like iterating, but free the reads that are far behind. Later iterators omit those."""
-        kept: deque[int] = deque()
-        for at, step in self._enumerate():
-            if step is None:
-                raise RuntimeError("a long plan can be consumed only once")
-            if isinstance(step, SegmentRead):
-                kept.append(at)
-                if len(kept) > _MAX_KEPT_READS:
-                    self._steps[kept.popleft()] = None
-            yield step
-
-    def _enumerate(self) -> Iterator[tuple[int, SegmentRead | GapStep | None]]:
-        for at in count():
-            if at == len(self._steps):
-                if self._error is not None:
-                    raise self._error
-                try:
-                    self._steps.append(next(self._source))
-                except StopIteration:
-                    return
-                except BaseException as error:
-                    self._error = error
-                    raise
-            yield at, self._steps[at]
+Step = SegmentRead | GapStep
 
 
 @dataclass(frozen=True, slots=True)
 class ReadPlan:
     """The steps that yield the selected records in offsets [start, stop). Offsets between the steps have none.
 
-    Using the steps blocks, and may raise RemoteUnavailable.
+    Iterating over steps or reads blocks, and may raise RemoteUnavailable. Use a plan from one thread at a time.
     """
 
     log: PartitionLog
+    selection: Selection
     start: int
     stop: int
-    steps: Iterable[SegmentRead | GapStep]
+    fixed_steps: Sequence[Step] | None = None
+    """The result of a search, which replaces the computed steps."""
+
+    @property
+    def steps(self) -> Iterator[Step]:
+        if self.fixed_steps is not None:
+            return iter(self.fixed_steps)
+        return _join_gaps(_steps(self.log, self.selection, self.start, self.stop))
 
     @property
     def reads(self) -> Iterator[SegmentRead]:
         """The steps that download a segment."""
-        return (step for step in self.steps if isinstance(step, SegmentRead) and step.row.remote.size_bytes)
+        return _select_reads(self.steps)
+
+    def steps_with_lookahead(self) -> tuple[Iterator[Step], Iterator[SegmentRead]]:
+        """Return the steps, and the same reads for a `ReadAhead`. Both share one computation.
+
+        Only the steps raise its errors, so that an earlier segment is not blamed for them.
+        """
+        results, ahead = tee(_with_error(self.steps))
+        return map(_raise_if_error, results), _select_reads(ahead)
+
+    def measure(self) -> Iterator[tuple[RemoteSegment | HeadEntry, int]]:
+        """Yield each segment to read with the size of the read.
+
+        A long plan is measured by the head, without a listing. It then includes lost segments, and all of each segment.
+        """
+        log, wanted, reads = self.log, partial(may_match, selection=self.selection), self.reads
+        older = log.segments.older_entries(self.start, self.stop, wanted, log.is_excluded)
+        if self.fixed_steps is None and len(first := [*islice(older, KEPT_SEGMENTS)]) == KEPT_SEGMENTS:
+            yield from ((entry, entry.size_bytes) for entry in chain(first, older))
+            reads = _select_reads(_steps(log, self.selection, max(self.start, log.segments.tail.start), self.stop))
+        yield from ((read.row.remote, read.size_bytes) for read in reads)
 
     @property
     def size_bytes(self) -> int:
-        """The size of the reads. That of a long plan comes from the head, and includes lost segments."""
-        estimate = self.steps.estimate_bytes() if isinstance(self.steps, LazySteps) else None
-        return sum(read.size_bytes for read in self.reads) if estimate is None else estimate
-
-    def consume(self) -> Iterator[SegmentRead | GapStep]:
-        """Yield the steps to the one reader that performs them, in bounded memory."""
-        return self.steps.consume() if isinstance(self.steps, LazySteps) else iter(self.steps)
+        return sum(size_bytes for _, size_bytes in self.measure())
 
 
 def plan_partition(log: PartitionLog, selection: Selection, resume_at: int = 0) -> ReadPlan:
@@ -125,13 +108,27 @@ def plan_partition(log: PartitionLog, selection: Selection, resume_at: int = 0) 
     stop = log.last_stable if selection.read_committed else log.log_end
     if selection.to_offset is not None:
         stop = min(stop, selection.to_offset)
-    steps = _join_gaps(_steps(log, selection, start, stop))
-    return ReadPlan(
-        log, start, max(start, stop), LazySteps(steps, partial(_estimate_bytes, log, selection, start, stop))
-    )
+    return ReadPlan(log, selection, start, max(start, stop))
 
 
-def _steps(log: PartitionLog, selection: Selection, start: int, stop: int) -> Iterator[SegmentRead | GapStep]:
+def _select_reads(steps: Iterable[Step | TierdError]) -> Iterator[SegmentRead]:
+    return (step for step in steps if isinstance(step, SegmentRead) and step.row.remote.size_bytes)
+
+
+def _with_error(steps: Iterator[Step]) -> Iterator[Step | TierdError]:
+    try:
+        yield from steps
+    except TierdError as error:
+        yield error
+
+
+def _raise_if_error(result: Step | TierdError) -> Step:
+    if isinstance(result, TierdError):
+        raise result
+    return result
+
+
+def _steps(log: PartitionLog, selection: Selection, start: int, stop: int) -> Iterator[Step]:
     horizon_ms, is_unlikely, wanted = selection.horizon_ms, False, partial(_affects_plan, selection)
     for (first, last), window in log.segments.windows(start, stop, wanted, log.is_excluded):
         hiding, offset = _hiding_timestamps(window.rows, selection.since_ms), first
@@ -159,7 +156,7 @@ def _steps(log: PartitionLog, selection: Selection, start: int, stop: int) -> It
             yield from _gaps(window, selection, offset, last, is_too_old=False)
 
 
-def _join_gaps(steps: Iterable[SegmentRead | GapStep]) -> Iterator[SegmentRead | GapStep]:
+def _join_gaps(steps: Iterable[Step]) -> Iterator[Step]:
     """Join the parts of a gap that spans windows."""
     for is_gap, run in groupby(steps, lambda step: isinstance(step, GapStep)):
         if is_gap:
@@ -173,19 +170,6 @@ def _affects_plan(selection: Selection, bounds: TimeBounds) -> bool:
     horizon_ms, largest_ms = selection.horizon_ms, bounds.largest_timestamp_ms or -1
     may_end = horizon_ms is not None and largest_ms >= horizon_ms and largest_ms > bounds.smallest_timestamp_ms
     return may_end or may_match(bounds, selection)
-
-
-def _estimate_bytes(log: PartitionLog, selection: Selection, start: int, stop: int) -> int | None:
-    """Return the size of a plan without listing its segments, or None if it is short or may end early."""
-    if selection.horizon_ms is not None:
-        return None
-    segments, size_bytes = log.segments.measure_older(
-        start, stop, partial(may_match, selection=selection), log.is_excluded
-    )
-    if segments < _MAX_KEPT_READS // 2:
-        return None
-    tail = _steps(log, selection, max(start, log.segments.tail.start), stop)
-    return size_bytes + sum(step.size_bytes for step in tail if isinstance(step, SegmentRead))
 
 
 def _gaps(window: SegmentWindow, selection: Selection, start: int, stop: int, *, is_too_old: bool) -> Iterator[GapStep]:

@@ -1,7 +1,8 @@
 """Reads the selected records of a topic, one partition after another or merged by time. Blocking."""
 
+from collections import deque
 from collections.abc import Generator, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import replace
 from functools import cached_property
 from itertools import takewhile
@@ -20,7 +21,7 @@ from tierd.archive.records.newest import NewestRecords
 from tierd.archive.records.not_covered import NotCovered, NotCoveredKind
 from tierd.archive.records.partition_log import PartitionLog
 from tierd.archive.records.pieces import PieceReader, report_gap
-from tierd.archive.records.plan import GapStep, ReadPlan, SegmentRead, plan_partition
+from tierd.archive.records.plan import GapStep, ReadPlan, SegmentRead, Step, plan_partition
 from tierd.archive.records.segment_reader import SegmentReader
 from tierd.archive.records.selection import Selection
 from tierd.archive.records.time_merge import PartitionEnd, Renderer, TimeMerge, continues
@@ -71,7 +72,7 @@ class RecordReader:
         Raises UsageError if they are too many, and RemoteUnavailable.
         """
         if not count:
-            self.plans = [replace(plan, steps=()) for plan in self.plans]
+            self.plans = [replace(plan, fixed_steps=()) for plan in self.plans]
             return
         with self._task_group() as group:
             self._newest = NewestRecords(self._bucket, group, self.plans, self.selection, count)
@@ -92,10 +93,16 @@ class RecordReader:
         with self._task_group() as group:
             if remaining is None:
                 self._load_first_steps(group)
-            reads = (read for plan in self.plans for read in self._while_unfinished(plan))
-            downloads = ReadAhead(self._bucket, group, reads, self._count_bytes)
+            steps: deque[Iterator[Step]] = deque()  # each is dropped after its turn, with the segments that it holds
+            reads: deque[Iterator[SegmentRead]] = deque()
             for plan in self.plans:
-                for event in _merge_missing(self._read_partition(plan, group, downloads, formatter)):
+                own, ahead = plan.steps_with_lookahead()
+                steps.append(own)
+                reads.append(ahead)
+            upcoming = (read for plan in self.plans for read in self._while_unfinished(plan, reads.popleft()))
+            downloads = ReadAhead(self._bucket, group, upcoming, self._count_bytes)
+            for plan in self.plans:
+                for event in _merge_missing(self._read_partition(plan, steps.popleft(), group, downloads, formatter)):
                     if isinstance(event, RecordBlock) and remaining is not None:
                         if len(event.records) >= remaining:
                             records = event.records.first(remaining)
@@ -163,13 +170,12 @@ class RecordReader:
                 )
 
     def _load_first_steps(self, group: TaskGroup) -> None:
-        """Make the first requests of all plans in parallel."""
-        list(group.imap(lambda plan: next(iter(plan.steps), None), self.plans, _PLANS_IN_FLIGHT))
+        """Make the first requests of all plans in parallel. The segment lists keep the results."""
+        list(group.imap(lambda plan: next(plan.steps, None), self.plans, _PLANS_IN_FLIGHT))
 
-    def _while_unfinished(self, plan: ReadPlan) -> Iterator[SegmentRead]:
-        """Yield the reads of *plan*. If its partition ends early, the rest is never loaded."""
-        with suppress(*UNREADABLE):  # the plan raises it again in its turn, so that no earlier segment is blamed
-            yield from takewhile(lambda _: plan.log.partition in self._unfinished, plan.reads)
+    def _while_unfinished(self, plan: ReadPlan, reads: Iterator[SegmentRead]) -> Iterator[SegmentRead]:
+        """If the partition ends early, the rest of its plan is never loaded."""
+        return takewhile(lambda _: plan.log.partition in self._unfinished, reads)
 
     def _filter(self, event: Event) -> Event:
         return event if self._newest is None else self._newest.filter(event)
@@ -186,7 +192,7 @@ class RecordReader:
         self.done_bytes += size_bytes
 
     def _read_partition(
-        self, plan: ReadPlan, group: TaskGroup, downloads: ReadAhead, formatter: Formatter | None
+        self, plan: ReadPlan, steps: Iterator[Step], group: TaskGroup, downloads: ReadAhead, formatter: Formatter | None
     ) -> Iterator[Event]:
         log = plan.log
         if (resumed := self._resume_at.get(log.partition)) is not None:
@@ -196,7 +202,7 @@ class RecordReader:
             if resumed < stop:
                 yield MissingRecords(log.topic, log.partition, resumed, stop, MissingCause.DELETED, _DELETED)
         transactions = TransactionOutcomes(self._bucket, group, log)
-        for step in plan.consume():
+        for step in steps:
             if isinstance(step, GapStep):
                 yield RecordBlock(log.partition, RecordColumns(), step.start)
                 yield report_gap(log, step.start, step.stop)
@@ -292,8 +298,9 @@ def _describe_bounds(plan: ReadPlan, selection: Selection, resume_at: int) -> It
 def _unbounded_sizes(plan: ReadPlan, until_ms: int) -> Iterator[int]:
     """Yield the sizes of the segments after the end time that are read only because they might have late records."""
     is_past, bounds = False, plan.log.segments.time_bounds(plan.start, plan.stop)
-    for read in plan.reads if any(item.smallest_timestamp_ms in (None, -1) for item in bounds) else ():
-        segment = read.row.remote
+    for segment, size_bytes in (
+        plan.measure() if any(item.smallest_timestamp_ms in (None, -1) for item in bounds) else ()
+    ):
         if is_past and segment.smallest_timestamp_ms is None:
-            yield segment.size_bytes
+            yield size_bytes
         is_past |= (segment.largest_timestamp_ms or 0) >= until_ms

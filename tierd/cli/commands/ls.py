@@ -45,9 +45,9 @@ def _accept_url_as_argument(command: Callable[..., int]) -> Callable[..., int]:
 def ls(archive: Archive, topic: str | None, check: bool, as_json: bool) -> int:
     """List the topics in a bucket, or the partitions of TOPIC, with their offsets, size, gaps and time range.
 
-    A bucket URL in place of TOPIC is the same as --remote. OLDEST and NEWEST are record timestamps; ~ marks an
-    estimate. Deleted topics and records are shown while they are recoverable, with their deadline. With
-    --include-deleted, the offsets, sizes and times include the deleted records.
+    A bucket URL in place of TOPIC is the same as --remote. OLDEST and NEWEST are timestamps of records or
+    transaction markers; ~ marks an estimate. Deleted topics and records are shown while they are recoverable, with
+    their deadline. With --include-deleted, the offsets, sizes and times include the deleted records.
 
     Exits with 1 if a partition has a gap or metadata is corrupt. In a large archive, only --check finds the older gaps
     that are not recorded. Segments are not read; `tierd verify` checks them.

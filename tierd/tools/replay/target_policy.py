@@ -90,7 +90,7 @@ def check_target(target: TargetTopic, plans: list[ReadPlan], selection: Selectio
             f"topic {target.name} has message.timestamp.type=LogAppendTime, which would replace every timestamp; "
             "set it to CreateTime, or use --to-topic"
         )
-    for plan in plans:
+    for plan in plans if target.retention_bytes is not None else ():  # measuring lists the selected segments
         check_size(target, plan.log.partition, _fully_selected_bytes(plan, selection))
 
 

@@ -20,6 +20,16 @@ pytestmark = [pytest.mark.e2e, pytest.mark.s3]
 SETTINGS = ("remote.part.bytes=5MiB", "log.retention.check.interval.ms=100ms", "remote.head.interval.ms=100ms")
 
 
+def indexer_policy(url):
+    policy = documented_policy("Read only", url)
+    objects = policy["Statement"][0]["Resource"].removesuffix("*")
+    resources = [f"{objects}tierd/index/*", f"{objects}tierd/probe-*"]
+    policy["Statement"].append(
+        {"Effect": "Allow", "Action": ["s3:PutObject", "s3:DeleteObject"], "Resource": resources}
+    )
+    return policy
+
+
 def test_every_job_works_with_the_documented_policies(tmp_path, capsys, monkeypatch, minio_server):
     bucket = in_s3(minio_server, "iam")
     writer = minio_server.add_user(documented_policy("Read and write", bucket.url))
@@ -39,6 +49,12 @@ def test_every_job_works_with_the_documented_policies(tmp_path, capsys, monkeypa
         daemon_ops.evict(daemon)
         assert daemon.partition("orders")["local_start"] == len(sent)
         daemon_ops.read_back(daemon, "orders", sent)
+
+        use(reader)
+        assert "AccessDenied" in tierd(capsys, "index", "orders", *remote).err
+        use(minio_server.add_user(indexer_policy(bucket.url)))
+        assert tierd(capsys, "index", "orders", *remote).code == 0
+        assert len(bucket.glob("tierd/index/*.keys")) == 1
 
         use(writer)
         assert doctor(capsys, *daemon.location_args).problems == {}

@@ -163,6 +163,19 @@ def test_a_corrupt_object_is_built_again(tmp_path, position, failures):
     assert lookup(bucket, tmp_path, b"other") == ([], 0, [])
 
 
+def test_check_rebuilds_an_object_with_a_corrupt_slice(tmp_path):
+    bucket = bucket_of([keyed_log(20, 10)])
+    run_index(bucket, tmp_path)
+    (key,) = index_keys(bucket)
+    raw = bucket.store.get(key)
+    store(bucket, key, raw[:-1] + bytes([raw[-1] ^ 1]))
+    offsets, reads, (notice,) = lookup(bucket, tmp_path, b"k3")
+    assert (offsets, reads, f"{key} is corrupt" in notice, "`tierd index t --check`" in notice) == ([3], 2, True, True)
+    assert (run_index(bucket, tmp_path, check=True, dry_run=True).segments, index_keys(bucket)) == (2, [key])
+    assert [run_index(bucket, tmp_path, check=check).segments for check in (False, True, True)] == [0, 2, 0]
+    assert (len(index_keys(bucket)), lookup(bucket, tmp_path, b"k3")) == (1, ([3], 1, []))
+
+
 def test_a_changed_header_with_a_valid_crc_raises_only_value_error(tmp_path):
     bucket, random, refused = bucket_of([keyed_log(20, 2)]), Random(1), 0
     run_index(bucket, tmp_path)

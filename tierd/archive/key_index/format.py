@@ -65,10 +65,10 @@ class IndexHeader:
         return data
 
 
-def encode_index(
+def encode_key_index(
     ranges: Sequence[IndexedRange], hashes: Sequence[bytes], key_id: str | None, check: bytes
-) -> tuple[bytes, int]:
-    """Return an object and the size of its header, given the ascending distinct *hashes* of each range."""
+) -> list[bytes]:
+    """Return the header and the slices of an object, given the ascending distinct *hashes* of each range."""
     counts = [len(of_range) // HASH_BYTES for of_range in hashes]
     bits = min(max(sum(counts).bit_length() - _SLICE_KEYS_BITS, 0), _MAX_SLICE_BITS)
     slices = Slicing(counts, bits).pack(hashes)
@@ -83,7 +83,7 @@ def encode_index(
     name = (key_id or "").encode(errors="surrogateescape")
     header = _FIXED.pack(_MAGIC, _VERSION, bits, len(name), len(rows), check) + name + directory
     header += zstandard.compress(table)
-    return b"".join([header, _CRC.pack(crc32c(header)), *slices]), len(header) + _CRC.size
+    return [header + _CRC.pack(crc32c(header)), *slices]
 
 
 def parse_index_header(raw: bytes) -> IndexHeader | None:

@@ -49,13 +49,19 @@ def look_up_key(
     except TierdError as error:
         return logs, [f"cannot list the key index, so all segments are scanned: {error}"]
     if errors:
-        advice = "delete it and run" if isinstance(errors[0], CorruptFile) else "check the settings, or run"
-        objects = counted(len(errors), "object")
-        return found, [f"scanning the segments of {objects} of the key index: {errors[0]}; {advice} `tierd index`"]
+        return found, [_describe_unusable(topic, errors)]
     if scanned_bytes >= _NOTABLE_BYTES:
         advice = f"`tierd index {topic.name}` makes reads by key faster"
         return found, [f"scanning about {scanned_bytes >> 20} MiB that the key index does not cover; {advice}"]
     return found, []
+
+
+def _describe_unusable(topic: ArchivedTopic, errors: Sequence[TierdError]) -> str:
+    cause = str(error := errors[0])
+    if isinstance(error, CorruptFile):
+        cause = f"{error.where} is corrupt ({error.reason}); `tierd index {topic.name} --check` rebuilds such objects"
+    objects = counted(len(errors), "unusable object")
+    return f"the key index has {objects}, so the read is slower but still complete: {cause}"
 
 
 def _look_up(

@@ -22,13 +22,19 @@ from tierd.tiering.indexing.topic_indexer import index_topic, open_for_indexing
 @click.argument("topic")
 @click.option("--partition", "partitions", metavar="N", type=PartitionListType(), multiple=True,
               help="Index only these partitions, such as 0,3; may be repeated.")  # fmt: skip
+@click.option("--check", is_flag=True, help="Also download the existing index, and rebuild its corrupt objects.")
 @dry_run_option
 @json_option
 @remote_option
 @set_option
 @location_options
 def index(
-    options: CommandLineOptions, topic: str, partitions: tuple[tuple[int, ...], ...], dry_run: bool, as_json: bool
+    options: CommandLineOptions,
+    topic: str,
+    partitions: tuple[tuple[int, ...], ...],
+    check: bool,
+    dry_run: bool,
+    as_json: bool,
 ) -> int:
     """Build or extend the key index of TOPIC, so that --key downloads only the ranges that may have the key.
 
@@ -44,7 +50,7 @@ def index(
         def show(partition: int, done_bytes: int, total_bytes: int) -> None:
             bars.update(task, completed=done_bytes, total=total_bytes, detail=f"partition {partition}")
 
-        report = index_topic(bucket, archive, topic, numbers, dry_run=dry_run, on_progress=show)
+        report = index_topic(bucket, archive, topic, numbers, dry_run=dry_run, check=check, on_progress=show)
     print_document({"url": url, "topic": topic, "dry_run": dry_run, **asdict(report)}, as_json, _print_summary)
     for problem in report.problems:
         print_message("tierd", problem)

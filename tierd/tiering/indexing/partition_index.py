@@ -7,7 +7,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 
 from tierd.archive.key_index.excluded_ranges import ExcludedRanges, join_ranges
-from tierd.archive.key_index.format import MAX_RANGES, IndexedRange, encode_index
+from tierd.archive.key_index.format import MAX_RANGES, IndexedRange, encode_key_index
 from tierd.archive.key_index.hashes import HASH_BYTES
 from tierd.archive.key_index.objects import HashSecret, IndexObject, select_current
 from tierd.archive.records.partition_log import PartitionLog
@@ -25,7 +25,7 @@ from tierd.remote.status.views import ArchivedTopic
 from tierd.remote.store_factory import Bucket
 
 _MAX_KEYS = 4_000_000
-"""Per object. It then has 12 MB, and writing it takes about 40 MB of memory."""
+"""Per object. It then has 12 MB, and writing it takes about 30 MB of memory."""
 _CHECKPOINT_RANGES = 2048
 """An interrupted run loses at most this many ranges, or 1 GiB."""
 _MERGE_RATIO = 8
@@ -51,7 +51,6 @@ class PartitionIndex:
     def __init__(
         self, bucket: Bucket, topic: ArchivedTopic, log: PartitionLog, erased_to: int, listed: Sequence[IndexObject]
     ) -> None:
-        """Reads the header of each object."""
         self._bucket, self._topic, self._log, self._erased_to = bucket, topic, log, erased_to
         self._listed, self._corrupt = list(listed), list[IndexObject]()
         self._generation = max((item.name.generation for item in listed), default=0)
@@ -63,11 +62,37 @@ class PartitionIndex:
         self._key_count = self._added_ranges = 0
         self._secret: HashSecret | None = None
         self.problems: list[str] = []
-        self._indexed = self._read_headers()
+        self._indexed = defaultdict[str | None, dict[int, IndexedRange]](dict)
+        """The indexed beginning of each segment, by encryption key and tag."""
 
     @property
     def objects(self) -> list[UsableObject]:
         return [self._usable[item.key] for item in self._current if item.key in self._usable]
+
+    def load(self, *, check: bool) -> None:
+        """Read the header of each object, and with *check* all of it. Call it first."""
+
+        def read(source: IndexObject) -> list[IndexedRange]:
+            try:
+                if (header := source.read_header(self._bucket)) is None:
+                    return []
+                if check:
+                    source.read_hashes(self._bucket, header)
+            except (CorruptFile, ObjectArchived):
+                self._corrupt.append(source)
+                return []
+            except (KeyMissing, NotFound):
+                return []
+            self._usable[source.key] = UsableObject(source, header.key_id, header.key_count, len(header.ranges))
+            return join_ranges(header.ranges)
+
+        current, by_key = self._current, defaultdict[str | None, list[IndexedRange]](list)
+        with self._bucket.transfers.group() as group:
+            for source, ranges in zip(current, group.imap(read, current, 2 if check else 8), strict=True):
+                if ranges:
+                    by_key[self._usable[source.key].key_id] += ranges
+        for key_id, ranges in by_key.items():
+            self._indexed[key_id] = {item.tag: item for item in join_ranges(ranges) if not item.position}
 
     def plan(self) -> ReadPlan:
         """Plan a read that omits the segments that are indexed under the encryption key of the newest one.
@@ -116,8 +141,9 @@ class PartitionIndex:
             if group[0].name.first <= start and not self._merge(group, secret):
                 break
         ranges, oldest = self._ranges, min(self._ranges, key=lambda item: item.start)
-        data, header_bytes = encode_index(ranges, self._hashes, secret.key_id, secret.check)
+        parts = encode_key_index(ranges, self._hashes, secret.key_id, secret.check)
         key_count, self._ranges, self._hashes, self._key_count, self._added_ranges = self._key_count, [], [], 0, 0
+        data, header_bytes = b"".join(parts), len(parts[0])  # after the hashes are freed
         self._generation += 1
         place = self._topic.original_name, self._topic.topic_id, self._log.partition
         last = max(item.stop for item in ranges) - 1
@@ -140,32 +166,6 @@ class PartitionIndex:
     @property
     def _current(self) -> list[IndexObject]:
         return select_current(self._listed, self._log.log_start)
-
-    def _read_headers(self) -> defaultdict[str | None, dict[int, IndexedRange]]:
-        """Return the indexed beginning of each segment, by encryption key and tag."""
-
-        def read(source: IndexObject) -> list[IndexedRange]:
-            try:
-                header = source.read_header(self._bucket)
-            except (CorruptFile, ObjectArchived):
-                self._corrupt.append(source)
-                return []
-            except (KeyMissing, NotFound):
-                return []
-            if header is None:
-                return []
-            self._usable[source.key] = UsableObject(source, header.key_id, header.key_count, len(header.ranges))
-            return join_ranges(header.ranges)
-
-        current, by_key = self._current, defaultdict[str | None, list[IndexedRange]](list)
-        with self._bucket.transfers.group() as group:
-            for source, ranges in zip(current, group.imap(read, current, 8), strict=True):
-                if ranges:
-                    by_key[self._usable[source.key].key_id] += ranges
-        indexed = defaultdict[str | None, dict[int, IndexedRange]](dict)
-        for key_id, ranges in by_key.items():
-            indexed[key_id] = {item.tag: item for item in join_ranges(ranges) if not item.position}
-        return indexed
 
     def _has_room(self, key_count: int, range_count: int) -> bool:
         return self._key_count + key_count <= _MAX_KEYS and len(self._ranges) + range_count <= MAX_RANGES

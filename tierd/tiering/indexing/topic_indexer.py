@@ -45,6 +45,7 @@ def index_topic(
     partitions: tuple[int, ...] | None = None,
     *,
     dry_run: bool = False,
+    check: bool = False,
     on_progress: ProgressCallback = lambda *_: None,
 ) -> IndexReport:
     """Index what *archive* finds of a topic, and write to *bucket*. Raises UsageError and the store's errors."""
@@ -56,6 +57,7 @@ def index_topic(
         log = logs.pop(0)  # which frees its segments afterwards
         head = archive.inventory.heads.get(PartitionId(topic.topic_id, log.partition))
         index = PartitionIndex(bucket, topic, log, 0 if head is None else head.erased_end, listed[log.partition])
+        index.load(check=check)
         if dry_run:
             for read in index.find_unindexed(index.plan()):
                 report.segments += 1

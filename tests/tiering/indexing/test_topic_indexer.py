@@ -200,9 +200,12 @@ def test_an_encrypted_index_needs_the_very_key(tmp_path):
     bucket = upload_with_tierer(tmp_path, log.topic_id, segments, remote=remote, ring=ring("k"))
     assert (run_index(bucket, tmp_path).segments, lookup(bucket, tmp_path, b"k13")) == (2, ([13], 1, []))
     before = index_keys(bucket)
-    for other in (replace(bucket, ring=ring("k")), replace(bucket, ring=KeyRing({}))):
+    for other, failures in ((replace(bucket, ring=ring("k")), 2), (replace(bucket, ring=KeyRing({})), 1)):
         _, reads, notices = lookup(other, tmp_path, b"k13")
-        assert (reads, len(notices), run_index(other, tmp_path).failures, index_keys(bucket)) == (2, 1, 2, before)
+        report = run_index(other, tmp_path)
+        assert (reads, len(notices), report.segments, report.objects, index_keys(bucket)) == (2, 1, 0, 1, before)
+        assert report.failures == failures
+    assert [problem.split(": ")[1] for problem in report.problems] == ["cannot read offsets 0 to 19"]
 
 
 def test_a_run_after_a_key_rotation_replaces_the_objects(tmp_path):

@@ -23,6 +23,7 @@ from tierd.remote.metadata._segment_tag import segment_tag
 from tierd.remote.object_keys import _IndexKey
 from tierd.remote.status.views import ArchivedTopic
 from tierd.remote.store_factory import Bucket
+from tierd.tiering.indexing.report import IndexReport
 
 _MAX_KEYS = 4_000_000
 """Per object. It then has 12 MB, and writing it takes about 30 MB of memory."""
@@ -37,9 +38,8 @@ _KEYS_PER_RANGE = 100
 
 @dataclass(frozen=True, slots=True)
 class UsableObject:
-    """An object whose header is intact, and whose hashes can be computed."""
+    """Describes an object whose header is intact, and whose hashes can be computed."""
 
-    source: IndexObject
     key_id: str | None
     key_count: int
     range_count: int
@@ -65,9 +65,14 @@ class PartitionIndex:
         self._indexed = defaultdict[str | None, dict[int, IndexedRange]](dict)
         """The indexed beginning of each segment, by encryption key and tag."""
 
-    @property
-    def objects(self) -> list[UsableObject]:
-        return [self._usable[item.key] for item in self._current if item.key in self._usable]
+    def add_totals(self, report: IndexReport) -> None:
+        """Count the current objects, and the ranges and keys of the usable ones."""
+        for source in self._current:
+            report.objects += 1
+            report.index_bytes += source.size_bytes
+            if (item := self._usable.get(source.key)) is not None:
+                report.ranges += item.range_count
+                report.keys += item.key_count
 
     def load(self, *, check: bool) -> None:
         """Read the header of each object, and with *check* all of it. Call it first."""
@@ -83,7 +88,7 @@ class PartitionIndex:
                 return []
             except (KeyMissing, NotFound):
                 return []
-            self._usable[source.key] = UsableObject(source, header.key_id, header.key_count, len(header.ranges))
+            self._usable[source.key] = UsableObject(header.key_id, header.key_count, len(header.ranges))
             return join_ranges(header.ranges)
 
         current, by_key = self._current, defaultdict[str | None, list[IndexedRange]](list)
@@ -105,14 +110,15 @@ class PartitionIndex:
 
     def find_unindexed(self, plan: ReadPlan) -> Iterator[SegmentRead]:
         """Yield what the objects lack. A segment counts as indexed only under its current encryption key."""
-        for step in plan.consume():
-            if isinstance(step, SegmentRead) and (segment := step.row.remote).size_bytes:
-                done = self._indexed[segment.key_id].get(tag := segment_tag(segment))
-                if segment.base >= self._erased_to and (done is None or done.end):
-                    self._log_keys[tag] = segment.log_key
-                    start, position = (segment.base, 0) if done is None else (done.stop, done.end)
-                    remainder = ByteRange(position, segment.size_bytes)
-                    yield SegmentRead(step.row, start, segment.next_base, byte_range=remainder)
+        for read in plan.reads:
+            segment, tag = read.row.remote, segment_tag(read.row.remote)
+            done = self._indexed[segment.key_id].get(tag)
+            if segment.base >= self._erased_to and (done is None or done.end):
+                self._log_keys[tag] = segment.log_key
+                start, position = (segment.base, 0) if done is None else (done.stop, done.end)
+                yield SegmentRead(
+                    read.row, start, segment.next_base, byte_range=ByteRange(position, segment.size_bytes)
+                )
 
     def add(self, item: IndexedRange, hashes: bytes, secret: HashSecret) -> None:
         """Add the next range of what `find_unindexed` has yielded."""
@@ -152,7 +158,7 @@ class PartitionIndex:
         self._bucket.store.put(written.key, data, crc32c=crc32c(data))
         self._withdraw_if_erased(written, self._log_keys[oldest.tag])
         self._listed.append(written)
-        self._usable[written.key] = UsableObject(written, secret.key_id, key_count, len(ranges))
+        self._usable[written.key] = UsableObject(secret.key_id, key_count, len(ranges))
         self.delete_unused()
 
     def delete_unused(self) -> None:

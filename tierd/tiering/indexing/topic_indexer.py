@@ -64,11 +64,7 @@ def index_topic(
                 report.source_bytes += read.size_bytes
         else:
             _extend(bucket, index, report, on_progress)
-        for item in index.objects:
-            report.objects += 1
-            report.index_bytes += item.source.size_bytes
-            report.ranges += item.range_count
-            report.keys += item.key_count
+        index.add_totals(report)
     return report
 
 
@@ -76,6 +72,7 @@ def _extend(bucket: Bucket, index: PartitionIndex, report: IndexReport, on_progr
     """Report a segment that cannot be read and continue, but raise the errors of writing the index."""
     plan = index.plan()
     log, before_bytes, total_bytes = plan.log, report.source_bytes, plan.size_bytes
+    missing: list[MissingRecords] = []
 
     def count_bytes(size_bytes: int) -> None:
         report.source_bytes += size_bytes
@@ -90,7 +87,10 @@ def _extend(bucket: Bucket, index: PartitionIndex, report: IndexReport, on_progr
                 offset = item.stop
             report.segments += 1
         except UNREADABLE as error:
-            report.add_problem(MissingRecords(log.topic, log.partition, offset, read.stop, *explain(error)))
+            cause, detail = explain(error)
+            if missing and (missing[-1].stop, missing[-1].detail) == (offset, detail):
+                offset = missing.pop().start
+            missing.append(MissingRecords(log.topic, log.partition, offset, read.stop, cause, detail))
 
     group, (reads, ahead) = bucket.transfers.group(Priority.BULK), tee(index.find_unindexed(plan))
     downloads = ReadAhead(bucket, group, ahead, count_bytes, _WINDOW_BYTES)
@@ -104,5 +104,5 @@ def _extend(bucket: Bucket, index: PartitionIndex, report: IndexReport, on_progr
         report.add_problem(f"{error}; it was deleted while it was being indexed, so repeat the command")
     finally:
         group.shutdown(wait=False, cancel_futures=True)
-    for problem in index.problems:
+    for problem in (*missing, *index.problems):
         report.add_problem(problem)

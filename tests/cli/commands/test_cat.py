@@ -203,6 +203,8 @@ def test_api_takes_header_and_value_filters(tmp_path):
         ("--header-base64 a=?", "is not base64"),
         ("--grep (", "invalid regular expression"),
         ("--grep a --grep b", "cannot be repeated"),
+        ("--key a --key b", "only one key"),
+        ("--since 2026-01-02T00:00:00Z --until 2026-01-01T00:00:00Z", "before its start at 2026-01-02"),
     ],
 )
 def test_invalid_options_are_usage_errors(capsys, tmp_path, words, expected):

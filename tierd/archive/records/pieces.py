@@ -31,13 +31,15 @@ from tierd.storage.segment.sparse_index import OffsetEntries, TimeEntries
 BEFORE_ALL_MS = -(2**63)
 
 _LARGE_BYTES = MIB
-"""A larger segment is split."""
+"""A larger read is split."""
 _FIRST_PIECE_BYTES = MIB // 8
 _ALL_PIECES_BYTES = 4 * MIB
 """Pieces double in size until one piece of each partition adds up to this, or until they reach the share below."""
 _SEGMENT_SHARE = 256
 _MAX_ROUND_PIECES = 512
 _MAX_ROUND_BYTES = 128 * MIB
+_WINDOW_BYTES = 24 * MIB
+"""Less than in a plain read, because the merge by time is slower than the downloads, and has buffers of its own."""
 _ALL_PLANNED_SEGMENTS = 4096
 _MIN_PLANNED_SEGMENTS = 32
 """A partition is planned ahead by its share of the first number, but at least by the second."""
@@ -118,7 +120,7 @@ class PieceReader:
 
     def start_downloads(self, pieces: Iterable[Piece]) -> ReadAhead:
         reads = [piece.step for piece in pieces if isinstance(piece.step, SegmentRead) and piece.size_bytes]
-        return ReadAhead(self._bucket, self._group, reads, lambda _: None)
+        return ReadAhead(self._bucket, self._group, reads, lambda _: None, _WINDOW_BYTES)
 
     def open(self, number: int, read: SegmentRead) -> SegmentReader:
         return SegmentReader(self._bucket, self._plans[number].log, read, self._selection, self.transactions[number])
@@ -183,8 +185,12 @@ def _list_pieces(number: int, steps: Sequence[Step], rest: list[Piece]) -> list[
     smallest = [segment.smallest_timestamp_ms or -1 if segment else -1 for segment in reversed(segments)]
     known = (time_ms if time_ms >= 0 else BEFORE_ALL_MS for time_ms in smallest)
     earliest = list(accumulate(known, min, initial=rest[0].earliest_ms if rest else END_OF_TIME_MS))[::-1]
-    large = (isinstance(step, SegmentRead) and not step.byte_range and step.size_bytes > _LARGE_BYTES for step in steps)
-    return list(map(Piece, repeat(number), steps, large, latest, before, earliest))
+    return list(map(Piece, repeat(number), steps, map(_is_large, steps), latest, before, earliest))
+
+
+def _is_large(step: Step) -> bool:
+    """Splitting downloads the segment's indexes, which does not pay for a short range from the key index."""
+    return isinstance(step, SegmentRead) and step.size_bytes > max(_LARGE_BYTES, 2 * step.row.remote.indexes_bytes)
 
 
 def _choose_cuts(offsets: OffsetEntries, read: SegmentRead, max_bytes: int, direction: int) -> list[int]:

@@ -3,6 +3,7 @@
 from dataclasses import dataclass
 
 from tierd.archive.records.value_pattern import ValuePattern
+from tierd.base.clock import format_timestamp
 from tierd.base.errors import UsageError
 
 
@@ -38,9 +39,11 @@ class Selection:
         for name, number in numbers.items():
             if number is not None and number < 0:
                 raise UsageError(f"the {name} must not be negative, got {number}")
-        for name, start, stop in (("time", self.since_ms, self.until_ms), ("offset", self.from_offset, self.to_offset)):
+        ranges = (("time", self.since_ms, self.until_ms), ("offset", self.from_offset, self.to_offset))
+        for name, start, stop in ranges:
             if start is not None and stop is not None and stop < start:
-                raise UsageError(f"the {name} range ends at {stop}, before its start at {start}: swap the bounds")
+                first, last = map(format_timestamp if name == "time" else str, (start, stop))
+                raise UsageError(f"the {name} range ends at {last}, before its start at {first}: swap the bounds")
         if self.max_lateness_ms is not None and self.until_ms is None:
             raise UsageError("a maximum lateness requires an end time (--until)")
         if self.grep is not None:

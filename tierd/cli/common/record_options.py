@@ -42,8 +42,8 @@ _SELECTION_OPTIONS = (
     click.option("--until", metavar="TIME", type=TimeType(), help="Select records before TIME."),
     click.option("--from-offset", metavar="N", type=_OFFSET, help="Select offsets from N on."),
     click.option("--to-offset", metavar="N", type=_OFFSET, help="Select offsets below N."),
-    click.option("--key", metavar="TEXT", help="Select records with this key."),
-    click.option("--key-base64", metavar="BASE64", help="Select records with this binary key."),
+    click.option("--key", metavar="TEXT", multiple=True, help="Select records with this key."),
+    click.option("--key-base64", metavar="BASE64", multiple=True, help="Select records with this binary key."),
     click.option(
         "--header",
         "headers",
@@ -126,12 +126,13 @@ def interrupt_on_sigterm() -> Iterator[None]:
         signal.signal(signal.SIGTERM, previous)
 
 
-def _parse_key(text: str | None, encoded: str | None) -> bytes | None:
-    if encoded is None:
-        return None if text is None else os.fsencode(text)
-    if text is not None:
+def _parse_key(texts: Sequence[str], encoded: Sequence[str]) -> bytes | None:
+    if texts and encoded:
         raise UsageError("--key and --key-base64 cannot be combined")
-    return _parse_base64("--key", encoded)
+    keys = {*map(os.fsencode, texts), *(_parse_base64("--key", item) for item in encoded)}
+    if len(keys) > 1:
+        raise UsageError("only one key can be selected; run the command once for each key")
+    return next(iter(keys), None)
 
 
 def _parse_headers(texts: Sequence[str], encoded: Sequence[str]) -> tuple[tuple[bytes, bytes], ...]:

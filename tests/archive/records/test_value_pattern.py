@@ -22,5 +22,5 @@ def test_groups_give_the_result_of_searching_each_value(text):
 
 
 def test_invalid_expression_is_a_usage_error():
-    with pytest.raises(UsageError, match=r"invalid regular expression '\(a'.*missing \)"):
-        ValuePattern("(a")
+    with pytest.raises(UsageError, match=r"invalid regular expression '\(\\d'.*missing \)"):
+        ValuePattern(r"(\d")

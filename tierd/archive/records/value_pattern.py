@@ -4,11 +4,13 @@ import re
 from collections.abc import Sequence
 
 from tierd.base.errors import UsageError
+from tierd.base.text import printable
 
 _SPECIAL = re.compile(r"[][\\.+*?(){}|^$]")
 _NEEDS_WHOLE_VALUE = re.compile(r"\\[Az]|\(\?[a-zA-Z]*-")
 """Anchors that do not match at a line break, and flags that may turn off multi-line mode."""
 _GROUP_VALUES = 32
+_SHOWN_CHARS = 200
 
 
 class ValuePattern:
@@ -28,7 +30,8 @@ class ValuePattern:
             ).search
         except re2.error as error:
             reason = error.args[0].decode(errors="replace") if isinstance(error.args[0], bytes) else error.args[0]
-            raise UsageError(f"invalid regular expression {text!r} (the syntax is RE2's): {reason}") from None
+            shown, reason = printable(text, _SHOWN_CHARS), printable(reason, _SHOWN_CHARS)
+            raise UsageError(f"invalid regular expression '{shown}' (the syntax is RE2's): {reason}") from None
         self.substring = pattern if pattern and not _SPECIAL.search(text) else None
         """Set if the expression matches only these bytes."""
 

@@ -224,7 +224,7 @@ class Template:
         for token in self._tokens:
             if not token or token not in _TEMPLATE_LETTERS:
                 known = " ".join(f"%{token}" for token in _TEMPLATE_LETTERS)
-                raise UsageError(f"unknown token {'%' + token!r} in the format {text!r}; the tokens are {known}")
+                raise UsageError(f"unknown token {'%' + token!r} in the format; the tokens are {known}")
         self._literals = [_TEMPLATE_ESCAPE.sub(_unescape, name_bytes(part)) for part in parts[::2]]
 
     def format(

@@ -190,6 +190,21 @@ def test_topic_permissions_depend_on_the_log_directories(monkeypatch, local_topi
     assert outcome(probes.check_topics()) == expected
 
 
+@pytest.mark.parametrize(
+    ("setting", "local_topics", "listed", "expected"),
+    [
+        ("exclude=_*", (), (), "pass"),
+        ("exclude=_*", None, ("_schemas",), "warn"),
+        ("include=a", ("_schemas",), ("_schemas",), "pass"),
+        ("include=a", ("_schemas",), (), "warn"),
+    ],
+)
+def test_schemas_topic_that_is_not_archived_is_a_warning(setting, local_topics, listed, expected):
+    probes = KafkaProbes(settings(*WATCH, f"watch.topics.{setting}").watch, local_topics, None)
+    probes.listing = ClusterListing(cluster_id=None, topics=dict.fromkeys(listed, 1))
+    assert (outcome(probes.check_schemas()), outcome(probes.check_topics())) == (expected, "unchecked")
+
+
 def test_details_start_in_the_same_column():
     checks = ("clock", "configuration", "s3:ListBucketMultipartUploads")
     assert [format_result(check, passed("found"), None)[-1].split("  ", 1)[1] for check in checks] == [

@@ -343,6 +343,7 @@ class _Checklist:
         checks = {
             "kafka topics": probes.check_topics,
             "kafka configs": probes.check_topic_settings,
+            "kafka schemas": probes.check_schemas,
             "kafka groups": probes.check_groups,
             "kafka cluster": probes.check_cluster,
         }

@@ -3,7 +3,8 @@
 from collections.abc import Collection, Mapping
 
 from tierd.base.text import counted
-from tierd.config.watch import Watch
+from tierd.config.topic_names import _SCHEMAS_TOPIC
+from tierd.config.watch import Watch, is_topic_selected
 from tierd.doctor.results import Result, Status, failed, list_names, not_checked, passed, warned
 from tierd.doctor.runner import REQUEST_TIMEOUT_S
 from tierd.watch.kafka_metadata.metadata_client import ClusterListing, MetadataClient, Unreadable
@@ -56,13 +57,24 @@ class KafkaProbes:
         responses = self._client.describe_configs(names) if names else {}
         return judge_access("DescribeConfigs", "topic", responses, "their settings are not archived")
 
+    def check_schemas(self) -> Result:
+        risk = f"{_SCHEMAS_TOPIC} is not archived, so its schemas would be lost with the cluster"
+        if _SCHEMAS_TOPIC not in {*(self._local_topics or ()), *self.listing.topics}:
+            return passed(f"found no topic {_SCHEMAS_TOPIC}")
+        if not self._watch.wants(_SCHEMAS_TOPIC):
+            return warned(risk, "remove the pattern that matches it from watch.topics.exclude")
+        if _SCHEMAS_TOPIC not in self.listing.topics:
+            return warned(risk, "grant Describe on it to the user in watch.client")
+        return passed(f"{_SCHEMAS_TOPIC} is selected for archiving")
+
     def check_groups(self) -> Result:
         responses = self._client.fetch_offsets(sorted(self.listing.groups)[:MAX_GROUPS])
         return judge_access("Describe", "group", responses, "their offsets are not archived")
 
     def _topics(self) -> list[str]:
         """Kafka does not list the topics that the user may not describe, but their directories reveal them."""
-        return [name for name in {*(self._local_topics or ()), *self.listing.topics} if self._watch.wants(name)]
+        names = {*(self._local_topics or ()), *self.listing.topics}
+        return [name for name in names if is_topic_selected(name, self._watch.include, self._watch.exclude)]
 
 
 def judge_access(

@@ -51,7 +51,7 @@ def _parse_target(context: click.Context, parameter: click.Parameter, text: str)
     return replace(location, prefix=location.prefix and f"{location.prefix.removesuffix('/')}/")
 
 
-@click.command(epilog="Example: tierd export orders -c tierd.toml --format parquet --by-date --to s3://lake/orders/")
+@click.command(epilog="Example: tierd export orders -c tierd.toml --format parquet --to orders")
 @click.argument("topic")
 @click.option("--format", "file_format", type=ChoiceType(FileFormat), required=True,
               help="JSON Lines, or Parquet (needs pyarrow).")  # fmt: skip

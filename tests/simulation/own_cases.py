@@ -396,19 +396,31 @@ def scheduled_index_reports_a_failure_and_recovers(case):
     assert not case.bucket.keys(".keys")
 
 
-def pause_stops_a_scheduled_index_run(case):
+def _during_scheduled_index(case, *words):
+    """Run a command while the indexer waits for a segment."""
+
     def intercept(process, name, key, _):
         if name == "get" and key.endswith(".log"):
             case.bucket.before_send = lambda *_: None
-            assert case.a.command("pause")[0] == 0
+            assert case.a.command(*words)[0] == 0
             kernel.sleep(3)
 
     case.a.stop()
     case.a.settings = {**case.a.settings, "remote.index.topics": "t", "remote.index.interval.ms": 20_000}
     case.start(case.a)
     case.bucket.before_send = intercept
-    kernel.sleep(45)
+    kernel.sleep(35)
     assert case.bucket.before_send is not intercept
+
+
+def erasure_is_no_failure_of_a_scheduled_index_run(case):
+    _during_scheduled_index(case, "erase", "t", "--yes")
+    assert not case.bucket.keys(".keys")
+    assert not case.a.observe()["failures"]
+
+
+def pause_stops_a_scheduled_index_run(case):
+    _during_scheduled_index(case, "pause")
     assert not case.bucket.keys(".keys")
     assert case.a.command("resume")[0] == 0
     kernel.sleep(25)

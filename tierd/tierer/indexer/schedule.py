@@ -78,18 +78,27 @@ class ScheduledIndexer:
         return topics
 
     async def _index(self, name: str, topic_id: Uuid, partitions: tuple[int, ...]) -> None:
-        context = self._context
-        try:
-            if self._child.exited.is_set():
-                await self._child.reap()
-                await self._child.start()
-            report = await self._child.rpc.call(IndexTopic(context.options.remote, f"{name}.{topic_id}", partitions))
-            if report.failures:
-                raise TierdError(report.problems[0])
-        except (TierdError, OSError) as error:
-            log.warning("cannot extend the key index: %s", error, extra={"topic": name})
-            context.failures.failed(Operation.KEY_INDEX, error, (name, topic_id), topic=name)
-            return
-        context.failures.succeeded(Operation.KEY_INDEX, (name, topic_id))
+        """Report only a repeated failure, because the daemon itself may have deleted what a run was reading."""
+        failures, topic = self._context.failures, (name, topic_id)
+        for is_last_attempt in (False, True):
+            try:
+                await self._call_child(name, topic_id, partitions)
+                break
+            except (TierdError, OSError) as error:
+                if topic not in self._select_topics():
+                    break
+                if is_last_attempt:
+                    log.warning("cannot extend the key index: %s", error, extra={"topic": name})
+                    failures.failed(Operation.KEY_INDEX, error, topic, topic=name)
+                    return
+        failures.succeeded(Operation.KEY_INDEX, topic)
+
+    async def _call_child(self, name: str, topic_id: Uuid, partitions: tuple[int, ...]) -> None:
+        if self._child.exited.is_set():
+            await self._child.reap()
+            await self._child.start()
+        report = await self._child.rpc.call(IndexTopic(self._context.options.remote, f"{name}.{topic_id}", partitions))
         if report.segments:
             log.info("extended the key index", extra={"topic": name, "segments": report.segments})
+        if report.failures:
+            raise TierdError(report.problems[0])

@@ -25,8 +25,8 @@ from tierd.remote.status.views import ArchivedTopic
 from tierd.remote.store_factory import Bucket
 from tierd.tiering.indexing.report import IndexReport
 
-_MAX_KEYS = 4_000_000
-"""Per object. It then has 12 MB, and writing it takes about 30 MB of memory."""
+_MAX_KEYS = 3_000_000
+"""Per object. It then has 9 MB, and writing it takes about 30 MB of memory."""
 _CHECKPOINT_RANGES = 2048
 """An interrupted run loses at most this many ranges, or 1 GiB."""
 _MERGE_RATIO = 8
@@ -150,6 +150,7 @@ class PartitionIndex:
         parts = encode_key_index(ranges, self._hashes, secret.key_id, secret.check)
         key_count, self._ranges, self._hashes, self._key_count, self._added_ranges = self._key_count, [], [], 0, 0
         data, header_bytes = b"".join(parts), len(parts[0])  # after the hashes are freed
+        del parts
         self._generation += 1
         place = self._topic.original_name, self._topic.topic_id, self._log.partition
         last = max(item.stop for item in ranges) - 1

@@ -9,6 +9,7 @@ from random import Random
 import pytest
 
 from kit.builders.plugin_bucket import EPOCH, PartitionBuilder, bucket_of
+from kit.harnesses.key_index import keyed_log, run_index
 from kit.harnesses.own_tierer import REMOTE
 from kit.harnesses.records import T0_MS, fill_randomly, open_reader, upload_with_tierer
 from tierd.archive.inventory.scan_depth import ScanDepth
@@ -151,6 +152,18 @@ def test_either_end_is_read_with_few_bytes(tmp_path, monkeypatch, per_segment, s
             assert read(archive, by_time=True, **options)[0] == expected
             assert len(sizes) <= 14
             assert sum(sizes) < total_bytes // 6
+
+
+def test_long_range_from_the_key_index_is_read_from_either_end(tmp_path, monkeypatch):
+    monkeypatch.setattr("tierd.tiering.indexing.range_hasher._RANGE_BYTES", 1000)
+    log, ranges = keyed_log(600, 600, key_of=lambda offset: b"hot" if 50 <= offset < 550 else b"cold")
+    run_index(bucket := bucket_of([(log, ranges)]), tmp_path)
+    with open_reader(bucket, tmp_path) as archive:
+        rows = read(archive, key=b"hot")[0]
+        assert (len(rows), read(archive, key=b"hot", by_time=True)[0]) == (500, rows)
+        sizes = count_log_bytes(bucket, monkeypatch)
+        assert read(archive, key=b"hot", last=2)[:2] == (rows[-2:], [])
+    assert sum(sizes) < len(log.log()) // 2
 
 
 def test_idle_partitions_are_not_searched(tmp_path, monkeypatch):

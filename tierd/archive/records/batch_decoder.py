@@ -5,7 +5,6 @@ import struct
 from collections import deque
 from collections.abc import Callable, Generator, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cache, lru_cache
 from itertools import chain
@@ -104,8 +103,14 @@ class BatchDecoder:
 
     def _submit(self, run: _Step) -> Future[_Part] | None:
         if native.compiled is not None and isinstance(run, BatchRun) and run.entries:
-            with suppress(RuntimeError):  # the main thread has ended, or no thread can be started
+            try:
                 return _pool().submit(self._pack, native.compiled, run, b"".join(run.entries), 0)
+            except RuntimeError:  # the main thread has ended, or no thread can be started
+                return None
+            except KeyboardInterrupt:  # the pool may not know a thread that it has started, which would block the exit
+                _pool().shutdown(wait=False)
+                _pool.cache_clear()
+                raise
         return None
 
     def _finish(self, run: _Step, future: Future[_Part] | None) -> Iterator[Event]:

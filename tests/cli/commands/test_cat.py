@@ -35,6 +35,15 @@ def start_cat(*words, **options):
     return subprocess.Popen([sys.executable, "-m", "tierd", "cat", "t", *words], stderr=subprocess.PIPE, **options)
 
 
+def test_the_last_of_several_keys_is_selected_with_a_note(capsys, tmp_path):
+    log = PartitionBuilder("t")
+    log.batches.append(encode_batch([Record(0, T0_MS, b"a", b""), Record(1, T0_MS, b"b", b"")], leader_epoch=EPOCH))
+    upload(tmp_path, log, (0, log.end))
+    result = tierd(capsys, "cat", "t", f"--remote=file:{tmp_path}", "--key", "a", "--key", "b", "-f", "%k")
+    assert (result.code, result.out) == (0, "b")
+    assert "only the last key is selected" in result.err
+
+
 def test_options_select_records_in_every_output_form(capsys, tmp_path):
     log = PartitionBuilder("t", 1)
     written, committed, _ = fill_randomly(log, Random(2), 40)
@@ -203,7 +212,6 @@ def test_api_takes_header_and_value_filters(tmp_path):
         ("--header-base64 a=?", "is not base64"),
         ("--grep (", "invalid regular expression"),
         ("--grep a --grep b", "cannot be repeated"),
-        ("--key a --key b", "only one key"),
         ("--since 2026-01-02T00:00:00Z --until 2026-01-01T00:00:00Z", "before its start at 2026-01-02"),
     ],
 )

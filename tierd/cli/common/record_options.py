@@ -18,6 +18,7 @@ from tierd.cli.common.allocator import reuse_freed_buffers
 from tierd.cli.common.control_client import NoStateDirectory
 from tierd.cli.common.options import include_deleted_option, location_options, remote_option, set_option
 from tierd.cli.common.parameter_types import ChoiceType, DurationType, IntegerType, PartitionListType, TimeType
+from tierd.cli.common.read_notes import print_message
 from tierd.cli.common.stored_remote import add_stored_remote
 from tierd.config.default_location import selects_installation
 from tierd.config.load import CommandLineOptions, load_for_reading
@@ -129,10 +130,11 @@ def interrupt_on_sigterm() -> Iterator[None]:
 def _parse_key(texts: Sequence[str], encoded: Sequence[str]) -> bytes | None:
     if texts and encoded:
         raise UsageError("--key and --key-base64 cannot be combined")
-    keys = {*map(os.fsencode, texts), *(_parse_base64("--key", item) for item in encoded)}
-    if len(keys) > 1:
-        raise UsageError("only one key can be selected; run the command once for each key")
-    return next(iter(keys), None)
+    if len({*texts, *encoded}) > 1:
+        print_message("note", "only the last key is selected; run the command once for each key")
+    if encoded:
+        return _parse_base64("--key", encoded[-1])
+    return os.fsencode(texts[-1]) if texts else None
 
 
 def _parse_headers(texts: Sequence[str], encoded: Sequence[str]) -> tuple[tuple[bytes, bytes], ...]:

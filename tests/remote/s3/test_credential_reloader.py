@@ -85,27 +85,29 @@ def test_any_file_replacement_triggers_a_reload_and_other_files_do_not(tmp_path:
     assert renewed.times == times
 
 
-def _inotify() -> set[str]:
-    """The open inotify descriptors. watchdog closes them in a background thread, so one may vanish at any time."""
-    found = set()
+def _inotify() -> tuple[set[str], set[str]]:
+    """The inotify descriptors and their watches. watchdog closes them in a thread, so one may vanish at any time."""
+    descriptors, watches = set(), set()
     for name in os.listdir("/proc/self/fd"):
         with suppress(FileNotFoundError):
             if "inotify" in os.readlink(f"/proc/self/fd/{name}"):
-                found.add(name)
-    return found
+                descriptors.add(name)
+                lines = Path(f"/proc/self/fdinfo/{name}").read_text().splitlines()
+                watches.update(line for line in lines if line.startswith("inotify"))
+    return descriptors, watches
 
 
-def test_no_inotify_instance_is_used_without_files_or_after_close(tmp_path: Path) -> None:
-    before = _inotify()
+def test_inotify_is_not_used_without_files_or_after_close(tmp_path: Path) -> None:
+    descriptors, watches = _inotify()
     renewal = CredentialReloader([], lambda: None)
-    assert _inotify() <= before
     renewal.start()
-    assert _inotify() <= before
+    assert _inotify()[0] <= descriptors
     renewal.close()
     watching = CredentialReloader([tmp_path / "file"], lambda: None)
     watching.start()
-    watching.close()
-    until("the inotify instance is closed", lambda: _inotify() <= before)
+    assert _inotify()[1] - watches
+    watching.close()  # watchdog 7 keeps one descriptor for the whole process
+    until("the watch is removed", lambda: _inotify()[1] <= watches)
 
 
 @pytest.fixture(scope="module")

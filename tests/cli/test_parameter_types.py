@@ -17,6 +17,8 @@ from tierd.config.topic_definitions import BY_NAME
 
 FREE_TEXT = {"NAME", "TOPIC", "GROUP", "COMMAND", "TEXT", "ID", "BASE64", "KEY", "KEY=VALUE", "NAME=VALUE"}
 """The placeholders of parameters whose value is taken as it is."""
+OWN_SYNTAX = {"--header-base64", "--grep", "--format", "--schema-registry"}
+"""The options whose syntax no setting shares, and that are parsed where they are used."""
 SETTING_OPTIONS = {field.name for field in fields(CommandLineOptions)}
 """The options whose text is parsed as the value of a setting."""
 
@@ -35,7 +37,7 @@ def bypasses_shared_types(parameter: click.Parameter) -> bool:
         placeholder = (parameter.metavar or parameter.name.upper()).strip("[].")
         help_text = getattr(parameter, "help", None) or ""
         sets_setting = parameter.name in SETTING_OPTIONS or any(f"Sets {name}." in help_text for name in BY_NAME)
-        return placeholder not in FREE_TEXT and not sets_setting
+        return placeholder not in FREE_TEXT and not sets_setting and parameter.opts[-1] not in OWN_SYNTAX
     return type(parameter.type).__module__ != parameter_types.__name__
 
 

@@ -1,13 +1,12 @@
 """`tierd export`: writes the selected records of an archived topic to JSON Lines or Parquet files."""
 
-import os
 import shlex
 from base64 import b64encode
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, closing
 from dataclasses import asdict, replace
 from pathlib import Path
-from typing import Any, cast
+from typing import Any
 
 import click
 
@@ -21,12 +20,11 @@ from tierd.base.errors import DiskFull, UsageError
 from tierd.base.exit_codes import Exit
 from tierd.base.text import counted
 from tierd.cli.common.decode_options import Decoding, decode_options
-from tierd.cli.common.options import PATH, dry_run_option, json_option
+from tierd.cli.common.options import dry_run_option, json_option
 from tierd.cli.common.output import print_document, progress_bars, size
-from tierd.cli.common.parameter_types import ChoiceType, GivenTime, SizeType
+from tierd.cli.common.parameter_types import ChoiceType, GivenTime, PathOrBucketType, SizeType
 from tierd.cli.common.read_notes import encoding_option, print_message, print_not_covered
 from tierd.cli.common.record_options import archive_options, selection_options
-from tierd.config.paths import _URL
 from tierd.config.topic_settings import GIB
 from tierd.config.urls import BucketLocation, parse_bucket_url
 from tierd.storage.fs.posix_disk import PosixDisk
@@ -38,24 +36,11 @@ from tierd.tools.export.progress import FLAG, Commit, ExportJob, required_versio
 from tierd.tools.export.record_formats import Encoding
 
 
-def _parse_target(context: click.Context, parameter: click.Parameter, text: str) -> Path | BucketLocation:
-    """A `file:` URL is the same as its path, and a prefix is a folder."""
-    if not _URL.match(text) or os.path.lexists(text):
-        return cast(Path, PATH.convert(text, parameter, context))
-    try:
-        location = parse_bucket_url(text)
-    except ValueError as error:
-        raise click.BadParameter(f"{error}; the target is a directory or s3://BUCKET/PREFIX/") from None
-    if location.scheme == "file":
-        return Path(os.path.expanduser(location.bucket))
-    return replace(location, prefix=location.prefix and f"{location.prefix.removesuffix('/')}/")
-
-
 @click.command(epilog="Example: tierd export orders -c tierd.toml --format parquet --to orders")
 @click.argument("topic")
 @click.option("--format", "file_format", type=ChoiceType(FileFormat), required=True,
               help="JSON Lines, or Parquet (needs pyarrow).")  # fmt: skip
-@click.option("--to", metavar="TARGET", type=click.Path(readable=False), callback=_parse_target, required=True,
+@click.option("--to", metavar="TARGET", type=PathOrBucketType(), required=True,
               help="A directory or s3://BUCKET/PREFIX/: an empty one, or that of an earlier run.")  # fmt: skip
 @click.option("--by-date", is_flag=True, help="Write a folder date=YYYY-MM-DD for each UTC date.")
 @selection_options

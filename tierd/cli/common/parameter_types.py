@@ -1,9 +1,11 @@
 """The types of all command-line parameters. Each delegates to the parser in `tierd.config` that settings use too."""
 
 import math
+import os
 import re
 from collections.abc import Iterable
 from contextlib import suppress
+from dataclasses import replace
 from enum import Enum
 from fractions import Fraction
 from pathlib import Path
@@ -13,11 +15,12 @@ import click
 
 from tierd.base.clock import SystemClock
 from tierd.config.location_types import Addresses, HostPort
-from tierd.config.paths import parse_path, split_paths
+from tierd.config.paths import _URL, parse_path, split_paths
 from tierd.config.problems import quote_value
 from tierd.config.spelling import normalize, parse_choice, parse_list
 from tierd.config.times import parse_time_ms
 from tierd.config.units import parse_byte_rate, parse_bytes, parse_integer, parse_ms, parse_percent, parse_rate, show_ms
+from tierd.config.urls import parse_bucket_url
 from tierd.config.value_types import LONG_MAX, UNLIMITED_WORDS
 
 _PARTITION = re.compile(r"(?P<topic>.+)[-:/](?P<partition>[0-9]{1,10})")
@@ -51,6 +54,24 @@ class LocalPathType(click.Path):
         except ValueError as error:
             self.fail(str(error), param, ctx)
         return super().convert(path, param, ctx)
+
+
+class PathOrBucketType(LocalPathType):
+    """A path or a bucket URL. A `file:` URL is the same as its path, and a prefix is a folder."""
+
+    def __init__(self) -> None:
+        super().__init__(path_type=Path, readable=False)
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        if not _URL.match(value) or os.path.lexists(value):
+            return super().convert(value, param, ctx)
+        try:
+            location = parse_bucket_url(value)
+        except ValueError as error:
+            self.fail(f"{error}; the target is a directory or s3://BUCKET/PREFIX/", param, ctx)
+        if location.scheme == "file":
+            return Path(os.path.expanduser(location.bucket))
+        return replace(location, prefix=location.prefix and f"{location.prefix.removesuffix('/')}/")
 
 
 class PathListType(click.ParamType[tuple[Path, ...]]):

@@ -21,7 +21,7 @@ from tierd.storage.format.batch_header import HEADER_BYTES
 
 _RANGE_BYTES = 4 * MIB
 _FIRST_WINDOW_BYTES = 2 * MIB
-_MAX_WINDOW_BYTES = 64 * MIB
+_MAX_WINDOW_BYTES = 32 * MIB
 _MIN_COST_BYTES = MIB // 4
 """A smaller segment counts as this size, which bounds the number of segments in the window."""
 _REFILL_SHARE = 8

@@ -25,8 +25,8 @@ from tierd.remote.status.views import ArchivedTopic
 from tierd.remote.store_factory import Bucket
 from tierd.tiering.indexing.report import IndexReport
 
-_MAX_KEYS = 4_000_000
-"""Per object. It then has 12 MB. More would make lookups cheaper, but each key takes 10 bytes of memory to write."""
+_MAX_KEYS = 12_000_000
+"""Per object. It then has 36 MB. More would make lookups cheaper, but each key takes 10 bytes of memory to write."""
 _CHECKPOINT_RANGES = 2048
 """An interrupted run loses at most this many ranges, or 1 GiB."""
 _MERGE_RATIO = 8

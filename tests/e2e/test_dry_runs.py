@@ -36,6 +36,7 @@ def arguments(root, address):
         "export-metadata": [(*remote, "--to", root / "exported", "--partitions", "1")],
         "export": [("orders", *remote, "--format", "jsonl", "--to", root / "records")],
         "replay": [("orders", *remote, "--bootstrap", address, "--to-topic", "replayed")] if address else [],
+        "index": [("orders", *remote)],
         "erase": [("orders", *place)],
         "topics create": [("new", "--retention", "1d", *place)],
         "topics alter": [("orders", "--retention", "1ms", "--partitions", "2", *place)],

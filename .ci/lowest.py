@@ -22,14 +22,18 @@ def lowest(requirement: str) -> str:
 
 def main() -> int:
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
-    declared = [*project["dependencies"], *project["optional-dependencies"]["parquet"]]
+    extras = project["optional-dependencies"]
+    declared = [*project["dependencies"], *extras["parquet"], *extras["schemas"]]
     pinned = [lowest(requirement) for requirement in declared]
     print(*pinned, flush=True)
     with tempfile.TemporaryDirectory(prefix="tierd-lowest-") as directory:
         venv.create(directory)
         python = f"{directory}/bin/python"
         install = [sys.executable, "-m", "pip", "--python", python, "install", "-q", "--no-compile"]
-        subprocess.run([*install, *pinned, *TEST_REQUIREMENTS, "-e", str(ROOT)], check=True)  # noqa: S603
+        subprocess.run([*install, *pinned, *TEST_REQUIREMENTS], check=True)  # noqa: S603
+        # A compiler would replace the checkout's C module while other tests load it.
+        no_compiler = os.environ | {"CC": "false"}
+        subprocess.run([*install, "--no-deps", "-e", str(ROOT)], env=no_compiler, check=True)  # noqa: S603
         # Old libraries emit deprecation warnings of their own.
         tests = [python, "-m", "pytest", "-q", "-o", "filterwarnings=", "tests/e2e/test_main_path.py"]
         env = {name: value for name, value in os.environ.items() if not name.startswith("PYTEST_")}

@@ -4,21 +4,12 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Protocol, Self
 
-from tierd.base.ids import Uuid
-from tierd.remote.metadata._segment_tag import TAG_MODULUS, segment_tag
+from tierd.remote.metadata._segment_tag import TAG_MODULUS, SegmentIdentity, segment_tag
 
 
-class SegmentFacts(Protocol):
+class SegmentFields(SegmentIdentity, Protocol):
     """The fields that a head entry and a catalog's segment share."""
 
-    @property
-    def segment_id(self) -> Uuid: ...
-    @property
-    def base(self) -> int: ...
-    @property
-    def next_base(self) -> int: ...
-    @property
-    def size_bytes(self) -> int: ...
     @property
     def smallest_timestamp_ms(self) -> int | None: ...
     @property
@@ -47,7 +38,7 @@ class PageTotals:
     """The sum of the segments' tags, by which the key index recognizes them."""
 
     @classmethod
-    def of(cls, entries: Sequence[SegmentFacts]) -> Self:
+    def of(cls, entries: Sequence[SegmentFields]) -> Self:
         segments = [entry for entry in entries if entry.size_bytes]
         smallest = [at for entry in segments if (at := entry.smallest_timestamp_ms) is not None and at >= 0]
         largest = [at for entry in segments if (at := entry.largest_timestamp_ms) is not None and at >= 0]

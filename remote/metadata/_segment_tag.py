@@ -10,7 +10,7 @@ TAG_BYTES = 6
 TAG_MODULUS = 1 << 8 * TAG_BYTES
 
 
-class _Segment(Protocol):
+class SegmentIdentity(Protocol):
     @property
     def segment_id(self) -> Uuid: ...
     @property
@@ -21,6 +21,6 @@ class _Segment(Protocol):
     def size_bytes(self) -> int: ...
 
 
-def segment_tag(segment: _Segment) -> int:
+def segment_tag(segment: SegmentIdentity) -> int:
     identity = segment.segment_id.raw + struct.pack("<qqq", segment.base, segment.next_base, segment.size_bytes)
     return int.from_bytes(hashlib.blake2b(identity, digest_size=TAG_BYTES).digest(), "little")

@@ -12,7 +12,7 @@ from operator import attrgetter
 from types import ModuleType
 
 from tierd import native
-from tierd.archive.records.events import Event, Formatter, MissingRecords, RecordBlock
+from tierd.archive.records.events import Event, Formatter, MissingRecords, RecordBlock, end_with_error
 from tierd.archive.records.packed_records import PackedRecords, take
 from tierd.archive.records.selection import Selection
 from tierd.archive.records.value_pattern import ValuePattern
@@ -89,7 +89,7 @@ class BatchDecoder:
         pending: deque[tuple[_Step, Future[_Part] | None]] = deque()
         depth = 0
         try:
-            for step in _end_with_error(steps):
+            for step in end_with_error(steps):
                 pending.append((step, self._submit(step) if depth and _THREADS > 1 else None))
                 while pending and (len(pending) > depth or (head := pending[0][1]) is None or head.done()):
                     yield from self._finish(*pending.popleft())
@@ -193,14 +193,6 @@ class BatchDecoder:
         if self._pattern is not None:
             records = take(records, self._pattern.find(records.values))
         return RecordBlock(self._partition, records, stop)
-
-
-def _end_with_error(steps: Iterator[BatchRun | MissingRecords]) -> Iterator[_Step]:
-    """Yield an error as the last step, so that it is raised after the records that precede it."""
-    try:
-        yield from steps
-    except TierdError as error:
-        yield error
 
 
 def _check_offsets(offsets: list[int], header: BatchHeader) -> None:

@@ -1,12 +1,15 @@
 """What a record reader yields: blocks of records, and the offset ranges that it cannot read."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from enum import StrEnum
+from typing import TypeVar
 
 from tierd.base.errors import Archived, CorruptFile, TierdError
 from tierd.remote.errors import KeyMissing, NotFound, RequestRefused
 from tierd.storage.format.record_columns import RecordColumns
+
+T = TypeVar("T")
 
 UNREADABLE = (CorruptFile, KeyMissing, NotFound, RequestRefused)
 """The errors that concern one segment. Any other error, such as an outage, ends the read."""
@@ -74,6 +77,14 @@ class MissingRecordsError(TierdError):
     def __init__(self, missing: MissingRecords) -> None:
         super().__init__(str(missing))
         self.missing = missing
+
+
+def end_with_error(items: Iterator[T]) -> Iterator[T | TierdError]:
+    """Yield an error as the last item, so that a caller that reads ahead can raise it after the preceding items."""
+    try:
+        yield from items
+    except TierdError as error:
+        yield error
 
 
 def explain(error: TierdError) -> tuple[MissingCause, str]:

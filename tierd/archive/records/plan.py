@@ -11,6 +11,7 @@ from itertools import chain, groupby, islice, starmap, tee
 from tierd.archive.catalog.remote_segment import RemoteSegment
 from tierd.archive.catalog.schema import CatalogSegment
 from tierd.archive.inventory.segment_list import KEPT_SEGMENTS, SegmentWindow, TimeBounds
+from tierd.archive.records.events import end_with_error
 from tierd.archive.records.partition_log import PartitionLog
 from tierd.archive.records.selection import Selection
 from tierd.archive.segments.append_time import END_OF_TIME_MS, latest_plausible_ms
@@ -83,7 +84,7 @@ class ReadPlan:
 
         Only the steps raise its errors, so that an earlier segment is not blamed for them.
         """
-        results, ahead = tee(_with_error(self.steps))
+        results, ahead = tee(end_with_error(self.steps))
         return map(_raise_if_error, results), _select_reads(ahead)
 
     def measure(self) -> Iterator[tuple[RemoteSegment | HeadEntry, int]]:
@@ -113,13 +114,6 @@ def plan_partition(log: PartitionLog, selection: Selection, resume_at: int = 0) 
 
 def _select_reads(steps: Iterable[Step | TierdError]) -> Iterator[SegmentRead]:
     return (step for step in steps if isinstance(step, SegmentRead) and step.row.remote.size_bytes)
-
-
-def _with_error(steps: Iterator[Step]) -> Iterator[Step | TierdError]:
-    try:
-        yield from steps
-    except TierdError as error:
-        yield error
 
 
 def _raise_if_error(result: Step | TierdError) -> Step:

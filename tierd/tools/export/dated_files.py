@@ -12,7 +12,7 @@ from itertools import chain
 
 from tierd.archive.records.events import RecordBlock
 from tierd.archive.records.packed_records import PackedRecords, take
-from tierd.config.topic_settings import MIB
+from tierd.config.topic_settings import DAY_MS, MIB
 from tierd.storage.format.record_columns import RecordColumns
 from tierd.tools.export.data_file import DataFile
 from tierd.tools.export.file_encoders import VALID_TIMES_MS
@@ -21,7 +21,6 @@ from tierd.tools.export.progress import ExportedFile
 
 _NO_DATE = "__HIVE_DEFAULT_PARTITION__"
 """Hive's spelling of null."""
-_DAY_MS = 86_400_000
 _MAX_HELD_BYTES = 32 * MIB
 _DATE_OVERHEAD_BYTES = 4096
 """Also bounds the number of files in a commit."""
@@ -125,7 +124,7 @@ def _split_by_date(records: RecordColumns) -> Iterator[tuple[str, RecordColumns]
 
 
 def _day(time_ms: int) -> int | None:
-    return time_ms // _DAY_MS if time_ms in VALID_TIMES_MS else None
+    return time_ms // DAY_MS if time_ms in VALID_TIMES_MS else None
 
 
 def _folder(day: int | None) -> str:

@@ -123,7 +123,7 @@ class PartitionIndex:
     def add(self, item: IndexedRange, hashes: bytes, secret: HashSecret) -> None:
         """Add the next range of what `find_unindexed` has yielded."""
         key_count = len(hashes) // HASH_BYTES
-        is_full = self._added_ranges >= _CHECKPOINT_RANGES or not self._has_room(key_count, 1)
+        is_full = self._added_ranges >= _CHECKPOINT_RANGES or not self._fits(key_count, 1)
         if is_full or secret != self._secret or self._skips_indexed_offsets(item):
             self.flush()
         self._secret = secret
@@ -174,11 +174,11 @@ class PartitionIndex:
     def _current(self) -> list[IndexObject]:
         return select_current(self._listed, self._log.log_start)
 
-    def _has_room(self, key_count: int, range_count: int) -> bool:
+    def _fits(self, key_count: int, range_count: int) -> bool:
         return self._key_count + key_count <= _MAX_KEYS and len(self._ranges) + range_count <= MAX_RANGES
 
     def _skips_indexed_offsets(self, item: IndexedRange) -> bool:
-        """Return whether an object lies between the added ranges and *item*, so that one with both would hide it."""
+        """Return whether an object has offsets between the added ranges and *item*, which a new one must not span."""
         stop = self._ranges[-1].stop if self._ranges else item.start
         return stop < item.start and any(stop <= old.name.last and old.name.first < item.start for old in self._listed)
 
@@ -189,8 +189,8 @@ class PartitionIndex:
             return False
         *others, largest = sorted(item.key_count + _KEYS_PER_RANGE * item.range_count for item in objects)
         other_keys = sum(others) + self._key_count + _KEYS_PER_RANGE * len(self._ranges)
-        has_room = self._has_room(sum(item.key_count for item in objects), sum(item.range_count for item in objects))
-        if largest > max(_MERGE_RATIO * other_keys, _ALWAYS_MERGED_KEYS) or not has_room:
+        fits = self._fits(sum(item.key_count for item in objects), sum(item.range_count for item in objects))
+        if largest > max(_MERGE_RATIO * other_keys, _ALWAYS_MERGED_KEYS) or not fits:
             return False
         merged: dict[IndexedRange, bytes] = {}
         for source in group:

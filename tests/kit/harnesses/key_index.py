@@ -2,6 +2,7 @@
 
 from kit.builders.plugin_bucket import EPOCH, PartitionBuilder
 from kit.harnesses.records import T0_MS, open_reader
+from tierd.base.ids import Uuid
 from tierd.remote.crc import crc32c
 from tierd.storage.format.batch import encode_batch
 from tierd.storage.format.records import Record
@@ -9,8 +10,11 @@ from tierd.tiering.indexing.topic_indexer import index_topic
 
 
 def keyed_log(batches, per_segment, records=1, key_of=lambda offset: b"k%d" % offset):
-    """Return a PartitionBuilder, and the offset ranges of segments with *per_segment* batches."""
-    log, end, step = PartitionBuilder("t"), batches * records, per_segment * records
+    """Return a PartitionBuilder, and the offset ranges of segments with *per_segment* batches.
+
+    The topic id is fixed because it seeds the hashes. With a random one, a false positive can add a read to a lookup.
+    """
+    log, end, step = PartitionBuilder("t", topic_id=Uuid(bytes(range(1, 17)))), batches * records, per_segment * records
     for base in range(0, end, records):
         batch = [Record(offset, T0_MS + offset, key_of(offset), b"v") for offset in range(base, base + records)]
         log.batches.append(encode_batch(batch, leader_epoch=EPOCH))

@@ -69,7 +69,6 @@ def test_a_run_reads_only_the_pages_with_new_or_replaced_segments(tmp_path, monk
     archive.add(log, ranges[:74], copied_to=74)
     run_index(archive.bucket, tmp_path)
     other, _ = keyed_log(75, 1, key_of=lambda _: b"new")
-    other.topic_id = log.topic_id
     archive.remove_segments(log, 25)
     archive.add(other, [ranges[25], ranges[74]])
     assert lookup(archive.bucket, tmp_path, b"new") == ([25, 74], 2, [])

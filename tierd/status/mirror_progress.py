@@ -1,0 +1,61 @@
+"""How far a mirror has fetched from its source cluster. Plain values for status, metrics and recovery points."""
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from enum import StrEnum
+
+from tierd.base.ids import PartitionId, TopicPartition
+
+
+class FetchState(StrEnum):
+    """The values appear in JSON output."""
+
+    FETCHING = "fetching"
+    WAITING = "waiting"
+    """Fetching is retried without an operator: there is no leader, the disk is full, or access is denied."""
+    STOPPED = "stopped"
+    """Fetching has ended until an operator acts."""
+    RETIRING = "retiring"
+    """The source no longer has this topic. The local log is removed once it is uploaded."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PartitionProgress:
+    """One partition of a mirror. The source's offsets are the last that it reported, or None before it has."""
+
+    name: TopicPartition
+    position: int
+    """The next offset to fetch."""
+    source_log_start: int | None = None
+    source_last_stable: int | None = None
+    source_high_watermark: int | None = None
+    complete_through_ms: int | None = None
+    """The wall clock time at which the source's last stable offset was at or below `position`: the local log has all
+    that a `read_committed` consumer could read then. It advances for idle partitions. None until known in this run."""
+    state: FetchState = FetchState.FETCHING
+    reason: str | None = None
+    """Why the partition is not fetching, and what to do. It may contain text from the source."""
+
+    @property
+    def lag_offsets(self) -> int | None:
+        """The offsets that could be fetched now. Those behind an open transaction do not count."""
+        return None if self.source_last_stable is None else max(self.source_last_stable - self.position, 0)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class MirrorProgress:
+    cluster_id: str | None = None
+    """The id of the source cluster, or None before the first contact."""
+    unreachable_since_ms: int | None = None
+    """The wall clock time since which metadata requests have failed, or None if the last one succeeded."""
+    error: str | None = None
+    """Why the source is unreachable or refused."""
+    is_refused: bool = False
+    """The bootstrap servers belong to another cluster."""
+    fetched_bytes: int = 0
+    """The bytes of record batches received since startup."""
+    throttled_ms: int = 0
+    """The time for which the source's quotas have delayed fetching since startup."""
+    partitions: Mapping[PartitionId, PartitionProgress] = field(default_factory=dict)
+    topic_errors: Mapping[str, str] = field(default_factory=dict)
+    """By name, why a selected topic of the source has no local log yet."""

@@ -17,7 +17,7 @@ from tierd.doctor.runner import Runner
 from tierd.doctor.s3_probes import judge_capabilities
 from tierd.remote.features.bucket_config import BucketConfig, LifecycleRule
 from tierd.remote.s3.capabilities import S3Features, Support
-from tierd.watch.kafka_metadata.metadata_client import ClusterListing, MetadataClient, Unreadable
+from tierd.tiering.kafka_metadata.metadata_client import ClusterListing, MetadataClient, Unreadable
 
 WATCH = ("mode=watch", "node.id=1", "watch.bootstrap=127.0.0.1:1")
 

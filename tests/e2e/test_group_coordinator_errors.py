@@ -12,8 +12,8 @@ from kit.servers.daemon import Daemon
 from tierd.base.clock import SystemClock
 from tierd.base.ids import TopicPartition
 from tierd.kafka_client.group_offset_client import GroupOffsetClient
+from tierd.tiering.kafka_metadata.metadata_client import MetadataClient, Unreadable
 from tierd.tools.replay.target_cluster import TargetCluster, TargetError
-from tierd.watch.kafka_metadata.metadata_client import MetadataClient, Unreadable
 
 pytestmark = pytest.mark.e2e
 

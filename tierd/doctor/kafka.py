@@ -7,7 +7,7 @@ from tierd.config.topic_names import _SCHEMAS_TOPIC
 from tierd.config.watch import Watch, is_topic_selected
 from tierd.doctor.results import Result, Status, failed, list_names, not_checked, passed, warned
 from tierd.doctor.runner import REQUEST_TIMEOUT_S
-from tierd.watch.kafka_metadata.metadata_client import ClusterListing, MetadataClient, Unreadable
+from tierd.tiering.kafka_metadata.metadata_client import ClusterListing, MetadataClient, Unreadable
 
 CONNECTION_REMEDY = "check that Kafka is running, and check watch.bootstrap and the security settings in watch.client"
 MAX_GROUPS = 1000

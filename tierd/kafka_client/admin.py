@@ -27,6 +27,8 @@ from tierd.remote.status.failures import printable
 
 T = TypeVar("T")
 
+TIMEOUT_S: Final = 10.0
+"""The timeout of one request."""
 DENIED: Final = (
     KafkaError.TOPIC_AUTHORIZATION_FAILED,
     KafkaError.GROUP_AUTHORIZATION_FAILED,
@@ -136,6 +138,15 @@ class KafkaAdmin:
         while specs := {name: spec() for name in islice(remaining, _LIST_BATCH)}:
             responses |= self.open().list_offsets(specs, isolation_level=isolation, request_timeout=self.timeout_s)
         return {TopicPartition(name.topic, name.partition): _await_result(item) for name, item in responses.items()}
+
+
+def create_admin(properties: Mapping[str, str], timeout_s: float) -> KafkaAdmin:
+    return KafkaAdmin({"client.id": "tierd", "log_level": "0", **properties}, timeout_s, "watch.client")
+
+
+def describe_names(kind: str, names: Collection[str]) -> str:
+    """Name the first of several topics or groups, and count the others."""
+    return f"{kind} {printable(min(names))}" + (f" and {len(names) - 1} more" if len(names) > 1 else "")
 
 
 def require(result: T | KafkaError) -> T:

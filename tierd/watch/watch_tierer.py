@@ -22,8 +22,12 @@ from tierd.remote.store_factory import Bucket
 from tierd.storage.view import PartitionView, SegmentView
 from tierd.tiering.admin.why import Explanation
 from tierd.tiering.core.bucket_probe import has_conditional_writes, report_capabilities
+from tierd.tiering.core.high_watermark_history import HighWatermarkHistory
 from tierd.tiering.engine.base_tierer import BaseTierer
 from tierd.tiering.engine.periodic_jobs import Job
+from tierd.tiering.kafka_metadata.metadata_archiver import MetadataArchiver
+from tierd.tiering.kafka_metadata.metadata_client import MetadataClient
+from tierd.tiering.kafka_metadata.metadata_reader import MetadataReader
 from tierd.tiering.model.local_tier import ExternalLocalTier
 from tierd.tiering.model.options import TiererOptions
 from tierd.tiering.startup.encryption_key_check import require_key_ids
@@ -32,11 +36,8 @@ from tierd.watch.broker_state import BrokerState
 from tierd.watch.bucket_owner_check import join_archive
 from tierd.watch.cluster.broker_access import BrokerAccess
 from tierd.watch.cluster.cluster_poller import ClusterPoller
-from tierd.watch.cluster.high_watermark_history import HighWatermarkHistory
 from tierd.watch.cluster.topic_id_resolver import TopicIdResolver, load_assigned_ids
-from tierd.watch.kafka_metadata.metadata_archiver import MetadataArchiver
-from tierd.watch.kafka_metadata.metadata_client import MetadataClient
-from tierd.watch.kafka_metadata.metadata_reader import MetadataReader
+from tierd.watch.kafka_metadata import WatchedCluster
 from tierd.watch.leader.leader_ownership import LeaderOwnership
 from tierd.watch.leader.leadership import LeadershipManager
 from tierd.watch.leader.unarchived_partitions import UnarchivedPartitions
@@ -133,7 +134,7 @@ class WatchTierer(BaseTierer):
         )
         assert options.watch is not None
         reader = MetadataReader(MetadataClient(options.watch.client), clock, options.watch.is_selected)
-        self.kafka_metadata = MetadataArchiver(self.context, reader, self.pipeline.ids)
+        self.kafka_metadata = MetadataArchiver(self.context, reader, WatchedCluster(self.pipeline.ids))
         self._tailed: tuple[PartitionId, ...] = ()
         self._has_tailed = asyncio.Event()
         self._upload_rate = UploadRate()

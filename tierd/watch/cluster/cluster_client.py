@@ -13,13 +13,10 @@ from confluent_kafka.admin import ConfigEntry, OffsetSpec, TopicMetadata
 
 from tierd.base.clock import Clock
 from tierd.base.ids import NO_ID, TopicPartition, Uuid
-from tierd.kafka_client.admin import KafkaAdmin, omit_errors, require
-from tierd.remote.status.failures import printable
+from tierd.kafka_client.admin import TIMEOUT_S, create_admin, describe_names, omit_errors, require
 from tierd.watch.cluster.deletion_evidence import TopicLookup
 from tierd.watch.model.replicas import ClusterTopic, EndOffsets, Placement
 
-TIMEOUT_S: Final = 10.0
-"""The timeout of one request."""
 TOPIC_DETAILS_TTL_MS: Final = 5 * 60_000
 """How long topic ids and settings are cached. Refreshing them costs about half a millisecond per topic."""
 _DENIED_TTL_MS: Final = 60_000
@@ -186,10 +183,6 @@ class ClusterClient:
         return True
 
 
-def create_admin(properties: Mapping[str, str], timeout_s: float) -> KafkaAdmin:
-    return KafkaAdmin({"client.id": "tierd", "log_level": "0", **properties}, timeout_s, "watch.client")
-
-
 def _read_settings(response: Mapping[str, ConfigEntry] | KafkaError) -> tuple[str | None, int | None, int | None]:
     """Return the topic's cleanup policy, delete delay and delete retention, or None for each if access is denied."""
     if isinstance(response, KafkaError) and response.code() == KafkaError.TOPIC_AUTHORIZATION_FAILED:
@@ -197,11 +190,6 @@ def _read_settings(response: Mapping[str, ConfigEntry] | KafkaError) -> tuple[st
     found: Mapping[str, Any] = require(response)
     retention_ms = int(found["delete.retention.ms"].value) if "delete.retention.ms" in found else None
     return found["cleanup.policy"].value, int(found["file.delete.delay.ms"].value), retention_ms
-
-
-def describe_names(kind: str, names: Collection[str]) -> str:
-    """Name the first of several topics or groups, and count the others."""
-    return f"{kind} {printable(min(names))}" + (f" and {len(names) - 1} more" if len(names) > 1 else "")
 
 
 def _group_by_leader(topics: Mapping[str, TopicMetadata]) -> dict[int | None, frozenset[TopicPartition]]:

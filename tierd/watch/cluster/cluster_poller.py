@@ -15,10 +15,10 @@ from tierd.base.ids import PartitionId, Uuid
 from tierd.base.log_output import FailureLogThrottle
 from tierd.kafka_client.admin import ClusterUnavailable
 from tierd.storage.format import file_names
+from tierd.tiering.core.high_watermark_history import HighWatermarkHistory
 from tierd.tiering.upload.log_boundaries import open_log
 from tierd.watch.broker_state import BrokerState
 from tierd.watch.cluster.cluster_client import ClusterClient
-from tierd.watch.cluster.high_watermark_history import HighWatermarkHistory
 from tierd.watch.log_dirs.kafka_checkpoints import (
     applicable_ends,
     ends_from_checkpoints,

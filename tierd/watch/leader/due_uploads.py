@@ -24,11 +24,11 @@ from tierd.remote.transfer.priority import Priority
 from tierd.storage.format.batch_header import BatchHeader
 from tierd.storage.view import PartitionView, SegmentView
 from tierd.tiering.core.context import TiererContext
+from tierd.tiering.core.high_watermark_history import HighWatermarkHistory
 from tierd.tiering.upload.kafka_log import KafkaLog, KafkaLogView
 from tierd.tiering.upload.log_boundaries import open_log
 from tierd.tiering.upload.segment_slice import ConfirmedPrefix, SegmentSlice
 from tierd.tiering.upload.segment_slicer import SegmentSlicer
-from tierd.watch.cluster.high_watermark_history import HighWatermarkHistory
 from tierd.watch.leader.leader_takeover import DivergedSegment
 from tierd.watch.model.replicas import EndOffsets, PinnedSegments, PinnedTail, Replica
 from tierd.watch.pins.diverged_segments import download_valid_prefix

@@ -25,11 +25,11 @@ from tierd.remote.segment.manifest import EpochStart
 from tierd.storage.format import file_names
 from tierd.storage.view import PartitionView
 from tierd.tiering.core.context import TiererContext
+from tierd.tiering.core.high_watermark_history import HighWatermarkHistory
 from tierd.tiering.metadata.publisher import MetadataPublisher
 from tierd.tiering.topic_ids.fingerprints import FingerprintReader
 from tierd.tiering.upload.scheduler import UploadScheduler
 from tierd.watch.broker_state import BrokerState
-from tierd.watch.cluster.high_watermark_history import HighWatermarkHistory
 from tierd.watch.leader.due_uploads import UploadViewBuilder, uploadable_prefix
 from tierd.watch.leader.leader_ownership import LeaderOwnership, Term, head_version
 from tierd.watch.leader.leader_takeover import LeaderTakeover, TakeoverResult

@@ -9,8 +9,8 @@ from tierd.base.ids import PartitionId
 from tierd.config.topic_settings import HOUR_MS
 from tierd.remote.metadata.node_reports import RecoveryPoint
 from tierd.tiering.core.context import TiererContext
+from tierd.tiering.core.high_watermark_history import HighWatermarkHistory
 from tierd.watch.broker_state import BrokerState
-from tierd.watch.cluster.high_watermark_history import HighWatermarkHistory
 
 _KEEP_MS = 7 * 24 * HOUR_MS
 """How long a partition is reported after the broker has stopped leading it. The next leader's tierd may be down."""

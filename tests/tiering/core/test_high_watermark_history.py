@@ -1,7 +1,7 @@
 """The samples that give the age of unarchived records and the recovery points."""
 
 from tierd.base.ids import PartitionId, Uuid
-from tierd.watch.cluster.high_watermark_history import HighWatermarkHistory
+from tierd.tiering.core.high_watermark_history import HighWatermarkHistory
 
 PART = PartitionId(Uuid(b"t" * 16), 0)
 

@@ -1,6 +1,6 @@
 """Archives the Kafka cluster's group offsets and topic settings (remote/LAYOUT.md, "Kafka snapshots").
 
-It runs independently of the watch pipeline, so neither waits for the other. Event loop thread only.
+It runs independently of the uploads, so neither waits for the other. Event loop thread only.
 """
 
 import asyncio
@@ -8,6 +8,7 @@ import logging
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
+from typing import Protocol
 
 from tierd.base.errors import CorruptFile, RemoteUnavailable
 from tierd.base.log_output import FailureLogThrottle
@@ -20,12 +21,11 @@ from tierd.remote.metadata.topic_ids import TopicHistory, list_topic_ids, read_t
 from tierd.remote.object_keys import KafkaSeries
 from tierd.remote.status.failures import BUCKET_ERRORS, Operation, printable
 from tierd.tiering.core.context import TiererContext
+from tierd.tiering.kafka_metadata.metadata_merge import ArchiveIds, collect_end_offsets, merge_groups, merge_topics
+from tierd.tiering.kafka_metadata.metadata_reader import MetadataReader
+from tierd.tiering.kafka_metadata.metadata_schedule import PollSchedule
 from tierd.tiering.metadata.kafka_snapshot_series import SnapshotSeries
 from tierd.tiering.model.command_results import CommandResult, Outcome, outcome_of
-from tierd.watch.cluster.topic_id_resolver import TopicIdResolver
-from tierd.watch.kafka_metadata.metadata_merge import ArchiveIds, collect_end_offsets, merge_groups, merge_topics
-from tierd.watch.kafka_metadata.metadata_reader import MetadataReader
-from tierd.watch.kafka_metadata.metadata_schedule import PollSchedule
 
 log = logging.getLogger(__name__)
 
@@ -37,13 +37,23 @@ _OPTIONAL_WAIT_MS = 60_000
 _SUBJECT = "Kafka's group offsets and topic settings"
 
 
+class ArchivedCluster(Protocol):
+    """What a mode knows about the cluster that it archives."""
+
+    @property
+    def cluster_id(self) -> str | None: ...
+
+    def describe_ids(self, histories: Mapping[str, Sequence[TopicHistory]]) -> ArchiveIds:
+        """*histories* are those of the topic id files, by topic name."""
+
+
 class MetadataArchiver:
     """Polls Kafka every `remote.groups.interval.ms`, unless another instance does, and writes what has changed."""
 
-    def __init__(self, context: TiererContext, reader: MetadataReader, ids: TopicIdResolver) -> None:
+    def __init__(self, context: TiererContext, reader: MetadataReader, cluster: ArchivedCluster) -> None:
         self._context = context
         self._reader = reader
-        self._ids = ids
+        self._cluster = cluster
         bucket, catalog = context.bucket, context.catalog
         self._groups = SnapshotSeries(bucket, catalog, KafkaSeries.GROUPS, parse_kafka_groups, encode_kafka_groups)
         self._topics = SnapshotSeries(bucket, catalog, KafkaSeries.TOPICS, parse_kafka_topics, encode_kafka_topics)
@@ -153,9 +163,7 @@ class MetadataArchiver:
         old_topics = () if topic_file.content is None else topic_file.content.topics
         old_groups = () if group_file.content is None else group_file.content.offsets.groups
         try:
-            poll = await self._reader.read(
-                self._ids.log_dirs.cluster_id, old_topics, old_groups, all_configs=is_thorough
-            )
+            poll = await self._reader.read(self._cluster.cluster_id, old_topics, old_groups, all_configs=is_thorough)
         except ClusterUnavailable as error:
             self._set_warnings(self._denied, [f"cannot read {_SUBJECT}: {printable(str(error))}"])
             raise
@@ -164,7 +172,7 @@ class MetadataArchiver:
         histories = {name: found for name, (_, found) in self._histories.items() if found is not None}
         unknown = self._histories.keys() - histories.keys()  # the pipeline reports a corrupt topic id file
         seen = replace(poll.seen, topics={name: t for name, t in poll.seen.topics.items() if name not in unknown})
-        ids = self._describe_ids(histories)
+        ids = self._cluster.describe_ids(histories)
         topics = await self._reader.run_in_thread(partial(merge_topics, old_topics, seen, ids))
         groups = await self._reader.run_in_thread(partial(merge_groups, old_groups, seen, topics, ids))
         if topics != old_topics or topic_file.is_damaged:
@@ -177,16 +185,6 @@ class MetadataArchiver:
             await context.blocking(partial(self._groups.write, group_file, content))
         is_lowest = context.options.node_id <= min(poll.brokers, default=context.options.node_id)
         self._schedule.record_poll(has_written=is_changed, is_lowest_broker=is_lowest)
-
-    def _describe_ids(self, histories: Mapping[str, Sequence[TopicHistory]]) -> ArchiveIds:
-        broker = self._ids.broker
-        replicas = broker.last_scan.replicas
-        local = (replicas.by_id[part] for name in histories for part in replicas.by_topic.get(name, ()))
-        return ArchiveIds(
-            archived={part.topic_id for part in self._ids.inventory.heads},
-            histories=histories,
-            confirmed={r.id.topic_id for r in local if broker.is_in_sync(r) and self._ids.is_confirmed(r)},
-        )
 
     def _refresh_histories(self, topics: Collection[str]) -> None:
         """Read the topic id files that have changed. Blocking."""

@@ -11,7 +11,7 @@ from tierd.config.topic_settings import DAY_MS
 from tierd.remote.metadata.group_offset_files import GroupOffset, GroupOffsets
 from tierd.remote.metadata.kafka_topic_settings import KafkaTopicSettings
 from tierd.remote.metadata.topic_ids import TopicHistory
-from tierd.watch.kafka_metadata.metadata_client import Commits, HighWatermark, TopicConfig, TopicDescription
+from tierd.tiering.kafka_metadata.metadata_client import Commits, HighWatermark, TopicConfig, TopicDescription
 
 KEEP_DELETED_MS = 7 * DAY_MS
 """How long the offsets of a deleted topic are kept, for restoring it. This is Kafka's default offset retention."""

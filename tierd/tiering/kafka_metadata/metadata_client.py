@@ -13,9 +13,8 @@ from confluent_kafka import KafkaError, KafkaException
 from confluent_kafka.admin import AclOperation, ConfigEntry, ConfigSource
 
 from tierd.base.ids import NO_ID, TopicPartition, Uuid
-from tierd.kafka_client.admin import DENIED, DescribedTopic, omit_errors
+from tierd.kafka_client.admin import DENIED, TIMEOUT_S, DescribedTopic, create_admin, omit_errors
 from tierd.kafka_client.group_offset_client import GroupOffsetClient, GroupResult
-from tierd.watch.cluster.cluster_client import TIMEOUT_S, create_admin
 
 _ALWAYS_RECORDED: Final = ("cleanup.policy", "retention.ms", "retention.bytes")
 

@@ -31,11 +31,8 @@ from tierd.remote.metadata.topic_ids import TOPIC_IDS, TopicHistory, TopicIdFile
 from tierd.remote.object_keys import KafkaSeries, Keys
 from tierd.remote.store_factory import Bucket
 from tierd.tiering.core.failure_tracker import FailureTracker
-from tierd.tiering.model.command_results import CommandResult, Outcome
-from tierd.tools.restore.cut.consistent.end_offset_history import read_end_offsets
-from tierd.watch.broker_state import BrokerState
-from tierd.watch.kafka_metadata.metadata_archiver import MetadataArchiver
-from tierd.watch.kafka_metadata.metadata_client import (
+from tierd.tiering.kafka_metadata.metadata_archiver import MetadataArchiver
+from tierd.tiering.kafka_metadata.metadata_client import (
     ClusterListing,
     FetchedOffset,
     HighWatermark,
@@ -44,15 +41,19 @@ from tierd.watch.kafka_metadata.metadata_client import (
     Unreadable,
     to_topic_config,
 )
-from tierd.watch.kafka_metadata.metadata_merge import (
+from tierd.tiering.kafka_metadata.metadata_merge import (
     KEEP_DELETED_MS,
     ArchiveIds,
     Observation,
     merge_groups,
     merge_topics,
 )
-from tierd.watch.kafka_metadata.metadata_reader import BATCH, DESCRIBE_ALL_EVERY, MetadataReader
-from tierd.watch.kafka_metadata.metadata_schedule import IDLE_INTERVALS, MAX_SKIPPED_INTERVALS, ConfigRotation
+from tierd.tiering.kafka_metadata.metadata_reader import BATCH, DESCRIBE_ALL_EVERY, MetadataReader
+from tierd.tiering.kafka_metadata.metadata_schedule import IDLE_INTERVALS, MAX_SKIPPED_INTERVALS, ConfigRotation
+from tierd.tiering.model.command_results import CommandResult, Outcome
+from tierd.tools.restore.cut.consistent.end_offset_history import read_end_offsets
+from tierd.watch.broker_state import BrokerState
+from tierd.watch.kafka_metadata import WatchedCluster
 
 OLD, NEW, ASSIGNED, REASSIGNED = (Uuid(letter * 16) for letter in (b"o", b"n", b"a", b"r"))
 
@@ -132,7 +133,7 @@ class Fleet:
             log_dirs=SimpleNamespace(cluster_id="cluster"), broker=BrokerState(node, False), inventory=self
         )
         reader = MetadataReader(self.kafka, self.clocks[node], lambda topic: topic != "excluded")
-        archiver = MetadataArchiver(context, reader, ids)
+        archiver = MetadataArchiver(context, reader, WatchedCluster(ids))
         archiver._is_started = True
         return archiver
 
@@ -343,7 +344,7 @@ def test_unreachable_or_replaced_cluster_changes_nothing(fleet, cluster_id):
 @pytest.mark.parametrize("problem", ["cluster", "group", "hang"])
 def test_kafka_that_cannot_be_read_is_only_a_warning_unless_required(fleet, problem, monkeypatch):
     if problem == "hang":
-        monkeypatch.setattr("tierd.watch.kafka_metadata.metadata_archiver._OPTIONAL_WAIT_MS", 100)
+        monkeypatch.setattr("tierd.tiering.kafka_metadata.metadata_archiver._OPTIONAL_WAIT_MS", 100)
     released = threading.Event()
     fleet.kafka.cluster_id = None if problem == "cluster" else "cluster"
     fleet.kafka.unreadable = {"g": Unreadable.FAILED} if problem == "group" else {}

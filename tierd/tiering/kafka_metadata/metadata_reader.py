@@ -8,20 +8,19 @@ from functools import partial
 from typing import TypeVar
 
 from tierd.base.clock import Clock
-from tierd.kafka_client.admin import ClusterUnavailable
+from tierd.kafka_client.admin import ClusterUnavailable, describe_names
 from tierd.remote.metadata.group_offset_files import GroupOffsets
 from tierd.remote.metadata.kafka_topic_settings import KafkaTopicSettings
 from tierd.remote.status.failures import printable
-from tierd.watch.cluster.cluster_client import describe_names
-from tierd.watch.kafka_metadata.metadata_client import (
+from tierd.tiering.kafka_metadata.metadata_client import (
     ClusterListing,
     Commits,
     MetadataClient,
     TopicDescription,
     Unreadable,
 )
-from tierd.watch.kafka_metadata.metadata_merge import Observation
-from tierd.watch.kafka_metadata.metadata_schedule import ConfigRotation
+from tierd.tiering.kafka_metadata.metadata_merge import Observation
+from tierd.tiering.kafka_metadata.metadata_schedule import ConfigRotation
 
 T = TypeVar("T")
 

@@ -4,15 +4,15 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from typing import Final
 
-from tierd.config.model import ARCHIVE, OWN, WATCH, Settings
+from tierd.config.model import ARCHIVE, MIRROR, OWN, WATCH, Settings
 from tierd.config.topic_definitions import BY_NAME
 from tierd.config.topic_names import matches_any
-from tierd.config.topic_precedence import ADOPTED, is_internal
+from tierd.config.topic_precedence import _MIRROR_FORCED, ADOPTED, is_internal
 
 _DAEMON_SETTINGS: Final = (
     # The modes that ignore the settings, the reason, and patterns of their paths.
     (
-        (OWN, ARCHIVE),
+        (OWN, ARCHIVE, MIRROR),
         "only watch mode reads a Kafka broker's logs",
         # `serving` refuses watch.bootstrap and watch.kafka.config.
         (
@@ -25,9 +25,11 @@ _DAEMON_SETTINGS: Final = (
             "watch.topics.*",
         ),
     ),
-    ((OWN,), "the owner of a bucket does not poll it", ("remote.refresh.interval.ms",)),
+    ((OWN, ARCHIVE, WATCH), "only mirror mode fetches from a Kafka cluster", ("mirror.*",)),
+    ((MIRROR,), "a full disk stops fetching, and no record is dropped", ("tierd.disk.drop.bytes",)),
+    ((OWN, MIRROR), "the owner of a bucket does not poll it", ("remote.refresh.interval.ms",)),
     (
-        (WATCH, ARCHIVE),
+        (WATCH, ARCHIVE, MIRROR),
         "clients cannot create topics or produce",
         (
             "auto.create.topics.enable",
@@ -71,6 +73,7 @@ WATCH_TOPIC_SETTINGS: Final = frozenset(
 )
 """The settings that apply to the archive in watch mode. Kafka's own settings govern the local log."""
 _READ_BY_UPLOADS: Final = frozenset({"index.interval.bytes", "max.compaction.lag.ms"})
+_CHECKED_ON_PRODUCE: Final = ("max.message.bytes", "message.timestamp.*", "tierd.validate.records")
 _NEVER_READ: Final = frozenset(
     {"compression.type", "min.insync.replicas", "remote.log.delete.on.disable"}
     | {name for name, rule in BY_NAME.items() if rule.field is None}
@@ -101,6 +104,9 @@ def _explain_topic_setting(settings: Settings, table: str | None, name: str) -> 
         return None
     if settings.is_archive:
         return "the bucket is only read; configure topics where they are written"
+    if settings.mode == MIRROR:
+        is_ignored = name in _MIRROR_FORCED or matches_any(name, _CHECKED_ON_PRODUCE)
+        return "every fetched batch is archived unchanged" if is_ignored else None
     if name not in WATCH_TOPIC_SETTINGS | _READ_BY_UPLOADS:
         return "Kafka's own topic settings govern its logs"
     if table is None and name in ADOPTED and name != "tierd.archive.max.age.ms":

@@ -4,15 +4,24 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from tierd.config.model import ARCHIVE, OWN, WATCH, Settings
+from tierd.config._mirror import Mirror
+from tierd.config.model import ARCHIVE, MIRROR, OWN, WATCH, Settings
 from tierd.config.state_files import ARCHIVE_DATA, CATALOG, COPIES
+from tierd.config.watch import Watch
+
+KafkaSource = Watch | Mirror
+"""The settings that name a Kafka cluster and select its topics."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Mode:
     name: str
     owns_logs: bool = False
-    """Clients produce and change topics. The logs are in tierd's data directories, and a claim fences the bucket."""
+    """The logs are in tierd's data directories, and a claim fences the bucket."""
+    accepts_writes: bool = False
+    """Clients produce and change topics."""
+    mirrors_cluster: bool = False
+    """The logs are fetched from a Kafka cluster, at its offsets."""
     writes_bucket: bool = False
     """It uploads segments and applies retention, if it has a bucket."""
     follows_cluster: bool = False
@@ -22,11 +31,17 @@ class Mode:
     catalog_file: str = CATALOG
     """The catalog in the state directory that records this instance's uploads or, without uploads, its reads."""
 
+    @property
+    def has_source(self) -> bool:
+        """Whether it archives a Kafka cluster, with that cluster's groups and topic settings."""
+        return self.follows_cluster or self.mirrors_cluster
+
 
 _MODES: Final = {
     mode.name: mode
     for mode in (
-        Mode(name=OWN, owns_logs=True, writes_bucket=True),
+        Mode(name=OWN, owns_logs=True, accepts_writes=True, writes_bucket=True),
+        Mode(name=MIRROR, owns_logs=True, mirrors_cluster=True, writes_bucket=True),
         Mode(name=WATCH, writes_bucket=True, follows_cluster=True, reads_broker_files=True, catalog_file=COPIES),
         Mode(name=ARCHIVE),
     )
@@ -40,6 +55,11 @@ def describe_mode(name: str | None) -> Mode:
 
 def mode_of(settings: Settings) -> Mode:
     return _MODES[settings.mode]
+
+
+def source_of(settings: Settings) -> KafkaSource:
+    """Return the settings of the archived Kafka cluster. They apply only if the mode `has_source`."""
+    return settings.mirror if mode_of(settings).mirrors_cluster else settings.watch
 
 
 def log_dirs_of(settings: Settings) -> tuple[Path, ...]:

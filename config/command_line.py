@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from tierd.config.assignments import DraftWriter
+from tierd.config.mode_defaults import _find_source_table
 from tierd.config.problems import SettingsDraft
 from tierd.config.setting_names import find_field, holds_secret
 from tierd.config.topic_definitions import BY_NAME
@@ -27,6 +28,7 @@ class CommandLineOptions:
     kafka_config: Path | None = None
     node_id: int | None = None
     bootstrap: str | None = None
+    client_config: Path | None = None
     sets: tuple[str, ...] = ()
     """The KEY=VALUE argument of each --set."""
     environment: Mapping[str, str] = field(default_factory=dict, repr=False, hash=False)
@@ -42,16 +44,19 @@ def read_command_line(draft: SettingsDraft, options: CommandLineOptions, cwd: Pa
     """Apply each --set, and then the dedicated options."""
     for assignment in options.sets:
         _read_set(DraftWriter(draft, SET, cwd), assignment)
+    if options.mode is not None:
+        DraftWriter(draft, "--mode", cwd).set_daemon_value("mode", options.mode)
+    source = _find_source_table(draft)
     given: list[tuple[str, str, object]] = [
         ("--data", "data", list(map(str, options.data)) or None),
         ("--state", "state", str(options.state) if options.state else None),
         ("--listen", "listener.address", options.listen),
         ("--advertise", "listener.advertised", options.advertise),
         ("--remote", "remote.url", options.remote),
-        ("--mode", "mode", options.mode),
         ("--kafka-config", "watch.kafka.config", str(options.kafka_config) if options.kafka_config else None),
         ("--node-id", "node.id", options.node_id),
-        ("--bootstrap", "watch.bootstrap", options.bootstrap),
+        ("--bootstrap", f"{source}.bootstrap", options.bootstrap),
+        ("--client-config", f"{source}.client.config", str(options.client_config) if options.client_config else None),
     ]
     for option, path, value in given:
         if value is not None:

@@ -10,10 +10,9 @@ from pathlib import Path
 from tierd.config.assignments import DraftWriter
 from tierd.config.kafka_names import find_kafka_advice
 from tierd.config.problems import ENVIRONMENT, SettingsDraft
-from tierd.config.setting_names import FIELDS, LISTENER_FIELDS, LISTENER_NAME
+from tierd.config.setting_names import _CLIENT_TABLES, FIELDS, LISTENER_FIELDS, LISTENER_NAME
 from tierd.config.topic_definitions import BY_NAME
 from tierd.config.unknown_names import find_intended, find_typing_error
-from tierd.config.watch import CLIENT
 
 PREFIX = "TIERD_"
 CONFIG_VARIABLE = "TIERD_CONFIG"
@@ -69,8 +68,9 @@ def list_setting_variables(variables: Mapping[str, str]) -> list[str]:
 def _find_path(name: str) -> str | None:
     if name in _PATHS:
         return _PATHS[name]
-    if (key := name.removeprefix(f"{variable_name(CLIENT)}_")) != name:
-        return f"{CLIENT}." + "_".join(part.replace("_", ".") for part in key.lower().split("__"))
+    for table in _CLIENT_TABLES:
+        if (key := name.removeprefix(f"{variable_name(table)}_")) != name:
+            return f"{table}." + "_".join(part.replace("_", ".") for part in key.lower().split("__"))
     if (rest := name.removeprefix(f"{PREFIX}LISTENERS_")) != name:
         for suffix in _LISTENER_SUFFIXES:
             if (listener := rest.removesuffix(_to_upper(suffix))) != rest and LISTENER_NAME.fullmatch(listener):

@@ -5,23 +5,42 @@ from contextlib import suppress
 from pathlib import Path
 
 from tierd.config.broker_ports import avoid_broker_addresses
-from tierd.config.model import ARCHIVE, OWN, WATCH
+from tierd.config.model import _MODE_NAMES, ARCHIVE, MIRROR, OWN, WATCH
 from tierd.config.problems import SettingsDraft
 from tierd.config.server_properties import KafkaConfig, parse_kafka_config, read_broker_id, read_properties_text
 from tierd.config.spelling import parse_choice
 from tierd.config.state_files import ARCHIVE_DATA, REGISTRY
 
 
-def apply_mode_defaults(draft: SettingsDraft, *, need_data: bool) -> None:
-    mode = OWN
+def _read_mode(draft: SettingsDraft) -> str:
     with suppress(ValueError):  # reported when `mode` is validated
-        mode = parse_choice(str(draft.daemon.get("mode")), (OWN, ARCHIVE, WATCH))
+        return parse_choice(str(draft.daemon.get("mode")), _MODE_NAMES)
+    return OWN
+
+
+def _find_source_table(draft: SettingsDraft) -> str:
+    """Return the table of settings that --bootstrap and --client-config belong to."""
+    return MIRROR if _read_mode(draft) == MIRROR else WATCH
+
+
+def apply_mode_defaults(draft: SettingsDraft, *, need_data: bool) -> None:
+    mode = _read_mode(draft)
     if mode == ARCHIVE:
         _apply_archive_defaults(draft)
     elif mode == WATCH:
         _apply_watch_defaults(draft)
     else:
         _apply_own_defaults(draft, need_data=need_data)
+    if mode == MIRROR:
+        _apply_mirror_defaults(draft)
+
+
+def _apply_mirror_defaults(draft: SettingsDraft) -> None:
+    """A mirror creates no topic for a client, and never drops a record."""
+    draft.daemon["auto.create.topics.enable"] = False
+    draft.daemon.pop("tierd.disk.drop.bytes", None)
+    for path in ("auto.create.topics.enable", "tierd.disk.drop.bytes"):
+        draft.sources.pop(path, None)
 
 
 def _apply_own_defaults(draft: SettingsDraft, *, need_data: bool) -> None:

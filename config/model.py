@@ -11,6 +11,7 @@ from typing import Annotated
 
 from pydantic.fields import FieldInfo
 
+from tierd.config._mirror import Mirror
 from tierd.config.authorization import AccessSettings
 from tierd.config.coordinators import GroupSettings, TransactionSettings
 from tierd.config.encryption import Encryption
@@ -26,7 +27,8 @@ from tierd.config.value_types import BYTES, BYTES_PER_SECOND, MILLIS, PER_SECOND
 from tierd.config.verify_schedule import VerifySchedule
 from tierd.config.watch import Patterns, Watch
 
-OWN, ARCHIVE, WATCH = "own", "archive", "watch"
+OWN, ARCHIVE, WATCH, MIRROR = "own", "archive", "watch", "mirror"
+_MODE_NAMES = (OWN, ARCHIVE, WATCH, MIRROR)
 
 
 class HttpSettings(Section):
@@ -168,7 +170,8 @@ class RemoteSettings(Section):
         Setting(
             "remote.groups.interval.ms",
             Number(100, DAY_MS, MILLIS),
-            "Interval at which committed offsets, and in watch mode Kafka's topic settings, are saved in the bucket.",
+            "Interval at which committed offsets, and in watch and mirror mode Kafka's topic settings, are saved in "
+            "the bucket.",
         ),
     ] = 60_000
     sweep_interval_ms: Annotated[
@@ -262,9 +265,10 @@ class Settings(Section):
         str,
         Setting(
             "mode",
-            Choice((OWN, ARCHIVE, WATCH)),
+            Choice(_MODE_NAMES),
             "own: store logs locally and upload them. archive: serve a bucket read-only (tierd archive). watch: "
-            "upload the partitions that the local Kafka broker leads, and serve them read-only.",
+            "upload the partitions that the local Kafka broker leads, and serve them read-only. mirror: fetch a Kafka "
+            "cluster's topics over the network, upload them, and serve them read-only.",
         ),
     ] = OWN
     node_id: Annotated[
@@ -297,7 +301,8 @@ class Settings(Section):
         Setting(
             "tierd.disk.reserve.bytes",
             Number(0, unit=BYTES),
-            "Free disk space below which produce requests are rejected, so that uploads and eviction can continue.",
+            "Free disk space below which produce requests are rejected and a mirror stops fetching, so that uploads "
+            "and eviction can continue.",
         ),
     ] = 256 * MIB
     disk_evict_bytes: Annotated[
@@ -364,6 +369,7 @@ class Settings(Section):
     transactions: TransactionSettings = TransactionSettings()
     access: AccessSettings = AccessSettings()
     watch: Watch = Watch()
+    mirror: Mirror = Mirror()
     prices: Prices = Prices()
     environment_defaults: Mapping[str, str] = {}
     """The topic settings from TIERD_* variables, as Kafka-format strings."""
@@ -387,6 +393,7 @@ class Settings(Section):
             defaults=self.defaults,
             set_overrides=self.set_overrides,
             topics=self.topics,
+            mirrored=self.mode == MIRROR,
         )
 
     @property

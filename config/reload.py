@@ -17,6 +17,7 @@ LIVE: Final = (
     "tierd.disk.evict.bytes",
     "tierd.disk.drop.bytes",
     "tierd.disk.slow.bytes",
+    "mirror.fetch.bytes.per.second",
     "remote.upload.bytes.per.second",
     "remote.download.bytes.per.second",
     "remote.requests.per.second",

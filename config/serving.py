@@ -3,6 +3,7 @@
 from collections.abc import Iterator
 from dataclasses import replace
 
+from tierd.config._modes import mode_of
 from tierd.config.load import CommandLineOptions, SettingsReport, load_report
 from tierd.config.model import ARCHIVE, Settings
 from tierd.config.problems import SettingProblem, with_variable
@@ -21,8 +22,16 @@ def load_for_serving(options: CommandLineOptions) -> SettingsReport:
 
 
 def _find_problems(settings: Settings, options: CommandLineOptions) -> Iterator[SettingProblem]:
-    # `tierd archive` may be given the file of a watch mode installation.
-    is_overridden = options.mode == ARCHIVE and not options.kafka_config and not options.bootstrap
-    if not settings.is_watch and not is_overridden and (settings.watch.kafka_config or settings.watch.bootstrap):
-        path = "watch.kafka.config" if settings.watch.kafka_config else "watch.bootstrap"
-        yield SettingProblem(path, None, "--kafka-config and --bootstrap require --mode watch")
+    # `tierd archive` may be given the file of a watch or mirror mode installation.
+    if options.mode == ARCHIVE and not options.kafka_config and not options.bootstrap:
+        return
+    mirrors = mode_of(settings).mirrors_cluster
+    if not settings.is_watch and settings.watch.kafka_config:
+        yield SettingProblem("watch.kafka.config", None, "--kafka-config requires --mode watch")
+    elif not settings.is_watch and settings.watch.bootstrap:
+        why = "mirror mode reads mirror.bootstrap" if mirrors else "--bootstrap requires --mode watch or --mode mirror"
+        yield SettingProblem("watch.bootstrap", None, why)
+    if mirrors and settings.remote.url is None:
+        yield SettingProblem("remote.url", None, "no bucket given: pass --remote URL")
+    if mirrors and not settings.mirror.bootstrap:
+        yield SettingProblem("mirror.bootstrap", None, "required in mirror mode: pass --bootstrap HOST:PORT")

@@ -6,12 +6,13 @@ from collections.abc import Mapping
 from tierd.config.listeners import Endpoint
 from tierd.config.location_types import Secret
 from tierd.config.model import SettingField, daemon_settings
-from tierd.config.watch import CLIENT, Properties, is_secret
+from tierd.config.watch import Properties, is_secret
 
 LISTENER_NAME = re.compile("[A-Z][A-Z0-9_-]*")
 DATA_DIRS = "data.dirs"
 """The name under which `config show --json` prints `data` as an array. Like every name there, it can be set."""
 FIELDS: Mapping[str, SettingField] = {field.setting.path: field for field in daemon_settings()}
+_CLIENT_TABLES = tuple(path for path, field in FIELDS.items() if isinstance(field.setting.kind, Properties))
 _ENDPOINT = {field.setting for field in daemon_settings(Endpoint)}
 LISTENER_FIELDS: Mapping[str, SettingField] = {
     path: field for path, field in FIELDS.items() if field.setting in _ENDPOINT
@@ -21,8 +22,9 @@ LISTENER_FIELDS: Mapping[str, SettingField] = {
 
 def find_field(path: str) -> SettingField | None:
     """Return the field for *path*. `listeners.NAME.x` has the same definition as `listener.x`."""
-    if path.startswith(f"{CLIENT}."):
-        return FIELDS[CLIENT]
+    for table in _CLIENT_TABLES:
+        if path.startswith(f"{table}."):
+            return FIELDS.get(path, FIELDS[table])
     section, _, rest = path.partition(".")
     name, _, setting = rest.partition(".")
     if section == "listeners" and LISTENER_NAME.fullmatch(name):
@@ -37,4 +39,5 @@ def holds_secret(field: SettingField, path: str) -> bool:
 
 def describes_installation(path: str) -> bool:
     """Whether the setting is a directory, an address or the identity of one daemon."""
-    return path.partition(".")[0] in {"data", "state", "mode", "node", "watch", "listener", "listeners", "http"}
+    tables = {"data", "state", "mode", "node", "watch", "mirror", "listener", "listeners", "http"}
+    return path.partition(".")[0] in tables

@@ -30,10 +30,11 @@ def find_protocol_conflicts(settings: Settings) -> Iterator[SettingProblem]:
             elif address.scheme != name and _named_protocol(address) is None:
                 why = f"{address.scheme}:// is neither a security protocol nor the listener's name, {name}: omit it"
                 yield SettingProblem(f"{table}.{field}", quote_value(address), why)
-    protocol = settings.watch.client.values.get("security.protocol", "PLAINTEXT")
-    for address in settings.watch.bootstrap:
-        if why := _explain_mismatch(address, protocol, "watch.client.security.protocol"):
-            yield SettingProblem("watch.bootstrap", quote_value(address), why)
+    for table, source in (("watch", settings.watch), ("mirror", settings.mirror)):
+        protocol = source.client.values.get("security.protocol", "PLAINTEXT")
+        for address in () if source.client_config else source.bootstrap:  # the file may have the protocol
+            if why := _explain_mismatch(address, protocol, f"{table}.client.security.protocol"):
+                yield SettingProblem(f"{table}.bootstrap", quote_value(address), why)
 
 
 def check_endpoint(s3: S3) -> Iterator[SettingProblem]:
@@ -53,12 +54,13 @@ def find_spelling_warnings(settings: Settings) -> Iterator[str]:
     for path in log_dirs_of(settings):
         if "," in str(path):
             yield f'{str(path)!r} is one directory with a comma in its name; write several as an array: ["/a", "/b"]'
-    watch = settings.watch
-    lists = {"topics.include": watch.include, "topics.exclude": watch.exclude, "pin.vouched": watch.vouched}
+    lists = {"watch.pin.vouched": settings.watch.vouched}
+    for table, source in (("watch", settings.watch), ("mirror", settings.mirror)):
+        lists |= {f"{table}.topics.include": source.include, f"{table}.topics.exclude": source.exclude}
     for name, patterns in lists.items():
         for pattern in patterns:
             if why := _explain_useless_pattern(pattern):
-                yield f"watch.{name}: {pattern!r} {why}"
+                yield f"{name}: {pattern!r} {why}"
     for principal in map(str, settings.access.super_users):
         if re.search(r", ?User:", principal):
             yield f"super.users: {principal!r} is one principal; separate several with semicolons"

@@ -4,7 +4,7 @@ import re
 from collections.abc import Iterator
 
 from tierd.base.session import ANONYMOUS
-from tierd.config._modes import mode_of
+from tierd.config._modes import KafkaSource, mode_of
 from tierd.config.cautions import find_missing_units
 from tierd.config.model import Settings
 from tierd.config.spelling_checks import find_spelling_warnings
@@ -25,6 +25,9 @@ def explain(settings: Settings) -> list[str]:
         return list(_describe_watch_mode(settings))
     layers = settings.topic_defaults
     lines = [f"data: {', '.join(map(str, settings.data_dirs))}; state: {settings.state_dir}"]
+    if mode_of(settings).mirrors_cluster:
+        servers = ",".join(map(str, settings.mirror.bootstrap))
+        lines.append(f"mirror of the Kafka cluster at {servers}; {_describe_selection(settings.mirror)}")
     lines += _describe_tiering(settings, layers.resolve(""))
     for topic in sorted(settings.topics):
         resolved = layers.resolve(topic)
@@ -32,13 +35,16 @@ def explain(settings: Settings) -> list[str]:
     return lines
 
 
+def _describe_selection(source: KafkaSource) -> str:
+    topics = ",".join(source.include) + (f" except {','.join(source.exclude)}" if source.exclude else "")
+    return f"topics: {topics}; {'internal' if source.compacted else 'internal and compacted'} topics are skipped"
+
+
 def _describe_watch_mode(settings: Settings) -> Iterator[str]:
     watch, layers = settings.watch, settings.topic_defaults
-    topics = ",".join(watch.include) + (f" except {','.join(watch.exclude)}" if watch.exclude else "")
-    excluded = "internal" if watch.compacted else "internal and compacted"
     yield f"watch: node {settings.node_id} of the Kafka cluster at {','.join(map(str, watch.bootstrap))}"
     yield f"Kafka log directories (read-only): {', '.join(map(str, watch.log_dirs))}; state: {settings.state_dir}"
-    yield f"bucket: {settings.remote.url}; topics: {topics}; {excluded} topics are skipped"
+    yield f"bucket: {settings.remote.url}; {_describe_selection(watch)}"
     schemas = layers.resolve_watched(_SCHEMAS_TOPIC)
     if watch.wants(_SCHEMAS_TOPIC) and schemas.remote_storage_enable and not schemas.remote_log_copy_disable:
         kept = "" if schemas.lets_go else ", with unlimited retention"

@@ -24,7 +24,7 @@ from tierd.config.topic_definitions import (
     to_texts,
 )
 from tierd.config.topic_names import _SCHEMAS_TOPIC
-from tierd.config.topic_settings import MIB, TopicSettings
+from tierd.config.topic_settings import HOUR_MS, MIB, TopicSettings
 from tierd.config.value_types import LONG_MAX
 
 COMPACTED_INTERNAL_TOPICS = frozenset({"__consumer_offsets", "__transaction_state", "__share_group_state"})
@@ -42,6 +42,17 @@ ADOPTED: Mapping[str, str] = MappingProxyType(
     }
 )
 """The settings of a topic found in a Kafka log directory: nothing is deleted, and no segment rolls by age."""
+
+_MIRROR_DEFAULTS: Mapping[str, str] = MappingProxyType(
+    {
+        "file.delete.delay.ms": "5000",
+        "local.retention.bytes": str(128 * MIB),
+        "local.retention.ms": str(HOUR_MS),
+        "segment.bytes": str(128 * MIB),
+    }
+)
+"""A mirror keeps only a short tail of each partition on its disk."""
+_MIRROR_FORCED: Mapping[str, str] = MappingProxyType({"cleanup.policy": "delete", "remote.storage.enable": "true"})
 
 _NO_OVERRIDES: Mapping[str, str] = MappingProxyType({})
 _SCHEMAS_MAX_AGE_MS = 10_000
@@ -93,6 +104,8 @@ class TopicDefaults:
     set_overrides: Mapping[str, str] = field(default_factory=dict)
     topics: Mapping[str, Mapping[str, str]] = field(default_factory=dict)
     """The `[topics]` tables, by topic name or pattern."""
+    mirrored: bool = False
+    """Whether the topics are fetched from a Kafka cluster. They are then always uploaded and never compacted."""
 
     def resolve(
         self, topic: str, created_overrides: Mapping[str, str] = _NO_OVERRIDES, *, adopted: bool = False
@@ -178,13 +191,13 @@ class TopicDefaults:
         return [replace(item, source=Source.BUILT_IN) if item.name in built_in else item for item in found]
 
     def _find_watch_defaults(self, topic: str) -> Mapping[str, str]:
-        """Return the values that only the topic's own table overrides in watch mode.
+        """Return the values that only the topic's own table overrides in watch and mirror mode.
 
         A schema must reach the archive no later than the records that use it, and stay as long as they do.
         """
         if topic != _SCHEMAS_TOPIC:
             return _NO_OVERRIDES
-        age_ms = self.resolve(topic).tierd_archive_max_age_ms
+        age_ms = replace(self, mirrored=False).resolve(topic).tierd_archive_max_age_ms
         values = {"retention.ms": "-1", "retention.bytes": "-1"}
         if age_ms is None or age_ms > _SCHEMAS_MAX_AGE_MS:
             values["tierd.archive.max.age.ms"] = str(_SCHEMAS_MAX_AGE_MS)
@@ -193,15 +206,19 @@ class TopicDefaults:
     def _merge_layers(
         self, topic: str, created_overrides: Mapping[str, str], adopted: bool
     ) -> dict[str, tuple[str, Source]]:
+        is_mirrored = self.mirrored and topic not in LOCAL_ONLY_TOPICS
         layers: list[tuple[Source, Mapping[str, str]]] = [
             (Source.BUILT_IN, _INTERNAL if is_internal(topic) else _NO_OVERRIDES),
+            (Source.BUILT_IN, _MIRROR_DEFAULTS if is_mirrored else _NO_OVERRIDES),
             # user defaults do not apply to internal topics
             (Source.ENVIRONMENT, _NO_OVERRIDES if is_internal(topic) else self.environment_defaults),
             (Source.FILE_DEFAULT, _NO_OVERRIDES if is_internal(topic) else self.defaults),
             (Source.SET, _NO_OVERRIDES if is_internal(topic) else self.set_overrides),
             (Source.ADOPTED, ADOPTED if adopted and not is_internal(topic) else _NO_OVERRIDES),
             *((Source.FILE_TOPIC, self.topics[table]) for table in reversed(self._find_tables(topic))),
+            (Source.BUILT_IN, self._find_watch_defaults(topic) if is_mirrored else _NO_OVERRIDES),
             (Source.TOPIC, created_overrides),
+            (Source.FORCED, _MIRROR_FORCED if is_mirrored else _NO_OVERRIDES),
             (Source.FORCED, self._forced_values(topic)),
         ]
         return {name: (text, source) for source, layer in layers for name, text in layer.items() if name in BY_NAME}

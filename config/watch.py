@@ -92,6 +92,15 @@ class Watch(Section):
         tuple[HostPort, ...],
         Setting("watch.bootstrap", Addresses(), "Bootstrap servers: the local broker, and others for when it is down."),
     ] = ()
+    client_config: Annotated[
+        Path | None,
+        Setting(
+            "watch.client.config",
+            FilePath(),
+            "File of Java or librdkafka properties for connecting to Kafka (--client-config). Other watch.client "
+            "settings override it.",
+        ),
+    ] = None
     client: Annotated[
         ClientProperties,
         Setting(

@@ -20,10 +20,9 @@ from tierd.config.load import CommandLineOptions, SettingsError, load, load_repo
 from tierd.config.model import SettingField, Settings, daemon_settings, format_value, get_value
 from tierd.config.reload import UNCHANGED, Change
 from tierd.config.section import Section
-from tierd.config.setting_names import DATA_DIRS
+from tierd.config.setting_names import DATA_DIRS, FIELDS, find_field
 from tierd.config.topic_definitions import BY_NAME
 from tierd.config.topic_precedence import EffectiveSetting, Source, TopicDefaults
-from tierd.config.watch import CLIENT
 
 
 @click.group("config", epilog="Example: tierd config check -c tierd.toml")
@@ -127,9 +126,8 @@ class _SettingRow:
 
 
 def _daemon_rows(settings: Settings, sources: Mapping[str, str], effective: bool) -> Iterator[_SettingRow]:
-    for field in daemon_settings():
-        path = field.setting.path
-        entries = (source for entry, source in sources.items() if path == CLIENT and entry.startswith(f"{CLIENT}."))
+    for path, field in FIELDS.items():
+        entries = (source for entry, source in sources.items() if entry.startswith(path) and find_field(entry) is field)
         yield from _daemon_row(field, settings, path, sources.get(path) or ", ".join(dict.fromkeys(entries)), effective)
     for name, endpoint in settings.listeners.items():
         for field in daemon_settings(Endpoint):

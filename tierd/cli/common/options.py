@@ -15,7 +15,7 @@ from tierd.cli.common.environment_file import apply_environment_file, find_envir
 from tierd.cli.common.parameter_types import ChoiceType, IntegerType, ListType, LocalPathType, PathListType, flatten
 from tierd.config.default_location import with_environment
 from tierd.config.load import CommandLineOptions
-from tierd.config.model import ARCHIVE, OWN, WATCH, Settings
+from tierd.config.model import _MODE_NAMES, Settings
 from tierd.config.state_files import REGISTRY
 from tierd.remote.errors import AccessRefused
 
@@ -99,8 +99,9 @@ def daemon_options(command: Callable[..., int]) -> Callable[..., int]:
     @remote_option
     @click.option(
         "--mode",
-        type=ChoiceType((OWN, ARCHIVE, WATCH)),
-        help="own (default): be the broker. archive: as `tierd archive`. watch: upload the Kafka logs in --data.",
+        type=ChoiceType(_MODE_NAMES),
+        help="own (default): be the broker. archive: as `tierd archive`. watch: upload the Kafka logs in --data. "
+        "mirror: fetch and upload the topics of the cluster at --bootstrap.",
     )
     @click.option(
         "--kafka-config",
@@ -114,7 +115,13 @@ def daemon_options(command: Callable[..., int]) -> Callable[..., int]:
         type=IntegerType(0, 2**31 - 1),
         help="Node id; in watch mode, that of the Kafka broker.",
     )
-    @click.option("--bootstrap", metavar="HOST:PORT", help="Watch mode: bootstrap address of the Kafka cluster.")
+    @click.option("--bootstrap", metavar="HOST:PORT", help="Watch and mirror mode: address of the Kafka cluster.")
+    @click.option(
+        "--client-config",
+        metavar="FILE",
+        type=PATH,
+        help="Watch and mirror mode: client properties (Java or librdkafka) for TLS and SASL.",
+    )
     @set_option
     @wraps(command)
     def wrapper(*arguments: Any, **values: Any) -> int:

@@ -77,7 +77,7 @@ class TopicCommands:
         document, notes = describe_topic(topic.row, self._defaults, self._mode), []
         if (
             request["kafka"]
-            and not describe_mode(self._mode).owns_logs
+            and not describe_mode(self._mode).accepts_writes
             and self._tierer is not None
             and not topic.internal
         ):

@@ -36,6 +36,10 @@ class ProblemKind(StrEnum):
     UNARCHIVED = "unarchived"
     """This kind and the next come from archiving failures, which the daemon adds."""
     FAILING = "failing"
+    NOT_FETCHED = "not fetched"
+    """This kind and the following ones concern the source of a mirror."""
+    STOPPED = "stopped"
+    EXPIRING = "expiring"
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,0 +1,187 @@
+"""What a mirror's source cluster adds to the archive lag and to the problems. Event loop thread only."""
+
+import asyncio
+from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
+from dataclasses import dataclass, field
+
+from tierd.base.clock import format_utc
+from tierd.base.ids import PartitionId
+from tierd.broker.monitoring.problems import Problem, ProblemKind
+from tierd.broker.partitions.manager import PartitionManager
+from tierd.broker.partitions.partition import Partition
+from tierd.remote.status.failures import printable
+from tierd.status.mirror_progress import FetchState, MirrorProgress, PartitionProgress
+from tierd.status.source_expiry import Backlog, SourceRetention, find_expiry_risk
+
+RetentionReader = Callable[[Collection[str]], Awaitable[Mapping[str, SourceRetention]]]
+"""Returns the retention of those topics that the source describes. It does not raise."""
+
+_SAMPLE_INTERVAL_S = 10.0
+_TREND_MS = 30_000
+"""The period over which a backlog must shrink."""
+_CURRENT_MS = 30_000
+"""A partition has no lag if the source had nothing more to fetch this recently."""
+_RETENTION_MAX_AGE_MS = 300_000
+_MAX_MARKS = 16
+
+
+@dataclass(slots=True)
+class _History:
+    """The earlier samples of one partition."""
+
+    first_seen_ms: int
+    log_start: int | None = None
+    is_source_deleting: bool = False
+    backlog: Backlog | None = None
+    is_backlog_dated: bool = False
+    """Whether the age of `backlog` comes from a record's timestamp."""
+    risk: str | None = None
+    marks: list[tuple[int, int]] = field(default_factory=list)
+    """Offsets that were fetched late, in ascending order, each with the time since which the source had it."""
+
+
+class SourceMonitor:
+    """Samples the fetcher's progress. A partition that is up to date costs a few comparisons in each sample."""
+
+    def __init__(
+        self, partitions: PartitionManager, progress: Callable[[], MirrorProgress], read_retention: RetentionReader
+    ) -> None:
+        self.progress = progress
+        self._partitions = partitions
+        self._clock = partitions.clock
+        self._read_retention = read_retention
+        self._started_ms = self._clock.now_ms()
+        self._histories: dict[PartitionId, _History] = {}
+        self._retention: dict[str, tuple[int, SourceRetention]] = {}
+        """By topic, with the monotonic time of the last attempt to read it."""
+
+    async def run(self) -> None:
+        """Run until cancelled."""
+        while True:
+            await asyncio.sleep(_SAMPLE_INTERVAL_S)
+            await self.sample()
+
+    async def sample(self) -> None:
+        """Record how late each partition is fetched, and judge the backlogs that have lasted for `_TREND_MS`."""
+        progress, now_ms, at_ms = self.progress(), self._clock.now_ms(), self._clock.monotonic_ms()
+        histories = self._histories = {
+            part: self._histories.get(part) or _History(now_ms) for part in progress.partitions
+        }
+        due: list[tuple[Partition, _History, Backlog, Backlog]] = []
+        for part, fetched in progress.partitions.items():
+            history, start, stop = histories[part], fetched.source_log_start, fetched.source_last_stable
+            history.is_source_deleting |= history.log_start is not None and (start or 0) > history.log_start
+            history.log_start = start
+            if start is None or stop is None or stop <= fetched.position or fetched.state is FetchState.RETIRING:
+                history.backlog = history.risk = None
+            elif (partition := self._partitions.by_id(part)) is not None:
+                since_ms, before = self._find_unfetched_since_ms(part, fetched), history.backlog
+                _add_mark(history, partition, fetched.position, since_ms)
+                backlog = Backlog(
+                    at_ms=at_ms, start=fetched.position, stop=stop, age_ms=now_ms - since_ms, source_log_start=start
+                )
+                is_dated = fetched.last_timestamp_ms is not None
+                if before is None or is_dated != history.is_backlog_dated:
+                    history.backlog, history.is_backlog_dated = backlog, is_dated
+                elif at_ms - before.at_ms >= _TREND_MS:
+                    history.backlog = backlog
+                    due.append((partition, history, before, backlog))
+        await self._refresh_retention({partition.name.topic for partition, *_ in due}, at_ms)
+        for partition, history, before, backlog in due:
+            history.risk = find_expiry_risk(
+                before,
+                backlog,
+                self._retention[partition.name.topic][1],
+                bytes_per_offset=_estimate_bytes_per_offset(partition),
+                is_source_deleting=history.is_source_deleting,
+            )
+
+    async def _refresh_retention(self, topics: set[str], at_ms: int) -> None:
+        known = self._retention
+        if old := {topic for topic in topics if topic not in known or at_ms - known[topic][0] > _RETENTION_MAX_AGE_MS}:
+            found = await self._read_retention(old)
+            for topic in old:
+                known[topic] = at_ms, found.get(topic) or (known[topic][1] if topic in known else SourceRetention())
+
+    def _find_unfetched_since_ms(self, part: PartitionId, fetched: PartitionProgress) -> int:
+        """Estimate since when the source has had the next record. Producers choose timestamps, so they are bounded."""
+        history = self._histories.get(part)
+        first_seen_ms = self._started_ms if history is None else history.first_seen_ms
+        timestamp_ms = fetched.last_timestamp_ms if fetched.lag_offsets else None
+        if fetched.complete_through_ms is None:
+            since_ms = first_seen_ms if timestamp_ms is None else timestamp_ms
+        else:
+            since_ms = max(fetched.complete_through_ms, timestamp_ms or 0)
+        now_ms = self._clock.now_ms()
+        return since_ms if since_ms <= now_ms else min(fetched.complete_through_ms or first_seen_ms, now_ms)
+
+    def find_lag_ms(self, partition: Partition, progress: MirrorProgress) -> int | None:
+        """Return the age of the oldest unarchived record that is not fetched yet or was fetched late, if there is one.
+
+        While a partition cannot be fetched, any record that was produced since the last fetch may be missing.
+        """
+        now_ms, fetched = self._clock.now_ms(), progress.partitions.get(partition.id)
+        if fetched is None:
+            return None
+        history, archived_to = self._histories.get(partition.id), partition.copied_to or 0
+        times_ms = []
+        if history is not None and archived_to < partition.log.log_end:
+            times_ms += [since_ms for offset, since_ms in history.marks if offset >= archived_to]
+        is_current = (
+            fetched.state is FetchState.FETCHING
+            and progress.error is None
+            and fetched.lag_offsets == 0
+            and now_ms - (fetched.complete_through_ms or 0) <= _CURRENT_MS
+        )
+        if not is_current and fetched.state is not FetchState.RETIRING:
+            times_ms.append(self._find_unfetched_since_ms(partition.id, fetched))
+        return max(0, now_ms - min(times_ms)) if times_ms else None
+
+    def list_problems(self, progress: MirrorProgress) -> Iterator[Problem]:
+        """An unreachable source is reported once, by `describe_source_error`, and not for each waiting partition."""
+        for topic, error in progress.topic_errors.items():
+            yield Problem(ProblemKind.NOT_FETCHED, topic, f"not fetched: {printable(error)}")
+        for part, fetched in progress.partitions.items():
+            if fetched.state is FetchState.STOPPED:
+                yield Problem(ProblemKind.STOPPED, str(fetched.name), describe_fetch_state(fetched))
+            elif fetched.state is FetchState.WAITING and progress.error is None:
+                yield Problem(ProblemKind.NOT_FETCHED, str(fetched.name), describe_fetch_state(fetched))
+            if (history := self._histories.get(part)) is not None and history.risk and fetched.lag_offsets:
+                detail = f"{_format_backlog(fetched)} may expire in the source before they are fetched: {history.risk}"
+                yield Problem(ProblemKind.EXPIRING, str(fetched.name), f"{detail}; see `tierd why {fetched.name}`")
+
+
+def describe_source_error(progress: MirrorProgress) -> str | None:
+    """Return why nothing at all is fetched, or None."""
+    if progress.error is None:
+        return "the source cluster has not responded yet" if progress.cluster_id is None else None
+    if progress.is_refused or progress.unreachable_since_ms is None:
+        return f"cannot use the source cluster: {printable(progress.error)}"
+    since = format_utc(progress.unreachable_since_ms)
+    return f"cannot reach the source cluster since {since}: {printable(progress.error)}; retrying"
+
+
+def describe_fetch_state(fetched: PartitionProgress) -> str:
+    if fetched.state is FetchState.FETCHING:
+        return f"{_format_backlog(fetched)} are not fetched yet"
+    summary = "fetching has stopped" if fetched.state is FetchState.STOPPED else "not fetched"
+    return f"{summary}: {printable(fetched.reason or fetched.state)}"
+
+
+def _format_backlog(fetched: PartitionProgress) -> str:
+    return f"offsets {fetched.position} to {fetched.position + (fetched.lag_offsets or 1) - 1}"
+
+
+def _add_mark(history: _History, partition: Partition, offset: int, since_ms: int) -> None:
+    marks = [mark for mark in history.marks if (partition.copied_to or 0) <= mark[0] < offset]
+    history.marks = [*marks[: _MAX_MARKS - 1], (offset, since_ms)]
+
+
+def _estimate_bytes_per_offset(partition: Partition) -> float:
+    """Use the local log or, if it is empty, the archive. The result is 0 before the first fetch."""
+    local_log, remote = partition.log, partition.remote
+    if local_log.log_end > local_log.local_start:
+        return local_log.size_bytes / (local_log.log_end - local_log.local_start)
+    if remote is None or remote.start is None or remote.copied_to is None:
+        return 0
+    return remote.size_bytes / max(1, remote.copied_to - remote.start)

@@ -1,0 +1,54 @@
+"""Decides whether a mirror is about to lose offsets to the retention of its source.
+
+A backlog is at risk when it takes up half of a retention limit and is not shrinking. The second condition keeps a first
+catch-up quiet, which begins at the oldest record and therefore at the limit.
+"""
+
+from dataclasses import dataclass
+
+from tierd.config.units import show_bytes, show_ms
+from tierd.status.text import age, size
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SourceRetention:
+    """The limits at which the source deletes a partition's records. None is unlimited or unknown."""
+
+    retention_ms: int | None = None
+    retention_bytes: int | None = None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Backlog:
+    """The offsets [start, stop) that were not fetched yet at the monotonic time *at_ms*."""
+
+    at_ms: int
+    start: int
+    stop: int
+    age_ms: int
+    """The age of the oldest of them."""
+    source_log_start: int
+
+    @property
+    def offsets(self) -> int:
+        return self.stop - self.start
+
+
+def find_expiry_risk(
+    before: Backlog, now: Backlog, retention: SourceRetention, *, bytes_per_offset: float, is_source_deleting: bool
+) -> str | None:
+    """Return why the backlog is at risk, or None. *is_source_deleting* says that its log start offset has moved."""
+    shrunk = before.offsets - now.offsets
+    if retention.retention_ms is not None and now.age_ms > max(retention.retention_ms / 2, before.age_ms):
+        # Records that were produced in a burst all have the same age, however fast they are fetched.
+        left_ms = retention.retention_ms - now.age_ms
+        if shrunk <= 0 or now.offsets / shrunk * (now.at_ms - before.at_ms) > left_ms / 2:
+            return f"the oldest is {age(now.age_ms)} old, and retention.ms is {show_ms(retention.retention_ms)}"
+    if shrunk > 0:
+        return None
+    size_bytes = int(now.offsets * bytes_per_offset)
+    if retention.retention_bytes is not None and size_bytes > retention.retention_bytes / 2:
+        return f"they take about {size(size_bytes)}, and retention.bytes is {show_bytes(retention.retention_bytes)}"
+    if is_source_deleting and now.offsets > now.start - now.source_log_start:
+        return f"its log start offset has advanced to {now.source_log_start}"
+    return None

@@ -4,6 +4,7 @@ Caching and retry policy belong to the callers.
 """
 
 import struct
+import threading
 from collections.abc import Callable, Collection, Iterable, Mapping
 from concurrent.futures import Future
 from itertools import islice
@@ -22,7 +23,10 @@ from confluent_kafka.admin import (
 
 from tierd.base.errors import TierdError, UsageError
 from tierd.base.ids import TopicPartition, Uuid
-from tierd.kafka_client.client_properties import redact
+from tierd.kafka_client.client_properties import redact, to_librdkafka
+from tierd.kafka_client.java_login import JAAS
+from tierd.kafka_client.msk_iam import IamSigner
+from tierd.kafka_client.token_cache import TokenCache, TokenUnavailable
 from tierd.remote.status.failures import printable
 
 T = TypeVar("T")
@@ -54,43 +58,61 @@ class DescribedTopic(NamedTuple):
 class KafkaAdmin:
     """An admin client with connections of its own, which it opens on first use.
 
-    All calls block, and may be concurrent after `open`. A request for several topics or partitions returns a result or
+    All calls block, and may be concurrent. A request for several topics or partitions returns a result or
     a KafkaError for each.
     """
 
     def __init__(self, properties: Mapping[str, str], timeout_s: float, source: str) -> None:
-        """*properties* are librdkafka's, including `bootstrap.servers`. Errors name *source* as their origin."""
-        self.properties, self.timeout_s, self._source = properties, timeout_s, source
+        """*properties* include `bootstrap.servers`. Errors name *source* as their origin. Raises UsageError."""
+        self.properties, self.timeout_s, self._source = to_librdkafka(properties), timeout_s, source
+        signs = JAAS in self.properties and self.properties["bootstrap.servers"]
+        self._tokens = TokenCache(IamSigner(self.properties).sign) if signs else None
+        self._opening = threading.Lock()
         self.connection_error: KafkaError | None = None
         """The last connection failure of any client of this object. `poll` updates it."""
         self._client: AdminClient | None = None
 
     def open(self) -> AdminClient:
-        """Return the underlying client. Raises UsageError if librdkafka rejects the properties."""
-        if self._client is None:
-            self._client = self.create_client(AdminClient, self.properties)
-        return self._client
+        """Return the underlying client. Raises like `create_client`."""
+        with self._opening:
+            client = self._client
+            if client is None:
+                client = self._client = self.create_client(AdminClient, self.properties)
+            return client
 
     def close(self) -> None:
         """Drop the connections. The next request opens new ones."""
         self._client = self.connection_error = None
 
     def create_client(self, kind: Callable[[Any], T], properties: Mapping[str, str]) -> T:
-        """Create a producer, consumer or admin client. Raises UsageError if librdkafka rejects *properties*."""
+        """Create a producer, consumer or admin client.
+
+        Raises UsageError if librdkafka rejects *properties*, and KafkaException if an IAM login has no credentials.
+        """
+        settings: dict[str, Any] = {**properties, "error_cb": self._on_error}
+        settings.pop(JAAS, None)
         try:
-            return kind({**properties, "error_cb": self._on_error})
+            if (tokens := self._tokens) is not None:
+                tokens.get(self.timeout_s)  # the constructor would wait for ten seconds, and hide the cause
+                settings["oauth_cb"] = lambda _: tuple(tokens.get())  # called by a thread of librdkafka, without poll
+            return kind(settings)
+        except TokenUnavailable as error:
+            raise KafkaException(KafkaError(KafkaError._AUTHENTICATION, str(error))) from None
         except KafkaException as error:
             raise UsageError(f"{self._source}: {self.format_error(error.args[0])}") from None
         except (TypeError, ValueError, AttributeError):
             raise UsageError(f"{self._source}: one of the properties takes a Python object, not text") from None
 
     def _on_error(self, error: KafkaError) -> None:
-        if error.code() != KafkaError._ALL_BROKERS_DOWN:
+        if error.code() == KafkaError._AUTHENTICATION and self._tokens is not None and self._tokens.failure:
+            self.connection_error = KafkaError(error.code(), self._tokens.failure)
+        elif error.code() != KafkaError._ALL_BROKERS_DOWN:
             self.connection_error = error
 
     def poll(self) -> None:
         """Process the connection errors that librdkafka has queued."""
-        self.open().poll(0)
+        if (client := self._client) is not None:
+            client.poll(0)
 
     def format_error(self, error: KafkaError) -> str:
         """Return the text of *error* without secrets or control characters."""

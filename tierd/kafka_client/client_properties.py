@@ -1,8 +1,9 @@
-"""Reads the properties for connecting to the target, in librdkafka's names or those of Kafka's Java client.
+"""Reads the properties for connecting to a cluster, in librdkafka's names or those of Kafka's Java client.
 
 No message contains a property's value, or a name that could be a misplaced secret.
 """
 
+import logging
 import re
 from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
@@ -11,16 +12,27 @@ from tierd.base.errors import UsageError
 from tierd.base.java_properties import parse_properties
 from tierd.config.input_files import MAX_PROPERTIES_BYTES, decode_text, read_input_file
 from tierd.config.watch import is_confidential
+from tierd.kafka_client.java_login import convert_login
+
+log = logging.getLogger(__name__)
 
 _NAME = re.compile(r"[a-z][a-z0-9_]*(\.[a-z0-9_]+)+|acks|retries|debug|log_level|partitioner")
-_JAAS = "sasl.jaas.config"
-_JAAS_OPTION = re.compile(r"""(\w+)\s*=\s*(?:"((?:[^"\\]|\\.)*)"|'((?:[^'\\]|\\.)*)'|([^\s;]+))""")
 _JKS_MAGIC = b"\xfe\xed\xfe\xed"
 _RENAMED = {
     "ssl.truststore.certificates": "ssl.ca.pem",
     "ssl.keystore.certificate.chain": "ssl.certificate.pem",
     "ssl.keystore.key": "ssl.key.pem",
+    "sasl.mechanisms": "sasl.mechanism",
+    "sasl.oauthbearer.client.credentials.client.id": "sasl.oauthbearer.client.id",
+    "sasl.oauthbearer.client.credentials.client.secret": "sasl.oauthbearer.client.secret",
 }
+_CONNECTION = re.compile(
+    r"(security|ssl|sasl|https|enable\.(ssl|sasl)|plugin|config\.providers)\b.*|client\.(id|rack)|debug"
+)
+_JAVA_ONLY = re.compile(
+    r"ssl\.(enabled\.protocols|protocol|(key|trust)manager\.algorithm)|sasl\.login\.(refresh|retry|connect|read)\..*"
+    r"|sasl\.kerberos\.ticket\..*|sasl\.oauthbearer\.scope\.claim\.name"
+)
 _NUMBERS = ("batch.size", "transaction.timeout.ms")
 """The replay reads these too. librdkafka would ignore text after the digits."""
 _IGNORED = re.compile(
@@ -33,12 +45,13 @@ _IGNORED = re.compile(
     r"|(key|value)\.(de)?serializer|buffer\.memory|max\.(block\.ms|request\.size|poll\.records)|partitioner\..*"
     r"|default\.api\.timeout\.ms|client\.dns\.lookup|(send|receive)\.buffer\.bytes|fetch\.max\.wait\.ms|metrics?\..*"
     r"|interceptor\.classes|partition\.assignment\.strategy|ssl\.(enabled\.protocols|protocol)|schema\.registry\..*"
-    r"|basic\.auth\..*"
+    r"|(basic|bearer)\.auth\..*|exclude\.internal\.topics|socket\.connection\.setup\.timeout\.max\.ms"
+    r"|metadata\.max\.idle\.ms|specific\.(avro|protobuf)\..*|spring\..*"
 )
 
 
 def load_properties(file: Path | None, options: Iterable[str], warn: Callable[[str], None]) -> dict[str, str]:
-    """Return librdkafka properties from *file* and the NAME=VALUE *options*, which win. Raises UsageError."""
+    """Return a replay's properties from *file* and the NAME=VALUE *options*, which win. Raises UsageError."""
     given = {} if file is None else _read_file(file)
     for option in options:
         name, equals, value = option.partition("=")
@@ -52,11 +65,22 @@ def load_properties(file: Path | None, options: Iterable[str], warn: Callable[[s
             raise UsageError(f"the client property {name} must be a number without a unit, and above 0")
     if ignored := sorted(filter(_IGNORED.fullmatch, given)):
         warn(f"ignoring client properties that do not apply to a replay: {', '.join(ignored)}")
-    return _from_java({name: value for name, value in given.items() if name not in ignored})
+    return to_librdkafka({name: value for name, value in given.items() if name not in ignored})
+
+
+def load_source_properties(file: Path | None, settings: Mapping[str, str]) -> dict[str, str]:
+    """Return a daemon's properties from *file* and its *settings*, which win. Raises UsageError.
+
+    The file may be that of any application, so only the properties of the connection are taken from it.
+    """
+    given = {} if file is None else _read_file(file)
+    if ignored := sorted(name for name in given if not _CONNECTION.fullmatch(name)):
+        log.info("ignoring client properties that do not concern the connection: %s", ", ".join(ignored))
+    return {name: value for name, value in given.items() if name not in ignored and name not in settings} | {**settings}
 
 
 def redact(text: str, properties: Mapping[str, str]) -> str:
-    """Remove the secrets of *properties* from a message of librdkafka."""
+    """Remove the secrets of *properties* from a message of a client library."""
     for name, value in properties.items():
         if value and is_confidential(name):
             text = re.sub(rf"(?<!\w){re.escape(value)}(?!\w)", "(secret)", text)
@@ -64,7 +88,7 @@ def redact(text: str, properties: Mapping[str, str]) -> str:
 
 
 def _read_file(file: Path) -> dict[str, str]:
-    raw = _read_bytes(file, "--client-config")
+    raw = read_named_file(file, "--client-config")
     try:
         text = decode_text(raw, "utf-8")
     except UnicodeDecodeError:
@@ -82,42 +106,35 @@ def _read_file(file: Path) -> dict[str, str]:
     return {name: value.strip() for name, value in properties.items()}
 
 
-def _read_bytes(file: Path, source: str) -> bytes:
+def read_named_file(file: Path, source: str) -> bytes:
+    """Read the file that the option or property *source* names. Raises UsageError."""
     try:
         return read_input_file(file, MAX_PROPERTIES_BYTES)
     except OSError as error:
         raise UsageError(f"{source}: cannot read {file}: {error.strerror}") from None
 
 
-def _from_java(given: Mapping[str, str]) -> dict[str, str]:
-    properties = {_RENAMED.get(name, name): value for name, value in given.items()}
-    for name in _RENAMED.keys() & given.keys():  # continuation lines have joined the lines of the PEM text
-        properties[_RENAMED[name]] = re.sub(r"\s*(-----[A-Z0-9 ]+-----)\s*", r"\n\1\n", given[name]).lstrip()
+def to_librdkafka(given: Mapping[str, str]) -> dict[str, str]:
+    """Translate the names of the Java client, and keep librdkafka's. This is idempotent. Raises UsageError.
+
+    Only MSK's IAM login has no such names, and keeps its `sasl.jaas.config`.
+    """
+    if "config.providers" in given:
+        raise UsageError("config.providers is not supported; put the values themselves into the client properties")
+    properties = {_RENAMED.get(name, name): value for name, value in given.items() if not _JAVA_ONLY.fullmatch(name)}
+    for name, value in properties.items():
+        if name.endswith(".pem"):  # continuation lines have joined the lines of the PEM text
+            properties[name] = re.sub(r"\s*(-----[A-Z0-9 ]+-----)\s*", r"\n\1\n", value).lstrip()
     if properties.get("ssl.endpoint.identification.algorithm") == "":
         properties["ssl.endpoint.identification.algorithm"] = "none"
-    if classes := [name for name in properties if name.endswith(".class")]:
-        raise UsageError(
-            f"{classes[0]} names a Java class, which librdkafka cannot load; for OAuth, use "
-            "sasl.oauthbearer.method=oidc with its client id, secret and token endpoint"
-        )
-    if _JAAS in properties:
-        properties = _parse_jaas(properties.pop(_JAAS)) | properties
+    endpoint_tls = convert_login(properties)
+    _convert_truststore(endpoint_tls)
+    if not endpoint_tls.keys() <= {"ssl.ca.location", "ssl.ca.pem", "ssl.protocol"}:
+        raise UsageError("sasl.jaas.config: of the ssl.* options, only ssl.truststore.location is supported")
+    properties |= {name.replace("ssl", "https"): value for name, value in endpoint_tls.items() if ".ca." in name}
     _convert_truststore(properties)
     _convert_keystore(properties)
     return properties
-
-
-def _parse_jaas(text: str) -> dict[str, str]:
-    options = {
-        name: re.sub(r"\\(.)", r"\1", double or single) or bare
-        for name, double, single, bare in _JAAS_OPTION.findall(text)
-    }
-    if not re.search(r"\b(Plain|Scram)LoginModule\b", text) or not {"username", "password"} <= options.keys():
-        raise UsageError(
-            f"{_JAAS} is understood only for PlainLoginModule and ScramLoginModule with a username and a password; "
-            "use librdkafka's sasl.* properties instead"
-        )
-    return {"sasl.username": options["username"], "sasl.password": options["password"]}
 
 
 def _convert_truststore(properties: dict[str, str]) -> None:
@@ -126,7 +143,7 @@ def _convert_truststore(properties: dict[str, str]) -> None:
     )
     if not location:
         return
-    raw = _read_bytes(Path(location), "ssl.truststore.location")
+    raw = read_named_file(Path(location), "ssl.truststore.location")
     if b"-----BEGIN" in raw:
         properties.setdefault("ssl.ca.location", location)
         return
@@ -148,7 +165,7 @@ def _convert_keystore(properties: dict[str, str]) -> None:
     properties.pop("ssl.keystore.type", None)
     if not (location := properties.get("ssl.keystore.location")):
         return
-    raw = _read_bytes(Path(location), "ssl.keystore.location")
+    raw = read_named_file(Path(location), "ssl.keystore.location")
     if raw.startswith(_JKS_MAGIC):
         raise UsageError(
             f"ssl.keystore.location: librdkafka cannot read JKS; run `keytool -importkeystore -srckeystore {location} "

@@ -21,7 +21,8 @@ from contextlib import suppress
 from typing import Any, NamedTuple
 
 from confluent_kafka import ConsumerGroupTopicPartitions, KafkaError, KafkaException, TopicPartition
-from confluent_kafka.admin import AdminClient
+
+from tierd.kafka_client.admin import KafkaAdmin
 
 log = logging.getLogger(__name__)
 
@@ -50,7 +51,7 @@ class GroupOffsetClient:
     """Starts its process on first use and after a crash. All calls block. Use it from one thread at a time."""
 
     def __init__(self, properties: Mapping[str, str], timeout_s: float) -> None:
-        """*properties* are librdkafka's, and must be valid."""
+        """*properties* are those of a KafkaAdmin, and must be valid."""
         self._properties = dict(properties)
         self._timeout_s = timeout_s
         self._child: _Child | None = None
@@ -82,8 +83,8 @@ class GroupOffsetClient:
         try:
             if self._child is None:
                 self._child = _Child(self._timeout_s + _STARTUP_S)
-                self._child.send(self._properties)
-            response = self._child.call([list(groups), partitions, self._timeout_s])
+                self._child.send([self._properties, self._timeout_s])
+            response = self._child.call([list(groups), partitions])
             if response is not None:
                 return {group: _decode(result) for group, result in response.items()}
             status = self._child.process.wait(_STARTUP_S)
@@ -138,13 +139,17 @@ def _decode(result: Mapping[str, Any]) -> GroupResult:
     return [GroupOffset._make([*fields, error and KafkaError(*error)]) for *fields, error in result["offsets"]]
 
 
-def _read_offsets(admin: AdminClient, groups: list[str], partitions: Partitions, timeout_s: float) -> dict[str, Any]:
-    admin.poll(0)  # discards queued connection errors
+def _read_offsets(admin: KafkaAdmin, groups: list[str], partitions: Partitions) -> dict[str, Any]:
+    try:
+        client = admin.open()
+    except KafkaException as error:
+        return {group: {"error": error.args[0]} for group in groups}
+    admin.poll()  # empties the queue of connection errors
     wanted = None if partitions is None else [TopicPartition(*name) for name in partitions]
     futures: dict[str, Any] = {}
     for group in groups:  # librdkafka accepts one group per call
         request = [ConsumerGroupTopicPartitions(group, wanted)]
-        futures |= admin.list_consumer_group_offsets(request, request_timeout=timeout_s)
+        futures |= client.list_consumer_group_offsets(request, request_timeout=admin.timeout_s)
     found: dict[str, Any] = {}
     for group, future in futures.items():
         try:
@@ -163,8 +168,8 @@ def _serve() -> None:
         signal.signal(number, signal.SIG_IGN)
     with socket.socket(fileno=0) as parent, suppress(ConnectionError), parent.makefile("rb") as lines:
         messages = (json.loads(line) for line in lines if line.endswith(b"\n"))
-        if (properties := next(messages, None)) is not None:
-            admin = AdminClient(properties)
+        if (first := next(messages, None)) is not None:
+            admin = KafkaAdmin(first[0], first[1], "invalid client properties")
             for request in messages:
                 parent.sendall(_encode_line(_read_offsets(admin, *request)))
 

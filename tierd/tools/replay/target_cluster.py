@@ -74,7 +74,7 @@ class TargetCluster:
         """Raises UsageError if librdkafka rejects *properties*."""
         self.servers, self.properties, self.timeout_s, self._clock = servers, properties, timeout_s, clock
         self._admin = KafkaAdmin(self._settings({}, {}), timeout_s, "invalid client properties")
-        self._client = self._admin.open()
+        self._client = self._call("connect to the cluster", self._admin.open)
         self._offsets = GroupOffsetClient(self._admin.properties, timeout_s)
 
     def _settings(self, defaults: Mapping[str, str], required: Mapping[str, str]) -> dict[str, str]:
@@ -82,12 +82,13 @@ class TargetCluster:
         return {**_DEFAULTS, **logging, **defaults, **self.properties, **required, "bootstrap.servers": self.servers}
 
     def new_client(self, kind: Callable[[Any], T], defaults: Mapping[str, str], required: Mapping[str, str]) -> T:
-        return self._admin.create_client(kind, self._settings(defaults, required))
+        settings = self._settings(defaults, required)
+        return self._call("connect to the cluster", lambda: self._admin.create_client(kind, settings))
 
     def explain(self, action: str, error: KafkaError) -> TargetError:
         text = f"cannot {action} at {printable(self.servers)}: {self._admin.format_error(error)}"
         if error.code() in DENIED:
-            text += "; docs/replay.md lists the required ACLs, and a tierd in watch or archive mode is read-only"
+            text += "; docs/kafka-connections.md lists the required ACLs, and a tierd in watch, mirror or archive mode is read-only"
         elif (cause := self._admin.find_cause(error)) is not None:
             text += f"; last connection error: {self._admin.format_error(cause)}"
         return TargetError(text, error.code())

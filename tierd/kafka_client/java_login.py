@@ -1,0 +1,93 @@
+"""Translates the SASL login of Kafka's Java client, `sasl.jaas.config` and its callback classes, for librdkafka."""
+
+import re
+from typing import Final
+from urllib.parse import quote_plus
+
+from tierd.base.errors import UsageError
+
+JAAS: Final = "sasl.jaas.config"
+OAUTH: Final = "sasl.oauthbearer."
+_OPTION = re.compile(r"""([\w.]+)\s*=\s*(?:"((?:[^"\\]|\\.)*)"|'((?:[^'\\]|\\.)*)'|([^\s;]+))""")
+_IAM_CLASS = re.compile(r"software\.amazon\.msk\.auth\.iam\.IAM(Client|OAuthBearerLogin)CallbackHandler")
+_OIDC_CLASS = re.compile(
+    r"org\.apache\.kafka\.common\.security\.oauthbearer\.(secured\.)?"
+    r"(OAuthBearerLoginCallbackHandler|(Default|ClientCredentials)JwtRetriever)"
+)
+_OIDC_OPTIONS = {"clientId": "client.id", "clientSecret": "client.secret", "scope": "scope"}
+_IAM_OPTIONS = ("awsProfileName", "awsRoleArn", "awsRoleSessionName", "awsRoleExternalId", "awsStsRegion")
+_IAM_TUNING = ("awsDebugCreds", "awsMaxRetries", "awsMaxBackOffTimeMs", "awsAddDefaultProviders")
+
+
+def convert_login(properties: dict[str, str]) -> dict[str, str]:
+    """Rewrite *properties*, and return the `ssl.*` options for the OIDC token endpoint. Raises UsageError.
+
+    `sasl.jaas.config` remains only for MSK's IAM login. That uses OAUTHBEARER, which MSK accepts wherever it accepts
+    AWS_MSK_IAM.
+    """
+    classes = {name: properties.pop(name) for name in list(properties) if name.endswith(".class")}
+    for name, value in classes.items():
+        if not (_IAM_CLASS.fullmatch(value) or _OIDC_CLASS.fullmatch(value)):
+            raise UsageError(
+                f"{name} names a Java class that tierd cannot load; only the classes of Kafka's OIDC login and MSK's "
+                "IAM login are understood"
+            )
+    text = properties.pop(JAAS, "")
+    module, options = text.partition("=")[0], parse_options(text)
+    is_iam = properties.get("sasl.mechanism") == "AWS_MSK_IAM" or any(map(_IAM_CLASS.fullmatch, classes.values()))
+    if is_iam or "IAMLoginModule" in module:
+        _convert_iam(properties, options)
+    elif "OAuthBearerLoginModule" in module or classes:
+        _convert_oidc(properties, options)
+        return {name: value for name, value in options.items() if name.startswith("ssl.")}
+    elif re.search(r"\b(Plain|Scram)LoginModule\b", module) and {"username", "password"} <= options.keys():
+        properties.setdefault("sasl.username", options["username"])
+        properties.setdefault("sasl.password", options["password"])
+    elif text:
+        raise UsageError(
+            f"{JAAS} is understood only for PlainLoginModule and ScramLoginModule with a username and a password, "
+            "OAuthBearerLoginModule and IAMLoginModule"
+        )
+    return {}
+
+
+def parse_options(jaas: str) -> dict[str, str]:
+    return {
+        name: re.sub(r"\\(.)", r"\1", double or single) or bare for name, double, single, bare in _OPTION.findall(jaas)
+    }
+
+
+def _convert_iam(properties: dict[str, str], options: dict[str, str]) -> None:
+    if not options.keys() <= {*_IAM_OPTIONS, *_IAM_TUNING}:
+        raise UsageError(f"{JAAS}: MSK's IAM login supports only {', '.join(_IAM_OPTIONS)}; put keys into a profile")
+    if properties.get("security.protocol", "").upper() != "SASL_SSL":
+        raise UsageError("MSK's IAM login requires security.protocol=SASL_SSL")
+    quoted = (name + '="' + re.sub(r'(["\\])', r"\\\1", value) + '"' for name, value in options.items())
+    properties |= {"sasl.mechanism": "OAUTHBEARER", JAAS: f"IAMLoginModule required {' '.join(quoted)};"}
+
+
+def _convert_oidc(properties: dict[str, str], options: dict[str, str]) -> None:
+    for option in _OIDC_OPTIONS.keys() & options.keys():
+        properties.setdefault(OAUTH + _OIDC_OPTIONS[option], options[option])
+    prefix = "extension_"
+    if extensions := [f"{name[len(prefix) :]}={value}" for name, value in options.items() if name.startswith(prefix)]:
+        properties.setdefault(f"{OAUTH}extensions", ",".join(item.replace(",", r"\,") for item in extensions))
+    properties.setdefault(f"{OAUTH}method", "oidc")
+    require_client_credentials(properties)
+    if properties.pop(f"{OAUTH}header.urlencode", "").lower() == "true":
+        for name in (f"{OAUTH}client.id", f"{OAUTH}client.secret"):
+            properties[name] = quote_plus(properties[name])
+
+
+def require_client_credentials(properties: dict[str, str]) -> None:
+    """Raise UsageError unless *properties* describe an OIDC login with a client id and a secret."""
+    if not (
+        properties.get(f"{OAUTH}method", "").lower() == "oidc"
+        and re.match("https?://", properties.get(f"{OAUTH}token.endpoint.url", ""), re.IGNORECASE)
+        and properties.get(f"{OAUTH}client.id")
+        and properties.get(f"{OAUTH}client.secret")
+    ):
+        raise UsageError(
+            f"OAUTHBEARER requires an http(s) URL in {OAUTH}token.endpoint.url, and either clientId and clientSecret "
+            f"in {JAAS}, or {OAUTH}method=oidc with {OAUTH}client.id and {OAUTH}client.secret"
+        )

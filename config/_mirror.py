@@ -6,7 +6,7 @@ from typing import Annotated
 from tierd.config.location_types import Addresses, FilePath, HostPort
 from tierd.config.section import Section, Setting
 from tierd.config.topic_settings import HOUR_MS
-from tierd.config.value_types import BYTES_PER_SECOND, MILLIS, Boolean, Number
+from tierd.config.value_types import BYTES_PER_SECOND, MILLIS, Number
 from tierd.config.watch import ClientProperties, Patterns, Properties, _is_archived_by_name
 
 
@@ -38,9 +38,6 @@ class Mirror(Section):
         tuple[str, ...],
         Setting("mirror.topics.exclude", Patterns(), "Topics to skip. Internal topics are always skipped."),
     ] = ()
-    compacted: Annotated[
-        bool, Setting("mirror.compacted", Boolean(), "Archive compacted topics. _schemas is archived in any case.")
-    ] = True
     bytes_per_second: Annotated[
         int | None,
         Setting(

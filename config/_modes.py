@@ -6,7 +6,7 @@ from typing import Final
 
 from tierd.config._mirror import Mirror
 from tierd.config.model import ARCHIVE, MIRROR, OWN, WATCH, Settings
-from tierd.config.state_files import ARCHIVE_DATA, CATALOG, COPIES
+from tierd.config.state_files import _MIRROR_MARKER, ARCHIVE_DATA, CATALOG, COPIES
 from tierd.config.watch import Watch
 
 KafkaSource = Watch | Mirror
@@ -71,6 +71,8 @@ def find_stored_mode(settings: Settings) -> Mode:
     """Return the mode in which the state directory was used, because a command may be given nothing but its path."""
     if (settings.state_dir / COPIES).exists():
         return _MODES[WATCH]
+    if (settings.state_dir / _MIRROR_MARKER).exists():
+        return _MODES[MIRROR]
     return (
         _MODES[ARCHIVE] if settings.mode == OWN and (settings.state_dir / ARCHIVE_DATA).is_dir() else mode_of(settings)
     )

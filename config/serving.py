@@ -26,11 +26,10 @@ def _find_problems(settings: Settings, options: CommandLineOptions) -> Iterator[
     if options.mode == ARCHIVE and not options.kafka_config and not options.bootstrap:
         return
     mirrors = mode_of(settings).mirrors_cluster
-    if not settings.is_watch and settings.watch.kafka_config:
-        yield SettingProblem("watch.kafka.config", None, "--kafka-config requires --mode watch")
-    elif not settings.is_watch and settings.watch.bootstrap:
-        why = "mirror mode reads mirror.bootstrap" if mirrors else "--bootstrap requires --mode watch or --mode mirror"
-        yield SettingProblem("watch.bootstrap", None, why)
+    if not settings.is_watch and (settings.watch.kafka_config or settings.watch.bootstrap):
+        path = "watch.kafka.config" if settings.watch.kafka_config else "watch.bootstrap"
+        why = "--kafka-config and --bootstrap require --mode watch; --bootstrap also applies to --mode mirror"
+        yield SettingProblem(path, None, "requires --mode watch; a mirror reads mirror.bootstrap" if mirrors else why)
     if mirrors and settings.remote.url is None:
         yield SettingProblem("remote.url", None, "no bucket given: pass --remote URL")
     if mirrors and not settings.mirror.bootstrap:

@@ -36,15 +36,15 @@ def explain(settings: Settings) -> list[str]:
 
 
 def _describe_selection(source: KafkaSource) -> str:
-    topics = ",".join(source.include) + (f" except {','.join(source.exclude)}" if source.exclude else "")
-    return f"topics: {topics}; {'internal' if source.compacted else 'internal and compacted'} topics are skipped"
+    return f"topics: {','.join(source.include)}" + (f" except {','.join(source.exclude)}" if source.exclude else "")
 
 
 def _describe_watch_mode(settings: Settings) -> Iterator[str]:
     watch, layers = settings.watch, settings.topic_defaults
+    excluded = "internal" if watch.compacted else "internal and compacted"
     yield f"watch: node {settings.node_id} of the Kafka cluster at {','.join(map(str, watch.bootstrap))}"
     yield f"Kafka log directories (read-only): {', '.join(map(str, watch.log_dirs))}; state: {settings.state_dir}"
-    yield f"bucket: {settings.remote.url}; {_describe_selection(watch)}"
+    yield f"bucket: {settings.remote.url}; {_describe_selection(watch)}; {excluded} topics are skipped"
     schemas = layers.resolve_watched(_SCHEMAS_TOPIC)
     if watch.wants(_SCHEMAS_TOPIC) and schemas.remote_storage_enable and not schemas.remote_log_copy_disable:
         kept = "" if schemas.lets_go else ", with unlimited retention"

@@ -16,7 +16,7 @@ from tierd.config.value_types import BYTES, MILLIS, Boolean, Choice, Number
 LINKS: Final = "links"
 DESCRIPTORS: Final = "descriptors"
 CLIENT: Final = "watch.client"
-_SECRETS: Final = ("password", "secret", "key.pem")
+_SECRETS: Final = ("password", "secret", "key.pem", "jaas.config", "keystore.key")
 
 
 @dataclass(frozen=True, slots=True)

@@ -17,7 +17,7 @@ class Archive:
     archive_id: Id
     created_ms: int
     kafka_cluster: str | None = None
-    """In watch mode, the id of the archived Kafka cluster. None if the archive was created in own mode."""
+    """In watch and mirror mode, the id of the archived Kafka cluster. None if the archive was created in own mode."""
 
 
 ARCHIVE = DocumentCodec(Archive)

@@ -47,6 +47,8 @@ class OwnerClaim:
     claimed_ms: int
     topics: tuple[TopicStart, ...] = field(default=())
     """Every topic in the registry or the bucket, including offline ones."""
+    mirror: bool = False
+    """Whether the run is in mirror mode. A claim without it after one with it is a promotion."""
 
     def first_append(self, part: PartitionId) -> int | None:
         """Return the offset of this run's first append to a partition, or None if the claim does not list the topic."""

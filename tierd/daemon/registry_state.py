@@ -7,13 +7,15 @@ from pathlib import Path
 from tierd.base.errors import StartRefused
 from tierd.base.ids import Uuid
 from tierd.broker.partitions.registry import Registry
-from tierd.config.model import OWN
+from tierd.config._modes import describe_mode
+from tierd.config.model import MIRROR, OWN
 from tierd.storage.logdir.log_directory import LogDirectory
 
 _REMOTE, _NO_REMOTE = "remote.url", ""
 _HOLDER = "holder"
 _EPOCH = "tier.epoch"
 _ARCHIVE = "archive_id"
+_SOURCE_CLUSTER, _PROMOTION = "mirror.cluster.id", "promotion"
 _MODE, _KNOWN_DIRECTORIES = "mode", "directory.ids"
 
 
@@ -48,8 +50,7 @@ def stored_mode(registry: Registry) -> str | None:
 
 
 def check_mode(registry: Registry, mode: str, state_dir: Path) -> None:
-    """Record the daemon's mode (own, archive or watch) at the first startup. Later, raise StartRefused if it
-    differs."""
+    """Record the daemon's mode at the first startup. Later, raise StartRefused if it differs."""
     require_mode(registry, mode, state_dir)
     if stored_mode(registry) is None:
         registry.put(_MODE, mode)
@@ -57,8 +58,53 @@ def check_mode(registry: Registry, mode: str, state_dir: Path) -> None:
 
 def require_mode(registry: Registry, mode: str, state_dir: Path) -> None:
     """The part of `check_mode` that changes nothing."""
-    if (known := stored_mode(registry)) not in (None, mode):
-        raise StartRefused(f"{state_dir} was used in {known} mode, not in {mode} mode: pass another --state")
+    known = stored_mode(registry)
+    was_mirror = describe_mode(known).mirrors_cluster
+    if registry.get(_PROMOTION) and was_mirror:
+        raise StartRefused(f"the promotion of {state_dir} is unfinished: start with --promote")
+    if known in (None, mode):
+        return
+    remedy = "pass another --state"
+    if was_mirror:
+        remedy = "pass --mode mirror, or --promote to end the mirroring and accept writes"
+    elif registry.get(_PROMOTION):
+        remedy = "it was promoted, so start it with --mode own; a new mirror needs its own --data and --remote"
+    raise StartRefused(f"{state_dir} was used in {known} mode, not in {mode} mode: {remedy}")
+
+
+def needs_promotion(registry: Registry, state_dir: Path, *, recover: bool) -> bool:
+    """Return whether `--promote` has work left. Raise StartRefused if the directory has never been a mirror's.
+
+    For a recovery, a new directory is recorded as a mirror's, so that an interrupted promotion is not served.
+    """
+    if recover and stored_mode(registry) is None:
+        registry.put(_MODE, MIRROR)
+    if describe_mode(stored_mode(registry)).mirrors_cluster:
+        return True
+    if not registry.get(_PROMOTION):
+        raise StartRefused(
+            f"--promote needs the directories of a mirror, and {state_dir} is not one: check --data and --state; if "
+            "the mirror's disk is lost, use --recover --promote"
+        )
+    return False
+
+
+def begin_promotion(registry: Registry) -> None:
+    """Make mirror mode refuse the directory from now on."""
+    registry.put(_PROMOTION, MIRROR)
+
+
+def complete_promotion(registry: Registry) -> None:
+    registry.put(_MODE, OWN)
+
+
+def source_cluster_id(registry: Registry) -> str | None:
+    """Return the id of the cluster that a mirror fetches from. It is recorded here after the bucket has it."""
+    return registry.get(_SOURCE_CLUSTER)
+
+
+def record_source_cluster_id(registry: Registry, cluster_id: str) -> None:
+    registry.put(_SOURCE_CLUSTER, cluster_id)
 
 
 def record_url(registry: Registry, url: str | None) -> None:

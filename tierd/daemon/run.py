@@ -51,6 +51,7 @@ def run(
     take_over: bool = False,
     recover: bool = False,
     apply_retention: bool = False,
+    promote: bool = False,
     lost: Sequence[Path] = (),
 ) -> int:
     """Serve until SIGTERM or SIGINT and return the exit code. A second signal stops without waiting for clients.
@@ -64,7 +65,7 @@ def run(
     settings = with_adopted_node_id(settings)
     return asyncio.run(
         _Daemon(
-            settings, lambda: with_adopted_node_id(load_settings()), take_over, recover, apply_retention, lost
+            settings, lambda: with_adopted_node_id(load_settings()), take_over, recover, apply_retention, promote, lost
         ).main()
     )
 
@@ -77,13 +78,16 @@ class _Daemon:
         take_over: bool,
         recover: bool,
         apply_retention: bool,
+        promote: bool,
         lost: Sequence[Path],
     ) -> None:
         self._settings, self._load_settings = settings, load_settings
         self._take_over, self._recover, self._apply_retention = take_over, recover, apply_retention
         self._notifier = SystemdNotifier()
         self._progress = StartupProgress(self._notifier)
-        self._storage = LocalStorage(settings, on_progress=self._progress.update, lost=lost)
+        self._storage = LocalStorage(
+            settings, on_progress=self._progress.update, lost=lost, promote=promote, recover=recover
+        )
         self._stop = asyncio.Event()
         self._force_stop = asyncio.Event()
         self._reload_requested = asyncio.Event()

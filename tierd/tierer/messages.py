@@ -420,6 +420,13 @@ class WriteCoverage(Request[None]):
 
 
 @dataclass(frozen=True)
+class BindSourceCluster(Request[None]):
+    """A mirror's request to record its source cluster in the bucket. It fails if the bucket has another one."""
+
+    cluster_id: str
+
+
+@dataclass(frozen=True)
 class ReadBackup(Request[bytes | None]):
     """A request for the newest file in a series of group offset or ACL backups, if there is one."""
 

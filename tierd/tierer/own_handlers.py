@@ -4,7 +4,7 @@ import asyncio
 import logging
 from collections.abc import Callable, Mapping
 
-from tierd.base.errors import DiskFull
+from tierd.base.errors import DiskFull, RemoteUnavailable
 from tierd.base.ids import PartitionId, Uuid
 from tierd.ipc.rpc import Call, RpcPeer
 from tierd.remote.status.views import Claim, RemotePartition, TopicOrigin
@@ -13,6 +13,7 @@ from tierd.tierer.process import TiererProcess
 from tierd.tiering.engine.own_tierer import OwnTierer
 from tierd.tiering.model.command_results import CommandResult
 from tierd.tiering.model.options import OpenReport
+from tierd.tiering.startup.owner_check import bind_source_cluster
 
 log = logging.getLogger(__name__)
 
@@ -66,6 +67,7 @@ class OwnModeHandlers:
             m.VerifyRange.handled_by(self._verify_range),
             m.WriteBackup.handled_by(lambda request, _: tierer.write_backup(request.series, request.raw)),
             m.WriteCoverage.handled_by(lambda request, _: tierer.write_coverage(request.report)),
+            m.BindSourceCluster.handled_by(self._bind_source_cluster),
             m.ReadBackup.handled_by(lambda request, _: tierer.read_backup(request.series)),
             m.ReadKafkaSnapshot.handled_by(lambda request, _: tierer.read_kafka_snapshot(request.series)),
         )
@@ -84,6 +86,12 @@ class OwnModeHandlers:
     async def _evict(self, request: m.Evict, call: Call) -> CommandResult:
         commands = self._tierer.commands
         return await (commands.plan_evict() if request.dry else commands.evict(call.send_progress))
+
+    async def _bind_source_cluster(self, request: m.BindSourceCluster, _: Call) -> None:
+        context = self._tierer.context
+        if not await context.ownership.verify():
+            raise RemoteUnavailable(f"cannot record the source's cluster id: {context.claim_status.why_not_owned}")
+        await context.blocking(lambda: bind_source_cluster(context.bucket, request.cluster_id))
 
     async def _verify_range(self, request: m.VerifyRange, _: Call) -> bool:
         return await self._tierer.retention.verify_remote_range(request.part, request.start, request.stop)

@@ -35,7 +35,7 @@ def require_same_cluster(bucket: Bucket, found: Archive, cluster_id: str) -> Non
 
 
 def require_unclaimed(bucket: Bucket, after: int | None = None) -> int | None:
-    """Raise StartRefused if a tierd in own mode has claimed the bucket. Also raises RemoteUnavailable.
+    """Raise StartRefused if a tierd in own or mirror mode has claimed the bucket. Also raises RemoteUnavailable.
 
     The newest claim does not tell, because it may be the fence of an interrupted takeover. Return the newest epoch; a
     later call with that as *after* reads only the claims since.
@@ -43,11 +43,9 @@ def require_unclaimed(bucket: Bucket, after: int | None = None) -> int | None:
     epochs = claims.list_claimed_epochs(bucket.store, bucket.keys, after)
     with bucket.transfers.group() as group:
         for claim in group.imap(partial(claims.read_claim, bucket.store, bucket.keys), reversed(epochs)):
-            if claim is not None and claim.topics:
-                raise StartRefused(
-                    f"{bucket.url} is claimed by a tierd in own mode ({claim.describe()}); use a separate prefix for "
-                    "watch mode"
-                )
+            if claim is not None and (claim.topics or claim.mirror):
+                owner = f"a tierd in {'mirror' if claim.mirror else 'own'} mode ({claim.describe()})"
+                raise StartRefused(f"{bucket.url} is claimed by {owner}; use a separate prefix for watch mode")
     return epochs[-1] if epochs else after
 
 

@@ -1,6 +1,7 @@
 """`tierd serve`: loads the settings, sets up logging and runs the daemon."""
 
 import logging
+from dataclasses import replace
 from pathlib import Path
 
 import click
@@ -10,9 +11,9 @@ from tierd.base.errors import TierdError
 from tierd.cli.common.file_ownership import act_as_daemon_user
 from tierd.cli.common.options import PATH, daemon_options
 from tierd.cli.common.parameter_types import PathListType, flatten
-from tierd.config._modes import mode_of
+from tierd.config._modes import describe_mode, mode_of
 from tierd.config.load import CommandLineOptions, SettingsReport, load_report
-from tierd.config.model import Settings
+from tierd.config.model import OWN, Settings
 from tierd.config.problems import list_variables
 from tierd.config.serving import load_for_serving
 from tierd.config.summary import explain
@@ -41,25 +42,43 @@ log = logging.getLogger(__name__)
     help="Recover from the bucket alone into an empty data directory, after the host that wrote it was lost.",
 )
 @click.option(
+    "--promote",
+    is_flag=True,
+    help="Continue a mirror in own mode, with the source's offsets and consumer groups. It cannot be undone.",
+)
+@click.option(
     "--apply-retention",
     is_flag=True,
-    help="With --recover: give topics that were archived from Kafka its retention, which deletes older records.",
+    help="With --recover or --promote: give topics from Kafka its retention, which deletes older records.",
 )
 def serve(
-    options: CommandLineOptions, lost: tuple[Path, ...], take_over: bool, recover: bool, apply_retention: bool
+    options: CommandLineOptions,
+    lost: tuple[Path, ...],
+    take_over: bool,
+    recover: bool,
+    promote: bool,
+    apply_retention: bool,
 ) -> int:
     """Run the daemon until SIGTERM. A second SIGTERM stops it without waiting for clients.
 
     Prints `tierd ready on HOST:PORT` to stdout when clients can connect.
     """
+    if promote:  # the mirror's command line and configuration file are accepted as they are
+        if not describe_mode(options.mode).owns_logs:
+            raise click.UsageError(f"--promote continues a mirror in own mode, not in {options.mode} mode")
+        options = replace(options, mode=OWN, bootstrap=None, client_config=None)
     report = load_and_configure_logging(options)
     settings = report.require_settings()
+    if promote and settings.remote.url is None:
+        raise click.UsageError("--promote requires the mirror's bucket: pass --remote URL")
     if take_over and settings.remote.url is None:
         raise click.UsageError("--take-over requires a bucket: pass --remote URL")
     if recover and settings.remote.url is None:
         raise click.UsageError("--recover requires a bucket: pass --remote URL")
-    if apply_retention and not recover:
-        raise click.UsageError("--apply-retention requires --recover")
+    if apply_retention and not (recover or promote):
+        raise click.UsageError("--apply-retention requires --recover or --promote")
+    if apply_retention and mode_of(settings).mirrors_cluster:
+        raise click.UsageError("--apply-retention does not apply to mirror mode: set retention.ms in tierd.toml")
     if recover and lost:
         raise click.UsageError("use --recover if the whole host is lost, or --lost DIR for one directory, not both")
     if not mode_of(settings).owns_logs and (take_over or recover or lost):
@@ -67,7 +86,13 @@ def serve(
             f"--take-over, --recover and --lost do not apply to {settings.mode} mode, which does not own the logs"
         )
     return run_until_stopped(
-        report, options, take_over=take_over, recover=recover, apply_retention=apply_retention, lost=lost
+        report,
+        options,
+        take_over=take_over,
+        recover=recover,
+        apply_retention=apply_retention,
+        promote=promote,
+        lost=lost,
     )
 
 
@@ -86,6 +111,7 @@ def run_until_stopped(
     take_over: bool = False,
     recover: bool = False,
     apply_retention: bool = False,
+    promote: bool = False,
     lost: tuple[Path, ...] = (),
 ) -> int:
     """Log a summary of the settings, run the daemon, and return its exit code. A reload reads *options* again."""
@@ -111,6 +137,7 @@ def run_until_stopped(
         take_over=take_over,
         recover=recover,
         apply_retention=apply_retention,
+        promote=promote,
         lost=[path.absolute() for path in lost],
     )
 

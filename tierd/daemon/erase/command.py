@@ -233,6 +233,9 @@ class EraseCommand:
             found.insert(0, Remainder(kind=RemainderKind.OTHER_HOSTS, where="other hosts", detail=detail))
             detail = "replicas and backups of the bucket are not changed"
             found.insert(1, Remainder(kind=RemainderKind.BACKUPS, where="other buckets", detail=detail))
+        if mode_of(self._broker.settings).mirrors_cluster:
+            detail = "the source cluster keeps its records, and those that are not fetched yet will be archived"
+            found.insert(0, Remainder(kind=RemainderKind.OTHER_HOSTS, where="source", detail=detail))
         return found
 
 

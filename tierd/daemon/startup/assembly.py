@@ -25,8 +25,9 @@ from tierd.config.state_files import CATALOG, REGISTRY, SET_ASIDE
 from tierd.daemon import registry_state, remote_binding
 from tierd.daemon.claim_identity import new_identity
 from tierd.daemon.metadata_backups import MetadataBackupClient
-from tierd.daemon.startup import acl_recovery, disaster_recovery
+from tierd.daemon.startup import acl_recovery, disaster_recovery, mirror_marker
 from tierd.daemon.startup.data_directories import DataDirectories, open_registry
+from tierd.daemon.startup.promotion import Promotion, require_all_online
 from tierd.daemon.startup.topic_id_lookup import TopicIdLookup, bucket_source, catalog_source, sibling_source
 from tierd.remote.status.views import ClaimState
 from tierd.storage.fs import ballast
@@ -58,6 +59,9 @@ class LocalStorage:
     on_progress: OnProgress = no_progress
     lost: Sequence[Path] = ()
     """Data directories that the operator declared permanently lost."""
+    promote: bool = False
+    """Whether a mirror's directories are opened in own mode. `open` clears it if they are promoted already."""
+    recover: bool = False
     _directories: DataDirectories = field(init=False)
     _registry: Registry | None = None
 
@@ -101,7 +105,7 @@ class LocalStorage:
         ballast.update_ballast(self.settings.state_dir)
         self._registry = open_registry(self.settings.state_dir / REGISTRY)
         self._directories.lock(self._lock, self._registry)
-        registry_state.check_mode(self.registry, self.settings.mode, self.settings.state_dir)
+        self._check_mode()
         self._directories.check(self.registry, self.settings.state_dir)
         remote_binding.check_remote(self.registry, self.settings)
         settings_of = settings_for(self.registry, self.settings.topic_defaults)
@@ -111,6 +115,18 @@ class LocalStorage:
             directory.load(settings_for=settings_of, topic_id_for=topic_ids, on_progress=self.on_progress)
 
         self._directories.load(load)
+
+    def _check_mode(self) -> None:
+        settings, registry, paths = self.settings, self.registry, [directory.path for directory in self.directories]
+        if self.promote:
+            self.promote = registry_state.needs_promotion(registry, settings.state_dir, recover=self.recover)
+        if self.promote:
+            return
+        registry_state.require_mode(registry, settings.mode, settings.state_dir)
+        mirror_marker.check_markers(settings, paths)
+        registry_state.check_mode(registry, settings.mode, settings.state_dir)
+        if mode_of(settings).mirrors_cluster:
+            mirror_marker.write_markers(self.disk, [*paths, settings.state_dir])
 
     def _topic_ids(self) -> TopicIdLookup:
         settings = self.settings
@@ -167,10 +183,19 @@ async def assemble_own_mode(
     *begin_phase* receives a function that describes the progress of each slow phase. Raise StartRefused.
     """
     settings, registry, clock = storage.settings, storage.registry, storage.clock
+    is_mirror = mode_of(settings).mirrors_cluster
+    promotion = Promotion(storage.disk, apply_retention) if storage.promote else None
     recovering = disaster_recovery.begin_recovery(
-        registry, storage.directories, settings.remote.url, requested=recover, apply_retention=apply_retention
+        registry,
+        storage.directories,
+        settings.remote.url,
+        requested=recover,
+        apply_retention=apply_retention,
+        is_mirror=is_mirror or storage.promote,
     )
     partitions = _load_partitions(storage)
+    if promotion is not None:
+        require_all_online(partitions)
     if take_over and recovering is None:
         _require_partitions(settings, partitions)
     local_epoch = max((partition.log.leader_epoch for partition in partitions), default=-1)
@@ -194,6 +219,8 @@ async def assemble_own_mode(
         offline=tuple(part for part, _ in partitions.offline_partitions),
         lost_host=recovering is not None,
         only_if_owner_idle=not take_over,
+        is_mirror=is_mirror,
+        promotes=storage.promote,
     )
     report = await tierer.start(OwnSession(tierer, callbacks, request))
     remote_binding.record_remote(registry, settings.remote, claimed=report.claim.state is ClaimState.HELD)
@@ -205,6 +232,8 @@ async def assemble_own_mode(
         elif take_over:
             await disaster_recovery.create_missing_topics(partitions, report)
         await disaster_recovery.create_missing_partitions(partitions, report, tierer)
+        if promotion is not None:
+            await promotion.configure_topics(partitions, tierer)
         begin_phase(partial(_describe_partition_start, partitions))
         await partitions.begin(
             report.claim.epoch, report.remotes, tierer, waiting=report.waiting, diverged=report.diverged
@@ -212,11 +241,14 @@ async def assemble_own_mode(
         broker = _build_broker(storage, partitions, tierer)
         if recovering is not None:
             await recovering.finish(broker, tierer)
-        await broker.abort_inherited_transactions()
+        if promotion is not None:
+            await promotion.finish(broker, tierer)
+        if not is_mirror:  # a mirror fetches the source's markers
+            await broker.abort_inherited_transactions()
+            callbacks.after_begin = broker.abort_inherited_transactions
     except BaseException:
         await tierer.close()
         raise
-    callbacks.after_begin = broker.abort_inherited_transactions
     callbacks.begin_waiting()
     return broker, tierer
 

@@ -37,37 +37,42 @@ class DisasterRecovery:
     registry: Registry
     apply_retention: bool = False
     """Whether topics that were archived from Kafka get its retention limits."""
+    is_mirror: bool = False
+    """Whether the bucket is a mirror's. Only a promotion then applies Kafka's topic settings and group offsets."""
 
     async def create_topics(self, partitions: PartitionManager, report: OpenReport, tierer: TiererClient) -> None:
         """Create the topics that the bucket has. Raise RemoteUnavailable, DiskFull or OSError."""
         if report.claim.state is not ClaimState.HELD:
             raise RemoteUnavailable(f"cannot claim the bucket: {report.claim.detail}; restart to continue the recovery")
-        settings = await MetadataBackupClient(tierer).newest_kafka_topics()
+        settings = None if self.is_mirror else await MetadataBackupClient(tierer).newest_kafka_topics()
         rows = apply_kafka_settings(_live_topics(report.topics), settings, apply_retention=self.apply_retention)
         await restore_topics(partitions, rows)
 
     async def finish(self, broker: Broker, tierer: TiererClient) -> None:
         """Restore the consumer group offsets and mark the recovery complete. Raise TierdError or OSError."""
-        partitions, backups = broker.partitions, MetadataBackupClient(tierer)
-        coordinator = broker.components.coordinator
-        from_kafka = _adapt_kafka_offsets(await backups.newest_kafka_groups(), partitions, coordinator.wall_ms())
-        file = merge_group_files(await backups.newest_groups(), from_kafka)
-        if file is None:
-            log.warning("the bucket has no consumer group offsets: consumers will use auto.offset.reset")
-        else:
-            restored = await restore_groups(file, coordinator, partitions)
-            taken = format_utc(file.taken_ms)
-            fields = {"groups": restored.groups, "offsets": restored.offsets, "as_of": taken}
-            log.info("restored consumer group offsets from the bucket", extra=fields)
-            if restored.clamped or restored.dropped:
-                fields = {"lowered": restored.clamped, "dropped": restored.dropped}
-                log.warning(
-                    "some group offsets were past the end of the bucket's logs or belonged to deleted topics",
-                    extra=fields,
-                )
-        self.registry.put(INHERITED, "recovery")
+        if not self.is_mirror:
+            await restore_archived_groups(broker, tierer, await MetadataBackupClient(tierer).newest_groups())
+            self.registry.put(INHERITED, "recovery")
         self.registry.put(_MARKER, _DONE)
-        log.info("recovered from the bucket", extra={"partitions": len(partitions)})
+        log.info("recovered from the bucket", extra={"partitions": len(broker.partitions)})
+
+
+async def restore_archived_groups(broker: Broker, tierer: TiererClient, own: GroupFile | None) -> None:
+    """Commit the group offsets in *own* and those archived from Kafka. Raise TierdError or OSError."""
+    partitions, coordinator = broker.partitions, broker.components.coordinator
+    archived = await MetadataBackupClient(tierer).newest_kafka_groups()
+    file = merge_group_files(own, _adapt_kafka_offsets(archived, partitions, coordinator.wall_ms()))
+    if file is None:
+        log.warning("the bucket has no consumer group offsets: consumers will use auto.offset.reset")
+        return
+    restored = await restore_groups(file, coordinator, partitions)
+    fields = {"groups": restored.groups, "offsets": restored.offsets, "as_of": format_utc(file.taken_ms)}
+    log.info("restored consumer group offsets from the bucket", extra=fields)
+    if restored.clamped or restored.dropped:
+        fields = {"lowered": restored.clamped, "dropped": restored.dropped}
+        log.warning(
+            "some group offsets were past the end of the bucket's logs or belonged to deleted topics", extra=fields
+        )
 
 
 async def create_missing_topics(partitions: PartitionManager, report: OpenReport) -> None:
@@ -91,6 +96,7 @@ def begin_recovery(
     *,
     requested: bool,
     apply_retention: bool = False,
+    is_mirror: bool = False,
 ) -> DisasterRecovery | None:
     """Start or resume a recovery, and record it in the registry. Return None if none is requested or unfinished.
 
@@ -106,7 +112,7 @@ def begin_recovery(
         _require_empty(registry, directories)
         registry.put(_MARKER, _IN_PROGRESS)
     log.warning("resuming the recovery from the bucket" if unfinished else "recovering from the bucket")
-    return DisasterRecovery(registry, apply_retention)
+    return DisasterRecovery(registry, apply_retention, is_mirror)
 
 
 def _require_empty(registry: Registry, directories: Iterable[LogDirectory]) -> None:

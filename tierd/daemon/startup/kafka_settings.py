@@ -1,4 +1,4 @@
-"""Gives recovered topics the settings that watch mode archived from Kafka, and logs those that are not applied."""
+"""Gives recovered or promoted topics the settings archived from Kafka, and logs those that are not applied."""
 
 import logging
 from collections.abc import Mapping, Sequence
@@ -23,7 +23,9 @@ def apply_kafka_settings(
             fields = {"topic": topic.topic, "partitions": topic.partitions, "settings": _format(topic.overrides or {})}
             log.warning("a Kafka topic is not recovered, because the bucket has no records of it", extra=fields)
     return [
-        _apply(row, by_id[row.id], apply_retention) if row.id in by_id and not _is_configured(row) else row
+        apply_topic_settings(row, by_id[row.id], apply_retention)
+        if row.id in by_id and not _is_configured(row)
+        else row
         for row in rows
     ]
 
@@ -33,13 +35,14 @@ def _is_configured(row: TopicRow) -> bool:
     return dict(row.config) not in ({}, {"cleanup.policy": "compact"})
 
 
-def _apply(row: TopicRow, settings: KafkaTopicSettings, apply_retention: bool) -> TopicRow:
-    split = split_settings(settings, row.config)
+def apply_topic_settings(
+    row: TopicRow, settings: KafkaTopicSettings, apply_retention: bool, *, keeps_compaction: bool = False
+) -> TopicRow:
+    """With *keeps_compaction*, Kafka's cleanup policy applies even if *row* is not marked as compacted."""
+    split = split_settings(settings, {"cleanup.policy": "compact"} if keeps_compaction else row.config)
     config = {**row.config, **split.applied, **(split.retention if apply_retention else {})}
     if settings.overrides is None:
-        log.warning(
-            "Kafka's settings are unknown: watch mode was not permitted to read them", extra={"topic": row.name}
-        )
+        log.warning("Kafka's settings are unknown: tierd was not permitted to read them", extra={"topic": row.name})
     elif config:
         log.info("applying Kafka's topic settings", extra={"topic": row.name, "settings": _format(config)})
     if not apply_retention and (limits := {name: text for name, text in split.retention.items() if text != "-1"}):

@@ -98,6 +98,9 @@ class OpenRequest:
     """This run never appends. Its claim records no first appends, so it supersedes no records of older epochs."""
     only_if_owner_idle: bool = False
     """Take over only if the current owner has not written to the bucket recently."""
+    is_mirror: bool = False
+    promotes: bool = False
+    """This run continues a mirror's archive in own mode (`--promote`)."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -48,7 +48,7 @@ from tierd.tiering.model.options import OpenRequest
 from tierd.tiering.startup.encryption_key_check import require_keys_decrypt
 from tierd.tiering.startup.head_check import HeadListing, HeadPlan, find_unchanged, plan_heads
 from tierd.tiering.startup.log_divergence import find_diverged, find_reused_below_log_start
-from tierd.tiering.startup.owner_check import check_empty, check_owner
+from tierd.tiering.startup.owner_check import check_empty, check_mode, check_owner
 from tierd.tiering.startup.readopted_topics import merge_readopted
 
 log = logging.getLogger(__name__)
@@ -138,6 +138,7 @@ class BucketReconciler:
             found = self._read_archive(request)
             claims = reading_claims.result()
         newest = claims[-1] if claims else None
+        check_mode(self.bucket, found, claims, request)
         check_owner(self.bucket, newest, request, self._server_ms)
         if self.catalog.get(ARCHIVE_ID) is None:
             self._load_archive_id(found, request)

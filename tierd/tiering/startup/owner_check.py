@@ -1,13 +1,15 @@
 """Startup checks that refuse a bucket that belongs to another tierd or does not match the local data."""
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from dataclasses import replace
 
 from tierd.archive.listing.folders import list_topics
 from tierd.base.errors import StartRefused
 from tierd.remote.metadata import claims
-from tierd.remote.metadata.archive_id import Archive
+from tierd.remote.metadata.archive_id import ARCHIVE, Archive
 from tierd.remote.metadata.claims import OwnerClaim
+from tierd.remote.status.failures import printable
 from tierd.remote.store_factory import Bucket
 from tierd.tiering.model.options import OpenRequest
 
@@ -26,6 +28,55 @@ _IMPORT_HINT = (
     "(--remote)"
 )
 _RECOVERY_HINT = "if that host and its disks are lost, recover from the bucket with `tierd serve --recover`"
+
+
+def check_mode(bucket: Bucket, found: Archive | None, made: Sequence[OwnerClaim], request: OpenRequest) -> None:
+    """Raise StartRefused if the run would mix a mirror's records with others. *made* are the claims, oldest first."""
+    if request.is_mirror:
+        require_mirror_archive(bucket, found, made)
+    elif not request.promotes:
+        require_no_mirror(bucket, made)
+    elif other := next((c for c in made if not c.mirror and claims.is_foreign(c, request.identity.holder)), None):
+        raise StartRefused(
+            f"{bucket.url} is already in own mode ({other.describe()}), so there is nothing to promote; to continue "
+            "it here, use `tierd serve --recover` with empty data and state directories"
+        )
+
+
+def require_mirror_archive(bucket: Bucket, found: Archive | None, made: Sequence[OwnerClaim]) -> None:
+    """Raise StartRefused if another mode has written to the bucket. A mirror names its cluster after its claim."""
+    if made and not made[-1].mirror:
+        why = "if that is an interrupted promotion, repeat --promote; otherwise give the mirror its own prefix"
+        raise StartRefused(f"{bucket.url} is claimed by a tierd in own mode ({made[-1].describe()}); {why} (--remote)")
+    if not made and ((found is not None and found.kafka_cluster) or next(list_topics(bucket), None) is not None):
+        raise StartRefused(
+            f"{bucket.url} holds an archive that no mirror wrote; give the mirror its own prefix (--remote)"
+        )
+
+
+def require_no_mirror(bucket: Bucket, made: Sequence[OwnerClaim]) -> None:
+    if made and made[-1].mirror:
+        raise StartRefused(
+            f"{bucket.url} is claimed by a mirror ({made[-1].describe()}); check --remote and --mode, or add "
+            "--promote to end the mirroring and accept writes"
+        )
+
+
+def bind_source_cluster(bucket: Bucket, cluster_id: str) -> None:
+    """Record the cluster of a mirror that holds the claim, or raise StartRefused if the archive has another one."""
+    found, _ = ARCHIVE.get(bucket.store, bucket.keys.archive)
+    if found.kafka_cluster is None:
+        ARCHIVE.put(bucket.store, bucket.keys.archive, replace(found, kafka_cluster=cluster_id))
+    else:
+        require_source_cluster(bucket.url, found.kafka_cluster, cluster_id)
+
+
+def require_source_cluster(where: str, known_id: str, cluster_id: str) -> None:
+    if cluster_id != known_id:
+        raise StartRefused(
+            f"{where} belongs to Kafka cluster {printable(known_id)}, but the source is cluster "
+            f"{printable(cluster_id)}; check --bootstrap, and use a separate --data and --remote for each cluster"
+        )
 
 
 def check_owner(bucket: Bucket, newest: OwnerClaim | None, request: OpenRequest, server_ms: Callable[[], int]) -> None:

@@ -198,6 +198,7 @@ def build_claim(run: Run, request: OpenRequest, now_ms: int) -> OwnerClaim:
         host=identity.host,
         claimed_ms=now_ms,
         topics=run.topics,
+        mirror=request.is_mirror,
     )
 
 

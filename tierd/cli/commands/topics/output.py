@@ -48,12 +48,12 @@ def _format_limits(topic: _Document, key: str) -> str:
 
 
 def explain_mode(topic: _Document) -> list[str]:
-    """Return the notes that say what the settings mean in watch mode or archive mode."""
+    """Return the notes that say what the settings mean in watch, mirror or archive mode."""
     if topic["internal"]:
         return []
     if not describe_mode(topic["mode"]).writes_bucket:
         return ["archive mode deletes nothing, and does not know the configuration file of the bucket's writer"]
-    if not describe_mode(topic["mode"]).follows_cluster:
+    if not describe_mode(topic["mode"]).has_source:
         return []
     missing = ["Kafka's settings for this topic are unknown; see kafka-configs.sh"] if topic["kafka"] is None else []
     return ["tierd's settings apply to the archive, and Kafka's to the log on the brokers", *missing]

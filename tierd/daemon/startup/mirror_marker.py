@@ -1,0 +1,41 @@
+"""The empty file that marks a mirror's directories, so that another --state cannot change their mode. Blocking."""
+
+from collections.abc import Iterable
+from pathlib import Path
+
+from tierd.base.disk import Disk, write_atomically
+from tierd.base.errors import StartRefused
+from tierd.config._modes import mode_of
+from tierd.config.model import Settings
+from tierd.config.state_files import _MIRROR_MARKER
+from tierd.storage.format.file_names import parse_partition_directory
+
+
+def check_markers(settings: Settings, paths: Iterable[Path]) -> None:
+    """Raise StartRefused if one of the data directories *paths* has logs that the mode must not continue."""
+    is_mirror = mode_of(settings).mirrors_cluster
+    for path in filter(Path.is_dir, paths):
+        is_marked = (path / _MIRROR_MARKER).exists()
+        if is_marked and not is_mirror:
+            raise StartRefused(
+                f"{path} is the data directory of a mirror: start it with its own --state, and with --mode mirror "
+                "or --promote"
+            )
+        if is_mirror and not is_marked and any(parse_partition_directory(entry.name) for entry in path.iterdir()):
+            raise StartRefused(
+                f"{path} has partitions that are not a mirror's: pass an empty directory as --data (to archive a "
+                "Kafka broker's own directory, use --mode watch)"
+            )
+
+
+def write_markers(disk: Disk, paths: Iterable[Path]) -> None:
+    for path in paths:
+        if not (path / _MIRROR_MARKER).exists():
+            write_atomically(disk, path / _MIRROR_MARKER, b"")
+
+
+def remove_markers(disk: Disk, paths: Iterable[Path]) -> None:
+    for path in paths:
+        if (path / _MIRROR_MARKER).exists():
+            disk.unlink(path / _MIRROR_MARKER)
+            disk.fsync_dir(path)

@@ -1,0 +1,86 @@
+"""Promotion (`serve --promote`): continues a mirror's directory in own mode. It needs the bucket, but not the source.
+
+Every step can be repeated, and the registry records own mode last. Until then, no client is served, and only
+`--promote` starts the directory again. Event loop thread only.
+"""
+
+import asyncio
+import logging
+from dataclasses import dataclass, replace
+
+from tierd.base.disk import Disk
+from tierd.base.errors import RemoteUnavailable, StartRefused
+from tierd.broker.broker import Broker
+from tierd.broker.partitions.manager import PartitionManager
+from tierd.broker.partitions.registry import INHERITED, TopicRow
+from tierd.broker.transactions.producer_ids import skip_earlier_ids
+from tierd.config.topic_changes import shortens_retention
+from tierd.config.topic_definitions import to_texts
+from tierd.config.topic_precedence import TopicDefaults
+from tierd.daemon import registry_state
+from tierd.daemon.metadata_backups import MetadataBackupClient
+from tierd.daemon.startup.disaster_recovery import restore_archived_groups
+from tierd.daemon.startup.kafka_settings import apply_topic_settings
+from tierd.daemon.startup.mirror_marker import remove_markers
+from tierd.remote.metadata.kafka_topic_settings import KafkaTopicSettings
+from tierd.remote.status.views import ClaimState
+from tierd.tierer.client import TiererClient
+
+log = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True, slots=True)
+class Promotion:
+    disk: Disk
+    apply_retention: bool
+    """Whether topics get the source's retention limits."""
+
+    async def configure_topics(self, partitions: PartitionManager, tierer: TiererClient) -> None:
+        """Give the topics the source's archived settings. Raise TierdError or OSError."""
+        if tierer.claim.state is not ClaimState.HELD:
+            raise RemoteUnavailable(
+                f"cannot promote: {tierer.claim.detail}; the consumer groups are in the bucket, so repeat --promote "
+                "once it is reachable"
+            )
+        registry_state.begin_promotion(partitions.registry)
+        file = await MetadataBackupClient(tierer).newest_kafka_topics()
+        archived = {} if file is None else file.by_id()
+        for topic in [topic for topic in partitions.topics() if not topic.internal and not topic.read_only]:
+            row = self._plan_row(topic.row, archived.get(topic.id), partitions.defaults)
+            if row.config != topic.row.config:
+                await asyncio.to_thread(partitions.registry.set_config, row.id, row.config)
+                partitions.configure(topic, row.config, None)
+                tierer.topic_changed(row.name, row.id, topic.row.partitions, dict(row.config), row.created_ms)
+
+    def _plan_row(self, row: TopicRow, source: KafkaTopicSettings | None, defaults: TopicDefaults) -> TopicRow:
+        """Own mode never compacts what is uploaded, so the cleanup policy applies. Retention stays the mirror's."""
+        row = replace(row, config={})
+        mirrored = replace(defaults, mirrored=True).resolve(row.name)
+        if source is None:
+            log.warning("the bucket does not have the source's settings of a topic", extra={"topic": row.name})
+        else:
+            row = apply_topic_settings(row, source, self.apply_retention, keeps_compaction=True)
+        if shortens_retention(mirrored, defaults.resolve(row.name, row.config)):
+            limits = {name: to_texts(mirrored)[name] for name in ("retention.ms", "retention.bytes")}
+            row = replace(row, config={**limits, **row.config})
+        return row
+
+    async def finish(self, broker: Broker, tierer: TiererClient) -> None:
+        """Commit the source's group offsets, abort open transactions, and record own mode."""
+        partitions, registry = broker.partitions, broker.partitions.registry
+        skip_earlier_ids(registry, partitions.clock.now_ms())  # Kafka's ids are far lower; another tierd's may not be
+        await restore_archived_groups(broker, tierer, None)
+        registry.put(INHERITED, "promotion")
+        await broker.abort_inherited_transactions()
+        for export in broker.components.exports:
+            await export.step()
+        directories = [directory.path for directory in partitions.directories]
+        await asyncio.to_thread(remove_markers, self.disk, [*directories, broker.settings.state_dir])
+        registry_state.complete_promotion(registry)
+        log.warning("promoted to own mode; from the next start, omit --mode mirror and the mirror settings")
+
+
+def require_all_online(partitions: PartitionManager) -> None:
+    """Raise StartRefused if a data directory is offline, because its transactions and group offsets would be missed."""
+    for data_dir in partitions.data_dirs.offline:
+        raise StartRefused(f"cannot promote while {data_dir.path} is offline: repair it, or pass --lost DIR")

@@ -1,0 +1,316 @@
+"""The network client that implements `SourceCluster`. Importing it loads kafka-python, which is slow."""
+
+import asyncio
+import uuid
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterable, Mapping
+from functools import lru_cache
+from typing import Any, Final, TypeVar
+
+from kafka.cluster import collect_hosts
+from kafka.protocol.consumer import FetchRequest, ListOffsetsRequest, OffsetForLeaderEpochRequest
+from kafka.protocol.consumer import ListOffsetsResponse as ListOffsets
+from kafka.protocol.consumer import OffsetForLeaderEpochResponse as EpochEnds
+from kafka.protocol.metadata import MetadataRequest, MetadataResponse
+
+from tierd.base.errors import UsageError
+from tierd.base.ids import NO_ID, Uuid
+from tierd.kafka_client.broker_connection import BrokerConnection
+from tierd.kafka_client.connection_settings import connection_settings
+from tierd.kafka_client.fetch_response import decode_fetch_response, known
+from tierd.kafka_client.fetch_session import FetchSession, SessionRequest
+from tierd.kafka_client.source_cluster import (
+    AuthenticationFailed,
+    Broker,
+    ClusterMetadata,
+    EpochOffset,
+    EpochQuery,
+    FetchedPartition,
+    FetchPosition,
+    FetchResult,
+    OffsetKind,
+    PartitionMetadata,
+    RequestFailed,
+    SourcePartition,
+    TopicMetadata,
+)
+from tierd.wire.api_versions import API, ApiKey
+from tierd.wire.errors import ErrorCode
+
+T = TypeVar("T")
+
+_READ_COMMITTED: Final = 1
+_PARTITION_MAX_BYTES: Final = 4 << 20
+_TOPIC_IDS_FROM: Final = API[ApiKey.FETCH].topic_ids_from
+_SESSION_ERRORS: Final = (
+    ErrorCode.FETCH_SESSION_ID_NOT_FOUND,
+    ErrorCode.INVALID_FETCH_SESSION_EPOCH,
+    ErrorCode.FETCH_SESSION_TOPIC_ID_ERROR,
+)
+_STALE_LEADER: Final = (ErrorCode.NOT_LEADER_OR_FOLLOWER, ErrorCode.FENCED_LEADER_EPOCH)
+
+
+class BatchClient:
+    """See `SourceCluster`. Each broker has one connection for Fetch, which it may hold, and one for other requests."""
+
+    def __init__(self, properties: Mapping[str, str]) -> None:
+        """*properties* include `bootstrap.servers`. Raises UsageError. It does not connect."""
+        self._settings = connection_settings(properties)
+        self.rack = self._settings.rack
+        self._bootstrap = _parse_servers(properties["bootstrap.servers"])
+        self._metadata = ClusterMetadata(None, {}, {})
+        self._metadata_servers = list(self._bootstrap)
+        """In the order in which they are tried. Keeping to one server keeps the metadata from going back in time."""
+        self._may_be_stale = self._is_closed = False
+        self._connections: dict[tuple[str, int, bool], BrokerConnection] = {}
+        self._sessions: defaultdict[int, FetchSession] = defaultdict(FetchSession)
+        self._decode_all_topics = lru_cache(1)(_decode_metadata)
+        self._decode_some_topics = lru_cache(4)(_decode_metadata)
+
+    async def fetch_metadata(self) -> ClusterMetadata:
+        """Returns the previous object if the response is the same."""
+        failures = []
+        for server in list(self._metadata_servers):
+            try:
+                metadata = await _request_metadata(self._connection(*server), None, self._decode_all_topics)
+            except RequestFailed as failure:
+                failures.append(failure)
+                continue
+            brokers = [(broker.host, broker.port) for broker in metadata.brokers.values()]
+            wanted = dict.fromkeys([*self._bootstrap, *brokers, server])
+            servers = [other for other in dict.fromkeys([*self._metadata_servers, *wanted]) if other in wanted]
+            # A broker that is cut off from the controller responds with old leaders indefinitely.
+            first = servers.index(server) + (self._may_be_stale and metadata == self._metadata)
+            self._metadata_servers = servers[first:] + servers[:first]
+            self._metadata, self._may_be_stale = metadata, False
+            for key in [key for key in self._connections if key[:2] not in wanted]:
+                self._connections.pop(key).close()
+            return metadata
+        raise next((failure for failure in failures if isinstance(failure, AuthenticationFailed)), failures[0])
+
+    async def list_offsets(
+        self, broker_id: int, kind: OffsetKind, partitions: Mapping[SourcePartition, int | None]
+    ) -> dict[SourcePartition, EpochOffset]:
+        topic, timestamp = ListOffsetsRequest.ListOffsetsTopic, -2 if kind is OffsetKind.LOG_START else -1
+        topics = _group_by_topic(
+            partitions,
+            lambda part: topic.ListOffsetsPartition(
+                partition_index=part.partition, current_leader_epoch=_encode(partitions[part]), timestamp=timestamp
+            ),
+        )
+        request = ListOffsetsRequest(
+            min_version=4,
+            isolation_level=_READ_COMMITTED if kind is OffsetKind.LAST_STABLE else 0,
+            topics=[topic(name=name, partitions=rows) for (name, _), rows in topics],
+            timeout_ms=20_000,
+        )
+        offsets = await self._broker(broker_id).send(
+            request,
+            lambda response: {
+                (topic.name, row.partition_index): EpochOffset(
+                    known(row.offset), known(row.leader_epoch), row.error_code
+                )
+                for topic in ListOffsets.decode(response.body, response.version).topics
+                for row in topic.partitions
+            },
+        )
+        return await self._match_offsets(broker_id, partitions, offsets)
+
+    async def fetch_epoch_ends(
+        self, broker_id: int, partitions: Mapping[SourcePartition, EpochQuery]
+    ) -> dict[SourcePartition, EpochOffset]:
+        topic = OffsetForLeaderEpochRequest.OffsetForLeaderTopic
+        topics = _group_by_topic(
+            partitions,
+            lambda part: topic.OffsetForLeaderPartition(
+                partition=part.partition,
+                current_leader_epoch=_encode(partitions[part].current_leader_epoch),
+                leader_epoch=partitions[part].leader_epoch,
+            ),
+        )
+        request = OffsetForLeaderEpochRequest(
+            min_version=2, replica_id=-1, topics=[topic(topic=name, partitions=rows) for (name, _), rows in topics]
+        )
+        offsets = await self._broker(broker_id).send(
+            request,
+            lambda response: {
+                (topic.topic, row.partition): EpochOffset(
+                    known(row.end_offset), known(row.leader_epoch), row.error_code
+                )
+                for topic in EpochEnds.decode(response.body, response.version).topics
+                for row in topic.partitions
+            },
+        )
+        return await self._match_offsets(broker_id, partitions, offsets)
+
+    async def fetch(
+        self, broker_id: int, changes: Mapping[SourcePartition, FetchPosition | None], max_wait_ms: int, max_bytes: int
+    ) -> FetchResult:
+        session = self._sessions[broker_id]
+        session.update(changes)
+        if not session.positions:
+            await asyncio.sleep(max_wait_ms / 1000)  # a broker would respond at once
+            return FetchResult({})
+        try:
+            result = await self._fetch(broker_id, session, max_wait_ms, max_bytes)
+        except RequestFailed:
+            self._may_be_stale = True
+            raise
+        self._may_be_stale |= any(fetched.error in _STALE_LEADER for fetched in result.partitions.values())
+        return result
+
+    def close(self) -> None:
+        self._is_closed = True
+        for connection in self._connections.values():
+            connection.close()
+
+    async def _fetch(self, broker_id: int, session: FetchSession, max_wait_ms: int, max_bytes: int) -> FetchResult:
+        connection, cluster_id = self._broker(broker_id, for_fetch=True), self._metadata.cluster_id
+        while True:
+            sent = session.next_request()
+            request = _build_fetch(
+                sent,
+                max_version=_TOPIC_IDS_FROM - 1 if session.needs_names else None,
+                max_wait_ms=max_wait_ms,
+                max_bytes=max_bytes,
+                rack_id=self.rack,
+            )
+            response = await connection.send(request, lambda raw: decode_fetch_response(*raw), max_wait_ms / 1000)
+            if not response.error:
+                break
+            if sent.epoch == 0 or response.error not in _SESSION_ERRORS:
+                raise RequestFailed(connection.format_error(f"Fetch failed with {error_name(response.error)}"))
+        by_key = session.partitions_by_key
+        partitions = {by_key[key]: fetched for key, fetched in response.partitions.items() if key in by_key}
+        if partitions and response.version < _TOPIC_IDS_FROM:
+            errors = await self._check_topic_ids(broker_id, partitions, cluster_id)
+            partitions |= {part: FetchedPartition(error) for part, error in errors.items()}
+        session.complete(sent, response.session_id)
+        return FetchResult(partitions, response.throttle_ms)
+
+    async def _match_offsets(
+        self, broker_id: int, partitions: Collection[SourcePartition], offsets: Mapping[tuple[str, int], EpochOffset]
+    ) -> dict[SourcePartition, EpochOffset]:
+        missing = EpochOffset(None, None, ErrorCode.UNKNOWN_SERVER_ERROR)
+        results = {part: offsets.get((part.topic, part.partition), missing) for part in partitions}
+        errors = await self._check_topic_ids(broker_id, partitions, self._metadata.cluster_id)
+        self._may_be_stale |= any(result.error in _STALE_LEADER for result in results.values())
+        return results | {part: EpochOffset(None, None, error) for part, error in errors.items()}
+
+    async def _check_topic_ids(
+        self, broker_id: int, partitions: Collection[SourcePartition], cluster_id: str | None
+    ) -> dict[SourcePartition, int]:
+        """Return an error for each partition whose name has lost its topic id. Call it after a request by name.
+
+        A broker learns of a deletion before it opens the log of the next topic of that name, so a name that still has
+        its id had it during the request.
+        """
+        connection = self._broker(broker_id)
+        with_ids = [part for part in partitions if part.topic_id != NO_ID]
+        names = sorted({part.topic for part in with_ids})
+        metadata = await _request_metadata(connection, names, self._decode_some_topics)
+        if metadata.cluster_id != cluster_id:
+            raise RequestFailed(connection.format_error(f"it belongs to another cluster, {metadata.cluster_id}"))
+        missing = TopicMetadata(NO_ID, {}, error=ErrorCode.UNKNOWN_TOPIC_OR_PARTITION)
+        return {
+            part: topic.error or ErrorCode.INCONSISTENT_TOPIC_ID
+            for part in with_ids
+            if (topic := metadata.topics.get(part.topic, missing)).topic_id != part.topic_id
+        }
+
+    def _broker(self, broker_id: int, for_fetch: bool = False) -> BrokerConnection:
+        if (broker := self._metadata.brokers.get(broker_id)) is None:
+            raise RequestFailed(f"broker {broker_id} is not in the cluster's metadata")
+        return self._connection(broker.host, broker.port, for_fetch)
+
+    def _connection(self, host: str, port: int, for_fetch: bool = False) -> BrokerConnection:
+        if self._is_closed:
+            raise RequestFailed("the client is closed")
+        if (key := (host, port, for_fetch)) not in self._connections:
+            self._connections[key] = BrokerConnection(host, port, self._settings)
+        return self._connections[key]
+
+
+def error_name(code: int) -> str:
+    return next((error.name for error in ErrorCode if error == code), f"error {code}")
+
+
+def _parse_servers(text: str) -> list[tuple[str, int]]:
+    try:
+        servers = [(host, port) for host, port, _ in collect_hosts([word for word in text.split(",") if word.strip()])]
+    except ValueError:
+        servers = []
+    if not servers or not all(host and 0 < port < 65536 for host, port in servers):
+        raise UsageError("the bootstrap servers must be HOST:PORT, separated by commas")
+    return servers
+
+
+def _encode(number: int | None) -> int:
+    return -1 if number is None else number
+
+
+def _group_by_topic(
+    partitions: Iterable[SourcePartition], build_row: Callable[[SourcePartition], T]
+) -> Iterable[tuple[tuple[str, Uuid], list[T]]]:
+    topics = defaultdict(list)
+    for part in partitions:
+        topics[part.topic, part.topic_id].append(build_row(part))
+    return topics.items()
+
+
+def _build_fetch(session: SessionRequest, **fields: Any) -> Any:
+    def build_row(part: SourcePartition) -> Any:
+        offset, current_epoch, last_epoch = session.positions[part]
+        return FetchRequest.FetchTopic.FetchPartition(
+            partition=part.partition,
+            current_leader_epoch=_encode(current_epoch),
+            fetch_offset=offset,
+            last_fetched_epoch=_encode(last_epoch),
+            log_start_offset=-1,
+            partition_max_bytes=_PARTITION_MAX_BYTES,
+        )
+
+    def build_topics(kind: Any, topics: Iterable[tuple[tuple[str, Uuid], list[Any]]]) -> list[Any]:
+        return [kind(topic=name, topic_id=uuid.UUID(bytes=id_.raw), partitions=rows) for (name, id_), rows in topics]
+
+    return FetchRequest(
+        min_version=10,  # the first with zstd
+        min_bytes=1,
+        isolation_level=_READ_COMMITTED,
+        session_id=session.session_id,
+        session_epoch=session.epoch,
+        topics=build_topics(FetchRequest.FetchTopic, _group_by_topic(session.positions, build_row)),
+        forgotten_topics_data=build_topics(
+            FetchRequest.ForgottenTopic, _group_by_topic(session.forgotten, lambda part: part.partition)
+        ),
+        **fields,
+    )
+
+
+async def _request_metadata(
+    connection: BrokerConnection, names: list[str] | None, decode: Callable[[int, bytes], ClusterMetadata]
+) -> ClusterMetadata:
+    topics = None if names is None else [MetadataRequest.MetadataRequestTopic(name=name) for name in names]
+    request = MetadataRequest(min_version=7, topics=topics, allow_auto_topic_creation=False)
+    metadata = await connection.send(request, lambda response: decode(response.version, bytes(response.body)))
+    if not metadata.brokers:
+        raise RequestFailed(connection.format_error("its metadata lists no brokers"))
+    return metadata
+
+
+def _decode_metadata(version: int, body: bytes) -> ClusterMetadata:
+    response = MetadataResponse.decode(body, version)
+    brokers = {broker.node_id: Broker(broker.host, broker.port, broker.rack) for broker in response.brokers}
+    topics = {
+        topic.name: TopicMetadata(
+            NO_ID if topic.topic_id is None else Uuid(topic.topic_id.bytes),
+            {
+                row.partition_index: PartitionMetadata(known(row.leader_id), known(row.leader_epoch), row.error_code)
+                for row in topic.partitions
+            },
+            topic.is_internal,
+            topic.error_code,
+        )
+        for topic in response.topics
+    }
+    return ClusterMetadata(response.cluster_id, {} if response.error_code else brokers, topics)

@@ -40,6 +40,9 @@ NEXT_STEPS: Mapping[str, str] = MappingProxyType(
         "excluded": "change the setting that is named and restart tierd, if the topic should be archived",
         "not leader": "run `tierd why` on the partition's leader; `tierd status` shows the archive lag of every node",
         "read-only": "restore the partition.metadata file in the partition's directory, then restart tierd",
+        "behind": "wait for the mirror to catch up; if it does not, raise the bandwidth limit or the source's quota, "
+        "or split the topics between several mirrors",
+        "source": "correct the cause that is named; fetching resumes without a restart",
         # Why an uploaded segment is still on the local disk
         "kept": "wait, or lower the limit shown; `tierd evict` deletes the local files of all uploaded segments now",
         "due": "no action needed: it is evicted at the next retention check (log.retention.check.interval.ms)",

@@ -79,6 +79,8 @@ class WaitReason(StrEnum):
     READ_ONLY = "read-only"
     DUE = "due"
     CLOCK = "clock"
+    BEHIND = "behind"
+    SOURCE = "source"
 
 
 @dataclass(frozen=True, slots=True)

@@ -60,6 +60,7 @@ from tierd.tiering.model.erasure import (
     RemainderKind,
     TopicLiveness,
 )
+from tierd.tiering.model.mirror_options import SourceState, SourceTopic
 from tierd.tiering.model.options import OpenReport, OpenRequest, RunIdentity, TiererOptions
 from tierd.tiering.repair.gap_manager import GapRow
 from tierd.tiering.retention.change_preview import ChangedLog, ChangePreview, RemovedRange
@@ -124,6 +125,7 @@ KAFKA_TOPIC = KafkaTopicSettings(
     topic="t", topic_id=PART.topic_id, partitions=1, replication_factor=3, overrides={"a": "b"}
 )
 REMAINDER = Remainder(kind=RemainderKind.REFUSED, where="t-0", detail="locked", failed=True, until_ms=3)
+SOURCE_TOPIC = SourceTopic(topic="t", topic_id=PART.topic_id, source_topic_id=None, partitions=1, samples=((0, 5, 9),))
 
 
 def samples() -> list[tuple[Any, ...]]:
@@ -202,6 +204,11 @@ def samples() -> list[tuple[Any, ...]]:
         (m.ClaimChanged(CLAIM),),
         (m.TopicIsNewer(PART.topic_id, {"a": "b"}, TopicOrigin(created_ms=1, adopted=False, partitions=2)),),
         (m.TombstoneWritten(PART.topic_id),),
+        (m.BindSourceCluster("cluster"), None),
+        (m.ReportSource(SourceState(cluster_id="cluster", topics=(SOURCE_TOPIC,), problems=("why",))), None),
+        (m.ArchiveSourceMetadata(CommandResult(outcome=Outcome.DONE), 5, True), CommandResult(outcome=Outcome.PINNED)),
+        (m.RetireTopic(PART.topic_id), None),
+        (m.TopicRemoved(PART.topic_id),),
         (m.OpenArchive(), (ARCHIVED,)),
         (m.PollTopics(), m.TopicChanges((ARCHIVED,), (PART.topic_id,), "why")),
         (m.GetFleet(), m.Fleet((NODE,), {"orders-0": 1}, {2: "not JSON"})),

@@ -285,3 +285,10 @@ class TiererClient:
     def topic_deleted(self, topic: str, topic_id: Uuid, partitions: int, deleted_ms: int) -> None:
         if self.local_state is not None:
             self.local_state.topic_deleted(topic, topic_id, partitions, deleted_ms)
+
+    async def retire_topic(self, topic_id: Uuid) -> None:
+        await self.call(m.RetireTopic(topic_id))
+
+    def topic_removed(self, topic_id: Uuid) -> None:
+        if self.local_state is not None:
+            self.local_state.topic_removed(topic_id)

@@ -32,6 +32,7 @@ class LocalStateCache:
         self._views = {view.id: view for view in views}
         self._topics = {topic.topic_id: topic for topic in topics}
         self._unsent: set[PartitionId | Uuid] = set()
+        self._removed: set[Uuid] = set()
         self._adopted: dict[Uuid, bool | None] = {}
         """The `adopted` flags from the registry or the bucket. Topics are only adopted at startup."""
         self.record_adopted(self._topics.values())
@@ -59,8 +60,7 @@ class LocalStateCache:
         self._send(topic.topic_id)
 
     def topic_deleted(self, topic: str, topic_id: Uuid, partitions: int, deleted_ms: int) -> None:
-        for part in [part for part in self._views if part.topic_id == topic_id]:
-            del self._views[part]
+        self._forget_views(topic_id)
         known = self._topics.get(topic_id)
         self._topics[topic_id] = TopicState(
             topic=topic,
@@ -71,6 +71,17 @@ class LocalStateCache:
             deleted_ms=deleted_ms,
         )
         self._send(topic_id)
+
+    def topic_removed(self, topic_id: Uuid) -> None:
+        """Drop a topic that a mirror has retired. Nothing is deleted in the bucket."""
+        self._forget_views(topic_id)
+        self.forget_topic(topic_id)
+        self._removed.add(topic_id)
+        self._send(topic_id)
+
+    def _forget_views(self, topic_id: Uuid) -> None:
+        for part in [part for part in self._views if part.topic_id == topic_id]:
+            del self._views[part]
 
     def forget_topic(self, topic_id: Uuid) -> None:
         """Drop a deleted topic once its tombstone is in the bucket."""
@@ -93,3 +104,6 @@ class LocalStateCache:
                 self._notify(m.PartitionChanged(self._views[key]))
         elif key in self._topics:
             self._notify(m.TopicChanged(self._topics[key]))
+        elif key in self._removed:
+            self._removed.remove(key)
+            self._notify(m.TopicRemoved(key))

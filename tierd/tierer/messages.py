@@ -25,6 +25,7 @@ from tierd.tiering.core.bucket_usage import StoredRow, UsageRow
 from tierd.tiering.core.upload_pause import Pause, PauseResult
 from tierd.tiering.model.command_results import CommandProgress, CommandResult, KeyUsage
 from tierd.tiering.model.erasure import ErasePlan, EraseResult, EraseTarget, Erasure, LocalSegments
+from tierd.tiering.model.mirror_options import SourceState
 from tierd.tiering.model.options import OpenReport, OpenRequest, TiererOptions
 from tierd.tiering.repair.gap_manager import GapRow
 from tierd.tiering.retention.change_preview import ChangedLog, ChangePreview
@@ -474,6 +475,38 @@ class TopicIsNewer(Notification):
 
 @dataclass(frozen=True)
 class TombstoneWritten(Notification):
+    topic_id: Uuid
+
+
+# --- mirror mode, in addition to own mode's --------------------------------------------------------------------------
+@dataclass(frozen=True)
+class ReportSource(Request[None]):
+    """The fetcher's progress. With *writes_report*, the reply follows an attempt to write the node report."""
+
+    state: SourceState
+    writes_report: bool = False
+
+
+@dataclass(frozen=True)
+class ArchiveSourceMetadata(Request[CommandResult]):
+    """A request to archive the source's groups and settings now, and add any problem to the *result* of a copy."""
+
+    result: CommandResult
+    timeout_ms: int | None
+    required: bool
+
+
+@dataclass(frozen=True)
+class RetireTopic(Request[None]):
+    """A request to record that a completely uploaded topic stays in the bucket without a local topic."""
+
+    topic_id: Uuid
+
+
+@dataclass(frozen=True)
+class TopicRemoved(Notification):
+    """A notice that the local logs of a retired topic are gone."""
+
     topic_id: Uuid
 
 

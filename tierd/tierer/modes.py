@@ -1,8 +1,9 @@
-"""Assembles the tierer, the child process that accesses the bucket, for each of the daemon's three modes.
+"""Assembles the tierer, the child process that accesses the bucket, for each of the daemon's modes.
 
 | Mode    | Reader | Uploader                    | Bucket poller |
 |---------|--------|-----------------------------|---------------|
 | own     | yes    | the broker's own logs       | no            |
+| mirror  | yes    | the logs that it fetches    | no            |
 | watch   | yes    | the logs of a Kafka broker  | yes           |
 | archive | yes    | no                          | yes           |
 """
@@ -23,6 +24,7 @@ from tierd.remote.wrappers.read_only import ReadOnlyStore
 from tierd.tierer import messages as m
 from tierd.tierer.admin_handlers import register_uploader_handlers
 from tierd.tierer.indexer.schedule import ScheduledIndexer
+from tierd.tierer.mirror_handlers import register_mirror_handlers
 from tierd.tierer.own_handlers import BrokerProxy, OwnModeHandlers
 from tierd.tierer.poller_handlers import register_archive_handlers, register_poller_handlers
 from tierd.tierer.process import TiererProcess
@@ -30,6 +32,7 @@ from tierd.tierer.read_handlers import ReadHandlers
 from tierd.tierer.resources import Resources, open_catalog, reader_options
 from tierd.tierer.watch_handlers import WatchModeHandlers
 from tierd.tiering.engine.base_tierer import BaseTierer
+from tierd.tiering.engine.mirror_tierer import MirrorTierer
 from tierd.tiering.engine.own_tierer import OwnTierer
 from tierd.tiering.erase.own_eraser import OwnEraser
 from tierd.tiering.model.options import TiererOptions
@@ -44,12 +47,13 @@ GapPredicate = Callable[[PartitionId, int, int], bool]
 
 
 async def assemble_own_mode(process: TiererProcess, options: TiererOptions) -> None:
+    """Build own mode, or mirror mode if *options* describe a source."""
     ring = load_key_ring(options.remote.encryption.key_files, options.remote.encryption.active)
     resources = await process.open_resources(options, ring)
     reader = _open_reader(
         process, options, resources.bucket, resources.catalog, resources.catalog.is_known_gap, skip_gaps=False
     )
-    tierer = OwnTierer(
+    tierer = (OwnTierer if options.mirror is None else MirrorTierer)(
         options,
         process.clock,
         resources.bucket,
@@ -64,6 +68,8 @@ async def assemble_own_mode(process: TiererProcess, options: TiererOptions) -> N
     register_uploader_handlers(process, tierer)
     _connect_outages(resources, tierer)
     OwnModeHandlers(process, tierer).register()
+    if isinstance(tierer, MirrorTierer):
+        register_mirror_handlers(process, tierer)
     process.spawn(ScheduledIndexer(tierer.context).run())
     purge_cache = partial(reader.purge, resources.catalog.find_committed)
     eraser = OwnEraser(tierer.context, tierer.publisher, tierer.scheduler, purge_cache)

@@ -3,6 +3,7 @@
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
+from tierd.remote.metadata.kafka_topic_settings import KafkaTopicSettings
 from tierd.remote.metadata.topic_ids import TopicHistory
 from tierd.tiering.kafka_metadata.metadata_merge import ArchiveIds
 from tierd.watch.cluster.topic_id_resolver import TopicIdResolver
@@ -27,3 +28,6 @@ class WatchedCluster:
             histories=histories,
             confirmed={r.id.topic_id for r in local if broker.is_in_sync(r) and self.ids.is_confirmed(r)},
         )
+
+    async def topics_archived(self, topics: Sequence[KafkaTopicSettings]) -> None:
+        """The leader of each topic's first partition writes its topic file, from a poll of its own."""

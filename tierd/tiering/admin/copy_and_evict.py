@@ -17,5 +17,5 @@ class CopyAndEvictCommands:
         publisher: MetadataPublisher,
     ) -> None:
         copy, evict = CopyCommand(context, scheduler, publisher), EvictCommand(context, scheduler, retention)
-        self.copy, self.plan_copy = copy.copy, copy.plan_copy
+        self.copy, self.plan_copy, self.publish = copy.copy, copy.plan_copy, copy.publish
         self.evict, self.plan_evict = evict.evict, evict.plan_evict

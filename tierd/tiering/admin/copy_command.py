@@ -77,7 +77,7 @@ class CopyCommand:
             async with asyncio.timeout(None if timeout_ms is None else timeout_ms / 1000):
                 outcome, detail = await self._wait_for_uploads(backlog, initial_failures, initial_totals, report)
                 if outcome in (Outcome.DONE, Outcome.PINNED):
-                    outcome, detail = await self._publish() or (outcome, detail)
+                    outcome, detail = await self.publish() or (outcome, detail)
         except TimeoutError:
             outcome, detail = self._timeout_outcome(backlog, f"timed out after {show_ms(timeout_ms or 0)}")
         finally:
@@ -94,7 +94,7 @@ class CopyCommand:
         )
         return with_failures(result, self._context.failures.current())
 
-    async def _publish(self) -> tuple[Outcome, str] | None:
+    async def publish(self) -> tuple[Outcome, str] | None:
         """Write pending heads and topic files. Returns the outcome if that fails."""
         for _ in range(_MAX_ATTEMPTS):
             # Shielded: a timeout must not abandon a head that is being written.

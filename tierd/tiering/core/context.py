@@ -58,6 +58,8 @@ class TiererContext:
     stopping: bool = False
     node: int | None = None
     """In watch mode, the id of the watched Kafka broker."""
+    compacted_in_source: set[Uuid] = field(default_factory=set)
+    """In mirror mode, the topics that the source compacts."""
     corrupt_heads: dict[PartitionId, str] = field(default_factory=dict)
     """The parse error of each partition whose head is corrupt."""
     probe_warnings: tuple[str, ...] = ()

@@ -45,6 +45,11 @@ class OwnTierer(BaseTierer):
     """The partitions whose local records must not be uploaded or evicted. They have no view until they are reset."""
 
     @cached_property
+    def _retired(self) -> dict[Uuid, int]:
+        """When each topic was retired by a mirror. It stays in the bucket, but has no local logs."""
+        return {}
+
+    @cached_property
     def _backup_writers(self) -> dict[Series, BackupWriter]:
         return {series: BackupWriter(self.context.bucket, series, self.context.now_ms) for series in Series}
 
@@ -73,6 +78,7 @@ class OwnTierer(BaseTierer):
             options.settle_ms,
             unconfirmed_topics=unconfirmed,
             topic_defaults=options.topics,
+            is_mirror=options.mirror is not None,
         )
         self._claim_acquirer = ClaimAcquirer(
             reconciler,
@@ -108,7 +114,7 @@ class OwnTierer(BaseTierer):
         return OpenReport(
             claim=result.claim,
             remotes={row.part: context.remote(row.part) for row in rows},
-            topics=topics,
+            topics=tuple(topic for topic in topics if topic.topic_id not in self._retired),
             waiting=result.run.waiting if pending else (),
             diverged=result.reconciliation.diverged if result.reconciliation is not None else (),
             archive_id=None if archive_id is None else Uuid.parse(archive_id),
@@ -155,6 +161,7 @@ class OwnTierer(BaseTierer):
             due_ms = context.now_ms() + context.options.age_guard_ms
             context.catalog.mark_delete_started(*reconciliation.superseded, due_ms=due_ms)
         self._record_losses(reconciliation)
+        self._retired.update(reconciliation.retired)
         self._diverged = frozenset(reconciliation.diverged)
         for view in [view for view in context.views.values() if self._awaits_reset(view)]:
             log.warning("quarantining local records that diverge from the bucket", extra={"partition": str(view.name)})

@@ -16,7 +16,12 @@ from tierd.kafka_client.admin import ClusterUnavailable
 from tierd.remote.errors import PreconditionFailed
 from tierd.remote.metadata.group_offset_files import GroupFile, GroupOffsets
 from tierd.remote.metadata.kafka_group_offsets import KafkaGroupFile, encode_kafka_groups, parse_kafka_groups
-from tierd.remote.metadata.kafka_topic_settings import KafkaTopicFile, encode_kafka_topics, parse_kafka_topics
+from tierd.remote.metadata.kafka_topic_settings import (
+    KafkaTopicFile,
+    KafkaTopicSettings,
+    encode_kafka_topics,
+    parse_kafka_topics,
+)
 from tierd.remote.metadata.topic_ids import TopicHistory, list_topic_ids, read_topic_ids
 from tierd.remote.object_keys import KafkaSeries
 from tierd.remote.status.failures import BUCKET_ERRORS, Operation, printable
@@ -45,6 +50,9 @@ class ArchivedCluster(Protocol):
 
     def describe_ids(self, histories: Mapping[str, Sequence[TopicHistory]]) -> ArchiveIds:
         """*histories* are those of the topic id files, by topic name."""
+
+    async def topics_archived(self, topics: Sequence[KafkaTopicSettings]) -> None:
+        """Receive the settings that the bucket has after a poll."""
 
 
 class MetadataArchiver:
@@ -177,6 +185,7 @@ class MetadataArchiver:
         groups = await self._reader.run_in_thread(partial(merge_groups, old_groups, seen, topics, ids))
         if topics != old_topics or topic_file.is_damaged:
             await context.blocking(partial(self._topics.write, topic_file, KafkaTopicFile(seen.now_ms, topics)))
+        await self._cluster.topics_archived(topics)
         ends = await self._reader.run_in_thread(partial(collect_end_offsets, seen, topics))
         is_changed = group_file.is_damaged or ends != ((group_file.content and group_file.content.end_offsets) or {})
         is_changed = is_changed or await self._reader.run_in_thread(partial(_differ, groups, old_groups))

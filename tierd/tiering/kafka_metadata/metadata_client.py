@@ -70,8 +70,11 @@ class ClusterListing:
 class MetadataClient:
     """All calls block for up to a few request timeouts. Use it from one thread at a time."""
 
-    def __init__(self, properties: Mapping[str, str], timeout_s: float = TIMEOUT_S) -> None:
-        """*properties* are librdkafka's."""
+    def __init__(
+        self, properties: Mapping[str, str], timeout_s: float = TIMEOUT_S, *, keeps_epochs: bool = True
+    ) -> None:
+        """Without *keeps_epochs*, results have no leader epochs. A mirror stamps its own on the batches."""
+        self._keeps_epochs = keeps_epochs
         self._admin = create_admin(properties, timeout_s)
         self._offsets = GroupOffsetClient(self._admin.properties, timeout_s)
 
@@ -84,8 +87,8 @@ class MetadataClient:
         if reconnect:
             self._admin.close()
             self._offsets.close()
-        client, timeout_s = self._admin.open(), self._admin.timeout_s
         try:
+            client, timeout_s = self._admin.open(), self._admin.timeout_s
             self._admin.poll()
             metadata = self._admin.fetch_metadata()
             cluster = client.describe_cluster(include_authorized_operations=True, request_timeout=timeout_s)
@@ -124,12 +127,29 @@ class MetadataClient:
 
         Kafka omits the offsets of topics that the user may not describe, and those of open transactions.
         """
-        return {group: _to_commits(result) for group, result in self._offsets.fetch(groups).items()}
+        return {group: self._to_commits(result) for group, result in self._offsets.fetch(groups).items()}
 
     def fetch_high_watermarks(self, partitions: Collection[TopicPartition]) -> dict[TopicPartition, HighWatermark]:
         """Query all leaders at once. Partitions without a response are omitted."""
         ends = omit_errors(self._admin.list_offsets(partitions))
-        return {name: HighWatermark(end.offset, end.leader_epoch) for name, end in ends.items() if end.offset >= 0}
+        return {
+            name: HighWatermark(end.offset, end.leader_epoch if self._keeps_epochs else None)
+            for name, end in ends.items()
+            if end.offset >= 0
+        }
+
+    def _to_commits(self, result: GroupResult) -> Commits | Unreadable:
+        if isinstance(result, KafkaError):
+            return {} if result.code() == KafkaError.GROUP_ID_NOT_FOUND else _classify(result)
+        if any(entry.error is not None for entry in result):
+            return Unreadable.FAILED
+        return {
+            TopicPartition(entry.topic, entry.partition): FetchedOffset(
+                entry.offset, entry.leader_epoch if self._keeps_epochs else None, entry.metadata or ""
+            )
+            for entry in result
+            if entry.offset >= 0
+        }
 
 
 def to_topic_config(entries: Collection[ConfigEntry]) -> TopicConfig:
@@ -143,20 +163,6 @@ def to_topic_config(entries: Collection[ConfigEntry]) -> TopicConfig:
         elif source is not ConfigSource.DEFAULT_CONFIG or entry.name in _ALWAYS_RECORDED:
             inherited[entry.name] = entry.value
     return TopicConfig(overrides, inherited)
-
-
-def _to_commits(result: GroupResult) -> Commits | Unreadable:
-    if isinstance(result, KafkaError):
-        return {} if result.code() == KafkaError.GROUP_ID_NOT_FOUND else _classify(result)
-    if any(entry.error is not None for entry in result):
-        return Unreadable.FAILED
-    return {
-        TopicPartition(entry.topic, entry.partition): FetchedOffset(
-            entry.offset, entry.leader_epoch, entry.metadata or ""
-        )
-        for entry in result
-        if entry.offset >= 0
-    }
 
 
 def _to_description(topic: DescribedTopic | KafkaError) -> TopicDescription | Unreadable | None:

@@ -28,7 +28,6 @@ BATCH = 250
 """The number of groups or topics that are queried at once."""
 DESCRIBE_ALL_EVERY = 5
 """Describing costs CPU time per partition, so the polls in between skip the topics that seem unchanged."""
-_USER = "the Kafka user in watch.client lacks"
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,7 +43,11 @@ class Poll:
 class MetadataReader:
     """Runs `MetadataClient` on a thread of its own. Calls of `read` must not overlap."""
 
-    def __init__(self, client: MetadataClient, clock: Clock, is_selected: Callable[[str], bool]) -> None:
+    def __init__(
+        self, client: MetadataClient, clock: Clock, is_selected: Callable[[str], bool], section: str = "watch"
+    ) -> None:
+        """Messages refer to the settings in *section*."""
+        self._section = section
         self._client = client
         self._clock = clock
         self._is_selected = is_selected
@@ -78,7 +81,7 @@ class MetadataReader:
         if listing.cluster_id != cluster_id:
             raise ClusterUnavailable(
                 f"the archive belongs to Kafka cluster {cluster_id}, but cluster {listing.cluster_id} responded; "
-                "check watch.bootstrap"
+                f"check {self._section}.bootstrap"
             )
         live = {topic.topic: topic for topic in topics if topic.deleted_ms is None}
         consumed = {entry.topic for group in groups for entry in group.offsets}
@@ -111,7 +114,7 @@ class MetadataReader:
             groups=commits,
             high_watermarks=ends,
         )
-        denied = _describe_denied(listing, described, self._configs_denied, offsets)
+        denied = _describe_denied(listing, described, self._configs_denied, offsets, self._section)
         failed = list(_describe_failed(listing, described, configs, offsets))
         self._has_failed = bool(failed)
         return Poll(seen, listing.brokers, list(denied), failed)
@@ -179,20 +182,25 @@ def _having(results: Mapping[str, object], reason: Unreadable) -> set[str]:
 
 
 def _describe_denied(
-    listing: ClusterListing, topics: Mapping[str, object], configs: Collection[str], groups: Mapping[str, object]
+    listing: ClusterListing,
+    topics: Mapping[str, object],
+    configs: Collection[str],
+    groups: Mapping[str, object],
+    section: str,
 ) -> Iterator[str]:
+    lacks = f"the Kafka user in {section}.client lacks"
     if not listing.may_list_all_groups:
         yield (
-            f"consumer groups may be missing from the archive: {_USER} the Describe permission on the cluster, so Kafka"
+            f"consumer groups may be missing from the archive: {lacks} the Describe permission on the cluster, so Kafka"
             " lists only the groups on which it has Describe"
         )
     if names := _having(groups, Unreadable.DENIED):
-        yield f"offsets are not archived: {_USER} the Describe permission on {describe_names('group', names)}"
+        yield f"offsets are not archived: {lacks} the Describe permission on {describe_names('group', names)}"
     if names := _having(topics, Unreadable.DENIED):
         subject = describe_names("topic", names)
-        yield f"offsets and settings are not archived: {_USER} the Describe permission on {subject}"
+        yield f"offsets and settings are not archived: {lacks} the Describe permission on {subject}"
     if configs:
-        yield f"settings are not archived: {_USER} the DescribeConfigs permission on {describe_names('topic', configs)}"
+        yield f"settings are not archived: {lacks} the DescribeConfigs permission on {describe_names('topic', configs)}"
 
 
 def _describe_failed(

@@ -156,7 +156,6 @@ class HeadWriter:
             epochs = () if view is None else local_epochs(view)
         except OSError:  # a failed disk must not prevent an erasure; the stored epochs are kept
             epochs = ()
-        topic_row = context.catalog.topic(part.topic_id)
         erased_to = context.catalog.erased.of(part)
         new = Head(
             topic=topic,
@@ -172,13 +171,21 @@ class HeadWriter:
             gaps=merge_gaps(old.gaps if old else known_gaps(context.catalog, part), new_gaps),
             lost=compute_lost(old, view, log_start, rows),
             pending_deletes=pending_deletes(context.catalog, row),
-            compacted_below=compute_compacted_below(old, view, None if topic_row is None else topic_row[0]),
+            compacted_below=self._find_compacted_below(part, old, view),
             erased_to=0 if erased_to == ALL_OFFSETS else erased_to,
             erased_epoch=old.erased_epoch if old else None,
             erased_all=erased_to == ALL_OFFSETS,
             entries=tuple(to_head_entry(segment) for segment in rows),
         )
         return context.ownership.prepare_head(part, old, new)
+
+    def _find_compacted_below(self, part: PartitionId, old: Head | None, view: PartitionView | None) -> int | None:
+        context = self._context
+        if part.topic_id in context.compacted_in_source:
+            return ALL_OFFSETS
+        # A mirror's own settings say nothing about the policies under which the source wrote the log.
+        topic_row = context.catalog.topic(part.topic_id) if context.options.mirror is None else None
+        return compute_compacted_below(old, view, None if topic_row is None else topic_row[0])
 
     def _merge_log_start(self, part: PartitionId, old: Head, log_start: int) -> int:
         """Return the higher log start offset. A head from an earlier epoch may have arrived after a takeover."""

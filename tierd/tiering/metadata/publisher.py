@@ -55,6 +55,8 @@ class MetadataPublisher:
         """The error of the most recent failed write. Any successful write clears BucketFull."""
         self.on_gaps: Callable[[PartitionId, Sequence[Gap]], None] = lambda part, gaps: None
         """Receives the gaps of each written head, including those that an earlier run accepted before it crashed."""
+        self.prepare_topic_file: Callable[[TopicFile], TopicFile] = lambda file: file
+        """Runs in a thread. Call `rewrite_topic` when its result changes."""
 
     async def tick(self) -> None:
         await self.catch_up()
@@ -199,6 +201,11 @@ class MetadataPublisher:
         return True
 
     # --- topic files -------------------------------------------------------------------------------------------------
+    async def rewrite_topic(self, topic_id: Uuid) -> None:
+        """Mark a topic file dirty, after any write in flight. Raises DiskFull."""
+        async with self._lock(topic_id):
+            await asyncio.to_thread(self._context.catalog.mark_topic_dirty, topic_id)
+
     async def _publish_topics(self, topics: Sequence[TopicState]) -> bool:
         """Write the topic files in parallel. Return whether all were written."""
         results: list[bool] = []
@@ -243,7 +250,7 @@ class MetadataPublisher:
             put_topic(
                 bucket.store,
                 bucket.keys,
-                with_deadline(file, self._context.catalog),
+                with_deadline(self.prepare_topic_file(file), self._context.catalog),
                 on_corrupt,
                 is_current_leader=partial(ownership.is_current_leader, topic.topic, first, file.epoch),
             )

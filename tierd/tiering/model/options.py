@@ -11,6 +11,7 @@ from tierd.config.topic_settings import DAY_MS
 from tierd.remote.metadata.claims import ClaimHolder
 from tierd.remote.status.views import Claim, RemotePartition
 from tierd.storage.view import PartitionView
+from tierd.tiering.model.mirror_options import MirrorOptions
 from tierd.tiering.model.watch_options import WatchOptions
 
 OWNER_CHECK_INTERVAL_MS = 10_000
@@ -57,6 +58,7 @@ class TiererOptions:
     topics: TopicDefaults = field(default_factory=lambda: TopicDefaults(tiering=True))
     """Topic settings in watch mode. In own mode the broker sends them with each partition."""
     watch: WatchOptions | None = None
+    mirror: MirrorOptions | None = None
     clock_limit_ms: int = CLOCK_LIMIT_MS
     """Evictions and deletes are suspended while the local clock and the bucket's clock differ by more than this."""
 

@@ -96,6 +96,8 @@ class Reconciliation:
     heads: HeadPlan = field(default_factory=HeadPlan)
     partition_counts: Mapping[Uuid, int] = field(default_factory=dict)
     """According to the topic files."""
+    retired: Mapping[Uuid, int] = field(default_factory=dict)
+    """When each topic was retired by a mirror."""
 
     @property
     def newest(self) -> OwnerClaim | None:
@@ -118,6 +120,8 @@ class BucketReconciler:
     topic_defaults: TopicDefaults = field(default_factory=lambda: TopicDefaults(tiering=True))
     is_read_only: bool = False
     """Whether no claim follows the load."""
+    is_mirror: bool = False
+    _retired: dict[Uuid, int] = field(default_factory=dict)
     _corrupt_heads: dict[PartitionId, str] = field(default_factory=dict)
 
     def load_all(self, archive_id: Uuid | None) -> None:
@@ -155,7 +159,9 @@ class BucketReconciler:
         diverged = self._check_divergence(request)
         faulty = tuple(segment for part in parts for segment in part.faulty)
         counts = {topic_id: topic.partitions for topic_id, (topic, _) in files.items()}
-        return Reconciliation(tuple(claims), superseded, diverged, newer, faulty, self._corrupt_heads, heads, counts)
+        return Reconciliation(
+            tuple(claims), superseded, diverged, newer, faulty, self._corrupt_heads, heads, counts, self._retired
+        )
 
     def _read_archive(self, request: OpenRequest) -> Archive | None:
         """Return the archive object. Raise WrongBucket unless it is the expected one."""
@@ -296,6 +302,12 @@ class BucketReconciler:
         def load(key: TopicFileKey) -> tuple[TopicState, int] | None:
             if (file := self._read_topic_file(key)) is None:
                 return None
+            is_local = file.topic_id in (local or ())
+            is_outdated = file.retired_ms is not None or (file.mirror_config is not None) != self.is_mirror
+            if file.retired_ms is not None and not is_local:
+                self._retired[file.topic_id] = file.retired_ms
+            if file.mirror_config is not None and (self.is_mirror or is_local):
+                file = replace(file, config=file.mirror_config, adopted=False)
             topic = TopicState(
                 topic=file.topic,
                 topic_id=file.topic_id,
@@ -305,7 +317,9 @@ class BucketReconciler:
                 deleted_ms=file.deleted_ms,
                 adopted=file.adopted,
             )
-            self.catalog.load_topic_file(topic, refresh=local is not None and topic.topic_id not in local)
+            self.catalog.load_topic_file(topic, refresh=local is not None and not is_local)
+            if is_local and is_outdated:  # after a promotion, or a crash while the topic was being retired
+                self.catalog.mark_topic_dirty(topic.topic_id)
             return topic, file.epoch
 
         files = self._map_parallel(load, list_topic_keys(self.bucket.store, self.bucket.keys))

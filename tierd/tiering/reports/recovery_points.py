@@ -1,16 +1,16 @@
 """Determines through which time each partition is archived, for `restore --consistent`. Event loop only."""
 
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 
+from tierd.archive.catalog.catalog import Catalog
 from tierd.archive.inventory.coverage_report import group_recovery_points
 from tierd.base.ids import PartitionId
 from tierd.config.topic_settings import HOUR_MS
 from tierd.remote.metadata.node_reports import RecoveryPoint
 from tierd.tiering.core.context import TiererContext
 from tierd.tiering.core.high_watermark_history import HighWatermarkHistory
-from tierd.watch.broker_state import BrokerState
 
 _KEEP_MS = 7 * 24 * HOUR_MS
 """How long a partition is reported after the broker has stopped leading it. The next leader's tierd may be down."""
@@ -18,10 +18,14 @@ _MAX_CLOCK_STEPS = 16
 _MIN_CLOCK_STEP_MS = 100
 
 
+def find_archived_end(catalog: Catalog, part: PartitionId) -> int:
+    row = catalog.partition(part)
+    return 0 if row is None else max(row.copied_to or 0, row.log_start or 0)
+
+
 @dataclass(slots=True)
 class RecoveryPointTracker:
     context: TiererContext
-    broker: BrokerState
     history: HighWatermarkHistory
     _points: dict[PartitionId, tuple[str, int]] = field(default_factory=dict)
     """The topic name and the wall clock time."""
@@ -39,20 +43,20 @@ class RecoveryPointTracker:
             for number in point.partitions:
                 self._points.setdefault(PartitionId(point.topic_id, number), (point.topic, point.time_ms))
 
-    def collect(self) -> tuple[RecoveryPoint, ...]:
-        """Return the current points. Idle partitions of a topic have the same time, and share one."""
+    def collect(self, topics: Mapping[PartitionId, str]) -> tuple[RecoveryPoint, ...]:
+        """Return the current points, given the topic name of each partition that this instance uploads.
+
+        Idle partitions of a topic have the same time, and share one point.
+        """
         clock = self.context.clock
         now_ms, monotonic_ms = clock.now_ms(), clock.monotonic_ms()
         if abs(now_ms - monotonic_ms - self._clock_offset_ms) >= _MIN_CLOCK_STEP_MS:
             self._clock_offsets.append((monotonic_ms, self._clock_offset_ms))
             self._clock_offset_ms = now_ms - monotonic_ms
-        led = self.broker.find_led()
-        for replica in led:
-            row = self.context.catalog.partition(replica.id)
-            archived_to = 0 if row is None else max(row.copied_to or 0, row.log_start or 0)
-            if (time_ms := self.history.last_time_at(replica.id, archived_to)) is not None:
-                self._points[replica.id] = replica.name.topic, self._to_wall_clock(time_ms)
-        for part in self._points.keys() - {replica.id for replica in led}:
+        for part, topic in topics.items():
+            if (time_ms := self.history.last_time_at(part, find_archived_end(self.context.catalog, part))) is not None:
+                self._points[part] = topic, self._to_wall_clock(time_ms)
+        for part in self._points.keys() - topics.keys():
             if self._points[part][1] < now_ms - _KEEP_MS:
                 del self._points[part]
         return group_recovery_points(self._points)

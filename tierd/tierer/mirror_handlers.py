@@ -1,0 +1,25 @@
+"""The RPC handlers that mirror mode adds to those of own mode. Event loop only."""
+
+from tierd.ipc.rpc import Call
+from tierd.tierer import messages as m
+from tierd.tierer.process import TiererProcess
+from tierd.tiering.engine.mirror_tierer import MirrorTierer
+from tierd.tiering.model.command_results import CommandResult
+
+
+def register_mirror_handlers(process: TiererProcess, tierer: MirrorTierer) -> None:
+    async def report_source(request: m.ReportSource, _: Call) -> None:
+        tierer.source_changed(request.state)
+        if request.writes_report:
+            await tierer.reporter.write()
+
+    async def archive_metadata(request: m.ArchiveSourceMetadata, _: Call) -> CommandResult:
+        return await tierer.complete_copy(request.result, request.timeout_ms, required=request.required)
+
+    process.rpc.register(
+        m.ReportSource.handled_by(report_source),
+        m.ArchiveSourceMetadata.handled_by(archive_metadata),
+        m.RetireTopic.handled_by(lambda request, _: tierer.retire_topic(request.topic_id)),
+        m.TopicRemoved.handled_by(lambda notice: tierer.topic_removed(notice.topic_id)),
+    )
+    process.spawn(tierer.archive_metadata())

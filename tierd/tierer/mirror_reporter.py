@@ -1,0 +1,106 @@
+"""The broker's side of a mirror's recovery points: passes the fetcher's progress to the tierer. Event loop only."""
+
+import asyncio
+import logging
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from tierd.base.clock import Clock
+from tierd.base.errors import RemoteUnavailable
+from tierd.base.ids import NO_ID, Uuid
+from tierd.remote.metadata.node_reports import MAX_CLOCK_SKEW_MS
+from tierd.remote.status.failures import printable
+from tierd.status.mirror_progress import FetchState, MirrorProgress, PartitionProgress
+from tierd.tierer import messages as m
+from tierd.tierer.client import TiererClient
+from tierd.tiering.model.command_results import CommandResult, Outcome
+from tierd.tiering.model.mirror_options import SourceState, SourceTopic
+
+log = logging.getLogger(__name__)
+
+_POLL_S = 0.1
+_SNAPSHOT_WAIT_MS = 10_000
+_CONFIRM_POLLS = 30
+"""How long `copy` waits for the next response of each broker, in units of `_POLL_S`."""
+
+
+@dataclass(frozen=True, slots=True)
+class MirrorReporter:
+    tierer: TiererClient
+    progress: Callable[[], MirrorProgress]
+    clock: Clock
+
+    async def run(self, interval_ms: int) -> None:
+        """Run until cancelled."""
+        delay_s = _POLL_S  # shorter at first, so that the groups are archived soon after the first contact
+        while True:
+            await asyncio.sleep(delay_s)
+            await self.send()
+            delay_s = min(2 * delay_s, interval_ms / 1000)
+
+    async def send(self, *, writes_report: bool = False) -> None:
+        """With *writes_report*, wait for an attempt to write the node report."""
+        try:
+            await self.tierer.call(m.ReportSource(describe_source(self.progress()), writes_report))
+        except RemoteUnavailable as error:
+            log.debug("cannot pass the mirror's progress to the tierer: %s", error)
+
+    async def begin_copy(self, timeout_ms: int | None) -> None:
+        """Try to archive the groups. Under traffic, a consistent restore ends at the last snapshot before the roll."""
+        wait_ms = _SNAPSHOT_WAIT_MS if timeout_ms is None else min(timeout_ms // 4 + 1, _SNAPSHOT_WAIT_MS)
+        await self.send()
+        await self.tierer.call(m.ArchiveSourceMetadata(CommandResult(outcome=Outcome.DONE), wait_ms, required=False))
+
+    async def complete_copy(self, result: CommandResult, timeout_ms: int | None, *, required: bool) -> CommandResult:
+        """Archive the groups and settings, then publish the recovery points. Raises RemoteUnavailable."""
+        settled_ms = self.clock.now_ms() + MAX_CLOCK_SKEW_MS
+        await self.send()
+        result = await self.tierer.call(m.ArchiveSourceMetadata(result, timeout_ms, required))
+        if result.outcome in (Outcome.DONE, Outcome.PINNED):
+            await self._await_responses(max(self.clock.now_ms(), settled_ms if required else 0))
+            await self.send(writes_report=True)
+        return result
+
+    async def _await_responses(self, after_ms: int) -> None:
+        """Let the recovery points of idle partitions pass the group offsets, and the last commits by the clock skew."""
+        for _ in range(_CONFIRM_POLLS):
+            progress = self.progress()
+            idle = (item for item in progress.partitions.values() if item.source_high_watermark == item.position)
+            if progress.error or all(time_ms > after_ms for _, _, time_ms in filter(None, map(_sample, idle))):
+                return
+            await asyncio.sleep(_POLL_S)
+
+
+def describe_source(progress: MirrorProgress) -> SourceState:
+    by_topic: dict[Uuid, list[PartitionProgress]] = {}
+    for part, item in progress.partitions.items():
+        by_topic.setdefault(part.topic_id, []).append(item)
+    held = [f"{item.name}: {item.reason}" for item in progress.partitions.values() if item.reason is not None]
+    held += (f"topic {name}: {reason}" for name, reason in progress.topic_errors.items())
+    problems = [progress.error, *held[:1], f"{len(held) - 1} more are not being fetched" if held[1:] else None]
+    return SourceState(
+        cluster_id=None if progress.is_refused else progress.cluster_id,
+        topics=tuple(_describe_topic(*item) for item in by_topic.items()),
+        unreachable_since_ms=progress.unreachable_since_ms,
+        problems=tuple(printable(problem) for problem in problems if problem),
+    )
+
+
+def _describe_topic(topic_id: Uuid, partitions: list[PartitionProgress]) -> SourceTopic:
+    source_id = getattr(partitions[0], "source_topic_id", topic_id)
+    return SourceTopic(
+        topic=partitions[0].name.topic,
+        topic_id=topic_id,
+        source_topic_id=None if source_id == NO_ID else source_id,
+        partitions=len(partitions),
+        samples=tuple(filter(None, map(_sample, partitions))),
+        stop_reason=next((item.reason for item in partitions if item.state is FetchState.STOPPED), None),
+    )
+
+
+def _sample(item: PartitionProgress) -> tuple[int, int, int] | None:
+    """The high watermark counts, not the last stable offset: an open transaction hides the commits that follow it."""
+    offset, time_ms = item.source_high_watermark, item.complete_through_ms
+    if offset is None or time_ms is None or offset < item.position or item.state is FetchState.STOPPED:
+        return None
+    return item.name.partition, offset, time_ms

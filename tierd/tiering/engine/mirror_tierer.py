@@ -1,0 +1,165 @@
+"""Own mode's tierer for a mirror, which also describes the source cluster in the bucket as watch mode does.
+
+Event loop only. remote/LAYOUT.md, "Mirror mode", describes what it writes.
+"""
+
+import asyncio
+import json
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from functools import cached_property
+
+from tierd.archive.catalog.topic_state import TopicState
+from tierd.archive.inventory.coverage_report import CoverageReport
+from tierd.base.errors import RemoteUnavailable
+from tierd.base.ids import Uuid
+from tierd.config.topic_names import _SCHEMAS_TOPIC
+from tierd.remote.metadata.kafka_topic_settings import KafkaTopicSettings
+from tierd.remote.metadata.topic_files import TopicFile
+from tierd.remote.metadata.topic_ids import TopicHistory
+from tierd.remote.object_keys import Series
+from tierd.tiering.engine.own_tierer import OwnTierer
+from tierd.tiering.engine.periodic_jobs import Job
+from tierd.tiering.kafka_metadata.metadata_archiver import MetadataArchiver
+from tierd.tiering.kafka_metadata.metadata_client import MetadataClient
+from tierd.tiering.kafka_metadata.metadata_merge import ArchiveIds
+from tierd.tiering.kafka_metadata.metadata_reader import MetadataReader
+from tierd.tiering.model.command_results import CommandResult, Outcome
+from tierd.tiering.model.mirror_options import MirrorOptions, SourceState
+from tierd.tiering.model.options import OpenReport, OpenRequest
+from tierd.tiering.reports.mirror_report import MirrorReportWriter
+
+_COMPACTED = "compacted_in_source"
+"""The catalog key of the topic ids whose files say that they are compacted."""
+_START_POLL_S = 0.1
+
+
+class MirrorTierer(OwnTierer):
+    """Call `open`, keep `archive_metadata` running, and pass on the fetcher's progress with `source_changed`."""
+
+    @cached_property
+    def reporter(self) -> MirrorReportWriter:
+        return MirrorReportWriter(self.context, self.scheduler)
+
+    @cached_property
+    def kafka_metadata(self) -> MetadataArchiver:
+        client = MetadataClient(self._options.client, keeps_epochs=False)
+        reader = MetadataReader(client, self.context.clock, lambda topic: self._options.is_selected(topic), "mirror")
+        return MetadataArchiver(self.context, reader, self)
+
+    @cached_property
+    def _histories(self) -> dict[str, Sequence[TopicHistory]]:
+        """By name, the last local topic. It stays after the topic is retired, so that its id is still recognized."""
+        return {}
+
+    @property
+    def _options(self) -> MirrorOptions:
+        assert self.context.options.mirror is not None
+        return self.context.options.mirror
+
+    async def open(self, request: OpenRequest) -> OpenReport:
+        self.context.compacted_in_source = set(
+            map(Uuid.parse, json.loads(self.context.catalog.get(_COMPACTED) or "[]"))
+        )
+        self.publisher.prepare_topic_file = self._prepare_topic_file
+        return await super().open(request)
+
+    def schedule(self, *extra_jobs: tuple[Job, int]) -> None:
+        super().schedule((self.reporter.write_if_due, self.context.options.remote.head_interval_ms), *extra_jobs)
+
+    async def _on_stopping(self) -> None:
+        self.kafka_metadata.close()
+        await super()._on_stopping()
+
+    def notes(self) -> list[str]:
+        return [*self.kafka_metadata.notes(), *super().notes()]
+
+    # --- the source's groups and settings -----------------------------------------------------------------------------
+    async def archive_metadata(self) -> None:
+        """Run until cancelled."""
+        while not self.context.held or self.cluster_id is None:
+            await asyncio.sleep(_START_POLL_S)
+        await self.kafka_metadata.run()
+
+    async def complete_copy(self, result: CommandResult, timeout_ms: int | None, *, required: bool) -> CommandResult:
+        """Like `MetadataArchiver.complete_copy`. It also writes the topic files that this has changed."""
+        if self.cluster_id is None and result.outcome in (Outcome.DONE, Outcome.PINNED):
+            detail = result.detail or "the source's group offsets and topic settings are unknown: it has not responded"
+            return replace(result, outcome=Outcome.PINNED if required else result.outcome, detail=detail)
+        result = await self.kafka_metadata.complete_copy(result, timeout_ms, required=required)
+        if result.outcome in (Outcome.DONE, Outcome.PINNED):
+            outcome, detail = await self.commands.publish() or (result.outcome, result.detail)
+            return replace(result, outcome=outcome, detail=detail)
+        return result
+
+    def source_changed(self, source: SourceState) -> None:
+        self.reporter.record(source)
+        for topic in source.topics:
+            history = TopicHistory(
+                topic_id=topic.topic_id, kafka_topic_id=topic.source_topic_id, created_ms=0, watched=True
+            )
+            self._histories[topic.topic] = (history,)
+
+    @property
+    def cluster_id(self) -> str | None:
+        return self.reporter.source.cluster_id
+
+    def describe_ids(self, histories: Mapping[str, Sequence[TopicHistory]]) -> ArchiveIds:
+        """A mirror assigns ids without topic id files, so it ignores their *histories*."""
+        return ArchiveIds(
+            archived={topic.topic_id for topic in self.context.catalog.topics()},
+            histories=dict(self._histories),
+            confirmed={topic.topic_id for topic in self.reporter.source.topics},
+        )
+
+    async def topics_archived(self, topics: Sequence[KafkaTopicSettings]) -> None:
+        """Rewrite the topic files of the topics whose cleanup policy has changed."""
+        context = self.context
+        compacted = {topic.topic_id for topic in topics if topic.topic_id is not None and _is_compacted(topic)}
+        if changed := compacted ^ context.compacted_in_source:
+            context.compacted_in_source = compacted
+            for topic_id in changed:
+                await self.publisher.rewrite_topic(topic_id)
+            await asyncio.to_thread(context.catalog.put, _COMPACTED, json.dumps(sorted(map(str, compacted))))
+
+    def _prepare_topic_file(self, file: TopicFile) -> TopicFile:
+        """Describe the topic as watch mode would, so that no reader applies the mirror's own settings to it."""
+        config = {"cleanup.policy": "compact"} if file.topic_id in self.context.compacted_in_source else {}
+        retired_ms = self._retired.get(file.topic_id)
+        return replace(file, config=config, adopted=True, mirror_config=file.config, retired_ms=retired_ms)
+
+    async def write_backup(self, series: Series, raw: bytes) -> None:
+        """Discard the offsets of the mirror's own consumers, because readers would prefer them to the source's."""
+        if series is not Series.GROUPS:
+            await super().write_backup(series, raw)
+
+    async def write_coverage(self, report: CoverageReport) -> None:
+        """Discard a report that knows only the local logs. The node report has the recovery points."""
+
+    # --- retiring -----------------------------------------------------------------------------------------------------
+    async def retire_topic(self, topic_id: Uuid) -> None:
+        """Record in the bucket that a topic is no longer mirrored, after its heads. Raises RemoteUnavailable."""
+        await self._flush()
+        self._retired.setdefault(topic_id, self.context.clock.now_ms())
+        await self.publisher.rewrite_topic(topic_id)
+        await self._flush()
+
+    async def _flush(self) -> None:
+        if (error := await self.publisher.flush()) is not None:
+            raise RemoteUnavailable(f"a partition head or topic file is not in the bucket: {error}")
+
+    def topic_removed(self, topic_id: Uuid) -> None:
+        for part in self.context.views:
+            if part.topic_id == topic_id:
+                self.reporter.forget(part)
+        self._drop_views(topic_id)
+
+    def topic_changed(self, topic: TopicState) -> None:
+        if self._retired.pop(topic.topic_id, None) is not None:  # the source has it after all
+            self.context.catalog.mark_topic_dirty(topic.topic_id)
+        super().topic_changed(topic)
+
+
+def _is_compacted(topic: KafkaTopicSettings) -> bool:
+    """A schema registry refuses to start unless its topic is compacted, so that policy can be assumed."""
+    return "compact" in topic.effective.get("cleanup.policy", "compact" if topic.topic == _SCHEMAS_TOPIC else "")

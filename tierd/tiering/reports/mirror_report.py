@@ -1,0 +1,82 @@
+"""Builds a mirror's node report from the fetcher's progress and the uploads. Event loop thread only."""
+
+import socket
+
+from tierd import __version__
+from tierd.base.errors import RemoteUnavailable
+from tierd.base.ids import PartitionId
+from tierd.remote.metadata._stopped_topic import StoppedTopic
+from tierd.remote.metadata.node_reports import NodeReport, find_latest_times
+from tierd.tiering.core.context import TiererContext
+from tierd.tiering.core.high_watermark_history import HighWatermarkHistory
+from tierd.tiering.model.mirror_options import SourceState
+from tierd.tiering.reports.recovery_points import RecoveryPointTracker, find_archived_end
+from tierd.tiering.reports.report_writer import NodeReportWriter
+from tierd.tiering.upload.scheduler import UploadScheduler
+
+_UNKNOWN_END = 2**63
+
+
+class MirrorReportWriter(NodeReportWriter):
+    def __init__(self, context: TiererContext, scheduler: UploadScheduler) -> None:
+        super().__init__(context)
+        self.source = SourceState()
+        self._scheduler = scheduler
+        self._history = HighWatermarkHistory(lambda part: find_archived_end(context.catalog, part))
+        self._recovery_points = RecoveryPointTracker(context, self._history)
+        self._started_ms = context.clock.now_ms()
+
+    def record(self, source: SourceState) -> None:
+        clock, self.source = self.context.clock, source
+        to_monotonic_ms = clock.monotonic_ms() - clock.now_ms()
+        for topic in source.topics:
+            for number, offset, time_ms in topic.samples:
+                self._history.record(PartitionId(topic.topic_id, number), offset, time_ms + to_monotonic_ms)
+
+    def forget(self, part: PartitionId) -> None:
+        self._history.forget(part)
+
+    def _load(self, previous: NodeReport) -> None:
+        self._recovery_points.load(previous.recovery_points or ())
+
+    async def _collect(self) -> NodeReport:
+        context, source, views = self.context, self.source, self.context.views
+        now_ms, tiered = context.clock.now_ms(), [v for v in views.values() if v.settings.remote_storage_enable]
+        points = self._recovery_points.collect({view.id: view.name.topic for view in tiered})
+        waiting = [segment for view in tiered if view.closed for segment in self._scheduler.uncopied(view.id)]
+        # Records that are not even fetched are at most as old as their partition's recovery point.
+        times = find_latest_times(points)
+        since_ms = [source.unreachable_since_ms, *(view.unarchived_since_ms for view in tiered)]
+        for topic in source.topics:
+            ends = {number: offset for number, offset, _ in topic.samples}
+            for part in (PartitionId(topic.topic_id, number) for number in range(topic.partitions)):
+                if part in views and ends.get(part.partition, _UNKNOWN_END) > views[part].log_end:
+                    since_ms.append(times.get(part, self._started_ms))
+        report = NodeReport(
+            node=context.options.node_id,
+            host=socket.gethostname(),
+            tierd=__version__,
+            written_ms=now_ms,
+            partitions=len(tiered),
+            waiting_segments=len(waiting),
+            waiting_bytes=sum(segment.size_bytes for segment in waiting),
+            oldest_waiting_ms=min((segment.append_ms for segment in waiting), default=None),
+            only_here_bytes=0,
+            trouble=self._describe_problems(),
+            unarchived_since_ms=min((time_ms for time_ms in since_ms if time_ms is not None), default=None),
+            recovery_points=points,
+            stopped_topics=tuple(
+                StoppedTopic(topic=topic.topic, topic_id=topic.topic_id, reason=topic.stop_reason, seen_ms=now_ms)
+                for topic in source.topics
+                if topic.stop_reason is not None
+            ),
+        )
+        if not await context.ownership.verify():  # afterwards, so that a write which follows a takeover is still true
+            raise RemoteUnavailable(context.claim_status.why_not_owned)
+        return report
+
+    def _summarize(self) -> object:
+        return len(self.context.views), self._scheduler.totals.segments, self._describe_problems()
+
+    def _describe_problems(self) -> str | None:
+        return "; ".join([*self.source.problems, *self._summarize_failures()]) or None

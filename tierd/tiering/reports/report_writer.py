@@ -1,0 +1,82 @@
+"""Writes an instance's node report to the bucket when it is due. Event loop thread only."""
+
+import asyncio
+import logging
+from abc import ABC, abstractmethod
+
+from tierd.base.errors import TierdError
+from tierd.base.log_output import FailureLogThrottle
+from tierd.remote.metadata.node_reports import NodeReport, put_node, read_node
+from tierd.remote.status.failures import Operation, summarize
+from tierd.tiering.core.context import TiererContext
+
+log = logging.getLogger(__name__)
+
+_REPORT_INTERVAL_MS = 60_000
+
+
+class NodeReportWriter(ABC):
+    """Schedules the writes and records their failures. Each mode supplies the content."""
+
+    def __init__(self, context: TiererContext) -> None:
+        self.context = context
+        self._last_attempt: tuple[int, object] = (0, None)
+        """The monotonic time of the last write, and the summary of what it reported."""
+        self._log_throttle = FailureLogThrottle()
+        self._has_read_previous = False
+        self._writing = asyncio.Lock()
+
+    @abstractmethod
+    def _load(self, previous: NodeReport) -> None:
+        """Continue from the report of an earlier run."""
+
+    @abstractmethod
+    async def _collect(self) -> NodeReport:
+        """Return the report to write. Raises TierdError."""
+
+    @abstractmethod
+    def _summarize(self) -> object:
+        """Return a cheap value that changes when the report should be written soon."""
+
+    async def write_if_due(self) -> None:
+        """Write the report to the bucket: soon after a change, and otherwise once a minute.
+
+        Its recovery points should not lag much further than the archive, so a shorter age limit also applies.
+        """
+        options, (last_ms, last) = self.context.options, self._last_attempt
+        max_age_ms = options.topics.resolve_watched("").tierd_archive_max_age_ms or _REPORT_INTERVAL_MS
+        interval_ms = min(options.remote.head_interval_ms, max_age_ms // 2)
+        if self._summarize() == last:
+            interval_ms = max(options.remote.head_interval_ms, max_age_ms)
+        if self.context.clock.monotonic_ms() - last_ms >= min(_REPORT_INTERVAL_MS, interval_ms):
+            await self.write()
+
+    async def write(self) -> None:
+        """Write the report to the bucket. A failure is recorded, not raised."""
+        async with self._writing:
+            if self.context.held:
+                await self._write()
+
+    async def _write(self) -> None:
+        context, bucket, now_ms = self.context, self.context.bucket, self.context.clock.monotonic_ms()
+        self._last_attempt = now_ms, self._summarize()
+        try:
+            if not self._has_read_previous:
+                previous = await context.blocking(lambda: read_node(bucket.store, bucket.keys, context.options.node_id))
+                if previous is not None:
+                    self._load(previous)
+                self._has_read_previous = True
+            report = await self._collect()
+            await context.blocking(lambda: put_node(bucket.store, bucket.keys, report))
+        except TierdError as error:
+            if (times := self._log_throttle.failed(Operation.NODE_REPORT)) is not None:
+                log.warning("cannot write the node report: %s", error, extra={"times": times})
+            context.failures.failed(Operation.NODE_REPORT, error)
+            self._last_attempt = now_ms, None  # retry after the shorter interval
+        else:
+            self._log_throttle.well(Operation.NODE_REPORT)
+            context.failures.succeeded(Operation.NODE_REPORT)
+
+    def _summarize_failures(self) -> list[str]:
+        failures = self.context.list_unexplained_failures()
+        return list(summarize([failure for failure in failures if failure.operation is Operation.ARCHIVE]))

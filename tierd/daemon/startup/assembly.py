@@ -227,11 +227,7 @@ async def assemble_own_mode(
     await _record_bucket_state(registry, partitions, callbacks, report)
     try:
         await acl_recovery.restore_pending(registry, MetadataBackupClient(tierer), settings.access)
-        if recovering is not None:
-            await recovering.create_topics(partitions, report, tierer)
-        elif take_over:
-            await disaster_recovery.create_missing_topics(partitions, report)
-        await disaster_recovery.create_missing_partitions(partitions, report, tierer)
+        await _create_archived_topics(partitions, report, tierer, recovering, take_over=take_over)
         if promotion is not None:
             await promotion.configure_topics(partitions, tierer)
         begin_phase(partial(_describe_partition_start, partitions))
@@ -251,6 +247,21 @@ async def assemble_own_mode(
         raise
     callbacks.begin_waiting()
     return broker, tierer
+
+
+async def _create_archived_topics(
+    partitions: PartitionManager,
+    report: OpenReport,
+    tierer: TiererClient,
+    recovering: disaster_recovery.DisasterRecovery | None,
+    *,
+    take_over: bool,
+) -> None:
+    if recovering is not None:
+        await recovering.create_topics(partitions, report, tierer)
+    elif take_over:
+        await disaster_recovery.create_missing_topics(partitions, report)
+    await disaster_recovery.create_missing_partitions(partitions, report, tierer)
 
 
 def _load_partitions(storage: LocalStorage) -> PartitionManager:

@@ -7,7 +7,7 @@ are in use are not tested, because they depend on the moment and the user; `tier
 import os
 import socket
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -29,6 +29,8 @@ from tierd.config.state_files import REGISTRY
 from tierd.config.watch import LINKS
 from tierd.daemon import registry_state, remote_binding
 from tierd.daemon.startup.data_directories import require_known_directory, with_adopted_node_id
+from tierd.daemon.startup.mirror_marker import check_markers
+from tierd.kafka_client.client_properties import load_source_properties
 from tierd.remote.segment.keyring import load_key_ring
 from tierd.remote.store_factory import open_store
 from tierd.storage.fs.node_and_topic_ids import read_matching_identity
@@ -80,6 +82,9 @@ def _list_checks(settings: Settings, registry: Registry | None) -> Iterator[_Che
     if mode_of(settings).reads_broker_files:
         yield "watch.client", partial(_check_kafka_client, settings)
         yield "watch.log.dirs", partial(_check_log_dirs, settings)
+    if mode_of(settings).mirrors_cluster:
+        yield "mirror.client", partial(_check_source_client, settings)
+    yield "data", partial(_check_markers, settings, registry)
     if registry is not None:
         yield "mode", partial(registry_state.require_mode, registry, settings.mode, settings.state_dir)
         yield "state", partial(require_known_directory, registry, settings)
@@ -206,7 +211,21 @@ def _check_kafka_client(settings: Settings) -> None:
 
     # Without bootstrap servers, the client validates its properties and connects nowhere.
     offline = {"bootstrap.servers": "", "metadata.broker.list": "", "log_level": "0"}
-    ClusterClient(settings.watch.client_properties() | offline, SystemClock())
+    watch = settings.watch
+    ClusterClient(load_source_properties(watch.client_config, watch.client_properties()) | offline, SystemClock())
+
+
+def _check_source_client(settings: Settings) -> None:
+    from tierd.kafka_client.connection_settings import connection_settings  # slow to import
+
+    connection_settings(load_source_properties(settings.mirror.client_config, settings.mirror.client_properties()))
+
+
+def _check_markers(settings: Settings, registry: Registry | None) -> None:
+    """A state directory of another mode is reported by itself, and an unreadable data directory is skipped."""
+    if registry is None or registry_state.stored_mode(registry) in (None, settings.mode):
+        with suppress(OSError):
+            check_markers(settings, settings.data_dirs)
 
 
 def _check_log_dirs(settings: Settings) -> None:

@@ -1,11 +1,13 @@
 """Topics that are not archived by design or by configuration. This is information, not an archiving failure."""
 
 import logging
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import asdict, dataclass, field
+from fnmatch import fnmatchcase
 
 from tierd.config.topic_precedence import LOCAL_ONLY_TOPICS
 from tierd.config.topic_settings import TopicSettings
+from tierd.config.watch import _is_archived_by_name
 from tierd.remote.status.failures import printable
 
 log = logging.getLogger(__name__)
@@ -31,6 +33,17 @@ class ExcludedTopic:
 
 def check_internal(topic: str) -> ExcludedTopic | None:
     return ExcludedTopic(topic, "internal", "internal to Kafka", None) if topic in LOCAL_ONLY_TOPICS else None
+
+
+def check_patterns(topic: str, include: Iterable[str], exclude: Sequence[str], table: str) -> ExcludedTopic | None:
+    """Return the exclusion that follows from the topic's name. *table* names the settings that have the patterns."""
+    if (internal := check_internal(topic)) is not None:
+        return internal
+    if (pattern := next((text for text in exclude if fnmatchcase(topic, text)), None)) is not None:
+        return ExcludedTopic(topic, "excluded", f"excluded by the pattern {pattern}", f"change {table}.topics.exclude")
+    if not _is_archived_by_name(topic, include, exclude):
+        return ExcludedTopic(topic, "not included", "no include pattern matches", f"extend {table}.topics.include")
+    return None
 
 
 def check_settings(topic: str, settings: TopicSettings) -> ExcludedTopic | None:

@@ -5,12 +5,11 @@ replica on this broker; the instances on the other brokers report the rest.
 """
 
 from dataclasses import dataclass, field
-from fnmatch import fnmatchcase
 
 from tierd.config.topic_names import _SCHEMAS_TOPIC
 from tierd.tiering.core.context import TiererContext
 from tierd.watch.cluster.cluster_poller import ClusterPoller
-from tierd.watch.model.excluded_topics import ExcludedTopic, ExclusionLog, check_internal, check_settings
+from tierd.watch.model.excluded_topics import ExcludedTopic, ExclusionLog, check_patterns, check_settings
 
 
 @dataclass(slots=True)
@@ -35,12 +34,8 @@ class TopicExclusions:
     def _check(self, name: str) -> ExcludedTopic | None:
         options = self.context.options
         assert options.watch is not None
-        if (internal := check_internal(name)) is not None:
-            return internal
-        if (pattern := next((text for text in options.watch.exclude if fnmatchcase(name, text)), None)) is not None:
-            return ExcludedTopic(name, "excluded", f"excluded by the pattern {pattern}", "change watch.topics.exclude")
-        if not options.watch.is_selected(name):
-            return ExcludedTopic(name, "not included", "no include pattern matches", "extend watch.topics.include")
+        if (by_name := check_patterns(name, options.watch.include, options.watch.exclude, "watch")) is not None:
+            return by_name
         if name in self.poller.broker.last_scan.replicas.by_topic and self.poller.broker.skips_as_unlisted(name):
             remedy = "grant Describe on it to the user in watch.client"
             return ExcludedTopic(name, "not included", "the cluster does not list it", remedy)

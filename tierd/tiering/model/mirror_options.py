@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from tierd.base.ids import Uuid
 from tierd.config._mirror import Mirror
 from tierd.config.watch import _is_archived_by_name
+from tierd.kafka_client.client_properties import load_source_properties
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -20,7 +21,8 @@ class MirrorOptions:
 
 
 def mirror_options(mirror: Mirror) -> MirrorOptions:
-    return MirrorOptions(include=mirror.include, exclude=mirror.exclude, client=mirror.client_properties())
+    client = load_source_properties(mirror.client_config, mirror.client_properties())
+    return MirrorOptions(include=mirror.include, exclude=mirror.exclude, client=client)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -5,6 +5,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from tierd.config.watch import LINKS, Watch, _is_archived_by_name, is_topic_selected
+from tierd.kafka_client.client_properties import load_source_properties
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -20,7 +21,7 @@ class WatchOptions:
     compacted: bool
     rescan_ms: int
     client: Mapping[str, str]
-    """librdkafka properties."""
+    """The properties for connecting to the cluster."""
     vouched: tuple[str, ...] = ()
     deleted_topics_retention: bool = False
 
@@ -49,5 +50,5 @@ def watch_options(watch: Watch) -> WatchOptions:
         vouched=watch.vouched,
         deleted_topics_retention=watch.deleted_topics_retention,
         rescan_ms=watch.rescan_ms,
-        client=watch.client_properties(),
+        client=load_source_properties(watch.client_config, watch.client_properties()),
     )

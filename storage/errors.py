@@ -84,6 +84,10 @@ class CoordinatorFenced(AppendRefused):
     """A transaction marker has an older coordinator epoch than one already in the log."""
 
 
+class UnsupportedBatch(AppendRefused):
+    """A mirror cannot store a batch of its source. Fetching it again does not help."""
+
+
 class ReadOnly(AppendRefused):
     """The log does not accept appends."""
 

@@ -36,13 +36,16 @@ class DiskReserve:
         self._left_bytes = 0
         self._next_poll_ms = -1
 
-    def take(self, size_bytes: int, *, internal: bool = False) -> None:
-        """Account for a write of *size_bytes* (by the broker itself if *internal*), or raise DiskFull."""
+    def _has_space(self, size_bytes: int) -> bool:
         now_ms = self._clock.monotonic_ms()
         if now_ms >= self._next_poll_ms:
             self._next_poll_ms = now_ms + _POLL_INTERVAL_MS
             self._left_bytes = self._disk.free_bytes(self._directory) - self._reserve_bytes
-        if self._left_bytes + (self._reserve_bytes // 2 if internal else 0) < size_bytes:
+        return size_bytes <= self._left_bytes
+
+    def take(self, size_bytes: int, *, internal: bool = False) -> None:
+        """Account for a write of *size_bytes* (by the broker itself if *internal*), or raise DiskFull."""
+        if not self._has_space(size_bytes - (self._reserve_bytes // 2 if internal else 0)):
             raise DiskFull(
                 f"{self._directory}: only {self._left_bytes + self._reserve_bytes} bytes are free, and "
                 f"{self._reserve_bytes} are reserved (tierd.disk.reserve.bytes); "

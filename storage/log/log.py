@@ -5,7 +5,7 @@ older segments exist only in the bucket. The high watermark lags if the topic ex
 """
 
 import logging
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterator, Sequence
 from pathlib import Path
 
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
@@ -14,7 +14,7 @@ from tierd.config.topic_precedence import is_internal
 from tierd.config.topic_settings import TopicSettings
 from tierd.storage.errors import OffsetOutOfRange, ReadOnly, StorageFailed, TransactionRefused
 from tierd.storage.format.batch import BatchHeader, ControlType, assign_offset_and_epoch, encode_control_batch
-from tierd.storage.format.batch_header import TRANSACTIONAL
+from tierd.storage.format.batch_header import CONTROL, TRANSACTIONAL
 from tierd.storage.format.checkpoint_files import EpochEntry
 from tierd.storage.format.snapshot_file import ProducerEntry
 from tierd.storage.log.append import AppendResult, apply_timestamp_type, write_batch
@@ -38,6 +38,7 @@ from tierd.storage.retention import active_has_expired
 from tierd.storage.segment.log_reader import LogReader, SegmentsChanged
 from tierd.storage.segment.segment import Segment
 from tierd.storage.segment.segment_list import SegmentList
+from tierd.storage.state._fetched_outcomes import end_mirroring, is_mirrored
 from tierd.storage.state.log_context import LogContext
 from tierd.storage.state.offset_gaps import Gap, GapTracker
 from tierd.storage.state.producer_state import aborted_entry, apply_batch
@@ -357,7 +358,8 @@ class Log:
         assigned but are neither local nor remote become a gap. Raises EpochRefused, DiskFull, OSError.
         """
         first_append = max(first_append, self.log_start)
-        if over or is_internal(self.name.topic):  # no client keeps positions in an internal topic
+        # No client keeps positions in an internal topic, and a mirror fetches the lost offsets again.
+        if over or is_internal(self.name.topic) or (self._gaps.reserved_end and is_mirrored(self.directory)):
             self._gaps.cancel_reserved()
         if over or first_append > self.log_end:
             self._reset_to(first_append, seed, over=over)
@@ -376,10 +378,20 @@ class Log:
         self._context.disk.fsync_dir(self.directory)
         self._gaps.lose_reserved(self.log_end)
         log.error("offsets are lost", extra={"partition": self._where, "start": self.log_end, "stop": end})
-        self._roll_to(end)
-        self.log_end = end
+        self._continue_at(end)
+
+    def _continue_at(self, offset: int) -> None:
+        """Start a segment at *offset*, which is above the log end offset."""
+        self._roll_to(offset)
+        self.log_end = offset
         self._update_last_stable()
         self._update_visible_offsets()
+
+    def _start_at(self, offset: int) -> None:
+        """Durably move the start and the end of an empty log to *offset*."""
+        self._context.persist_start(self.name, offset)
+        self.log_start, self.start_known = offset, True
+        self._reset_to(offset, None, over=False)
 
     def _reset_to(self, offset: int, seed: SeedFiles | None, *, over: bool) -> None:
         starts_after_end = offset == self.log_start > self.log_end  # Kafka deletes all segments then
@@ -391,6 +403,7 @@ class Log:
             extra={"partition": self._where, "end": self.log_end, "to": offset},
         )
         self._checkpoint_log_start()
+        end_mirroring(self.directory, self._context.disk)  # the stored outcomes do not cover the seed's transactions
         if over:  # Keep the diverged epochs until no segment is left, so that a restart detects the divergence.
             quarantine_segments(self._context, self.name, self._segments, self._snapshots, newest_first=True)
             self.high_watermark = self.last_stable = self.log_start
@@ -451,6 +464,25 @@ class Log:
             self.high_watermark = self.log_end
             self.last_stable = self._stable
         return AppendResult(base, self.log_end, log_append_time_ms)
+
+    def _append_fetched(self, batches: memoryview, headers: Sequence[BatchHeader]) -> None:
+        """Append validated batches that fit the active segment, at their own offsets; see `MirrorAppender`."""
+        active, now_ms, position = self._segments.active, self._context.clock.now_ms(), 0
+        for header in headers:
+            assign_offset_and_epoch(batches, position, header.base_offset, self.leader_epoch)
+            position += header.size_bytes
+        self._write(active, batches)
+        start, interval_bytes = active.size_bytes, self._settings.index_interval_bytes
+        for header in headers:
+            position = active.size_bytes - start
+            active.note(header, now_ms, interval_bytes)
+            if header.attributes & CONTROL:
+                self._update_producer_state(header, batches[position : position + header.size_bytes], active, now_ms)
+            elif header.producer_id >= 0:
+                self._producers.update(header, now_ms)
+        self.log_end = headers[-1].next_offset
+        self._update_last_stable()
+        self._update_visible_offsets()
 
     def end_transaction(
         self,
@@ -676,6 +708,10 @@ class Log:
         self.compaction = self.compaction.rehomed(context)
         self._flush_state.rehome(self.log_end, self._segments.active.base)
         self.high_watermark, self.last_stable = self.log_end, self._stable
+
+    def _end_mirroring(self) -> None:
+        """Turn a mirrored log into an ordinary one. Its transactions must be durably ended. Raises OSError."""
+        end_mirroring(self.directory, self._context.disk)
 
     def forget(self) -> None:
         """Remove the log's transaction index inventory, because the partition is being deleted."""

@@ -37,6 +37,7 @@ from tierd.storage.segment.log_reader import is_last_time_entry_valid, iter_batc
 from tierd.storage.segment.segment import Segment, is_sealed, read_aborted, read_indexes, remove_files
 from tierd.storage.segment.segment_list import SegmentList
 from tierd.storage.segment.sparse_index import IndexBuilder
+from tierd.storage.state._fetched_outcomes import is_mirrored
 from tierd.storage.state.leader_epoch_cache import LeaderEpochCache
 from tierd.storage.state.log_context import LogContext
 from tierd.storage.state.offset_gaps import Gap
@@ -368,6 +369,10 @@ class _Loader:
                     self._resume_after_hole(recovery, segments, snapshots, segment.base)
                 snapshots.write(segment.base, recovery.producers)
             ends.append(recovery.recover(segment, next_base, self._settings.index_interval_bytes))
+            if next_base is not None and self._can_be_fetched_again((ends[-1], next_base)):
+                self._set_aside_after(segments, segment)
+                recovery.forget_aborted(segment, ends[-1])
+                break
             while segment.size_bytes and closed < i:
                 closed = self._close(segments, closed)  # no earlier segment can become the active one again
         lost = self._find_gaps(recovery, ends, [segment.base for segment in segments.since(first + 1)])
@@ -386,6 +391,17 @@ class _Loader:
             if gap is not None:
                 self._gaps.add(gap)
         return ends[-1]
+
+    def _can_be_fetched_again(self, hole: Gap) -> bool:
+        return hole[0] < hole[1] and is_mirrored(self._directory) and not self._gaps.load().is_lost(hole)
+
+    def _set_aside_after(self, segments: SegmentList, last: Segment) -> None:
+        """Durably remove the segments after *last*, newest first."""
+        while segments.active is not last:
+            for path in segments.drop_last().files():
+                if path.exists():
+                    self._context.set_aside.move(self._name, path)
+        self._disk.fsync_dir(self._directory)
 
     def _resume_after_hole(
         self, recovery: SegmentRecovery, segments: SegmentList, snapshots: ProducerSnapshots, base: int

@@ -156,9 +156,10 @@ class GapTracker:
 
     def lose_reserved(self, log_end: int) -> None:
         """Record the offsets from *log_end* to `reserved_end` as lost; durable when it returns."""
-        self._replace(
-            replace(self._current, lost=merge_gaps((*self._current.lost, (log_end, self._current.reserved_end))))
-        )
+        self._lose((log_end, self._current.reserved_end))
+
+    def _lose(self, gap: Gap) -> None:
+        self._replace(replace(self._current, lost=merge_gaps((*self._current.lost, gap))))
 
     def cancel_reserved(self) -> None:
         """Allow the reserved offsets to be assigned again; durable when it returns."""

@@ -11,6 +11,7 @@ from tierd.broker.common.ports import BatchValidator, RemoteTier, Worker
 from tierd.broker.components import BrokerComponents, MetadataBackupTier
 from tierd.broker.disaster_recovery import abort_inherited_transactions
 from tierd.broker.handler_table import build_handlers
+from tierd.broker.monitoring.source import SourceMonitor
 from tierd.broker.monitoring.status import build_status
 from tierd.broker.network.listeners import Listeners
 from tierd.broker.network.sender import ReadFailed
@@ -56,6 +57,8 @@ class Broker:
         self.listeners = Listeners(settings, parts.users, clock, parts.counters, parts.audit)
         self.housekeeping_task: asyncio.Task[None] | None = None
         """Ends when the broker stops, or with an error that must terminate the daemon."""
+        self.source: SourceMonitor | None = None
+        """In mirror mode, the daemon sets it before the broker starts."""
         self._background: dict[_Service, asyncio.Task[None]] = {}
         control = build_handlers(parts, cluster_id, self.listeners.advertised)
         dispatcher = RequestDispatcher(

@@ -37,10 +37,12 @@ from tierd.broker.security.acl_quota_backup import AccessBackup, AccessBackupSto
 from tierd.broker.security.authorizer import Authorizer
 from tierd.broker.topics.internal_topic import InternalTopic
 from tierd.broker.topics.manager import TopicManager
+from tierd.broker.topics.mirror_mode import MirroredLogs
 from tierd.broker.transactions.coordinator import TransactionCoordinator, TransactionLimits
 from tierd.broker.transactions.marker_writer import MarkerWriter
 from tierd.broker.transactions.ports import STATE_TOPIC
 from tierd.broker.transactions.producer_ids import ProducerIdManager
+from tierd.config._modes import mode_of
 from tierd.config.model import Settings
 
 
@@ -73,6 +75,9 @@ class BrokerComponents:
 
         self.users = CredentialStore(registry)
         self.topics = TopicManager(partitions, tier, clock)
+        self.mirrored_logs = MirroredLogs(
+            partitions, self.topics, tier, appended=self.housekeeping.appended, flush=self.housekeeping.flush
+        )
         self.moves = LogDirMover(partitions, tier)
         self.delete_records = DeleteRecords(partitions, tier)
         self.log_cleaner = None if worker is None else self._create_log_cleaner(worker)
@@ -157,10 +162,10 @@ class BrokerComponents:
 
     def _exports(self, registry: Registry, backup_tier: MetadataBackupTier) -> tuple[OffsetBackup | AccessBackup, ...]:
         every_ms, enforced = self.settings.remote.groups_interval_ms, self.settings.access.authorizer
-        return (
-            OffsetBackup(self.coordinator, self.offsets, backup_tier, every_ms),
-            AccessBackup(registry, backup_tier, self._clock, every_ms, enforced=enforced),
-        )
+        access = AccessBackup(registry, backup_tier, self._clock, every_ms, enforced=enforced)
+        if mode_of(self.settings).mirrors_cluster:  # The bucket holds the source's groups.
+            return (access,)
+        return OffsetBackup(self.coordinator, self.offsets, backup_tier, every_ms), access
 
     def _expiry(self) -> OffsetExpiration:
         groups = self.settings.groups
@@ -205,6 +210,7 @@ class BrokerComponents:
             verifier=self.transactions,
             appended=self.disk_throttle.wrap_append_callback(self.housekeeping.appended),
             authorizer=self.authorizer,
+            is_mirror=mode_of(self.settings).mirrors_cluster,
         )
 
     def _on_disk(self, name: TopicPartition) -> bool:

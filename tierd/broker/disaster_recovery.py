@@ -21,6 +21,7 @@ from tierd.broker.transactions.coordinator import TransactionCoordinator
 from tierd.broker.transactions.ports import Marker, MarkerChannel
 from tierd.config.topic_definitions import TopicConfigError
 from tierd.remote.metadata.group_offset_files import GroupFile, GroupOffset
+from tierd.storage.state._fetched_outcomes import is_mirrored
 
 log = logging.getLogger(__name__)
 
@@ -123,13 +124,14 @@ async def abort_inherited_transactions(
 ) -> None:
     """Durably abort the open transactions that came from the bucket, unless *coordinator* is going to end them.
 
-    They would block consumers and uploads forever. In a restored log, these are all open transactions. Elsewhere they
-    are those that began below the remote end offset: only decided ones are uploaded, so their markers are lost.
-    Raise TierdError or OSError.
+    They would block consumers and uploads forever. In a restored or mirrored log, these are all open transactions.
+    Elsewhere they are those that began below the remote end offset: only decided ones are uploaded, so their markers
+    are lost. A mirrored log then becomes an ordinary one. Raise TierdError or OSError.
     """
     is_restored = bool(partitions.registry.get(INHERITED))
+    mirrored = {partition for partition in partitions if is_mirrored(partition.log.directory)}
     for partition in [partition for partition in partitions if partition.log.first_open is not None]:
-        stop = partition.log.log_end if is_restored else partition.copied_to or 0
+        stop = partition.log.log_end if is_restored or partition in mirrored else partition.copied_to or 0
         inherited = [
             producer
             for producer in partition.log.producers
@@ -147,6 +149,10 @@ async def abort_inherited_transactions(
                 "restored transaction without an end marker %s", "stays open" if error else "is aborted", extra=fields
             )
         await _flush(partition)
+    for partition in mirrored:
+        if partition.id not in partitions.waiting and partition.log.first_open is None:
+            await _flush(partition)
+            await asyncio.to_thread(partition.log._end_mirroring)
     if is_restored:
         partitions.registry.put(INHERITED, "")
 

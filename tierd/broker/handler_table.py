@@ -61,7 +61,7 @@ def build_handlers(components: BrokerComponents, cluster_id: str, advertised: Ad
         **QuotaHandlers(components.quotas).table(),
     }
     table |= MutationQuota(components.quotas, components.partitions, components.settings.num_partitions).wrap(table)
-    if not mode_of(components.settings).owns_logs:
+    if not mode_of(components.settings).accepts_writes:
         table = with_read_only(table, build_authorization_checks(components))
     if components.authorizer is not None:
         table = with_authorization(table, build_authorization_checks(components), components.authorizer)

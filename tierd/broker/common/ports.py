@@ -98,6 +98,12 @@ class RemoteTier(Protocol):
         The tierer writes a tombstone to the bucket, calls `tombstone_written`, and deletes the topic's objects later.
         """
 
+    async def retire_topic(self, topic_id: Uuid) -> None:
+        """Record in the bucket that a mirrored topic is complete and will not be continued. Idempotent."""
+
+    def topic_removed(self, topic_id: Uuid) -> None:
+        """Report that a retired topic is gone from the disk. Its objects stay in the bucket."""
+
     async def status(self) -> dict[PartitionId, RemoteStatus]: ...
 
 

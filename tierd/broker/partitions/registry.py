@@ -248,6 +248,12 @@ class Registry:
                 (topic_id.raw,),
             )
 
+    def remove(self, topic_id: Uuid) -> None:
+        """Remove a topic whose directories are gone, without a trace that would delete it from the bucket."""
+        with self._writing():
+            self._db.execute("DELETE FROM placements WHERE topic = ?", (topic_id.raw,))
+            self._db.execute("DELETE FROM topics WHERE id = ?", (topic_id.raw,))
+
     def placements(self) -> dict[PartitionId, str]:
         """Return the id of the data directory of every known partition."""
         found = self._read("SELECT topic, partition, directory FROM placements")

@@ -143,7 +143,9 @@ class ProduceHandler:
         verifier: TransactionVerifier,
         appended: Callable[[Partition], None],
         authorizer: Authorizer | None = None,
+        is_mirror: bool = False,
     ) -> None:
+        self._refusal = "a mirror is read-only; produce to its source" if is_mirror else None
         self._authorizer = authorizer
         self._partitions = partitions
         self._clock = clock
@@ -251,8 +253,10 @@ class ProduceHandler:
         partition = self._partitions.get(topic, index)
         if partition is None:
             return PartitionProduced(index, self._partitions.missing_error(topic, index))
-        if partition.archived:  # Clients do not retry this error, so their writes to other topics continue.
-            return PartitionProduced(index, ErrorCode.TOPIC_AUTHORIZATION_FAILED, message=partition.log.read_only)
+        if partition.archived or self._refusal:
+            # Clients do not retry this error, so their writes to other topics continue.
+            reason = self._refusal or partition.log.read_only
+            return PartitionProduced(index, ErrorCode.TOPIC_AUTHORIZATION_FAILED, message=reason)
         if partition.internal:
             return PartitionProduced(index, ErrorCode.INVALID_TOPIC_EXCEPTION, message="internal topics are read-only")
         if records is None:

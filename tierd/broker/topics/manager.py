@@ -7,6 +7,7 @@ to the child process that accesses the bucket (the tierer). Blocking work runs i
 import asyncio
 import logging
 import os
+import sqlite3
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
@@ -21,6 +22,7 @@ from tierd.config.topic_names import collision_key, find_name_error
 from tierd.config.topic_precedence import is_internal
 from tierd.config.topic_settings import MAX_PARTITIONS
 from tierd.remote.key_length_limit import MAX_PORTABLE_TOPIC_CHARS
+from tierd.storage.errors import StorageFailed
 from tierd.storage.log.log import Log
 from tierd.wire.errors import ErrorCode
 
@@ -97,24 +99,30 @@ class TopicManager:
             log.warning("topic not created: %s", reason, extra={"topic": name})
             raise TopicError(ErrorCode.INVALID_TOPIC_EXCEPTION, message)
 
-    async def create(self, name: str, partitions: int, config: Mapping[str, str]) -> Topic:
-        """Create the topic. Raise TopicError, DiskFull or OSError, leaving nothing behind."""
+    async def create(
+        self, name: str, partitions: int, config: Mapping[str, str], topic_id: Uuid | None = None
+    ) -> Topic:
+        """Create the topic, by default with a new id. Raise TopicError, DiskFull or OSError, leaving nothing behind."""
         if self._partitions.topic(name) is None:
             await self.check_archivable(name)
-        return await self._changes.run_shielded(self._create(name, partitions, config))
+        return await self._changes.run_shielded(self._create(name, partitions, config, topic_id or _new_id()))
 
-    async def _create(self, name: str, partitions: int, config: Mapping[str, str]) -> Topic:
+    async def _create(self, name: str, partitions: int, config: Mapping[str, str], topic_id: Uuid) -> Topic:
         registry = self._partitions.registry
         async with self._changes.lock:
             checked = self.check(name, partitions, config)
             row = TopicRow(
-                id=_new_id(),
+                id=topic_id,
                 name=name,
                 partitions=partitions,
                 created_ms=self._clock.now_ms(),
                 config=checked,
             )
-            await self._changes.in_thread(registry.add, row)
+            try:
+                await self._changes.in_thread(registry.add, row)
+            except sqlite3.IntegrityError as error:
+                reason = f"the registry already has a topic with the name {name} or the id {topic_id}"
+                raise TopicError(ErrorCode.TOPIC_ALREADY_EXISTS, reason) from error
             topic = self._partitions.add(row)
             try:
                 await self._create_partitions(topic, range(partitions))
@@ -196,6 +204,25 @@ class TopicManager:
                 if row.id == topic.id:
                     await self._report_deleted(row)
             log.info("topic deleted", extra={"topic": topic.name, "topic_id": str(topic.id)})
+
+    async def retire(self, topic: Topic) -> None:
+        """Remove the topic from the disk, but not from the bucket. Raise StorageFailed, DiskFull or OSError.
+
+        After a crash in between, startup recreates the missing partitions at the bucket's end offsets.
+        """
+        await self._changes.run_shielded(self._retire(topic))
+
+    async def _retire(self, topic: Topic) -> None:
+        async with self._changes.lock:
+            if self._partitions.topic(topic.name) is not topic:
+                return
+            removed = await self._changes.in_thread(self._partitions.withdraw(topic).run)
+            if len(removed) < topic.row.partitions:
+                raise StorageFailed(f"cannot remove all partitions of topic {topic.name}; restart to try again")
+            await self._changes.in_thread(self._partitions.registry.remove, topic.id)
+            if self._tier is not None:
+                self._tier.topic_removed(topic.id)
+            log.info("topic retired; it stays in the bucket", extra={"topic": topic.name, "topic_id": str(topic.id)})
 
     async def add_partitions(self, name: str, partitions: int, *, check_only: bool = False) -> None:
         """Increase the partition count. Raise TopicError, DiskFull or OSError, keeping the partitions already

@@ -1,0 +1,136 @@
+"""The topics and logs of mirror mode, which a fetcher fills in place of producers."""
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Iterable
+
+from tierd.base.errors import DiskFull, RemoteUnavailable
+from tierd.base.ids import Uuid
+from tierd.broker.common.ports import RemoteTier, is_fenced
+from tierd.broker.partitions.manager import PartitionManager, Topic
+from tierd.broker.partitions.partition import Partition
+from tierd.broker.topics.manager import TopicError, TopicManager
+from tierd.storage.errors import StorageFailed
+from tierd.storage.log._mirror_appender import MirrorAppender
+from tierd.wire.errors import ErrorCode
+
+log = logging.getLogger(__name__)
+
+RETIRE_POLL_S = 0.25
+
+
+class MirroredLogs:
+    """The fetcher's interface to the broker. Event loop thread only.
+
+    *appended* is called after every change of a log. *flush* flushes closed segments and reports them to the tierer.
+    """
+
+    def __init__(
+        self,
+        partitions: PartitionManager,
+        topics: TopicManager,
+        tier: RemoteTier | None,
+        *,
+        appended: Callable[[Partition], None],
+        flush: Callable[[Iterable[Partition]], Awaitable[None]],
+    ) -> None:
+        self._partitions = partitions
+        self._topics = topics
+        self._tier = tier
+        self._appended = appended
+        self._flush = flush
+        self._appenders: dict[Partition, MirrorAppender] = {}
+
+    def _appender(self, partition: Partition) -> MirrorAppender:
+        if (appender := self._appenders.get(partition)) is None:
+            appender = self._appenders[partition] = MirrorAppender(partition.log)
+        return appender
+
+    def _is_writable(self, partition: Partition) -> bool:
+        is_gone = partition.deleted or partition.offline or partition.log.failed is not None
+        return not (is_gone or partition.id in self._partitions.waiting or is_fenced(self._tier))
+
+    def has_space(self, partition: Partition) -> bool:
+        try:
+            return self._appender(partition).has_space
+        except OSError as error:
+            self._partitions.check_disk_error(partition, error)
+            return False
+
+    def can_append(self, partition: Partition) -> bool:
+        """Return False while the partition waits for the bucket, is fenced, has failed, or its disk is full."""
+        return self._is_writable(partition) and self.has_space(partition)
+
+    def append(
+        self,
+        partition: Partition,
+        records: memoryview,
+        aborted: Iterable[tuple[int, int]],
+        *,
+        fetch_offset: int,
+        high_watermark: int,
+    ) -> int:
+        """Append a partition's part of a Fetch response, even an empty one; see `MirrorAppender.append`."""
+        if not self._is_writable(partition):
+            raise StorageFailed(partition.log.failed or f"{partition} is offline, fenced or waiting for the bucket")
+        local_log = partition.log
+        start, end = local_log.log_start, local_log.log_end
+        try:
+            return self._appender(partition).append(
+                records, list(aborted), fetch_offset=fetch_offset, high_watermark=high_watermark
+            )
+        except (StorageFailed, OSError) as error:
+            self._partitions.handle_error(partition, error, "append failed")
+            raise
+        finally:
+            if local_log.log_end != end:
+                self._appended(partition)
+            if local_log.log_start != start:
+                partition.notify_tierer(self._tier)
+
+    async def ensure_topic(self, name: str, topic_id: Uuid, partitions: int) -> Topic:
+        """Create the topic, or add the partitions that it lacks. Raise TopicError, DiskFull or OSError."""
+        topic = self._partitions.topic(name)
+        if topic is None:
+            return await self._topics.create(name, partitions, {}, topic_id)
+        if topic.id != topic_id:
+            raise TopicError(ErrorCode.TOPIC_ALREADY_EXISTS, f"topic {name} exists with the id {topic.id}")
+        if partitions > topic.row.partitions or not topic.is_complete:
+            await self._topics.add_partitions(name, max(partitions, topic.row.partitions))
+        return topic
+
+    async def retire(self, topic: Topic) -> None:
+        """Abort the topic's open transactions, wait until all of it is uploaded, and remove it from the disk only.
+
+        It waits out a full disk and an unreachable bucket, and can be cancelled and repeated. Nothing may be appended
+        after the first call. Raise StorageFailed or OSError.
+        """
+        while self._partitions.topic(topic.name) is topic:
+            try:
+                if await self._close_for_upload(topic) and self._tier is not None:
+                    await self._tier.retire_topic(topic.id)
+                    await self._topics.retire(topic)
+                    break
+            except (DiskFull, RemoteUnavailable) as error:
+                log.debug("cannot retire a topic yet", extra={"topic": topic.name, "why": str(error)})
+            await asyncio.sleep(RETIRE_POLL_S)
+        for partition in topic.partitions.values():
+            self._appenders.pop(partition, None)
+
+    async def _close_for_upload(self, topic: Topic) -> bool:
+        """End the transactions, roll and flush. Return whether the bucket has everything."""
+        partitions = list(topic.partitions.values())
+        if topic.offline or not all(map(self._is_writable, partitions)):
+            return False
+        now_ms = self._partitions.clock.now_ms()
+        for partition in partitions:
+            local_log = partition.log
+            for producer in local_log.producers if local_log.first_open is not None else ():
+                if producer.txn_first_offset is not None:
+                    local_log.end_transaction(
+                        producer.producer_id, producer.epoch, 0, commit=False, now_ms=now_ms, decided=True
+                    )
+            if local_log.roll():
+                self._appended(partition)
+        await self._flush(partitions)
+        return all(max(part.copied_to or 0, part.log.log_start) >= part.log.log_end for part in partitions)

@@ -56,6 +56,7 @@ simulate: $(TEST)
 bench: $(DEV)
 	$(RUN) -m bench.archive
 	$(RUN) -m bench.reading
+	$(RUN) -m bench.mirror
 	$(RUN) -m bench
 	$(RUN) -m bench.timestamp_scan
 	$(RUN) -m bench.catalog_scale

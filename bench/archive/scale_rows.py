@@ -13,7 +13,7 @@ from kit.harnesses import daemon_ops
 
 FACTOR = 10
 TARGET_GROWTH = 12
-_SETTLE_S = 35
+SETTLE_S = 35
 """Covers the first retention check after the upload, which visits every changed partition and is not idle work."""
 
 
@@ -35,7 +35,7 @@ def measure_idle(testbed: Testbed) -> Iterator[Figure]:
         topics.create_topic(daemon, testbed.workload)
         testbed.workload.produce(daemon.address)
         daemon_ops.copy(daemon, roll=True)
-        time.sleep(min(_SETTLE_S, testbed.options.idle_s))
+        time.sleep(min(SETTLE_S, testbed.options.idle_s))
         with testbed.measure("idle", daemon.pid) as measurement:
             time.sleep(testbed.options.idle_s)
         topics.check_offsets(daemon, testbed.workload, "copied_to")

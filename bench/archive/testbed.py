@@ -98,9 +98,11 @@ class CommandRunner:
         }
 
     @contextmanager
-    def measure(self, row: str, pid: int | None, network: Network | None = None) -> Iterator[Measurement]:
+    def measure(
+        self, row: str, pid: int | None, network: Network | None = None, into: Measurement | None = None
+    ) -> Iterator[Measurement]:
         """Measure the block under *network* (default: the runner's), with the CPU and memory of the process *pid*."""
-        measurement = Measurement()
+        measurement = into or Measurement()
         os.sync()  # so that the block does not pay for the dirty pages of its setup
         with ExitStack() as stack:
             monitor = None

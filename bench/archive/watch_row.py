@@ -33,7 +33,7 @@ def measure_watch(testbed: Testbed) -> Iterator[Comparison]:
         options = ("--mode", "watch", "--kafka-config", str(kafka.configuration))
         with testbed.serve(kafka.data.name, *options) as daemon:
             daemon_ops.copy(daemon)
-            with _suspended([daemon.pid, *daemon.tierer_pids()]) as resume:
+            with suspended([daemon.pid, *daemon.tierer_pids()]) as resume:
                 _fill(kafka.address, workload)
                 closed = [
                     path for path in topics.list_segments(kafka.data) if int(path.stem) < workload.partition_records
@@ -70,7 +70,7 @@ def _fill(address: str, workload: Workload) -> None:
 
 
 @contextmanager
-def _suspended(pids: Sequence[int]) -> Iterator[Callable[[], None]]:
+def suspended(pids: Sequence[int]) -> Iterator[Callable[[], None]]:
     """Stop the processes until the yielded function is called, or the block ends."""
 
     def resume() -> None:

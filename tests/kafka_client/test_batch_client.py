@@ -5,6 +5,7 @@ import socket
 import struct
 import uuid
 from contextlib import closing
+from dataclasses import replace
 
 import confluent_kafka
 import pytest
@@ -15,6 +16,7 @@ from kit.clients import transactions
 from kit.harnesses.daemon_ops import until
 from kit.servers import secured_daemon
 from tierd.base.errors import UsageError
+from tierd.base.ids import NO_ID
 from tierd.kafka_client import broker_connection
 from tierd.kafka_client.batch_client import BatchClient
 from tierd.kafka_client.source_cluster import (
@@ -75,7 +77,9 @@ class Source:
         until("the topic is listed", lambda: self.topic in self.run(self.client.fetch_metadata()).topics)
         topic = self.run(self.client.fetch_metadata()).topics[self.topic]
         self.leader, self.epoch, _ = topic.partitions[0]
-        return [SourcePartition(self.topic, topic.topic_id, index) for index in range(partitions)]
+        parts = [SourcePartition(self.topic, topic.topic_id, index) for index in range(partitions)]
+        until("it is served", lambda: not any(self.offset(OffsetKind.LOG_START, part).error for part in parts))
+        return parts
 
     def write(self, *values, partition=0):
         producer = confluent_kafka.Producer({"bootstrap.servers": self.address, "linger.ms": 0})
@@ -303,3 +307,23 @@ def test_request_without_a_response_times_out_and_the_next_one_reconnects(source
 def test_invalid_bootstrap_servers(servers):
     with pytest.raises(UsageError, match="HOST:PORT"):
         BatchClient({"bootstrap.servers": servers})
+
+
+def test_metadata_moves_to_another_server_if_it_stays_the_same_after_a_failure(source):
+    (part,) = source.create()
+    client, other = source.client, ("localhost", int(source.address.rpartition(":")[2]))
+    client._bootstrap.append(other)
+    source.run(client.fetch_metadata())
+    assert client._metadata_servers[0] != other
+
+    with pytest.raises(RequestFailed, match="broker 99 is not in the cluster's metadata"):
+        source.run(client.fetch(99, {part: FetchPosition(0)}, 0, MIB))
+    source.run(client.fetch_metadata())
+    assert client._metadata_servers[0] == other
+
+
+def test_response_by_name_from_another_cluster_is_refused(source):
+    (part,) = source.create()
+    source.client._metadata = replace(source.client._metadata, cluster_id="earlier")
+    with pytest.raises(RequestFailed, match="belongs to another cluster"):
+        source.fetch({part._replace(topic_id=NO_ID): FetchPosition(0)})

@@ -1,0 +1,92 @@
+"""`python -m bench.mirror [ROW...]`: measures mirror mode against its targets."""
+
+import tempfile
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+
+import click
+
+from bench import servers
+from bench.archive.proxy import Network
+from bench.archive.results import Result
+from bench.archive.run import run_jobs, run_options
+from bench.archive.scenario import Scenario
+from bench.archive.testbed import RunOptions, Testbed, open_testbed
+from bench.archive.workload import Shape
+from bench.mirror import rows as mirror_rows
+from bench.mirror.source import RecentTopic
+from bench.reading.topic import Topic
+from kit.servers.kafka import Kafka
+from tierd.storage.format.compression import Codec
+
+_Measure = Callable[[Testbed, str, Topic], Iterator[Result]]
+_ROWS: dict[str, tuple[_Measure, str, tuple[str, ...]]] = {
+    "catch-up": (mirror_rows.measure_catch_up, "8x48MiB", ("zstd", "lz4")),
+    "delay": (mirror_rows.measure_delay, "8x1KiB", ("zstd",)),
+    "memory": (mirror_rows.measure_memory, "8x16MiB", ("lz4",)),
+    "idle": (mirror_rows.measure_idle, "5000x1KiB", ("zstd",)),
+}
+"""Each row with its default shape and codecs."""
+
+
+@click.command(context_settings={"show_default": True}, epilog=f"Rows: {', '.join(_ROWS)}.")
+@click.argument("rows", metavar="[ROW]...", nargs=-1, type=click.Choice(list(_ROWS)))
+@click.option("--codec", "codecs", multiple=True, type=click.Choice(["zstd", "lz4"]), help="May be repeated.")
+@click.option("--samples", default=20_000, type=click.IntRange(1), help="Records of the delay row.")
+@click.option("--idle-seconds", default=60.0, help="Duration of the idle row.")
+@click.option("--bootstrap", metavar="HOST:PORT", help="Create the topics on this single broker. Default: a new Kafka.")
+@click.option("--set", "settings", metavar="KEY=VALUE", multiple=True, help="A tierd setting; may be repeated.")
+@run_options
+def main(
+    *,
+    rows: Sequence[str],
+    shapes: Sequence[Shape],
+    codecs: Sequence[str],
+    samples: int,
+    idle_seconds: float,
+    bootstrap: str | None,
+    settings: tuple[str, ...],
+    network: Network,
+    options: RunOptions,
+    rounds: int,
+    json_file: Path | None,
+) -> None:
+    """Run the given rows, or all of them. Results are printed as they come; bold ones miss their target.
+
+    Exits with 1 if a row failed. The other rows still run.
+    """
+    options = replace(options, samples=samples, idle_s=idle_seconds)
+    with ExitStack() as stack:
+        address, jobs = bootstrap or _start_kafka(stack, options.place), []
+        for row in rows or _ROWS:
+            measure, default_shape, default_codecs = _ROWS[row]
+            for shape in shapes or [Shape.parse(default_shape)]:
+                for codec in codecs or default_codecs:
+                    topic = RecentTopic(shape, Codec[codec.upper()])
+                    scenario = Scenario(shape=shape, network=network, settings=settings)
+                    jobs.append(
+                        (f"{row} failed for {topic}", partial(_run, measure, scenario, options, address, topic))
+                    )
+        run_jobs(jobs, network, rounds, json_file)
+
+
+def _start_kafka(stack: ExitStack, place: Path | None) -> str:
+    if not servers.has_kafka():
+        raise click.ClickException("a real Kafka needs Java 17 and Maven; or use --bootstrap")
+    home = stack.enter_context(tempfile.TemporaryDirectory(prefix="tierd-bench-", dir=place))
+    kafka = Kafka(Path(home), {"log.segment.delete.delay.ms": "1000"}, servers.KAFKA_JVM)
+    stack.callback(kafka.kill)  # a clean shutdown would flush thousands of partitions
+    return kafka.start().address
+
+
+def _run(measure: _Measure, scenario: Scenario, options: RunOptions, address: str, topic: Topic) -> Iterator[Result]:
+    with open_testbed(scenario, options) as testbed:
+        testbed.case = str(topic)
+        yield from measure(testbed, address, topic)
+
+
+if __name__ == "__main__":
+    main()

@@ -73,7 +73,8 @@ class Source:
         self.client = BatchClient({"bootstrap.servers": address, "client.rack": "zone-a"})
 
     def create(self, partitions=1):
-        self.admin.create_topics([NewTopic(self.topic, partitions, 1)])[self.topic].result(60)
+        new = NewTopic(self.topic, partitions, 1)
+        until("the topic is created", lambda: self.admin.create_topics([new])[self.topic].exception(60) is None)
         until("the topic is listed", lambda: self.topic in self.run(self.client.fetch_metadata()).topics)
         topic = self.run(self.client.fetch_metadata()).topics[self.topic]
         self.leader, self.epoch, _ = topic.partitions[0]

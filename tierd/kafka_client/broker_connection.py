@@ -159,6 +159,7 @@ class _Stream(asyncio.BufferedProtocol):
     async def exchange(self, request: Any, timeout_s: float) -> Any:
         self._received_s = time.monotonic()
         pending = self.kafka.send_request(request, _NO_TIMEOUT_MS)
+        timer: asyncio.TimerHandle
 
         def check_progress() -> None:
             nonlocal timer

@@ -41,6 +41,8 @@ class IamSigner:
             if not isinstance(self._credentials, RefreshableCredentials):
                 self._credentials = self._load_credentials()
             credentials = self._credentials.get_frozen_credentials()
+            if isinstance(self._credentials, RefreshableCredentials) and self._credentials.refresh_needed(0):
+                raise TokenUnavailable("the AWS credentials have expired")  # botocore may hide a failed refresh
         except Exception as error:  # noqa: BLE001 (each source of credentials has errors of its own)
             self._credentials = None
             is_safe = isinstance(error, BotoCoreError | ClientError | TierdError | OSError)

@@ -6,6 +6,7 @@ that it was replaced. Until then it responds with its old epoch.
 
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
 from confluent_kafka import IsolationLevel, KafkaError, KafkaException
@@ -46,9 +47,10 @@ class ClusterClient:
     """
 
     def __init__(self, properties: Mapping[str, str], clock: Clock, timeout_s: float = TIMEOUT_S) -> None:
-        """*properties* are librdkafka's, including `bootstrap.servers`. Raises UsageError if they are rejected."""
+        """*properties* include `bootstrap.servers`. Raises UsageError if they are rejected."""
         self._admin = create_admin(properties, timeout_s)
-        self._admin.open()
+        with suppress(KafkaException):  # missing credentials are an outage, which each request reports
+            self._admin.open()
         self._clock = clock
         self.led_by: Mapping[int | None, frozenset[TopicPartition]] = {}
         """All partitions of the cluster by leader, as of the last successful call of `topics`."""

@@ -56,14 +56,15 @@ class ConnectionSettings:
         if isinstance(error, UnsupportedSaslMechanismError):
             return f"the broker does not accept sasl.mechanism={mechanism}"
         if isinstance(error, SaslAuthenticationFailedError):
-            return f"the broker refused the {mechanism} login: {text}"
+            return f"the broker refused the {'IAM' if JAAS in self._properties else mechanism} login: {text}"
         if "CERTIFICATE_VERIFY_FAILED" in text:
             remedy = "the broker's address" if "mismatch" in text else "ssl.ca.location or ssl.truststore.location"
             return f"cannot trust the broker's certificate: {text.partition('failed: ')[2]}; check {remedy}"
         if re.search("ALERT_.*(CERTIFICATE|UNKNOWN_CA)", text):
             return f"the broker requires a client certificate that it trusts: {text}"
         if re.search("SSL|closed|disconnected|reset", text):
-            return f"{text}; check that the listener has security.protocol={protocol}"
+            certificate = " and the client certificate" if protocol.endswith("SSL") else ""
+            return f"{text}; if this persists, check security.protocol={protocol}{certificate}"
         return text
 
 
@@ -89,6 +90,10 @@ def connection_settings(given: Mapping[str, str]) -> ConnectionSettings:
             raise UsageError(
                 f"the client property {name} is not supported in mirror mode; see docs/kafka-connections.md"
             )
+    if "security.protocol" not in properties and any(map(_SECURITY.fullmatch, properties)):
+        raise UsageError(
+            "the client property security.protocol is missing, so the TLS and SASL properties have no effect"
+        )
     protocol = properties.get("security.protocol", "PLAINTEXT").upper()
     if protocol not in _PROTOCOLS:
         raise UsageError(f"the client property security.protocol must be one of {', '.join(_PROTOCOLS)}")

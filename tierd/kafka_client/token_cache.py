@@ -62,8 +62,9 @@ class TokenCache:
     def _renew(self) -> None:
         delay_s = self._retry_delay_s
         try:
-            token = self._token = self._fetch()
-            self.failure, self._retry_delay_s = "", _MIN_DELAY_S
+            if (token := self._fetch()).expires_at_s <= time.time():
+                raise TokenUnavailable("cannot log in: the new token has expired already; check this host's clock")
+            self._token, self.failure, self._retry_delay_s = token, "", _MIN_DELAY_S
             delay_s = min(max((token.expires_at_s - time.time()) / 2, _MIN_DELAY_S), _MAX_DELAY_S)
         except TokenUnavailable as error:
             if self._token is not None and not self.failure:

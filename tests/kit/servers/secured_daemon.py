@@ -2,7 +2,7 @@
 
 import json
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -115,7 +115,9 @@ _PROTOCOL = {"TLS": "SSL", "MUTUAL": "SSL", "SASL": "SASL_PLAINTEXT", "BOTH": "S
 
 
 @contextmanager
-def running(root: Path, more: str = "", *words: str) -> Iterator[SecuredDaemon]:
+def running(
+    root: Path, more: str = "", *words: str, program: Sequence[str] = ("-m", "tierd")
+) -> Iterator[SecuredDaemon]:
     """Run the daemon with the user alice. *more* is added to `[listener]`, and *words* to the command line."""
     folder = root / "security"
     authority = CertificateAuthority(folder)
@@ -125,7 +127,7 @@ def running(root: Path, more: str = "", *words: str) -> Iterator[SecuredDaemon]:
     (folder / "jwks.json").write_text(json.dumps({"keys": [{**row, "kid": "k"}]}))
     (root / "tierd.toml").write_text(_FILE.format(folder=folder, more=more))
     (root / "password").write_text(PASSWORD)
-    daemon = Daemon(root / "data", extra=("-c", str(root / "tierd.toml"), *words))
+    daemon = Daemon(root / "data", extra=("-c", str(root / "tierd.toml"), *words), program=program)
     daemon.run_command("users", "add", USER, "--password-file", str(root / "password"))
     try:
         yield SecuredDaemon(daemon.start(), folder, authority, authority.sign(USER.capitalize(), file=USER), key)

@@ -75,7 +75,7 @@ def load_source_properties(file: Path | None, settings: Mapping[str, str]) -> di
     """
     given = {} if file is None else _read_file(file)
     if ignored := sorted(name for name in given if not _CONNECTION.fullmatch(name)):
-        log.info("ignoring client properties that do not concern the connection: %s", ", ".join(ignored))
+        log.debug("ignoring client properties that do not concern the connection: %s", ", ".join(ignored))
     return {name: value for name, value in given.items() if name not in ignored and name not in settings} | {**settings}
 
 

@@ -7,6 +7,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from tierd.base.errors import UsageError
+from tierd.config.input_files import MAX_CREDENTIAL_BYTES, bounded_path
 from tierd.kafka_client.client_properties import read_named_file
 
 
@@ -24,7 +25,7 @@ def create_context(properties: Mapping[str, str], versions: str | None) -> ssl.S
             context.set_ciphers(ciphers)
     if crl := properties.get("ssl.crl.location"):
         with _explained(f"ssl.crl.location: {crl} is not a readable PEM file"):
-            context.load_verify_locations(crl)
+            _load_trust(context, crl)
         context.verify_flags |= ssl.VERIFY_CRL_CHECK_LEAF
     if pem := _read_keystore(properties) or _read_pem(properties, "certificate") + _read_pem(properties, "key"):
         problem = "cannot use the client certificate: its key is missing or is another's, or ssl.key.password is wrong"
@@ -46,8 +47,16 @@ def create_trusting_context(properties: Mapping[str, str], prefix: str) -> ssl.S
         context.load_default_certs()
     else:
         with _explained(f"{prefix}.ca.location: {location} is not a readable PEM file with certificates"):
-            context.load_verify_locations(*((None, location) if os.path.isdir(location) else (location,)))
+            _load_trust(context, location)
     return context
+
+
+def _load_trust(context: ssl.SSLContext, location: str) -> None:
+    if os.path.isdir(location):
+        context.load_verify_locations(capath=location)
+    else:
+        with bounded_path(Path(location), MAX_CREDENTIAL_BYTES) as name:
+            context.load_verify_locations(name)
 
 
 def _read_pem(properties: Mapping[str, str], kind: str) -> bytes:

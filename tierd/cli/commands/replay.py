@@ -55,7 +55,13 @@ _GROUP_OUTCOMES = {
 @click.option("--overwrite-offsets", is_flag=True, help="Replace offsets that the groups have in the target.")
 @click.option("--rate", metavar="N", type=RateType(), help="Maximum records per second.")
 @click.option("--bandwidth", metavar="BYTES", type=ByteRateType(1), help="Maximum bytes per second, such as 10MiB.")
-@click.option("--client-config", metavar="FILE", type=PATH, help="Client properties (librdkafka or Java): TLS, SASL.")
+@click.option(
+    "--client-config",
+    "properties_file",
+    metavar="FILE",
+    type=PATH,
+    help="Client properties (librdkafka or Java): TLS, SASL.",
+)
 @click.option("-X", "properties", metavar="NAME=VALUE", multiple=True, help="Set a client property; may be repeated.")
 @click.option(
     "--progress-topic",
@@ -82,7 +88,7 @@ def replay(archive: Archive, /, *, topic: str, selection: Selection, as_json: bo
     """
     request, clock = _build_request(topic, selection, values), SystemClock()
     servers = [f"{server.scheme}://{server}" if server.scheme else str(server) for server in values["servers"]]
-    properties = load_properties(values["client_config"], values["properties"], _warn)
+    properties = load_properties(values["properties_file"], values["properties"], _warn)
     cluster = TargetCluster(",".join(servers), properties, values["timeout_ms"] / 1000, clock)
     if values["to_topic"] is None:  # the options are validated before the bucket is read
         request = _build_request(topic, selection, values | {"to_topic": default_target(archive.reader.topic(topic))})

@@ -37,6 +37,7 @@ def arguments(root, address):
         "export": [("orders", *remote, "--format", "jsonl", "--to", root / "records")],
         "replay": [("orders", *remote, "--bootstrap", address, "--to-topic", "replayed")] if address else [],
         "index": [("orders", *remote)],
+        "refetch": [("orders", *place)],
         "erase": [("orders", *place)],
         "topics create": [("new", "--retention", "1d", *place)],
         "topics alter": [("orders", "--retention", "1ms", "--partitions", "2", *place)],

@@ -65,6 +65,7 @@ COMMAND_GROUPS = {
     "Check and repair": {
         "verify": "Check that the archive is complete and intact.",
         "gaps": "List or accept offsets that are missing from the bucket.",
+        "refetch": "Fetch a topic again after its source has truncated it.",
         "sweep": "Delete orphaned objects and abandoned multipart uploads.",
         "rebuild": "Rebuild the catalog from the bucket.",
         "dump": "Print the files of a data directory.",

@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum
 
-from tierd.base.ids import PartitionId, TopicPartition
+from tierd.base.ids import NO_ID, PartitionId, TopicPartition, Uuid
 
 
 class FetchState(StrEnum):
@@ -25,7 +25,11 @@ class PartitionProgress:
 
     name: TopicPartition
     position: int
-    """The next offset to fetch."""
+    """The offset below which the source has nothing left to fetch."""
+    source_topic_id: Uuid = NO_ID
+    """It differs from the local id after `tierd refetch`, and is NO_ID if the source has no topic ids."""
+    last_timestamp_ms: int | None = None
+    """The largest timestamp of the last fetched batch."""
     source_log_start: int | None = None
     source_last_stable: int | None = None
     source_high_watermark: int | None = None
@@ -57,5 +61,7 @@ class MirrorProgress:
     throttled_ms: int = 0
     """The time for which the source's quotas have delayed fetching since startup."""
     partitions: Mapping[PartitionId, PartitionProgress] = field(default_factory=dict)
+    source_topics: tuple[str, ...] = ()
+    """All topics that the source lists."""
     topic_errors: Mapping[str, str] = field(default_factory=dict)
-    """By name, why a selected topic of the source has no local log yet."""
+    """By name, why a selected topic of the source cannot be mirrored."""

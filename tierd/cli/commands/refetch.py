@@ -1,0 +1,36 @@
+"""`tierd refetch`: makes a mirror start a new history of a topic that its source has truncated."""
+
+from typing import Any
+
+import click
+
+from tierd.cli.common.control_client import send_request
+from tierd.cli.common.options import dry_run_option, json_option, location_options
+from tierd.cli.common.output import plain_table, print_document
+from tierd.config.load import CommandLineOptions, load
+
+
+@click.command("refetch", epilog="Example: tierd refetch orders --data data --dry-run")
+@click.argument("topic")
+@location_options
+@dry_run_option
+@json_option
+def refetch(options: CommandLineOptions, topic: str, dry_run: bool, as_json: bool) -> int:
+    """Fetch a topic again after its source has truncated it.
+
+    The mirror uploads what it has of TOPIC, including the truncated records, and the archive keeps that under the old
+    topic id. Then all partitions are fetched from the source's log start offset, under a new id. Nothing is deleted
+    from the bucket. Offsets that the source no longer has are only in the old history.
+    """
+    reply = send_request(load(options).control_socket, "refetch", topic=topic, dry_run=dry_run)
+    print_document(reply.result, as_json, _print_text)
+    return reply.exit
+
+
+def _print_text(result: dict[str, Any]) -> None:
+    keys = ("partition", "state", "position", "source_log_start")
+    rows = [["unknown" if row[key] is None else str(row[key]) for key in keys] for row in result["partitions"]]
+    for line in plain_table(("partition", "state", "old history ends before", "new history starts at"), rows, (2, 3)):
+        click.echo(line)
+    verb = "would be" if result["dry_run"] else "is"
+    click.echo(f"{result['topic']} {verb} fetched again; the archive keeps the old history as {result['topic_id']}")

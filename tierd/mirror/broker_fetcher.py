@@ -1,0 +1,200 @@
+"""The fetch loop of one broker of the source. Its work depends on the responses, not on the number of partitions."""
+
+import asyncio
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from tierd.base.clock import Clock
+from tierd.base.errors import CorruptFile, TierdError
+from tierd.broker.common.tasks import iter_yielding
+from tierd.broker.topics.mirror_mode import MirroredLogs
+from tierd.kafka_client.source_cluster import (
+    FetchedPartition,
+    FetchPosition,
+    FetchResult,
+    SourceCluster,
+    SourcePartition,
+)
+from tierd.mirror.fetch_limits import FetchLimits
+from tierd.mirror.partition import MirroredPartition, NotFetchable, describe_error
+from tierd.storage.format.batch import batch_size_at
+from tierd.storage.format.batch_header import MIN_BATCH_BYTES, BatchHeader, parse_header
+
+_STALL_MS = 3000
+_EMPTY_RESPONSE_MS = 20
+"""The shortest time that a request without records takes, in case a broker does not wait."""
+_PARTITIONS_PER_YIELD = 64
+
+
+class Stalled(NotFetchable):
+    """The broker reports records beyond the position, but returns none."""
+
+
+@dataclass(slots=True, eq=False)
+class Assignment:
+    """A partition in the fetch session of one broker. It ends with a preferred read replica or with an error."""
+
+    partition: MirroredPartition
+    key: SourcePartition
+    position: FetchPosition
+    """Ahead of the local log while a response waits to be appended."""
+    first_request: int
+    ended: asyncio.Future[int | Exception] = field(default_factory=asyncio.Future)
+
+
+class _Response(NamedTuple):
+    assignment: Assignment
+    fetch_offset: int
+    fetched: FetchedPartition
+    last_batch: BatchHeader | None
+
+
+def _find_last_batch(records: memoryview) -> BatchHeader | None:
+    """Return None if there is none or it is invalid, which the append reports."""
+    position, last_start = 0, len(records) - MIN_BATCH_BYTES
+    if last_start < 0:
+        return None
+    while position < (following := position + batch_size_at(records, position)) <= last_start:
+        position = following
+    try:
+        return parse_header(records, position)
+    except CorruptFile:
+        return None
+
+
+class BrokerFetcher:
+    def __init__(
+        self, broker_id: int, client: SourceCluster, limits: FetchLimits, logs: MirroredLogs, clock: Clock
+    ) -> None:
+        self.broker_id = broker_id
+        self._client, self._limits, self._logs, self._clock = client, limits, logs, clock
+        self._assignments: dict[SourcePartition, Assignment] = {}
+        self._changes: dict[SourcePartition, FetchPosition | None] = {}
+        self._has_work = asyncio.Event()
+        self._behind: dict[Assignment, int] = {}
+        """The assignments with records left to fetch, and the monotonic time when each last had some."""
+        self._saturated_ms = 0
+        """The monotonic time of the last response that may have had no space for some partitions."""
+        self._requests = 0
+        self._confirmed_request = self._confirmed_ms = 0
+        """The number and the wall clock time of the last request whose response is appended."""
+
+    def add(self, partition: MirroredPartition, position: FetchPosition) -> Assignment:
+        assignment = Assignment(partition, partition.key, position, self._requests + 1)
+        self._assignments[assignment.key], self._changes[assignment.key] = assignment, position
+        if partition.is_behind:
+            self._behind[assignment] = self._clock.monotonic_ms()
+        self._has_work.set()
+        return assignment
+
+    def end(self, assignment: Assignment, outcome: int | Exception) -> None:
+        """Nothing is appended for *assignment* after this. Ending it again has no effect."""
+        if self._assignments.get(assignment.key) is assignment:
+            self.update_completeness(assignment)
+            del self._assignments[assignment.key]
+            self._changes[assignment.key] = None
+            self._behind.pop(assignment, None)
+        if not assignment.ended.done():
+            assignment.ended.set_result(outcome)
+
+    def update_completeness(self, assignment: Assignment) -> None:
+        """A partition that a response omits has not changed, so it is as complete as it was."""
+        partition = assignment.partition
+        if self._confirmed_request >= assignment.first_request and not assignment.ended.done():
+            partition.reason = None
+            if not partition.is_behind:
+                partition.complete_ms = max(self._confirmed_ms, partition.complete_ms or 0)
+
+    async def run(self) -> None:
+        """Run until cancelled. A response is appended while the next request is in flight."""
+        async with asyncio.TaskGroup() as tasks:
+            appending: asyncio.Task[None] | None = None
+            while True:
+                while not self._assignments:
+                    self._has_work.clear()
+                    await self._has_work.wait()
+                try:
+                    requested_ms, result = await self._fetch()
+                except TierdError as error:
+                    for assignment in list(self._assignments.values()):
+                        self.end(assignment, NotFetchable(str(error)))
+                    continue
+                if appending is not None:
+                    await appending
+                if result.partitions or not result.throttle_ms:  # Kafka empties the response that it throttles.
+                    appending = tasks.create_task(self._append(self._accept(result), self._requests, requested_ms))
+                del result
+
+    async def _fetch(self) -> tuple[int, FetchResult]:
+        limits, clock = self._limits, self._clock
+        async with limits.request():
+            changes, self._changes = self._changes, {}
+            self._requests += 1
+            requested_ms, started_ms, max_bytes = clock.now_ms(), clock.monotonic_ms(), limits.max_bytes
+            result = await self._client.fetch(self.broker_id, changes, limits.max_wait_ms, max_bytes)
+        size_bytes = limits.charge(result)
+        if result.throttle_ms or size_bytes > max_bytes // 2:
+            self._saturated_ms = clock.monotonic_ms()
+        if not size_bytes and clock.monotonic_ms() - started_ms < _EMPTY_RESPONSE_MS:
+            await asyncio.sleep(_EMPTY_RESPONSE_MS / 1000)
+        return requested_ms, result
+
+    def _accept(self, result: FetchResult) -> list[_Response]:
+        """Advance the positions for the next request, and return what is to be appended."""
+        responses = []
+        for key, fetched in result.partitions.items():
+            if (assignment := self._assignments.get(key)) is None:
+                continue
+            if not fetched.error:
+                self.update_completeness(assignment)
+                assignment.partition.note_offsets(fetched)
+            if assignment.first_request > self._requests:
+                continue  # The response is for an earlier assignment.
+            if fetched.error:
+                self.end(assignment, NotFetchable(describe_error(fetched.error)))
+            elif fetched.diverging_epoch is not None:
+                self.end(assignment, NotFetchable(f"broker {self.broker_id} reports a diverging leader epoch"))
+            elif fetched.preferred_read_replica not in (None, self.broker_id):
+                assert fetched.preferred_read_replica is not None
+                self.end(assignment, fetched.preferred_read_replica)
+            else:
+                position, last = assignment.position, _find_last_batch(fetched.records)
+                responses.append(_Response(assignment, position.offset, fetched, last))
+                if last is not None and last.next_offset > position.offset:
+                    epoch = last.leader_epoch if last.leader_epoch >= 0 else None
+                    position = FetchPosition(last.next_offset, position.current_leader_epoch, epoch)
+                    assignment.position = self._changes[key] = position
+        return responses
+
+    async def _append(self, responses: list[_Response], request: int, requested_ms: int) -> None:
+        async for response in iter_yielding(responses, _PARTITIONS_PER_YIELD):
+            if not response.assignment.ended.done():
+                try:
+                    self._append_partition(response, requested_ms)
+                except (TierdError, OSError) as error:
+                    self.end(response.assignment, error.with_traceback(None))
+        self._confirmed_request, self._confirmed_ms = request, requested_ms
+        stalled_ms = self._clock.monotonic_ms() - _STALL_MS
+        if self._saturated_ms < stalled_ms:
+            for assignment in [assignment for assignment, ms in self._behind.items() if ms < stalled_ms]:
+                self.end(assignment, Stalled())
+
+    def _append_partition(self, response: _Response, requested_ms: int) -> None:
+        assignment, fetch_offset, fetched, last = response
+        partition, local = assignment.partition, assignment.partition.local
+        self._logs.append(
+            local,
+            fetched.records,
+            fetched.aborted,
+            fetch_offset=fetch_offset,
+            high_watermark=fetched.high_watermark or 0,
+        )
+        if last is not None:
+            if local.log.log_end < last.next_offset:  # The next request would otherwise skip offsets.
+                raise NotFetchable(f"the batch at offset {last.base_offset} is incomplete")
+            partition.tail, partition.empty_to = last, 0
+        partition.note_progress(requested_ms)
+        if last is not None or not partition.is_behind:
+            self._behind.pop(assignment, None)
+        if partition.is_behind:
+            self._behind.setdefault(assignment, self._clock.monotonic_ms())

@@ -1,0 +1,63 @@
+"""One partition that a mirror fetches, and what the source has reported about it."""
+
+from dataclasses import dataclass
+
+from tierd.base.errors import TierdError
+from tierd.broker.partitions.partition import Partition
+from tierd.kafka_client.source_cluster import FetchedPartition, PartitionMetadata, SourcePartition
+from tierd.storage.format.batch_header import BatchHeader
+from tierd.wire.errors import ErrorCode
+
+
+class NotFetchable(TierdError):
+    """A partition cannot be fetched at the moment. The message says why."""
+
+
+def describe_error(code: int) -> str:
+    if code == ErrorCode.TOPIC_AUTHORIZATION_FAILED:
+        return "the source denies access; grant Read and Describe on the topic"
+    return f"the source responded with {next((known.name for known in ErrorCode if known == code), f'error {code}')}"
+
+
+@dataclass(slots=True, eq=False)
+class MirroredPartition:
+    local: Partition
+    key: SourcePartition
+    metadata: PartitionMetadata
+    tail: BatchHeader | None = None
+    """The last fetched batch. It is out of date unless it ends at the log end offset."""
+    log_start: int | None = None
+    last_stable: int | None = None
+    high_watermark: int | None = None
+    empty_to: int = 0
+    """Compaction has left no batch between the log end offset and this one. Fetching never skips to it."""
+    complete_ms: int | None = None
+    _target: tuple[int, int] | None = None
+    """A last stable offset that is not reached yet, and when the source had it."""
+    failures: int = 0
+    reason: str | None = None
+    is_stopped: bool = False
+
+    @property
+    def position(self) -> int:
+        return max(self.local.log.log_end, self.empty_to)
+
+    @property
+    def is_behind(self) -> bool:
+        return self.last_stable is None or self.position < self.last_stable
+
+    def note_offsets(self, fetched: FetchedPartition) -> None:
+        """Offsets only rise, because a follower reports them late."""
+        self.log_start = max(self.log_start or 0, fetched.log_start_offset or 0)
+        self.last_stable = max(self.last_stable or 0, fetched.last_stable_offset or 0)
+        self.high_watermark = max(self.high_watermark or 0, fetched.high_watermark or 0)
+
+    def note_progress(self, requested_ms: int) -> None:
+        """Advance `complete_ms` after the response to a request that was sent at *requested_ms* has been appended."""
+        if not self.is_behind:
+            self.complete_ms, self._target = requested_ms, None
+            return
+        if self._target is not None and self.position >= self._target[0]:
+            self.complete_ms, self._target = self._target[1], None
+        if self._target is None and self.last_stable is not None:
+            self._target = self.last_stable, requested_ms

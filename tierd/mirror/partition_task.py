@@ -1,0 +1,173 @@
+"""Keeps one partition in the fetch session of the right broker, and decides what follows each failure.
+
+After every interruption, fetching resumes only once the leader has confirmed that its log continues the stored one. So
+no response of a follower can cause a gap or a stop.
+"""
+
+import asyncio
+import logging
+from dataclasses import dataclass, field
+
+from tierd.base.errors import DiskFull, TierdError
+from tierd.broker.broker import Broker
+from tierd.kafka_client.source_cluster import FetchPosition, PartitionMetadata, SourcePartition
+from tierd.mirror.broker_fetcher import Assignment, BrokerFetcher, Stalled
+from tierd.mirror.continuity import ContinuityCheck, Truncated
+from tierd.mirror.partition import MirroredPartition, NotFetchable
+from tierd.mirror.saved_state import SavedState
+from tierd.mirror.source import BACKOFF, Source
+from tierd.status.mirror_progress import FetchState, PartitionProgress
+from tierd.storage.errors import CorruptBatch, UnsupportedBatch
+
+log = logging.getLogger(__name__)
+
+_RECOVERED_MS = 30_000
+"""Failures are forgotten after this time in a session."""
+_TRANSIENT_FAILURES = 4
+"""A leader change causes no more than these. Only later ones are logged, and stop a partition with corrupt batches."""
+
+
+@dataclass(slots=True, eq=False)
+class PartitionTask:
+    partition: MirroredPartition
+    broker: Broker
+    source: Source
+    state: SavedState
+    task: asyncio.Task[None] | None = None
+    _session: tuple[BrokerFetcher, Assignment] | None = field(default=None, init=False)
+
+    def start(self) -> None:
+        if (reason := self.state.stopped.get(str(self.partition.local.id))) is not None:
+            self._stop(reason)
+        else:
+            self.task = self.source.tasks.create_task(self._run())
+
+    def cancel(self) -> None:
+        """Nothing is appended after this."""
+        self.interrupt("fetching has ended")
+        if self.task is not None:
+            self.task.cancel()
+
+    def interrupt(self, reason: str) -> None:
+        if self._session is not None:
+            fetcher, assignment = self._session
+            fetcher.end(assignment, NotFetchable(reason))
+
+    def update(self, key: SourcePartition, metadata: PartitionMetadata) -> None:
+        partition, before = self.partition, self._get_leadership()
+        partition.key, partition.metadata = key, metadata
+        if self._get_leadership() != before:
+            self.interrupt("the partition's leader has changed")
+        elif self._session is not None and self._session[0].broker_id not in (metadata.leader, *metadata.in_sync):
+            self.interrupt(f"follower {self._session[0].broker_id} is out of sync")
+
+    def _get_leadership(self) -> object:
+        return self.partition.key, self.partition.metadata.leader, self.partition.metadata.leader_epoch
+
+    def progress(self, *, is_retiring: bool) -> PartitionProgress:
+        if self._session is not None:
+            self._session[0].update_completeness(self._session[1])
+        partition, tail = self.partition, self.partition.tail
+        state = FetchState.FETCHING if partition.reason is None else FetchState.WAITING
+        return PartitionProgress(
+            name=partition.local.name,
+            position=partition.position,
+            source_topic_id=partition.key.topic_id,
+            last_timestamp_ms=None if tail is None or tail.max_timestamp_ms < 0 else tail.max_timestamp_ms,
+            source_log_start=partition.log_start,
+            source_last_stable=partition.last_stable,
+            source_high_watermark=partition.high_watermark,
+            complete_through_ms=partition.complete_ms,
+            state=FetchState.RETIRING if is_retiring else FetchState.STOPPED if partition.is_stopped else state,
+            reason="the topic is removed locally once it is uploaded" if is_retiring else partition.reason,
+        )
+
+    async def _run(self) -> None:
+        partition, is_stalled = self.partition, False
+        while True:
+            try:
+                if partition.failures and not is_stalled:
+                    await asyncio.sleep(BACKOFF.delay_ms(partition.failures) / 1000)
+                    await self.source.refresh()
+                await self._fetch(await self._check(is_stalled=is_stalled))
+            except (TierdError, OSError) as error:
+                is_stalled = isinstance(error, Stalled)
+                if not is_stalled and await self._handle_failure(error):
+                    return
+
+    async def _check(self, *, is_stalled: bool) -> FetchPosition:
+        partition, leadership = self.partition, self._get_leadership()
+        logs = self.broker.components.mirrored_logs
+        check = ContinuityCheck(partition, self.source.get_leader(partition.metadata.leader), self.broker.tier)
+        partition.empty_to = 0
+        await check.refresh_offsets()
+        if not logs.has_space(partition.local):
+            raise DiskFull("the local disk is full (tierd.disk.reserve.bytes); add space, or let uploads continue")
+        if not logs.can_append(partition.local):
+            raise NotFetchable("the local log takes no appends: the bucket is not claimed, or the disk has failed")
+        position = await check.find_position()
+        if is_stalled:
+            await check.find_compacted_tail(position.offset)
+        if self._get_leadership() != leadership or self.source.is_refused:
+            raise NotFetchable("the partition's leader has changed")
+        return position
+
+    async def _fetch(self, position: FetchPosition) -> None:
+        """Fetch from the leader or from the follower that it prefers, and raise what interrupts that."""
+        partition, clock = self.partition, self.broker.partitions.clock
+        outcome: int | Exception | None = partition.metadata.leader
+        started_ms = clock.monotonic_ms()
+        for _ in ("leader", "follower"):
+            if isinstance(outcome, int):
+                fetcher = self.source.get_fetcher(outcome)
+                assignment = fetcher.add(partition, position)
+                self._session = fetcher, assignment
+                try:
+                    outcome, position = await assignment.ended, assignment.position
+                finally:
+                    fetcher.end(assignment, NotFetchable())
+                    self._session = None
+        if clock.monotonic_ms() - started_ms > _RECOVERED_MS:
+            partition.failures = 0
+        raise outcome if isinstance(outcome, Exception) else NotFetchable("the follower refers to another replica")
+
+    async def _handle_failure(self, error: Exception) -> bool:
+        """Return whether the partition has stopped."""
+        partition, reason = self.partition, str(error)
+        partition.failures += 1
+        is_lasting = partition.failures > _TRANSIENT_FAILURES
+        if isinstance(error, UnsupportedBatch) or (isinstance(error, CorruptBatch) and is_lasting):
+            remedy = "; restart tierd when the source has repaired or deleted it"
+            self._stop(reason + remedy if isinstance(error, CorruptBatch) else reason)
+        elif self.source.is_refused:
+            reason = self.source.error or reason
+        elif isinstance(error, Truncated):
+            reason = await self._stop_truncated(reason)
+        if not partition.is_stopped:
+            if partition.failures == _TRANSIENT_FAILURES + 1 and self.source.error is None:
+                log.warning("cannot fetch: %s", reason, extra={"partition": str(partition.key)})
+            partition.reason = reason
+        return partition.is_stopped
+
+    async def _stop_truncated(self, reason: str) -> str:
+        """Stop durably, or return why not. A broker may still act as the leader after it has been replaced."""
+        partition = self.partition
+        number, epoch = partition.key.partition, partition.metadata.leader_epoch or 0
+        for topic in await self.source.describe_on_each_broker(partition.key.topic):
+            if (
+                topic is not None
+                and number in topic.partitions
+                and (topic.partitions[number].leader_epoch or 0) > epoch
+            ):
+                return "the brokers of the source disagree about the partition's leader"
+        self.state.stopped[str(partition.local.id)] = reason
+        try:
+            await self.state.save()
+        except (TierdError, OSError) as error:
+            log.error("cannot record the stop: %s", error, extra={"partition": str(partition.key)})
+        self._stop(reason)
+        return reason
+
+    def _stop(self, reason: str) -> None:
+        self.partition.is_stopped, self.partition.reason = True, reason
+        log.error("fetching has stopped: %s", reason, extra={"partition": str(self.partition.key)})

@@ -1,0 +1,111 @@
+"""The mirror's view of the source cluster: its metadata, and a fetch loop for each broker that is in use."""
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+
+from tierd.base.backoff import Backoff
+from tierd.base.errors import StartRefused, TierdError
+from tierd.broker.broker import Broker
+from tierd.kafka_client.source_cluster import ClusterMetadata, RequestFailed, SourceCluster, TopicMetadata
+from tierd.mirror.broker_fetcher import BrokerFetcher
+from tierd.mirror.fetch_limits import FetchLimits
+from tierd.mirror.leader_queries import LeaderQueries
+from tierd.mirror.partition import NotFetchable
+
+log = logging.getLogger(__name__)
+
+BACKOFF = Backoff(100, 10_000)
+_MIN_REFRESH_INTERVAL_S = 0.25
+
+
+class Source:
+    def __init__(self, broker: Broker, client: SourceCluster, check_cluster: Callable[[str], Awaitable[None]]) -> None:
+        self._broker, self._client, self._check_cluster = broker, client, check_cluster
+        self._clock = broker.partitions.clock
+        self.tasks = asyncio.TaskGroup()
+        """All tasks of the mirror. `Mirror.run` enters it."""
+        self.limits = FetchLimits(self._clock, lambda: broker.settings.mirror.bytes_per_second)
+        self.metadata: ClusterMetadata | None = None
+        """The last metadata of the accepted cluster."""
+        self.error: str | None = None
+        self.failing_since_ms: int | None = None
+        self.is_refused = False
+        self._fetchers: dict[int, BrokerFetcher] = {}
+        self._leaders: dict[int, LeaderQueries] = {}
+        self._is_wanted = asyncio.Event()
+        self._refreshed = asyncio.Event()
+        """Set when the next refresh that starts has ended."""
+
+    def get_fetcher(self, broker_id: int) -> BrokerFetcher:
+        if broker_id not in self._fetchers:
+            logs = self._broker.components.mirrored_logs
+            fetcher = self._fetchers[broker_id] = BrokerFetcher(broker_id, self._client, self.limits, logs, self._clock)
+            self.tasks.create_task(fetcher.run())
+        return self._fetchers[broker_id]
+
+    def get_leader(self, broker_id: int | None) -> LeaderQueries:
+        if broker_id is None:
+            raise NotFetchable("the partition has no leader in the source")
+        if broker_id not in self._leaders:
+            self._leaders[broker_id] = LeaderQueries(broker_id, self._client, self.limits, self.tasks)
+        return self._leaders[broker_id]
+
+    async def refresh(self) -> None:
+        """Wait for metadata that is requested after this call. Raise NotFetchable if the source fails or is refused."""
+        self._is_wanted.set()
+        await self._refreshed.wait()
+        if self.error is not None:
+            raise NotFetchable(self.error)
+
+    async def poll(self, on_refresh: Callable[[], None]) -> None:
+        """Refresh the metadata until cancelled. *on_refresh* is called after each attempt."""
+        failures = 0
+        while True:
+            refreshed, self._refreshed = self._refreshed, asyncio.Event()
+            self._is_wanted.clear()
+            try:
+                await self._update_metadata()
+            except (TierdError, OSError) as error:
+                failures += 1
+                self.is_refused |= isinstance(error, StartRefused)
+                if str(error) != self.error:
+                    log.warning("cannot fetch from the source: %s", error)
+                self.error, self.failing_since_ms = str(error), self.failing_since_ms or self._clock.now_ms()
+            else:
+                if failures:
+                    log.info("the source is reachable again")
+                failures, self.error, self.failing_since_ms = 0, None, None
+            on_refresh()
+            refreshed.set()
+            if failures:
+                await asyncio.sleep(BACKOFF.delay_ms(failures) / 1000)
+                continue
+            with suppress(TimeoutError):
+                async with asyncio.timeout(self._broker.settings.mirror.refresh_ms / 1000):
+                    await asyncio.sleep(_MIN_REFRESH_INTERVAL_S)
+                    await self._is_wanted.wait()
+
+    async def _update_metadata(self) -> None:
+        metadata = await self._client.fetch_metadata()
+        if self.metadata is None or metadata.cluster_id != self.metadata.cluster_id:
+            self.is_refused = self.metadata is not None
+            if metadata.cluster_id is None:
+                raise RequestFailed("the source reports no cluster id, so it cannot be told from another cluster")
+            await self._check_cluster(metadata.cluster_id)
+        self.metadata, self.is_refused = metadata, False
+        self.limits.brokers = max(len(metadata.brokers), 1)
+
+    async def describe_on_each_broker(self, topic: str) -> list[TopicMetadata | None]:
+        """One broker's metadata may be out of date. None stands for a broker that has not responded."""
+        metadata = self.metadata
+        assert metadata is not None
+
+        async def describe(broker_id: int) -> TopicMetadata | None:
+            with suppress(RequestFailed):
+                found = await self._client.fetch_topics(broker_id, [topic])
+                return found.topics.get(topic) if found.cluster_id == metadata.cluster_id else None
+            return None
+
+        return await asyncio.gather(*map(describe, metadata.brokers))

@@ -21,7 +21,6 @@ from tierd.kafka_client import broker_connection
 from tierd.kafka_client.batch_client import BatchClient
 from tierd.kafka_client.source_cluster import (
     AuthenticationFailed,
-    EpochQuery,
     FetchPosition,
     OffsetKind,
     RequestFailed,
@@ -77,7 +76,8 @@ class Source:
         until("the topic is created", lambda: self.admin.create_topics([new])[self.topic].exception(60) is None)
         until("the topic is listed", lambda: self.topic in self.run(self.client.fetch_metadata()).topics)
         topic = self.run(self.client.fetch_metadata()).topics[self.topic]
-        self.leader, self.epoch, _ = topic.partitions[0]
+        self.leader, self.epoch, _, in_sync = topic.partitions[0]
+        assert in_sync == (self.leader,)
         parts = [SourcePartition(self.topic, topic.topic_id, index) for index in range(partitions)]
         until("it is served", lambda: not any(self.offset(OffsetKind.LOG_START, part).error for part in parts))
         return parts
@@ -94,8 +94,9 @@ class Source:
     def offset(self, kind, part):
         return self.run(self.client.list_offsets(self.leader, kind, {part: self.epoch}))[part]
 
-    def epoch_end(self, part):
-        return self.run(self.client.fetch_epoch_ends(self.leader, {part: EpochQuery(self.epoch, self.epoch)}))[part]
+    def probe(self, part, offset, max_bytes):
+        query = {part: (FetchPosition(offset, self.epoch), max_bytes)}
+        return self.run(self.client.probe(self.leader, query, 0, MIB)).partitions[part]
 
 
 @pytest.fixture
@@ -136,7 +137,9 @@ def test_fetch_returns_aborted_batches_up_to_the_last_stable_offset(source, fetc
     assert not fetched.records.readonly
     assert [aborted.first_offset for aborted in fetched.aborted] == [0]
     assert [source.offset(kind, part).offset for kind in OffsetKind] == [0, 2, 3]
-    assert source.epoch_end(part) == (3, source.epoch, 0)
+    assert base_offsets(source.probe(part, 1, MIB).records) == [1, 2]
+    assert base_offsets(source.probe(part, 1, 1).records) == [1]
+    assert source.probe(part, 4, 1).error == ErrorCode.OFFSET_OUT_OF_RANGE
 
 
 def test_fetch_returns_whole_batches_whatever_the_size_limit(source):
@@ -186,6 +189,8 @@ def test_nothing_comes_from_a_re_created_topic(source, fetch_version):
     source.fetch({old: FetchPosition(0)})
     source.admin.delete_topics([source.topic])[source.topic].result(60)
     until("the topic is deleted", lambda: source.offset(OffsetKind.LOG_START, old).error in GONE)
+    described = source.run(source.client.fetch_topics(source.leader, [source.topic])).topics
+    assert described[source.topic].error == ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
     assert source.topic not in source.run(source.client.fetch_metadata()).topics
     (new,) = source.create()
     source.write(b"new")
@@ -194,7 +199,7 @@ def test_nothing_comes_from_a_re_created_topic(source, fetch_version):
     assert fetched.error in GONE
     assert not fetched.records
     assert source.offset(OffsetKind.HIGH_WATERMARK, old) == (None, None, ErrorCode.INCONSISTENT_TOPIC_ID)
-    assert source.epoch_end(old) == (None, None, ErrorCode.INCONSISTENT_TOPIC_ID)
+    assert source.probe(old, 0, MIB).error in GONE
     assert base_offsets(source.fetch({old: None, new: FetchPosition(0)})[new].records) == [0]
 
 

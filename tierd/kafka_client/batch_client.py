@@ -1,30 +1,27 @@
 """The network client that implements `SourceCluster`. Importing it loads kafka-python, which is slow."""
 
-import asyncio
 import uuid
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping
+from enum import Enum, auto
 from functools import lru_cache
 from typing import Any, Final, TypeVar
 
 from kafka.cluster import collect_hosts
-from kafka.protocol.consumer import FetchRequest, ListOffsetsRequest, OffsetForLeaderEpochRequest
-from kafka.protocol.consumer import ListOffsetsResponse as ListOffsets
-from kafka.protocol.consumer import OffsetForLeaderEpochResponse as EpochEnds
+from kafka.protocol.consumer import FetchRequest, ListOffsetsRequest, ListOffsetsResponse
 from kafka.protocol.metadata import MetadataRequest, MetadataResponse
 
 from tierd.base.errors import UsageError
 from tierd.base.ids import NO_ID, Uuid
 from tierd.kafka_client.broker_connection import BrokerConnection
 from tierd.kafka_client.connection_settings import connection_settings
-from tierd.kafka_client.fetch_response import decode_fetch_response, known
+from tierd.kafka_client.fetch_response import FetchResponse, decode_fetch_response, known
 from tierd.kafka_client.fetch_session import FetchSession, SessionRequest
 from tierd.kafka_client.source_cluster import (
     AuthenticationFailed,
     Broker,
     ClusterMetadata,
     EpochOffset,
-    EpochQuery,
     FetchedPartition,
     FetchPosition,
     FetchResult,
@@ -33,6 +30,7 @@ from tierd.kafka_client.source_cluster import (
     RequestFailed,
     SourcePartition,
     TopicMetadata,
+    error_name,
 )
 from tierd.wire.api_versions import API, ApiKey
 from tierd.wire.errors import ErrorCode
@@ -50,8 +48,16 @@ _SESSION_ERRORS: Final = (
 _STALE_LEADER: Final = (ErrorCode.NOT_LEADER_OR_FOLLOWER, ErrorCode.FENCED_LEADER_EPOCH)
 
 
+class _Purpose(Enum):
+    """A broker answers the requests of a connection in order, and may hold or throttle a Fetch."""
+
+    QUERY = auto()
+    FETCH = auto()
+    PROBE = auto()
+
+
 class BatchClient:
-    """See `SourceCluster`. Each broker has one connection for Fetch, which it may hold, and one for other requests."""
+    """See `SourceCluster`. It has up to one connection to each broker for each `_Purpose`."""
 
     def __init__(self, properties: Mapping[str, str]) -> None:
         """*properties* include `bootstrap.servers`. Raises UsageError. It does not connect."""
@@ -62,7 +68,7 @@ class BatchClient:
         self._metadata_servers = list(self._bootstrap)
         """In the order in which they are tried. Keeping to one server keeps the metadata from going back in time."""
         self._may_be_stale = self._is_closed = False
-        self._connections: dict[tuple[str, int, bool], BrokerConnection] = {}
+        self._connections: dict[tuple[str, int, _Purpose], BrokerConnection] = {}
         self._sessions: defaultdict[int, FetchSession] = defaultdict(FetchSession)
         self._decode_all_topics = lru_cache(1)(_decode_metadata)
         self._decode_some_topics = lru_cache(4)(_decode_metadata)
@@ -88,6 +94,9 @@ class BatchClient:
             return metadata
         raise next((failure for failure in failures if isinstance(failure, AuthenticationFailed)), failures[0])
 
+    async def fetch_topics(self, broker_id: int, names: Collection[str]) -> ClusterMetadata:
+        return await _request_metadata(self._broker(broker_id), sorted(names), self._decode_some_topics)
+
     async def list_offsets(
         self, broker_id: int, kind: OffsetKind, partitions: Mapping[SourcePartition, int | None]
     ) -> dict[SourcePartition, EpochOffset]:
@@ -104,98 +113,79 @@ class BatchClient:
             topics=[topic(name=name, partitions=rows) for (name, _), rows in topics],
             timeout_ms=20_000,
         )
+        cluster_id = self._metadata.cluster_id
         offsets = await self._broker(broker_id).send(
             request,
             lambda response: {
                 (topic.name, row.partition_index): EpochOffset(
                     known(row.offset), known(row.leader_epoch), row.error_code
                 )
-                for topic in ListOffsets.decode(response.body, response.version).topics
+                for topic in ListOffsetsResponse.decode(response.body, response.version).topics
                 for row in topic.partitions
             },
         )
-        return await self._match_offsets(broker_id, partitions, offsets)
+        missing = EpochOffset(None, None, ErrorCode.UNKNOWN_SERVER_ERROR)
+        results = {part: offsets.get((part.topic, part.partition), missing) for part in partitions}
+        errors = await self._check_topic_ids(broker_id, partitions, cluster_id)
+        self._may_be_stale |= any(result.error in _STALE_LEADER for result in results.values())
+        return results | {part: EpochOffset(None, None, error) for part, error in errors.items()}
 
-    async def fetch_epoch_ends(
-        self, broker_id: int, partitions: Mapping[SourcePartition, EpochQuery]
-    ) -> dict[SourcePartition, EpochOffset]:
-        topic = OffsetForLeaderEpochRequest.OffsetForLeaderTopic
-        topics = _group_by_topic(
-            partitions,
-            lambda part: topic.OffsetForLeaderPartition(
-                partition=part.partition,
-                current_leader_epoch=_encode(partitions[part].current_leader_epoch),
-                leader_epoch=partitions[part].leader_epoch,
-            ),
-        )
-        request = OffsetForLeaderEpochRequest(
-            min_version=2, replica_id=-1, topics=[topic(topic=name, partitions=rows) for (name, _), rows in topics]
-        )
-        offsets = await self._broker(broker_id).send(
-            request,
-            lambda response: {
-                (topic.topic, row.partition): EpochOffset(
-                    known(row.end_offset), known(row.leader_epoch), row.error_code
-                )
-                for topic in EpochEnds.decode(response.body, response.version).topics
-                for row in topic.partitions
-            },
-        )
-        return await self._match_offsets(broker_id, partitions, offsets)
+    async def probe(
+        self,
+        broker_id: int,
+        partitions: Mapping[SourcePartition, tuple[FetchPosition, int]],
+        max_wait_ms: int,
+        max_bytes: int,
+    ) -> FetchResult:
+        session = FetchSession()
+        session.update({part: position for part, (position, _) in partitions.items()})
+        sent, limits = SessionRequest(0, -1, session.positions, []), {part: row[1] for part, row in partitions.items()}
+        request = _build_fetch(session, sent, limits, max_wait_ms=max_wait_ms, max_bytes=max_bytes)
+        response, fetched = await self._send_fetch(broker_id, _Purpose.PROBE, session, request)
+        return FetchResult(fetched, response.throttle_ms)
 
     async def fetch(
         self, broker_id: int, changes: Mapping[SourcePartition, FetchPosition | None], max_wait_ms: int, max_bytes: int
     ) -> FetchResult:
         session = self._sessions[broker_id]
         session.update(changes)
-        if not session.positions:
-            await asyncio.sleep(max_wait_ms / 1000)  # a broker would respond at once
-            return FetchResult({})
-        try:
-            result = await self._fetch(broker_id, session, max_wait_ms, max_bytes)
-        except RequestFailed:
-            self._may_be_stale = True
-            raise
-        self._may_be_stale |= any(fetched.error in _STALE_LEADER for fetched in result.partitions.values())
-        return result
+        fields = {"max_wait_ms": max_wait_ms, "max_bytes": max_bytes, "rack_id": self.rack}
+        while session.positions:
+            sent = session.next_request()
+            request = _build_fetch(session, sent, {}, isolation_level=_READ_COMMITTED, **fields)
+            response, fetched = await self._send_fetch(broker_id, _Purpose.FETCH, session, request)
+            if not response.error:
+                session.complete(sent, response.session_id)
+                return FetchResult(fetched, response.throttle_ms)
+        return FetchResult({})
 
     def close(self) -> None:
         self._is_closed = True
         for connection in self._connections.values():
             connection.close()
 
-    async def _fetch(self, broker_id: int, session: FetchSession, max_wait_ms: int, max_bytes: int) -> FetchResult:
-        connection, cluster_id = self._broker(broker_id, for_fetch=True), self._metadata.cluster_id
-        while True:
-            sent = session.next_request()
-            request = _build_fetch(
-                sent,
-                max_version=_TOPIC_IDS_FROM - 1 if session.needs_names else None,
-                max_wait_ms=max_wait_ms,
-                max_bytes=max_bytes,
-                rack_id=self.rack,
+    async def _send_fetch(
+        self, broker_id: int, purpose: _Purpose, session: FetchSession, request: Any
+    ) -> tuple[FetchResponse, dict[SourcePartition, FetchedPartition]]:
+        """Return a response with an error only if a full request resolves it."""
+        cluster_id = self._metadata.cluster_id
+        try:
+            connection = self._broker(broker_id, purpose)
+            response = await connection.send(
+                request, lambda raw: decode_fetch_response(*raw), request.max_wait_ms / 1000
             )
-            response = await connection.send(request, lambda raw: decode_fetch_response(*raw), max_wait_ms / 1000)
-            if not response.error:
-                break
-            if sent.epoch == 0 or response.error not in _SESSION_ERRORS:
-                raise RequestFailed(connection.format_error(f"Fetch failed with {error_name(response.error)}"))
+        except RequestFailed:
+            self._may_be_stale = True
+            raise
+        if response.error and (request.session_epoch <= 0 or response.error not in _SESSION_ERRORS):
+            raise RequestFailed(connection.format_error(f"Fetch failed with {error_name(response.error)}"))
         by_key = session.partitions_by_key
         partitions = {by_key[key]: fetched for key, fetched in response.partitions.items() if key in by_key}
+        self._may_be_stale |= any(fetched.error in _STALE_LEADER for fetched in partitions.values())
         if partitions and response.version < _TOPIC_IDS_FROM:
             errors = await self._check_topic_ids(broker_id, partitions, cluster_id)
             partitions |= {part: FetchedPartition(error) for part, error in errors.items()}
-        session.complete(sent, response.session_id)
-        return FetchResult(partitions, response.throttle_ms)
-
-    async def _match_offsets(
-        self, broker_id: int, partitions: Collection[SourcePartition], offsets: Mapping[tuple[str, int], EpochOffset]
-    ) -> dict[SourcePartition, EpochOffset]:
-        missing = EpochOffset(None, None, ErrorCode.UNKNOWN_SERVER_ERROR)
-        results = {part: offsets.get((part.topic, part.partition), missing) for part in partitions}
-        errors = await self._check_topic_ids(broker_id, partitions, self._metadata.cluster_id)
-        self._may_be_stale |= any(result.error in _STALE_LEADER for result in results.values())
-        return results | {part: EpochOffset(None, None, error) for part, error in errors.items()}
+        return response, partitions
 
     async def _check_topic_ids(
         self, broker_id: int, partitions: Collection[SourcePartition], cluster_id: str | None
@@ -205,12 +195,11 @@ class BatchClient:
         A broker learns of a deletion before it opens the log of the next topic of that name, so a name that still has
         its id had it during the request.
         """
-        connection = self._broker(broker_id)
         with_ids = [part for part in partitions if part.topic_id != NO_ID]
-        names = sorted({part.topic for part in with_ids})
-        metadata = await _request_metadata(connection, names, self._decode_some_topics)
+        metadata = await self.fetch_topics(broker_id, {part.topic for part in with_ids})
         if metadata.cluster_id != cluster_id:
-            raise RequestFailed(connection.format_error(f"it belongs to another cluster, {metadata.cluster_id}"))
+            reason = f"it belongs to another cluster, {metadata.cluster_id}"
+            raise RequestFailed(self._broker(broker_id).format_error(reason))
         missing = TopicMetadata(NO_ID, {}, error=ErrorCode.UNKNOWN_TOPIC_OR_PARTITION)
         return {
             part: topic.error or ErrorCode.INCONSISTENT_TOPIC_ID
@@ -218,21 +207,17 @@ class BatchClient:
             if (topic := metadata.topics.get(part.topic, missing)).topic_id != part.topic_id
         }
 
-    def _broker(self, broker_id: int, for_fetch: bool = False) -> BrokerConnection:
+    def _broker(self, broker_id: int, purpose: _Purpose = _Purpose.QUERY) -> BrokerConnection:
         if (broker := self._metadata.brokers.get(broker_id)) is None:
             raise RequestFailed(f"broker {broker_id} is not in the cluster's metadata")
-        return self._connection(broker.host, broker.port, for_fetch)
+        return self._connection(broker.host, broker.port, purpose)
 
-    def _connection(self, host: str, port: int, for_fetch: bool = False) -> BrokerConnection:
+    def _connection(self, host: str, port: int, purpose: _Purpose = _Purpose.QUERY) -> BrokerConnection:
         if self._is_closed:
             raise RequestFailed("the client is closed")
-        if (key := (host, port, for_fetch)) not in self._connections:
+        if (key := (host, port, purpose)) not in self._connections:
             self._connections[key] = BrokerConnection(host, port, self._settings)
         return self._connections[key]
-
-
-def error_name(code: int) -> str:
-    return next((error.name for error in ErrorCode if error == code), f"error {code}")
 
 
 def _parse_servers(text: str) -> list[tuple[str, int]]:
@@ -258,16 +243,18 @@ def _group_by_topic(
     return topics.items()
 
 
-def _build_fetch(session: SessionRequest, **fields: Any) -> Any:
+def _build_fetch(
+    session: FetchSession, sent: SessionRequest, limits: Mapping[SourcePartition, int], **fields: Any
+) -> Any:
     def build_row(part: SourcePartition) -> Any:
-        offset, current_epoch, last_epoch = session.positions[part]
+        offset, current_epoch, last_epoch = sent.positions[part]
         return FetchRequest.FetchTopic.FetchPartition(
             partition=part.partition,
             current_leader_epoch=_encode(current_epoch),
             fetch_offset=offset,
             last_fetched_epoch=_encode(last_epoch),
             log_start_offset=-1,
-            partition_max_bytes=_PARTITION_MAX_BYTES,
+            partition_max_bytes=limits.get(part, _PARTITION_MAX_BYTES),
         )
 
     def build_topics(kind: Any, topics: Iterable[tuple[tuple[str, Uuid], list[Any]]]) -> list[Any]:
@@ -275,13 +262,13 @@ def _build_fetch(session: SessionRequest, **fields: Any) -> Any:
 
     return FetchRequest(
         min_version=10,  # the first with zstd
+        max_version=_TOPIC_IDS_FROM - 1 if session.needs_names else None,
         min_bytes=1,
-        isolation_level=_READ_COMMITTED,
-        session_id=session.session_id,
-        session_epoch=session.epoch,
-        topics=build_topics(FetchRequest.FetchTopic, _group_by_topic(session.positions, build_row)),
+        session_id=sent.session_id,
+        session_epoch=sent.epoch,
+        topics=build_topics(FetchRequest.FetchTopic, _group_by_topic(sent.positions, build_row)),
         forgotten_topics_data=build_topics(
-            FetchRequest.ForgottenTopic, _group_by_topic(session.forgotten, lambda part: part.partition)
+            FetchRequest.ForgottenTopic, _group_by_topic(sent.forgotten, lambda part: part.partition)
         ),
         **fields,
     )
@@ -305,7 +292,9 @@ def _decode_metadata(version: int, body: bytes) -> ClusterMetadata:
         topic.name: TopicMetadata(
             NO_ID if topic.topic_id is None else Uuid(topic.topic_id.bytes),
             {
-                row.partition_index: PartitionMetadata(known(row.leader_id), known(row.leader_epoch), row.error_code)
+                row.partition_index: PartitionMetadata(
+                    known(row.leader_id), known(row.leader_epoch), row.error_code, tuple(row.isr_nodes)
+                )
                 for row in topic.partitions
             },
             topic.is_internal,

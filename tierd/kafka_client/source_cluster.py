@@ -3,13 +3,14 @@
 Offsets, leader epochs and broker ids that the cluster does not report are None.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from enum import Enum
 from typing import NamedTuple, Protocol
 
 from tierd.base.errors import TierdError
 from tierd.base.ids import Uuid
+from tierd.wire.errors import ErrorCode
 
 
 class RequestFailed(TierdError):
@@ -18,6 +19,10 @@ class RequestFailed(TierdError):
 
 class AuthenticationFailed(RequestFailed):
     """The broker rejected the credentials, or its certificate is not trusted."""
+
+
+def error_name(code: int) -> str:
+    return next((error.name for error in ErrorCode if error == code), f"error {code}")
 
 
 class SourcePartition(NamedTuple):
@@ -40,6 +45,7 @@ class PartitionMetadata(NamedTuple):
     leader: int | None
     leader_epoch: int | None
     error: int = 0
+    in_sync: tuple[int, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,12 +75,6 @@ class EpochOffset(NamedTuple):
     offset: int | None
     leader_epoch: int | None = None
     error: int = 0
-
-
-class EpochQuery(NamedTuple):
-    leader_epoch: int
-    """The epoch whose end offset is requested."""
-    current_leader_epoch: int | None = None
 
 
 class FetchPosition(NamedTuple):
@@ -122,15 +122,25 @@ class SourceCluster(Protocol):
     async def fetch_metadata(self) -> ClusterMetadata:
         """Return all topics that the client may describe, according to any one broker, which may lag behind."""
 
+    async def fetch_topics(self, broker_id: int, names: Collection[str]) -> ClusterMetadata:
+        """Return what one broker knows of these topics. A topic that is absent or denied has an error."""
+
     async def list_offsets(
         self, broker_id: int, kind: OffsetKind, partitions: Mapping[SourcePartition, int | None]
     ) -> Mapping[SourcePartition, EpochOffset]:
         """Query the leader. *partitions* has the current leader epochs, and the result has each of its keys."""
 
-    async def fetch_epoch_ends(
-        self, broker_id: int, partitions: Mapping[SourcePartition, EpochQuery]
-    ) -> Mapping[SourcePartition, EpochOffset]:
-        """Send OffsetsForLeaderEpoch: return for each partition the largest epoch up to the given one, and its end."""
+    async def probe(
+        self,
+        broker_id: int,
+        partitions: Mapping[SourcePartition, tuple[FetchPosition, int]],
+        max_wait_ms: int,
+        max_bytes: int,
+    ) -> FetchResult:
+        """Send one Fetch at read_uncommitted, without a session or a rack. Each partition has its own size limit.
+
+        Only the first partition that has records may exceed the limits. A throttled response has no partitions.
+        """
 
     async def fetch(
         self,

@@ -1,4 +1,4 @@
-"""The status that each watch mode instance reports to operators in `tierd/nodes/<node id>.json`."""
+"""The status that each watch mode instance or mirror reports to operators in `tierd/nodes/<node id>.json`."""
 
 import logging
 from collections.abc import Callable, Iterable, Iterator
@@ -74,6 +74,8 @@ class NodeReport:
     """For the partitions that the broker leads or recently led, idle and empty ones included. Several nodes may report
     a partition, and the latest time applies. None if the report is from a release that did not track them."""
     stopped_topics: tuple[StoppedTopic, ...] = ()
+    mirror: bool = False
+    """Whether a mirror wrote it. `node` is then its own id, and `partitions` includes the empty ones."""
 
 
 NODE = DocumentCodec(NodeReport)

@@ -164,6 +164,10 @@ class TiererClient:
         self.rpc.stop_serving()
 
     @property
+    def options(self) -> TiererOptions:
+        return self._options
+
+    @property
     def pid(self) -> int | None:
         return self._child.pid
 

@@ -98,7 +98,7 @@ def test_all_nodes_are_shown_without_writing(capsys: pytest.CaptureFixture[str],
 def test_archive_without_nodes_is_explained(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
     result = tierd(capsys, "status", "--remote", write_bucket(tmp_path, cluster=None))
     assert result.code == 0
-    assert "only watch mode writes node reports" in result.out
+    assert "only watch mode and mirror mode write node reports" in result.out
 
 
 def test_unused_or_missing_bucket_is_an_error(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:

@@ -20,8 +20,10 @@ from tierd.remote.segment.keyring import NO_KEYS, KeyRing
 from tierd.remote.status.views import Claim
 from tierd.remote.store_factory import Bucket
 from tierd.storage.view import PartitionView
+from tierd.tiering.engine.mirror_tierer import MirrorTierer
 from tierd.tiering.engine.own_tierer import OwnTierer
 from tierd.tiering.model.command_results import CommandProgress, CommandResult
+from tierd.tiering.model.mirror_options import MirrorOptions
 from tierd.tiering.model.options import OpenReport, OpenRequest, RunIdentity, TiererOptions
 
 SETTINGS = TopicSettings(local_retention_ms=None, tierd_delete_delay_ms=DAY_MS)
@@ -50,15 +52,17 @@ class TiererHarness:
         remote: RemoteSettings = REMOTE,
         ring: KeyRing = NO_KEYS,
         keys: Keys = KEYS,
+        mirror: MirrorOptions | None = None,
     ) -> None:
         self.root, self.store, self.clock, self.keys = root, store, clock, keys
         self.local = FakeLocalTier()
         (root / state).mkdir(exist_ok=True)
         self.catalog = Catalog.open(root / state / "catalog.sqlite")
         self.options = TiererOptions(
-            remote=remote, state_dir=root / state, retry_ms=1, startup_timeout_ms=50, fence_wait_ms=0
+            remote=remote, state_dir=root / state, retry_ms=1, startup_timeout_ms=50, fence_wait_ms=0, mirror=mirror
         )
-        self.tierer = OwnTierer(self.options, clock, Bucket(store, keys, "memory:", ring), self.catalog, self.local)
+        kind = OwnTierer if mirror is None else MirrorTierer
+        self.tierer = kind(self.options, clock, Bucket(store, keys, "memory:", ring), self.catalog, self.local)
         self.local.changed = self.tierer.partition_changed
 
     def adopt(self, name: str, settings: TopicSettings = SETTINGS) -> PartitionView:
@@ -75,6 +79,7 @@ class TiererHarness:
         lost_host: bool = False,
         only_if_owner_idle: bool = False,
         registry_epoch: int | None = None,
+        promotes: bool = False,
     ) -> OpenReport:
         return await self.tierer.open(
             OpenRequest(
@@ -87,6 +92,8 @@ class TiererHarness:
                 lost_host=lost_host,
                 only_if_owner_idle=only_if_owner_idle,
                 registry_epoch=registry_epoch,
+                is_mirror=self.options.mirror is not None,
+                promotes=promotes,
             )
         )
 

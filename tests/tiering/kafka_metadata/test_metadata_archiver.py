@@ -2,8 +2,7 @@
 
 import asyncio
 import threading
-from collections.abc import Callable
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 from types import SimpleNamespace
 from unittest.mock import Mock
 
@@ -12,10 +11,10 @@ import zstandard
 from confluent_kafka.admin import ConfigEntry, ConfigSource
 
 from kit.fakes.clock import FakeClock
+from kit.fakes.metadata_client import OLD, Cluster
 from kit.harnesses.kafka_metadata import ArchivedMetadata
 from tierd.base.errors import CorruptFile, RemoteUnavailable
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
-from tierd.kafka_client.admin import ClusterUnavailable
 from tierd.remote import crc
 from tierd.remote.memory_store import MemoryStore
 from tierd.remote.metadata.group_offset_files import GroupFile
@@ -33,10 +32,8 @@ from tierd.remote.store_factory import Bucket
 from tierd.tiering.core.failure_tracker import FailureTracker
 from tierd.tiering.kafka_metadata.metadata_archiver import MetadataArchiver
 from tierd.tiering.kafka_metadata.metadata_client import (
-    ClusterListing,
     FetchedOffset,
     HighWatermark,
-    TopicConfig,
     TopicDescription,
     Unreadable,
     to_topic_config,
@@ -55,61 +52,7 @@ from tierd.tools.restore.cut.consistent.end_offset_history import read_end_offse
 from tierd.watch.broker_state import BrokerState
 from tierd.watch.kafka_metadata import WatchedCluster
 
-OLD, NEW, ASSIGNED, REASSIGNED = (Uuid(letter * 16) for letter in (b"o", b"n", b"a", b"r"))
-
-
-@dataclass
-class Cluster:
-    """Stands in for `MetadataClient`. Every topic has one partition."""
-
-    topics: dict[str, Uuid | None] = field(default_factory=lambda: {"t": OLD})
-    groups: dict[str, dict[str, int]] = field(default_factory=lambda: {"g": {"t": 5}})
-    ends: dict[str, int] = field(default_factory=dict)
-    overrides: dict[str, str] = field(default_factory=dict)
-    unreadable: dict[str, Unreadable] = field(default_factory=dict)
-    unlisted: set[str] = field(default_factory=set)
-    cluster_id: str | None = "cluster"
-    stuck: str | None = None
-    """An entry of `unreadable` that lasts until the client reconnects."""
-    polls: int = 0
-    fetched: int = 0
-    after_fetch: Callable[[], object] = lambda: None
-
-    def list_cluster(self, *, reconnect):
-        if reconnect:
-            self.unreadable.pop(self.stuck, None)
-        self.polls += 1
-        if self.cluster_id is None:
-            raise ClusterUnavailable("no response")
-        groups = self.groups.keys() - self.unlisted
-        return ClusterListing(
-            cluster_id=self.cluster_id,
-            brokers=(1, 2, 3),
-            topics=dict.fromkeys(self.topics, 1),
-            led=[TopicPartition(topic, 0) for topic in self.topics],
-            groups=groups,
-        )
-
-    def describe_topics(self, names):
-        found = {name: TopicDescription(topic_id, 1, 3) for name, topic_id in self.topics.items()}
-        return {name: self.unreadable.get(name) or found.get(name) for name in names}
-
-    def describe_configs(self, names):
-        return {name: self.unreadable.get("configs") or TopicConfig(dict(self.overrides), {}) for name in names}
-
-    def fetch_offsets(self, groups):
-        self.fetched += len(groups)
-        found = {
-            group: self.unreadable.get(group)
-            or {TopicPartition(t, 0): FetchedOffset(at, None, "") for t, at in self.groups.get(group, {}).items()}
-            for group in groups
-        }
-        hook, self.after_fetch = self.after_fetch, lambda: None
-        hook()
-        return found
-
-    def fetch_high_watermarks(self, partitions):
-        return {name: HighWatermark(self.ends[name.topic], None) for name in partitions if name.topic in self.ends}
+NEW, ASSIGNED, REASSIGNED = (Uuid(letter * 16) for letter in (b"n", b"a", b"r"))
 
 
 class Fleet:

@@ -288,6 +288,10 @@ class BucketInventory:
         return self.catalog.get(ARCHIVE_ID) is not None
 
     @property
+    def newest_claim(self) -> OwnerClaim | None:
+        return max(self._claims.known, key=lambda claim: claim.epoch, default=None)
+
+    @property
     def unreadable(self) -> tuple[str, ...]:
         """The keys of the claims, topic files and heads that failed to parse in the last scan."""
         return (*self._claims.documents.unreadable, *self._files.unreadable, *self._heads.unreadable)

@@ -1,4 +1,4 @@
-"""`tierd status --remote`: the watch mode instances of a bucket, from their node reports. It only reads the bucket."""
+"""`tierd status --remote`: the watch mode instances or the mirror of a bucket, from their node reports."""
 
 import asyncio
 from collections.abc import Mapping
@@ -56,11 +56,12 @@ def describe_unused_bucket(url: str) -> str:
 def print_remote_status(document: Mapping[str, Any]) -> None:
     nodes, cluster = len(document["fleet"]) + len(document["unreadable_nodes"]), document["kafka_cluster"]
     source = "" if cluster is None else f" of Kafka cluster {printable(cluster)}"
-    click.echo(f"{document['url']}: {counted(nodes, 'watch mode node')}{source}")
+    kind = "mirror" if any(node["mirror"] for node in document["fleet"]) else "watch mode node"
+    click.echo(f"{document['url']}: {counted(nodes, kind)}{source}")
     for line in format_fleet(document):
         click.echo(line)
     if not nodes:
         click.echo(
-            "only watch mode writes node reports; run `tierd status` without --remote on the daemon's host, "
-            "or `tierd verify --remote URL` to list the archived offsets"
+            "only watch mode and mirror mode write node reports; run `tierd status` without --remote on the daemon's "
+            "host, or `tierd verify --remote URL` to list the archived offsets"
         )

@@ -1,4 +1,4 @@
-"""Derives the archive lag of each watch mode instance from its report in the bucket, for `tierd status`. No I/O."""
+"""Derives the archive lag of each instance from its node report in the bucket, for `tierd status`. No I/O."""
 
 from collections.abc import Mapping, Sequence
 
@@ -7,7 +7,7 @@ from tierd.remote.metadata.node_reports import STALE_AFTER_MS, NodeReport, find_
 
 _COPIED_KEYS = (
     *("node", "host", "tierd", "written_ms", "partitions", "waiting_segments", "waiting_bytes", "oldest_waiting_ms"),
-    *("only_here_bytes", "trouble", "unarchived_since_ms"),
+    *("only_here_bytes", "trouble", "unarchived_since_ms", "mirror"),
 )
 
 

@@ -65,6 +65,7 @@ class MirrorReportWriter(NodeReportWriter):
             trouble=self._describe_problems(),
             unarchived_since_ms=min((time_ms for time_ms in since_ms if time_ms is not None), default=None),
             recovery_points=points,
+            mirror=True,
             stopped_topics=tuple(
                 StoppedTopic(topic=topic.topic, topic_id=topic.topic_id, reason=topic.stop_reason, seen_ms=now_ms)
                 for topic in source.topics

@@ -13,6 +13,7 @@ from tierd.archive.verify.missing_offsets import LossEvidence
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.remote.errors import NotFound
+from tierd.remote.metadata.claims import OwnerClaim
 from tierd.remote.metadata.topic_files import TopicFile
 from tierd.remote.object_keys import HeadKey, Key, ObjectKind, TopicFileKey
 from tierd.remote.segment.manifest import EpochStart
@@ -139,6 +140,7 @@ class RestorePlan:
     broken_manifests: tuple[str, ...] = ()
     """The keys of damaged segments before or after a partition's restorable offsets, which therefore show no gap."""
     topic_notes: tuple[NotCovered, ...] = ()
+    newest_claim: OwnerClaim | None = None
 
     @property
     def not_covered(self) -> list[NotCovered]:
@@ -210,6 +212,7 @@ def make_plan(inventory: BucketInventory, request: RestoreRequest, planned: Sequ
         selection.notes,
         tuple(key for source in selection.topics for key in _broken_manifests(inventory, source)),
         tuple(_find_not_covered(contents, request, selection)),
+        inventory.newest_claim,
     )
 
 

@@ -1,7 +1,7 @@
 """Chooses the time of a consistent restore. No I/O.
 
-A partition's recovery point is the time through which it is completely archived. In watch mode, each tierd publishes
-those of its partitions in a status object in the bucket, its node report.
+A partition's recovery point is the time through which it is completely archived. In watch mode and mirror mode, each
+tierd publishes those of its partitions in a status object in the bucket, its node report.
 """
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -25,7 +25,7 @@ _MAX_TIME_MS = 253_402_300_799_999
 
 
 def choose_time(
-    plan: RestorePlan, reports: Iterable[NodeReport], settings: KafkaTopicFile | None, request: RestoreRequest
+    plan: RestorePlan, reports: Sequence[NodeReport], settings: KafkaTopicFile | None, request: RestoreRequest
 ) -> ConsistentTime:
     """Return the latest time through which the bucket has all planned partitions, or the requested one if earlier.
 
@@ -52,11 +52,21 @@ def choose_time(
     if not points:
         raise StartRefused(
             f"{plan.url} has no recovery point for the selected topics; only watch mode of this release or later "
-            "publishes them. Restore without --consistent, and use --until with a time that every partition has reached"
+            "and mirror mode publish them. Restore without --consistent, and use --until with a time that every "
+            "partition has reached"
         )
     (time_ms, partition), (newest_ms, _) = points[0], points[-1]
     cut_ms = time_ms if request.until_ms is None else min(time_ms, request.until_ms)
-    older = (item for key, item in live.items() if not _is_created_after(item, described.get(key), cut_ms))
+    is_mirrored = any(report.mirror for report in reports)
+    if is_mirrored and plan.newest_claim and not plan.newest_claim.mirror and request.until_ms is None:
+        raise StartRefused(
+            f"{plan.url} was promoted from a mirror, whose recovery points end at {format_utc(time_ms)}. Restore "
+            f"without --consistent, or add --until {time_ms} to leave out everything that was written later"
+        )
+    # A mirror knows only when it first saw a topic, which may have had records for a long time by then.
+    older = (
+        item for key, item in live.items() if is_mirrored or not _is_created_after(item, described.get(key), cut_ms)
+    )
     if missing := [part.name for planned in older for part in planned.partitions if part.source not in times]:
         raise StartRefused(
             f"no recovery point is known for {list_names(missing)}: the topic was imported, excluded or only just "

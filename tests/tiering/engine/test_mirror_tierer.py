@@ -1,0 +1,300 @@
+"""What a mirror's tierer writes to the bucket, and what restore and recovery make of it."""
+
+import asyncio
+from dataclasses import replace
+from unittest.mock import Mock
+
+import pytest
+
+from kit.fakes.clock import FakeClock
+from kit.fakes.metadata_client import Cluster
+from kit.harnesses.kafka_metadata import ArchivedMetadata
+from kit.harnesses.own_tierer import KEYS, TiererHarness, run_identity
+from kit.harnesses.restore import RestoreHarness
+from tierd.archive.catalog.topic_state import TopicState
+from tierd.archive.inventory.coverage_report import CoverageReport
+from tierd.base.errors import RemoteUnavailable, StartRefused
+from tierd.base.ids import NO_ID, TopicPartition, Uuid
+from tierd.kafka_client.group_offset_client import GroupOffset
+from tierd.remote.memory_store import MemoryStore
+from tierd.remote.metadata.heads import ALL_OFFSETS, read_head
+from tierd.remote.metadata.kafka_topic_settings import read_kafka_topic_settings
+from tierd.remote.metadata.node_reports import find_latest_times, read_node
+from tierd.remote.metadata.topic_files import read_topic
+from tierd.remote.object_keys import Series
+from tierd.remote.store_factory import Bucket
+from tierd.status.mirror_progress import FetchState, MirrorProgress, PartitionProgress
+from tierd.tierer.mirror_reporter import describe_source
+from tierd.tiering.kafka_metadata.metadata_client import MetadataClient
+from tierd.tiering.model.command_results import CommandResult, Outcome
+from tierd.tiering.model.mirror_options import MirrorOptions
+from tierd.tools.restore.cut.consistent.recovery_point import choose_time
+from tierd.tools.restore.journal import RestoreRequest
+from tierd.tools.restore.topic_settings import plan_settings
+
+NAME = "codec-none"
+OWN_CONFIG = {"retention.ms": "86400000000000"}
+OTHER_ID = Uuid(b"s" * 16)
+
+
+class Mirror:
+    """A mirror of one recorded partition, with a scripted source."""
+
+    def __init__(self, root, monkeypatch):
+        self.root, self.clock, self.source = root, FakeClock(), Cluster()
+        self.store = MemoryStore(self.clock)
+        self.bucket = Bucket(self.store, KEYS, "memory:")
+        monkeypatch.setattr("tierd.tiering.engine.mirror_tierer.MetadataClient", lambda *_, **__: self.source)
+        self.harness = self._create("state", is_mirror=True)
+        self.part = self.harness.adopt(f"{NAME}-0").id
+        self.topic = TopicState(
+            topic=NAME, topic_id=self.part.topic_id, partitions=1, config=OWN_CONFIG, created_ms=1, adopted=False
+        )
+        self.source.topics, self.source.groups = {NAME: self.part.topic_id}, {"g": {NAME: 5}}
+
+    def _create(self, state, is_mirror):
+        options = MirrorOptions(include=("*",), exclude=(), client={}) if is_mirror else None
+        return TiererHarness(self.root, self.store, self.clock, state, mirror=options)
+
+    @property
+    def tierer(self):
+        return self.harness.tierer
+
+    @property
+    def view(self):
+        return self.harness.local.views[self.part]
+
+    async def restart(self, *, is_mirror=True, is_lost=False):
+        """Start again in the same directory, or in an empty one. Without *is_mirror*, promote."""
+        views = self.harness.local.views
+        await self.harness.close()
+        self.harness = self._create("new" if is_lost else "state", is_mirror)
+        if is_lost:
+            return await self.harness.open(run_identity("new"), recover=True, lost_host=True, promotes=not is_mirror)
+        self.harness.local.views.update(views)
+        return await self.harness.open(run_identity(), topics=(self.topic,), promotes=not is_mirror)
+
+    def fetched(self, *, unreachable_since_ms=None, **changes):
+        """Report the fetcher's progress ten seconds later, by default at the source's end, and return that time."""
+        self.clock.advance(10_000)
+        end, now_ms = self.view.log_end, self.clock.now_ms()
+        item = PartitionProgress(
+            name=self.view.name,
+            position=end,
+            source_topic_id=self.source.topics[NAME] or NO_ID,
+            source_last_stable=end,
+            source_high_watermark=end,
+            complete_through_ms=now_ms,
+        )
+        partitions = {self.part: replace(item, **changes)}
+        progress = MirrorProgress(
+            cluster_id="cluster", partitions=partitions, unreachable_since_ms=unreachable_since_ms
+        )
+        self.tierer.source_changed(describe_source(progress))
+        return now_ms
+
+    async def upload_all(self):
+        self.harness.local.roll(self.part)
+        assert (await self.harness.copy()).outcome is Outcome.DONE
+
+    async def archive_metadata(self):
+        self.tierer.kafka_metadata._is_started = True
+        return await self.tierer.complete_copy(CommandResult(outcome=Outcome.DONE), None, required=True)
+
+    async def report(self):
+        await self.tierer.reporter.write()
+        return read_node(self.store, KEYS, 1)
+
+    async def point(self):
+        return find_latest_times((await self.report()).recovery_points).get(self.part)
+
+    def file(self):
+        return read_topic(self.store, KEYS, NAME, self.part.topic_id)
+
+    def plan(self):
+        return RestoreHarness(self.bucket, self.root).plan()
+
+
+@pytest.fixture
+def run(tmp_path, monkeypatch):
+    async def run(work):
+        mirror = Mirror(tmp_path, monkeypatch)
+        try:
+            await mirror.harness.open(run_identity(), topics=(mirror.topic,))
+            await work(mirror)
+        finally:
+            await mirror.harness.close()
+
+    return lambda work: asyncio.run(run(work))
+
+
+def test_recovery_point_waits_for_the_upload_and_then_follows_an_idle_source(run):
+    async def work(mirror):
+        fetched_ms = mirror.fetched()
+        assert await mirror.point() is None
+        await mirror.upload_all()
+        assert await mirror.point() == fetched_ms
+        idle_ms = mirror.fetched()
+        assert (await mirror.point(), (await mirror.report()).unarchived_since_ms) == (idle_ms, None)
+        await mirror.restart()
+        assert await mirror.point() == idle_ms
+
+    run(work)
+
+
+@pytest.mark.parametrize("cause", ["open transaction", "stopped", "truncated", "unreachable"])
+def test_recovery_point_stays_while_the_source_may_have_more(run, cause):
+    async def work(mirror):
+        await mirror.upload_all()
+        last_ms, end = mirror.fetched(), mirror.view.log_end
+        changes = {
+            "open transaction": {"source_high_watermark": end + 3},
+            "stopped": {"state": FetchState.STOPPED, "reason": "why"},
+            "truncated": {"source_high_watermark": end - 1},
+            "unreachable": {"complete_through_ms": last_ms, "unreachable_since_ms": last_ms},
+        }
+        mirror.fetched(**changes[cause])
+        report = await mirror.report()
+        assert (await mirror.point(), report.unarchived_since_ms) == (last_ms, last_ms)
+        assert [item.reason for item in report.stopped_topics] == (["why"] if cause == "stopped" else [])
+
+    run(work)
+
+
+def test_restore_has_the_settings_of_the_source_and_recovery_those_of_the_mirror(run):
+    async def work(mirror):
+        mirror.source.overrides = {"cleanup.policy": "compact", "retention.ms": "5000"}
+        mirror.fetched()
+        await mirror.archive_metadata()
+        await mirror.upload_all()
+        request = RestoreRequest(url="memory:", apply_retention=True)
+        settings = plan_settings(mirror.plan(), read_kafka_topic_settings(mirror.store, KEYS), request).topics[NAME]
+        assert (settings.applied, settings.source.replication_factor) == (mirror.source.overrides, 3)
+        assert read_head(mirror.store, KEYS, NAME, mirror.part.topic_id, 0).head.compacted_below == ALL_OFFSETS
+        await mirror.restart()
+        assert not mirror.harness.local.newer
+        assert (await mirror.restart(is_lost=True)).topics == (mirror.topic,)
+
+    run(work)
+
+
+def test_topic_file_follows_the_cleanup_policy_of_the_source(run):
+    async def work(mirror):
+        mirror.fetched()
+        for policy, config in [("delete", {}), ("compact,delete", {"cleanup.policy": "compact"}), ("delete", {})]:
+            mirror.source.overrides = {"cleanup.policy": policy}
+            assert (await mirror.archive_metadata()).outcome is Outcome.DONE
+            assert (mirror.file().config, mirror.file().adopted) == (config, True)
+
+    run(work)
+
+
+def test_promoted_recovery_gets_no_retention_from_the_mirror(run):
+    async def work(mirror):
+        await mirror.upload_all()
+        (topic,) = (await mirror.restart(is_mirror=False, is_lost=True)).topics
+        assert (topic.config, topic.adopted) == ({}, True)
+
+    run(work)
+
+
+@pytest.mark.parametrize("source_id", [OTHER_ID, None])
+def test_groups_and_settings_are_archived_under_the_local_id(run, source_id):
+    async def work(mirror):
+        mirror.source.topics[NAME] = source_id
+        assert (await mirror.archive_metadata()).outcome is Outcome.PINNED  # the cluster is not known yet
+        mirror.fetched()
+        await mirror.archive_metadata()
+        archived = ArchivedMetadata(mirror.bucket)
+        assert [(t.topic_id, t.kafka_topic_id) for t in archived.topics(NAME)] == [(mirror.part.topic_id, source_id)]
+        assert [(entry.topic_id, entry.offset) for entry in archived.entries("g")] == [(mirror.part.topic_id, 5)]
+
+    run(work)
+
+
+def test_metadata_of_another_cluster_is_not_archived(run):
+    async def work(mirror):
+        mirror.fetched()
+        mirror.source.cluster_id = "other"
+        assert "check mirror.bootstrap" in (await mirror.archive_metadata()).detail
+        assert not ArchivedMetadata(mirror.bucket).files()
+
+    run(work)
+
+
+def test_leader_epochs_of_the_source_are_dropped():
+    name, client = TopicPartition("t", 0), MetadataClient({"bootstrap.servers": "127.0.0.1:1"}, keeps_epochs=False)
+    client._offsets = Mock(fetch=lambda _: {"g": [GroupOffset("t", 0, 5, 7, "note", None)]})
+    client._admin = Mock(list_offsets=lambda _: {name: Mock(offset=9, leader_epoch=7)})
+    assert client.fetch_offsets(["g"]) == {"g": {name: (5, None, "note")}}
+    assert client.fetch_high_watermarks([name]) == {name: (9, None)}
+
+
+def test_own_groups_and_coverage_never_reach_the_bucket(run):
+    async def work(mirror):
+        before = {info.key for info in mirror.store.list(KEYS.prefix)}
+        await mirror.tierer.write_backup(Series.GROUPS, b"offsets")
+        await mirror.tierer.write_coverage(CoverageReport())
+        assert KEYS.coverage not in {info.key for info in mirror.store.list(KEYS.prefix)} | before
+        assert not list(mirror.store.list(KEYS.numbered_folder(Series.GROUPS)))
+
+    run(work)
+
+
+def test_retired_topic_stays_restorable_but_is_not_recovered(run):
+    async def work(mirror):
+        await mirror.upload_all()
+        objects, end = mirror.harness.objects(), mirror.view.log_end
+        await mirror.tierer.retire_topic(mirror.part.topic_id)
+        mirror.tierer.topic_removed(mirror.part.topic_id)
+        for _ in range(2):
+            mirror.clock.advance(10 * int(OWN_CONFIG["retention.ms"]) // 10_000)
+            await mirror.tierer.retention.tick()
+            await mirror.tierer.delete_expired()
+            await mirror.tierer.sweeper.tick()
+            assert (await mirror.restart(is_lost=True)).topics == ()
+        assert mirror.harness.objects() == objects
+        assert [part.log_end for part in mirror.plan().partitions] == [end]
+
+    run(work)
+
+
+def test_retiring_fails_while_the_bucket_is_unreachable(run):
+    def refuse(operation, key):
+        raise RemoteUnavailable("down")
+
+    async def work(mirror):
+        await mirror.upload_all()
+        mirror.store.before = refuse
+        with pytest.raises(RemoteUnavailable):
+            await mirror.tierer.retire_topic(mirror.part.topic_id)
+
+    run(work)
+
+
+@pytest.mark.parametrize("restarts", [True, False])
+def test_topic_that_is_local_again_is_not_retired(run, restarts):
+    async def work(mirror):
+        await mirror.upload_all()
+        await mirror.tierer.retire_topic(mirror.part.topic_id)
+        assert mirror.file().retired_ms == mirror.clock.now_ms()
+        await mirror.restart() if restarts else mirror.tierer.topic_changed(mirror.topic)
+        await mirror.tierer.publisher.flush()
+        assert mirror.file().retired_ms is None
+
+    run(work)
+
+
+def test_promotion_ends_the_recovery_points_and_rewrites_the_topic_file(run):
+    async def work(mirror):
+        await mirror.upload_all()
+        time_ms, reports, request = mirror.fetched(), [await mirror.report()], RestoreRequest(url="memory:")
+        assert choose_time(mirror.plan(), reports, None, request).time_ms == time_ms
+        await mirror.restart(is_mirror=False)
+        await mirror.tierer.publisher.flush()
+        assert (mirror.file().config, mirror.file().mirror_config) == (OWN_CONFIG, None)
+        with pytest.raises(StartRefused, match=f"was promoted .* --until {time_ms}"):
+            choose_time(mirror.plan(), reports, None, request)
+        assert choose_time(mirror.plan(), reports, None, replace(request, until_ms=time_ms)).time_ms == time_ms
+
+    run(work)

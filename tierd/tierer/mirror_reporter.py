@@ -87,7 +87,7 @@ def describe_source(progress: MirrorProgress) -> SourceState:
 
 
 def _describe_topic(topic_id: Uuid, partitions: list[PartitionProgress]) -> SourceTopic:
-    source_id = getattr(partitions[0], "source_topic_id", topic_id)
+    source_id = partitions[0].source_topic_id
     return SourceTopic(
         topic=partitions[0].name.topic,
         topic_id=topic_id,

@@ -370,7 +370,7 @@ class _Loader:
                 snapshots.write(segment.base, recovery.producers)
             ends.append(recovery.recover(segment, next_base, self._settings.index_interval_bytes))
             if next_base is not None and self._can_be_fetched_again((ends[-1], next_base)):
-                self._set_aside_after(segments, segment)
+                self._set_aside_after(segment, segments, snapshots)
                 recovery.forget_aborted(segment, ends[-1])
                 break
             while segment.size_bytes and closed < i:
@@ -395,9 +395,10 @@ class _Loader:
     def _can_be_fetched_again(self, hole: Gap) -> bool:
         return hole[0] < hole[1] and is_mirrored(self._directory) and not self._gaps.load().is_lost(hole)
 
-    def _set_aside_after(self, segments: SegmentList, last: Segment) -> None:
+    def _set_aside_after(self, last: Segment, segments: SegmentList, snapshots: ProducerSnapshots) -> None:
         """Durably remove the segments after *last*, newest first."""
         while segments.active is not last:
+            snapshots.forget(segments.active.base)
             for path in segments.drop_last().files():
                 if path.exists():
                     self._context.set_aside.move(self._name, path)

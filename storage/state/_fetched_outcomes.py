@@ -44,11 +44,11 @@ class FetchedOutcomes:
         """Read or create the file. If it is missing or damaged, it cannot show that *still_open* are committed."""
         path, exists = directory / OUTCOMES_FILE, is_mirrored(directory)
         raw = path.read_bytes() if exists else b""
-        rows = _ENTRY.iter_unpack(raw[: len(raw) - len(raw) % _ENTRY.size])
-        valid = [row[:3] for row in rows if crc32c(_CHECKED.pack(*row[:3])) == row[3]]
+        rows = list(_ENTRY.iter_unpack(raw[: len(raw) - len(raw) % _ENTRY.size]))
+        valid = [row for row in rows if crc32c(_CHECKED.pack(*row[:3])) == row[3]]
         # The source may have truncated the offsets that this log has lost, and given them to other transactions.
-        self.entries = {(producer, first): Outcome(kind) for producer, first, kind in valid if first < log_end}
-        if not exists or len(valid) < len(raw) // _ENTRY.size:
+        self.entries = {(producer, first): Outcome(kind) for producer, first, kind, _ in valid if first < log_end}
+        if not exists or valid != rows[: len(valid)]:  # the batches of a torn last write never reached the log
             self.entries = dict.fromkeys(still_open, Outcome.UNKNOWN) | self.entries
         self._size_bytes = len(raw)
         self._is_name_durable = False

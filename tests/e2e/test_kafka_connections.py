@@ -66,6 +66,7 @@ def files(secured):
                 f"{tls}{trust}ssl.keystore.certificate.chain={continued(alice.certificate)}\n"
                 f"ssl.keystore.key={continued(alice.key)}",
             ),
+            "PEM keystore": ("MUTUAL", secured.java("MUTUAL").read_text()),
             "PLAIN": ("BOTH", trust + java_password("PLAIN", USER, PASSWORD)),
             "SCRAM-SHA-512": ("BOTH", trust + java_password("SCRAM-SHA-512", USER, PASSWORD)),
             "SCRAM-SHA-256": (
@@ -116,7 +117,8 @@ def fetch_cluster_id(properties):
 @pytest.mark.parametrize(
     "case",
     [
-        *("consumer's file", "PKCS12", "encrypted key", "inline key", "PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512"),
+        *("consumer's file", "PKCS12", "PEM keystore", "encrypted key", "inline key"),
+        *("PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512"),
         *("Java OIDC", "librdkafka OIDC", "IAM", "IAM as OAUTHBEARER"),
     ],
 )
@@ -151,6 +153,14 @@ def test_failed_login_is_explained_without_secrets(load, caplog, capfd, case, of
 
     until("librdkafka reports the cause", is_explained)
     assert SECRET not in "".join([*texts, caplog.text, *capfd.readouterr()])
+
+
+def test_host_name_is_verified_unless_that_is_turned_off(load):
+    properties = load("consumer's file")
+    properties["bootstrap.servers"] = properties["bootstrap.servers"].replace("127.0.0.1", "127.1")
+    with pytest.raises(RequestFailed, match=r"mismatch.*check the broker's address"):
+        fetch_cluster_id(properties)
+    assert fetch_cluster_id(properties | {"ssl.endpoint.identification.algorithm": ""})
 
 
 def test_iam_login_with_a_wrong_key_is_refused(load, monkeypatch, tmp_path):

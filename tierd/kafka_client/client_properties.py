@@ -11,7 +11,6 @@ from pathlib import Path
 from tierd.base.errors import UsageError
 from tierd.base.java_properties import parse_properties
 from tierd.config.input_files import MAX_PROPERTIES_BYTES, decode_text, read_input_file
-from tierd.config.watch import is_confidential
 from tierd.kafka_client.java_login import convert_login
 
 log = logging.getLogger(__name__)
@@ -26,9 +25,7 @@ _RENAMED = {
     "sasl.oauthbearer.client.credentials.client.id": "sasl.oauthbearer.client.id",
     "sasl.oauthbearer.client.credentials.client.secret": "sasl.oauthbearer.client.secret",
 }
-_CONNECTION = re.compile(
-    r"(security|ssl|sasl|https|enable\.(ssl|sasl)|plugin|config\.providers)\b.*|client\.(id|rack)|debug"
-)
+_CONNECTION = re.compile(r"(security|ssl|sasl|https|enable\.(ssl|sasl)|plugin|config\.providers)\b.*|client\.(id|rack)")
 _JAVA_ONLY = re.compile(
     r"ssl\.(enabled\.protocols|protocol|(key|trust)manager\.algorithm)|sasl\.login\.(refresh|retry|connect|read)\..*"
     r"|sasl\.kerberos\.ticket\..*|sasl\.oauthbearer\.scope\.claim\.name"
@@ -57,7 +54,7 @@ def load_properties(file: Path | None, options: Iterable[str], warn: Callable[[s
         name, equals, value = option.partition("=")
         if not equals or not _NAME.fullmatch(name):
             raise UsageError("-X takes NAME=VALUE, such as -X security.protocol=SSL")
-        if is_confidential(name):
+        if _is_confidential(name):
             raise UsageError(f"-X {name}: other users can see a command line; put it in a --client-config file")
         given[name] = value
     for name in _NUMBERS:
@@ -82,9 +79,15 @@ def load_source_properties(file: Path | None, settings: Mapping[str, str]) -> di
 def redact(text: str, properties: Mapping[str, str]) -> str:
     """Remove the secrets of *properties* from a message of a client library."""
     for name, value in properties.items():
-        if value and is_confidential(name):
+        if value and _is_confidential(name):
             text = re.sub(rf"(?<!\w){re.escape(value)}(?!\w)", "(secret)", text)
     return text
+
+
+def _is_confidential(name: str) -> bool:
+    from tierd.config.watch import is_confidential  # loads pydantic, which the offset reader process does without
+
+    return is_confidential(name)
 
 
 def _read_file(file: Path) -> dict[str, str]:

@@ -27,12 +27,12 @@ def create_context(properties: Mapping[str, str], versions: str | None) -> ssl.S
         with _explained(f"ssl.crl.location: {crl} is not a readable PEM file"):
             _load_trust(context, crl)
         context.verify_flags |= ssl.VERIFY_CRL_CHECK_LEAF
-    if pem := _read_keystore(properties) or _read_pem(properties, "certificate") + _read_pem(properties, "key"):
+    keystore = _read_keystore(properties)
+    certificate, key = (keystore or _read_pem(properties, kind) for kind in ("certificate", "key"))
+    if certificate or key:
         problem = "cannot use the client certificate: its key is missing or is another's, or ssl.key.password is wrong"
-        # The ssl module reads keys only from files. This one is never on a disk.
-        with open(os.memfd_create("client-key"), "wb", buffering=0) as file, _explained(problem):
-            file.write(pem)
-            context.load_cert_chain(f"/proc/self/fd/{file.fileno()}", password=properties.get("ssl.key.password", ""))
+        with _in_memory(certificate) as certificate_file, _in_memory(key) as key_file, _explained(problem):
+            context.load_cert_chain(certificate_file, key_file, properties.get("ssl.key.password", ""))
     return context
 
 
@@ -63,7 +63,7 @@ def _read_pem(properties: Mapping[str, str], kind: str) -> bytes:
     if text := properties.get(f"ssl.{kind}.pem"):
         return text.encode()
     name = f"ssl.{kind}.location"
-    return read_named_file(Path(properties[name]), name) + b"\n" if properties.get(name) else b""
+    return read_named_file(Path(properties[name]), name) if properties.get(name) else b""
 
 
 def _read_keystore(properties: Mapping[str, str]) -> bytes:
@@ -87,3 +87,11 @@ def _explained(problem: str) -> Iterator[None]:
         yield
     except (OSError, ValueError):
         raise UsageError(problem) from None
+
+
+@contextmanager
+def _in_memory(content: bytes) -> Iterator[str]:
+    """Yield the name of a file that is never on a disk. The ssl module reads keys only from files."""
+    with open(os.memfd_create("tierd"), "wb", buffering=0) as file:
+        file.write(content)
+        yield f"/proc/self/fd/{file.fileno()}"

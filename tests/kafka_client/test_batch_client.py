@@ -18,7 +18,8 @@ from kit.servers import secured_daemon
 from tierd.base.errors import UsageError
 from tierd.base.ids import NO_ID
 from tierd.kafka_client import broker_connection
-from tierd.kafka_client.batch_client import BatchClient
+from tierd.kafka_client.batch_client import BatchClient, _build_fetch
+from tierd.kafka_client.fetch_session import FetchSession
 from tierd.kafka_client.source_cluster import (
     AuthenticationFailed,
     FetchPosition,
@@ -333,3 +334,14 @@ def test_response_by_name_from_another_cluster_is_refused(source):
     source.client._metadata = replace(source.client._metadata, cluster_id="earlier")
     with pytest.raises(RequestFailed, match="belongs to another cluster"):
         source.fetch({part._replace(topic_id=NO_ID): FetchPosition(0)})
+
+
+def test_full_request_puts_the_partitions_that_advanced_last():
+    a0, a1, b0 = (SourcePartition(topic, NO_ID, index) for topic, index in (("a", 0), ("a", 1), ("b", 0)))
+    session = FetchSession()
+    session.update(dict.fromkeys([a0, a1, b0], FetchPosition(0)))
+    session.complete(session.next_request(), session_id=0)
+    session.update({a1: FetchPosition(1)})
+    request = _build_fetch(session, session.next_request(), {})
+    order = [(topic.topic, row.partition) for topic in request.topics for row in topic.partitions]
+    assert order == [("a", 0), ("b", 0), ("a", 1)]

@@ -5,6 +5,7 @@ from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping
 from enum import Enum, auto
 from functools import lru_cache
+from itertools import groupby
 from typing import Any, Final, TypeVar
 
 from kafka.cluster import collect_hosts
@@ -102,7 +103,7 @@ class BatchClient:
     ) -> dict[SourcePartition, EpochOffset]:
         topic, timestamp = ListOffsetsRequest.ListOffsetsTopic, -2 if kind is OffsetKind.LOG_START else -1
         topics = _group_by_topic(
-            partitions,
+            sorted(partitions),
             lambda part: topic.ListOffsetsPartition(
                 partition_index=part.partition, current_leader_epoch=_encode(partitions[part]), timestamp=timestamp
             ),
@@ -237,10 +238,8 @@ def _encode(number: int | None) -> int:
 def _group_by_topic(
     partitions: Iterable[SourcePartition], build_row: Callable[[SourcePartition], T]
 ) -> Iterable[tuple[tuple[str, Uuid], list[T]]]:
-    topics = defaultdict(list)
-    for part in partitions:
-        topics[part.topic, part.topic_id].append(build_row(part))
-    return topics.items()
+    """Group only neighbors, because a broker fills a Fetch response in the order of the request."""
+    return [(key, list(map(build_row, run))) for key, run in groupby(partitions, lambda part: part[:2])]
 
 
 def _build_fetch(

@@ -33,6 +33,22 @@ groups:
           summary: "All requests to the bucket have failed for five minutes"
           runbook: docs/troubleshooting.md#tierdbucketunreachable
 
+      - alert: TierdSourceUnreachable
+        expr: tierd_source_up == 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "The mirror cannot fetch from its source cluster"
+          runbook: docs/troubleshooting.md#tierdsourceunreachable
+
+      - alert: TierdSourceDataAtRisk
+        expr: tierd_problems{kind=~"stopped|expiring"} > 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "Records may expire in the source before the mirror fetches them ({{ $labels.kind }})"
+          runbook: docs/troubleshooting.md#tierdsourcedataatrisk
+
       - alert: TierdTiererDown
         expr: tierd_tierer_up == 0
         for: 5m
@@ -89,7 +105,7 @@ groups:
           runbook: docs/troubleshooting.md#tierddatadamaged
 
       - alert: TierdProblem
-        expr: tierd_problems{kind!~"lost|lost in bucket|unreadable|offline|failed|unarchived|failing"} > 0
+        expr: tierd_problems{kind!~"lost|lost in bucket|unreadable|offline|failed|unarchived|failing|stopped|expiring"} > 0
         for: 15m
         labels: {severity: warning}
         annotations:

@@ -85,6 +85,8 @@ class HealthMonitor:
             claim = f"watch mode for Kafka node {self._broker.settings.node_id}"
         elif self._tierer is not None and self._tierer.heartbeat.paused:
             claim += ", uploads are paused (tierd resume)"
+        if self._broker.source is not None:
+            claim += ", mirror mode" if self._broker.source.error is None else ", the source cluster is unavailable"
         if self._throttled_directories():
             claim += ", low on disk space: producers are throttled"
         connections = counted(self._broker.server.connections, "connection")
@@ -98,7 +100,9 @@ class HealthMonitor:
         return len(self._broker.partitions) + len(self._broker.partitions.read_only)
 
     async def refresh(self) -> None:
-        """Update the tierer state that `health` reports."""
+        """Update the state of the tierer and of a mirror's source that `health` reports."""
+        if self._broker.source is not None:
+            self._broker.source.refresh()
         if self._tierer is not None:
             await self._tierer.heartbeat.refresh()
 
@@ -108,22 +112,30 @@ class HealthMonitor:
         if self._tierer is not None:
             degraded += [*self._tierer.heartbeat.failures, *map(str, export_failures(self._broker))]
         self._problems = list_problems(self._broker.partitions) if problems is None else problems
-        degraded += _summarize(self._problems)
+        degraded += _summarize([*self._problems, *self._list_source_problems()])
         state = HealthState.FAILING if failing else HealthState.DEGRADED if degraded else HealthState.OK
         claim = None if self._tierer is None else str(self._tierer.claim.state)
         details = {"version": __version__, "epoch": self._broker.partitions.epoch, "claim": claim}
         return Health(state, (*failing, *degraded), details)
 
+    def _list_source_problems(self) -> Iterable[Problem]:
+        return () if self._broker.source is None else self._broker.source.list_problems()
+
     def list_conditions(self) -> tuple[list[str], list[str]]:
         """Return the reasons for FAILING and for DEGRADED, except the problems and archiving failures."""
         reserve = self._broker.settings.disk_reserve_bytes
         directories = list(self._broker.partitions.data_dirs)
-        failing = [
-            f"{directory.path} is full: Produce requests are rejected"
+        full = [
+            directory.path
             for directory in directories
             if (space := directory.space()) is not None and space[1] < reserve
         ]
-        degraded = [
+        failing, degraded = list[str](), list[str]()
+        if (source := self._broker.source) is None:
+            failing += [f"{path} is full: Produce requests are rejected" for path in full]
+        else:  # A restart by a liveness probe would only delay the uploads that free the space.
+            degraded += filter(None, (source.error, *(f"{path} is full: fetching is paused" for path in full)))
+        degraded += [
             f"{directory.path} is offline: {directory.reason}" for directory in directories if not directory.online
         ]
         degraded += [
@@ -155,14 +167,15 @@ class HealthMonitor:
 
     async def samples(self) -> Iterable[Sample]:
         document, (failures, failure_problems) = await asyncio.gather(
-            build_status(self._broker.partitions, self._tierer), all_failures(self._broker, self._tierer)
+            build_status(self._broker.partitions, self._tierer, self._broker.source),
+            all_failures(self._broker, self._tierer),
         )
         rows = document["partitions"]
         assert isinstance(rows, list)
         per_partition = (sample for row in rows for sample in partition_samples(row))
         return [
             *self._process_samples(),
-            *self._problem_samples(failure_problems),
+            *self._problem_samples([*failure_problems, *self._list_source_problems()]),
             *self._failure_samples(failures),
             *await self._bucket_samples(),
             *await self._archiving_samples(),
@@ -213,7 +226,14 @@ class HealthMonitor:
             *self._session_samples(),
             *self._directory_samples(),
             *self._tier_samples(),
+            *self._source_samples(),
         ]
+
+    def _source_samples(self) -> Iterator[Sample]:
+        if (source := self._broker.source) is not None:
+            yield Sample("tierd_source_up", int(source.error is None))
+            yield Sample("tierd_source_fetched_bytes", source.progress.fetched_bytes)
+            yield Sample("tierd_source_throttle_seconds", source.progress.throttled_ms / 1000)
 
     def _session_samples(self) -> Iterator[Sample]:
         sessions = self._broker.components.fetch_sessions
@@ -236,8 +256,8 @@ class HealthMonitor:
             counts = Counter(failure.operation for failure in failures)
             yield from (Sample("tierd_archiving_failures", counts[name], (name.value,)) for name in Operation)
 
-    def _problem_samples(self, failure_problems: Sequence[Problem]) -> Iterator[Sample]:
-        counts = Counter(problem.kind for problem in (*list_problems(self._broker.partitions), *failure_problems))
+    def _problem_samples(self, others: Sequence[Problem]) -> Iterator[Sample]:
+        counts = Counter(problem.kind for problem in (*list_problems(self._broker.partitions), *others))
         for kind in ProblemKind:
             yield Sample("tierd_problems", counts[kind], (str(kind),))
 

@@ -30,7 +30,7 @@ async def collect_status(
     monitor = HealthMonitor(broker, tierer)
     uploader = tierer if mode_of(broker.settings).writes_bucket else None
     document, (failures, failure_problems), excluded, conditions, fleet_keys, _ = await asyncio.gather(
-        build_status(broker.partitions, tierer),
+        build_status(broker.partitions, tierer, broker.source),
         all_failures(broker, tierer),
         list_excluded_topics(broker, tierer),
         _query_conditions(uploader),

@@ -4,7 +4,9 @@ A backlog is at risk when it takes up half of a retention limit and is not shrin
 catch-up quiet, which begins at the oldest record and therefore at the limit.
 """
 
+from collections.abc import Mapping
 from dataclasses import dataclass
+from typing import Self
 
 from tierd.config.units import show_bytes, show_ms
 from tierd.status.text import age, size
@@ -16,6 +18,15 @@ class SourceRetention:
 
     retention_ms: int | None = None
     retention_bytes: int | None = None
+
+    @classmethod
+    def parse(cls, config: Mapping[str, str | None]) -> Self:
+        """*config* has the effective settings of a topic, as DescribeConfigs returns them."""
+        if "delete" not in (config.get("cleanup.policy") or "delete"):
+            return cls()
+        values = (config.get(name) or "" for name in ("retention.ms", "retention.bytes"))
+        limit_ms, limit_bytes = (int(value) if value.isdecimal() and len(value) < 20 else None for value in values)
+        return cls(retention_ms=limit_ms, retention_bytes=limit_bytes)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -26,7 +26,7 @@ _ROWS_PER_STEP = 25
 _BLOCKING_REASONS = frozenset(
     {
         *(WaitReason.OPEN_TRANSACTION, WaitReason.HUNG, WaitReason.RETRYING, WaitReason.CLAIM, WaitReason.CLOCK),
-        *(WaitReason.PAUSED, WaitReason.UNKNOWN, WaitReason.LOST, WaitReason.READ_ONLY),
+        *(WaitReason.PAUSED, WaitReason.UNKNOWN, WaitReason.LOST, WaitReason.READ_ONLY, WaitReason.SOURCE),
     }
 )
 """The reasons for waiting that are not part of a segment's normal way to the bucket."""
@@ -113,6 +113,8 @@ class Totals:
         is_tiered = not row["waiting"] or row["waiting"]["reason"] not in (WaitReason.UNTIERED, WaitReason.INTERNAL)
         age_ms = row.get("oldest_unarchived_ms", row["oldest_uncopied_ms"])
         is_behind = row["log_end"] is None or row["log_end"] > max(row["copied_to"] or 0, row["log_start"] or 0)
+        if describe_mode(mode).mirrors_cluster and row.get("source") is None:
+            is_behind = True  # only the source knows
         in_kafka = describe_mode(mode).follows_cluster
         is_bucket_only = not describe_mode(mode).writes_bucket or (
             in_kafka and row["local_start"] == row["log_end"] != 0
@@ -205,8 +207,9 @@ class Summary:
         return None if self._is_announced(error) else error
 
     def _is_announced(self, message: str | None) -> bool:
-        """Return whether *message* is that of the outage or the pause, which are shown once for all partitions."""
-        return message in (self.document.get("outage"), (self.document.get("pause") or {}).get("detail"))
+        """Return whether *message* is that of an outage or the pause, which are shown once for all partitions."""
+        pause, source = self.document.get("pause") or {}, self.document.get("source") or {}
+        return message in (self.document.get("outage"), pause.get("detail"), source.get("error"))
 
     def fill(self) -> Iterator[None]:
         """Compute the summary. Yield after every few rows, so that the caller can serve other work in between."""

@@ -58,7 +58,7 @@ def format_wait(reason: str, detail: str) -> str:
     """Explain why a segment is not uploaded, given the `reason` and `detail` of the JSON output."""
     if reason == WaitReason.OPEN_TRANSACTION:
         return f"an open transaction blocks the upload: {detail}"
-    return format_reason(reason, detail)
+    return detail if reason == WaitReason.SOURCE else format_reason(reason, detail)
 
 
 def age(duration_ms: int | None) -> str:

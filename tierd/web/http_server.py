@@ -25,7 +25,7 @@ class HealthState(StrEnum):
     DEGRADED = "degraded"
     """Clients are served, but something needs attention, such as an unreachable bucket or a restarting tierer."""
     FAILING = "failing"
-    """Produce is rejected (fenced, disk full) or tierd is shutting down. The HTTP status is 503."""
+    """Writes are rejected (fenced, or a full disk in own mode) or tierd is shutting down. The HTTP status is 503."""
 
 
 @dataclass(frozen=True, slots=True)

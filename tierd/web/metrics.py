@@ -52,7 +52,9 @@ _PROBLEMS_DOC = (
     "wait until the bucket is checked. `lost in bucket`: offsets are missing or corrupt in the bucket. `rotten head`: "
     "the partition's metadata object in the bucket is corrupt and will be rewritten. `refused`: remote reads are "
     "rejected because the bucket is unresponsive. `uncleanable`: compaction failed. `unidentified`: a partition "
-    "directory has no topic id. `unarchived`: a partition cannot be uploaded. `failing`: an operation keeps failing."
+    "directory has no topic id. `unarchived`: a partition cannot be uploaded. `failing`: an operation keeps failing. "
+    "In mirror mode, `not fetched`: a topic or partition cannot be fetched at present. `stopped`: fetching has ended "
+    "until an operator acts. `expiring`: offsets may expire in the source before they are fetched."
 )
 _FAILURES_DOC = (
     "Operations that keep failing; see `tierd status`. `archive` counts partitions that cannot be uploaded, "
@@ -71,6 +73,11 @@ METRICS: tuple[MetricRule, ...] = (
     *_duration("tierd_bucket_silent", "How long all requests to the bucket have been failing or unanswered."),
     MetricRule("tierd_tierer_starts", _COUNTER, "Starts of the tierer process, including the first."),
     MetricRule("tierd_copies_paused", _GAUGE, "1 while uploads are paused by `tierd pause`."),
+    MetricRule("tierd_source_up", _GAUGE, "Mirror mode: 1 while the source cluster responds and is the expected one."),
+    MetricRule("tierd_source_fetched_bytes", _COUNTER, "Mirror mode: bytes of record batches fetched from the source."),
+    MetricRule(
+        "tierd_source_throttle_seconds", _COUNTER, "Mirror mode: time for which the source's quotas delayed it."
+    ),
     MetricRule("tierd_pinned_bytes", _GAUGE, "Watch mode: size of segments deleted by Kafka and kept until uploaded."),
     MetricRule(
         "tierd_pin_space_low",
@@ -159,9 +166,11 @@ METRICS: tuple[MetricRule, ...] = (
         "tierd_oldest_unarchived_seconds",
         _GAUGE,
         "Age of the oldest record that is not in the bucket, active segment included. Absent if there is none or the "
-        "topic is not archived. In watch mode, only the partition's leader reports it.",
+        "topic is not archived. In watch mode, only the partition's leader reports it. In mirror mode, it includes the "
+        "records that are only in the source.",
         _PARTITION,
     ),
+    MetricRule("tierd_source_lag_offsets", _GAUGE, "Mirror mode: stable offsets that are not fetched yet.", _PARTITION),
     MetricRule("tierd_dirty_ratio", _GAUGE, "Compacted topics: share of cleanable bytes not yet cleaned.", _PARTITION),
     MetricRule("tierd_dirty_bytes", _GAUGE, "Compacted topics: cleanable bytes not yet cleaned.", _PARTITION),
     MetricRule(
@@ -220,6 +229,8 @@ def partition_samples(row: Mapping[str, object]) -> Iterator[Sample]:
         yield Sample("tierd_oldest_uncopied_milliseconds", age_ms, labels)
     if isinstance(age_ms := row.get("oldest_unarchived_ms"), int):
         yield Sample("tierd_oldest_unarchived_seconds", age_ms / 1000, labels)
+    if isinstance(source := row.get("source"), dict):
+        yield Sample("tierd_source_lag_offsets", source["lag_offsets"], labels)
     gaps = row.get("gaps")
     if isinstance(gaps, list):
         yield Sample("tierd_lost_offsets", sum(stop - start for start, stop in gaps), labels)

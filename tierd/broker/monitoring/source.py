@@ -10,6 +10,7 @@ from tierd.broker.monitoring.problems import Problem, ProblemKind
 from tierd.broker.partitions.manager import PartitionManager
 from tierd.broker.partitions.partition import Partition
 from tierd.remote.status.failures import printable
+from tierd.remote.status.views import Waiting, WaitReason
 from tierd.status.mirror_progress import FetchState, MirrorProgress, PartitionProgress
 from tierd.status.source_expiry import Backlog, SourceRetention, find_expiry_risk
 
@@ -44,9 +45,11 @@ class SourceMonitor:
     """Samples the fetcher's progress. A partition that is up to date costs a few comparisons in each sample."""
 
     def __init__(
-        self, partitions: PartitionManager, progress: Callable[[], MirrorProgress], read_retention: RetentionReader
+        self, partitions: PartitionManager, read_progress: Callable[[], MirrorProgress], read_retention: RetentionReader
     ) -> None:
-        self.progress = progress
+        self.progress = MirrorProgress()
+        """As of the last `refresh`. All other methods describe this state."""
+        self._read_progress = read_progress
         self._partitions = partitions
         self._clock = partitions.clock
         self._read_retention = read_retention
@@ -54,6 +57,9 @@ class SourceMonitor:
         self._histories: dict[PartitionId, _History] = {}
         self._retention: dict[str, tuple[int, SourceRetention]] = {}
         """By topic, with the monotonic time of the last attempt to read it."""
+
+    def refresh(self) -> None:
+        self.progress = self._read_progress()
 
     async def run(self) -> None:
         """Run until cancelled."""
@@ -63,7 +69,8 @@ class SourceMonitor:
 
     async def sample(self) -> None:
         """Record how late each partition is fetched, and judge the backlogs that have lasted for `_TREND_MS`."""
-        progress, now_ms, at_ms = self.progress(), self._clock.now_ms(), self._clock.monotonic_ms()
+        self.refresh()
+        progress, now_ms, at_ms = self.progress, self._clock.now_ms(), self._clock.monotonic_ms()
         histories = self._histories = {
             part: self._histories.get(part) or _History(now_ms) for part in progress.partitions
         }
@@ -115,21 +122,21 @@ class SourceMonitor:
         now_ms = self._clock.now_ms()
         return since_ms if since_ms <= now_ms else min(fetched.complete_through_ms or first_seen_ms, now_ms)
 
-    def find_lag_ms(self, partition: Partition, progress: MirrorProgress) -> int | None:
+    def find_lag_ms(self, partition: Partition) -> int | None:
         """Return the age of the oldest unarchived record that is not fetched yet or was fetched late, if there is one.
 
         While a partition cannot be fetched, any record that was produced since the last fetch may be missing.
         """
-        now_ms, fetched = self._clock.now_ms(), progress.partitions.get(partition.id)
+        now_ms, fetched = self._clock.now_ms(), self.progress.partitions.get(partition.id)
         if fetched is None:
-            return None
+            return max(0, now_ms - self._started_ms) if partition.tiered and self.error else None
         history, archived_to = self._histories.get(partition.id), partition.copied_to or 0
         times_ms = []
         if history is not None and archived_to < partition.log.log_end:
             times_ms += [since_ms for offset, since_ms in history.marks if offset >= archived_to]
         is_current = (
             fetched.state is FetchState.FETCHING
-            and progress.error is None
+            and self.progress.error is None
             and fetched.lag_offsets == 0
             and now_ms - (fetched.complete_through_ms or 0) <= _CURRENT_MS
         )
@@ -137,35 +144,65 @@ class SourceMonitor:
             times_ms.append(self._find_unfetched_since_ms(partition.id, fetched))
         return max(0, now_ms - min(times_ms)) if times_ms else None
 
-    def list_problems(self, progress: MirrorProgress) -> Iterator[Problem]:
-        """An unreachable source is reported once, by `describe_source_error`, and not for each waiting partition."""
+    def explain_lag(self, partition: Partition) -> Waiting | None:
+        """Return why the source has, or may have, records that the partition lacks."""
+        fetched = self.progress.partitions.get(partition.id)
+        state = None if fetched is None else fetched.state
+        if not partition.tiered or state is FetchState.RETIRING:
+            return None
+        if state is not FetchState.STOPPED and (error := self.error) is not None:
+            return Waiting(WaitReason.SOURCE, error)
+        if fetched is not None and state is not FetchState.FETCHING:
+            return Waiting(WaitReason.SOURCE, describe_fetch_state(fetched.state, fetched.reason))
+        if fetched is not None and fetched.lag_offsets:
+            return Waiting(WaitReason.BEHIND, f"{_format_backlog(fetched)} are not fetched yet")
+        return None
+
+    @property
+    def error(self) -> str | None:
+        """Why nothing at all is fetched."""
+        progress = self.progress
+        if progress.error is None:
+            is_new = progress.cluster_id is None and not progress.fetched_bytes
+            return "the source cluster has not responded yet" if is_new else None
+        if progress.is_refused or progress.unreachable_since_ms is None:
+            return f"cannot use the source cluster: {printable(progress.error)}"
+        since = format_utc(progress.unreachable_since_ms)
+        return f"cannot reach the source cluster since {since}: {printable(progress.error)}; retrying"
+
+    def describe_cluster(self) -> dict[str, object]:
+        """Return `source` of `tierd status --json`."""
+        progress = self.progress
+        return {"cluster_id": progress.cluster_id, "error": self.error, "fetched_bytes": progress.fetched_bytes}
+
+    def describe_partition(self, part: PartitionId) -> dict[str, object] | None:
+        """Return `source` of a partition in `tierd status --json`."""
+        if (fetched := self.progress.partitions.get(part)) is None:
+            return None
+        offsets = {"log_start": fetched.source_log_start, "last_stable": fetched.source_last_stable}
+        return {"state": str(fetched.state), **offsets, "lag_offsets": fetched.lag_offsets}
+
+    def list_problems(self) -> Iterator[Problem]:
+        """An unreachable source is reported once, as `error`, and not for each waiting partition."""
+        progress = self.progress
         for topic, error in progress.topic_errors.items():
             yield Problem(ProblemKind.NOT_FETCHED, topic, f"not fetched: {printable(error)}")
         for part, fetched in progress.partitions.items():
             if fetched.state is FetchState.STOPPED:
-                yield Problem(ProblemKind.STOPPED, str(fetched.name), describe_fetch_state(fetched))
+                yield Problem(
+                    ProblemKind.STOPPED, str(fetched.name), describe_fetch_state(fetched.state, fetched.reason)
+                )
             elif fetched.state is FetchState.WAITING and progress.error is None:
-                yield Problem(ProblemKind.NOT_FETCHED, str(fetched.name), describe_fetch_state(fetched))
+                yield Problem(
+                    ProblemKind.NOT_FETCHED, str(fetched.name), describe_fetch_state(fetched.state, fetched.reason)
+                )
             if (history := self._histories.get(part)) is not None and history.risk and fetched.lag_offsets:
                 detail = f"{_format_backlog(fetched)} may expire in the source before they are fetched: {history.risk}"
-                yield Problem(ProblemKind.EXPIRING, str(fetched.name), f"{detail}; see `tierd why {fetched.name}`")
+                yield Problem(ProblemKind.EXPIRING, str(fetched.name), detail)
 
 
-def describe_source_error(progress: MirrorProgress) -> str | None:
-    """Return why nothing at all is fetched, or None."""
-    if progress.error is None:
-        return "the source cluster has not responded yet" if progress.cluster_id is None else None
-    if progress.is_refused or progress.unreachable_since_ms is None:
-        return f"cannot use the source cluster: {printable(progress.error)}"
-    since = format_utc(progress.unreachable_since_ms)
-    return f"cannot reach the source cluster since {since}: {printable(progress.error)}; retrying"
-
-
-def describe_fetch_state(fetched: PartitionProgress) -> str:
-    if fetched.state is FetchState.FETCHING:
-        return f"{_format_backlog(fetched)} are not fetched yet"
-    summary = "fetching has stopped" if fetched.state is FetchState.STOPPED else "not fetched"
-    return f"{summary}: {printable(fetched.reason or fetched.state)}"
+def describe_fetch_state(state: FetchState, reason: str | None) -> str:
+    return f"{'fetching has stopped' if state is FetchState.STOPPED else 'not fetched'}: {printable(reason or state)}"
 
 
 def _format_backlog(fetched: PartitionProgress) -> str:

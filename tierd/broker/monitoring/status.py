@@ -12,6 +12,7 @@ from tierd.base.ids import PartitionId
 from tierd.broker.common.ports import RemoteTier
 from tierd.broker.common.tasks import iter_yielding
 from tierd.broker.monitoring.problems import PARTITIONS_PER_TURN, scan_problems
+from tierd.broker.monitoring.source import SourceMonitor
 from tierd.broker.partitions.data_dirs import DataDir
 from tierd.broker.partitions.manager import PartitionManager
 from tierd.broker.partitions.partition import Partition
@@ -45,7 +46,9 @@ class PartitionStatus:
     unpublished_log_start: int | None = None
     oldest_uncopied_ms: int | None
     oldest_unarchived_ms: int | None
-    """Unlike `oldest_uncopied_ms`, it includes Kafka's active segment in watch mode."""
+    """Unlike `oldest_uncopied_ms`, it includes Kafka's active segment in watch mode, and the source in mirror mode."""
+    source: dict[str, object] | None = None
+    """In mirror mode, the partition's offsets in the source, and the state of fetching."""
     compaction: object = None
     waiting: dict[str, str] | None
     """The `reason` and `detail` that explain why the next segment is not in the bucket."""
@@ -65,7 +68,9 @@ TIERER_WAIT_S = 5.0
 """Timeout for the tierer's part of the status. Status and metrics matter most when the tierer hangs."""
 
 
-async def build_status(partitions: PartitionManager, tier: RemoteTier | None) -> dict[str, Any]:
+async def build_status(
+    partitions: PartitionManager, tier: RemoteTier | None, source: SourceMonitor | None = None
+) -> dict[str, Any]:
     """Return the broker's part of `tierd status --json`. End offsets are exclusive, and None means unknown.
 
     It yields to the event loop regularly, so the rows are not all from the same moment.
@@ -78,20 +83,23 @@ async def build_status(partitions: PartitionManager, tier: RemoteTier | None) ->
                 remote_statuses, is_responding = await tier.status(), True
         except (RemoteUnavailable, TimeoutError):
             is_responding = False
+    if source is not None:
+        source.refresh()
     by_name, online = {}, Counter[object]()
     async for partition in iter_yielding((*partitions, *partitions.read_only), PARTITIONS_PER_TURN):
-        row = _row(partitions, partition, remote_statuses.get(partition.id), tier is not None)
+        row = _row(partitions, partition, remote_statuses.get(partition.id), tier is not None, source)
         by_name[row["topic"], row["partition"]] = row
         online[row["directory"]] += partitions.by_id(partition.id) is partition
     for row in _offline_rows(partitions, remote_statuses, has_tier=tier is not None):
         by_name[row["topic"], row["partition"]] = row  # it may have gone offline in the meantime
-    problems = await scan_problems(partitions)
+    problems = [*await scan_problems(partitions), *(() if source is None else source.list_problems())]
     return {
         "version": __version__,
         "running": True,
         "epoch": partitions.epoch,
         "claim": None if tier is None else str(tier.claim.state),
         "tierer_responding": is_responding,
+        "source": None if source is None else source.describe_cluster(),
         "directories": [_directory(partitions, data_dir, online) for data_dir in partitions.data_dirs],
         "set_aside": sum(directory.set_aside.count for directory in partitions.directories),
         "unidentified": [str(path) for directory in partitions.directories for path in directory.unidentified.values()],
@@ -154,11 +162,17 @@ def _offline_rows(
 
 
 def _row(
-    partitions: PartitionManager, partition: Partition, tierer: RemoteStatus | None, has_tier: bool
+    partitions: PartitionManager,
+    partition: Partition,
+    tierer: RemoteStatus | None,
+    has_tier: bool,
+    source: SourceMonitor | None,
 ) -> dict[str, object]:
     local_log = partition.log
     remote = tierer.remote if tierer is not None else partition.remote
     waiting = _waiting(partition, tierer, has_tier)
+    if source is not None and yields_to_source(None if waiting is None else waiting.reason):
+        waiting = source.explain_lag(partition) or waiting
     return PartitionStatus(
         topic=partition.name.topic,
         topic_id=str(partition.id.topic_id) if partition.has_id else None,
@@ -176,13 +190,27 @@ def _row(
         remote_bytes=_remote_bytes(remote, has_tier and partition.tiered),
         unpublished_log_start=partition.unpublished_start,
         oldest_uncopied_ms=None if tierer is None else tierer.oldest_uncopied_ms,
-        oldest_unarchived_ms=_unarchived_age_ms(partition, tierer, partitions.clock.now_ms()),
+        oldest_unarchived_ms=find_archive_lag_ms(partition, tierer, source, partitions.clock.now_ms()),
+        source=None if source is None else source.describe_partition(partition.id),
         compaction=_compaction(partition),
         waiting=None if waiting is None else {"reason": waiting.reason, "detail": waiting.detail},
     ).row()
 
 
-def _unarchived_age_ms(partition: Partition, tierer: RemoteStatus | None, now_ms: int) -> int | None:
+def yields_to_source(reason: str | None) -> bool:
+    """Return whether a mirror's lag behind its source matters more than this reason for not uploading."""
+    return reason in (None, WaitReason.ACTIVE, WaitReason.UNFLUSHED, WaitReason.COPYING)
+
+
+def find_archive_lag_ms(
+    partition: Partition, tierer: RemoteStatus | None, source: SourceMonitor | None, now_ms: int
+) -> int | None:
+    """Return the age of the oldest record that is not in the bucket, or None if there is none or it is unknown."""
+    ages_ms = (_local_age_ms(partition, tierer, now_ms), None if source is None else source.find_lag_ms(partition))
+    return max((age_ms for age_ms in ages_ms if age_ms is not None), default=None)
+
+
+def _local_age_ms(partition: Partition, tierer: RemoteStatus | None, now_ms: int) -> int | None:
     if tierer is None:
         return None
     if tierer.oldest_unarchived_ms is not None or partition.archived or not partition.tiered:

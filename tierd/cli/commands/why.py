@@ -75,7 +75,7 @@ def _explain(settings: Settings, question: str, topic: str, number: int) -> dict
 
 
 def _list_partitions(settings: Settings, topic: str) -> list[int]:
-    """Return the partitions that `tierd status` has. One partition stands for a topic that watch mode excludes."""
+    """Return the partitions that `tierd status` has. One partition stands for a topic that has no log."""
     try:
         status = send_request(settings.control_socket, "status").result
     except NotRunning:
@@ -85,7 +85,8 @@ def _list_partitions(settings: Settings, topic: str) -> list[int]:
 
         status = offline_status(settings)
     numbers = sorted({row["partition"] for row in status["partitions"] if row["topic"] == topic})
-    return numbers or [0 for row in status.get("excluded_topics") or () if row["topic"] == topic][:1]
+    excluded = (row["topic"] for row in status.get("excluded_topics") or ())
+    return numbers or [0] * (topic in (*excluded, *(row["where"] for row in status.get("problems") or ())))
 
 
 def _print_topic(document: Mapping[str, Any]) -> None:

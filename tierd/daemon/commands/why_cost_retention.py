@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
@@ -10,7 +11,7 @@ from tierd.base.errors import RemoteUnavailable, TierdError, UsageError
 from tierd.broker.broker import Broker
 from tierd.broker.common.tasks import iter_yielding
 from tierd.broker.maintenance.untiered_retention import expired_segments
-from tierd.broker.monitoring.status import local_waiting
+from tierd.broker.monitoring.status import find_archive_lag_ms, local_waiting, yields_to_source
 from tierd.broker.partitions.partition import Partition
 from tierd.broker.transactions.state_machine import TransactionError
 from tierd.config._modes import mode_of
@@ -110,6 +111,9 @@ class QueryCommands:
         partition = partitions.get(topic, number)
         topic_state = partitions.topic(topic)
         outage = None if topic_state is None else topic_state.offline.get(number)
+        source = self._broker.source
+        if source is not None:
+            source.refresh()
         failures = [row for row in (await all_failures(self._broker, self._tierer))[0] if row.affects(topic, number)]
         unarchived = next((row for row in failures if row.operation is Operation.ARCHIVE and row.topic), None)
         if outage is not None:
@@ -117,15 +121,28 @@ class QueryCommands:
         elif unarchived is not None and (partition is None or partition.archived):
             answers = await self._explain_if_known(partition)
             answers = (Explanation(reason="unarchived", detail=printable(unarchived.error)), *answers[1:])
-        elif (partition is None or partition.archived) and (excluded := await self._explain_exclusion(topic)):
+        elif partition is None and source is not None and topic in source.progress.topic_errors:
+            error = printable(source.progress.topic_errors[topic])
+            answers = (Explanation(reason=WaitReason.SOURCE, detail=error), None, None)
+        elif (partition is None or partition.archived or source is not None) and (
+            excluded := await self._explain_exclusion(topic)
+        ):
             _, local, remote = await self._explain_if_known(partition)
-            if remote is None and partition is not None and partition.remote and partition.remote.size_bytes:
+            if (
+                remote is None
+                and partition is not None
+                and partition.archived
+                and partition.remote
+                and partition.remote.size_bytes
+            ):
                 remote = replace(excluded, detail=f"retention applies only to archived topics: {excluded.detail}")
             answers = (excluded, local, remote)
         elif partition is None:
             raise UsageError(f"there is no partition {topic}-{number}; `tierd status` lists the partitions")
         else:
             answers = await self._explain(partition)
+        if partition is not None and yields_to_source(None if answers[0] is None else answers[0].reason):
+            answers = (self._explain_source(partition) or answers[0], *answers[1:])
         names = ("copy", "local", "remote")
         documents = {name: explanation_document(why) for name, why in zip(names, answers, strict=True)}
         age_ms = None if partition is None else await self._unarchived_age_ms(partition)
@@ -133,22 +150,24 @@ class QueryCommands:
         document = {**documents, "oldest_unarchived_ms": age_ms, "failures": rows}
         return Response(await add_outage(self._tierer, document, (*documents.values(), *rows)))
 
+    def _explain_source(self, partition: Partition) -> Explanation | None:
+        waiting = None if self._broker.source is None else self._broker.source.explain_lag(partition)
+        return None if waiting is None else Explanation(reason=waiting.reason, detail=waiting.detail)
+
     async def _explain_exclusion(self, topic: str) -> Explanation | None:
-        """Explain a topic that watch mode does not select, and that the uploader therefore does not know."""
+        """Explain a topic that watch mode or mirror mode does not select."""
         for excluded in await list_excluded_topics(self._broker, self._tierer) or ():
             if excluded.topic == topic and excluded.reason in ("excluded", "not included", "compacted"):
                 return Explanation(reason="excluded", detail=f"{excluded.detail}; to archive it, {excluded.remedy}")
         return None
 
     async def _unarchived_age_ms(self, partition: Partition) -> int | None:
-        if self._tierer is None or self._tierer.heartbeat.unresponsive_reason is not None:
-            return None
-        try:
-            async with asyncio.timeout(_STATUS_TIMEOUT_S):
-                status = (await self._tierer.status()).get(partition.id)
-        except (RemoteUnavailable, TimeoutError):
-            return None
-        return None if status is None else status.oldest_unarchived_ms
+        status = None
+        if self._tierer is not None and self._tierer.heartbeat.unresponsive_reason is None:
+            with suppress(RemoteUnavailable, TimeoutError):
+                async with asyncio.timeout(_STATUS_TIMEOUT_S):
+                    status = (await self._tierer.status()).get(partition.id)
+        return find_archive_lag_ms(partition, status, self._broker.source, self._broker.partitions.clock.now_ms())
 
     async def _explain_if_known(self, partition: Partition | None) -> _Explanations:
         """Return the partition's three `tierd why` explanations, or three Nones if the partition is unknown.

@@ -29,7 +29,7 @@ _COMMAND = re.compile(r"`(tierd [^`]*)`")
 _VERDICTS = {
     Verdict.OK: ("OK", "The health check finds no problems."),
     Verdict.DEGRADED: ("Degraded", "Clients are served, but something needs attention."),
-    Verdict.FAILING: ("Failing", "Produce requests are rejected."),
+    Verdict.FAILING: ("Failing", "No new records are accepted."),
     Verdict.UNKNOWN: ("Unknown", "A part of the status could not be obtained."),
     Verdict.STOPPED: ("Stopped", "tierd is not running."),
 }
@@ -50,6 +50,8 @@ def render_page(snapshot: Snapshot, view: View) -> str:
     facts = [f"version {document['version']}", f"{summary.mode} mode"]
     if describe_mode(summary.mode).owns_logs:
         facts.append(f"claim {document['claim']}" if document["claim"] else "no bucket")
+    if cluster_id := (document.get("source") or {}).get("cluster_id"):
+        facts.append(f"source cluster {shorten(cluster_id, 64)}")
     header = tag(
         "header",
         tag("h1", tag("a", "tierd", href=View().link())),

@@ -29,12 +29,16 @@ from tierd.cli.common.parameter_types import ChoiceType, IntegerType, PathListTy
 from tierd.config.environment import list_setting_variables
 from tierd.config.load import CommandLineOptions
 from tierd.config.location_types import absolute
-from tierd.config.model import OWN, WATCH
+from tierd.config.model import MIRROR, OWN, WATCH
 from tierd.storage.fs.posix_disk import PosixDisk
 
 
 @click.command("init", epilog="Example: tierd init --remote s3://my-bucket/logs/")
-@click.option("--mode", type=ChoiceType((OWN, WATCH)), help="own (default): be the broker. watch: upload Kafka's logs.")
+@click.option(
+    "--mode",
+    type=ChoiceType((OWN, WATCH, MIRROR)),
+    help="own (default): be the broker. watch: upload Kafka's logs. mirror: fetch from the cluster at --bootstrap.",
+)
 @remote_option
 @click.option(
     "--data",
@@ -51,7 +55,8 @@ from tierd.storage.fs.posix_disk import PosixDisk
 @click.option(
     "--node-id", metavar="N", type=IntegerType(0, 2**31 - 1), help="Node id; in watch mode, that of the Kafka broker."
 )
-@click.option("--bootstrap", metavar="HOST:PORT", help="Watch mode: bootstrap address of the Kafka cluster.")
+@click.option("--bootstrap", metavar="HOST:PORT", help="Watch and mirror mode: address of the Kafka cluster.")
+@click.option("--client-config", metavar="FILE", type=PATH, help="Watch and mirror mode: client properties for Kafka.")
 @set_option
 @click.option("--user", metavar="NAME", help="User of the service. Default: the owner of existing logs, or tierd.")
 @click.option(
@@ -62,9 +67,8 @@ from tierd.storage.fs.posix_disk import PosixDisk
 def init(user: str | None, directory: Path | None, dry_run: bool, as_json: bool, **values: Any) -> int:
     """Write a configuration, a credentials file and a systemd unit for this installation, and print the next steps.
 
-    The files are /etc/tierd/tierd.toml, /etc/tierd/tierd.env, and tierd.service or tierd-watch.service in
-    /etc/systemd/system. Nothing else is changed. --dry-run prints their contents. TIERD_* variables
-    are ignored.
+    The files are /etc/tierd/tierd.toml, /etc/tierd/tierd.env, and tierd.service (in watch mode, tierd-watch.service) in
+    /etc/systemd/system. Nothing else is changed. --dry-run prints their contents. TIERD_* variables are ignored.
 
     Exits with 2, and writes nothing, if one of the files exists.
     """

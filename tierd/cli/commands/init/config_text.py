@@ -4,7 +4,7 @@ import json
 from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
-from tierd.config.model import OWN, WATCH
+from tierd.config.model import MIRROR, OWN, WATCH
 
 Value = str | int | list[str]
 
@@ -15,7 +15,7 @@ class _Entry(NamedTuple):
     key: str
     example: Value
     comment: str = ""
-    mode: str | None = None
+    modes: tuple[str, ...] = (OWN, WATCH, MIRROR)
 
 
 _PIN_LIMIT = """\
@@ -26,24 +26,33 @@ _RETENTION = "DELETES older records of all topics. By default, the bucket keeps 
 
 _TABLES: Mapping[str, tuple[_Entry, ...]] = {
     "": (
-        _Entry("mode", WATCH, "Upload the partitions that the local Kafka broker leads.", WATCH),
-        _Entry("data", "/var/lib/tierd/data", "The logs. Use a list for several disks.", OWN),
+        _Entry("mode", WATCH, "Upload the partitions that the local Kafka broker leads.", (WATCH,)),
+        _Entry("mode", MIRROR, "Fetch the topics of a Kafka cluster and upload them.", (MIRROR,)),
+        _Entry("data", "/var/lib/tierd/data", "The logs. Use a list for several disks.", (OWN, MIRROR)),
         _Entry("state", "/var/lib/tierd/data.tierd", "Databases and the read cache. Back up its registry.sqlite."),
-        _Entry("node.id", 1, "The broker's id, if server.properties does not have it.", WATCH),
-        _Entry("num.partitions", 3, "The default partition count of new topics.", OWN),
+        _Entry("node.id", 1, "The broker's id, if server.properties does not have it.", (WATCH,)),
+        _Entry("num.partitions", 3, "The default partition count of new topics.", (OWN,)),
         _Entry("log.level", "info", "debug, info, warning or error."),
     ),
     "watch": (
-        _Entry("kafka.config", "/etc/kafka/server.properties", "Provides the log directories, id and address.", WATCH),
-        _Entry("log.dirs", ["/var/lib/kafka/data"], mode=WATCH),
-        _Entry("bootstrap", "127.0.0.1:9092", mode=WATCH),
-        _Entry("topics.exclude", ["tmp-*"], "Topics that are not archived.", WATCH),
-        _Entry("pin.max.bytes", "100GiB", _PIN_LIMIT, WATCH),
+        _Entry(
+            "kafka.config", "/etc/kafka/server.properties", "Provides the log directories, id and address.", (WATCH,)
+        ),
+        _Entry("log.dirs", ["/var/lib/kafka/data"], modes=(WATCH,)),
+        _Entry("bootstrap", "127.0.0.1:9092", modes=(WATCH,)),
+        _Entry("topics.exclude", ["tmp-*"], "Topics that are not archived.", (WATCH,)),
+        _Entry("pin.max.bytes", "100GiB", _PIN_LIMIT, (WATCH,)),
     ),
     "watch.client": (
-        _Entry("security.protocol", "sasl_ssl", "librdkafka properties for the connection to Kafka.", WATCH),
-        _Entry("sasl.mechanism", "SCRAM-SHA-512", mode=WATCH),
-        _Entry("sasl.username", "tierd", mode=WATCH),
+        _Entry("security.protocol", "sasl_ssl", "librdkafka properties for the connection to Kafka.", (WATCH,)),
+        _Entry("sasl.mechanism", "SCRAM-SHA-512", modes=(WATCH,)),
+        _Entry("sasl.username", "tierd", modes=(WATCH,)),
+    ),
+    "mirror": (
+        _Entry("bootstrap", "kafka:9092", modes=(MIRROR,)),
+        _Entry("client.config", "/etc/tierd/client.properties", "Client properties for TLS and SASL.", (MIRROR,)),
+        _Entry("topics.exclude", ["tmp-*"], "Topics that are not archived.", (MIRROR,)),
+        _Entry("fetch.bytes.per.second", "50MiB", "Limit the traffic from the source.", (MIRROR,)),
     ),
     "listener": (
         _Entry(
@@ -63,9 +72,12 @@ _TABLES: Mapping[str, tuple[_Entry, ...]] = {
         _Entry("region", "eu-west-1"),
     ),
     "defaults": (
-        _Entry("local.retention.ms", "3d", "How long uploaded records also stay on the local disk.", OWN),
-        _Entry("retention.ms", "365d", _RETENTION, OWN),
-        _Entry("tierd.archive.max.age.ms", "15m", "Upload records of this age from Kafka's active segments.", WATCH),
+        _Entry("local.retention.ms", "3d", "How long uploaded records also stay on the local disk.", (OWN,)),
+        _Entry("retention.ms", "365d", _RETENTION, (OWN,)),
+        _Entry("local.retention.ms", "1h", "How long uploaded records also stay on the local disk.", (MIRROR,)),
+        _Entry("retention.ms", "365d", _RETENTION, (MIRROR,)),
+        _Entry("tierd.archive.max.age.ms", "15m", "Upload records this long after they were fetched.", (MIRROR,)),
+        _Entry("tierd.archive.max.age.ms", "15m", "Upload records of this age from Kafka's active segments.", (WATCH,)),
     ),
 }
 _HEADER = """\
@@ -89,8 +101,9 @@ ENVIRONMENT_TEXT = """\
 #AWS_ACCESS_KEY_ID=
 #AWS_SECRET_ACCESS_KEY=
 
-# In watch mode, the password for Kafka:
+# In watch mode or mirror mode, the password for Kafka:
 #TIERD_WATCH_CLIENT_SASL_PASSWORD=
+#TIERD_MIRROR_CLIENT_SASL_PASSWORD=
 """
 
 
@@ -102,7 +115,7 @@ def render_config(mode: str, values: Mapping[str, Value], topics: Mapping[str, M
         tables[table][path.removeprefix(f"{table}.")] = value
     lines = [_HEADER]
     for table, entries in _TABLES.items():
-        body = list(_render_table([entry for entry in entries if entry.mode in (None, mode)], tables[table]))
+        body = list(_render_table([entry for entry in entries if mode in entry.modes], tables[table]))
         if body:
             lines += ["", *([f"[{table}]"] if table else []), *body]
     for topic, settings in topics.items():

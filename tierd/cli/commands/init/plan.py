@@ -24,11 +24,12 @@ from tierd.cli.commands.init.unit import (
 )
 from tierd.cli.common.environment_file import environment_file_of
 from tierd.cli.common.file_ownership import named_files, written_directories
+from tierd.config._modes import mode_of, source_of
 from tierd.config.default_location import DEFAULT_CONFIG
 from tierd.config.file_access import group_name, user_name
 from tierd.config.load import CommandLineOptions, load
 from tierd.config.location_types import FilePath, FilePaths
-from tierd.config.model import OWN, WATCH, Settings, get_value
+from tierd.config.model import OWN, Settings, get_value
 from tierd.config.serving import load_for_serving
 from tierd.config.setting_names import find_field
 
@@ -66,8 +67,8 @@ def make_plan(options: CommandLineOptions, program: Program, directory: Path | N
         raise UsageError(f"the service would need access to all of {directory}: pass --dir {directory / 'tierd'}")
     report = load_for_serving(_with_default_directories(options))
     given = report.require_settings()
-    if given.mode not in (OWN, WATCH):
-        raise UsageError(f"init supports own and watch mode, not {given.mode} mode")
+    if not mode_of(given).writes_bucket:
+        raise UsageError(f"init supports own, watch and mirror mode, not {given.mode} mode")
     text = render_config(given.mode, _collect_values(options, given), given.topics)
     settings = _load_text(text)
     config = DEFAULT_CONFIG if directory is None else directory / DEFAULT_CONFIG.name
@@ -128,8 +129,9 @@ def _collect_values(options: CommandLineOptions, settings: Settings) -> dict[str
             values[path] = _format_paths(get_value(field, section or settings)) if is_path else value
     values |= {f"defaults.{name}": value for name, value in _typed_defaults(options, settings).items()}
     has_data = bool(options.data) or values.pop("data", None) is not None
+    has_source = mode_of(settings).has_source
     dedicated: dict[str, Value | None] = {
-        "mode": WATCH if settings.is_watch else None,
+        "mode": None if settings.mode == OWN else settings.mode,
         "data": None if settings.is_watch else _format_paths(settings.data_dirs),
         "state": str(settings.state_dir),
         "listener.address": options.listen or values.get("listener.address") or str(settings.listener.address),
@@ -138,7 +140,8 @@ def _collect_values(options: CommandLineOptions, settings: Settings) -> dict[str
         "node.id": options.node_id,
         "watch.kafka.config": _format_paths(settings.watch.kafka_config),
         "watch.log.dirs": _format_paths(settings.watch.log_dirs) if settings.is_watch and has_data else None,
-        "watch.bootstrap": options.bootstrap,
+        f"{settings.mode}.bootstrap": options.bootstrap if has_source else None,
+        f"{settings.mode}.client.config": _format_paths(source_of(settings).client_config) if has_source else None,
     }
     values |= {path: value for path, value in dedicated.items() if value is not None}
     return {path: value for path, value in values.items() if value is not None}

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from tierd.cli.commands.init.plan import UNIT_DIRECTORY, Plan, find_user
+from tierd.config._modes import mode_of
 from tierd.config.default_location import DEFAULT_CONFIG
 
 
@@ -39,6 +40,10 @@ def remaining_steps(plan: Plan) -> list[Step]:
     if plan.settings.is_watch and "pin_max_bytes" not in plan.settings.watch.model_fields_set:
         choice = "without a limit, pins can fill Kafka's disk during a bucket outage; with one, records can be lost"
         steps.append(step(f"Choose watch.pin.max.bytes in {unit.config}: {choice}."))
+    if mode_of(plan.settings).mirrors_cluster:
+        steps.append(
+            step("In Kafka, allow Read, Describe and DescribeConfigs on the topics, and Describe on the groups.")
+        )
     start: list[list[str | Path]] = [["systemctl", "daemon-reload"], ["systemctl", "enable", "--now", unit.name]]
     if plan.unit_file.path.parent != UNIT_DIRECTORY:
         start.insert(0, ["cp", "-i", plan.unit_file.path, f"{UNIT_DIRECTORY}/"])

@@ -7,6 +7,7 @@ from collections.abc import Callable, Collection, Mapping
 from tierd.base.errors import TierdError
 from tierd.broker.broker import Broker
 from tierd.broker.monitoring.source import SourceMonitor
+from tierd.kafka_client.client_properties import load_source_properties
 from tierd.status.mirror_progress import MirrorProgress
 from tierd.status.source_expiry import SourceRetention
 
@@ -17,11 +18,12 @@ _TIMEOUT_S = 5.0
 
 def create_source_monitor(broker: Broker, read_progress: Callable[[], MirrorProgress]) -> SourceMonitor:
     def read_retention(topics: Collection[str]) -> Mapping[str, SourceRetention]:
-        from tierd.kafka_client.admin import KafkaAdmin  # slow to import
+        from tierd.kafka_client.admin import create_admin  # slow to import
 
         try:
-            admin = KafkaAdmin(broker.settings.mirror.client_properties(), _TIMEOUT_S, "mirror.client")
-            described = admin.describe_configs(topics)
+            mirror = broker.settings.mirror
+            properties = load_source_properties(mirror.client_config, mirror.client_properties())
+            described = create_admin(properties, _TIMEOUT_S).describe_configs(topics)
         except TierdError as error:
             log.warning("cannot read the source's retention settings: %s", error)
             return {}

@@ -97,19 +97,19 @@ def judge_clock(local_ms: int, server_ms: int | None) -> Result:
 
 
 def check_owner(bucket: Bucket, state: StoredState, *, cluster_id: str | None, has_partitions: bool) -> Result:
-    """Apply startup's rules for who may use the bucket. *cluster_id* is that of the watched broker, if it is known."""
+    """Apply startup's rules for who may use the bucket. *cluster_id* is that of the Kafka cluster, if it is known."""
     settings = state.settings
     try:
         found = read_archive(bucket.store, bucket.keys)
         check_archive(found, state.archive_id, bucket.url)
         if mode_of(settings).follows_cluster:
             require_unclaimed(bucket)
-            if found is not None and cluster_id is None:
-                return not_checked("the id of the Kafka cluster is unknown", "fix the Kafka checks first")
-            if found is not None and cluster_id is not None:
-                require_same_cluster(bucket, found, cluster_id)
         elif mode_of(settings).owns_logs:
             _require_own_claim(bucket, state, found, has_partitions=has_partitions)
+        if mode_of(settings).has_source and found is not None:
+            if cluster_id is None:
+                return not_checked("the id of the Kafka cluster is unknown", "fix the Kafka checks first")
+            require_same_cluster(bucket, found, cluster_id)
     except StartRefused as error:
         return failed(str(error), "correct remote.url; each installation needs a prefix of its own")
     if found is not None:

@@ -15,7 +15,7 @@ from pydantic import SecretStr
 from tierd.base.clock import Clock
 from tierd.base.disk import Disk
 from tierd.base.errors import StartRefused, TierdError
-from tierd.config._modes import describe_mode, log_dirs_of, mode_of
+from tierd.config._modes import describe_mode, log_dirs_of, mode_of, source_of
 from tierd.config.command_line import CommandLineOptions
 from tierd.config.default_location import DEFAULT_CONFIG
 from tierd.config.file_access import advise_on_denied_access
@@ -154,7 +154,7 @@ def _with_stored_options(options: CommandLineOptions) -> CommandLineOptions:
 def _list_secrets(settings: Settings) -> Iterator[str]:
     values = (get_value(field, settings) for field in daemon_settings())
     yield from (value.get_secret_value() for value in values if isinstance(value, SecretStr))
-    yield from (value for name, value in settings.watch.client.values.items() if is_secret(name))
+    yield from (value for name, value in source_of(settings).client.values.items() if is_secret(name))
     yield from (os.environ.get(name, "") for name in _SECRET_VARIABLES)
 
 
@@ -193,6 +193,7 @@ class _Checklist:
         self._runner.report("decoder", decoder.check_decoder())
         if mode_of(self._settings).reads_broker_files:
             self._check_log_directories()
+        if mode_of(self._settings).has_source:
             self._check_kafka()
         self._check_bucket()
 
@@ -334,20 +335,16 @@ class _Checklist:
         return directories.check_hard_link(self._disk, log_dir, pin_dir, self._unit, dry_run=self._request.dry_run)
 
     def _check_kafka(self) -> None:
-        from tierd.doctor import kafka  # confluent-kafka is slow to import
+        from tierd.doctor.kafka import KafkaProbes  # confluent-kafka is slow to import
+        from tierd.doctor.mirror import MirrorProbes
 
         topics = {name.topic for name in self._logs.partitions} if self._logs else None
-        probes = kafka.KafkaProbes(self._settings.watch, topics, self._cluster_id or None)
-        is_connected = self._runner.run("kafka", probes.check_connection, kafka.CONNECTION_REMEDY)
+        kind = MirrorProbes if mode_of(self._settings).mirrors_cluster else KafkaProbes
+        stored_id = None if self._state is None else self._state.source_cluster_id
+        probes = kind(source_of(self._settings), topics, self._cluster_id or stored_id)
+        is_connected = self._runner.run("kafka", probes.check_connection, probes.connection_remedy)
         self._cluster_id = self._cluster_id or probes.listing.cluster_id or ""
-        checks = {
-            "kafka topics": probes.check_topics,
-            "kafka configs": probes.check_topic_settings,
-            "kafka schemas": probes.check_schemas,
-            "kafka groups": probes.check_groups,
-            "kafka cluster": probes.check_cluster,
-        }
-        self._runner.run_in_turn(checks, kafka.CONNECTION_REMEDY, None if is_connected else "kafka")
+        self._runner.run_in_turn(probes.list_checks(), probes.connection_remedy, None if is_connected else "kafka")
 
     def _check_bucket(self) -> None:
         remote = self._settings.remote

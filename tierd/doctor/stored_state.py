@@ -27,6 +27,7 @@ class StoredState:
     holder: tuple[Uuid, int] | None = None
     data_dirs: Mapping[str, Path | None] = field(default_factory=dict)
     """The last path of each data directory, by id."""
+    source_cluster_id: str | None = None
 
 
 def read_stored_state(settings: Settings) -> StoredState:
@@ -40,6 +41,7 @@ def read_stored_state(settings: Settings) -> StoredState:
             registry_state.archive_id(registry) or _read_catalog_archive_id(settings),
             registry_state.stored_holder(registry),
             known_directories(registry),
+            registry_state.source_cluster_id(registry),
         )
 
 

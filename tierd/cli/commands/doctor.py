@@ -34,7 +34,7 @@ _COLORS = {"pass": "green", "warn": "yellow", "fail": "red"}
 @click.option("--all", "show_all", is_flag=True, help="Print every check, including those that pass.")
 @json_option
 def doctor(options: CommandLineOptions, user: str | None, dry_run: bool, show_all: bool, as_json: bool) -> int:
-    """Check the settings, the host, the bucket and, in watch mode, Kafka. The daemon may be running or not.
+    """Check the settings, the host, the bucket and the archived Kafka cluster. The daemon may be running or not.
 
     Pass the same configuration file or options as to `tierd serve`. Each warning and failure is printed with its
     remedy, and the last line counts them. A check that cannot run is a warning. --json always has every check.

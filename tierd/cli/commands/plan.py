@@ -1,4 +1,4 @@
-"""`tierd plan`: estimates the cost of uploading the data directories of tierd or Kafka."""
+"""`tierd plan`: estimates the cost of uploading the data directories of tierd or Kafka, or a mirror's source."""
 
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
@@ -9,6 +9,7 @@ from typing import Any
 
 import click
 
+from tierd.base.clock import SystemClock
 from tierd.base.errors import CorruptFile, UsageError
 from tierd.base.text import counted
 from tierd.cli.common.options import READABLE_PATH, config_option, json_option, pass_options, set_option
@@ -65,17 +66,25 @@ def plan(
 
     --data may name the log directories of tierd or of Kafka. They are only read, and no bucket is accessed. Prices come
     from the prices.* settings. In watch mode, the estimate includes the partial uploads of active segments that
-    tierd.archive.max.age.ms causes.
+    tierd.archive.max.age.ms causes. With a configuration file for mirror mode, the command samples the topics of the
+    source cluster instead of reading directories.
     """
     settings = load(options)
     watch = watch or mode_of(settings).follows_cluster
     if nodes is not None and not watch:
         raise click.UsageError("--nodes applies only to watch mode; add --watch")
-    directories = settings.watch.log_dirs if mode_of(settings).reads_broker_files else data_dirs_of(settings)
-    require_directories(directories)
-    partitions = list((_watched_partitions if watch else _tiered_partitions)(settings, directories))
+    if mode_of(settings).mirrors_cluster and not watch:
+        from tierd.cli.commands.plan_source import measure_source  # slow to import
+
+        partitions, where = list(measure_source(settings, SystemClock().now_ms())), "the source cluster"
+        rate = min(rate, settings.mirror.bytes_per_second or rate)
+    else:
+        directories = settings.watch.log_dirs if mode_of(settings).reads_broker_files else data_dirs_of(settings)
+        require_directories(directories)
+        partitions = list((_watched_partitions if watch else _tiered_partitions)(settings, directories))
+        where = ", ".join(map(str, directories)) or "any data directory"
     if not partitions:
-        raise UsageError(f"no partitions to upload in {', '.join(map(str, directories)) or 'any data directory'}")
+        raise UsageError(f"no partitions to upload in {where}")
     watch_nodes = (nodes or _DEFAULT_NODES) if watch else None
     assumptions = Assumptions(
         rate_bytes_s=rate, bytes_per_day=per_day, read_per_day=read_per_day, watch_nodes=watch_nodes

@@ -44,6 +44,27 @@ tests:
         eval_time: 2h30m
         exp_samples: [{labels: '{instance="bad"}', value: 1}]
 
+  - name: TierdSourceUnreachable
+    interval: 1m
+    input_series:
+      - {series: 'tierd_source_up{instance="bad"}', values: 1x10 0x200}
+      - {series: 'tierd_source_up{instance="good"}', values: 1x10 0 0 1x200}
+    promql_expr_test:
+      - expr: count by (instance) (count_over_time(ALERTS{alertname="TierdSourceUnreachable",alertstate="firing"}[3h]))
+        eval_time: 2h30m
+        exp_samples: [{labels: '{instance="bad"}', value: 1}]
+
+  - name: TierdSourceDataAtRisk
+    interval: 1m
+    input_series:
+      - {series: 'tierd_problems{kind="expiring",instance="bad"}', values: 0x10 1x200}
+      - {series: 'tierd_problems{kind="expiring",instance="good"}', values: 0x10 1 0x200}
+      - {series: 'tierd_problems{kind="not fetched",instance="good"}', values: 1x210}
+    promql_expr_test:
+      - expr: count by (instance) (count_over_time(ALERTS{alertname="TierdSourceDataAtRisk",alertstate="firing"}[3h]))
+        eval_time: 2h30m
+        exp_samples: [{labels: '{instance="bad"}', value: 1}]
+
   - name: TierdTiererDown
     interval: 1m
     input_series:

@@ -38,7 +38,8 @@ class KafkaProbes:
 
     @property
     def connection_remedy(self) -> str:
-        return f"check that Kafka is running, and check {self.table}.bootstrap and the security settings in {self.table}.client"
+        table = self.table
+        return f"check that Kafka is running, and check {table}.bootstrap and the security settings in {table}.client"
 
     def list_checks(self) -> dict[str, Callable[[], Result]]:
         """Return the checks that follow `check_connection`."""

@@ -5,7 +5,13 @@ from collections.abc import Callable, Mapping
 from contextlib import closing
 from dataclasses import dataclass, field
 
-from tierd.kafka_client.source_cluster import FetchPosition, OffsetKind, SourceCluster, SourcePartition
+from tierd.kafka_client.source_cluster import (
+    FetchedPartition,
+    FetchPosition,
+    OffsetKind,
+    SourceCluster,
+    SourcePartition,
+)
 
 _SAMPLE_BYTES = 64 * 1024
 
@@ -57,15 +63,21 @@ async def survey_topics(
         survey.is_complete = len(survey.offsets) == len(topics[name].partitions) > 0
         longest[name] = max(((len(offsets), number) for number, offsets in survey.offsets.items()), default=(0, -1))[1]
     for broker_id, parts in led.items():
-        chosen = [part for part in parts if part.partition == longest[part.topic]]
-        previous: dict[SourcePartition, FetchPosition | None] = {}
-        for group in [[part] for part in chosen] if sample else [chosen] * bool(chosen):
-            ranges = {part: surveys[part.topic].offsets[part.partition] for part in group}
-            positions = {part: FetchPosition(span.start if sample else span.stop) for part, span in ranges.items()}
-            result = await cluster.fetch(broker_id, {**previous, **positions}, 0, _SAMPLE_BYTES)
-            previous = dict.fromkeys(group)
-            for part in group:
-                fetched, survey = result.partitions.get(part), surveys[part.topic]
-                survey.fetch_error = 0 if fetched is None else fetched.error
-                survey.sample = bytes(fetched.records) if fetched is not None and sample else b""
+        if chosen := {part: surveys[part.topic] for part in parts if part.partition == longest[part.topic]}:
+            await _fetch(cluster, broker_id, chosen, sample=sample)
     return surveys
+
+
+async def _fetch(
+    cluster: SourceCluster, broker_id: int, surveys: Mapping[SourcePartition, TopicSurvey], *, sample: bool
+) -> None:
+    """Fetch the start of each partition in a request of its own or, without *sample*, the ends of all in one."""
+    previous: dict[SourcePartition, FetchPosition | None] = {}
+    for group in [[part] for part in surveys] if sample else [list(surveys)]:
+        spans = {part: surveys[part].offsets[part.partition] for part in group}
+        positions = {part: FetchPosition(span.start if sample else span.stop) for part, span in spans.items()}
+        result = await cluster.fetch(broker_id, {**previous, **positions}, 0, _SAMPLE_BYTES)
+        previous = dict.fromkeys(group)
+        for part in group:
+            fetched = result.partitions.get(part, FetchedPartition())
+            surveys[part].fetch_error, surveys[part].sample = fetched.error, bytes(fetched.records) if sample else b""

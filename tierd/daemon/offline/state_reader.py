@@ -14,6 +14,7 @@ from tierd.archive.catalog.catalog import Catalog
 from tierd.base.errors import CorruptFile, TierdError, UsageError
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.broker.partitions.registry import Registry, TopicRow
+from tierd.config._modes import find_stored_mode
 from tierd.config.model import Settings
 from tierd.config.state_files import ARCHIVE_DATA, CATALOG, REGISTRY
 from tierd.config.topic_settings import TopicSettings
@@ -127,7 +128,8 @@ class StoredState:
 
     def __init__(self, settings: Settings) -> None:
         self.topics, url = read_registry(settings.state_dir / REGISTRY)
-        self.defaults = replace(settings.topic_defaults, tiering=(url or settings.remote.url) is not None)
+        has_bucket, mirrored = (url or settings.remote.url) is not None, find_stored_mode(settings).mirrors_cluster
+        self.defaults = replace(settings.topic_defaults, tiering=has_bucket, mirrored=mirrored)
         self.directories: dict[Path, dict[TopicPartition, LocalPartition]] = {}
         self.errors: dict[Path, OSError] = {}
         """Why a data directory could not be read. Such a directory is listed without partitions."""

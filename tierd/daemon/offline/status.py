@@ -19,7 +19,7 @@ from tierd.broker.partitions.registry import TopicRow
 from tierd.config._modes import find_stored_mode
 from tierd.config.model import Settings
 from tierd.config.state_files import ARCHIVE_DATA, PAUSED, SET_ASIDE
-from tierd.config.topic_precedence import is_internal
+from tierd.config.topic_precedence import TopicDefaults, is_internal
 from tierd.daemon.offline.state_reader import STOPPED, StoredPartition, StoredState, open_catalog
 from tierd.daemon.remote_binding import with_stored_remote
 from tierd.storage.fs.node_and_topic_ids import read_identity
@@ -32,7 +32,7 @@ _NO_ID = f"{NO_TOPIC_ID}; if Kafka never assigned one, run `tierd assign-ids` (d
 _UNKNOWN_KEYS = (
     *("epoch", "claim", "tierer_responding", "conditions", "warnings", "trouble", "set_aside", "unidentified"),
     *("health", "bucket", "failures", "excluded_topics", "pin_space", "fleet", "unreadable_nodes", "fleet_error"),
-    "outage",
+    *("outage", "source"),
 )
 
 
@@ -46,7 +46,7 @@ def offline_status(settings: Settings) -> dict[str, object]:
             state.topics += _archive_topics(catalog)
         partitions = list(state.partitions(catalog))
         deleted = list_deleted_topics(catalog) if catalog is not None and mode.owns_logs else ()
-    rows = [_partition_row(stored, settings.state_dir / SET_ASIDE, state.defaults.tiering) for stored in partitions]
+    rows = [_partition_row(stored, settings.state_dir / SET_ASIDE, state.defaults) for stored in partitions]
     directories = [
         _directory_row(path, len(names), state.errors.get(path)) for path, names in state.directories.items()
     ]
@@ -116,12 +116,12 @@ def _archive_topics(catalog: Catalog) -> list[TopicRow]:
     ]
 
 
-def _partition_row(stored: StoredPartition, quarantine: Path, has_bucket: bool) -> dict[str, Any]:
+def _partition_row(stored: StoredPartition, quarantine: Path, defaults: TopicDefaults) -> dict[str, Any]:
     name, local, tiered = stored.name, stored.local, stored.settings.remote_storage_enable
-    is_lagging = (stored.log_end or 0) > (stored.copied_to or 0)
+    is_lagging = defaults.mirrored or (stored.log_end or 0) > (stored.copied_to or 0)
     waiting = STOPPED if is_lagging else None
     if not tiered:
-        waiting = untiered(name.topic, has_tier=has_bucket)
+        waiting = untiered(name.topic, has_tier=defaults.tiering)
     gaps = GapFile(quarantine, PosixDisk(), name, stored.topic_id).load() if stored.topic_id else RecordedGaps()
     age_ms = stored.find_unarchived_age_ms(time.time_ns() // 1_000_000)
     return PartitionStatus(
@@ -135,7 +135,7 @@ def _partition_row(stored: StoredPartition, quarantine: Path, has_bucket: bool) 
         log_end=stored.log_end,
         gaps=[list(gap) for gap in (*gaps.found, *gaps.lost)],
         local_bytes=sum(segment.size_bytes for segment in local.segments) if local else 0,
-        remote_bytes=stored.remote.size_bytes if stored.remote else None if has_bucket else 0,
+        remote_bytes=stored.remote.size_bytes if stored.remote else None if defaults.tiering else 0,
         oldest_uncopied_ms=age_ms,
         oldest_unarchived_ms=age_ms,
         waiting=asdict(waiting) if waiting else None,

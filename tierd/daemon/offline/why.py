@@ -38,7 +38,7 @@ def explain_offline(settings: Settings, name: TopicPartition) -> dict[str, Any]:
         delay_ms = preview.delete_delay_ms(None if catalog is None else catalog.partition(view.id))
     waiting = STOPPED if view.settings.remote_storage_enable else untiered(name.topic, has_tier=True)
     segments = uncopied(view, stored.copied_to)
-    is_lagging = bool(segments) or view.log_end > (stored.copied_to or 0)
+    is_lagging = state.defaults.mirrored or bool(segments) or view.log_end > (stored.copied_to or 0)
     answers = {
         "copy": explain_upload(view, waiting if is_lagging else None, segments),
         "local": explain_local_segment(view, committed, now_ms=now_ms, blocker=STOPPED, waiting=waiting),

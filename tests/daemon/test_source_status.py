@@ -1,0 +1,170 @@
+"""A mirror's source in status, why, /health, the metrics and the status page."""
+
+from dataclasses import replace
+from unittest.mock import AsyncMock
+
+import pytest
+
+from broker.client import Client, batch
+from broker.file_tier import FileTier
+from broker.running import RunningBroker, settings
+from kit.fakes.clock import FakeClock
+from tierd.broker.monitoring.source import SourceMonitor
+from tierd.broker.partitions.data_dirs import DataDir
+from tierd.cli.commands.status_text import Layout, format_overview
+from tierd.daemon.commands.why_cost_retention import QueryCommands
+from tierd.daemon.health_monitor import HealthMonitor
+from tierd.daemon.status_page import SnapshotSource
+from tierd.status.mirror_progress import FetchState, MirrorProgress, PartitionProgress
+from tierd.status.source_expiry import SourceRetention
+from tierd.web.page.render import render_page
+from tierd.web.page.view import View
+
+HOUR_MS = 3_600_000
+
+
+class Mirror:
+    """A broker with the topic `t`, whose fetcher's progress the test sets."""
+
+    def __init__(self, broker, clock):
+        self.broker, self.clock = broker, clock
+        self.partition = broker.broker.partitions.get("t", 0)
+        self.read_retention = AsyncMock(return_value={"t": SourceRetention(retention_ms=10 * HOUR_MS)})
+        self.fetched = PartitionProgress(name=self.partition.name, position=0, source_log_start=0, source_last_stable=0)
+        self.progress = MirrorProgress(cluster_id="abc")
+        self.set(complete_through_ms=clock.now_ms())
+        self.monitor = SourceMonitor(broker.broker.partitions, self._read_progress, self.read_retention)
+        broker.broker.source = self.monitor
+
+    def _read_progress(self):
+        return replace(self.progress, partitions={self.partition.id: self.fetched})
+
+    def set(self, **changes):
+        self.fetched = replace(self.fetched, **changes)
+
+    def sample(self, after_ms):
+        self.clock.advance(after_ms)
+        self.broker.run(self.monitor.sample())
+
+    def lag_ms(self):
+        self.monitor.refresh()
+        return self.monitor.find_lag_ms(self.partition)
+
+    def health(self):
+        monitor = HealthMonitor(self.broker.broker, None)
+        self.broker.run(monitor.refresh())
+        health = self.broker.call(monitor.health)
+        return health.state, list(health.reasons)
+
+    def metrics(self):
+        samples = self.broker.run(HealthMonitor(self.broker.broker, None).samples())
+        return {(sample.name, *sample.labels): sample.value for sample in samples}
+
+    def snapshot(self):
+        return self.broker.run(SnapshotSource(self.broker.broker, None, list).get())
+
+
+@pytest.fixture
+def mirror(tmp_path):
+    clock = FakeClock()
+    broker = RunningBroker(settings(tmp_path, remote=True), FileTier(tmp_path / "bucket-file"), clock)
+    broker.start()
+    with Client(broker.address) as client:
+        client.create("t")
+    yield Mirror(broker, clock)
+    broker.stop()
+
+
+def test_current_mirror_has_no_lag_and_never_reads_the_retention(mirror):
+    for _ in range(5):
+        mirror.set(complete_through_ms=mirror.clock.now_ms())
+        mirror.sample(10_000)
+    assert (mirror.lag_ms(), mirror.health(), mirror.metrics()["tierd_source_up",]) == (None, ("ok", []), 1)
+    mirror.read_retention.assert_not_called()
+
+
+def test_backlog_is_archive_lag_until_it_is_uploaded(mirror):
+    old_ms = mirror.clock.now_ms() - 3 * HOUR_MS
+    mirror.set(position=1, source_last_stable=3, complete_through_ms=None, last_timestamp_ms=old_ms)
+    metrics = mirror.metrics()
+    assert metrics["tierd_oldest_unarchived_seconds", "t", "0"] == 3 * 3600
+    assert metrics["tierd_source_lag_offsets", "t", "0"] == 2
+    assert mirror.health() == ("ok", [])
+    assert mirror.monitor.explain_lag(mirror.partition).detail == "offsets 1 to 2 are not fetched yet"
+    mirror.sample(0)
+    with Client(mirror.broker.address) as client:
+        client.produce("t", batch(3))
+    mirror.set(position=3, complete_through_ms=mirror.clock.now_ms())
+    assert mirror.lag_ms() == 3 * HOUR_MS
+    mirror.broker.call(mirror.partition.log.roll)
+    mirror.broker.copy_and_evict("t", 3)
+    assert mirror.lag_ms() is None
+
+
+@pytest.mark.parametrize("timestamp_ms", [1, 2**60, None])
+def test_wrong_timestamps_do_not_distort_the_lag_of_a_mirror_that_was_current(mirror, timestamp_ms):
+    mirror.set(source_last_stable=3, last_timestamp_ms=timestamp_ms)
+    mirror.clock.advance(5_000)
+    assert mirror.lag_ms() == 5_000
+
+
+def test_outage_of_the_source_is_reported_once_and_counts_as_lag(mirror):
+    mirror.progress = replace(mirror.progress, error="refused\x1b", unreachable_since_ms=mirror.clock.now_ms())
+    mirror.set(state=FetchState.WAITING, reason="no leader")
+    mirror.clock.advance(2_000)
+    state, (reason,) = mirror.health()
+    assert (state, mirror.lag_ms(), mirror.metrics()["tierd_source_up",]) == ("degraded", 2_000, 0)
+    assert reason.startswith("cannot reach the source cluster since")
+    assert reason.endswith("refused\\x1b; retrying")
+
+
+@pytest.mark.parametrize(("state", "kind"), [(FetchState.STOPPED, "stopped"), (FetchState.WAITING, "not fetched")])
+def test_partition_that_is_not_fetched_appears_everywhere(mirror, state, kind):
+    mirror.set(state=state, reason="offsets 5 to 9 differ; run `tierd refetch t`")
+    health, (reason,) = mirror.health()
+    assert (health, mirror.metrics()["tierd_problems", kind]) == ("degraded", 1)
+    assert reason.endswith("offsets 5 to 9 differ; run `tierd refetch t`")
+    snapshot = mirror.snapshot()
+    assert (snapshot.summary.topics["t"].state, snapshot.summary.totals.lag_ms) == ("problem", 1)
+    assert f"  {reason}" in format_overview(snapshot.summary, Layout(width=200))
+    assert "differ; run <code>tierd refetch t</code>" in render_page(snapshot, View())
+
+
+def test_denied_topic_without_a_log_is_a_problem_that_why_explains(mirror):
+    mirror.progress = replace(mirror.progress, topic_errors={"secret": "Read is denied"})
+    assert mirror.health() == ("degraded", ["secret: not fetched: Read is denied"])
+    why = QueryCommands(mirror.broker.broker, None, AsyncMock()).handlers()["why"]
+    answer = mirror.broker.run(why({"topic": "secret", "partition": 0}, print)).result["copy"]
+    assert (answer["reason"], answer["detail"]) == ("source", "Read is denied")
+
+
+def test_full_disk_does_not_fail_the_health_check(mirror, monkeypatch):
+    monkeypatch.setattr(DataDir, "space", lambda _: (10**9, -1))
+    state, (reason,) = mirror.health()
+    assert (state, reason.partition(" ")[2]) == ("degraded", "is full: fetching is paused")
+
+
+def test_expiry_warning_lasts_while_an_old_backlog_does_not_shrink(mirror):
+    mirror.set(source_last_stable=100, complete_through_ms=None)
+    mirror.sample(0)
+    mirror.set(position=1, source_last_stable=200, last_timestamp_ms=mirror.clock.now_ms() - 9 * HOUR_MS)
+    mirror.sample(30_000)
+    assert mirror.health() == ("ok", []), "the first fetch only reveals the age"
+    mirror.sample(30_000)
+    risk = "may expire in the source before they are fetched: the oldest is 9h 1m old, and retention.ms is 10h"
+    assert mirror.health() == ("degraded", [f"t-0: offsets 1 to 199 {risk}"])
+    mirror.set(position=50, last_timestamp_ms=mirror.clock.now_ms() - 8 * HOUR_MS)
+    mirror.sample(30_000)
+    assert mirror.health() == ("ok", [])
+    mirror.read_retention.assert_called_once_with({"t"})
+
+
+def test_expiry_warning_follows_the_log_start_without_the_settings(mirror):
+    mirror.read_retention.return_value = {}
+    mirror.set(position=20, source_last_stable=100)
+    mirror.sample(0)
+    mirror.sample(30_000)
+    assert mirror.health() == ("ok", [])
+    mirror.set(source_log_start=10)
+    mirror.sample(30_000)
+    assert mirror.health()[1][0].endswith("its log start offset has advanced to 10")

@@ -54,9 +54,14 @@ VARYING = {
 class Step:
     """A command of a page, and the output that the page shows for it."""
 
+    page: str
     line_number: int
     command: str
     shown: list[str] = field(default_factory=list)
+
+    @property
+    def place(self):
+        return f"{self.page}:{self.line_number}"
 
 
 def read_steps(page):
@@ -65,7 +70,7 @@ def read_steps(page):
         if line.startswith("```"):
             in_block = line == "```console"
         elif in_block and line.startswith("$ "):
-            steps.append(Step(number, line[2:]))
+            steps.append(Step(page, number, line[2:]))
         elif in_block and line.startswith("> "):
             steps[-1].command += f"\n{line[2:]}"
         elif in_block:
@@ -105,11 +110,10 @@ def differences(shown, printed):
     return diff
 
 
-def follow(page, tmp_path, programs=None):
-    """Run *page* with the directory *programs* on the PATH, check its output, and return its working directory."""
+def follow(steps, tmp_path, programs=None):
+    """Run *steps* with the directory *programs* on the PATH, check their output, and return the working directory."""
     if subprocess.run([*UNSHARE, "true"], check=False).returncode != 0:
         pytest.skip("needs user namespaces")
-    steps = read_steps(page)
     assert steps
     env = installed.from_wheel().environment | {"HOME": str(tmp_path), "MINIO_UPDATE": "off"}
     if programs:
@@ -126,10 +130,10 @@ def follow(page, tmp_path, programs=None):
     report = []
     for step, output in zip(steps, outputs, strict=False):
         if diff := differences(step.shown, output.splitlines()):
-            report += [f"{page}:{step.line_number}: other output (- page, + printed)", f"$ {step.command}", *diff, ""]
+            report += [f"{step.place}: other output (- page, + printed)", f"$ {step.command}", *diff, ""]
     if len(outputs) < len(steps):
         step = steps[len(outputs)]
-        report += [f"{page}:{step.line_number}: exit code {result.returncode}", f"$ {step.command}", unfinished]
+        report += [f"{step.place}: exit code {result.returncode}", f"$ {step.command}", unfinished]
         report += [f"{log.name}:\n{log.read_text()[-2000:]}" for log in sorted(work.glob("*.log"))]
     if report:
         pytest.fail("\n".join(report), pytrace=False)
@@ -157,7 +161,7 @@ def test_own_mode_page_works_as_written(tmp_path):
     require_kcat()
     if minio.command() is None:
         pytest.skip("needs MinIO")
-    work = follow("docs/quickstart.md", tmp_path, Path(minio.command()).parent)
+    work = follow(read_steps("docs/quickstart.md"), tmp_path, Path(minio.command()).parent)
     restored = list((work / "restored/orders-0").glob("*.log"))
     (uploaded,) = (work / "minio/archive/quickstart").glob("orders-*/0/*.log")
     assert [path.name[:20] for path in restored] == [uploaded.name[:20]]
@@ -165,16 +169,22 @@ def test_own_mode_page_works_as_written(tmp_path):
 
 @pytest.mark.e2e
 @pytest.mark.kafka
-def test_watch_mode_page_works_as_written(tmp_path):
-    work = follow("docs/quickstart-watch.md", tmp_path, write_kafka_scripts(tmp_path / "bin"))
+def test_watch_mode_and_mirror_mode_pages_work_as_written(tmp_path):
+    """The mirror's page starts with the broker of watch mode's page, and leaves it unchanged."""
+    steps = read_steps("docs/quickstart-watch.md")
+    at = next(number for number, step in enumerate(steps) if step.command.startswith("tierd "))
+    steps[at:at] = [*read_steps("docs/quickstart-mirror.md"), Step("", 0, "unset TIERD_CONFIG")]
+    work = follow(steps, tmp_path, write_kafka_scripts(tmp_path / "bin"))
     segment = "orders-0/00000000000000000000.log"
     assert (work / "restored-logs" / segment).read_bytes() == (work / "kafka-logs" / segment).read_bytes()
+    (mirrored,) = (work / "archive").glob("orders-*/0/*.log")
+    assert mirrored.stat().st_size == (work / "kafka-logs" / segment).stat().st_size
 
 
 @pytest.mark.e2e
 def test_archive_mode_page_works_as_written(tmp_path):
     require_kcat()
-    work = follow("docs/quickstart-archive.md", tmp_path)
+    work = follow(read_steps("docs/quickstart-archive.md"), tmp_path)
     assert [path.relative_to(work).parts[0] for path in work.rglob("orders-*/**/*.log")] == ["bucket"]
 
 

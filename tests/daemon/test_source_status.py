@@ -108,6 +108,20 @@ def test_wrong_timestamps_do_not_distort_the_lag_of_a_mirror_that_was_current(mi
     assert mirror.lag_ms() == 5_000
 
 
+def test_transaction_that_stays_open_in_the_source_is_lag_and_can_expire(mirror):
+    for position in (1, 2, 3):
+        mirror.set(position=position, source_last_stable=position, source_high_watermark=9)
+        mirror.set(complete_through_ms=mirror.clock.now_ms())
+        assert mirror.lag_ms() is None
+        mirror.sample(10_000)
+    mirror.sample(10_000)
+    mirror.sample(6 * HOUR_MS)
+    mirror.set(complete_through_ms=mirror.clock.now_ms())
+    assert mirror.lag_ms() == 6 * HOUR_MS + 10_000
+    assert mirror.monitor.explain_lag(mirror.partition).detail.startswith("offsets 3 to 8 wait for an open transaction")
+    assert mirror.health()[1][0].startswith("t-0: offsets 3 to 8 may expire")
+
+
 def test_outage_of_the_source_is_reported_once_and_counts_as_lag(mirror):
     mirror.progress = replace(mirror.progress, error="refused\x1b", unreachable_since_ms=mirror.clock.now_ms())
     mirror.set(state=FetchState.WAITING, reason="no leader")

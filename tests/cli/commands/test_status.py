@@ -30,6 +30,7 @@ COLUMNS = {
     "remote_bytes",
     "oldest_uncopied_ms",
     "oldest_unarchived_ms",
+    "source",
     "compaction",
     "waiting",
 }

@@ -33,6 +33,8 @@ class _History:
     first_seen_ms: int
     log_start: int | None = None
     is_source_deleting: bool = False
+    transaction: tuple[int, int] | None = None
+    """The offset at which an open transaction in the source held up fetching, and the time of its first sample."""
     backlog: Backlog | None = None
     is_backlog_dated: bool = False
     """Whether the age of `backlog` comes from a record's timestamp."""
@@ -77,6 +79,10 @@ class SourceMonitor:
         due: list[tuple[Partition, _History, Backlog, Backlog]] = []
         for part, fetched in progress.partitions.items():
             history, start, stop = histories[part], fetched.source_log_start, fetched.source_last_stable
+            if self._find_transaction_ms(part, fetched) is not None:
+                stop = fetched.source_high_watermark  # retention does not wait for a transaction
+            else:
+                history.transaction = (fetched.position, now_ms) if _is_behind_transaction(fetched) else None
             history.is_source_deleting |= history.log_start is not None and (start or 0) > history.log_start
             history.log_start = start
             if start is None or stop is None or stop <= fetched.position or fetched.state is FetchState.RETIRING:
@@ -110,8 +116,17 @@ class SourceMonitor:
             for topic in old:
                 known[topic] = at_ms, found.get(topic) or (known[topic][1] if topic in known else SourceRetention())
 
+    def _find_transaction_ms(self, part: PartitionId, fetched: PartitionProgress) -> int | None:
+        """Return since when the same open transaction has held up fetching, if a sample has seen it."""
+        history = self._histories.get(part)
+        if history is None or history.transaction is None or not _is_behind_transaction(fetched):
+            return None
+        return history.transaction[1] if history.transaction[0] == fetched.position else None
+
     def _find_unfetched_since_ms(self, part: PartitionId, fetched: PartitionProgress) -> int:
         """Estimate since when the source has had the next record. Producers choose timestamps, so they are bounded."""
+        if (transaction_ms := self._find_transaction_ms(part, fetched)) is not None:
+            return transaction_ms
         history = self._histories.get(part)
         first_seen_ms = self._started_ms if history is None else history.first_seen_ms
         timestamp_ms = fetched.last_timestamp_ms if fetched.lag_offsets else None
@@ -138,6 +153,7 @@ class SourceMonitor:
             fetched.state is FetchState.FETCHING
             and self.progress.error is None
             and fetched.lag_offsets == 0
+            and self._find_transaction_ms(partition.id, fetched) is None
             and now_ms - (fetched.complete_through_ms or 0) <= _CURRENT_MS
         )
         if not is_current and fetched.state is not FetchState.RETIRING:
@@ -156,6 +172,8 @@ class SourceMonitor:
             return Waiting(WaitReason.SOURCE, describe_fetch_state(fetched.state, fetched.reason))
         if fetched is not None and fetched.lag_offsets:
             return Waiting(WaitReason.BEHIND, f"{_format_backlog(fetched)} are not fetched yet")
+        if fetched is not None and self._find_transaction_ms(partition.id, fetched) is not None:
+            return Waiting(WaitReason.SOURCE, f"{_format_backlog(fetched)} wait for an open transaction in the source")
         return None
 
     @property
@@ -196,7 +214,7 @@ class SourceMonitor:
                 yield Problem(
                     ProblemKind.NOT_FETCHED, str(fetched.name), describe_fetch_state(fetched.state, fetched.reason)
                 )
-            if (history := self._histories.get(part)) is not None and history.risk and fetched.lag_offsets:
+            if (history := self._histories.get(part)) is not None and history.risk and _count_backlog(fetched):
                 detail = f"{_format_backlog(fetched)} may expire in the source before they are fetched: {history.risk}"
                 yield Problem(ProblemKind.EXPIRING, str(fetched.name), detail)
 
@@ -205,8 +223,16 @@ def describe_fetch_state(state: FetchState, reason: str | None) -> str:
     return f"{'fetching has stopped' if state is FetchState.STOPPED else 'not fetched'}: {printable(reason or state)}"
 
 
+def _is_behind_transaction(fetched: PartitionProgress) -> bool:
+    return fetched.lag_offsets == 0 and _count_backlog(fetched) > 0
+
+
+def _count_backlog(fetched: PartitionProgress) -> int:
+    return fetched.lag_offsets or max(0, (fetched.source_high_watermark or 0) - fetched.position)
+
+
 def _format_backlog(fetched: PartitionProgress) -> str:
-    return f"offsets {fetched.position} to {fetched.position + (fetched.lag_offsets or 1) - 1}"
+    return f"offsets {fetched.position} to {fetched.position + _count_backlog(fetched) - 1}"
 
 
 def _add_mark(history: _History, partition: Partition, offset: int, since_ms: int) -> None:

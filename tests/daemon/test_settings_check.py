@@ -18,6 +18,7 @@ from tierd.daemon import registry_state, remote_binding
 OWN = "--data d --listen 127.0.0.1:0 "
 S3 = OWN + "--remote s3://bucket/ --set "
 WATCH = "--mode watch --remote file:b --bootstrap 127.0.0.1:1 --listen 127.0.0.1:0 --node-id 7 --data "
+MIRROR = "--mode mirror --remote file:b --bootstrap 127.0.0.1:1 --listen 127.0.0.1:0 --data "
 REFUSED = {
     OWN + "--bootstrap 127.0.0.1:1": "require --mode watch",
     OWN + "--set tierd.audit.file=absent/audit.log": "does not exist",
@@ -42,6 +43,10 @@ REFUSED = {
     WATCH + "kafka --node-id 8": "belongs to node 7",
     WATCH + "kafka --set watch.pin.dir=plain/pins": "is not a directory",
     WATCH + "kafka --set watch.client.no.such.property=1": "no.such.property",
+    MIRROR + "d --client-config absent": "absent",
+    MIRROR + "d --state watched": "was used in watch mode",
+    MIRROR + "logs": "not a mirror's",
+    "--data mirrored --listen 127.0.0.1:0": "data directory of a mirror",
 }
 ACCEPTED = [
     OWN + "--remote file:b --set tierd.audit.file=audit.log --set http.address=127.0.0.1:0",
@@ -51,6 +56,7 @@ ACCEPTED = [
     OWN + "--state bound --remote file:b --set remote.s3.endpoint=minio:9000",
     S3 + "remote.s3.endpoint=http://127.0.0.1:1",
     WATCH + "kafka",
+    MIRROR + "mirrored",
 ]
 
 
@@ -58,8 +64,9 @@ ACCEPTED = [
 def directories(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     Path("plain").write_text("text")
-    for name in ("kafka", "watched", "bound", "foreign"):
-        Path(name).mkdir()
+    for name in ("kafka", "watched", "bound", "foreign", "logs/t-0", "mirrored"):
+        Path(name).mkdir(parents=True)
+    Path("mirrored/tierd-mirror").touch()
     Path("kafka/meta.properties").write_text("version=1\nnode.id=7\ncluster.id=MkU3OEVBNTcwNTJENDM2Qg\n")
     Path("link").symlink_to("kafka")
     with closing(Registry.open(Path("watched/registry.sqlite"))) as registry:

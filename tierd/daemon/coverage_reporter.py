@@ -12,7 +12,7 @@ from tierd.base.errors import TierdError
 from tierd.base.ids import PartitionId, Uuid
 from tierd.broker.broker import Broker
 from tierd.broker.partitions.partition import Partition
-from tierd.daemon.excluded_topics import find_untiered_topics
+from tierd.daemon.excluded_topics import find_excluded_topics
 from tierd.remote.metadata._stopped_topic import StoppedTopic
 from tierd.tierer import messages as m
 from tierd.tierer.client import TiererClient
@@ -37,7 +37,7 @@ class CoverageReporter:
 
     async def write(self, *, only_if_changed: bool = False) -> None:
         """A failure is not an error: readers then assume that the archive ends earlier."""
-        reasons = {excluded.topic: excluded.detail for excluded in find_untiered_topics(self.broker)}
+        reasons = {excluded.topic: excluded.detail for excluded in find_excluded_topics(self.broker)}
         state = reasons, sum(part.remote.copied_to or 0 for part in self.broker.partitions if part.remote)
         if only_if_changed and (state == self._written or not state[1]):
             return

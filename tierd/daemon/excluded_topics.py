@@ -9,7 +9,7 @@ from tierd.broker.monitoring.status import TIERER_WAIT_S
 from tierd.config._modes import mode_of
 from tierd.tierer import messages as m
 from tierd.tierer.client import TiererClient
-from tierd.watch.model.excluded_topics import ExcludedTopic, check_internal, check_settings
+from tierd.watch.model.excluded_topics import ExcludedTopic, check_internal, check_patterns, check_settings
 
 
 async def list_excluded_topics(broker: Broker, tierer: TiererClient | None) -> Sequence[ExcludedTopic] | None:
@@ -17,7 +17,7 @@ async def list_excluded_topics(broker: Broker, tierer: TiererClient | None) -> S
     if tierer is None or not mode_of(broker.settings).writes_bucket:
         return None
     if mode_of(broker.settings).owns_logs:
-        return find_untiered_topics(broker)
+        return find_excluded_topics(broker)
     try:
         async with asyncio.timeout(TIERER_WAIT_S):
             return await tierer.call(m.GetExcludedTopics()) if tierer.ready else None
@@ -25,9 +25,14 @@ async def list_excluded_topics(broker: Broker, tierer: TiererClient | None) -> S
         return None
 
 
-def find_untiered_topics(broker: Broker) -> list[ExcludedTopic]:
-    """Return the excluded topics of own mode by name."""
-    found = (
-        check_internal(topic.name) or check_settings(topic.name, topic.settings) for topic in broker.partitions.topics()
-    )
-    return sorted(filter(None, found), key=lambda excluded: excluded.topic)
+def find_excluded_topics(broker: Broker) -> list[ExcludedTopic]:
+    """Return the excluded topics of own or mirror mode by name."""
+    found = {
+        topic.name: check_internal(topic.name) or check_settings(topic.name, topic.settings)
+        for topic in broker.partitions.topics()
+    }
+    if broker.source is not None:
+        mirror = broker.settings.mirror
+        for name in {*found, *broker.source.progress.source_topics}:
+            found[name] = check_patterns(name, mirror.include, mirror.exclude, "mirror") or found.get(name)
+    return sorted(filter(None, found.values()), key=lambda excluded: excluded.topic)

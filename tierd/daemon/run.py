@@ -20,8 +20,9 @@ from tierd.daemon.commands.status_copy_evict import ControlCommands
 from tierd.daemon.config_reload import ConfigReloader, SettingsLoader
 from tierd.daemon.coverage_reporter import CoverageReporter
 from tierd.daemon.erase.command import EraseCommand
-from tierd.daemon.excluded_topics import find_untiered_topics
+from tierd.daemon.excluded_topics import find_excluded_topics
 from tierd.daemon.health_monitor import HealthMonitor
+from tierd.daemon.mirroring import Mirroring, create_source_client
 from tierd.daemon.remote_binding import record_remote
 from tierd.daemon.split_group_warning import warn_of_split_groups
 from tierd.daemon.stall_detector import EventLoopStallDetector
@@ -95,6 +96,8 @@ class _Daemon:
         self._ballast: asyncio.Future[None] | None = None
         self._claim_recorded = False
         self._exclusion_log = ExclusionLog()
+        self._source = create_source_client(settings) if mode_of(settings).mirrors_cluster else None
+        self._mirroring: Mirroring | None = None
 
     async def main(self) -> int:
         loop = asyncio.get_running_loop()
@@ -142,12 +145,14 @@ class _Daemon:
         notice = explain_adopted(self._settings) if mode_of(self._settings).owns_logs else None
         if notice is not None and any(topic.row.adopted for topic in broker.partitions.topics()):
             log.info("%s", notice)
+        if self._source is not None and tierer is not None:
+            self._mirroring = Mirroring(broker, tierer, self._source)
         self._log_excluded_topics(broker)
         monitor = HealthMonitor(broker, tierer)
         OUTAGE_LOG_FILTER.is_outage = lambda: monitor.outage is not None
         reloader = ConfigReloader(broker, tierer, self._load_settings)
         erase = EraseCommand(broker, tierer, self._storage.disk)
-        commands = ControlCommands(broker, tierer, self._settings.state_dir, erase).handlers()
+        commands = ControlCommands(broker, tierer, self._settings.state_dir, erase, self._mirroring).handlers()
         commands = with_auditing({**commands, "reload": reloader.handle_request}, broker.components.audit)
         control = ControlServer(self._settings.control_socket, commands)
         http = self._http_server(monitor, SnapshotSource(broker, tierer, erase.list_warnings))
@@ -222,7 +227,9 @@ class _Daemon:
         tasks.append(asyncio.ensure_future(monitor.log_changes()))
         if tierer is not None and mode_of(self._settings).follows_cluster:
             tasks.append(asyncio.ensure_future(warn_of_split_groups(broker, tierer)))
-        if tierer is not None and mode_of(self._settings).owns_logs:
+        if self._mirroring is not None:
+            tasks.append(asyncio.ensure_future(self._mirroring.run()))
+        elif tierer is not None and mode_of(self._settings).owns_logs:
             tasks.append(asyncio.ensure_future(CoverageReporter(broker, tierer).run()))
         try:
             while not stopped.done():
@@ -242,11 +249,13 @@ class _Daemon:
             stopped.cancel()
             for background in tasks:
                 background.cancel()
+            if self._mirroring is not None:  # nothing may be appended once the broker has stopped
+                await asyncio.wait(tasks[-1:])
 
     def _log_excluded_topics(self, broker: Broker) -> None:
-        """Log the topics that own mode has started to leave out. In watch mode, the tierer does that."""
+        """Log the topics that own or mirror mode has started to leave out. In watch mode, the tierer does that."""
         if mode_of(self._settings).owns_logs and broker.tier is not None:
-            self._exclusion_log.update(find_untiered_topics(broker))
+            self._exclusion_log.update(find_excluded_topics(broker))
 
     async def _record_late_claim(self, broker: Broker) -> None:
         """Bind the state directory to the bucket once a claim that was pending at startup is held."""

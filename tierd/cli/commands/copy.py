@@ -26,6 +26,8 @@ def copy(
     segments and all metadata are in the bucket; failed deletes do not affect it. --dry-run neither rolls nor uploads.
     In watch mode, run it on every node: each uploads the partitions that its broker leads.
 
+    In mirror mode, --wait --roll first fetches up to the source's current end.
+
     --roll also uploads segments that wait for compaction. The bucket then keeps their superseded records.
 
     Exits with 3 if some segments cannot be uploaded yet; they are listed with the reason.

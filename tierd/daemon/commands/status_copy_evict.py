@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import Callable, Coroutine
 from dataclasses import asdict, replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -17,6 +18,7 @@ from tierd.daemon.commands.users import UserCommands
 from tierd.daemon.commands.why_cost_retention import QueryCommands
 from tierd.daemon.coverage_reporter import CoverageReporter
 from tierd.daemon.erase.command import EraseCommand
+from tierd.daemon.mirroring import Mirroring
 from tierd.daemon.status_document import collect_status
 from tierd.daemon.topics.commands import TopicCommands
 from tierd.remote.status.failures import printable
@@ -34,12 +36,20 @@ class ControlCommands:
     """The daemon's command handlers: implements `status`, `copy`, `evict` and `keys`, and builds the table of all
     control socket handlers. Event loop thread only."""
 
-    def __init__(self, broker: Broker, tierer: TiererClient | None, state_dir: Path, erase: EraseCommand) -> None:
+    def __init__(
+        self,
+        broker: Broker,
+        tierer: TiererClient | None,
+        state_dir: Path,
+        erase: EraseCommand,
+        mirroring: Mirroring | None = None,
+    ) -> None:
         self._broker = broker
         self._mode = mode_of(broker.settings)
         self._tierer = tierer
         self._state_dir = state_dir
         self._erase = erase
+        self._mirroring = mirroring
 
     def handlers(self) -> dict[str, Handler]:
         table: dict[str, Handler] = {"status": self._status, "copy": self._copy, "evict": self._evict}
@@ -63,20 +73,33 @@ class ControlCommands:
             if roll and self._mode.owns_logs:
                 self._broker.housekeeping.report_active_segments()
             return await _respond(tierer, tierer.call(m.PlanCopy(roll)), lambda: tierer.heartbeat.unresponsive_reason)
-        if roll and self._mode.owns_logs:
-            await self._broker.housekeeping.roll()
-        await self._broker.housekeeping.catch_up()  # include segments that were closed a moment ago
-        timeout_ms = request.get("timeout_ms")
-        wait = bool(request.get("wait"))
-        work = tierer.run_command(m.Copy(wait, timeout_ms, roll), _reporter(progress))
-        if wait:
-            work = self._complete_copy(work)
+        timeout_ms, wait = request.get("timeout_ms"), bool(request.get("wait"))
+        if wait and self._mirroring is not None:
+            upload = partial(self._upload_mirrored, roll, progress)
+            work = self._mirroring.copy(upload, roll, timeout_ms, progress)
+        else:
+            await self._close_segments(roll)
+            work = self._upload(wait, roll, progress, timeout_ms)
         try:
             # The tierer enforces the timeout. This one ends the command if the tierer hangs.
             async with asyncio.timeout(None if timeout_ms is None else timeout_ms / 1000 + _GRACE_S):
                 return await _respond(tierer, work, lambda: tierer.heartbeat.unresponsive_reason)
         except TimeoutError:
-            return await _to_response(None, CommandResult(outcome=Outcome.TIMEOUT, detail=TIERER_UNRESPONSIVE))
+            detail = TIERER_UNRESPONSIVE if self._mirroring is None else "repeat the command with a longer --timeout"
+            return await _to_response(None, CommandResult(outcome=Outcome.TIMEOUT, detail=detail))
+
+    async def _close_segments(self, roll: bool) -> None:
+        if roll and self._mode.owns_logs:
+            await self._broker.housekeeping.roll()
+        await self._broker.housekeeping.catch_up()  # include segments that were closed a moment ago
+
+    async def _upload(self, wait: bool, roll: bool, progress: Progress, timeout_ms: int | None) -> CommandResult:
+        work = self._require_tierer().run_command(m.Copy(wait, timeout_ms, roll), _reporter(progress))
+        return await (self._complete_copy(work) if wait else work)
+
+    async def _upload_mirrored(self, roll: bool, progress: Progress, timeout_ms: int | None) -> CommandResult:
+        await self._close_segments(roll)
+        return await self._upload(True, roll, progress, timeout_ms)
 
     async def _complete_copy(self, copying: Coroutine[Any, Any, CommandResult]) -> CommandResult:
         """Wait for the tierer's result of `tierd copy`, then complete it with the broker's share of the work.
@@ -92,7 +115,7 @@ class ControlCommands:
                 detail = f"consumer group offsets or ACLs are not in the bucket: {printable(str(error))}"
                 outcome = outcome_of(error) if isinstance(error, Exception) else Outcome.FAILED
                 result = replace(result, outcome=outcome, detail=detail)
-            if self._mode.owns_logs:
+            if self._mode.accepts_writes:
                 await CoverageReporter(self._broker, self._require_tierer()).write()
             failures, _ = await all_failures(self._broker, self._tierer)
             return with_failures(replace(result, failures=()), failures)

@@ -38,6 +38,7 @@ from tierd.tierer.archive_session import ArchiveSession
 from tierd.tierer.client import ARCHIVE_COMMAND, COMMAND, WATCH_COMMAND, TiererClient
 from tierd.tierer.own_session import OwnSession
 from tierd.tierer.watch_session import WatchSession
+from tierd.tiering.model.mirror_options import mirror_options
 from tierd.tiering.model.options import OpenReport, OpenRequest, TiererOptions
 from tierd.tiering.model.watch_options import watch_options
 from tierd.worker.client import LOW_PRIORITY_COMMAND, WorkerClient
@@ -361,6 +362,7 @@ def tierer_options(settings: Settings) -> TiererOptions:
         disk_drop_bytes=settings.disk_drop_bytes,
         topics=settings.topic_defaults,
         watch=watch_options(settings.watch) if mode_of(settings).reads_broker_files else None,
+        mirror=mirror_options(settings.mirror) if mode_of(settings).mirrors_cluster else None,
     )
 
 

@@ -14,8 +14,8 @@ def report(tmp_path, *sets, **given):
 
 def test_options_belong_to_the_mode_that_the_file_names(tmp_path):
     (path := tmp_path / "tierd.toml").write_text(
-        'mode = "mirror"\n[mirror]\ntopics.exclude = ["tmp-*"]\nclient.config = "source.properties"\n'
-        '[mirror.client]\n"client.rack" = "a"\n'
+        'mode = "mirror"\n[mirror]\ntopics.exclude = ["tmp-*"]\n'
+        '[mirror.client]\nconfig = "source.properties"\n"client.rack" = "a"\n'
     )
     loaded = report(tmp_path, mode=None, config=path)
     mirror = loaded.settings.mirror

@@ -121,7 +121,7 @@ def test_clients_are_held_to_kafkas_spellings(name, text):
 
 def test_every_displayed_default_parses_back():
     defaults = {field.setting.path: field.default for field in daemon_settings() if not field.required}
-    defaults = {name: value for name, value in defaults.items() if value is not None and name != "watch.client"}
+    defaults = {name: value for name, value in defaults.items() if value is not None and not name.endswith(".client")}
     for name, value in (defaults | {name: rule.default for name, rule in BY_NAME.items()}).items():
         if name != "internal.segment.bytes":
             assert KINDS[name].read(KINDS[name].show(value)) == value, name

@@ -84,9 +84,9 @@ class Mirroring:
         result = await upload(remaining_ms())
         if failure is None and (error := self._mirror.progress().error) is not None:
             failure = CommandResult(outcome=Outcome.UNAVAILABLE, detail=printable(error))
-        if failure is None:
+        if failure is None or failure.outcome is Outcome.PINNED:
             result = await self._reporter.complete_copy(result, remaining_ms(), required=roll)
-        elif result.outcome in (Outcome.DONE, Outcome.PINNED, failure.outcome):
+        if failure is not None and result.outcome in (Outcome.DONE, Outcome.PINNED, failure.outcome):
             result = replace(result, outcome=failure.outcome, detail=failure.detail)
         return with_failures(result, [row for row in self._list_unfetched() if row not in result.failures])
 
@@ -98,13 +98,16 @@ class Mirroring:
                 while not (await asyncio.wait({fetching}, timeout=_PROGRESS_INTERVAL_S))[0]:
                     counts = dict.fromkeys(("segments_done", "segments", "bytes_done", "bytes"), 0)
                     progress({**counts, "detail": self._describe_backlog()})
-            fetching.result()
+            unfinished = fetching.result()
         except TimeoutError:
             return CommandResult(outcome=Outcome.TIMEOUT, detail=self._describe_backlog())
         except TierdError as error:
             return CommandResult(outcome=Outcome.UNAVAILABLE, detail=printable(str(error)))
         finally:
             fetching.cancel()
+        for part, reason in unfinished.items():
+            if (partition := self._broker.partitions.by_id(part)) is not None:
+                return CommandResult(outcome=Outcome.PINNED, detail=f"{partition}: {printable(reason)}")
         return None
 
     def _describe_backlog(self) -> str:

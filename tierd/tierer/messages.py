@@ -421,6 +421,11 @@ class WriteCoverage(Request[None]):
 
 
 @dataclass(frozen=True)
+class FlushMetadata(Request[None]):
+    """A request to write the pending topic files and heads now."""
+
+
+@dataclass(frozen=True)
 class BindSourceCluster(Request[None]):
     """A mirror's request to record its source cluster in the bucket. It fails if the bucket has another one."""
 

@@ -68,6 +68,7 @@ class OwnModeHandlers:
             m.WriteBackup.handled_by(lambda request, _: tierer.write_backup(request.series, request.raw)),
             m.WriteCoverage.handled_by(lambda request, _: tierer.write_coverage(request.report)),
             m.BindSourceCluster.handled_by(self._bind_source_cluster),
+            m.FlushMetadata.handled_by(self._flush_metadata),
             m.ReadBackup.handled_by(lambda request, _: tierer.read_backup(request.series)),
             m.ReadKafkaSnapshot.handled_by(lambda request, _: tierer.read_kafka_snapshot(request.series)),
         )
@@ -92,6 +93,10 @@ class OwnModeHandlers:
         if not await context.ownership.verify():
             raise RemoteUnavailable(f"cannot record the source's cluster id: {context.claim_status.why_not_owned}")
         await context.blocking(lambda: bind_source_cluster(context.bucket, request.cluster_id))
+
+    async def _flush_metadata(self, request: m.FlushMetadata, _: Call) -> None:
+        if (error := await self._tierer.publisher.flush()) is not None:
+            raise error
 
     async def _verify_range(self, request: m.VerifyRange, _: Call) -> bool:
         return await self._tierer.retention.verify_remote_range(request.part, request.start, request.stop)

@@ -8,9 +8,11 @@ import asyncio
 import logging
 from dataclasses import dataclass, replace
 
+from tierd.archive.catalog.topic_state import TopicState
 from tierd.base.disk import Disk
 from tierd.base.errors import RemoteUnavailable, StartRefused
 from tierd.broker.broker import Broker
+from tierd.broker.common.coordinator_ports import OFFSETS_TOPIC
 from tierd.broker.partitions.manager import PartitionManager
 from tierd.broker.partitions.registry import INHERITED, TopicRow
 from tierd.broker.transactions.producer_ids import skip_earlier_ids
@@ -22,8 +24,10 @@ from tierd.daemon.metadata_backups import MetadataBackupClient
 from tierd.daemon.startup.disaster_recovery import restore_archived_groups
 from tierd.daemon.startup.kafka_settings import apply_topic_settings
 from tierd.daemon.startup.mirror_marker import remove_markers
+from tierd.remote.metadata.group_offset_files import encode_groups
 from tierd.remote.metadata.kafka_topic_settings import KafkaTopicSettings
 from tierd.remote.status.views import ClaimState
+from tierd.tierer import messages as m
 from tierd.tierer.client import TiererClient
 
 log = logging.getLogger(__name__)
@@ -47,19 +51,32 @@ class Promotion:
         archived = {} if file is None else file.by_id()
         for topic in [topic for topic in partitions.topics() if not topic.internal and not topic.read_only]:
             row = self._plan_row(topic.row, archived.get(topic.id), partitions.defaults)
-            if row.config != topic.row.config:
-                await asyncio.to_thread(partitions.registry.set_config, row.id, row.config)
+            if row != topic.row:
+                await asyncio.to_thread(partitions.registry.update, row)
+                topic.row = row
                 partitions.configure(topic, row.config, None)
-                tierer.topic_changed(row.name, row.id, topic.row.partitions, dict(row.config), row.created_ms)
+            state = TopicState(
+                topic=row.name,
+                topic_id=row.id,
+                partitions=row.partitions,
+                config=dict(row.config),
+                created_ms=row.created_ms,
+                adopted=False,
+            )
+            assert tierer.local_state is not None
+            tierer.local_state.record_adopted([state])
+            tierer.local_state.topic_changed(state)
 
     def _plan_row(self, row: TopicRow, source: KafkaTopicSettings | None, defaults: TopicDefaults) -> TopicRow:
         """Own mode never compacts what is uploaded, so the cleanup policy applies. Retention stays the mirror's."""
-        row = replace(row, config={})
+        row = replace(row, adopted=False)
         mirrored = replace(defaults, mirrored=True).resolve(row.name)
         if source is None:
             log.warning("the bucket does not have the source's settings of a topic", extra={"topic": row.name})
         else:
-            row = apply_topic_settings(row, source, self.apply_retention, keeps_compaction=True)
+            row = replace(
+                row, config=apply_topic_settings(row, source, self.apply_retention, keeps_compaction=True).config
+            )
         if shortens_retention(mirrored, defaults.resolve(row.name, row.config)):
             limits = {name: to_texts(mirrored)[name] for name in ("retention.ms", "retention.bytes")}
             row = replace(row, config={**limits, **row.config})
@@ -72,12 +89,20 @@ class Promotion:
         await restore_archived_groups(broker, tierer, None)
         registry.put(INHERITED, "promotion")
         await broker.abort_inherited_transactions()
-        for export in broker.components.exports:
-            await export.step()
+        await _publish(broker, tierer)
         directories = [directory.path for directory in partitions.directories]
         await asyncio.to_thread(remove_markers, self.disk, [*directories, broker.settings.state_dir])
         registry_state.complete_promotion(registry)
         log.warning("promoted to own mode; from the next start, omit --mode mirror and the mirror settings")
+
+
+async def _publish(broker: Broker, tierer: TiererClient) -> None:
+    """Write the topic files, then a backup of the groups, which tells readers that Kafka's snapshots are outdated."""
+    await tierer.call(m.FlushMetadata())
+    if broker.partitions.topic(OFFSETS_TOPIC) is None:
+        await MetadataBackupClient(tierer).save_groups(encode_groups(broker.partitions.clock.now_ms(), ()))
+    for export in broker.components.exports:
+        await export.step()  # a failure is retried while tierd serves
 
 
 def require_all_online(partitions: PartitionManager) -> None:

@@ -20,7 +20,12 @@ from tierd.remote.status.views import ClaimState, TopicOrigin
 from tierd.storage.view import LogSeed, PartitionView
 from tierd.tiering.core.bucket_probe import report_capabilities
 from tierd.tiering.engine.base_tierer import BaseTierer
-from tierd.tiering.metadata.group_and_acl_backups import BackupWriter, read_access_backup, read_groups_backup
+from tierd.tiering.metadata.group_and_acl_backups import (
+    BackupWriter,
+    is_promoted,
+    read_access_backup,
+    read_groups_backup,
+)
 from tierd.tiering.metadata.kafka_snapshot_series import read_newest_snapshot
 from tierd.tiering.model.options import OpenReport, OpenRequest
 from tierd.tiering.startup.bucket_reconciler import BucketReconciler, Reconciliation, ResponseTimer, recover_topics
@@ -296,8 +301,10 @@ class OwnTierer(BaseTierer):
         return await self.context.blocking(lambda: newest(self.context.bucket))
 
     async def read_kafka_snapshot(self, series: KafkaSeries) -> bytes | None:
-        """Raises NewerFormat or RemoteUnavailable."""
-        return await self.context.blocking(lambda: read_newest_snapshot(self.context.bucket, series))
+        """Return the newest snapshot, unless a promotion has replaced it. Raises NewerFormat or RemoteUnavailable."""
+        bucket = self.context.bucket
+        raw = await self.context.blocking(lambda: read_newest_snapshot(bucket, series))
+        return None if raw is None or await self.context.blocking(lambda: is_promoted(bucket)) else raw
 
     async def seed(self, part: PartitionId) -> LogSeed:
         """Return the producer snapshot and leader epochs at the remote end offset. Raises RemoteUnavailable."""

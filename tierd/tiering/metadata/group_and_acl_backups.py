@@ -5,12 +5,14 @@ Each series keeps its newest files, plus one file for each recent hour by the bu
 
 import logging
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 
 from tierd.base.errors import CorruptFile, TierdError
 from tierd.remote import crc
 from tierd.remote.errors import NotFound
 from tierd.remote.metadata.acl_quota_files import parse_access
+from tierd.remote.metadata.claims import list_claimed_epochs, read_claim
 from tierd.remote.metadata.group_offset_files import parse_groups
 from tierd.remote.metadata.json_document import NewerFormat
 from tierd.remote.object_keys import NumberedKey, Series
@@ -104,6 +106,16 @@ def list_files(bucket: Bucket, series: Series) -> list[BackupFile]:
     return sorted(
         BackupFile(key.epoch, key.sequence, info.modified_ms) for key, info in listed if type(key) is NumberedKey
     )
+
+
+def is_promoted(bucket: Bucket) -> bool:
+    """Return whether a mirror's promotion has replaced Kafka's snapshots. Its last write is a group offset backup."""
+    if not list_files(bucket, Series.GROUPS):
+        return False
+    first = (read_claim(bucket.store, bucket.keys, n) for n in list_claimed_epochs(bucket.store, bucket.keys)[:1])
+    with suppress(CorruptFile):
+        return any(claim is not None and claim.mirror for claim in first)
+    return False
 
 
 def read_groups_backup(bucket: Bucket) -> bytes | None:

@@ -16,7 +16,7 @@ from tierd.remote.metadata.kafka_topic_settings import KafkaTopicFile, read_kafk
 from tierd.remote.metadata.topic_files import TopicFile
 from tierd.remote.object_keys import KafkaSeries, Series
 from tierd.remote.store_factory import Bucket
-from tierd.tiering.metadata.group_and_acl_backups import list_files
+from tierd.tiering.metadata.group_and_acl_backups import is_promoted, list_files
 from tierd.tiering.metadata.kafka_restore_policy import merge_group_files
 
 log = logging.getLogger(__name__)
@@ -42,10 +42,20 @@ def read_metadata(bucket: Bucket, until_ms: int | None) -> ArchivedMetadata:
         own_lost = group.submit(lambda: own is None and bool(list_files(bucket, Series.GROUPS)))
         kafka_lost = group.submit(lambda: kafka is None and bool(list_snapshots(store, keys, KafkaSeries.GROUPS)))
         settings_lost = settings is None and bool(list_snapshots(store, keys, KafkaSeries.TOPICS))
+    is_lost = own_lost.result() or kafka_lost.result()
+    if (
+        own is not None
+        and (kafka or settings)
+        and (until_ms is None or own.taken_ms <= until_ms)
+        and is_promoted(bucket)
+    ):
+        kafka = None
+        if settings is not None:  # only the topics that the source had deleted are still as Kafka described them
+            settings = replace(settings, topics=tuple(t for t in settings.topics if t.deleted_ms is not None))
     return ArchivedMetadata(
         offsets=merge_group_files(own, kafka, until_ms),
         settings=settings,
-        are_offsets_unreadable=own_lost.result() or kafka_lost.result(),
+        are_offsets_unreadable=is_lost,
         are_settings_unreadable=settings_lost,
     )
 

@@ -75,7 +75,8 @@ def describe_source(progress: MirrorProgress) -> SourceState:
     by_topic: dict[Uuid, list[PartitionProgress]] = {}
     for part, item in progress.partitions.items():
         by_topic.setdefault(part.topic_id, []).append(item)
-    held = [f"{item.name}: {item.reason}" for item in progress.partitions.values() if item.reason is not None]
+    followed = (item for item in progress.partitions.values() if item.state is not FetchState.RETIRING)
+    held = [f"{item.name}: {item.reason}" for item in followed if item.reason is not None]
     held += (f"topic {name}: {reason}" for name, reason in progress.topic_errors.items())
     problems = [progress.error, *held[:1], f"{len(held) - 1} more are not being fetched" if held[1:] else None]
     return SourceState(

@@ -129,6 +129,6 @@ def test_dry_runs_write_nothing(tmp_path, capsys):
         daemon.stop()
         rounds.append(run_all(capsys, tmp_path))
 
-    for command in rounds[0]:
+    for command in rounds[0].keys() - {"refetch"}:  # It needs a stopped partition of a mirror; see tests/mirror.
         results = [result for round_results in rounds for result in round_results[command]]
         assert any(result.code == Exit.DONE for result in results), (command, results)

@@ -21,8 +21,8 @@ from tierd.storage.format.batch import batch_size_at
 from tierd.storage.format.batch_header import MIN_BATCH_BYTES, BatchHeader, parse_header
 
 _STALL_MS = 3000
-_EMPTY_RESPONSE_MS = 20
-"""The shortest time that a request without records takes, in case a broker does not wait."""
+_SMALL_RESPONSE_BYTES, _SMALL_RESPONSE_MS = 64 * 1024, 50
+"""The shortest interval between small responses. A request for each produced batch would use up a core."""
 _PARTITIONS_PER_YIELD = 64
 
 
@@ -135,8 +135,8 @@ class BrokerFetcher:
         size_bytes = limits.charge(result)
         if result.throttle_ms or size_bytes > max_bytes // 2:
             self._saturated_ms = clock.monotonic_ms()
-        if not size_bytes and clock.monotonic_ms() - started_ms < _EMPTY_RESPONSE_MS:
-            await asyncio.sleep(_EMPTY_RESPONSE_MS / 1000)
+        elif size_bytes < _SMALL_RESPONSE_BYTES:
+            await asyncio.sleep((started_ms + _SMALL_RESPONSE_MS - clock.monotonic_ms()) / 1000)
         return requested_ms, result
 
     def _accept(self, result: FetchResult) -> list[_Response]:

@@ -90,6 +90,8 @@ class ContinuityCheck:
             return tail
         if offset < local.log.local_start and self.tier is not None:
             found = await self.tier.read(local.id, offset, max_bytes=1, stop=local.log.local_start, committed=False)
+        elif local.log.high_watermark < local.log.log_end:
+            raise NotFetchable("the local log is being flushed")
         else:
             found = local.log.read(max(offset, local.log.local_start), 1, committed=False)
         try:

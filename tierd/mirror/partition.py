@@ -4,7 +4,7 @@ from dataclasses import dataclass
 
 from tierd.base.errors import TierdError
 from tierd.broker.partitions.partition import Partition
-from tierd.kafka_client.source_cluster import FetchedPartition, PartitionMetadata, SourcePartition
+from tierd.kafka_client.source_cluster import FetchedPartition, PartitionMetadata, SourcePartition, error_name
 from tierd.storage.format.batch_header import BatchHeader
 from tierd.wire.errors import ErrorCode
 
@@ -16,7 +16,7 @@ class NotFetchable(TierdError):
 def describe_error(code: int) -> str:
     if code == ErrorCode.TOPIC_AUTHORIZATION_FAILED:
         return "the source denies access; grant Read and Describe on the topic"
-    return f"the source responded with {next((known.name for known in ErrorCode if known == code), f'error {code}')}"
+    return f"the source responded with {error_name(code)}"
 
 
 @dataclass(slots=True, eq=False)

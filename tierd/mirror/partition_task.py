@@ -25,6 +25,8 @@ _RECOVERED_MS = 30_000
 """Failures are forgotten after this time in a session."""
 _TRANSIENT_FAILURES = 4
 """A leader change causes no more than these. Only later ones are logged, and stop a partition with corrupt batches."""
+_HOPELESS_FAILURES = 8
+"""The backoff reaches these after about 15 s."""
 
 
 @dataclass(slots=True, eq=False)
@@ -81,6 +83,13 @@ class PartitionTask:
             state=FetchState.RETIRING if is_retiring else FetchState.STOPPED if partition.is_stopped else state,
             reason="the topic is removed locally once it is uploaded" if is_retiring else partition.reason,
         )
+
+    def find_lasting_failure(self) -> str | None:
+        """Return why a command should not wait for this partition."""
+        reason = self.progress(is_retiring=False).reason
+        if self.task is None or self.task.done():
+            return reason or "the partition is no longer fetched"
+        return reason if self.partition.failures >= _HOPELESS_FAILURES else None
 
     async def _run(self) -> None:
         partition, is_stalled = self.partition, False
@@ -144,7 +153,7 @@ class PartitionTask:
         elif isinstance(error, Truncated):
             reason = await self._stop_truncated(reason)
         if not partition.is_stopped:
-            if partition.failures == _TRANSIENT_FAILURES + 1 and self.source.error is None:
+            if is_lasting and self.source.is_news(reason):
                 log.warning("cannot fetch: %s", reason, extra={"partition": str(partition.key)})
             partition.reason = reason
         return partition.is_stopped

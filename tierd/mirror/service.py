@@ -2,7 +2,7 @@
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Collection, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import suppress
 
 from tierd.base.errors import TierdError, UsageError
@@ -26,9 +26,7 @@ from tierd.status.mirror_progress import MirrorProgress
 log = logging.getLogger(__name__)
 
 _SAVE_TAILS_S = 60
-_POLL_S = 0.05
-_GIVE_UP_FAILURES = 8
-"""`catch_up` waits for a failing partition for about 15 s."""
+_POLL_S = 0.1
 _NO_LEADER = PartitionMetadata(None, None)
 
 
@@ -161,7 +159,7 @@ class Mirror:
     async def _end_history(self, local: Topic) -> None:
         self._state.retired.add(local.id)
         self._applied.pop(local.name, None)
-        for task in self._partitions[local.name].values():
+        for task in self._partitions.get(local.name, {}).values():
             task.cancel()
             self._state.stopped.pop(str(task.partition.local.id), None)
         await self._state.save()
@@ -180,46 +178,44 @@ class Mirror:
         local, listed = self._broker.partitions.topic(name), self._get_listed(name)
         if local is None or listed is None or name not in self._partitions:
             raise UsageError(f"the mirror does not fetch a topic named {name}; `tierd status` lists the topics")
-        retired = local.id in self._state.retired
-        rows = [task.progress(is_retiring=retired) for task in self._partitions[name].values()]
+        tasks = list(self._partitions[name].values())
+        starts = await asyncio.gather(*(self._list_offset(task.partition, OffsetKind.LOG_START) for task in tasks))
+        rows = [task.progress(is_retiring=local.id in self._state.retired) for task in tasks]
         if not any(row.reason for row in rows):
             raise UsageError(f"no partition of topic {name} is stopped, so there is nothing to resolve")
-        if not dry_run:
+        if not dry_run and local.id not in self._state.retired:
             await self._end_history(local)
             self._apply_metadata()
         partitions = [
-            {"partition": row.name.partition, "position": row.position, "source_log_start": row.source_log_start,
-             "state": str(row.state)}
-            for row in rows
-        ]  # fmt: skip
+            {"partition": row.name.partition, "state": str(row.state), "position": row.position, "source_log_start": at}
+            for row, at in zip(rows, starts, strict=True)
+        ]
         return {"topic": name, "topic_id": str(local.id), "dry_run": dry_run, "partitions": partitions}
 
-    async def catch_up(self, parts: Collection[PartitionId] | None = None) -> dict[PartitionId, str]:
+    async def catch_up(self) -> dict[PartitionId, str]:
         """Wait until the partitions have the source's current last stable offsets, and return those that cannot, with
         the reasons. Raise TierdError if the source is unreachable."""
         await self._source.refresh()
-        if parts is None and self._changing:
+        if self._changing:
             await asyncio.wait(list(self._changing.values()))
-        wanted = None if parts is None else set(parts)
-        tasks = {part: task for part, task in self._iter_tasks() if wanted is None or part in wanted}
-        ends = dict(zip(tasks, await asyncio.gather(*map(self._find_end, tasks.values())), strict=True))
+        waiting = dict(self._iter_tasks())
+        ends: dict[PartitionId, int | None] = {}
         failed: dict[PartitionId, str] = {}
-        for part, task in tasks.items():
-            while (end := ends[part]) is None or task.partition.position < end or task.partition.is_stopped:
-                row = task.progress(is_retiring=False)
-                if (
-                    task.task is None
-                    or task.task.done()
-                    or (row.reason and task.partition.failures >= _GIVE_UP_FAILURES)
-                ):
-                    failed[part] = row.reason or "the partition is no longer fetched"
-                    break
-                await asyncio.sleep(_POLL_S if end is not None else 10 * _POLL_S)
-                ends[part] = await self._find_end(task) if end is None else end
-        return failed
+        while True:
+            unknown = [part for part in waiting if ends.get(part) is None]
+            queries = (self._list_offset(waiting[part].partition, OffsetKind.LAST_STABLE) for part in unknown)
+            ends.update(zip(unknown, await asyncio.gather(*queries), strict=True))
+            for part, task in list(waiting.items()):
+                if (reason := task.find_lasting_failure()) is not None:
+                    failed[part] = reason
+                elif (end := ends[part]) is None or task.partition.position < end:
+                    continue
+                del waiting[part]
+            if not waiting:
+                return failed
+            await asyncio.sleep(_POLL_S)
 
-    async def _find_end(self, task: PartitionTask) -> int | None:
+    async def _list_offset(self, partition: MirroredPartition, kind: OffsetKind) -> int | None:
         with suppress(NotFetchable):
-            leader = self._source.get_leader(task.partition.metadata.leader)
-            return await leader.list_offset(task.partition, OffsetKind.LAST_STABLE)
+            return await self._source.get_leader(partition.metadata.leader).list_offset(partition, kind)
         return None

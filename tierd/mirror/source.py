@@ -18,6 +18,8 @@ log = logging.getLogger(__name__)
 
 BACKOFF = Backoff(100, 10_000)
 _MIN_REFRESH_INTERVAL_S = 0.25
+_LOG_INTERVAL_MS = 60_000
+_MAX_LOGGED = 20
 
 
 class Source:
@@ -34,6 +36,7 @@ class Source:
         self.is_refused = False
         self._fetchers: dict[int, BrokerFetcher] = {}
         self._leaders: dict[int, LeaderQueries] = {}
+        self._logged_ms: dict[str, int] = {}
         self._is_wanted = asyncio.Event()
         self._refreshed = asyncio.Event()
         """Set when the next refresh that starts has ended."""
@@ -51,6 +54,15 @@ class Source:
         if broker_id not in self._leaders:
             self._leaders[broker_id] = LeaderQueries(broker_id, self._client, self.limits, self.tasks)
         return self._leaders[broker_id]
+
+    def is_news(self, reason: str) -> bool:
+        """Return whether to log a partition's failure. Thousands may share a cause, so each is logged once a minute."""
+        now_ms = self._clock.monotonic_ms()
+        self._logged_ms = {text: ms for text, ms in self._logged_ms.items() if now_ms - ms < _LOG_INTERVAL_MS}
+        if self.error is not None or reason in self._logged_ms or len(self._logged_ms) >= _MAX_LOGGED:
+            return False
+        self._logged_ms[reason] = now_ms
+        return True
 
     async def refresh(self) -> None:
         """Wait for metadata that is requested after this call. Raise NotFetchable if the source fails or is refused."""

@@ -1,0 +1,94 @@
+"""A broker and its fetcher on an event loop with virtual time, which runs only when the test calls it."""
+
+import asyncio
+import selectors
+from contextlib import suppress
+from dataclasses import dataclass
+
+from broker.file_tier import FileTier
+from broker.running import RunningBroker, settings
+from kit.fakes.clock import FakeClock
+from tierd.base.errors import StartRefused
+from tierd.config._mirror import Mirror as MirrorSettings
+from tierd.mirror.service import Mirror
+from tierd.storage.format.records import iter_records
+
+
+class _VirtualLoop(asyncio.SelectorEventLoop):
+    def __init__(self, clock):
+        class Selector(selectors.DefaultSelector):
+            def select(self, timeout=None):
+                clock.advance(max(round(timeout * 1000), 1) if timeout else 0)
+                return []
+
+        self._clock = clock
+        super().__init__(Selector())
+
+    def time(self):
+        return self._clock.monotonic_ms() / 1000
+
+    def run_in_executor(self, executor, function, *arguments):
+        async def call():
+            return function(*arguments)
+
+        return self.create_task(call())
+
+
+@dataclass
+class Tier(FileTier):
+    async def retire_topic(self, topic_id):
+        pass
+
+    def topic_removed(self, topic_id):
+        pass
+
+
+class RunningMirror(RunningBroker):
+    def __init__(self, root, source, **options):
+        config = settings(root, remote=True, mode="mirror", mirror=MirrorSettings(refresh_ms=1000, **options))
+        super().__init__(config, Tier(root / "tier"), FakeClock())
+        self._loop.close()
+        self._loop = _VirtualLoop(self.clock)
+        self._loop.set_exception_handler(lambda loop, context: self.problems.append(context))
+        self.source = source
+        self.run(self._start())
+        self.start_fetcher()
+
+    def start_fetcher(self):
+        async def check_cluster(cluster_id):
+            if cluster_id != "source":
+                raise StartRefused(f"another cluster: {cluster_id}")
+
+        self.mirror = Mirror(self.broker, self.source, check_cluster)
+        self._task = self._loop.create_task(self.mirror.run())
+
+    def stop_fetcher(self):
+        self._task.cancel()
+        with suppress(asyncio.CancelledError):
+            self.run(self._task)
+
+    def run(self, awaitable):
+        return self._loop.run_until_complete(asyncio.wait_for(awaitable, 600))
+
+    def end(self):
+        self._loop.close()
+
+    def advance(self, seconds=5):
+        self.run(asyncio.sleep(seconds))
+        if self._task.done():
+            self._task.result()
+
+    def row(self, topic="t", partition=0):
+        return self.mirror.progress().partitions[self.partitions.get(topic, partition).id]
+
+    def values(self, topic="t", partition=0):
+        batches = self.log(topic, partition).batches()
+        return {r.offset: r.value for header, raw in batches for r in iter_records(memoryview(raw), header)}
+
+    def upload(self, topic="t", *, evict=False):
+        for number, partition in self.partitions.topic(topic).partitions.items():
+            if partition.log.log_end:
+                partition.log.roll()
+                self.local.remote_changed(self.tier.hold(partition.log, partition.log.log_end))
+                if evict:
+                    self.copy_and_evict(topic, partition.log.log_end, number)

@@ -1,0 +1,307 @@
+"""The fetcher, with real logs and a fake source."""
+
+import pytest
+
+from mirror.fake_source import PARTITION_MAX_BYTES, FakeSource, SourceLog
+from mirror.running_mirror import RunningMirror
+from tierd.base.errors import RemoteUnavailable, TierdError, UsageError
+from tierd.status.mirror_progress import FetchState
+from tierd.storage.format.batch import encode_batch
+from tierd.storage.format.records import Record
+
+
+@pytest.fixture
+def source():
+    return FakeSource()
+
+
+@pytest.fixture
+def start(tmp_path, source):
+    started = []
+
+    def start(**options):
+        started.append(RunningMirror(tmp_path, source, **options))
+        started[0].advance()
+        return started[0]
+
+    yield start
+    started[0].stop_fetcher()
+    started[0].stop()
+
+
+def fill(log, count, label=b"old"):
+    for _ in range(count):
+        log.produce(label + b"%d" % log.end)
+    return log
+
+
+def test_follows_topics_partitions_and_leaders(source, start):
+    logs = source.create("t")
+    fill(logs[0], 2)
+    source.create("skipped")
+    source.create("__consumer_offsets")
+    mirror = start(exclude=("skip*",))
+    logs.append(fill(SourceLog(leader=2), 1))
+    fill(source.create("new")[0], 1).leader = 2
+    logs[0].elect(3)
+    source.down.add(1)
+    fill(logs[0], 1)
+    mirror.advance()
+    assert sorted(topic.name for topic in mirror.partitions.topics()) == ["new", "t"]
+    assert mirror.partitions.topic("t").id == source.topics["t"][0]
+    assert mirror.values() == {0: b"old0", 1: b"old1", 2: b"old2"}
+    assert mirror.values("t", 1) == mirror.values("new") == {0: b"old0"}
+    assert (mirror.row().state, mirror.row().lag_offsets) == (FetchState.FETCHING, 0)
+
+
+def test_idle_partitions_cost_nothing_and_stay_complete(source, start):
+    for log in source.create("t", 40):
+        fill(log, 1)
+    mirror = start()
+    mirror.stop_fetcher()
+    source.requests.clear()
+    mirror.start_fetcher()
+    mirror.advance()
+    assert (source.requests["offsets"], source.requests["probe"]) == (2, 1)
+    source.changes = 0
+    mirror.advance(10)
+    assert source.changes == 0
+    assert mirror.clock.now_ms() - mirror.row("t", 39).complete_through_ms <= 1100
+    source.down = {1, 2, 3}
+    mirror.advance(20)
+    assert mirror.clock.now_ms() - mirror.row("t", 39).complete_through_ms >= 19_000
+    assert mirror.mirror.progress().unreachable_since_ms is not None
+
+
+def test_only_offsets_that_expire_after_the_start_are_a_gap(source, start):
+    log = fill(source.create("t")[0], 4)
+    log.start = 2
+    mirror = start()
+    assert (mirror.log("t").log_start, mirror.log("t").gaps) == (2, ())
+    fill(log, 4).start = 6
+    mirror.advance()
+    assert mirror.log("t").gaps == ((4, 6),)
+    assert list(mirror.values()) == [2, 3, 6, 7]
+
+
+def test_bandwidth_limit_is_fair_and_lets_large_batches_through(source, start):
+    logs = source.create("t", 3)
+    for _ in range(100):
+        logs[0].produce(bytes(10_000))
+        logs[1].produce(bytes(10_000))
+    logs[2].produce(bytes(PARTITION_MAX_BYTES + 1))
+    mirror = start(bytes_per_second=100_000)
+    assert 400_000 < mirror.mirror.progress().fetched_bytes < 650_000
+    assert abs(mirror.row("t", 0).position - mirror.row("t", 1).position) <= 4
+    assert mirror.row("t", 2).position == 1
+    assert mirror.row().complete_through_ms is None
+    assert mirror.run(mirror.mirror.catch_up()) == {}
+    assert mirror.row().position == 100
+
+
+def test_compacted_tail_is_the_end(source, start):
+    log = fill(source.create("t")[0], 5)
+    del log.batches[2:]
+    mirror = start()
+    assert mirror.run(mirror.mirror.catch_up()) == {}
+    mirror.advance()
+    assert (mirror.row().lag_offsets, mirror.log("t").log_end) == (0, 2)
+    assert mirror.row().complete_through_ms is not None
+    fill(log, 1)
+    mirror.advance()
+    assert (list(mirror.values()), mirror.log("t").gaps) == ([0, 1, 5], ())
+
+
+def test_lagging_follower_causes_no_gap_and_no_stop(source, start):
+    log = fill(source.create("t")[0], 5)
+    log.follower = 2
+    mirror = start()
+    assert (source.bytes_by_broker[1], len(mirror.values())) == (0, 5)
+    fill(log, 2).follower_end = 3
+    mirror.advance()
+    assert mirror.row().state is not FetchState.STOPPED
+    log.follower_end = 5
+    mirror.advance(15)
+    log.is_follower_in_sync = False
+    mirror.advance(15)
+    assert (len(mirror.values()), mirror.log("t").gaps) == (7, ())
+
+
+def test_high_watermark_that_lags_after_an_election_is_no_truncation(source, start):
+    log = fill(source.create("t")[0], 5)
+    mirror = start()
+    log.elect(2)
+    log.high_watermark = 2
+    mirror.advance()
+    assert mirror.row().state is FetchState.WAITING
+    fill(log, 1).high_watermark = None
+    mirror.advance(15)
+    assert (mirror.row().state, len(mirror.values())) == (FetchState.FETCHING, 6)
+
+
+def test_compaction_is_no_truncation(source, start):
+    log = source.create("t")[0]
+    for _ in range(3):
+        log.produce(b"a", b"b")
+    mirror = start()
+    log.batches[1:] = [encode_batch([Record(3, 1_700_000_000_000, b"k", b"b")], base_offset=2)]
+    log.elect(2)
+    fill(log, 1)
+    mirror.advance()
+    assert (mirror.row().state, len(mirror.values())) == (FetchState.FETCHING, 7)
+
+
+@pytest.mark.parametrize(("kept", "written"), [(7, 0), (7, 13), (7, 30), (19, 0), (19, 1), (0, 25)])
+@pytest.mark.parametrize("when", ["running", "down", "recovered"])
+def test_truncation_stops_only_its_partition_until_refetch(source, start, when, kept, written):
+    log, other = (fill(log, 20) for log in source.create("t", 2))
+    mirror = start()
+    old_id = mirror.partitions.topic("t").id
+    if when != "running":
+        mirror.stop_fetcher()
+    if when == "recovered":
+        mirror.upload(evict=True)
+        mirror.registry.put("mirror.tails", "")
+    log.elect(2, end=kept)
+    fill(log, written, b"new")
+    fill(other, 1)
+    if when != "running":
+        mirror.start_fetcher()
+    mirror.advance()
+    assert f"offsets {kept} to 19" in mirror.row().reason
+    assert "`tierd refetch t`" in mirror.row().reason
+    assert (mirror.row().state, mirror.row().position, mirror.row("t", 1).position) == (FetchState.STOPPED, 20, 21)
+    assert list(mirror.run(mirror.mirror.catch_up())) == [mirror.partitions.get("t", 0).id]
+
+    mirror.run(mirror.mirror.refetch("t", dry_run=True))
+    assert mirror.row().state is FetchState.STOPPED
+    mirror.run(mirror.mirror.refetch("t", dry_run=False))
+    mirror.stop_fetcher()
+    mirror.start_fetcher()
+    mirror.advance()
+    assert (mirror.row().state, mirror.partitions.topic("t").id) == (FetchState.RETIRING, old_id)
+    mirror.upload()
+    mirror.advance()
+    assert mirror.partitions.topic("t").id != old_id == mirror.row().source_topic_id
+    assert mirror.values() == {n: (b"old%d" if n < kept else b"new%d") % n for n in range(kept + written)}
+    with pytest.raises(UsageError, match="nothing to resolve"):
+        mirror.run(mirror.mirror.refetch("t", dry_run=False))
+
+
+def test_stop_outlasts_its_evidence(source, start):
+    log = fill(source.create("t")[0], 5)
+    mirror = start()
+    log.elect(2, end=3)
+    mirror.advance()
+    mirror.stop_fetcher()
+    fill(log, 5).start = 5
+    mirror.start_fetcher()
+    mirror.advance()
+    assert (mirror.row().state, mirror.row().position) == (FetchState.STOPPED, 5)
+
+
+def test_replaced_leader_does_not_prove_a_truncation(source, start):
+    log = fill(source.create("t")[0], 5)
+    mirror = start()
+    log.elect(2)
+    source.stale[3] = source.describe()
+    log.leader, log.epoch, log.end = 1, 0, 3
+    mirror.advance()
+    assert mirror.row().state is FetchState.WAITING
+
+
+def test_restart_needs_no_bucket(source, start):
+    log = fill(source.create("t")[0], 5)
+    mirror = start()
+    mirror.upload(evict=True)
+    mirror.stop_fetcher()
+    mirror.tier.error = RemoteUnavailable
+    fill(log, 1)
+    mirror.start_fetcher()
+    mirror.advance()
+    assert mirror.row().position == 6
+
+
+@pytest.mark.parametrize("is_down", [False, True])
+def test_recreated_topic_is_a_new_history(source, start, is_down):
+    fill(source.create("t")[0], 2)
+    mirror = start()
+    if is_down:
+        mirror.stop_fetcher()
+        mirror.start_fetcher()
+    fill(source.create("t")[0], 4, b"new")
+    mirror.advance()
+    assert (mirror.row().state, len(mirror.values())) == (FetchState.RETIRING, 2)
+    mirror.upload()
+    mirror.advance()
+    assert mirror.partitions.topic("t").id == source.topics["t"][0]
+    assert mirror.values() == {n: b"new%d" % n for n in range(4)}
+    assert not mirror.tier.deleted
+
+
+def test_recreated_topic_without_ids_stops(source, start):
+    source.has_ids = False
+    fill(source.create("t")[0], 2)
+    mirror = start()
+    mirror.stop_fetcher()
+    fill(source.create("t")[0], 4, b"new")
+    mirror.start_fetcher()
+    mirror.advance()
+    assert "offsets 0 to 1" in mirror.row().reason
+
+
+@pytest.mark.parametrize("cause", ["denied", "stale broker", "silent broker"])
+def test_unlisted_topic_is_not_deleted(source, start, cause):
+    log = fill(source.create("t")[0], 1)
+    mirror = start()
+    source.denied = {"t"} if cause == "denied" else set()
+    source.stale = {1: {}, 2: {}}
+    source.down = {3} if cause == "silent broker" else set()
+    mirror.advance()
+    assert "t" in mirror.mirror.progress().topic_errors
+    source.denied, source.stale = set(), {}
+    fill(log, 1)
+    mirror.advance(15)
+    assert (mirror.row().state, len(mirror.values())) == (FetchState.FETCHING, 2)
+    assert not mirror.mirror.progress().topic_errors
+
+
+def test_another_cluster_is_refused(source, start):
+    log = fill(source.create("t")[0], 1)
+    mirror = start()
+    source.cluster_id = "other"
+    mirror.advance()
+    fill(log, 1)
+    source.create("foreign")
+    mirror.advance()
+    assert mirror.mirror.progress().is_refused
+    assert (len(mirror.values()), mirror.partitions.topic("foreign")) == (1, None)
+    with pytest.raises(TierdError, match="another cluster"):
+        mirror.run(mirror.mirror.catch_up())
+    source.cluster_id = "source"
+    mirror.advance(30)
+    assert len(mirror.values()) == 2
+
+
+def test_corrupt_batch_stops_only_its_partition(source, start):
+    log, _ = (fill(log, 3) for log in source.create("t", 2))
+    log.batches[1] = log.batches[1][:-1] + b"!"
+    mirror = start()
+    mirror.advance()
+    assert (mirror.row().state, list(mirror.values()), mirror.log("t").gaps) == (FetchState.STOPPED, [0], ())
+    assert "offset 1 is corrupt" in mirror.row().reason
+    assert mirror.row("t", 1).position == 3
+
+
+def test_full_disk_pauses_without_a_gap(source, start, monkeypatch):
+    log = fill(source.create("t")[0], 1)
+    mirror = start()
+    with monkeypatch.context() as patch:
+        patch.setattr(type(mirror.disk), "free_bytes", lambda disk, path: 0)
+        mirror.advance()
+        for _ in range(5):
+            log.produce(bytes(PARTITION_MAX_BYTES))
+        mirror.advance()
+        assert (mirror.row().state, mirror.row().lag_offsets) == (FetchState.WAITING, 5)
+    mirror.advance(15)
+    assert (len(mirror.values()), mirror.log("t").gaps) == (6, ())

@@ -93,6 +93,12 @@ def test_doctor_refuses_another_cluster(capsys, tmp_path):
     assert found.text("kafka").endswith("belong to earlier -> correct mirror.bootstrap")
 
 
+def test_doctor_refuses_a_prefix_that_another_mode_wrote(capsys, tmp_path):
+    (tmp_path / "bucket" / "orders-AAAAAAAAAAAAAAAAAAAAAQ" / "0").mkdir(parents=True)
+    (tmp_path / "bucket" / "orders-AAAAAAAAAAAAAAAAAAAAAQ" / "0" / f"{0:020}-AAAAAAAAAAAAAAAAAAAAAg.log").touch()
+    assert "holds an archive that no mirror wrote" in kafka_checks(capsys)[0].text("archive")
+
+
 @pytest.mark.parametrize(("hours", "status"), [(5, "warn"), (6, "pass"), (None, "pass")])
 def test_short_retention_of_the_source_is_a_warning(hours, status):
     limits = {"a": SourceRetention(), "b": SourceRetention(retention_ms=hours and hours * 3_600_000)}

@@ -1,6 +1,8 @@
 """`tierd status` with a real daemon in each mode, running and stopped."""
 
+import asyncio
 import json
+from contextlib import closing
 
 import pytest
 
@@ -9,6 +11,11 @@ from kit.harnesses import daemon_ops
 from kit.harnesses.cli import tierd
 from kit.servers.archive_daemon import ArchiveDaemon
 from kit.servers.daemon import running
+from kit.servers.mirror_daemon import MirrorDaemon
+from tierd.base.ids import PartitionId, Uuid
+from tierd.broker.partitions.registry import Registry
+from tierd.config.state_files import REGISTRY
+from tierd.mirror.saved_state import SavedState
 
 pytestmark = pytest.mark.e2e
 
@@ -70,3 +77,31 @@ def test_watch_mode_has_the_same_keys_when_stopped(tmp_path, capsys):
     with unpack(release, "watch", tmp_path, capsys).watch() as daemon:
         daemon_ops.until("its topics are served", lambda: daemon.status()["partitions"] or None)
         compare_with_stopped(capsys, daemon, "watch")
+
+
+def test_mirror_never_reports_that_it_has_everything_without_its_source(tmp_path, capsys):
+    def topic_line():
+        lines = tierd(capsys, "status", *mirror.location_args).out.splitlines()
+        return lines[0].partition(":")[0], *lines[3].split()[-2:]
+
+    with running(tmp_path / "source", None) as source:
+        daemon_ops.fill(source, "orders", 1)
+        mirror = MirrorDaemon(tmp_path / "data", f"file:{tmp_path / 'bucket'}", bootstrap=source.address)
+        try:
+            daemon_ops.copy(mirror.start(), roll=True)
+            assert topic_line() == ("OK", "none", "ok")
+            source.kill()
+            daemon_ops.until("the outage is noticed", lambda: mirror.status()["source"]["error"])
+            verdict, lag, state = topic_line()
+            assert (verdict, lag != "none", state) == ("DEGRADED", True, "blocked")
+            why = tierd(capsys, "why", "orders-0", *mirror.location_args).out
+            assert "reason: cannot reach the source cluster since" in why
+            before, _ = compare_with_stopped(capsys, mirror, "mirror")
+        finally:
+            mirror.kill()
+    assert topic_line() == ("STOPPED", "-", "unknown")
+    with closing(Registry.open(mirror.control.parent / REGISTRY)) as registry:
+        state = SavedState(registry)
+        state.stopped[str(PartitionId(Uuid.parse(before["partitions"][0]["topic_id"]), 0))] = "run `tierd refetch`"
+        asyncio.run(state.save())
+    assert "orders-0: fetching has stopped: run `tierd refetch`" in tierd(capsys, "status", *mirror.location_args).out

@@ -22,7 +22,13 @@ from tierd.remote.metadata.archive_id import Archive, check_archive, read_archiv
 from tierd.remote.store_factory import Bucket, advise_on_empty_location, parse_location
 from tierd.storage.fs.node_and_topic_ids import read_identity
 from tierd.tiering.model.options import CLOCK_LIMIT_MS
-from tierd.tiering.startup.owner_check import foreign_claim_error, require_no_archive
+from tierd.tiering.startup.owner_check import (
+    foreign_claim_error,
+    require_mirror_archive,
+    require_no_archive,
+    require_no_mirror,
+    require_source_cluster,
+)
 from tierd.watch.bucket_owner_check import require_same_cluster, require_unclaimed
 
 WARN_SKEW_MS = 10_000
@@ -109,7 +115,10 @@ def check_owner(bucket: Bucket, state: StoredState, *, cluster_id: str | None, h
         if mode_of(settings).has_source and found is not None:
             if cluster_id is None:
                 return not_checked("the id of the Kafka cluster is unknown", "fix the Kafka checks first")
-            require_same_cluster(bucket, found, cluster_id)
+            if mode_of(settings).follows_cluster:
+                require_same_cluster(bucket, found, cluster_id)
+            else:
+                require_source_cluster(bucket.url, found.kafka_cluster or cluster_id, cluster_id)
     except StartRefused as error:
         return failed(str(error), "correct remote.url; each installation needs a prefix of its own")
     if found is not None:
@@ -124,6 +133,11 @@ def check_owner(bucket: Bucket, state: StoredState, *, cluster_id: str | None, h
 
 def _require_own_claim(bucket: Bucket, state: StoredState, found: Archive | None, *, has_partitions: bool) -> None:
     newest = claims.read_newest_claim(bucket.store, bucket.keys)
+    made = [] if newest is None else [newest]
+    if mode_of(state.settings).mirrors_cluster:
+        require_mirror_archive(bucket, found, made)
+    else:
+        require_no_mirror(bucket, made)
     if newest is not None:
         holder = select_holder(state.holder, _read_directory_ids(state.settings.data_dirs))
         if holder is None or claims.is_foreign(newest, new_identity(*holder).holder):

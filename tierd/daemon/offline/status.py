@@ -2,6 +2,7 @@
 
 import os
 import time
+from collections.abc import Iterable, Iterator
 from dataclasses import asdict
 from pathlib import Path
 from typing import Any
@@ -12,16 +13,19 @@ from tierd.archive.catalog.status_queries import list_deleted_topics
 from tierd.archive.inventory.bucket_inventory import NameCandidate, assign_names
 from tierd.archive.verify.last_failure import read_failure
 from tierd.base.errors import CorruptFile
-from tierd.base.ids import Uuid
+from tierd.base.ids import PartitionId, Uuid
 from tierd.broker.monitoring.problems import Problem, ProblemKind, describe_lost_offsets
+from tierd.broker.monitoring.source import describe_fetch_state
 from tierd.broker.monitoring.status import PartitionStatus, untiered
-from tierd.broker.partitions.registry import TopicRow
+from tierd.broker.partitions.registry import Registry, TopicRow
 from tierd.config._modes import find_stored_mode
 from tierd.config.model import Settings
-from tierd.config.state_files import ARCHIVE_DATA, PAUSED, SET_ASIDE
+from tierd.config.state_files import ARCHIVE_DATA, PAUSED, REGISTRY, SET_ASIDE
 from tierd.config.topic_precedence import TopicDefaults, is_internal
 from tierd.daemon.offline.state_reader import STOPPED, StoredPartition, StoredState, open_catalog
 from tierd.daemon.remote_binding import with_stored_remote
+from tierd.mirror.saved_state import SavedState
+from tierd.status.mirror_progress import FetchState
 from tierd.storage.fs.node_and_topic_ids import read_identity
 from tierd.storage.fs.posix_disk import PosixDisk
 from tierd.storage.logdir.log_directory import NO_TOPIC_ID
@@ -55,6 +59,7 @@ def offline_status(settings: Settings) -> dict[str, object]:
         for row in rows
         for gap in row["gaps"]
     ]
+    problems += _list_stopped(settings, partitions) if mode.mirrors_cluster else ()
     identified = {row["topic"] for row in rows if row["topic_id"] is not None}
     problems += [
         Problem(ProblemKind.UNIDENTIFIED, str(stored.local.directory / str(stored.name)), _NO_ID)
@@ -73,6 +78,15 @@ def offline_status(settings: Settings) -> dict[str, object]:
         "deleted_topics": list(map(asdict, deleted)),
         "partitions": rows,
     }
+
+
+def _list_stopped(settings: Settings, partitions: Iterable[StoredPartition]) -> Iterator[Problem]:
+    """Yield the partitions that a mirror will not fetch after a restart either."""
+    with Registry.open_read_only(settings.state_dir / REGISTRY) as registry:
+        stopped = {} if registry is None else SavedState(registry).stopped
+    for stored in partitions:
+        if stored.topic_id and (reason := stopped.get(str(PartitionId(stored.topic_id, stored.name.partition)))):
+            yield Problem(ProblemKind.STOPPED, str(stored.name), describe_fetch_state(FetchState.STOPPED, reason))
 
 
 def _list_conditions(settings: Settings) -> list[str] | None:

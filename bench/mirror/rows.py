@@ -2,6 +2,7 @@
 
 import time
 from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import replace
 
@@ -17,6 +18,7 @@ from bench.reading.topic import Topic
 from kit.harnesses import daemon_ops
 from kit.servers.daemon import Daemon
 
+_POLL_S = 0.1
 _RECORDS_PER_S = 1000
 _TOPIC_PARTITIONS = 100
 
@@ -53,7 +55,7 @@ def measure_memory(testbed: Testbed, address: str, topic: Topic) -> Iterator[Res
 
 
 def measure_delay(testbed: Testbed, address: str, topic: Topic) -> Iterator[Result]:
-    """Measure the time from a producer of the source to a consumer of the mirror, which includes both clients."""
+    """Measure the time from the source's acknowledgment of a record until a consumer of the mirror has it."""
     partitions, count = topic.shape.partitions, testbed.options.samples
     with (
         source.create_topics(address, [partitions]) as (name,),
@@ -100,18 +102,29 @@ def _serve_mirror(testbed: Testbed, address: str, names: Sequence[str]) -> Itera
 
 @contextmanager
 def _catch_up(testbed: Testbed, address: str, name: str, topic: Topic) -> Iterator[Measurement]:
-    """Suspend a mirror during the block, which fills the topic. Then measure it until all records are in the bucket."""
-    with _serve_mirror(testbed, address, [name]) as daemon:
+    """Suspend a mirror during the block, which fills the topic. Then measure it until all records are in the bucket.
+
+    `copy` continues after that, to publish group offsets and recovery points. That counts except for the time.
+    """
+    with _serve_mirror(testbed, address, [name]) as daemon, ThreadPoolExecutor(1) as thread:
         result = Measurement()
         with suspended([daemon.pid, *daemon.tierer_pids()]) as resume:
             yield result
             with testbed.measure("catch-up", daemon.pid, into=result):
+                started_s = time.perf_counter()
                 resume()
-                daemon_ops.copy(daemon, roll=True)
+                copying = thread.submit(daemon_ops.copy, daemon, roll=True)
+                while not copying.done() and _count_uploaded(daemon, topic) < topic.shape.partitions:
+                    time.sleep(_POLL_S)
+                result.seconds = time.perf_counter() - started_s
+                copying.result()
         _check_uploaded(daemon, topic)
 
 
-def _check_uploaded(daemon: Daemon, topic: Topic) -> None:
+def _count_uploaded(daemon: Daemon, topic: Topic) -> int:
     ends = [row["copied_to"] for row in daemon.status()["partitions"]]
-    partitions = topic.shape.partitions
-    check_equal("partitions that are uploaded to their end", ends.count(topic.total_records // partitions), partitions)
+    return ends.count(topic.total_records // topic.shape.partitions)
+
+
+def _check_uploaded(daemon: Daemon, topic: Topic) -> None:
+    check_equal("partitions that are uploaded to their end", _count_uploaded(daemon, topic), topic.shape.partitions)

@@ -1,15 +1,14 @@
 """The topics of the source cluster, and the clients that run in the client process."""
 
-import struct
-import threading
 import time
 import uuid
 from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager
 from itertools import cycle, islice
 from pathlib import Path
 
-from confluent_kafka import Consumer, Producer, TopicPartition
+from confluent_kafka import Consumer, KafkaError, Message, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, NewTopic
 
 from bench import raw_client
@@ -20,7 +19,6 @@ from kit.harnesses import daemon_ops
 
 _DISTINCT_BATCHES = 200
 _FETCH_BYTES = 4 * MIB
-_SENT = struct.Struct(">d")
 _MAX_DELAY_S = 60
 
 
@@ -87,29 +85,35 @@ def fetch_all(address: str, name: str, partitions: int, partition_records: int) 
 
 
 def measure_delays(source: str, mirror: str, name: str, partitions: int, count: int, per_s: float) -> list[float]:
-    """Return, for each of *count* records, the seconds from its `produce` call until it is consumed from the mirror."""
-    producer = Producer({"bootstrap.servers": source, "linger.ms": 0, "log_level": 3})
-    consumer = Consumer({"bootstrap.servers": mirror, "group.id": "bench", "enable.auto.commit": False, "log_level": 3})
+    """Return, for each of *count* records, the seconds from the source's acknowledgment until the mirror serves it."""
+    acknowledged_s: dict[tuple[int | None, int | None], float] = {}
+
+    def on_delivery(error: KafkaError | None, message: Message) -> None:
+        if error is not None:
+            raise RuntimeError(f"cannot produce: {error}")
+        acknowledged_s[message.partition(), message.offset()] = time.monotonic()
 
     def produce(records: int) -> None:
         started_s = time.monotonic()
         for number in range(records):
+            producer.poll(0)
             time.sleep(max(0, started_s + number / per_s - time.monotonic()))
-            producer.produce(name, _SENT.pack(time.monotonic()).ljust(300), partition=number % partitions)
+            producer.produce(name, bytes(300), partition=number % partitions, on_delivery=on_delivery)
         producer.flush(_MAX_DELAY_S)
 
-    def consume() -> float:
+    def consume() -> tuple[tuple[int | None, int | None], float]:
         if (message := consumer.poll(_MAX_DELAY_S)) is None or message.error():
             raise RuntimeError(f"a record did not reach the mirror: {message and message.error()}")
-        return float(time.monotonic() - _SENT.unpack_from(message.value() or b"")[0])
+        return (message.partition(), message.offset()), time.monotonic()
 
-    with closing(consumer):
+    producer = Producer({"bootstrap.servers": source, "log_level": 3})
+    consumer = Consumer({"bootstrap.servers": mirror, "group.id": "bench", "enable.auto.commit": False, "log_level": 3})
+    with closing(consumer), ThreadPoolExecutor(1) as thread:
         consumer.assign([TopicPartition(name, partition, 0) for partition in range(partitions)])
         produce(partitions)  # both clients connect
         for _ in range(partitions):
             consume()
-        thread = threading.Thread(target=produce, args=(count,), daemon=True)
-        thread.start()
-        delays = [consume() for _ in range(count)]
-        thread.join()
-        return delays
+        producing = thread.submit(produce, count)
+        consumed_s = dict(consume() for _ in range(count))
+        producing.result()
+    return [max(0, time_s - acknowledged_s[key]) for key, time_s in consumed_s.items()]

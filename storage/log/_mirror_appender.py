@@ -110,8 +110,7 @@ class MirrorAppender:
         settled = settle_outcomes(stored, batches, listed)
         by_producer = {producer_id: outcome for (producer_id, _), outcome in settled.items()}
         plan = MarkerPlan(by_producer, batches, listed, self._log.log_end, lacks_offsets=self._lacks_offsets)
-        self._lacks_offsets |= plan.lacks_offsets
-        self._lacks_offsets &= plan.lacks_offsets or bool(plan.markers)  # their write may fail
+        self._lacks_offsets = plan.lacks_offsets
         return plan.markers, dict(settled.items() - stored.items()) | plan.aborted
 
     def _load_outcomes(self) -> FetchedOutcomes:

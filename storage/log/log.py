@@ -89,6 +89,8 @@ class Log:
         now_ms = context.clock.monotonic_ms()
         self._flush_state = FlushState(loaded.recovery_point, sealed, now_ms, directory.parent)
         self._gaps = GapTracker(context.set_aside.gap_file(name, topic_id), loaded.log_start, loaded.log_end)
+        if self._gaps.reserved_end and is_mirrored(directory):  # the lost offsets are fetched again
+            self._gaps.cancel_reserved()
         self.cuts: list[Truncation] = loaded.cuts
         """The truncations made by recovery and repairs since startup."""
         self.on_loss: Callable[[], None] | None = None
@@ -358,8 +360,7 @@ class Log:
         assigned but are neither local nor remote become a gap. Raises EpochRefused, DiskFull, OSError.
         """
         first_append = max(first_append, self.log_start)
-        # No client keeps positions in an internal topic, and a mirror fetches the lost offsets again.
-        if over or is_internal(self.name.topic) or (self._gaps.reserved_end and is_mirrored(self.directory)):
+        if over or is_internal(self.name.topic):  # no client keeps positions in an internal topic
             self._gaps.cancel_reserved()
         if over or first_append > self.log_end:
             self._reset_to(first_append, seed, over=over)
@@ -472,13 +473,17 @@ class Log:
             assign_offset_and_epoch(batches, position, header.base_offset, self.leader_epoch)
             position += header.size_bytes
         self._write(active, batches)
-        start, interval_bytes = active.size_bytes, self._settings.index_interval_bytes
-        for header in headers:
-            position = active.size_bytes - start
-            active.note(header, now_ms, interval_bytes)
-            if header.attributes & CONTROL:
-                self._update_producer_state(header, batches[position : position + header.size_bytes], active, now_ms)
-            elif header.producer_id >= 0:
+        active._note_all(headers, now_ms, self._settings.index_interval_bytes)
+        if any(header.attributes & TRANSACTIONAL for header in headers):
+            position = 0
+            for header in headers:
+                if header.attributes & CONTROL:
+                    self._update_producer_state(header, batches[position:][: header.size_bytes], active, now_ms)
+                elif header.producer_id >= 0:
+                    self._producers.update(header, now_ms)
+                position += header.size_bytes
+        else:  # Earlier batches matter only for duplicate detection, and startup reads them from the log.
+            for header in {header.producer_id: header for header in headers if header.producer_id >= 0}.values():
                 self._producers.update(header, now_ms)
         self.log_end = headers[-1].next_offset
         self._update_last_stable()

@@ -5,6 +5,7 @@ with a new Segment. `base` never changes.
 """
 
 import os
+from collections.abc import Sequence
 from pathlib import Path
 
 from tierd.base.disk import Disk
@@ -160,6 +161,19 @@ class Segment:
             self.append_ms = now_ms
         if self.first_append_ms is None:
             self.first_append_ms = now_ms
+
+    def _note_all(self, headers: Sequence[BatchHeader], now_ms: int, interval_bytes: int) -> None:
+        """Like `note`, for batches whose timestamps have not been validated."""
+        assert self.builder is not None
+        note, position = self.builder.note, self.size_bytes
+        for header in headers[:-1]:
+            last_offset = header.base_offset + header.last_offset_delta
+            note(position, header.size_bytes, last_offset, header.max_timestamp_ms, interval_bytes)
+            position += header.size_bytes
+        self.size_bytes = position
+        self.note(headers[-1], now_ms, interval_bytes)
+        if any(header.lacks_max_timestamp for header in headers):
+            self.hidden_ms = None
 
     def note_aborted(self, entry: AbortedEntry) -> None:
         """Add an aborted transaction to the segment's in-memory transaction index."""

@@ -102,17 +102,20 @@ class TopicManager:
     async def create(
         self, name: str, partitions: int, config: Mapping[str, str], topic_id: Uuid | None = None
     ) -> Topic:
-        """Create the topic, by default with a new id. Raise TopicError, DiskFull or OSError, leaving nothing behind."""
+        """Create the topic. Raise TopicError, DiskFull or OSError, leaving nothing behind.
+
+        A topic with a given *topic_id* stays incomplete instead, because a deletion would put a tombstone on that id.
+        """
         if self._partitions.topic(name) is None:
             await self.check_archivable(name)
-        return await self._changes.run_shielded(self._create(name, partitions, config, topic_id or _new_id()))
+        return await self._changes.run_shielded(self._create(name, partitions, config, topic_id))
 
-    async def _create(self, name: str, partitions: int, config: Mapping[str, str], topic_id: Uuid) -> Topic:
+    async def _create(self, name: str, partitions: int, config: Mapping[str, str], topic_id: Uuid | None) -> Topic:
         registry = self._partitions.registry
         async with self._changes.lock:
             checked = self.check(name, partitions, config)
             row = TopicRow(
-                id=topic_id,
+                id=topic_id or _new_id(),
                 name=name,
                 partitions=partitions,
                 created_ms=self._clock.now_ms(),
@@ -121,12 +124,15 @@ class TopicManager:
             try:
                 await self._changes.in_thread(registry.add, row)
             except sqlite3.IntegrityError as error:
-                reason = f"the registry already has a topic with the name {name} or the id {topic_id}"
+                reason = f"the registry already has a topic with the name {name} or the id {row.id}"
                 raise TopicError(ErrorCode.TOPIC_ALREADY_EXISTS, reason) from error
             topic = self._partitions.add(row)
             try:
                 await self._create_partitions(topic, range(partitions))
             except (DiskFull, OSError):
+                if topic_id is not None:
+                    self._report(topic)
+                    raise
                 await self._remove(topic)
                 await self._changes.in_thread(registry.mark_deleted, row.id, self._clock.now_ms())
                 await self._changes.in_thread(registry.forget, row.id)
@@ -217,7 +223,7 @@ class TopicManager:
             if self._partitions.topic(topic.name) is not topic:
                 return
             removed = await self._changes.in_thread(self._partitions.withdraw(topic).run)
-            if len(removed) < topic.row.partitions:
+            if len(removed) < len(topic.partitions) + len(topic.offline):
                 raise StorageFailed(f"cannot remove all partitions of topic {topic.name}; restart to try again")
             await self._changes.in_thread(self._partitions.registry.remove, topic.id)
             if self._tier is not None:

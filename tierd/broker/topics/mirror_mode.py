@@ -103,17 +103,17 @@ class MirroredLogs:
         """Abort the topic's open transactions, wait until all of it is uploaded, and remove it from the disk only.
 
         It waits out a full disk and an unreachable bucket, and can be cancelled and repeated. Nothing may be appended
-        after the first call. Raise StorageFailed or OSError.
+        after the first call. Raise StorageFailed, DiskFull or OSError.
         """
         while self._partitions.topic(topic.name) is topic:
             try:
                 if await self._close_for_upload(topic) and self._tier is not None:
                     await self._tier.retire_topic(topic.id)
-                    await self._topics.retire(topic)
                     break
             except (DiskFull, RemoteUnavailable) as error:
                 log.debug("cannot retire a topic yet", extra={"topic": topic.name, "why": str(error)})
             await asyncio.sleep(RETIRE_POLL_S)
+        await self._topics.retire(topic)
         for partition in topic.partitions.values():
             self._appenders.pop(partition, None)
 

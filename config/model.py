@@ -311,7 +311,7 @@ class Settings(Section):
             "tierd.disk.evict.bytes",
             Number(0, unit=BYTES, none=0),
             "Free disk space below which uploaded segments are evicted regardless of local retention. Set it above "
-            "tierd.disk.reserve.bytes.",
+            "tierd.disk.reserve.bytes. Not set in mirror mode: 1GiB.",
         ),
     ] = None
     disk_drop_bytes: Annotated[

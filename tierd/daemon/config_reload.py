@@ -40,7 +40,7 @@ class ConfigReloader:
             if settings != current:
                 self._broker.reconfigure(settings)
                 if self._tierer is not None:
-                    await self._tierer.reconfigure(tierer_options(settings))
+                    await self._tierer.reconfigure(tierer_options(settings, self._tierer.options))
         for change in diff:
             level, label = (logging.INFO, "changed") if change.live else (logging.WARNING, "needs a restart")
             log.log(level, "%s: %s", label, change)

@@ -20,7 +20,7 @@ from tierd.tierer.client import TiererClient
 from tierd.tierer.mirror_reporter import MirrorReporter
 from tierd.tiering.model.command_results import CommandResult, Outcome, with_failures
 from tierd.tiering.startup.owner_check import require_source_cluster
-from tierd.web.control_socket import Handler, Progress
+from tierd.web.control_socket import Progress
 
 _PROGRESS_INTERVAL_S = 0.5
 
@@ -37,17 +37,14 @@ class Mirroring:
 
     def __init__(self, broker: Broker, tierer: TiererClient, client: SourceCluster) -> None:
         self._broker, self._tierer, self._clock = broker, tierer, broker.partitions.clock
-        self._mirror = Mirror(broker, client, self._check_cluster)
-        self._reporter = MirrorReporter(tierer, self._mirror.progress, self._clock)
-        self._monitor = broker.source = create_source_monitor(broker, self._mirror.progress)
-
-    def handlers(self) -> dict[str, Handler]:
-        return {}
+        self.fetcher = Mirror(broker, client, self._check_cluster)
+        self._reporter = MirrorReporter(tierer, self.fetcher.progress, self._clock)
+        self._monitor = broker.source = create_source_monitor(broker, self.fetcher.progress)
 
     async def run(self) -> None:
         """Fetch and report until cancelled. An exception terminates the daemon."""
         async with asyncio.TaskGroup() as tasks:
-            tasks.create_task(self._mirror.run())
+            tasks.create_task(self.fetcher.run())
             tasks.create_task(self._monitor.run())
             tasks.create_task(self._reporter.run(interval_ms=self._broker.settings.remote.head_interval_ms))
 
@@ -82,7 +79,7 @@ class Mirroring:
             failure = await self._catch_up(remaining_ms(), progress)
         await self._reporter.send()
         result = await upload(remaining_ms())
-        if failure is None and (error := self._mirror.progress().error) is not None:
+        if failure is None and (error := self.fetcher.progress().error) is not None:
             failure = CommandResult(outcome=Outcome.UNAVAILABLE, detail=printable(error))
         if failure is None or failure.outcome is Outcome.PINNED:
             result = await self._reporter.complete_copy(result, remaining_ms(), required=roll)
@@ -92,7 +89,7 @@ class Mirroring:
 
     async def _catch_up(self, timeout_ms: int | None, progress: Progress) -> CommandResult | None:
         """Fetch up to the source's current end, and return None, or the result that says why that failed."""
-        fetching = asyncio.ensure_future(self._mirror.catch_up())
+        fetching = asyncio.ensure_future(self.fetcher.catch_up())
         try:
             async with asyncio.timeout(None if timeout_ms is None else timeout_ms / 1000):
                 while not (await asyncio.wait({fetching}, timeout=_PROGRESS_INTERVAL_S))[0]:
@@ -111,12 +108,12 @@ class Mirroring:
         return None
 
     def _describe_backlog(self) -> str:
-        parts = self._mirror.progress().partitions.values()
+        parts = self.fetcher.progress().partitions.values()
         waiting = next((f"; {part.name}: {printable(part.reason)}" for part in parts if part.reason), "")
         return f"fetching from the source, {sum(part.lag_offsets or 0 for part in parts):,} offsets behind{waiting}"
 
     def _list_unfetched(self) -> Iterator[Failure]:
-        progress = self._mirror.progress()
+        progress = self.fetcher.progress()
         for topic, reason in progress.topic_errors.items():
             yield Failure(operation=Operation.ARCHIVE, error=reason, topic=topic)
         for part in progress.partitions.values():

@@ -21,6 +21,9 @@ class FetchLimits:
         self._get_rate = get_bytes_per_second
         self._bucket = TokenBucket(0, clock.monotonic_ms())
         self._slots = asyncio.Semaphore(_MAX_REQUESTS)
+        self.is_allowed = asyncio.Event()
+        """Cleared while fetching waits for uploads."""
+        self.is_allowed.set()
         self.brokers = 1
         self.fetched_bytes = 0
         self.throttled_ms = 0
@@ -39,6 +42,7 @@ class FetchLimits:
     @asynccontextmanager
     async def request(self) -> AsyncIterator[None]:
         """Wait until a request may be sent. Pass its result to `charge`."""
+        await self.is_allowed.wait()
         async with self._slots:
             while (rate := self._get_rate()) and (debt_ms := self._bucket.debt_ms(rate, self._clock.monotonic_ms())):
                 await asyncio.sleep(min(debt_ms, 1000) / 1000)  # The limit may be changed meanwhile.

@@ -16,6 +16,7 @@ from tierd.kafka_client.source_cluster import (
     SourcePartition,
     TopicMetadata,
 )
+from tierd.mirror.local_tail import LocalTail
 from tierd.mirror.partition import MirroredPartition, NotFetchable, describe_error
 from tierd.mirror.partition_task import PartitionTask
 from tierd.mirror.saved_state import SavedState
@@ -48,6 +49,7 @@ class Mirror:
         try:
             async with self._source.tasks as tasks:
                 tasks.create_task(self._source.poll(self._apply_metadata))
+                tasks.create_task(LocalTail(self._broker, self._source.limits).run())
                 while True:
                     await asyncio.sleep(_SAVE_TAILS_S)
                     await self._save_tails()

@@ -13,6 +13,7 @@ from tierd.broker.monitoring.unarchived_partitions import unarchived_partitions
 from tierd.config._modes import mode_of
 from tierd.daemon.archiving_failures import add_outage, all_failures, export_failures
 from tierd.daemon.commands.fleet_status import build_fleet_status
+from tierd.daemon.commands.refetch import create_refetch_handler
 from tierd.daemon.commands.sweep_gaps_pause import EXIT_CODES, BucketCommands, WaitAborted, abort_on_error
 from tierd.daemon.commands.users import UserCommands
 from tierd.daemon.commands.why_cost_retention import QueryCommands
@@ -54,6 +55,7 @@ class ControlCommands:
     def handlers(self) -> dict[str, Handler]:
         table: dict[str, Handler] = {"status": self._status, "copy": self._copy, "evict": self._evict}
         table |= {"keys": self._keys, "rotate keys": self._rotate, "erase": self._erase.handle_request}
+        table["refetch"] = create_refetch_handler(None if self._mirroring is None else self._mirroring.fetcher)
         table |= TopicCommands(self._broker, self._tierer).handlers()
         users = UserCommands(self._broker.components.users, self._broker.components.audit)
         queries = QueryCommands(self._broker, self._tierer, self._require_tierer)

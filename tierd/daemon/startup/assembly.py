@@ -236,10 +236,10 @@ async def assemble_own_mode(
             report.claim.epoch, report.remotes, tierer, waiting=report.waiting, diverged=report.diverged
         )
         broker = _build_broker(storage, partitions, tierer)
-        if recovering is not None:
-            await recovering.finish(broker, tierer)
         if promotion is not None:
             await promotion.finish(broker, tierer)
+        if recovering is not None:
+            await recovering.finish(broker, tierer)
         if not is_mirror:  # a mirror fetches the source's markers
             await broker.abort_inherited_transactions()
             callbacks.after_begin = broker.abort_inherited_transactions
@@ -351,7 +351,9 @@ async def assemble_read_only(storage: LocalStorage) -> tuple[Broker, TiererClien
     return _build_broker(storage, partitions, tierer), tierer
 
 
-def tierer_options(settings: Settings) -> TiererOptions:
+def tierer_options(settings: Settings, running: TiererOptions | None = None) -> TiererOptions:
+    """A reload passes the *running* options, because the file of client properties is read only at startup."""
+    mode, watch, mirror = mode_of(settings), running and running.watch, running and running.mirror
     return TiererOptions(
         remote=settings.remote,
         state_dir=settings.state_dir,
@@ -361,8 +363,8 @@ def tierer_options(settings: Settings) -> TiererOptions:
         disk_evict_bytes=settings.disk_evict_bytes,
         disk_drop_bytes=settings.disk_drop_bytes,
         topics=settings.topic_defaults,
-        watch=watch_options(settings.watch) if mode_of(settings).reads_broker_files else None,
-        mirror=mirror_options(settings.mirror) if mode_of(settings).mirrors_cluster else None,
+        watch=watch or (watch_options(settings.watch) if mode.reads_broker_files else None),
+        mirror=mirror or (mirror_options(settings.mirror) if mode.mirrors_cluster else None),
     )
 
 

@@ -1,7 +1,7 @@
 """What a mirror's source cluster adds to the archive lag and to the problems. Event loop thread only."""
 
 import asyncio
-from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from tierd.base.clock import format_utc
@@ -18,6 +18,8 @@ RetentionReader = Callable[[Collection[str]], Awaitable[Mapping[str, SourceReten
 """Returns the retention of those topics that the source describes. It does not raise."""
 
 _SAMPLE_INTERVAL_S = 10.0
+_IDLE_PARTITIONS_PER_S = 100
+"""Without a backlog, many partitions are sampled less often, so that the idle cost does not grow with their number."""
 _TREND_MS = 30_000
 """The period over which a backlog must shrink."""
 _CURRENT_MS = 30_000
@@ -44,7 +46,7 @@ class _History:
 
 
 class SourceMonitor:
-    """Samples the fetcher's progress. A partition that is up to date costs a few comparisons in each sample."""
+    """Samples the fetcher's progress, because one observation shows neither a trend nor the age of a backlog."""
 
     def __init__(
         self, partitions: PartitionManager, read_progress: Callable[[], MirrorProgress], read_retention: RetentionReader
@@ -55,18 +57,20 @@ class SourceMonitor:
         self._partitions = partitions
         self._clock = partitions.clock
         self._read_retention = read_retention
+        self._problems: list[Problem] | None = None
         self._started_ms = self._clock.now_ms()
         self._histories: dict[PartitionId, _History] = {}
         self._retention: dict[str, tuple[int, SourceRetention]] = {}
         """By topic, with the monotonic time of the last attempt to read it."""
 
     def refresh(self) -> None:
-        self.progress = self._read_progress()
+        self.progress, self._problems = self._read_progress(), None
 
     async def run(self) -> None:
         """Run until cancelled."""
         while True:
-            await asyncio.sleep(_SAMPLE_INTERVAL_S)
+            is_idle = not any(history.backlog for history in self._histories.values())
+            await asyncio.sleep(max(_SAMPLE_INTERVAL_S, is_idle * len(self._histories) / _IDLE_PARTITIONS_PER_S))
             await self.sample()
 
     async def sample(self) -> None:
@@ -108,6 +112,7 @@ class SourceMonitor:
                 bytes_per_offset=_estimate_bytes_per_offset(partition),
                 is_source_deleting=history.is_source_deleting,
             )
+        self._problems = None
 
     async def _refresh_retention(self, topics: set[str], at_ms: int) -> None:
         known = self._retention
@@ -200,7 +205,12 @@ class SourceMonitor:
         offsets = {"log_start": fetched.source_log_start, "last_stable": fetched.source_last_stable}
         return {"state": str(fetched.state), **offsets, "lag_offsets": fetched.lag_offsets}
 
-    def list_problems(self) -> Iterator[Problem]:
+    def list_problems(self) -> Sequence[Problem]:
+        if self._problems is None:
+            self._problems = list(self._find_problems())
+        return self._problems
+
+    def _find_problems(self) -> Iterator[Problem]:
         """An unreachable source is reported once, as `error`, and not for each waiting partition."""
         progress = self.progress
         for topic, error in progress.topic_errors.items():

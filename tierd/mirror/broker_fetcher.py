@@ -6,7 +6,6 @@ from typing import NamedTuple
 
 from tierd.base.clock import Clock
 from tierd.base.errors import CorruptFile, TierdError
-from tierd.broker.common.tasks import iter_yielding
 from tierd.broker.topics.mirror_mode import MirroredLogs
 from tierd.kafka_client.source_cluster import (
     FetchedPartition,
@@ -23,7 +22,8 @@ from tierd.storage.format.batch_header import MIN_BATCH_BYTES, BatchHeader, pars
 _STALL_MS = 3000
 _SMALL_RESPONSE_BYTES, _SMALL_RESPONSE_MS = 64 * 1024, 50
 """The shortest interval between small responses. A request for each produced batch would use up a core."""
-_PARTITIONS_PER_YIELD = 64
+_YIELD_MS = 10
+"""Appends may fsync, so a response with many partitions lets other tasks run this often."""
 
 
 class Stalled(NotFetchable):
@@ -167,7 +167,11 @@ class BrokerFetcher:
         return responses
 
     async def _append(self, responses: list[_Response], request: int, requested_ms: int) -> None:
-        async for response in iter_yielding(responses, _PARTITIONS_PER_YIELD):
+        resumed_ms = self._clock.monotonic_ms()
+        for response in responses:
+            if self._clock.monotonic_ms() - resumed_ms >= _YIELD_MS:
+                await asyncio.sleep(0)
+                resumed_ms = self._clock.monotonic_ms()
             if not response.assignment.ended.done():
                 try:
                     self._append_partition(response, requested_ms)

@@ -131,6 +131,8 @@ class Mirror:
             elif earlier is None:
                 raise NotFetchable("the source does not list it, and not all brokers confirm its deletion; check that "
                                    "they are reachable, and grant Read and Describe on the topic")  # fmt: skip
+        elif name in self._partitions:
+            raise NotFetchable("its previous history could not be removed from the disk; restart tierd to try again")
         if listed is None:
             return
         if listed.error or not listed.partitions:

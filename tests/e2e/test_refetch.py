@@ -1,0 +1,51 @@
+"""`tierd refetch`, after the source was put back to an earlier copy of its data directory."""
+
+import json
+import shutil
+from contextlib import ExitStack
+
+import pytest
+
+from kit.harnesses import daemon_ops
+from kit.harnesses.cli import tierd
+from kit.servers.daemon import Daemon
+from kit.servers.mirror_daemon import MirrorDaemon
+
+pytestmark = [pytest.mark.e2e, pytest.mark.full]
+
+
+def test_archive_has_both_histories_after_a_truncation(tmp_path, capsys):
+    with ExitStack() as stack:
+        source = Daemon(tmp_path / "source" / "data", warm=True)
+        source.data.parent.mkdir()
+        stack.callback(source.kill)
+        daemon_ops.create(source.start(), "orders")
+        kept = daemon_ops.fill(source, "orders", 1)
+        source.stop()
+        shutil.copytree(tmp_path / "source", tmp_path / "earlier")
+        lost = daemon_ops.fill(source.start(), "orders", 1, start=len(kept))
+        mirror = MirrorDaemon(tmp_path / "mirror", f"file:{tmp_path / 'bucket'}", bootstrap=source.address, warm=True)
+        stack.callback(mirror.kill)
+        daemon_ops.copy(mirror.start(), roll=True)
+        daemon_ops.evict(mirror)
+        assert "nothing to resolve" in tierd(capsys, "refetch", "orders", *mirror.location_args).err
+        mirror.kill()
+
+        source.stop()
+        shutil.rmtree(tmp_path / "source")
+        shutil.move(tmp_path / "earlier", tmp_path / "source")
+        new = daemon_ops.fill(source.start(), "orders", 2, start=len(kept))
+        refused = tierd(capsys, "copy", "--wait", "--roll", *mirror.start().location_args)
+        assert refused.code != 0
+        assert f"offsets {len(kept)} to {len(kept) + len(lost) - 1}" in refused.out + refused.err
+
+        planned = json.loads(tierd(capsys, "refetch", "orders", "--dry-run", "--json", *mirror.location_args).out)
+        assert [(row["state"], row["source_log_start"]) for row in planned["partitions"]] == [("stopped", 0)]
+        assert mirror.partition("orders")["source"]["state"] == "stopped"
+        assert tierd(capsys, "refetch", "orders", *mirror.location_args).code == 0
+        daemon_ops.copy(mirror, roll=True)
+        daemon_ops.read_back(mirror, "orders", [*kept, *new])
+        for name, records in (("orders", [*kept, *new]), (f"orders.{planned['topic_id']}", [*kept, *lost])):
+            read = tierd(capsys, "cat", name, "--remote", mirror.remote, "--json")
+            assert [json.loads(line)["offset"] for line in read.out.splitlines()] == [r.offset for r in records]
+        assert tierd(capsys, "verify", "--remote", mirror.remote).code == 0

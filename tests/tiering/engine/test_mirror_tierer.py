@@ -208,6 +208,11 @@ def test_groups_and_settings_are_archived_under_the_local_id(run, source_id):
         archived = ArchivedMetadata(mirror.bucket)
         assert [(t.topic_id, t.kafka_topic_id) for t in archived.topics(NAME)] == [(mirror.part.topic_id, source_id)]
         assert [(entry.topic_id, entry.offset) for entry in archived.entries("g")] == [(mirror.part.topic_id, 5)]
+        files = archived.files()
+        await mirror.restart()
+        mirror.tierer.source_changed(describe_source(MirrorProgress(cluster_id="cluster")))  # no partition is fetched
+        await mirror.archive_metadata()
+        assert archived.files() == files
 
     run(work)
 

@@ -71,7 +71,7 @@ def _format_lag(node: Mapping[str, Any]) -> str:
 
 
 def _format_partitions(node: Mapping[str, Any]) -> str:
-    if "owns" not in node:
+    if "owns" not in node or node.get("mirror"):
         return counted(node["partitions"], "partition" if node.get("mirror") else "non-empty partition")
     more = len(node["owns"]) - _MAX_LISTED_PARTITIONS
     owned = printable(", ".join(node["owns"][:_MAX_LISTED_PARTITIONS])) or "nothing"

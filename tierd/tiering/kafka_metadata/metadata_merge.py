@@ -99,6 +99,10 @@ def _choose_id(
     kafka_id: Uuid | None, histories: Sequence[TopicHistory], previous: Sequence[KafkaTopicSettings], ids: ArchiveIds
 ) -> Uuid | None:
     """Return the id under which an existing topic is archived. This broker may have no replica of it."""
+    if not histories:  # a mirror has none for a topic that it is not fetching, which keeps its archived id
+        for known in previous:
+            if known.deleted_ms is None and known.kafka_topic_id == kafka_id and known.topic_id in ids.archived:
+                return known.topic_id
     if kafka_id is not None:
         for history in histories:
             if history.kafka_topic_id == kafka_id:

@@ -127,6 +127,15 @@ def test_lagging_follower_causes_no_gap_and_no_stop(source, start):
     assert (len(mirror.values()), mirror.log("t").gaps) == (7, ())
 
 
+def test_follower_that_falls_out_of_sync_is_left(source, start):
+    log = fill(source.create("t")[0], 5)
+    log.follower, log.follower_end = 2, 5
+    mirror = start()
+    fill(log, 2).is_follower_in_sync = False
+    mirror.advance()
+    assert len(mirror.values()) == 7
+
+
 def test_high_watermark_that_lags_after_an_election_is_no_truncation(source, start):
     log = fill(source.create("t")[0], 5)
     mirror = start()

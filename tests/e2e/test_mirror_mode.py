@@ -6,11 +6,12 @@ from contextlib import ExitStack
 from dataclasses import replace
 
 import pytest
+from confluent_kafka.admin import AdminClient
 
 from kit.clients import traffic, transactions
-from kit.harnesses import daemon_ops
+from kit.harnesses import bucket, daemon_ops
 from kit.harnesses.cli import tierd
-from kit.servers.daemon import Daemon
+from kit.servers.daemon import Daemon, StartupFailed
 from kit.servers.mirror_daemon import MirrorDaemon
 from tierd.cli.common.control_client import send_request
 
@@ -44,6 +45,7 @@ def refusal(daemon):
     return daemon_ops.expect_startup_refused(daemon).splitlines()[-1]
 
 
+@pytest.mark.full
 def test_archives_serves_and_continues_after_the_loss_of_its_disk(tmp_path, start, source, mirror, capsys):
     daemon_ops.create(source, "t")
     daemon_ops.create(source, "tmp-1")
@@ -69,6 +71,7 @@ def test_archives_serves_and_continues_after_the_loss_of_its_disk(tmp_path, star
     assert [json.loads(line)["offset"] for line in read.out.splitlines()] == [record.offset for record in later]
 
 
+@pytest.mark.full
 def test_copy_fails_without_the_source_and_another_cluster_is_refused(tmp_path, start, source, mirror):
     daemon_ops.create(source, "t")
     sent = daemon_ops.fill(source, "t", 1)
@@ -137,3 +140,72 @@ def test_promotion_continues_without_the_source(tmp_path, start, source, mirror,
     assert "in own mode" in refusal(replace(mirror, data=tmp_path / "new", extra=("--recover", "--take-over")))
     assert traffic.committed_confluent(start(promoted).address, "t", "app") == 2
     assert tierd(capsys, "verify", "--remote", mirror.remote).code == 0
+
+
+def crashing_in(daemon, module, function):
+    code = (
+        f"import os, sys, tierd.__main__, {module} as module; module.{function} = lambda *_: os._exit(9); "
+        "sys.exit(tierd.__main__.main())"
+    )
+    return replace(daemon, program=("-c", code), warm=False)
+
+
+@pytest.mark.full
+def test_interrupted_promotion_from_the_bucket_alone_replaces_the_snapshots(tmp_path, start, source, mirror, capsys):
+    daemon_ops.create(source, "t", max_message_bytes="2000000", retention_ms="86400000")
+    sent = daemon_ops.fill(source, "t", 1)
+    for group in ("kept", "deleted"):
+        traffic.group_confluent(source.address, "t", group, 5)
+    daemon_ops.copy(start(mirror), roll=True)
+    source.kill()
+    mirror.kill()
+
+    new = replace(mirror, data=tmp_path / "new", address="")
+    promoted = new.promoted("--recover", "--take-over")
+    for step in (("startup.promotion", "restore_archived_groups"), ("registry_state", "complete_promotion")):
+        with pytest.raises(StartupFailed, match="exit 9"):
+            crashing_in(promoted, f"tierd.daemon.{step[0]}", step[1]).start()
+        assert "promotion of" in refusal(new)
+    start(promoted)
+    described = send_request(promoted.control, "describe topic", name="t", kafka=False).result
+    assert (described["adopted"], described["overrides"]) == (False, {"max.message.bytes": "2000000"})
+    assert traffic.committed_confluent(promoted.address, "t", "deleted") == 5
+    daemon_ops.read_back(promoted, "t", sent + daemon_ops.fill(promoted, "t", 1, start=len(sent)))
+
+    admin = AdminClient({"bootstrap.servers": promoted.address})
+    admin.delete_consumer_groups(["deleted"])["deleted"].result(60)
+    assert tierd(capsys, "topics", "alter", "t", "--reset", "max.message.bytes", *new.location_args).code == 0
+    daemon_ops.copy(promoted, roll=True)
+    promoted.kill()
+    listed = tierd(capsys, "groups", "--remote", mirror.remote).out
+    assert ("kept" in listed, "deleted" in listed) == (True, False)
+    again = start(Daemon(tmp_path / "again", mirror.remote, extra=("--recover", "--take-over", *transactions.SMALL)))
+    assert send_request(again.control, "describe topic", name="t", kafka=False).result["overrides"] == {}
+    assert traffic.committed_confluent(again.address, "t", "deleted") < 0
+
+
+@pytest.mark.full
+@pytest.mark.s3
+def test_starts_without_the_source_and_the_bucket(tmp_path, start, source, weed_server, s3_link):
+    daemon_ops.create(source, "t")
+    sent = daemon_ops.fill(source, "t", 1)
+    assert source.stop() == 0
+    s3_link.cut()
+    remote = bucket.in_s3(weed_server, "mirror")
+    sets = ("--set", f"remote.s3.endpoint={s3_link.endpoint}", "--set", "remote.s3.region=us-east-1")
+    mirror = start(MirrorDaemon(tmp_path / "mirror", remote.url, extra=sets, env=remote.env, bootstrap=source.address))
+    assert mirror.status()["claim"] == "pending"
+    start(source)
+    daemon_ops.until("asked", lambda: "cannot record the source" in (mirror.status()["source"]["error"] or ""))
+    s3_link.restore()
+    daemon_ops.until("uploaded", lambda: send_request(mirror.control, "copy", wait=True, roll=True).exit == 0)
+    assert mirror.partition("t")["copied_to"] == len(sent)
+
+    assert mirror.stop() == 0
+    s3_link.cut()
+    with pytest.raises(StartupFailed, match="cannot promote"):
+        mirror.promoted().start()
+    sent += daemon_ops.fill(source, "t", 1, start=len(sent))
+    start(mirror)
+    daemon_ops.until("fetched during the outage", lambda: mirror.partition("t")["log_end"] == len(sent))
+    daemon_ops.read_back(mirror, "t", sent)

@@ -45,6 +45,7 @@ REFUSED = {
     WATCH + "kafka --set watch.client.no.such.property=1": "no.such.property",
     MIRROR + "d --client-config absent": "absent",
     MIRROR + "d --state watched": "was used in watch mode",
+    MIRROR + "d --set mirror.client.no.such.property=1": "no.such.property",
     MIRROR + "logs": "not a mirror's",
     "--data mirrored --listen 127.0.0.1:0": "data directory of a mirror",
 }

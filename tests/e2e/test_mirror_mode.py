@@ -205,7 +205,7 @@ def test_starts_without_the_source_and_the_bucket(tmp_path, start, source, weed_
     s3_link.cut()
     with pytest.raises(StartupFailed, match="cannot promote"):
         mirror.promoted().start()
-    sent += daemon_ops.fill(source, "t", 1, start=len(sent))
+    later = daemon_ops.fill(source, "t", 1, start=len(sent))
     start(mirror)
-    daemon_ops.until("fetched during the outage", lambda: mirror.partition("t")["log_end"] == len(sent))
-    daemon_ops.read_back(mirror, "t", sent)
+    daemon_ops.until("fetched during the outage", lambda: mirror.partition("t")["log_end"] == len(sent + later))
+    daemon_ops.read_back(mirror, "t", later)

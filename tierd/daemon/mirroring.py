@@ -118,5 +118,5 @@ class Mirroring:
             yield Failure(operation=Operation.ARCHIVE, error=reason, topic=topic)
         for part in progress.partitions.values():
             if part.state is FetchState.STOPPED:
-                topic, number = part.name
+                topic, number = part.name.topic, part.name.partition
                 yield Failure(operation=Operation.ARCHIVE, error=part.reason or "", topic=topic, partition=number)

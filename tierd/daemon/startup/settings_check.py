@@ -17,7 +17,7 @@ from tierd.base.errors import StartRefused, TierdError
 from tierd.broker.network.sasl.listener_config import load_token_validator
 from tierd.broker.network.tls.certificates import TlsListenerConfig
 from tierd.broker.partitions.registry import Registry
-from tierd.config._modes import mode_of
+from tierd.config._modes import mode_of, source_of
 from tierd.config.file_access import advise_on_denied_access
 from tierd.config.load import CommandLineOptions, SettingsReport
 from tierd.config.location_types import HostPort
@@ -211,14 +211,16 @@ def _check_kafka_client(settings: Settings) -> None:
 
     # Without bootstrap servers, the client validates its properties and connects nowhere.
     offline = {"bootstrap.servers": "", "metadata.broker.list": "", "log_level": "0"}
-    watch = settings.watch
-    ClusterClient(load_source_properties(watch.client_config, watch.client_properties()) | offline, SystemClock())
+    source = source_of(settings)
+    ClusterClient(load_source_properties(source.client_config, source.client_properties()) | offline, SystemClock())
 
 
 def _check_source_client(settings: Settings) -> None:
     from tierd.kafka_client.connection_settings import connection_settings  # slow to import
 
     connection_settings(load_source_properties(settings.mirror.client_config, settings.mirror.client_properties()))
+    if settings.mirror.client.values:  # only these can name properties that concern librdkafka alone
+        _check_kafka_client(settings)
 
 
 def _check_markers(settings: Settings, registry: Registry | None) -> None:

@@ -5,6 +5,7 @@ import pytest
 from mirror.fake_source import PARTITION_MAX_BYTES, FakeSource, SourceLog
 from mirror.running_mirror import RunningMirror
 from tierd.base.errors import RemoteUnavailable, TierdError, UsageError
+from tierd.cli.commands.refetch import _print_text
 from tierd.status.mirror_progress import FetchState
 from tierd.storage.format.batch import encode_batch
 from tierd.storage.format.records import Record
@@ -195,6 +196,16 @@ def test_truncation_stops_only_its_partition_until_refetch(source, start, when, 
     assert mirror.values() == {n: (b"old%d" if n < kept else b"new%d") % n for n in range(kept + written)}
     with pytest.raises(UsageError, match="nothing to resolve"):
         mirror.run(mirror.mirror.refetch("t", dry_run=False))
+
+
+def test_refetch_warns_of_erased_offsets(source, start, capsys):
+    log = fill(source.create("t")[0], 5)
+    mirror = start()
+    mirror.log("t").move_log_start(2)
+    log.elect(2, end=3)
+    mirror.advance()
+    _print_text(mirror.run(mirror.mirror.refetch("t", dry_run=True)))
+    assert "t-0: the new history includes offsets 0 to 1" in capsys.readouterr().err
 
 
 def test_stop_outlasts_its_evidence(source, start):

@@ -191,8 +191,14 @@ class Mirror:
             await self._end_history(local)
             self._apply_metadata()
         partitions = [
-            {"partition": row.name.partition, "state": str(row.state), "position": row.position, "source_log_start": at}
-            for row, at in zip(rows, starts, strict=True)
+            {
+                "partition": row.name.partition,
+                "state": str(row.state),
+                "position": row.position,
+                "source_log_start": at,
+                "log_start": task.partition.local.log.log_start,
+            }
+            for task, row, at in zip(tasks, rows, starts, strict=True)
         ]
         return {"topic": name, "topic_id": str(local.id), "dry_run": dry_run, "partitions": partitions}
 

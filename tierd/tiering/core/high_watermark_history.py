@@ -46,12 +46,15 @@ class HighWatermarkHistory:
 
     def record(self, part: PartitionId, high_watermark: int, time_ms: int) -> None:
         """Add the result of a query that was sent at *time_ms*."""
-        samples = self._samples.setdefault(part, _Samples())
-        if samples.offsets and samples.offsets[-1] != high_watermark:
-            self.end_idle(part)
+        if (samples := self._samples.get(part)) is None:
+            samples = self._samples[part] = _Samples()
+        elif samples.offsets[-1] == high_watermark:
+            samples.times_ms[-1] = max(samples.times_ms[-1], time_ms)
+            return
+        self.end_idle(part)
         if samples.times_ms and time_ms < samples.times_ms[-1]:
             return
-        samples.remove(slice(bisect_right(samples.offsets, high_watermark - 1), None))  # unchanged, or truncated
+        samples.remove(slice(bisect_right(samples.offsets, high_watermark - 1), None))  # truncated
         samples.offsets.append(high_watermark)
         samples.times_ms.append(time_ms)
         if len(samples.offsets) > _MAX_SAMPLES:

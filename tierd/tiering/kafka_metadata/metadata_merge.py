@@ -100,9 +100,8 @@ def _choose_id(
 ) -> Uuid | None:
     """Return the id under which an existing topic is archived. This broker may have no replica of it."""
     if not histories:  # a mirror has none for a topic that it is not fetching, which keeps its archived id
-        for known in previous:
-            if known.deleted_ms is None and known.kafka_topic_id == kafka_id and known.topic_id in ids.archived:
-                return known.topic_id
+        same = (known for known in previous if known.deleted_ms is None and known.kafka_topic_id == kafka_id)
+        return next((known.topic_id for known in same if known.topic_id in ids.archived), kafka_id)
     if kafka_id is not None:
         for history in histories:
             if history.kafka_topic_id == kafka_id:

@@ -54,6 +54,8 @@ class RemotePartition:
     """The error if the partition's head is corrupt. None once the head has been rewritten."""
     holders: tuple[GapHolder, ...] = ()
     """In a bucket of watch mode, the nodes whose pins have offsets that are in `lost`."""
+    accepted: tuple[tuple[int, int], ...] = ()
+    """In mirror mode, the gaps that an operator has accepted."""
 
 
 class WaitReason(StrEnum):

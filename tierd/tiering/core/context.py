@@ -117,4 +117,7 @@ class TiererContext:
 
     def remote(self, part: PartitionId) -> RemotePartition:
         remote = self.catalog.remote_partition(part)
-        return replace(remote, lost=self.losses.ranges(part), rotten_head=self.corrupt_heads.get(part))
+        accepted = () if self.options.mirror is None else self.catalog.gaps.spans(part)
+        return replace(
+            remote, lost=self.losses.ranges(part), rotten_head=self.corrupt_heads.get(part), accepted=accepted
+        )

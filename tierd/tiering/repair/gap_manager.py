@@ -28,6 +28,7 @@ from tierd.tiering.upload.scheduler import UploadScheduler
 log = logging.getLogger(__name__)
 
 HOLE = "no segment has these offsets"
+NOT_FETCHED = "the mirror never archived these offsets"
 
 
 @dataclass(frozen=True, slots=True)
@@ -184,7 +185,8 @@ class GapManager:
         self._scheduler.wake(part)
 
     def _missing(self, row: CatalogPartition) -> list[MissingRange]:
-        """Return the lost segments, and the holes between the log start offset and the end of the uploaded data."""
+        """Return the lost segments, the holes between the log start offset and the end of the uploaded data, and the
+        gaps of a mirrored log there."""
         context = self._context
         ranges = [(segment.base, segment.next_base) for segment in context.catalog.views(row.part)]
         view = context.views.get(row.part)
@@ -192,6 +194,10 @@ class GapManager:
         log_start = max(starts or [min((first for first, _ in ranges), default=0)])
         lost = [MissingRange(loss.base, loss.next_base, loss.why) for loss in context.losses.of(row.part)]
         found = [*lost, *find_holes(ranges, log_start, row.copied_to or 0)]
+        if view is not None and context.options.mirror is not None:
+            taken, end = [(gap.start, gap.stop) for gap in found], row.copied_to or 0
+            spans = (span for gap in view.lost if gap[1] <= end for span in uncovered(taken, *gap))
+            found += [MissingRange(*span, NOT_FETCHED) for span in spans]
         return sorted((gap for gap in found if gap.stop > log_start), key=lambda gap: gap.start)
 
     def _inside_segments(self, row: CatalogPartition, start: int | None, stop: int | None) -> list[MissingRange]:

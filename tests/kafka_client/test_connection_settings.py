@@ -4,6 +4,7 @@ import json
 import ssl
 import threading
 import time
+from contextlib import closing
 from datetime import datetime
 from urllib.parse import parse_qs
 
@@ -19,6 +20,7 @@ from kit.fakes.scripted_http import scripted_server
 from kit.harnesses.daemon_ops import until
 from tierd.base.errors import UsageError
 from tierd.kafka_client import token_cache
+from tierd.kafka_client.admin import create_admin
 from tierd.kafka_client.client_properties import load_source_properties, to_librdkafka
 from tierd.kafka_client.connection_settings import connection_settings
 from tierd.kafka_client.token_cache import Token, TokenCache, TokenUnavailable
@@ -161,6 +163,14 @@ def test_unusable_response_of_the_token_endpoint_is_not_quoted(load, tmp_path, d
         with pytest.raises(TokenUnavailable, match=r"not an access token|has expired") as failure:
             obtain_token(load(java_oidc(issuer.endpoint, CertificateAuthority(tmp_path).file)))
     assert SECRET not in str(failure.value)
+
+
+def test_client_without_brokers_requests_no_token(load, tmp_path):
+    with scripted_server() as issuer:
+        properties = load(java_oidc(issuer.endpoint, CertificateAuthority(tmp_path).file), "")
+        with closing(create_admin(properties, 1)) as admin:
+            until("librdkafka has tried", lambda: admin.open().poll(0) and admin.connection_error is not None)
+        assert not issuer.connections
 
 
 def test_token_stays_available_while_its_renewal_hangs_or_fails(monkeypatch):

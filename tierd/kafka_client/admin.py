@@ -24,7 +24,7 @@ from confluent_kafka.admin import (
 from tierd.base.errors import TierdError, UsageError
 from tierd.base.ids import TopicPartition, Uuid
 from tierd.kafka_client.client_properties import redact, to_librdkafka
-from tierd.kafka_client.java_login import JAAS
+from tierd.kafka_client.java_login import JAAS, OAUTH
 from tierd.kafka_client.msk_iam import IamSigner
 from tierd.kafka_client.token_cache import TokenCache, TokenUnavailable
 from tierd.remote.status.failures import printable
@@ -91,6 +91,8 @@ class KafkaAdmin:
         """
         settings: dict[str, Any] = {**properties, "error_cb": self._on_error}
         settings.pop(JAAS, None)
+        if not settings["bootstrap.servers"] and settings.get(f"{OAUTH}token.endpoint.url"):
+            settings[f"{OAUTH}token.endpoint.url"] = "none://"  # a client that only validates requests no token
         try:
             if (tokens := self._tokens) is not None:
                 tokens.get(self.timeout_s)  # the constructor would wait for ten seconds, and hide the cause
@@ -163,7 +165,7 @@ class KafkaAdmin:
 
 
 def create_admin(properties: Mapping[str, str], timeout_s: float) -> KafkaAdmin:
-    return KafkaAdmin({"client.id": "tierd", "log_level": "0", **properties}, timeout_s, "watch.client")
+    return KafkaAdmin({"client.id": "tierd", "log_level": "0", **properties}, timeout_s, "invalid client properties")
 
 
 def describe_names(kind: str, names: Collection[str]) -> str:

@@ -55,3 +55,12 @@ def test_change_is_sent_at_once_and_kept_for_the_next_tierer() -> None:
     assert isinstance(second, m.TopicChanged)
     assert (second.state.deleted_ms, second.state.created_ms) == (7, 1)
     assert tierer.topics_at_start() == [second.state]
+
+
+def test_removed_topic_is_reported_without_a_tombstone_and_then_forgotten() -> None:
+    tierer = FakeTierer(topic(KEPT), topic(GONE))
+    tierer.topics_at_start()
+    tierer.cache.topic_removed(GONE)
+    tierer.open = True
+    tierer.cache.flush()
+    assert (tierer.received, tierer.topics_at_start()) == ([m.TopicRemoved(GONE)], [topic(KEPT)])

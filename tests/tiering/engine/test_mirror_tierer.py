@@ -303,3 +303,15 @@ def test_promotion_ends_the_recovery_points_and_rewrites_the_topic_file(run):
         assert choose_time(mirror.plan(), reports, None, replace(request, until_ms=time_ms)).time_ms == time_ms
 
     run(work)
+
+
+def test_consistent_restore_does_not_assume_that_a_newly_seen_topic_is_new(run):
+    async def work(mirror):
+        await mirror.upload_all()
+        time_ms, reports = mirror.fetched(), [await mirror.report()]
+        mirror.tierer.topic_changed(replace(mirror.topic, topic="late", topic_id=OTHER_ID, created_ms=time_ms + 1))
+        await mirror.tierer.publisher.flush()
+        with pytest.raises(StartRefused, match="no recovery point is known for late-0"):
+            choose_time(mirror.plan(), reports, None, RestoreRequest(url="memory:"))
+
+    run(work)

@@ -31,6 +31,7 @@ class SourceLog:
     start: int = 0
     end: int = 0
     batches: list = field(default_factory=list)
+    epoch_ends: dict = field(default_factory=dict)
     follower: int | None = None
     """The preferred read replica."""
     follower_end: int | None = None
@@ -45,6 +46,7 @@ class SourceLog:
     def elect(self, leader, end=None):
         """With *end*, the election is unclean."""
         self.leader, self.epoch, self.end = leader, self.epoch + 1, self.end if end is None else end
+        self.epoch_ends[self.epoch - 1] = self.end
         self.batches = [raw for raw in self.batches if parse_header(raw).next_offset <= self.end]
 
     def read(self, offset, stop, max_bytes, is_first):
@@ -144,7 +146,9 @@ class FakeSource:
                 continue
             end = log.end if broker_id == log.leader or log.follower_end is None else log.follower_end
             stop = min(end, log.high_watermark or end)
-            if not log.start <= position.offset <= end:
+            if (epoch_end := log.epoch_ends.get(position.last_fetched_epoch, position.offset)) < position.offset:
+                results[key] = FetchedPartition(diverging_epoch=EpochOffset(epoch_end, position.last_fetched_epoch))
+            elif not log.start <= position.offset <= end:
                 results[key] = FetchedPartition(ErrorCode.OFFSET_OUT_OF_RANGE)
             elif has_rack and broker_id == log.leader and log.follower and log.is_follower_in_sync:
                 results[key] = FetchedPartition(0, stop, stop, log.start, preferred_read_replica=log.follower)

@@ -208,6 +208,17 @@ def test_refetch_warns_of_erased_offsets(source, start, capsys):
     assert "t-0: the new history includes offsets 0 to 1" in capsys.readouterr().err
 
 
+def test_leader_epoch_shows_a_truncation_that_compaction_has_hidden(source, start):
+    log = fill(source.create("t")[0], 10)
+    mirror = start()
+    mirror.stop_fetcher()
+    log.elect(2, end=4)
+    del fill(log, 10, b"new").batches[1:12]
+    mirror.start_fetcher()
+    mirror.advance()
+    assert "offsets 4 to 9" in mirror.row().reason
+
+
 def test_stop_outlasts_its_evidence(source, start):
     log = fill(source.create("t")[0], 5)
     mirror = start()

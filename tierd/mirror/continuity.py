@@ -54,6 +54,7 @@ class ContinuityCheck:
         match = search.last_match if search.agreed == end else None
         if match is None and not search.has_diverged:
             await self._read_source(end)
+            await self._compare_epochs(search, end)
         if search.has_diverged or self._is_short:
             raise Truncated(describe_truncation(partition.key.topic, search.agreed, end))
         if match is None and self._is_lagging:
@@ -61,6 +62,22 @@ class ContinuityCheck:
         partition.tail = match or partition.tail
         last_epoch = match.leader_epoch if match is not None and match.leader_epoch >= 0 else None
         return FetchPosition(end, partition.metadata.leader_epoch, last_epoch)
+
+    async def _compare_epochs(self, search: DivergenceSearch, end: int) -> None:
+        """Compaction may have left no batch to compare. A truncation then shows as an epoch that ends too early.
+
+        A missing epoch proves nothing: a replica that copied a compacted log may have none of its batches.
+        """
+        tail = self.partition.tail
+        if tail is None or tail.leader_epoch < 0 or not search.agreed < tail.next_offset <= end:
+            return
+        fetched = await self.leader.probe(self.partition, tail.next_offset, 1, tail.leader_epoch)
+        if fetched.error not in (ErrorCode.NONE, ErrorCode.OFFSET_OUT_OF_RANGE):
+            raise NotFetchable(describe_error(fetched.error))
+        if (epoch := fetched.diverging_epoch) and epoch.offset is not None and epoch.offset < tail.next_offset:
+            search.has_diverged = True
+            if epoch.leader_epoch == tail.leader_epoch:
+                search.agreed = max(search.agreed, epoch.offset)
 
     async def find_compacted_tail(self, offset: int) -> None:
         """Set `empty_to` if the source has no batch between *offset* and its last stable offset."""

@@ -83,9 +83,11 @@ class LeaderQueries:
             raise NotFetchable(describe_error(result.error or -1))
         return result.offset
 
-    async def probe(self, partition: MirroredPartition, offset: int, expected_bytes: int) -> FetchedPartition:
+    async def probe(
+        self, partition: MirroredPartition, offset: int, expected_bytes: int, last_epoch: int | None = None
+    ) -> FetchedPartition:
         """Fetch at *offset*. The result's `records` are only the header of the first batch, if there is one."""
-        position = FetchPosition(offset, partition.metadata.leader_epoch)
+        position = FetchPosition(offset, partition.metadata.leader_epoch, last_epoch)
         return await self._probes.query(partition.key, (position, expected_bytes))
 
     async def _send_probes(

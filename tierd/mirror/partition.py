@@ -25,7 +25,7 @@ class MirroredPartition:
     key: SourcePartition
     metadata: PartitionMetadata
     tail: BatchHeader | None = None
-    """The last fetched batch. It is out of date unless it ends at the log end offset."""
+    """The last fetched batch, with the source's leader epoch. It is out of date unless it ends at the log end."""
     log_start: int | None = None
     last_stable: int | None = None
     high_watermark: int | None = None

@@ -10,6 +10,7 @@ from tierd.config.model import Settings
 from tierd.daemon import registry_state
 from tierd.daemon.commands.sweep_gaps_pause import call_tierer
 from tierd.daemon.source_retention import create_source_monitor
+from tierd.daemon.startup.settings_check import check_source_client
 from tierd.kafka_client.client_properties import load_source_properties
 from tierd.kafka_client.source_cluster import SourceCluster
 from tierd.mirror.service import Mirror
@@ -29,6 +30,7 @@ def create_source_client(settings: Settings) -> SourceCluster:
     """Raise UsageError if the client properties are invalid. It connects on first use."""
     from tierd.kafka_client.batch_client import BatchClient  # kafka-python is slow to import
 
+    check_source_client(settings)
     return BatchClient(load_source_properties(settings.mirror.client_config, settings.mirror.client_properties()))
 
 

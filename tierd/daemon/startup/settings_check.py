@@ -83,7 +83,7 @@ def _list_checks(settings: Settings, registry: Registry | None) -> Iterator[_Che
         yield "watch.client", partial(_check_kafka_client, settings)
         yield "watch.log.dirs", partial(_check_log_dirs, settings)
     if mode_of(settings).mirrors_cluster:
-        yield "mirror.client", partial(_check_source_client, settings)
+        yield "mirror.client", partial(check_source_client, settings)
     yield "data", partial(_check_markers, settings, registry)
     if registry is not None:
         yield "mode", partial(registry_state.require_mode, registry, settings.mode, settings.state_dir)
@@ -215,7 +215,8 @@ def _check_kafka_client(settings: Settings) -> None:
     ClusterClient(load_source_properties(source.client_config, source.client_properties()) | offline, SystemClock())
 
 
-def _check_source_client(settings: Settings) -> None:
+def check_source_client(settings: Settings) -> None:
+    """Raise TierdError if a mirror's client properties are invalid. Nothing connects."""
     from tierd.kafka_client.connection_settings import connection_settings  # slow to import
 
     connection_settings(load_source_properties(settings.mirror.client_config, settings.mirror.client_properties()))

@@ -6,9 +6,10 @@
 | `bucket`, `programs` | The bucket with its faults; the real commands and daemons as simulated processes |
 | `ledger`, `readers`, `checker`, `kafka_client` | What was written, and the guarantees. They import nothing of tierd |
 | `kafka`, `kafka_hosts`, `watch_ledger` | A model of Kafka that writes log directories, connected to tierd |
-| `hosts`, `own_scenario`, `watch_scenario` | The actors. A scenario is a function `run(rng, root)` |
+| `source_client`, `data_disk`, `mirror_ledger` | A mirror's connection to that model, its disk and its ledger |
+| `hosts`, `cluster_hosts`, `*_scenario` | The actors. A scenario is a function `run(rng, root)` |
 | `own_cases` | Scripted runs for faults that seeds have found |
-| `mutations` | Safety rules that can be disabled, to show that the simulation needs them |
+| `safety_rules` | Safety rules that can be disabled, to show that the simulation needs them |
 
 Scenario code is blocking code in kernel tasks. It must not iterate over a set of objects that are hashed by address.
 Run it with `PYTHONPATH=tests python -m simulation --help`.

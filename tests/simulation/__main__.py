@@ -28,7 +28,7 @@ _SURVEY_SEEDS = 20
 
 def parse_arguments():
     parser = argparse.ArgumentParser("python -m simulation", description=__doc__)
-    parser.add_argument("seeds", nargs="*", help="such as own:17, watch:1-50, case:NAME or case:all. Default: new ones")
+    parser.add_argument("seeds", nargs="*", help="such as own:17, mirror:1-50, case:NAME or case:all. Default: new")
     parser.add_argument("--minutes", type=float, default=1, help="how long to run new seeds")
     parser.add_argument("--scenario", choices=SCENARIOS, help="run new seeds of this scenario only")
     parser.add_argument("--disable", metavar="RULE", action="append", default=[], help="a rule of safety_rules.py")
@@ -70,7 +70,7 @@ def format_trace(root, *, is_full):
     for at_us, actor, text, kind in kernel.trace:
         if kind == "log" and (is_full or text.exc_info):
             text = "| " + KeyValueFormatter().format(text).partition(" ")[2]
-        elif not is_full and (kind == "log" or text.startswith(("get", "list", "head", "acknowledged"))):
+        elif not is_full and (kind in ("log", "detail") or text.startswith(("get", "list", "head", "acknowledged"))):
             continue
         lines.append(f"{kernel.format_time(at_us):>12} {actor:<10} {text}".replace(str(root), ""))
     return lines if is_full else lines[-_TRACE_LINES:]

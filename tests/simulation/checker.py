@@ -5,6 +5,7 @@
 3. Once faults stop, everything reaches the bucket, and all readers agree.
 4. `verify --deep` reports FAILURE exactly if a range is unreadable and its loss was not accepted.
 5. Every acknowledged record that `cat` or `restore` leaves out of its selection is covered by a note or an error.
+6. A mirror's gaps are recorded and unavoidable, its histories are never mixed, and its recovery points are true.
 """
 
 import math
@@ -28,7 +29,7 @@ class Checker:
         expected = {committed: ledger.expected(committed=committed) for committed in (False, True)}
         erased = {entry.value for entry in ledger.entries.values() if entry.is_erased and is_current}
         written = ledger.list_written()
-        reading = read()
+        reading = self._identify(read())
         for place, value in reading.records.items():
             entry = ledger.entries.get(value)
             if entry is None or place[:2] != (entry.topic, entry.partition) or entry.offset not in (None, place[2]):
@@ -40,6 +41,10 @@ class Checker:
         if is_current and not reading.errors:
             self._require(expected[reading.is_committed], reading)
             self._require_noted(written, reading)
+        return reading
+
+    def _identify(self, reading):
+        reading.records = {place: self.ledger.identify(place[0], value) for place, value in reading.records.items()}
         return reading
 
     def _require_noted(self, entries, reading):
@@ -112,7 +117,7 @@ class Checker:
             return
         entries = self.ledger.entries
         key = entries[max(reference.records.values())].key
-        found = readers.cat(snapshot, topics, "--key", key.decode())
+        found = self._identify(readers.cat(snapshot, topics, "--key", key.decode()))
         expected = {place: value for place, value in reference.records.items() if entries[value].key == key}
         if found.errors or found.records != expected:
             raise Violation(f"3: {found.reader} differs in {found.records.items() ^ expected.items()} {found.errors}")
@@ -169,7 +174,7 @@ class _Frozen:
     """The ledger, without the reports that are newer than a snapshot of the bucket."""
 
     def __init__(self, ledger, expected):
-        self.entries, self.is_removable = ledger.entries, ledger.is_removable
+        self.entries, self.identify, self.is_removable = ledger.entries, ledger.identify, ledger.is_removable
         written = ledger.list_written()
         self.list_written, self.may_be_discarded = lambda: written, ledger.may_be_discarded
         self.expected = lambda *, committed: expected[committed]

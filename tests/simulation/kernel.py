@@ -123,7 +123,7 @@ class Kernel:
         self.ids = itertools.count(1)
         self.failure = None
         self.trace = []
-        """Rows of (time, actor, text, kind). The kind is "step", "request" or "log"."""
+        """Rows of (time, actor, text, kind). The kind is "step", "detail", "request" or "log"."""
         self._timers = []
         self._readers = {}
         self._tasks = []  # an unreferenced greenlet would be resumed with GreenletExit

@@ -68,6 +68,10 @@ class Ledger:
         self.entries[entry.value] = entry
         return entry
 
+    def identify(self, topic, value):
+        """Return the key in `entries` of a value that a reader has found in *topic*."""
+        return value
+
     def of(self, topic, partition):
         return [entry for entry in self.entries.values() if (entry.topic, entry.partition) == (topic, partition)]
 

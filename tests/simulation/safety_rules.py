@@ -120,6 +120,29 @@ def _trust_any_leader(replicas, reported):
     return {replica.id: reported[replica.name] for replica in replicas if replica.name in reported}
 
 
+def _classify_by_aborted_list(rule, real, records, headers, positions, listed):
+    result, unsafe = real(records, headers, positions, listed), real(records, headers, positions, ())
+    return result if result == unsafe or _enforce(rule) else unsafe
+
+
+async def _upload_before_retiring(rule, real, *words):
+    return await real(*words) or not _enforce(rule)
+
+
+async def _stop_after_truncation(rule, real, check):
+    try:
+        return await real(check)
+    except pkgutil.resolve_name("tierd.mirror.continuity:Truncated"):
+        if _enforce(rule):
+            raise
+        position = pkgutil.resolve_name("tierd.kafka_client.source_cluster:FetchPosition")
+        return position(check.partition.local.log.log_end, check.partition.metadata.leader_epoch)
+
+
+def _sample_position(item):
+    return None if item.complete_through_ms is None else (item.name.partition, item.position, item.complete_through_ms)
+
+
 fencing_check = partial(refusal, error="tierd.remote.errors:ClaimLost")
 
 RULES = {
@@ -167,6 +190,14 @@ RULES = {
     "watch-replica-epoch": decision(
         "tierd.watch.cluster.cluster_poller", "applicable_ends", otherwise=_trust_any_leader
     ),
+    "mirror-truncation": wrapping("tierd.mirror.continuity:ContinuityCheck", "find_position", _stop_after_truncation),
+    "mirror-gap": correction("tierd.storage.state.offset_gaps:GapTracker", "_lose", lambda gaps, _: gaps._current),
+    "mirror-aborted-list": wrapping("tierd.storage.log._mirror_appender", "_classify", _classify_by_aborted_list),
+    "mirror-removed-markers": decision("tierd.storage.log._missing_markers", "_find_doubtful", otherwise=lambda *_: []),
+    "mirror-before-retiring": wrapping(
+        "tierd.broker.topics.mirror_mode:MirroredLogs", "_close_for_upload", _upload_before_retiring
+    ),
+    "mirror-high-watermark": decision("tierd.tierer.mirror_reporter", "_sample", otherwise=_sample_position),
 }
 
 

@@ -21,6 +21,11 @@ NEEDED_RULES = {
     "own-lower-end-offset": "case:interrupted_takeover_has_listed_a_late_manifest",
     "watch-before-manifest": "watch:31",
     "watch-divergence": "watch:58",
+    "mirror-truncation": "mirror:11",
+    "mirror-gap": "mirror:44",
+    "mirror-aborted-list": "mirror:33",
+    "mirror-before-retiring": "mirror:11",
+    "mirror-high-watermark": "mirror:30",
 }
 """Rules of `safety_rules.py`, each with a run that fails without it. If a seed passes, later ones are tried."""
 
@@ -50,12 +55,12 @@ def test_scripted_cases():
 
 
 def test_fixed_seeds_pass_and_repeat_their_runs():
-    results = simulate("own:1-4", "watch:1-3")
+    results = simulate("own:1-4", "watch:1-3", "mirror:1-2")
     assert_passed(results)
     assert min(result["requests"] for result in results) > 100
     digests = {result["seed"]: result["digest"] for result in results}
     assert len(set(digests.values())) == len(digests)
-    assert all(result["digest"] == digests[result["seed"]] for result in simulate("watch:3", "own:4"))
+    assert all(result["digest"] == digests[result["seed"]] for result in simulate("watch:3", "own:4", "mirror:2"))
 
 
 def test_checker_notices_the_loss_in_a_takeover_without_a_fence():

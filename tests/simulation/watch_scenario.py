@@ -1,6 +1,5 @@
 """Watch mode: one tierd runs next to each broker of a modelled Kafka cluster, sometimes after imports."""
 
-import json
 import re
 import shutil
 from pathlib import Path
@@ -8,15 +7,14 @@ from pathlib import Path
 from simulation import kafka_hosts, readers
 from simulation.bucket import MAX_DELAY_S, REQUEST_TIMEOUT_MS
 from simulation.checker import Checker
-from simulation.hosts import Hosts
-from simulation.kafka.cluster import Cluster, Removal
+from simulation.cluster_hosts import ClusterHosts
+from simulation.kafka.cluster import Removal
 from simulation.kafka.workload import Workload
 from simulation.kernel import START_US, Violation, kernel
-from simulation.programs import Node, command, start
+from simulation.programs import Node, command
 from simulation.watch_ledger import WatchLedger, qualify, read_values
 
 _MAX_BATCH_RECORDS = 3
-_MAX_FINAL_REQUESTS = 3_000
 
 
 class Watcher(Node):
@@ -56,12 +54,9 @@ class Watcher(Node):
         ]
 
 
-class Scenario(Hosts):
+class Scenario(ClusterHosts):
     def __init__(self, rng, root):
         super().__init__(rng, root)
-        self.root = root
-        brokers, delete_delay_ms = rng.choice([2, 2, 2, 3]), rng.choice([1_000, 5_000, 5_000, 60_000])
-        self.cluster = Cluster(rng, lambda: kernel.now_ms, root, brokers=brokers, delete_delay_ms=delete_delay_ms)
         self.ledger = WatchLedger(self.cluster, self.bucket)
         self.checker = Checker(self.ledger, self.bucket, qualify)
         settings = {
@@ -108,19 +103,6 @@ class Scenario(Hosts):
         self._settle(actors)
         self._converge()
 
-    # --- Kafka -------------------------------------------------------------------------------------------------------
-    def _step_kafka(self):
-        self.workload.step()
-        self.ledger.follow_cluster()
-        self.ledger.follow_heads()
-
-    def _pause_kafka(self):
-        if self.rng.random() < 0.05:
-            kernel.sleep(self.rng.uniform(0, 1))
-
-    def _delay_kafka_request(self):
-        kernel.sleep(self.rng.uniform(0, 3 if self.rng.random() < self._slow_kafka_rate else 0.005))
-
     # --- operators and readers ---------------------------------------------------------------------------------------
     def copy(self, node):
         """Run `copy --roll --wait`. Its success covers the partitions that the broker has led all along."""
@@ -148,6 +130,11 @@ class Scenario(Hosts):
             self.checker.check(lambda: self._fetch(node, live), is_current=False)
         else:
             self.checker.check_reader(self.rng)
+
+    def _fetch_from_archive(self):
+        """A watch node would serve much of the log from Kafka's files instead."""
+        node, topics = self.start_archive()
+        return self._fetch(node, {row["name"]: one["partition"] + 1 for row in topics for one in row["partitions"]})
 
     def _fetch(self, node, topics):
         """A daemon serves one topic under its plain name, so its id is taken from each record."""
@@ -233,13 +220,6 @@ class Scenario(Hosts):
             if not node.wait_until_ready():
                 raise Violation(f"3: {node.name} does not start: {node.daemon.err}")
 
-    def _keep_checkpointing(self):
-        limit = self.bucket.requests + _MAX_FINAL_REQUESTS
-        while self.bucket.requests < limit:
-            self.workload.checkpoint_if_due()
-            kernel.sleep(1)
-        raise Violation(f"3: the nodes do not come to rest within {_MAX_FINAL_REQUESTS} requests after the faults")
-
     def _upload_everything(self):
         """A node fills only the gaps that its last bucket scan has shown, so this takes several rounds."""
         failures, clean_rounds = [], 0
@@ -287,16 +267,6 @@ class Scenario(Hosts):
         if "end marker" in error and self._stopped_ms - START_US // 1000 > self.cluster.delete_retention_ms:
             return Removal.COMPACTION in causes or Removal.RETENTION in causes
         return bool(causes & {Removal.RETENTION, Removal.DELETION})
-
-    def _fetch_from_archive(self):
-        """Consume from `tierd archive`. A watch node would serve much of the log from Kafka's files instead."""
-        node = Node("archive", self.root, self.bucket, {})
-        node.daemon = start(node.name, "archive", "--remote", self.bucket.url, "--state", node.state)
-        if not node.wait_until_ready():
-            raise Violation(f"3: `tierd archive` does not start: {node.daemon.err}")
-        listing = json.loads(command("reader/ls", "ls", "--remote", self.bucket.url, "--json").out)
-        counts = {row["name"]: one["partition"] + 1 for row in listing["topics"] for one in row["partitions"]}
-        return self._fetch(node, counts)
 
 
 def _is_stated_limit(result):

@@ -168,7 +168,10 @@ class Cluster:
 
 @contextmanager
 def running(home: Path, settings: Mapping[str, str] | None = None, flags: Sequence[str] = FLAGS) -> Iterator[Cluster]:
-    """Run a new cluster in *home* and kill it at the end. *settings* and the JVM *flags* apply to all brokers."""
+    """Run a new cluster in *home* and kill it at the end. *settings* and the JVM *flags* apply to all brokers.
+
+    In a setting's value, `{node}` stands for the node id.
+    """
     cluster = _formatted(home, settings or {}, flags)
     try:
         yield cluster.start()
@@ -183,7 +186,7 @@ def _formatted(home: Path, settings: Mapping[str, str], flags: Sequence[str]) ->
     made = {
         node: Kafka(
             home / f"node-{node}",
-            {**_SETTINGS, **settings, VOTERS: voters, "node.id": str(node)},
+            {**_SETTINGS, **_for_node(settings, node), VOTERS: voters, "node.id": str(node)},
             flags,
             ports[node - 1],
             ports[node + 2],
@@ -195,6 +198,10 @@ def _formatted(home: Path, settings: Mapping[str, str], flags: Sequence[str]) ->
     for other in others:
         _format_like(first, other)
     return Cluster(made)
+
+
+def _for_node(settings: Mapping[str, str], node: int) -> dict[str, str]:
+    return {key: value.replace("{node}", str(node)) for key, value in settings.items()}
 
 
 def _format_like(first: Kafka, other: Kafka) -> None:

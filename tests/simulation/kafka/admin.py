@@ -34,12 +34,13 @@ class _Response:
 
 class AdminClient:
     """A client on the host of broker *host*. If that broker is isolated, the client reaches no other.
+    With any other number, it has a host of its own.
 
     *wait* is called before each request takes effect and before its response arrives.
     """
 
     def __init__(self, cluster: Cluster, host: int, wait: Callable[[], None] = lambda: None) -> None:
-        self._cluster, self._host, self._wait = cluster, cluster.brokers[host], wait
+        self._cluster, self._host, self._wait = cluster, cluster.brokers.get(host), wait
 
     def poll(self, timeout: float) -> None:
         pass
@@ -71,7 +72,7 @@ class AdminClient:
         return response
 
     def _list_reachable(self) -> list[Broker]:
-        if self._host.is_isolated:
+        if self._host is not None and self._host.is_isolated:
             return [self._host] if self._host.is_running else []
         return [broker for broker in self._cluster.brokers.values() if broker.is_connected]
 

@@ -140,14 +140,16 @@ class Cluster:
     # --- topics and brokers ------------------------------------------------------------------------------------------
     def create_topic(self, name: str, partitions: int, *, is_compacted: bool = False) -> Topic:
         """At least one broker must be connected."""
-        topic, connected = Topic(name, self._make_id(), is_compacted), self._list_connected()
-        for number in range(partitions):
-            topic.partitions.append(
-                Partition(topic, number, Leadership(self.rng.choice(connected), 0, frozenset(connected)))
-            )
-        self.topics.append(topic)
-        self._propagate()
+        self.topics.append(topic := Topic(name, self._make_id(), is_compacted))
+        self.add_partitions(topic, partitions)
         return topic
+
+    def add_partitions(self, topic: Topic, count: int) -> None:
+        connected = self._list_connected()
+        for _ in range(count):
+            state = Leadership(self.rng.choice(connected), 0, frozenset(connected))
+            topic.partitions.append(Partition(topic, len(topic.partitions), state))
+        self._propagate()
 
     def delete_topic(self, topic: Topic) -> None:
         topic.is_deleted = True

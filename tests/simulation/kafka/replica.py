@@ -56,6 +56,11 @@ class Replica:
         unstable = [first for first, marker in self._ended if marker >= self.high_watermark] + self._list_open()
         return max(self.log_start, min([self.high_watermark, *unstable]))
 
+    @property
+    def self_contained_end(self) -> int:
+        """The offset before which every transaction also has its marker below the last stable offset."""
+        return min([self.last_stable, *(first for first, marker in self._ended if marker >= self.last_stable)])
+
     def read(self, start: int = 0) -> Iterator[Batch]:
         return (batch for segment in self.segments for batch in segment.batches if batch.stop > start)
 

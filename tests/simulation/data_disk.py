@@ -1,0 +1,51 @@
+"""A data directory that fills up, and that loses unsynced appends in a power cut."""
+
+import errno
+import os
+
+from simulation.kernel import kernel
+
+
+class DataDisk:
+    """Wraps the functions of `os` for the rest of the seed. A power cut keeps all names and all overwritten bytes."""
+
+    def __init__(self, path):
+        self._path = path
+        self.free_bytes = None
+        """None if there is no limit. Deleting files frees nothing."""
+        self._synced_bytes = {}
+        """By inode. Each has an open descriptor, so that its number is not reused."""
+        self._pwrite, self._statvfs = os.pwrite, os.statvfs
+        os.pwrite, os.statvfs, os.fsync = self._write, self._measure, self._sync
+
+    def cut_power(self, rng):
+        """Keep a random part of what was appended to each file since its last fsync, sometimes followed by zeros."""
+        for path in sorted(filter(os.path.isfile, self._path.rglob("*"))):
+            stat = path.stat()
+            if (synced := self._synced_bytes.get(stat.st_ino, 0)) < stat.st_size:
+                kept = rng.choice([synced, rng.randint(synced, stat.st_size), stat.st_size])
+                os.truncate(path, kept)
+                os.truncate(path, rng.choice([kept, stat.st_size]))
+                kernel.record("", f"{path.relative_to(self._path)} keeps {kept} of {stat.st_size} bytes", "detail")
+
+    def _holds(self, fd):
+        return os.readlink(f"/proc/self/fd/{fd}").startswith(f"{self._path}/")
+
+    def _sync(self, fd):
+        if self._holds(fd):
+            stat = os.fstat(fd)
+            if stat.st_ino not in self._synced_bytes:
+                os.dup(fd)
+            self._synced_bytes[stat.st_ino] = stat.st_size
+
+    def _write(self, fd, data, position):
+        if self.free_bytes is not None and self._holds(fd) and (raw := bytes(data)):
+            if not (data := raw[: self.free_bytes]):
+                raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+            self.free_bytes -= len(data)
+        return self._pwrite(fd, data, position)
+
+    def _measure(self, path):
+        if self.free_bytes is None or not str(path).startswith(str(self._path)):
+            return self._statvfs(path)
+        return os.statvfs_result((1, 1, 2**40, self.free_bytes, self.free_bytes, *[2**28] * 3, 0, 255))

@@ -1,0 +1,237 @@
+"""The `SourceCluster` of a simulated mirror. It answers from the Kafka model as a broker answers a consumer."""
+
+import asyncio
+from dataclasses import dataclass
+from functools import cache
+from itertools import islice
+
+from simulation.kafka.formats import decode_batches
+from simulation.kernel import kernel
+from tierd.base.ids import NO_ID, Uuid
+from tierd.kafka_client import batch_client
+from tierd.kafka_client.source_cluster import (
+    AbortedTransaction,
+    Broker,
+    ClusterMetadata,
+    EpochOffset,
+    FetchedPartition,
+    FetchResult,
+    OffsetKind,
+    PartitionMetadata,
+    RequestFailed,
+    TopicMetadata,
+)
+from tierd.mirror.topic_plan import _history_ids
+
+_OFFSET_OUT_OF_RANGE, _UNKNOWN_TOPIC, _LEADER_NOT_AVAILABLE, _NOT_LEADER = 1, 3, 5, 6
+_FENCED_LEADER_EPOCH, _UNKNOWN_LEADER_EPOCH, _OFFSET_NOT_AVAILABLE, _UNKNOWN_TOPIC_ID = 74, 75, 78, 100
+_POLL_S = 0.25
+
+
+@dataclass
+class Network:
+    """How the source behaves in one seed."""
+
+    checks_fetch_epoch: bool = True
+    """Whether a Fetch response reports a diverging epoch, as from version 12 on."""
+    preferred_replica: int | None = None
+    """The broker in the mirror's rack."""
+    max_batches: int = 1000
+    """For one partition in one response."""
+    reaches_isolated: bool = False
+    """Whether the mirror reaches a broker that is cut off from the controller, and so has stale metadata."""
+    slow_rate: float = 0
+    failure_rate: float = 0
+    is_down: bool = False
+
+    @classmethod
+    def choose(cls, rng, cluster):
+        return cls(
+            checks_fetch_epoch=rng.random() < 0.8,
+            preferred_replica=rng.choice([*cluster.brokers]) if rng.random() < 0.2 else None,
+            max_batches=rng.choice([1, 3, 1000]),
+            reaches_isolated=rng.random() < 0.5,
+            slow_rate=rng.choice([0, 0.02]),
+            failure_rate=rng.choice([0, 0.02]),
+        )
+
+
+def connect_source(cluster, network, rng):
+    batch_client.BatchClient = lambda _: SourceClient(cluster, network, rng)
+
+
+@cache
+def list_history_ids(source_id):
+    """Return the ids that `tierd refetch` gives to the histories of a topic."""
+    return [str(topic_id) for topic_id in islice(_history_ids(Uuid.parse(source_id)), 30)]
+
+
+class _Rejected(Exception):
+    """Has the error code for one partition."""
+
+
+class SourceClient:
+    def __init__(self, cluster, network, rng):
+        self._cluster, self._network, self._rng = cluster, network, rng
+        self._sessions = {}
+        self._fetching = set()
+        self.rack = "" if network.preferred_replica is None else "near"
+
+    def close(self):
+        pass
+
+    async def fetch_metadata(self):
+        await self._travel()
+        broker = self._connect(self._rng.choice(list(self._cluster.brokers)), or_another=True)
+        return await self._describe(broker, list(broker.topics))
+
+    async def fetch_topics(self, broker_id, names):
+        await self._travel()
+        return await self._describe(self._connect(broker_id), names)
+
+    async def _describe(self, broker, names):
+        brokers = {n: other for n, other in self._cluster.brokers.items() if other.is_connected or broker.is_isolated}
+        topics = dict.fromkeys(names, TopicMetadata(NO_ID, {}, error=_UNKNOWN_TOPIC))
+        for topic in (broker.topics[name] for name in names if name in broker.topics):
+            partitions = {}
+            for partition in (partition for partition in topic.partitions if broker.id in partition.known):
+                leader, epoch, in_sync = partition.known[broker.id]
+                leader, error = (leader, 0) if leader in brokers else (None, _LEADER_NOT_AVAILABLE)
+                partitions[partition.number] = PartitionMetadata(leader, epoch, error, tuple(sorted(in_sync)))
+            topics[topic.name] = TopicMetadata(Uuid.parse(topic.id), partitions)
+        await self._travel()
+        return ClusterMetadata(self._cluster.id, {n: Broker("127.0.0.1", n) for n in brokers}, topics)
+
+    async def list_offsets(self, broker_id, kind, partitions):
+        def list_offset(name, current_epoch):
+            replica, state = self._find(broker_id, name, current_epoch, needs_leader=True)
+            if kind is OffsetKind.LOG_START:
+                return EpochOffset(replica.log_start, replica.epochs[0][0])
+            if replica.high_watermark < replica.epochs[-1][1]:  # KIP-207
+                raise _Rejected(_OFFSET_NOT_AVAILABLE)
+            offset = replica.last_stable if kind is OffsetKind.LAST_STABLE else replica.high_watermark
+            return EpochOffset(offset, state.epoch)
+
+        return await self._query(broker_id, partitions, list_offset)
+
+    async def probe(self, broker_id, partitions, max_wait_ms, max_bytes):
+        def read(name, query):
+            return self._read(broker_id, name, query[0], is_probe=True)
+
+        return FetchResult(await self._query(broker_id, partitions, read))
+
+    async def fetch(self, broker_id, changes, max_wait_ms, max_bytes):
+        session = {**self._sessions.get(broker_id, {}), **changes}
+        session = self._sessions[broker_id] = {name: at for name, at in session.items() if at is not None}
+        assert broker_id not in self._fetching, f"two concurrent fetches from broker {broker_id}"
+        self._fetching.add(broker_id)
+        try:
+            await self._travel()
+            deadline_ms = kernel.now_ms + max_wait_ms
+            while True:
+                self._connect(broker_id)
+                found = {name: self._read(broker_id, name, position) for name, position in session.items()}
+                if not found or kernel.now_ms >= deadline_ms or any(map(_ends_wait, found.values())):
+                    break
+                await asyncio.sleep(_POLL_S)
+            for name in (name for name, response in found.items() if _ends_wait(response)):
+                _record(broker_id, "fetch", name, session[name], found[name])
+            await self._travel()
+            return FetchResult(found)
+        finally:
+            self._fetching.remove(broker_id)
+
+    def _read(self, broker_id, name, position, *, is_probe=False):
+        try:
+            replica, state = self._find(broker_id, name, position.current_leader_epoch, needs_leader=False)
+        except _Rejected as error:
+            return FetchedPartition(error.args[0])
+        offset, last_epoch, preferred = position.offset, position.last_fetched_epoch, self._network.preferred_replica
+        ends = FetchedPartition(0, replica.high_watermark, replica.last_stable, replica.log_start)
+        if state.leader == broker_id != preferred and preferred in state.in_sync and not is_probe:
+            follower = self._find_partition(broker_id, name).replicas.get(preferred)
+            if follower is not None and follower.log_start <= offset <= follower.end:
+                return ends._replace(preferred_read_replica=preferred)
+        if last_epoch is not None and self._network.checks_fetch_epoch and offset >= replica.log_start:
+            end = _find_epoch_end(replica, last_epoch)
+            if end.offset is None:
+                return FetchedPartition(_OFFSET_OUT_OF_RANGE)
+            if end.leader_epoch < last_epoch or end.offset < offset:
+                return ends._replace(diverging_epoch=end)
+        if not replica.log_start <= offset <= replica.end:
+            return FetchedPartition(_OFFSET_OUT_OF_RANGE)
+        segments = ([batch for batch in segment.batches if batch.stop > offset] for segment in replica.segments)
+        limit = replica.high_watermark if is_probe else replica.last_stable
+        batches = [batch for batch in next(filter(None, segments), []) if batch.stop <= limit]
+        if not (batches := batches[: self._network.max_batches]):
+            return ends
+        stop = batches[-1].stop + self._rng.choice([0, 10])  # a broker takes this bound from its offset index
+        aborted = [
+            AbortedTransaction(entry.producer_id, entry.first_offset)
+            for segment in replica.segments
+            for entry in segment.aborted
+            if entry.marker_offset >= offset and entry.first_offset < stop
+        ]
+        return ends._replace(records=memoryview(bytearray().join(batch.raw for batch in batches)), aborted=aborted)
+
+    async def _query(self, broker_id, partitions, find):
+        await self._travel()
+        self._connect(broker_id)
+        found = {}
+        for name, query in partitions.items():
+            try:
+                found[name] = find(name, query)
+            except _Rejected as error:
+                found[name] = EpochOffset(None, error=error.args[0])
+            _record(broker_id, find.__name__, name, query, found[name])
+        await self._travel()
+        return found
+
+    def _find_partition(self, broker_id, name):
+        topic = self._cluster.brokers[broker_id].topics.get(name.topic)
+        if topic is None or topic.id != str(name.topic_id):
+            raise _Rejected(_UNKNOWN_TOPIC_ID)
+        return topic.partitions[name.partition]
+
+    def _find(self, broker_id, name, current_epoch, *, needs_leader):
+        """Return the broker's replica, and who it believes to be the leader."""
+        partition = self._find_partition(broker_id, name)
+        if broker_id not in partition.replicas:
+            raise _Rejected(_NOT_LEADER)
+        state = partition.known[broker_id]
+        if current_epoch not in (None, state.epoch):
+            raise _Rejected(_FENCED_LEADER_EPOCH if current_epoch < state.epoch else _UNKNOWN_LEADER_EPOCH)
+        if needs_leader and state.leader != broker_id:
+            raise _Rejected(_NOT_LEADER)
+        return partition.replicas[broker_id], state
+
+    def _connect(self, broker_id, *, or_another=False):
+        network, brokers = self._network, self._cluster.brokers
+        for broker in [brokers[broker_id], *(brokers.values() if or_another else ())]:
+            if not network.is_down and (broker.is_connected or (broker.is_running and network.reaches_isolated)):
+                return broker
+        raise RequestFailed(f"cannot connect to broker {broker_id}")
+
+    async def _travel(self):
+        rng, network = self._rng, self._network
+        await asyncio.sleep(rng.uniform(0.001, 3 if rng.random() < network.slow_rate else 0.005))
+        if rng.random() < network.failure_rate:
+            raise RequestFailed("simulated fault: the connection was closed")
+
+
+def _record(broker_id, operation, name, query, response):
+    if isinstance(response, FetchedPartition):
+        batches = decode_batches(bytes(response.records))
+        response = response._replace(records=[(batch.base, batch.stop, batch.leader_epoch) for batch in batches])
+    kernel.record(f"broker {broker_id}", f"{operation} {name} {query}: {tuple(response)}", "detail")
+
+
+def _ends_wait(response):
+    return bool(response.error or response.records or response.diverging_epoch or response.preferred_read_replica)
+
+
+def _find_epoch_end(replica, epoch):
+    """A broker reports no offset for an epoch above all that it knows."""
+    if not replica.epochs or epoch > replica.epochs[-1][0]:
+        return EpochOffset(None)
+    return EpochOffset(*reversed(replica.find_epoch_end(epoch)))

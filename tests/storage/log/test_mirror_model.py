@@ -15,6 +15,7 @@ from kit.harnesses.own_tierer import KEYS, TiererHarness, run_identity
 from kit.harnesses.restore import RestoreHarness
 from kit.harnesses.verify import VerifyHarness, reasons, topic_of, verdicts
 from tierd.archive.verify.findings import Verdict
+from tierd.base.offset_ranges import merge_spans
 from tierd.remote.memory_store import MemoryStore
 from tierd.remote.store_factory import Bucket
 from tierd.storage.format.batch import iter_batches
@@ -145,7 +146,7 @@ def test_consumers_get_exactly_the_committed_records(tmp_path, seed):
     check_recovery_from_logs(run.root, expected)
 
 
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("seed", range(8))
 def test_archive_verifies_and_restores_the_same_records(tmp_path, seed):
     run, clock = Run(tmp_path / "mirror", seed, expires=seed % 2), FakeClock()
     store = MemoryStore(clock)
@@ -170,9 +171,8 @@ def test_archive_verifies_and_restores_the_same_records(tmp_path, seed):
         run.directory.close(clean=False)
     bucket = Bucket(store, KEYS, "memory:")
     report = VerifyHarness(bucket)()
-    for verdict, start, stop in verdicts(report):
-        is_gap = any(first <= start and stop <= last for first, last in gaps)
-        assert verdict is not Verdict.FAILURE or is_gap, reasons(report)
+    failures = merge_spans((start, stop) for verdict, start, stop in verdicts(report) if verdict is Verdict.FAILURE)
+    assert tuple(failures) == gaps, reasons(report)
     restore = RestoreHarness(bucket, tmp_path)
     restore()
     (tmp_path / "kafka").mkdir()

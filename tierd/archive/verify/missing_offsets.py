@@ -63,6 +63,8 @@ class Coverage:
     """The offsets to which the offset and time indexes refer."""
     has_compacted_batch: bool = False
     """A batch has fewer records than offsets. Only compaction writes such a batch."""
+    data_end: int = 0
+    """The offset after the last batch that is not a marker."""
     _holes: list[Span] = field(default_factory=list)
     _end: int | None = None
 
@@ -71,10 +73,13 @@ class Coverage:
         if header.base_offset > expected:
             self._holes.append((expected, header.base_offset))
         self._end = header.next_offset
+        self.data_end = self.data_end if header.control else header.next_offset
         self.has_compacted_batch |= header.count <= header.last_offset_delta
 
     def extend_to(self, next_offset: int) -> None:
         """Add batches that have a record for every offset from the last added batch up to *next_offset*."""
+        if next_offset > (self.base if self._end is None else self._end):
+            self.data_end = next_offset
         self._end = next_offset
 
     @property
@@ -98,6 +103,9 @@ def check_coverage(coverage: Coverage, evidence: LossEvidence, segment_id: Uuid)
     indexed = sorted(coverage.indexed)
     recorded = [part for hole in holes for part in _clip(evidence.lost, *hole)]
     holes = [part for hole in holes for part in uncovered(evidence.lost, *hole)] if recorded else holes
+    # A mirror writes markers into a gap, in place of the records that the source had there.
+    at_end = [span for span in _clip(evidence.lost, start, coverage.next_base) if span[1] == coverage.next_base]
+    recorded = merge_spans([*recorded, *(span for span in at_end if span[0] >= coverage.data_end)])
     in_index = [hole for hole in holes if bisect_right(indexed, hole[1] - 1) > bisect_right(indexed, hole[0] - 1)]
     holes = sorted(set(holes) - set(in_index))
     findings = list(_findings(Verdict.FAILURE, recorded, _RECORDED_LOSS, segment_id))

@@ -2,7 +2,7 @@
 
 import logging
 from bisect import bisect_left, bisect_right
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from itertools import accumulate
 from operator import attrgetter
 
@@ -35,7 +35,7 @@ _NEXT_OFFSET = attrgetter("next_offset")
 class MirrorAppender:
     """The only writer of one mirrored log. Event loop thread only."""
 
-    __slots__ = ("_lacks_offsets", "_log", "_outcomes", "_prune_at", "_wanted_bytes")
+    __slots__ = ("_lacks_offsets", "_log", "_outcomes", "_prune_at", "_wanted_bytes", "in_source")
 
     def __init__(self, target: Log) -> None:
         self._log = target
@@ -43,6 +43,16 @@ class MirrorAppender:
         self._lacks_offsets = False
         self._prune_at = _MIN_PRUNED_ENTRIES
         self._wanted_bytes = 1
+        self.in_source: Collection[Transaction] = ()
+        """Those of `list_unknown` of which the source has just been seen to have a batch."""
+
+    def list_unknown(self) -> dict[Transaction, int]:
+        """Return the open transactions without a stored outcome, with their last offsets. Raises DiskFull, OSError."""
+        if self._log.first_open is None:
+            return {}
+        last_offsets = {producer.producer_id: producer.last_offset or 0 for producer in self._log.producers}
+        unknown = (key for key, outcome in self._list_open().items() if outcome is Outcome.UNKNOWN)
+        return {key: max(key[1], last_offsets[key[0]]) for key in unknown}
 
     @property
     def has_space(self) -> bool:
@@ -86,7 +96,7 @@ class MirrorAppender:
         if first.base_offset < target.log_end:
             raise UnsupportedBatch(
                 f"the source's batch with offsets {first.base_offset} to {first.last_offset} overlaps the fetched "
-                f"records, which end at offset {target.log_end - 1}; run `tierd refetch` for the topic"
+                f"records, which end at offset {target.log_end - 1}; run `tierd refetch {target.name.topic}`"
             )
         positions = [0, *accumulate(header.size_bytes for header in headers)]
         markers, aborted = list[Marker](), dict[Transaction, Outcome]()
@@ -106,12 +116,18 @@ class MirrorAppender:
         self, batches: Sequence[FetchedBatch], listed: Sequence[Transaction]
     ) -> tuple[list[Marker], dict[Transaction, Outcome]]:
         """Return the markers to write, and the outcomes to store before that."""
-        stored = self._list_open()
-        settled = settle_outcomes(stored, batches, listed)
+        stored, log_end, topic = self._list_open(), self._log.log_end, self._log.name.topic
+        settled = settle_outcomes(stored, batches, listed, log_end, self.in_source)
+        for key, outcome in settled.items() - stored.items():
+            self._log_outcome(key, outcome)
         by_producer = {producer_id: outcome for (producer_id, _), outcome in settled.items()}
-        plan = MarkerPlan(by_producer, batches, listed, self._log.log_end, lacks_offsets=self._lacks_offsets)
+        plan = MarkerPlan(by_producer, batches, listed, log_end, topic=topic, lacks_offsets=self._lacks_offsets)
         self._lacks_offsets = plan.lacks_offsets
         return plan.markers, dict(settled.items() - stored.items()) | plan.aborted
+
+    def _log_outcome(self, transaction: Transaction, outcome: Outcome) -> None:
+        fields = {"partition": str(self._log.name), "producer": transaction[0], "first": transaction[1]}
+        log.warning("a transaction whose outcome was lost is taken as %s", outcome.name.lower(), extra=fields)
 
     def _load_outcomes(self) -> FetchedOutcomes:
         if self._outcomes is None:
@@ -173,8 +189,7 @@ class MirrorAppender:
             coordinator_epoch=producer.coordinator_epoch or 0,
         )
         if marker.outcome is Outcome.UNKNOWN:
-            fields = {"partition": str(target.name), "producer": marker.producer_id, "first": producer.txn_first_offset}
-            log.warning("aborting a transaction whose outcome the source does not show", extra=fields)
+            self._log_outcome((marker.producer_id, producer.txn_first_offset or 0), Outcome.ABORTED)
         self._write(memoryview(bytearray(raw)), [parse_header(raw)], [0, len(raw)], 0, 1)
 
     def _write(self, records: memoryview, headers: list[BatchHeader], positions: list[int], at: int, stop: int) -> None:

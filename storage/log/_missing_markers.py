@@ -3,7 +3,7 @@
 With them, the markers of a mirrored log agree with the aborted lists that came with its records. No I/O.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import NamedTuple
 
 from tierd.storage.errors import UnsupportedBatch
@@ -23,18 +23,36 @@ class Marker(NamedTuple):
 
 
 def settle_outcomes(
-    stored: Mapping[Transaction, Outcome], batches: Sequence[FetchedBatch], listed: Sequence[Transaction]
+    stored: Mapping[Transaction, Outcome],
+    batches: Sequence[FetchedBatch],
+    listed: Sequence[Transaction],
+    log_end: int,
+    in_source: Collection[Transaction],
 ) -> dict[Transaction, Outcome]:
-    """Return the outcomes of the open transactions: those *stored*, completed from a response and its aborted list."""
-    following = {header.producer_id: outcome for header, outcome in reversed(batches) if outcome is not None}
-    first_listed = dict(sorted(listed, reverse=True))
-    settled = dict(stored)
-    for (producer_id, first), outcome in stored.items():
-        if first_listed.get(producer_id, first + 1) <= first:
-            settled[producer_id, first] = Outcome.ABORTED
+    """Return the outcomes of the open transactions: those *stored*, completed from a response and its aborted list.
+
+    The source still has a batch of those *in_source*, so it lists them if they are aborted.
+    """
+    first_listed, settled = dict(sorted(listed, reverse=True)), dict(stored)
+    for key, outcome in stored.items():
+        producer_id, first = key
+        if first_listed.get(producer_id, log_end) < (log_end if outcome is Outcome.UNKNOWN else first + 1):
+            settled[key] = Outcome.ABORTED
         elif outcome is Outcome.UNKNOWN:
-            settled[producer_id, first] = following.get(producer_id, outcome)
+            settled[key] = Outcome.COMMITTED if key in in_source else _follow(producer_id, batches, log_end)
     return settled
+
+
+def _follow(producer_id: int, batches: Sequence[FetchedBatch], log_end: int) -> Outcome:
+    """Return the outcome of the producer's next batch, or ABORTED if a marker before it may have been removed."""
+    for header, outcome in batches:
+        is_next = outcome is not None and header.producer_id == producer_id
+        if header.base_offset > log_end or is_next:
+            return (
+                Outcome.COMMITTED if (header.base_offset, outcome) == (log_end, Outcome.COMMITTED) else Outcome.ABORTED
+            )
+        log_end = header.next_offset
+    return Outcome.UNKNOWN
 
 
 def _find_doubtful(
@@ -70,8 +88,10 @@ class MarkerPlan:
         listed: Sequence[Transaction],
         log_end: int,
         *,
+        topic: str,
         lacks_offsets: bool,
     ) -> None:
+        self._topic = topic
         self.markers: list[Marker] = []
         self.aborted: dict[Transaction, Outcome] = {}
         """The aborted transactions that begin in the response."""
@@ -114,5 +134,5 @@ class MarkerPlan:
             raise UnsupportedBatch(
                 f"the source has removed the marker of an aborted transaction of producer {producer_id}, and no offset "
                 f"is free for another one before that producer's committed records at offset {header.base_offset}; "
-                "run `tierd refetch` for the topic"
+                f"run `tierd refetch {self._topic}`"
             )

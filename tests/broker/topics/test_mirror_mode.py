@@ -17,7 +17,8 @@ from tierd.broker.topics import mirror_mode
 from tierd.broker.topics.manager import TopicError
 from tierd.remote.status.views import ClaimState
 from tierd.storage.errors import StorageFailed
-from tierd.storage.state._fetched_outcomes import is_mirrored
+from tierd.storage.format.batch import parse_header
+from tierd.storage.state._fetched_outcomes import OUTCOMES_FILE, is_mirrored
 from tierd.storage.view import AbortedTxn
 from tierd.wire.errors import ErrorCode
 
@@ -110,6 +111,20 @@ def test_retirement_waits_for_the_upload_and_leaves_no_tombstone(broker):
     assert (broker.registry.topics(), broker.registry.deleted(), tier.deleted) == ([], [], [])
     assert not partition.log.directory.exists()
     assert ensure(broker, NEW).partitions[0].log.log_end == 0
+
+
+def test_a_lost_outcome_is_committed_only_if_the_source_has_an_unlisted_batch(tmp_path):
+    async def read_source(offset):
+        return parse_header(data(2, 1, 7)) if offset <= 2 else None
+
+    with running(tmp_path, FileTier(tmp_path / "tier"), mode="mirror") as broker:
+        ensure(broker)
+        (append(broker, data(0, 1, 7), data(1, 1, 8), data(2, 1, 7)).log.directory / OUTCOMES_FILE).unlink()
+    with running(tmp_path, FileTier(tmp_path / "tier"), mode="mirror") as broker:
+        partition = broker.partitions.get("t", 0)
+        broker.run(broker.broker.components.mirrored_logs.find_unknown_transactions(partition, 0, read_source))
+        append(broker, data(9))
+        assert (partition.log.aborted(0, 10), partition.log.last_stable) == ((AbortedTxn(8, 1),), 10)
 
 
 def test_open_transactions_stay_open_until_promotion(tmp_path):

@@ -171,7 +171,12 @@ def test_committed_records_are_never_joined_to_an_aborted_transaction(mirror):
 
 @pytest.mark.parametrize(
     ("later", "listed", "committed"),
-    [([marker(1, 1, commit=True)], [], [0]), ([marker(1, 1, commit=True)], [(1, 0)], []), ([data(5)], [], [5])],
+    [
+        ([marker(1, 1, commit=True)], [], [0]),
+        ([marker(1, 1, commit=True)], [(1, 0)], []),
+        ([data(5)], [], [5]),
+        ([data(5, 1, 1), marker(6, 1, commit=True)], [], [5]),
+    ],
 )
 def test_a_lost_outcome_is_taken_from_the_source_or_aborted(mirror, later, listed, committed):
     mirror.append(data(0, 1, 1))

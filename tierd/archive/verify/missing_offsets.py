@@ -104,8 +104,8 @@ def check_coverage(coverage: Coverage, evidence: LossEvidence, segment_id: Uuid)
     recorded = [part for hole in holes for part in _clip(evidence.lost, *hole)]
     holes = [part for hole in holes for part in uncovered(evidence.lost, *hole)] if recorded else holes
     # A mirror writes markers into a gap, in place of the records that the source had there.
-    at_end = [span for span in _clip(evidence.lost, start, coverage.next_base) if span[1] == coverage.next_base]
-    recorded = merge_spans([*recorded, *(span for span in at_end if span[0] >= coverage.data_end)])
+    without_data = (span for span in _clip(evidence.lost, start, coverage.next_base) if span[0] >= coverage.data_end)
+    recorded = merge_spans([*recorded, *without_data])
     in_index = [hole for hole in holes if bisect_right(indexed, hole[1] - 1) > bisect_right(indexed, hole[0] - 1)]
     holes = sorted(set(holes) - set(in_index))
     findings = list(_findings(Verdict.FAILURE, recorded, _RECORDED_LOSS, segment_id))

@@ -11,6 +11,7 @@ from tierd.broker.partitions.manager import PartitionManager, Topic
 from tierd.broker.partitions.partition import Partition
 from tierd.broker.topics.manager import TopicError, TopicManager
 from tierd.storage.errors import StorageFailed
+from tierd.storage.format.batch_header import BatchHeader
 from tierd.storage.log._mirror_appender import MirrorAppender
 from tierd.wire.errors import ErrorCode
 
@@ -60,6 +61,23 @@ class MirroredLogs:
     def can_append(self, partition: Partition) -> bool:
         """Return False while the partition waits for the bucket, is fenced, has failed, or its disk is full."""
         return self._is_writable(partition) and self.has_space(partition)
+
+    async def find_unknown_transactions(
+        self, partition: Partition, source_start: int, read_source: Callable[[int], Awaitable[BatchHeader | None]]
+    ) -> None:
+        """Look in the source for batches of the open transactions whose outcome was lost with the disk.
+
+        Call it before fetching resumes. *read_source* returns the source's first batch at or after an offset.
+        """
+        appender, found = self._appender(partition), set()
+        for (producer_id, first), last in appender.list_unknown().items():
+            offset = max(first, source_start)
+            while offset <= last and (header := await read_source(offset)) is not None and header.base_offset <= last:
+                if header.producer_id == producer_id and header.transactional and not header.control:
+                    found.add((producer_id, first))
+                    break
+                offset = max(header.next_offset, offset + 1)
+        appender.in_source = found
 
     def append(
         self,

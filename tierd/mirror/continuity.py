@@ -45,7 +45,7 @@ class ContinuityCheck:
         search = DivergenceSearch(floor, end)
         while (offset := search.next_offset) is not None:
             stored = await self._read_stored(offset)
-            source = await self._read_source(offset, 1 if stored is None else stored.size_bytes)
+            source = await self.read_source(offset, 1 if stored is None else stored.size_bytes)
             if source is not None and source.base_offset >= search.stop:
                 source = None
             if source is not None and stored is not None and stored.next_offset <= source.base_offset:
@@ -53,7 +53,7 @@ class ContinuityCheck:
             search.add(offset, source, stored)
         match = search.last_match if search.agreed == end else None
         if match is None and not search.has_diverged:
-            await self._read_source(end)
+            await self.read_source(end)
             await self._compare_epochs(search, end)
         if search.has_diverged or self._is_short:
             raise Truncated(describe_truncation(partition.key.topic, search.agreed, end))
@@ -83,12 +83,12 @@ class ContinuityCheck:
         """Set `empty_to` if the source has no batch between *offset* and its last stable offset."""
         stop = self.partition.last_stable or 0
         for probed in (offset, stop - 1) if offset < stop else ():
-            batch = await self._read_source(probed)
+            batch = await self.read_source(probed)
             if self._is_short or self._is_lagging or (batch is not None and batch.base_offset < stop):
                 return
         self.partition.empty_to = stop
 
-    async def _read_source(self, offset: int, expected_bytes: int = 1) -> BatchHeader | None:
+    async def read_source(self, offset: int, expected_bytes: int = 1) -> BatchHeader | None:
         fetched = await self.leader.probe(self.partition, offset, expected_bytes)
         if fetched.error == ErrorCode.OFFSET_OUT_OF_RANGE:
             if await self.leader.list_offset(self.partition, OffsetKind.LOG_START) > offset:

@@ -115,6 +115,7 @@ class PartitionTask:
         if not logs.can_append(partition.local):
             raise NotFetchable("the local log takes no appends: the bucket is not claimed, or the disk has failed")
         position = await check.find_position()
+        await logs.find_unknown_transactions(partition.local, partition.log_start or 0, check.read_source)
         if is_stalled:
             await check.find_compacted_tail(position.offset)
         if self._get_leadership() != leadership or self.source.is_refused:

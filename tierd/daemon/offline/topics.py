@@ -36,7 +36,8 @@ class StoredTopics:
             with closing(Registry.open(path)) as registry:
                 self.mode, url = stored_mode(registry) or self.mode, stored_remote(registry) or url
                 self.registered = registry.topics()
-        self._defaults = replace(settings.topic_defaults, tiering=url is not None)
+        mirrored = describe_mode(self.mode).mirrors_cluster
+        self._defaults = replace(settings.topic_defaults, tiering=url is not None, mirrored=mirrored)
 
     def list_topics(self) -> dict[str, Any]:
         rows = (

@@ -1,7 +1,7 @@
 """A mirror's source in status, why, /health, the metrics and the status page."""
 
 from dataclasses import replace
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -9,6 +9,7 @@ from broker.client import Client, batch
 from broker.file_tier import FileTier
 from broker.running import RunningBroker, settings
 from kit.fakes.clock import FakeClock
+from tierd.broker.monitoring.problems import gap_problems
 from tierd.broker.monitoring.source import SourceMonitor
 from tierd.broker.partitions.data_dirs import DataDir
 from tierd.cli.commands.status_text import Layout, format_overview
@@ -150,6 +151,12 @@ def test_denied_topic_without_a_log_is_a_problem_that_why_explains(mirror):
     why = QueryCommands(mirror.broker.broker, None, AsyncMock()).handlers()["why"]
     answer = mirror.broker.run(why({"topic": "secret", "partition": 0}, print)).result["copy"]
     assert (answer["reason"], answer["detail"]) == ("source", "Read is denied")
+
+
+@pytest.mark.parametrize(("accepted", "count"), [((), 1), (((3, 5),), 1), (((3, 7),), 0)])
+def test_expired_offsets_are_a_problem_until_their_loss_is_accepted(accepted, count):
+    partition = Mock(log=Mock(gaps=((3, 7),), found_gaps=()), remote=Mock(accepted=accepted))
+    assert len(list(gap_problems(partition))) == count
 
 
 def test_full_disk_does_not_fail_the_health_check(mirror, monkeypatch):

@@ -4,6 +4,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from enum import StrEnum
 
+from tierd.base.offset_ranges import covers
 from tierd.broker.common.tasks import iter_yielding
 from tierd.broker.partitions.manager import PartitionManager
 from tierd.broker.partitions.partition import Partition
@@ -99,9 +100,10 @@ def _partition_problems(partition: Partition, now_ms: int) -> Iterator[Problem]:
 
 def gap_problems(partition: Partition) -> Iterator[Problem]:
     """Yield the problems for offsets that are missing from the local log."""
-    found = partition.log.found_gaps
+    found, accepted = partition.log.found_gaps, () if partition.remote is None else partition.remote.accepted
     for start, stop in permanent_gaps(partition.log.gaps, found):
-        yield Problem(ProblemKind.LOST, str(partition), describe_lost_offsets(start, stop))
+        if not covers(accepted, start, stop):
+            yield Problem(ProblemKind.LOST, str(partition), describe_lost_offsets(start, stop))
     for start, stop in found:
         yield Problem(ProblemKind.UNDECIDED, str(partition), _describe_unresolved(start, stop, partition))
 

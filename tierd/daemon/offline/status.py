@@ -14,6 +14,7 @@ from tierd.archive.inventory.bucket_inventory import NameCandidate, assign_names
 from tierd.archive.verify.last_failure import read_failure
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import PartitionId, Uuid
+from tierd.base.offset_ranges import covers
 from tierd.broker.monitoring.problems import Problem, ProblemKind, describe_lost_offsets
 from tierd.broker.monitoring.source import describe_fetch_state
 from tierd.broker.monitoring.status import PartitionStatus, untiered
@@ -49,15 +50,21 @@ def offline_status(settings: Settings) -> dict[str, object]:
         if catalog is not None and (settings.state_dir / ARCHIVE_DATA).is_dir():
             state.topics += _archive_topics(catalog)
         partitions = list(state.partitions(catalog))
+        accepted = {
+            str(stored.name): catalog.gaps.spans(stored.remote.id)
+            for stored in partitions
+            if mode.mirrors_cluster and catalog is not None and stored.remote is not None
+        }
         deleted = list_deleted_topics(catalog) if catalog is not None and mode.owns_logs else ()
     rows = [_partition_row(stored, settings.state_dir / SET_ASIDE, state.defaults) for stored in partitions]
     directories = [
         _directory_row(path, len(names), state.errors.get(path)) for path, names in state.directories.items()
     ]
     problems = [
-        Problem(ProblemKind.LOST, f"{row['topic']}-{row['partition']}", describe_lost_offsets(*gap))
-        for row in rows
+        Problem(ProblemKind.LOST, str(stored.name), describe_lost_offsets(*gap))
+        for stored, row in zip(partitions, rows, strict=True)
         for gap in row["gaps"]
+        if not covers(accepted.get(str(stored.name), ()), *gap)
     ]
     problems += _list_stopped(settings, partitions) if mode.mirrors_cluster else ()
     identified = {row["topic"] for row in rows if row["topic_id"] is not None}

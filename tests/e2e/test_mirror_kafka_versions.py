@@ -77,7 +77,7 @@ def test_archive_has_the_batches_groups_and_histories_of_the_source(version, buc
 
     assert cluster_workload.verify(bucket)["verdict"] == "OK"
     (entry,) = ArchivedMetadata(bucket.bucket).entries(GROUP)
-    assert (entry.topic, entry.offset, entry.leader_epoch) == (TOPIC, COMMITTED_OFFSET, -1)
+    assert (entry.topic, entry.offset, entry.leader_epoch) == (TOPIC, COMMITTED_OFFSET, None)
     with cluster_workload.archive(tmp_path, bucket) as archive:
         assert read_all(archive.address) == records
         assert read_to_end(archive.address, f"recreated.{first_id}") == first

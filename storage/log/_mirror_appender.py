@@ -173,6 +173,7 @@ class MirrorAppender:
         self._lacks_offsets = target.first_open is not None
         target._segments.active.handle.writer().fsync()  # recovery cannot tell that a marker in a gap is lost
         if target.log_end < offset:
+            target.roll()  # an empty segment has no objects, so the bucket shows the gap before a head records it
             target._continue_at(offset)
         fields = {"partition": str(target.name), "start": start, "stop": offset}
         log.error("offsets expired in the source before they were fetched", extra=fields)

@@ -121,7 +121,7 @@ def test_offsets_that_expire_after_an_empty_response_are_a_gap(mirror):
 def test_a_gap_ends_the_open_transactions_with_their_outcomes(mirror):
     mirror.append(data(0, 1, 1), data(1, 1, 2), aborted=[(2, 1)])
     mirror.append(data(10, 3), at=11)
-    assert (mirror.log.gaps, mirror.log.last_stable) == (((2, 10),), 13)
+    assert (mirror.log.gaps, mirror.log.last_stable, mirror.bases) == (((2, 10),), 13, [0, 4, 10])
     assert (mirror.committed(), mirror.committed(2)) == ([0], [10, 11, 12])
 
 

@@ -49,7 +49,7 @@ def parse_seeds(word):
     seeds = [("case", name) for name in list_cases() if word in (f"case:{name}", "case:all")]
     if found := re.fullmatch(rf"({'|'.join(SCENARIOS)}):(\d+)(?:-(\d+))?", word):
         seeds = [(found[1], seed) for seed in range(int(found[2]), int(found[3] or found[2]) + 1)]
-    return seeds or sys.exit(f"{word} names no seed; use own:17, watch:1-50, case:all or a case of own_cases.py")
+    return seeds or sys.exit(f"{word} names no seed; use own:17, watch:1-50, case:all or a case of *_cases.py")
 
 
 def choose_seeds(arguments):

@@ -280,7 +280,10 @@ class Scenario(ClusterHosts):
             history = self.ledger.find_latest_history(partition.topic)
             self.ledger.report_log(partition, partition.leader.end, partition.leader.end, "the end of the faults")
             self.ledger.report_stable(history)
-            if points.get((history, partition.number), 0) < settled_ms:
+            # If the source's log ends with compacted offsets, only its next batch brings the archive to that end.
+            leader = partition.leader
+            has_last_batch = leader.log_start == leader.end or any(leader.read(leader.end - 1))
+            if has_last_batch and points.get((history, partition.number), 0) < settled_ms:
                 raise Violation(f"3: after `tierd copy`, {history}-{partition.number} has no recent recovery point")
         self._check_final_archive()
 

@@ -21,7 +21,7 @@ NEEDED_RULES = {
     "own-lower-end-offset": "case:interrupted_takeover_has_listed_a_late_manifest",
     "watch-before-manifest": "watch:31",
     "watch-divergence": "watch:58",
-    "mirror-truncation": "mirror:11",
+    "mirror-truncation": "case:mirror_misses_an_unclean_election",
     "mirror-gap": "mirror:44",
     "mirror-aborted-list": "mirror:33",
     "mirror-before-retiring": "mirror:11",

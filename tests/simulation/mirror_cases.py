@@ -1,0 +1,105 @@
+"""Scripted runs of mirror mode, for faults that few seeds reach. Unlike a seed, they outlast code changes."""
+
+from simulation.kafka.cluster import Transaction
+from simulation.kernel import kernel
+from simulation.mirror_scenario import Scenario
+from simulation.source_client import Network
+
+_SETTINGS = {"defaults.internal.segment.bytes": 300, "defaults.tierd.archive.max.age.ms": 3_600_000}
+
+
+class Case(Scenario):
+    """A running mirror without random faults. Each source segment and each Fetch response has one batch."""
+
+    def __init__(self, rng, root, *, is_compacted=False):
+        super().__init__(rng, root)
+        vars(self.network).update(vars(Network(max_batches=1)))
+        self.cluster.delete_retention_ms = 0
+        (self.partition,) = self.cluster.create_topic("t", 1, is_compacted=is_compacted).partitions
+        self.mirror.settings |= _SETTINGS
+        self.start()
+
+    def start(self):
+        self.mirror.start_mirror()
+        assert self.mirror.wait_until_ready(), self.mirror.daemon.err
+
+    def replicate(self):
+        for follower in [*self.partition.state.in_sync] * 2:
+            self.cluster.fetch(self.partition, follower, roll_bytes=1)
+        self.ledger.follow_cluster()
+        kernel.sleep(0.01)
+
+    def produce(self, keys, transaction=None):
+        """Write a batch for each letter of *keys*."""
+        for key in keys:
+            self.cluster.produce(self.partition, [key.encode()], transaction, roll_bytes=1)
+            self.replicate()
+
+    def end(self, transaction, *, commit):
+        self.cluster.end_transaction(transaction, commit=commit)
+        self.replicate()
+
+    def wait_for_mirror(self):
+        """Return the partition's row of `tierd status`, once the closed segments are uploaded."""
+        kernel.sleep(15)
+        self.ledger.follow_heads()
+        return next(row for row in self.mirror.observe()["partitions"] if row["topic"] == "t")
+
+
+def mirror_misses_an_unclean_election(rng, root):
+    """The new records have the offsets and sizes of the discarded ones."""
+    case = Case(rng, root)
+    stale = min(case.partition.state.in_sync - {case.partition.state.leader})
+    case.produce("ab")
+    case.cluster.shrink_in_sync(case.partition, stale)
+    case.produce("cd")
+    first = case.wait_for_mirror()
+    case.mirror.crash()
+    case.cluster.elect(case.partition, stale)
+    case.produce("cde")
+    case.start()
+    case.converge()
+    assert case.wait_for_mirror()["topic_id"] != first["topic_id"]
+
+
+def mirror_has_an_open_transaction_before_a_gap(rng, root):
+    case, first, second = Case(rng, root), Transaction(100, 0), Transaction(101, 0)
+    case.produce("a", first)
+    case.produce("b", second)
+    case.end(first, commit=True)
+    assert case.wait_for_mirror()["log_end"] == 1
+    case.mirror.crash()
+    case.end(second, commit=True)
+    case.produce("cd")
+    case.cluster.delete_records(case.partition, 5)
+    case.start()
+    case.converge()
+    assert case.wait_for_mirror()["gaps"] == [[1, 5]]
+
+
+def _lose_the_disk_with_a_marker(rng, root, *, commit):
+    """The bucket has a transaction without its marker. The source compacts, and its producer has the other outcome."""
+    case, first, second = Case(rng, root, is_compacted=True), Transaction(100, 0), Transaction(100, 0)
+    case.produce("a", first)
+    case.produce("bbbbc")
+    case.end(first, commit=commit)
+    row = case.wait_for_mirror()
+    assert 0 < row["copied_to"] < row["log_end"] - 2
+    case.lose_disk(case.mirror)
+    case.network.max_batches = 1 if commit else 1000
+    case.produce("d", second)
+    case.end(second, commit=not commit)
+    case.produce("bb")
+    for _ in range(3):
+        case.cluster.clean(case.partition, case.partition.state.leader, segment_bytes=2**20)
+        case.replicate()
+    case.start()
+    case.converge()
+
+
+CASES = {
+    "mirror_misses_an_unclean_election": mirror_misses_an_unclean_election,
+    "mirror_has_an_open_transaction_before_a_gap": mirror_has_an_open_transaction_before_a_gap,
+    "mirror_loses_an_abort_marker": lambda rng, root: _lose_the_disk_with_a_marker(rng, root, commit=False),
+    "mirror_loses_a_commit_marker": lambda rng, root: _lose_the_disk_with_a_marker(rng, root, commit=True),
+}

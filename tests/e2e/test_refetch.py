@@ -1,4 +1,4 @@
-"""`tierd refetch`, after the source was put back to an earlier copy of its data directory."""
+"""Histories that end in a mirror: by `tierd refetch` after a truncation, and by a deletion in the source."""
 
 import json
 import shutil
@@ -40,7 +40,7 @@ def test_archive_has_both_histories_after_a_truncation(tmp_path, capsys):
         assert f"offsets {len(kept)} to {len(kept) + len(lost) - 1}" in refused.out + refused.err
 
         planned = json.loads(tierd(capsys, "refetch", "orders", "--dry-run", "--json", *mirror.location_args).out)
-        assert [(row["state"], row["source_log_start"]) for row in planned["partitions"]] == [("stopped", 0)]
+        assert [(row["state"], row["new_start"]) for row in planned["partitions"]] == [("stopped", 0)]
         assert mirror.partition("orders")["source"]["state"] == "stopped"
         assert tierd(capsys, "refetch", "orders", *mirror.location_args).code == 0
         daemon_ops.copy(mirror, roll=True)
@@ -49,3 +49,27 @@ def test_archive_has_both_histories_after_a_truncation(tmp_path, capsys):
             read = tierd(capsys, "cat", name, "--remote", mirror.remote, "--json")
             assert [json.loads(line)["offset"] for line in read.out.splitlines()] == [r.offset for r in records]
         assert tierd(capsys, "verify", "--remote", mirror.remote).code == 0
+
+
+def test_offsets_that_the_source_deletes_with_their_topic_are_a_gap_in_the_archive(tmp_path, capsys):
+    with ExitStack() as stack:
+        source = Daemon(tmp_path / "source", warm=True)
+        stack.callback(source.kill)
+        daemon_ops.create(source.start(), "orders")
+        stop = len(daemon_ops.fill(source, "orders", 3))
+        slow = ("--set", "mirror.fetch.bytes.per.second=1024")
+        remote = f"file:{tmp_path / 'bucket'}"
+        mirror = MirrorDaemon(tmp_path / "mirror", remote, extra=slow, bootstrap=source.address, warm=True)
+        stack.callback(mirror.kill)
+        mirror.start()
+        daemon_ops.until("a batch is fetched", lambda: any(row["log_end"] for row in mirror.status()["partitions"]))
+        daemon_ops.delete(source, "orders")
+        daemon_ops.until("the topic is retired", lambda: "orders" not in daemon_ops.topics(mirror))
+
+        archived = len(tierd(capsys, "cat", "orders", "--remote", remote, "--json").out.splitlines())
+        listed = tierd(capsys, "gaps", "list", "--json", *mirror.location_args)
+        assert [(gap["start"], gap["stop"]) for gap in json.loads(listed.out)] == [(archived, stop)]
+        assert tierd(capsys, "verify", "--remote", remote).code == 1
+        accepted = tierd(capsys, "gaps", "accept", "orders-0", "--reason", "deleted", "--yes", *mirror.location_args)
+        assert accepted.code == 0, accepted
+        assert tierd(capsys, "verify", "--remote", remote).code == 0

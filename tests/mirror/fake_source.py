@@ -36,6 +36,7 @@ class SourceLog:
     """The preferred read replica."""
     follower_end: int | None = None
     high_watermark: int | None = None
+    last_stable: int | None = None
     is_follower_in_sync: bool = True
 
     def produce(self, *values, timestamp_ms=1_700_000_000_000):
@@ -48,6 +49,10 @@ class SourceLog:
         self.leader, self.epoch, self.end = leader, self.epoch + 1, self.end if end is None else end
         self.epoch_ends[self.epoch - 1] = self.end
         self.batches = [raw for raw in self.batches if parse_header(raw).next_offset <= self.end]
+
+    def get_offset(self, kind):
+        end = self.high_watermark or self.end
+        return {OffsetKind.LOG_START: self.start, OffsetKind.LAST_STABLE: self.last_stable or end}.get(kind, end)
 
     def read(self, offset, stop, max_bytes, is_first):
         found = b""
@@ -67,6 +72,8 @@ class FakeSource:
         self.down = set()
         self.topics = {}
         self.denied = set()
+        self.unreadable = set()
+        self.probe_delay_s = 0
         self.stale = {}
         """The topics that a broker reports instead of the current ones."""
         self.requests = Counter()
@@ -131,9 +138,7 @@ class FakeSource:
         await self._request("offsets", broker_id)
         logs = {key: self._find(broker_id, key, epoch) for key, epoch in partitions.items()}
         return {
-            key: EpochOffset(None, None, log)
-            if isinstance(log, ErrorCode)
-            else EpochOffset(log.start if kind is OffsetKind.LOG_START else log.high_watermark or log.end)
+            key: EpochOffset(None, None, log) if isinstance(log, ErrorCode) else EpochOffset(log.get_offset(kind))
             for key, log in logs.items()
         }
 
@@ -141,6 +146,7 @@ class FakeSource:
         results, used = {}, 0
         for key, (position, limit) in queries.items():
             log = self._find(broker_id, key, position.current_leader_epoch, has_rack)
+            log = ErrorCode.TOPIC_AUTHORIZATION_FAILED if key.topic in self.unreadable else log
             if isinstance(log, ErrorCode):
                 results[key] = FetchedPartition(log)
                 continue
@@ -153,12 +159,14 @@ class FakeSource:
             elif has_rack and broker_id == log.leader and log.follower and log.is_follower_in_sync:
                 results[key] = FetchedPartition(0, stop, stop, log.start, preferred_read_replica=log.follower)
             else:
-                raw = log.read(position.offset, stop, min(limit, max_bytes - used), not used)
+                stable = log.last_stable or stop
+                raw = log.read(position.offset, stable if has_rack else stop, min(limit, max_bytes - used), not used)
                 used += len(raw)
-                results[key] = FetchedPartition(0, stop, stop, log.start, memoryview(bytearray(raw)))
+                results[key] = FetchedPartition(0, stop, stable, log.start, memoryview(bytearray(raw)))
         return results
 
     async def probe(self, broker_id, partitions, max_wait_ms, max_bytes):
+        await asyncio.sleep(self.probe_delay_s)
         await self._request("probe", broker_id)
         return FetchResult(self._read(broker_id, partitions, max_bytes, False))
 

@@ -87,7 +87,7 @@ class RunningMirror(RunningBroker):
 
     def upload(self, topic="t", *, evict=False):
         for number, partition in self.partitions.topic(topic).partitions.items():
-            if partition.log.log_end:
+            if partition.log.log_end > partition.log.log_start:
                 partition.log.roll()
                 self.local.remote_changed(self.tier.hold(partition.log, partition.log.log_end))
                 if evict:

@@ -1,11 +1,15 @@
 """The fetcher, with real logs and a fake source."""
 
+import asyncio
+
 import pytest
 
 from mirror.fake_source import PARTITION_MAX_BYTES, FakeSource, SourceLog
 from mirror.running_mirror import RunningMirror
 from tierd.base.errors import RemoteUnavailable, TierdError, UsageError
+from tierd.base.ids import NO_ID
 from tierd.cli.commands.refetch import _print_text
+from tierd.kafka_client.source_cluster import FetchedPartition, FetchResult, PartitionMetadata, TopicMetadata
 from tierd.status.mirror_progress import FetchState
 from tierd.storage.format.batch import encode_batch
 from tierd.storage.format.records import Record
@@ -198,14 +202,103 @@ def test_truncation_stops_only_its_partition_until_refetch(source, start, when, 
         mirror.run(mirror.mirror.refetch("t", dry_run=False))
 
 
-def test_refetch_warns_of_erased_offsets(source, start, capsys):
+@pytest.mark.parametrize(("kept", "first"), [(3, 2), (1, 0)])
+def test_refetch_skips_erased_offsets_unless_they_may_have_new_records(source, start, capsys, kept, first):
+    log, _ = (fill(log, 5) for log in source.create("t", 2))
+    mirror = start()
+    mirror.log("t", 0).move_log_start(2)
+    mirror.log("t", 1).move_log_start(5)
+    log.elect(2, end=kept)
+    fill(log, 6 - kept, b"new")
+    mirror.advance()
+    _print_text(mirror.run(mirror.mirror.refetch("t", dry_run=False)))
+    assert ("t-0: the new history includes offsets 0 to 1" in capsys.readouterr().err) == (first == 0)
+    mirror.stop_fetcher()
+    mirror.start_fetcher()
+    mirror.upload()
+    mirror.advance()
+    assert (list(mirror.values()), mirror.values("t", 1)) == (list(range(first, 6)), {})
+    assert (mirror.log("t").gaps, mirror.row("t", 1).lag_offsets) == ((), 0)
+
+    fill(source.create("t", 2)[0], 1)
+    mirror.upload()
+    mirror.advance()
+    assert list(mirror.values()) == [0]
+
+
+def test_catch_up_does_not_take_a_truncated_log_for_fetched(source, start):
+    log = fill(source.create("t")[0], 20)
+    mirror = start()
+    mirror.stop_fetcher()
+    log.elect(2, end=2)
+    fill(log, 5, b"new")
+    source.probe_delay_s = 1
+    mirror.start_fetcher()
+    assert "truncated offsets 2 to 19" in str(mirror.run(mirror.mirror.catch_up()))
+
+
+def test_catch_up_fails_for_a_topic_that_may_be_described_but_not_read(source, start):
+    source.create("t")
+    source.unreadable.add("t")
+    mirror = start()
+    mirror.stop_fetcher()
+    mirror.start_fetcher()
+    assert "grant Read" in str(mirror.run(mirror.mirror.catch_up()))
+
+
+def test_catch_up_waits_briefly_for_an_open_transaction(source, start):
+    log = fill(source.create("t")[0], 5)
+    log.last_stable = 2
+    mirror = start()
+    assert "offsets 2 to 4 wait for an open transaction" in str(mirror.run(mirror.mirror.catch_up()))
+    mirror._loop.call_later(2, setattr, log, "last_stable", None)
+    assert (mirror.run(mirror.mirror.catch_up()), mirror.row().position) == ({}, 5)
+
+
+def test_high_watermark_follows_a_truncation_of_unfetched_offsets(source, start):
+    log = source.create("t")[0]
+    for _ in range(50):
+        log.produce(bytes(10_000))
+    mirror = start(bytes_per_second=10_000)
+    log.elect(2, end=20)
+    mirror.advance(30)
+    assert (mirror.row().position, mirror.row().source_high_watermark) == (20, 20)
+
+
+@pytest.mark.parametrize("is_fetched", [True, False])
+def test_offsets_that_are_deleted_with_their_topic_are_a_gap(source, start, is_fetched):
+    log = source.create("t")[0]
+    for _ in range(50):
+        log.produce(bytes(10_000))
+    log.start, source.unreadable = 2, set() if is_fetched else {"t"}
+    mirror = start(bytes_per_second=10_000)
+    del source.topics["t"]
+    mirror.advance()
+    assert mirror.log("t").gaps == ((2 + len(mirror.values()), 50),)
+    assert mirror.row().state is FetchState.RETIRING
+
+
+def test_partition_numbers_with_a_hole_create_no_topic(source, start, monkeypatch):
+    topic = TopicMetadata(NO_ID, {7: PartitionMetadata(1, 0)})
+    monkeypatch.setattr(source, "describe", lambda: {"t": topic})
+    mirror = start()
+    assert (mirror.partitions.topic("t"), list(mirror.mirror.progress().topic_errors)) == (None, ["t"])
+
+
+@pytest.mark.parametrize("fault", ["omitted", "earlier batch"])
+def test_invalid_probe_response_is_reported(source, start, monkeypatch, fault):
     log = fill(source.create("t")[0], 5)
     mirror = start()
-    mirror.log("t").move_log_start(2)
-    log.elect(2, end=3)
+
+    async def probe(broker_id, partitions, *limits):
+        await asyncio.sleep(0.01)
+        fetched = FetchedPartition(0, 5, 5, 0, memoryview(log.batches[0]))
+        return FetchResult({} if fault == "omitted" else dict.fromkeys(partitions, fetched))
+
+    monkeypatch.setattr(source, "probe", probe)
+    log.elect(2)
     mirror.advance()
-    _print_text(mirror.run(mirror.mirror.refetch("t", dry_run=True)))
-    assert "t-0: the new history includes offsets 0 to 1" in capsys.readouterr().err
+    assert (mirror.row().state, "invalid response" in mirror.row().reason) == (FetchState.WAITING, True)
 
 
 def test_leader_epoch_shows_a_truncation_that_compaction_has_hidden(source, start):

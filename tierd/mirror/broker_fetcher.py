@@ -39,6 +39,7 @@ class Assignment:
     position: FetchPosition
     """Ahead of the local log while a response waits to be appended."""
     first_request: int
+    """The number of the first request that has this assignment."""
     ended: asyncio.Future[int | Exception] = field(default_factory=asyncio.Future)
 
 
@@ -63,6 +64,8 @@ def _find_last_batch(records: memoryview) -> BatchHeader | None:
 
 
 class BrokerFetcher:
+    """The fetch session with one broker. It appends to the logs of its assignments, and leaves retries to them."""
+
     def __init__(
         self, broker_id: int, client: SourceCluster, limits: FetchLimits, logs: MirroredLogs, clock: Clock
     ) -> None:
@@ -97,10 +100,14 @@ class BrokerFetcher:
         if not assignment.ended.done():
             assignment.ended.set_result(outcome)
 
+    def is_confirmed(self, assignment: Assignment) -> bool:
+        """Return whether the broker has accepted *assignment*, and it has not ended."""
+        return self._confirmed_request >= assignment.first_request and not assignment.ended.done()
+
     def update_completeness(self, assignment: Assignment) -> None:
         """A partition that a response omits has not changed, so it is as complete as it was."""
         partition = assignment.partition
-        if self._confirmed_request >= assignment.first_request and not assignment.ended.done():
+        if self.is_confirmed(assignment):
             partition.reason = None
             if not partition.is_behind:
                 partition.complete_ms = max(self._confirmed_ms, partition.complete_ms or 0)
@@ -154,8 +161,7 @@ class BrokerFetcher:
                 self.end(assignment, NotFetchable(describe_error(fetched.error)))
             elif fetched.diverging_epoch is not None:
                 self.end(assignment, NotFetchable(f"broker {self.broker_id} reports a diverging leader epoch"))
-            elif fetched.preferred_read_replica not in (None, self.broker_id):
-                assert fetched.preferred_read_replica is not None
+            elif fetched.preferred_read_replica is not None and fetched.preferred_read_replica != self.broker_id:
                 self.end(assignment, fetched.preferred_read_replica)
             else:
                 position, last = assignment.position, _find_last_batch(fetched.records)

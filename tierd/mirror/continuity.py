@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from tierd.base.errors import TierdError
 from tierd.broker.common.ports import RemoteTier
 from tierd.kafka_client.source_cluster import FetchPosition, OffsetKind
-from tierd.mirror.divergence import DivergenceSearch, describe_truncation
+from tierd.mirror.divergence import DivergenceSearch, describe_truncation, is_same_batch
 from tierd.mirror.leader_queries import LeaderQueries
 from tierd.mirror.partition import MirroredPartition, NotFetchable, describe_error
 from tierd.storage.format.batch_header import HEADER_BYTES, BatchHeader, parse_header
@@ -33,11 +33,13 @@ class ContinuityCheck:
         partition = self.partition
         partition.log_start = await self.leader.list_offset(partition, OffsetKind.LOG_START)
         partition.last_stable = await self.leader.list_offset(partition, OffsetKind.LAST_STABLE)
+        if (partition.high_watermark or 0) > partition.last_stable:  # An unclean election may have lowered it.
+            partition.high_watermark = await self.leader.list_offset(partition, OffsetKind.HIGH_WATERMARK)
 
     async def find_position(self) -> FetchPosition:
         """Return where to fetch. Call `refresh_offsets` first. Raise Truncated, another TierdError or OSError."""
         partition, local_log = self.partition, self.partition.local.log
-        start, end = partition.log_start or 0, local_log.log_end
+        start, end = partition.start, local_log.log_end
         if start >= end:
             return FetchPosition(start, partition.metadata.leader_epoch)
         # A new leader may still have offsets that the previous one had expired.
@@ -88,7 +90,17 @@ class ContinuityCheck:
                 return
         self.partition.empty_to = stop
 
+    async def agrees_at_log_start(self) -> bool:
+        """Return whether the source has the first stored batch, so that no offset below it has been reused."""
+        local_log = self.partition.local.log
+        source = await self.read_source(local_log.log_start)
+        if source is None or not local_log.log_start <= source.base_offset < local_log.log_end:
+            return False
+        stored = await self._read_stored(source.base_offset)
+        return stored is not None and is_same_batch(source, stored)
+
     async def read_source(self, offset: int, expected_bytes: int = 1) -> BatchHeader | None:
+        """Return the leader's first batch at or after *offset*."""
         fetched = await self.leader.probe(self.partition, offset, expected_bytes)
         if fetched.error == ErrorCode.OFFSET_OUT_OF_RANGE:
             if await self.leader.list_offset(self.partition, OffsetKind.LOG_START) > offset:
@@ -98,7 +110,10 @@ class ContinuityCheck:
             raise NotFetchable(describe_error(fetched.error))
         else:
             self._is_lagging |= (fetched.high_watermark or 0) < self.partition.local.log.log_end
-        return parse_header(fetched.records, 0, f"the source's {self.partition.key}") if fetched.records else None
+        batch = parse_header(fetched.records, 0, f"the source's {self.partition.key}") if fetched.records else None
+        if batch is not None and batch.next_offset <= offset:
+            raise NotFetchable(f"invalid response: the leader's batch for offset {offset} ends below that offset")
+        return batch
 
     async def _read_stored(self, offset: int) -> BatchHeader | None:
         """Return the first stored batch at or after *offset*, from the disk or the bucket."""

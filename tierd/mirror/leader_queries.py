@@ -97,7 +97,9 @@ class LeaderQueries:
             result = await self._client.probe(self._broker_id, queries, MAX_WAIT_MS, self._limits.max_bytes)
         has_records = self._limits.charge(result) > 0
         if not result.partitions:
-            await asyncio.sleep(max(result.throttle_ms, MAX_WAIT_MS) / 1000)
+            if not result.throttle_ms:
+                raise NotFetchable(f"invalid response: broker {self._broker_id} has omitted the requested partitions")
+            await asyncio.sleep(MAX_WAIT_MS / 1000)
         # Only the first partition with data may exceed the size limits, so the others may be empty for that reason.
         return {
             key: fetched._replace(records=memoryview(bytes(fetched.records[:HEADER_BYTES])))

@@ -23,6 +23,8 @@ _SCAN_BYTES = 16 * MIB
 
 @dataclass(slots=True)
 class LocalTail:
+    """Pauses fetching while too much waits for its upload, and rolls segments when the disk is nearly full."""
+
     broker: Broker
     limits: FetchLimits
     _scanned_bytes: int = 0

@@ -21,26 +21,37 @@ def describe_error(code: int) -> str:
 
 @dataclass(slots=True, eq=False)
 class MirroredPartition:
+    """The source's offsets are the last that it has reported, or None before it has."""
+
     local: Partition
     key: SourcePartition
     metadata: PartitionMetadata
     tail: BatchHeader | None = None
     """The last fetched batch, with the source's leader epoch. It is out of date unless it ends at the log end."""
+    first_offset: int = 0
+    """A new log does not start below it, because those offsets were deleted from the topic's previous history."""
     log_start: int | None = None
     last_stable: int | None = None
     high_watermark: int | None = None
     empty_to: int = 0
     """Compaction has left no batch between the log end offset and this one. Fetching never skips to it."""
     complete_ms: int | None = None
+    """See `PartitionProgress.complete_through_ms`."""
     _target: tuple[int, int] | None = None
     """A last stable offset that is not reached yet, and when the source had it."""
     failures: int = 0
     reason: str | None = None
+    """Why the partition is not being fetched."""
     is_stopped: bool = False
 
     @property
     def position(self) -> int:
         return max(self.local.log.log_end, self.empty_to)
+
+    @property
+    def start(self) -> int:
+        """The lowest offset that can be fetched."""
+        return max(self.log_start or 0, 0 if self.local.log.log_end else self.first_offset)
 
     @property
     def is_behind(self) -> bool:

@@ -9,8 +9,9 @@ import logging
 from dataclasses import dataclass, field
 
 from tierd.base.errors import DiskFull, TierdError
+from tierd.base.ids import NO_ID
 from tierd.broker.broker import Broker
-from tierd.kafka_client.source_cluster import FetchPosition, PartitionMetadata, SourcePartition
+from tierd.kafka_client.source_cluster import FetchPosition, OffsetKind, PartitionMetadata, SourcePartition
 from tierd.mirror.broker_fetcher import Assignment, BrokerFetcher, Stalled
 from tierd.mirror.continuity import ContinuityCheck, Truncated
 from tierd.mirror.partition import MirroredPartition, NotFetchable
@@ -31,6 +32,8 @@ _HOPELESS_FAILURES = 8
 
 @dataclass(slots=True, eq=False)
 class PartitionTask:
+    """Alternates between a continuity check and fetching, until it is cancelled or the partition stops."""
+
     partition: MirroredPartition
     broker: Broker
     source: Source
@@ -84,12 +87,51 @@ class PartitionTask:
             reason="the topic is removed locally once it is uploaded" if is_retiring else partition.reason,
         )
 
+    def has_fetched(self, offset: int) -> bool:
+        """Return whether the log has the source's records below *offset*. Outside a session, they may have changed."""
+        is_confirmed = self._session is not None and self._session[0].is_confirmed(self._session[1])
+        return is_confirmed and self.partition.position >= offset
+
+    def find_open_transaction(self) -> str | None:
+        """Describe the offsets that cannot be fetched until a transaction ends, if all others are fetched."""
+        start, stop = self.partition.position, self.partition.high_watermark or 0
+        if start < stop and self.has_fetched(self.partition.last_stable or 0):
+            return f"offsets {start} to {stop - 1} wait for an open transaction in the source"
+        return None
+
     def find_lasting_failure(self) -> str | None:
         """Return why a command should not wait for this partition."""
         reason = self.progress(is_retiring=False).reason
         if self.task is None or self.task.done():
             return reason or "the partition is no longer fetched"
         return reason if self.partition.failures >= _HOPELESS_FAILURES else None
+
+    async def find_refetch_start(self) -> int:
+        """Return where a new history starts: after what was deleted from this one, unless it may have been reused."""
+        partition = self.partition
+        start = max(partition.local.log.log_start, partition.first_offset)
+        try:
+            check = self._create_check()
+            source_start = await check.leader.list_offset(partition, OffsetKind.LOG_START)
+            if start <= source_start or partition.key.topic_id == NO_ID:
+                return source_start
+            return start if self.has_fetched(0) or await check.agrees_at_log_start() else source_start
+        except NotFetchable as error:
+            raise NotFetchable(f"cannot refetch {partition.key} yet: {error}") from None
+
+    def record_unfetched(self) -> None:
+        """Record the offsets that the source has deleted with their topic as a gap. Call it after `cancel`."""
+        partition, logs = self.partition, self.broker.components.mirrored_logs
+        stop = max(partition.last_stable or 0, partition.high_watermark or 0)
+        if (start := max(partition.position, partition.start)) < stop:
+            fields = {"partition": str(partition.key), "start": start, "stop": stop}
+            log.error("the source deleted the topic before these offsets were fetched", extra=fields)
+            # The first append to a log sets its start.
+            for offset in (stop,) if partition.local.log.log_end else (start, stop):
+                logs.append(partition.local, memoryview(b""), (), fetch_offset=offset, high_watermark=offset)
+
+    def _create_check(self) -> ContinuityCheck:
+        return ContinuityCheck(self.partition, self.source.get_leader(self.partition.metadata.leader), self.broker.tier)
 
     async def _run(self) -> None:
         partition, is_stalled = self.partition, False
@@ -107,7 +149,7 @@ class PartitionTask:
     async def _check(self, *, is_stalled: bool) -> FetchPosition:
         partition, leadership = self.partition, self._get_leadership()
         logs = self.broker.components.mirrored_logs
-        check = ContinuityCheck(partition, self.source.get_leader(partition.metadata.leader), self.broker.tier)
+        check = self._create_check()
         partition.empty_to = 0
         await check.refresh_offsets()
         if not logs.has_space(partition.local):
@@ -154,7 +196,7 @@ class PartitionTask:
         elif isinstance(error, Truncated):
             reason = await self._stop_truncated(reason)
         if not partition.is_stopped:
-            if is_lasting and self.source.is_news(reason):
+            if is_lasting and self.source.should_log(reason):
                 log.warning("cannot fetch: %s", reason, extra={"partition": str(partition.key)})
             partition.reason = reason
         return partition.is_stopped

@@ -22,14 +22,17 @@ class SavedState:
         """The message of each partition that the source has truncated. The source may later delete the evidence."""
         self.retired = {Uuid.parse(text) for text in document.get("retired", ())}
         """The histories that must never be appended to again."""
+        self.first_offsets: dict[str, list[int]] = document.get("first_offsets", {})
+        """`MirroredPartition.first_offset` of each partition, by the id of a history that a refetch has started."""
         self._saved_tails = registry.get(_TAILS_KEY) or "{}"
         self.tails = {part: parse_header(bytes.fromhex(raw)) for part, raw in json.loads(self._saved_tails).items()}
         """The last batch of each partition when it was saved. Idle partitions have it only in the bucket otherwise."""
 
     async def save(self) -> None:
-        """Make `stopped` and `retired` durable."""
+        """Make everything but the tails durable."""
         async with self._lock:
-            document = {"stopped": self.stopped, "retired": sorted(map(str, self.retired))}
+            retired = sorted(map(str, self.retired))
+            document = {"stopped": self.stopped, "retired": retired, "first_offsets": self.first_offsets}
             await asyncio.to_thread(self._registry.put, _STATE_KEY, json.dumps(document))
 
     async def save_tails(self, tails: Mapping[str, BatchHeader]) -> None:

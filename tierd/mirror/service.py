@@ -28,6 +28,8 @@ log = logging.getLogger(__name__)
 
 _SAVE_TAILS_S = 60
 _POLL_S = 0.1
+_TRANSACTION_WAIT_MS = 5000
+"""How long `catch_up` waits for the transactions that are open in the source."""
 _NO_LEADER = PartitionMetadata(None, None)
 
 
@@ -137,9 +139,11 @@ class Mirror:
             return
         if listed.error or not listed.partitions:
             raise NotFetchable(describe_error(listed.error))
+        if sorted(listed.partitions) != list(range(len(listed.partitions))):
+            raise NotFetchable("the source's metadata lacks some of its partitions")
         now_ms = self._broker.partitions.clock.now_ms()
         topic_id = choose_topic_id(name, listed.topic_id, retired, now_ms) if local is None else local.id
-        count = max(max(listed.partitions) + 1, 0 if local is None else local.row.partitions)
+        count = max(len(listed.partitions), 0 if local is None else local.row.partitions)
         if local is None or count > local.row.partitions or not local.is_complete:
             local = await self._broker.components.mirrored_logs.ensure_topic(name, topic_id, count)
             self._track_partitions(local, listed)
@@ -149,11 +153,13 @@ class Mirror:
     def _track_partitions(self, local: Topic, listed: TopicMetadata | None) -> None:
         """Give each partition a task and its metadata. Without *listed*, the known leaders stay."""
         tasks = self._partitions.setdefault(local.name, {})
+        first_offsets = dict(enumerate(self._state.first_offsets.get(str(local.id), ())))
         for number, part in local.partitions.items():
             key = SourcePartition(local.name, NO_ID if listed is None else listed.topic_id, number)
             metadata = _NO_LEADER if listed is None else listed.partitions.get(number, _NO_LEADER)
             if number not in tasks:
-                partition = MirroredPartition(part, key, metadata, self._state.tails.pop(str(part.id), None))
+                tail = self._state.tails.pop(str(part.id), None)
+                partition = MirroredPartition(part, key, metadata, tail, first_offsets.get(number, 0))
                 tasks[number] = PartitionTask(partition, self._broker, self._source, self._state)
                 if local.id not in self._state.retired:
                     tasks[number].start()
@@ -169,63 +175,77 @@ class Mirror:
         await self._state.save()
 
     async def _retire(self, local: Topic) -> None:
-        for task in self._partitions[local.name].values() if local.id not in self._state.retired else ():
-            if (start := task.partition.position) < (stop := task.partition.last_stable or 0):
-                fields = {"partition": str(task.partition.key), "start": start, "stop": stop}
-                log.error("the source deleted the topic before these offsets were fetched", extra=fields)
+        """Wait until the topic is uploaded, and remove it locally."""
+        if local.id not in self._state.retired:  # The source has deleted it.
+            for task in self._partitions[local.name].values():
+                task.cancel()
+                task.record_unfetched()
         await self._end_history(local)
         await self._broker.components.mirrored_logs.retire(local)
+        self._state.first_offsets.pop(str(local.id), None)
         self._forget(local.name)
 
     async def refetch(self, name: str, *, dry_run: bool) -> dict[str, object]:
-        """End the history of a topic that cannot be fetched, so that a new one starts. Raise UsageError."""
+        """End the history of a topic that cannot be fetched, so that a new one starts. Raise TierdError."""
         local, listed = self._broker.partitions.topic(name), self._get_listed(name)
         if local is None or listed is None or name not in self._partitions:
             raise UsageError(f"the mirror does not fetch a topic named {name}; `tierd status` lists the topics")
-        tasks = list(self._partitions[name].values())
-        starts = await asyncio.gather(*(self._list_offset(task.partition, OffsetKind.LOG_START) for task in tasks))
-        rows = [task.progress(is_retiring=local.id in self._state.retired) for task in tasks]
+        if local.id in self._state.retired:
+            raise UsageError(f"the history of topic {name} has ended already; a new one starts once it is uploaded")
+        tasks = [task for _, task in sorted(self._partitions[name].items())]
+        rows = [task.progress(is_retiring=False) for task in tasks]
         if not any(row.reason for row in rows):
             raise UsageError(f"no partition of topic {name} is stopped, so there is nothing to resolve")
+        starts = await asyncio.gather(*(task.find_refetch_start() for task in tasks))
         if not dry_run and local.id not in self._state.retired:
+            next_id = choose_topic_id(name, listed.topic_id, {*self._state.retired, local.id}, 0)
+            self._state.first_offsets[str(next_id)] = starts
             await self._end_history(local)
             self._apply_metadata()
         partitions = [
             {
                 "partition": row.name.partition,
                 "state": str(row.state),
-                "position": row.position,
-                "source_log_start": at,
                 "log_start": task.partition.local.log.log_start,
+                "position": task.partition.position,
+                "new_start": start,
             }
-            for task, row, at in zip(tasks, rows, starts, strict=True)
+            for task, row, start in zip(tasks, rows, starts, strict=True)
         ]
         return {"topic": name, "topic_id": str(local.id), "dry_run": dry_run, "partitions": partitions}
 
     async def catch_up(self) -> dict[PartitionId, str]:
-        """Wait until the partitions have the source's current last stable offsets, and return those that cannot, with
-        the reasons. Raise TierdError if the source is unreachable."""
-        await self._source.refresh()
-        if self._changing:
-            await asyncio.wait(list(self._changing.values()))
+        """Wait until the partitions have the source's current high watermarks, and return those that cannot, with the
+        reasons. Raise TierdError if the source is unreachable."""
+        for _ in range(2):  # A topic that is being changed skips the first refresh.
+            was_changing = bool(self._changing)
+            await self._source.refresh()
+            if self._changing:
+                await asyncio.wait(list(self._changing.values()))
+            if not was_changing:
+                break
+        clock = self._broker.partitions.clock
+        deadline_ms = clock.monotonic_ms() + _TRANSACTION_WAIT_MS
         waiting = dict(self._iter_tasks())
         ends: dict[PartitionId, int | None] = {}
         failed: dict[PartitionId, str] = {}
         while True:
             unknown = [part for part in waiting if ends.get(part) is None]
-            queries = (self._list_offset(waiting[part].partition, OffsetKind.LAST_STABLE) for part in unknown)
+            queries = (self._list_end(waiting[part].partition) for part in unknown)
             ends.update(zip(unknown, await asyncio.gather(*queries), strict=True))
+            is_late = clock.monotonic_ms() > deadline_ms
             for part, task in list(waiting.items()):
-                if (reason := task.find_lasting_failure()) is not None:
+                if (end := ends[part]) is None or not task.has_fetched(end):
+                    if not (reason := task.find_lasting_failure() or (is_late and task.find_open_transaction())):
+                        continue
                     failed[part] = reason
-                elif (end := ends[part]) is None or task.partition.position < end:
-                    continue
                 del waiting[part]
             if not waiting:
                 return failed
             await asyncio.sleep(_POLL_S)
 
-    async def _list_offset(self, partition: MirroredPartition, kind: OffsetKind) -> int | None:
+    async def _list_end(self, partition: MirroredPartition) -> int | None:
         with suppress(NotFetchable):
-            return await self._source.get_leader(partition.metadata.leader).list_offset(partition, kind)
+            leader = self._source.get_leader(partition.metadata.leader)
+            return await leader.list_offset(partition, OffsetKind.HIGH_WATERMARK)
         return None

@@ -23,6 +23,8 @@ _MAX_LOGGED = 20
 
 
 class Source:
+    """What the partitions share: the metadata, the limits, and each broker's fetcher and queries."""
+
     def __init__(self, broker: Broker, client: SourceCluster, check_cluster: Callable[[str], Awaitable[None]]) -> None:
         self._broker, self._client, self._check_cluster = broker, client, check_cluster
         self._clock = broker.partitions.clock
@@ -55,7 +57,7 @@ class Source:
             self._leaders[broker_id] = LeaderQueries(broker_id, self._client, self.limits, self.tasks)
         return self._leaders[broker_id]
 
-    def is_news(self, reason: str) -> bool:
+    def should_log(self, reason: str) -> bool:
         """Return whether to log a partition's failure. Thousands may share a cause, so each is logged once a minute."""
         now_ms = self._clock.monotonic_ms()
         self._logged_ms = {text: ms for text, ms in self._logged_ms.items() if now_ms - ms < _LOG_INTERVAL_MS}

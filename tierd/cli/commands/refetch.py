@@ -19,9 +19,9 @@ def refetch(options: CommandLineOptions, topic: str, dry_run: bool, as_json: boo
     """Fetch a topic again after its source has truncated it.
 
     The mirror uploads what it has of TOPIC, including the truncated records, and the archive keeps that under the old
-    topic id. Then all partitions are fetched from the source's log start offset, under a new id. Nothing is deleted
-    from the bucket. Offsets that the source no longer has are only in the old history. Offsets that
-    `tierd erase` has removed are archived again if the source still has them.
+    topic id. Then all partitions are fetched again, under a new id. Nothing is deleted from the bucket. Offsets that
+    the source no longer has are only in the old history. Offsets that `tierd erase` or retention has removed are
+    skipped, unless the source may have reused them.
     """
     reply = send_request(load(options).control_socket, "refetch", topic=topic, dry_run=dry_run)
     print_document(reply.result, as_json, _print_text)
@@ -29,14 +29,16 @@ def refetch(options: CommandLineOptions, topic: str, dry_run: bool, as_json: boo
 
 
 def _print_text(result: dict[str, Any]) -> None:
-    keys = ("partition", "state", "position", "source_log_start")
-    rows = [["unknown" if row[key] is None else str(row[key]) for key in keys] for row in result["partitions"]]
+    keys = ("partition", "state", "position", "new_start")
+    rows = [[str(row[key]) for key in keys] for row in result["partitions"]]
     for line in plain_table(("partition", "state", "old history ends before", "new history starts at"), rows, (2, 3)):
         click.echo(line)
     for row in result["partitions"]:
-        if row["log_start"] > (start := row["source_log_start"] or 0):
-            offsets = format_offsets(start, row["log_start"])
-            note = f"{result['topic']}-{row['partition']}: the new history includes {offsets} if the source has them"
-            click.echo(f"note: {note}, even if they were erased from the archive", err=True)
+        if row["log_start"] > row["new_start"]:
+            offsets = format_offsets(row["new_start"], row["log_start"])
+            note = (
+                f"{result['topic']}-{row['partition']}: the new history includes {offsets}, which may have been reused"
+            )
+            click.echo(f"note: {note}; if you had erased them, erase them again", err=True)
     verb = "would be" if result["dry_run"] else "is"
     click.echo(f"{result['topic']} {verb} fetched again; the archive keeps the old history as {result['topic_id']}")

@@ -34,3 +34,5 @@ def _find_problems(settings: Settings, options: CommandLineOptions) -> Iterator[
         yield SettingProblem("remote.url", None, "no bucket given: pass --remote URL")
     if mirrors and not settings.mirror.bootstrap:
         yield SettingProblem("mirror.bootstrap", None, "required in mirror mode: pass --bootstrap HOST:PORT")
+    if settings.mirror.bootstrap and "mode" not in settings.model_fields_set:  # own mode would claim the prefix
+        yield SettingProblem("mirror.bootstrap", None, 'requires mode = "mirror"; after a promotion, remove it')

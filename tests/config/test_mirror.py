@@ -45,6 +45,7 @@ def test_environment_alone_configures_a_mirror(tmp_path):
         ((), {"remote": None}, "remote.url"),
         ((), {"bootstrap": None}, "mirror.bootstrap"),
         (("watch.bootstrap=a:1",), {}, "watch.bootstrap"),
+        (("mirror.bootstrap=a:1",), {"mode": None, "bootstrap": None}, "mirror.bootstrap"),
         (("mirror.client.sasl.password=x",), {}, "mirror.client.sasl.password"),
     ],
 )

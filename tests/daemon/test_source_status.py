@@ -15,9 +15,11 @@ from tierd.broker.partitions.data_dirs import DataDir
 from tierd.cli.commands.status_text import Layout, format_overview
 from tierd.daemon.commands.why_cost_retention import QueryCommands
 from tierd.daemon.health_monitor import HealthMonitor
+from tierd.daemon.mirroring import Mirroring
 from tierd.daemon.status_page import SnapshotSource
 from tierd.status.mirror_progress import FetchState, MirrorProgress, PartitionProgress
 from tierd.status.source_expiry import SourceRetention
+from tierd.tiering.model.command_results import CommandResult, Outcome
 from tierd.web.page.render import render_page
 from tierd.web.page.view import View
 
@@ -129,7 +131,7 @@ def test_outage_of_the_source_is_reported_once_and_counts_as_lag(mirror):
     mirror.clock.advance(2_000)
     state, (reason,) = mirror.health()
     assert (state, mirror.lag_ms(), mirror.metrics()["tierd_source_up",]) == ("degraded", 2_000, 0)
-    assert reason.startswith("cannot reach the source cluster since")
+    assert reason.startswith("cannot fetch from the source cluster since")
     assert reason.endswith("refused\\x1b; retrying")
 
 
@@ -143,6 +145,24 @@ def test_partition_that_is_not_fetched_appears_everywhere(mirror, state, kind):
     assert (snapshot.summary.topics["t"].state, snapshot.summary.totals.lag_ms) == ("problem", 1)
     assert f"  {reason}" in format_overview(snapshot.summary, Layout(width=200))
     assert "differ; run <code>tierd refetch t</code>" in render_page(snapshot, View())
+
+
+def test_recreated_topic_is_a_problem_while_its_old_history_is_not_uploaded(mirror):
+    mirror.set(state=FetchState.RETIRING, reason="the topic is removed locally once it is uploaded")
+    assert mirror.health() == ("ok", []), "the source has deleted the topic"
+    mirror.progress = replace(mirror.progress, source_topics=("t",))
+    assert mirror.health() == ("degraded", ["t: not fetched: its new history starts once the old one is uploaded"])
+
+
+@pytest.mark.parametrize("state", FetchState)
+def test_copy_without_roll_succeeds_only_while_all_partitions_are_fetched(mirror, state):
+    mirror.set(state=state, reason="why")
+    mirroring = Mirroring(mirror.broker.broker, AsyncMock(), Mock())
+    mirroring.fetcher.progress = mirror._read_progress
+    done = CommandResult(outcome=Outcome.DONE)
+    mirroring._reporter = AsyncMock(complete_copy=AsyncMock(return_value=done))
+    result = mirror.broker.run(mirroring.copy(AsyncMock(return_value=done), False, None, print))
+    assert result.outcome is (Outcome.DONE if state is FetchState.FETCHING else Outcome.PINNED)
 
 
 def test_denied_topic_without_a_log_is_a_problem_that_why_explains(mirror):

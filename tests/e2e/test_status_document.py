@@ -95,7 +95,7 @@ def test_mirror_never_reports_that_it_has_everything_without_its_source(tmp_path
             verdict, lag, state = topic_line()
             assert (verdict, lag != "none", state) == ("DEGRADED", True, "blocked")
             why = tierd(capsys, "why", "orders-0", *mirror.location_args).out
-            assert "reason: cannot reach the source cluster since" in why
+            assert "reason: cannot fetch from the source cluster since" in why
             before, _ = compare_with_stopped(capsys, mirror, "mirror")
         finally:
             mirror.kill()

@@ -87,7 +87,7 @@ class Mirroring:
             result = await self._reporter.complete_copy(result, remaining_ms(), required=roll)
         if failure is not None and result.outcome in (Outcome.DONE, Outcome.PINNED, failure.outcome):
             result = replace(result, outcome=failure.outcome, detail=failure.detail)
-        return with_failures(result, [row for row in self._list_unfetched() if row not in result.failures])
+        return with_failures(result, [row for row in self._list_unfetched(roll) if row not in result.failures])
 
     async def _catch_up(self, timeout_ms: int | None, progress: Progress) -> CommandResult | None:
         """Fetch up to the source's current end, and return None, or the result that says why that failed."""
@@ -114,11 +114,13 @@ class Mirroring:
         waiting = next((f"; {part.name}: {printable(part.reason)}" for part in parts if part.reason), "")
         return f"fetching from the source, {sum(part.lag_offsets or 0 for part in parts):,} offsets behind{waiting}"
 
-    def _list_unfetched(self) -> Iterator[Failure]:
+    def _list_unfetched(self, has_caught_up: bool) -> Iterator[Failure]:
+        """After a catch-up, which has its own result, a partition may wait briefly for a new leader."""
         progress = self.fetcher.progress()
         for topic, reason in progress.topic_errors.items():
             yield Failure(operation=Operation.ARCHIVE, error=reason, topic=topic)
         for part in progress.partitions.values():
-            if part.state is FetchState.STOPPED:
+            is_held = part.state is not FetchState.FETCHING and not has_caught_up and progress.error is None
+            if is_held or part.state is FetchState.STOPPED:
                 topic, number = part.name.topic, part.name.partition
                 yield Failure(operation=Operation.ARCHIVE, error=part.reason or "", topic=topic, partition=number)

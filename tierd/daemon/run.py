@@ -227,8 +227,9 @@ class _Daemon:
         tasks.append(asyncio.ensure_future(monitor.log_changes()))
         if tierer is not None and mode_of(self._settings).follows_cluster:
             tasks.append(asyncio.ensure_future(warn_of_split_groups(broker, tierer)))
-        if self._mirroring is not None:
-            tasks.append(asyncio.ensure_future(self._mirroring.run()))
+        fetching = None if self._mirroring is None else asyncio.ensure_future(self._mirroring.run())
+        if fetching is not None:
+            tasks.append(fetching)
         elif tierer is not None and mode_of(self._settings).owns_logs:
             tasks.append(asyncio.ensure_future(CoverageReporter(broker, tierer).run()))
         try:
@@ -249,8 +250,8 @@ class _Daemon:
             stopped.cancel()
             for background in tasks:
                 background.cancel()
-            if self._mirroring is not None:  # nothing may be appended once the broker has stopped
-                await asyncio.wait(tasks[-1:])
+            if fetching is not None:  # nothing may be appended once the broker has stopped
+                await asyncio.wait({fetching})
 
     def _log_excluded_topics(self, broker: Broker) -> None:
         """Log the topics that own or mirror mode has started to leave out. In watch mode, the tierer does that."""

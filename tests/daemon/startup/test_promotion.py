@@ -1,5 +1,6 @@
 """Which directories and prefixes a mirror and a promotion accept, and which settings a promoted topic gets."""
 
+import asyncio
 from contextlib import closing, nullcontext
 from pathlib import Path
 from types import SimpleNamespace
@@ -9,11 +10,12 @@ import pytest
 from kit.fakes.clock import FakeClock
 from kit.harnesses.own_tierer import KEYS, run_identity
 from tierd.base.errors import StartRefused
-from tierd.base.ids import Uuid
+from tierd.base.ids import PartitionId, Uuid
 from tierd.broker.partitions.registry import Registry, TopicRow
 from tierd.config.topic_precedence import TopicDefaults
 from tierd.daemon import registry_state
-from tierd.daemon.startup.promotion import Promotion
+from tierd.daemon.startup.promotion import Promotion, warn_of_outdated_topics
+from tierd.mirror.saved_state import SavedState
 from tierd.remote.memory_store import MemoryStore
 from tierd.remote.metadata.archive_id import Archive, create_archive
 from tierd.remote.metadata.claims import OwnerClaim
@@ -55,6 +57,7 @@ def bucket():
         ("mirror", ["mirror", "own"], "in own mode"),
         ("own", ["mirror"], "claimed by a mirror"),
         ("own", ["mirror", "own"], None),
+        ("promote", [], "no mirror has claimed"),
         ("promote", ["mirror", "own"], None),
         ("promote", ["mirror", "foreign"], "nothing to promote"),
     ],
@@ -87,3 +90,16 @@ def test_retention_stays_the_mirrors(name, apply_retention, retention_ms):
     row = TopicRow(id=ID, name=name, partitions=1, created_ms=0)
     settings = defaults.resolve(name, Promotion(None, apply_retention)._plan_row(row, source, defaults).config)
     assert (settings.retention_ms, settings.compacted) == (retention_ms, True)
+
+
+def test_topics_that_differ_from_the_source_are_named(tmp_path, caplog):
+    ids = {name: Uuid(name[0].encode() * 16) for name in ("same", "truncated", "deleted")}
+    with closing(Registry.open(tmp_path / "registry.sqlite")) as registry:
+        for name, topic_id in ids.items():
+            registry.add(TopicRow(id=topic_id, name=name, partitions=2, created_ms=0))
+        state = SavedState(registry)
+        state.stopped[str(PartitionId(ids["truncated"], 1))] = "the source has truncated offsets 5 to 9"
+        state.retired.add(ids["deleted"])
+        asyncio.run(state.save())
+        warn_of_outdated_topics(registry)
+    assert sorted(record.topic for record in caplog.records) == ["deleted", "truncated"]

@@ -26,6 +26,7 @@ _CURRENT_MS = 30_000
 """A partition has no lag if the source had nothing more to fetch this recently."""
 _RETENTION_MAX_AGE_MS = 300_000
 _MAX_MARKS = 16
+_AWAITS_UPLOAD = "its new history starts once the old one is uploaded"
 
 
 @dataclass(slots=True)
@@ -191,7 +192,7 @@ class SourceMonitor:
         if progress.is_refused or progress.unreachable_since_ms is None:
             return f"cannot use the source cluster: {printable(progress.error)}"
         since = format_utc(progress.unreachable_since_ms)
-        return f"cannot reach the source cluster since {since}: {printable(progress.error)}; retrying"
+        return f"cannot fetch from the source cluster since {since}: {printable(progress.error)}; retrying"
 
     def describe_cluster(self) -> dict[str, object]:
         """Return `source` of `tierd status --json`."""
@@ -215,15 +216,14 @@ class SourceMonitor:
         progress = self.progress
         for topic, error in progress.topic_errors.items():
             yield Problem(ProblemKind.NOT_FETCHED, topic, f"not fetched: {printable(error)}")
+        retiring = {row.name.topic for row in progress.partitions.values() if row.state is FetchState.RETIRING}
+        for topic in sorted(retiring.intersection(progress.source_topics)):
+            yield Problem(ProblemKind.NOT_FETCHED, topic, f"not fetched: {_AWAITS_UPLOAD}")
         for part, fetched in progress.partitions.items():
-            if fetched.state is FetchState.STOPPED:
-                yield Problem(
-                    ProblemKind.STOPPED, str(fetched.name), describe_fetch_state(fetched.state, fetched.reason)
-                )
-            elif fetched.state is FetchState.WAITING and progress.error is None:
-                yield Problem(
-                    ProblemKind.NOT_FETCHED, str(fetched.name), describe_fetch_state(fetched.state, fetched.reason)
-                )
+            is_stopped = fetched.state is FetchState.STOPPED
+            if is_stopped or (fetched.state is FetchState.WAITING and progress.error is None):
+                kind = ProblemKind.STOPPED if is_stopped else ProblemKind.NOT_FETCHED
+                yield Problem(kind, str(fetched.name), describe_fetch_state(fetched.state, fetched.reason))
             if (history := self._histories.get(part)) is not None and history.risk and _count_backlog(fetched):
                 detail = f"{_format_backlog(fetched)} may expire in the source before they are fetched: {history.risk}"
                 yield Problem(ProblemKind.EXPIRING, str(fetched.name), detail)

@@ -11,10 +11,11 @@ from dataclasses import dataclass, replace
 from tierd.archive.catalog.topic_state import TopicState
 from tierd.base.disk import Disk
 from tierd.base.errors import RemoteUnavailable, StartRefused
+from tierd.base.ids import PartitionId
 from tierd.broker.broker import Broker
 from tierd.broker.common.coordinator_ports import OFFSETS_TOPIC
 from tierd.broker.partitions.manager import PartitionManager
-from tierd.broker.partitions.registry import INHERITED, TopicRow
+from tierd.broker.partitions.registry import INHERITED, Registry, TopicRow
 from tierd.broker.transactions.producer_ids import skip_earlier_ids
 from tierd.config.topic_changes import shortens_retention
 from tierd.config.topic_definitions import to_texts
@@ -24,6 +25,7 @@ from tierd.daemon.metadata_backups import MetadataBackupClient
 from tierd.daemon.startup.disaster_recovery import restore_archived_groups
 from tierd.daemon.startup.kafka_settings import apply_topic_settings
 from tierd.daemon.startup.mirror_marker import remove_markers
+from tierd.mirror.saved_state import SavedState
 from tierd.remote.metadata.group_offset_files import encode_groups
 from tierd.remote.metadata.kafka_topic_settings import KafkaTopicSettings
 from tierd.remote.status.views import ClaimState
@@ -47,6 +49,7 @@ class Promotion:
                 "once it is reachable"
             )
         registry_state.begin_promotion(partitions.registry)
+        warn_of_outdated_topics(partitions.registry)
         file = await MetadataBackupClient(tierer).newest_kafka_topics()
         archived = {} if file is None else file.by_id()
         for topic in [topic for topic in partitions.topics() if not topic.internal and not topic.read_only]:
@@ -103,6 +106,18 @@ async def _publish(broker: Broker, tierer: TiererClient) -> None:
         await MetadataBackupClient(tierer).save_groups(encode_groups(broker.partitions.clock.now_ms(), ()))
     for export in broker.components.exports:
         await export.step()  # a failure is retried while tierd serves
+
+
+def warn_of_outdated_topics(registry: Registry) -> None:
+    """Name the topics whose logs the source has replaced. A refusal would leave no way on once the source is lost."""
+    state = SavedState(registry)
+    for row in registry.topics():
+        if row.id in state.retired or any(str(PartitionId(row.id, n)) in state.stopped for n in range(row.partitions)):
+            log.warning(
+                "promoting a topic with records that the source has truncated or deleted, and without those that "
+                "followed; check the offsets of its consumer groups",
+                extra={"topic": row.name},
+            )
 
 
 def require_all_online(partitions: PartitionManager) -> None:

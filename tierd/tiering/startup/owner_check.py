@@ -36,6 +36,8 @@ def check_mode(bucket: Bucket, found: Archive | None, made: Sequence[OwnerClaim]
         require_mirror_archive(bucket, found, made)
     elif not request.promotes:
         require_no_mirror(bucket, made)
+    elif not any(claim.mirror for claim in made):
+        raise StartRefused(f"no mirror has claimed {bucket.url}, so there is nothing to promote; check --remote")
     elif other := next((c for c in made if not c.mirror and claims.is_foreign(c, request.identity.holder)), None):
         raise StartRefused(
             f"{bucket.url} is already in own mode ({other.describe()}), so there is nothing to promote; to continue "

@@ -23,7 +23,7 @@ from tierd.storage.format.offset_index import MAX_RELATIVE
 from tierd.storage.format.records import iter_records
 from tierd.storage.log._missing_markers import FetchedBatch, Marker, MarkerPlan, settle_outcomes
 from tierd.storage.log.log import Log
-from tierd.storage.state._fetched_outcomes import FetchedOutcomes, Outcome, Transaction, is_mirrored
+from tierd.storage.state._fetched_outcomes import Outcome, Transaction, is_mirrored
 
 log = logging.getLogger(__name__)
 
@@ -35,11 +35,10 @@ _NEXT_OFFSET = attrgetter("next_offset")
 class MirrorAppender:
     """The only writer of one mirrored log. Event loop thread only."""
 
-    __slots__ = ("_lacks_offsets", "_log", "_outcomes", "_prune_at", "_wanted_bytes", "in_source")
+    __slots__ = ("_lacks_offsets", "_log", "_prune_at", "_wanted_bytes", "in_source")
 
     def __init__(self, target: Log) -> None:
         self._log = target
-        self._outcomes: FetchedOutcomes | None = None
         self._lacks_offsets = False
         self._prune_at = _MIN_PRUNED_ENTRIES
         self._wanted_bytes = 1
@@ -80,7 +79,7 @@ class MirrorAppender:
             self._skip_to(start)
         size_bytes = 0
         if start <= target.log_end:
-            self._load_outcomes()
+            target._load_outcomes()
             if skipped < len(headers):
                 size_bytes = self._append(
                     memoryview(bytearray(records)) if records.readonly else records, headers, skipped, aborted
@@ -88,6 +87,16 @@ class MirrorAppender:
         if problem is not None:
             raise problem
         return size_bytes
+
+    def end_transactions(self) -> None:
+        """End the open transactions with their stored outcomes, in a log that will get no more batches.
+
+        Raises DiskFull, StorageFailed, OSError.
+        """
+        target = self._log
+        for (producer_id, _), outcome in self._list_open().items() if target.first_open is not None else ():
+            target._check_appendable(HEADER_BYTES, internal=True)
+            self._write_marker(Marker(target.log_end, producer_id, outcome))
 
     def _append(
         self, records: memoryview, headers: list[BatchHeader], skipped: int, listed: Sequence[Transaction]
@@ -129,21 +138,14 @@ class MirrorAppender:
         fields = {"partition": str(self._log.name), "producer": transaction[0], "first": transaction[1]}
         log.warning("a transaction whose outcome was lost is taken as %s", outcome.name.lower(), extra=fields)
 
-    def _load_outcomes(self) -> FetchedOutcomes:
-        if self._outcomes is None:
-            target = self._log
-            still_open = target._producers._open.items()
-            self._outcomes = FetchedOutcomes(target.directory, target._context.disk, target.log_end, still_open)
-        return self._outcomes
-
     def _list_open(self) -> dict[Transaction, Outcome]:
         """Return the open transactions, oldest first, with their stored outcomes."""
-        entries = self._load_outcomes().entries
+        entries = self._log._load_outcomes().entries
         return {key: entries.get(key, Outcome.COMMITTED) for key in self._log._producers._open.items()}
 
     def _store_outcomes(self, new: dict[Transaction, Outcome]) -> None:
         """Durably add *new*. A long file first loses the transactions that no power failure can open again."""
-        target, outcomes = self._log, self._load_outcomes()
+        target, outcomes = self._log, self._log._load_outcomes()
         if len(outcomes.entries) >= self._prune_at and (needed := self._list_revocable()) is not None:
             kept = {key: outcome for key, outcome in outcomes.entries.items() if key in needed}
             outcomes.replace(target.directory, target._context.disk, kept)
@@ -186,7 +188,8 @@ class MirrorAppender:
             ControlType.COMMIT if marker.outcome is Outcome.COMMITTED else ControlType.ABORT,
             producer_id=marker.producer_id,
             producer_epoch=producer.epoch,
-            timestamp_ms=producer.timestamp_ms,
+            # A consistent restore takes a marker's time for a broker's, so it must not follow a client into the future.
+            timestamp_ms=min(producer.timestamp_ms, target._context.clock.now_ms()),
             coordinator_epoch=producer.coordinator_epoch or 0,
         )
         if marker.outcome is Outcome.UNKNOWN:

@@ -38,7 +38,7 @@ from tierd.storage.retention import active_has_expired
 from tierd.storage.segment.log_reader import LogReader, SegmentsChanged
 from tierd.storage.segment.segment import Segment
 from tierd.storage.segment.segment_list import SegmentList
-from tierd.storage.state._fetched_outcomes import end_mirroring, is_mirrored
+from tierd.storage.state._fetched_outcomes import FetchedOutcomes, end_mirroring, is_mirrored
 from tierd.storage.state.log_context import LogContext
 from tierd.storage.state.offset_gaps import Gap, GapTracker
 from tierd.storage.state.producer_state import aborted_entry, apply_batch
@@ -58,8 +58,8 @@ class Log:
 
     # CPython shares the keys of at most 30 attributes. Without slots, each log would have a dictionary of 1.5 KB.
     __slots__ = (
-        "__dict__", "__weakref__", "_begun", "_context", "_epoch_cache", "_flush_state", "_gaps", "_producers",
-        "_reader", "_segments", "_settings", "_snapshots", "_stable", "_time_lookup", "_txn_inventory",
+        "__dict__", "__weakref__", "_begun", "_context", "_epoch_cache", "_flush_state", "_gaps", "_outcomes",
+        "_producers", "_reader", "_segments", "_settings", "_snapshots", "_stable", "_time_lookup", "_txn_inventory",
         "_wait_for_flush", "_where", "commits", "compaction", "cuts", "directory", "failed", "forgetful",
         "high_watermark", "last_stable", "leader_epoch", "local_start", "log_end", "log_start", "name", "on_loss",
         "read_only", "start_known", "topic_id",
@@ -91,6 +91,7 @@ class Log:
         self._gaps = GapTracker(context.set_aside.gap_file(name, topic_id), loaded.log_start, loaded.log_end)
         if self._gaps.reserved_end and is_mirrored(directory):  # the lost offsets are fetched again
             self._gaps.cancel_reserved()
+        self._outcomes: FetchedOutcomes | None = None
         self.cuts: list[Truncation] = loaded.cuts
         """The truncations made by recovery and repairs since startup."""
         self.on_loss: Callable[[], None] | None = None
@@ -404,7 +405,7 @@ class Log:
             extra={"partition": self._where, "end": self.log_end, "to": offset},
         )
         self._checkpoint_log_start()
-        end_mirroring(self.directory, self._context.disk)  # the stored outcomes do not cover the seed's transactions
+        self._end_mirroring()  # the stored outcomes do not cover the seed's transactions
         if over:  # Keep the diverged epochs until no segment is left, so that a restart detects the divergence.
             quarantine_segments(self._context, self.name, self._segments, self._snapshots, newest_first=True)
             self.high_watermark = self.last_stable = self.log_start
@@ -714,8 +715,16 @@ class Log:
         self._flush_state.rehome(self.log_end, self._segments.active.base)
         self.high_watermark, self.last_stable = self.log_end, self._stable
 
+    def _load_outcomes(self) -> FetchedOutcomes:
+        """Return the stored outcomes of a mirrored log. Any other log becomes one. Raises DiskFull, OSError."""
+        if self._outcomes is None:
+            still_open = self._producers._open.items()
+            self._outcomes = FetchedOutcomes(self.directory, self._context.disk, self.log_end, still_open)
+        return self._outcomes
+
     def _end_mirroring(self) -> None:
         """Turn a mirrored log into an ordinary one. Its transactions must be durably ended. Raises OSError."""
+        self._outcomes = None
         end_mirroring(self.directory, self._context.disk)
 
     def forget(self) -> None:

@@ -49,10 +49,10 @@ def ensure(broker, topic_id=OLD, partitions=1):
     return broker.run(broker.broker.components.mirrored_logs.ensure_topic("t", topic_id, partitions))
 
 
-def append(broker, *batches):
+def append(broker, *batches, aborted=()):
     partition, logs, raw = broker.partitions.get("t", 0), broker.broker.components.mirrored_logs, b"".join(batches)
     offset = partition.log.log_end
-    broker.call(lambda: logs.append(partition, memoryview(raw), [], fetch_offset=offset, high_watermark=99))
+    broker.call(lambda: logs.append(partition, memoryview(raw), aborted, fetch_offset=offset, high_watermark=99))
     return partition
 
 
@@ -94,16 +94,16 @@ def test_a_fenced_mirror_appends_nothing(broker):
         append(broker, data(0))
 
 
-def test_retirement_waits_for_the_upload_and_leaves_no_tombstone(broker):
+def test_retirement_keeps_the_outcomes_waits_for_the_upload_and_leaves_no_tombstone(broker):
     topic, tier = ensure(broker, partitions=2), broker.tier
-    partition = append(broker, data(0, 1, 7))
+    partition = append(broker, data(0, 1, 7), data(1, 1, 8), aborted=[(7, 0)])
 
     async def retire():
         task = asyncio.create_task(broker.broker.components.mirrored_logs.retire(topic))
-        while not any(view.recovery_point == view.last_stable == 2 for view in tier.views):
+        while not any(view.recovery_point == view.last_stable == 4 for view in tier.views):
             await asyncio.sleep(0.001)
-        assert (partition.log.aborted(0, 2), tier.steps, task.done()) == ((AbortedTxn(7, 0),), [], False)
-        broker.local.remote_changed(tier.hold(partition.log, 2))
+        assert (partition.log.aborted(0, 4), tier.steps, task.done()) == ((AbortedTxn(7, 0),), [], False)
+        broker.local.remote_changed(tier.hold(partition.log, 4))
         await task
 
     broker.run(retire())

@@ -11,8 +11,9 @@ from kit.fakes.power_cut_disk import PowerCutDisk
 from tierd import native
 from tierd.base.errors import DiskFull
 from tierd.storage.errors import CorruptBatch, UnsupportedBatch
+from tierd.storage.format.batch import parse_header
 from tierd.storage.log._mirror_appender import MirrorAppender
-from tierd.storage.state._fetched_outcomes import OUTCOMES_FILE
+from tierd.storage.state._fetched_outcomes import OUTCOMES_FILE, is_mirrored
 
 EPOCH = 3
 FAR = 2**31 + 10
@@ -259,3 +260,17 @@ def test_valid_batches_after_a_corrupt_one_are_fetched_again(mirror):
 def test_time_lookup_finds_a_batch_without_a_max_timestamp(mirror):
     mirror.append(data(0), with_max_timestamp(data(1, at_ms=T0 + 5)))
     assert by_time(mirror.log, T0 + 5).offset == 1
+
+
+def test_a_log_that_is_reset_while_it_runs_stores_its_outcomes_again(mirror):
+    mirror.append(data(0, 1, 5), aborted=[(5, 0)])
+    mirror.log.begin(EPOCH + 1, 10, over=True)
+    mirror.append(data(10, 1, 6), aborted=[(6, 10)])
+    assert (mirror.appender.list_unknown(), is_mirrored(mirror.log.directory)) == ({(5, 0): 0}, True)
+
+
+def test_a_written_marker_is_not_dated_in_the_future(mirror):
+    mirror.append(data(0, 1, 5, at_ms=2**60))
+    mirror.appender.end_transactions()
+    assert parse_header(slice_bytes(mirror.log, 1)).max_timestamp_ms < 2**60
+    assert (mirror.log.last_stable, mirror.log.aborted(0, 2)) == (2, ())

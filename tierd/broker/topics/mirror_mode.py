@@ -118,7 +118,7 @@ class MirroredLogs:
         return topic
 
     async def retire(self, topic: Topic) -> None:
-        """Abort the topic's open transactions, wait until all of it is uploaded, and remove it from the disk only.
+        """End the topic's open transactions, wait until all of it is uploaded, and remove it from the disk only.
 
         It waits out a full disk and an unreachable bucket, and can be cancelled and repeated. Nothing may be appended
         after the first call. Raise StorageFailed, DiskFull or OSError.
@@ -140,15 +140,9 @@ class MirroredLogs:
         partitions = list(topic.partitions.values())
         if topic.offline or not all(map(self._is_writable, partitions)):
             return False
-        now_ms = self._partitions.clock.now_ms()
         for partition in partitions:
-            local_log = partition.log
-            for producer in local_log.producers if local_log.first_open is not None else ():
-                if producer.txn_first_offset is not None:
-                    local_log.end_transaction(
-                        producer.producer_id, producer.epoch, 0, commit=False, now_ms=now_ms, decided=True
-                    )
-            if local_log.roll():
+            self._appender(partition).end_transactions()
+            if partition.log.roll():
                 self._appended(partition)
         await self._flush(partitions)
         return all(max(part.copied_to or 0, part.log.log_start) >= part.log.log_end for part in partitions)

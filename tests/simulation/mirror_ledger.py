@@ -164,7 +164,8 @@ class MirrorLedger(WatchLedger):
             history = self.add_history(row["topic"], row["topic_id"])
             partition = self.sources[history].partitions[row["partition"]]
             gaps = [range(found["start"], found["stop"]) for found in row["ranges"] if found["verdict"] == "FAILURE"]
-            if avoidable := [gap for gap in gaps if gap.stop > self._max_log_start[partition]]:
+            avoidable = [gap for gap in gaps if gap.stop > self._max_log_start[partition]]
+            if avoidable and not partition.topic.is_deleted:
                 raise Violation(
                     f"6: the source has never deleted {avoidable[0]} of {history}-{partition.number}: {row}"
                 )

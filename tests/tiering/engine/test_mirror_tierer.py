@@ -14,7 +14,7 @@ from kit.harnesses.restore import RestoreHarness
 from tierd.archive.catalog.topic_state import TopicState
 from tierd.archive.inventory.coverage_report import CoverageReport
 from tierd.base.errors import RemoteUnavailable, StartRefused
-from tierd.base.ids import NO_ID, TopicPartition, Uuid
+from tierd.base.ids import NO_ID, PartitionId, TopicPartition, Uuid
 from tierd.kafka_client.group_offset_client import GroupOffset
 from tierd.remote.memory_store import MemoryStore
 from tierd.remote.metadata.heads import ALL_OFFSETS, read_head
@@ -260,6 +260,23 @@ def test_retired_topic_stays_restorable_but_is_not_recovered(run):
             assert (await mirror.restart(is_lost=True)).topics == ()
         assert mirror.harness.objects() == objects
         assert [part.log_end for part in mirror.plan().partitions] == [end]
+
+    run(work)
+
+
+def test_gap_of_a_retired_history_can_be_accepted_beside_a_newer_one(run):
+    async def work(mirror):
+        await mirror.upload_all()
+        view, tierer = mirror.view, mirror.tierer
+        tierer.partition_changed(replace(view, lost=((3, 4),)))  # as if a marker had filled it
+        await tierer.publish_head(mirror.part)
+        await tierer.retire_topic(mirror.part.topic_id)
+        tierer.topic_removed(mirror.part.topic_id)
+        tierer.topic_changed(replace(mirror.topic, topic_id=OTHER_ID))
+        tierer.partition_changed(replace(view, id=PartitionId(OTHER_ID, 0), closed=()))
+        assert [(row.start, row.stop, row.accepted) for row in await tierer.gaps.list_gaps()] == [(3, 4, False)]
+        await tierer.gaps.accept(NAME, 0, None, None, who="ada", why="expired", dry=False)
+        assert [(row.start, row.stop, row.accepted) for row in await tierer.gaps.list_gaps()] == [(3, 4, True)]
 
     run(work)
 

@@ -17,7 +17,7 @@ from tierd.archive.segments.open_transactions import read_aborted
 from tierd.archive.segments.transaction_history import Outcome, outcome_of
 from tierd.base.errors import CorruptFile, RemoteUnavailable, UsageError
 from tierd.base.ids import PartitionId
-from tierd.base.offset_ranges import Span, covers, uncovered
+from tierd.base.offset_ranges import Span, covers, merge_spans, uncovered
 from tierd.remote.metadata.heads import Gap, read_head
 from tierd.remote.status.gap_holders import GapHolder
 from tierd.tiering.core.context import TiererContext
@@ -28,7 +28,7 @@ from tierd.tiering.upload.scheduler import UploadScheduler
 log = logging.getLogger(__name__)
 
 HOLE = "no segment has these offsets"
-NOT_FETCHED = "the mirror never archived these offsets"
+NOT_FETCHED = "the source deleted these offsets before the mirror had archived them"
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,6 +90,8 @@ class GapManager:
         self._context = context
         self._scheduler = scheduler
         self._publisher = publisher
+        self._not_fetched: dict[PartitionId, Sequence[Span]] = {}
+        """In mirror mode, the losses in each head that was read. They outlive the local log that recorded them."""
         publisher.on_gaps = self.apply_accepted
 
     async def list_gaps(self) -> tuple[GapRow, ...]:
@@ -126,7 +128,7 @@ class GapManager:
         Earlier acceptances are never replaced. If no loss is new, the earlier acceptances of the range are returned.
         Raise UsageError if the range is not lost or can be uploaded again. Raises RemoteUnavailable.
         """
-        row = self._find_partition(topic, partition)
+        row = await self._find_with_gap(topic, partition, start, stop) or self._find_partition(topic, partition)
         name = f"{topic}-{partition}"
         inside = self._inside_segments(row, start, stop) or await self._unknown_outcomes(row, start, stop)
         found = select_ranges(self._missing(row) + inside, start, stop, name)
@@ -193,11 +195,13 @@ class GapManager:
         starts = [start for start in (row.log_start, view.log_start if view else None) if start is not None]
         log_start = max(starts or [min((first for first, _ in ranges), default=0)])
         lost = [MissingRange(loss.base, loss.next_base, loss.why) for loss in context.losses.of(row.part)]
-        found = [*lost, *find_holes(ranges, log_start, row.copied_to or 0)]
-        if view is not None and context.options.mirror is not None:
-            taken, end = [(gap.start, gap.stop) for gap in found], row.copied_to or 0
-            spans = (span for gap in view.lost if gap[1] <= end for span in uncovered(taken, *gap))
-            found += [MissingRange(*span, NOT_FETCHED) for span in spans]
+        end, expired = row.copied_to or 0, list[Span]()
+        if context.options.mirror is not None:
+            recorded = merge_spans([*self._not_fetched.get(row.part, ()), *(view.lost if view else ())])
+            taken = [(gap.start, gap.stop) for gap in lost]
+            expired = [span for gap in recorded if gap[1] <= end for span in uncovered(taken, *gap)]
+        found = [*lost, *(MissingRange(*span, NOT_FETCHED) for span in expired)]
+        found += find_holes([*ranges, *expired], log_start, end)
         return sorted((gap for gap in found if gap.stop > log_start), key=lambda gap: gap.start)
 
     def _inside_segments(self, row: CatalogPartition, start: int | None, stop: int | None) -> list[MissingRange]:
@@ -243,8 +247,25 @@ class GapManager:
         deleted = {topic.topic_id for topic in self._context.catalog.topics() if topic.deleted_ms is not None}
         return [row for row in self._context.catalog.partitions() if row.part.topic_id not in deleted]
 
+    def _list_namesakes(self, topic: str, partition: int) -> list[CatalogPartition]:
+        return [row for row in self._live_partitions() if (row.topic, row.part.partition) == (topic, partition)]
+
+    async def _find_with_gap(
+        self, topic: str, partition: int, start: int | None, stop: int | None
+    ) -> CatalogPartition | None:
+        """Return the history of a mirrored partition that has an unaccepted gap in the range, the current one first."""
+        found = self._list_namesakes(topic, partition)
+        if self._context.node is not None or (self._context.options.mirror is None and len(found) == 1):
+            return None
+        for row in sorted(found, key=lambda row: row.part not in self._context.views):
+            accepted = self._all_accepted(row.part, await self._read_accepted(row))
+            unaccepted = subtract_accepted(self._missing(row), accepted)
+            if any((start or 0) < gap.stop and (stop is None or gap.start < stop) for gap in unaccepted):
+                return row
+        return None
+
     def _find_partition(self, topic: str, partition: int) -> CatalogPartition:
-        found = [row for row in self._live_partitions() if (row.topic, row.part.partition) == (topic, partition)]
+        found = self._list_namesakes(topic, partition)
         if len(found) > 1:
             found = [row for row in found if row.part in self._context.views]
         if not found:
@@ -258,6 +279,8 @@ class GapManager:
             stored = await self._context.blocking(lambda: read_head(bucket.store, bucket.keys, *place))
         except CorruptFile:
             return ()
+        if stored is not None and self._context.options.mirror is not None:
+            self._not_fetched[row.part] = stored.head.lost
         return () if stored is None else stored.head.gaps
 
 

@@ -15,6 +15,7 @@ from tierd.config.load import CommandLineOptions, load
 from tierd.config.model import WATCH
 from tierd.daemon.offline.retention_preview import preview_bucket
 from tierd.remote.metadata._stopped_topic import StoppedTopic
+from tierd.remote.metadata._topic_histories import next_history_id
 from tierd.remote.metadata.node_reports import put_node, read_node
 from tierd.storage.format.batch import encode_batch
 from tierd.storage.format.records import Record
@@ -69,6 +70,24 @@ def test_every_earlier_topic_of_the_name_is_noted(capsys, archive, tmp_path):
     assert [name in recent for name in earlier[:2]] == [False, True]
     for words in (["ls"], ["restore", "--dry-run", "--to", tmp_path / "all"], ["cat", earlier[1]]):
         assert "earlier topic" not in tierd(capsys, *words, "--remote", archive.url).err
+
+
+def test_a_refetched_topic_is_not_called_deleted_and_its_older_offsets_are_named(capsys, archive, tmp_path):
+    old = add_topic(archive, "ord", 0, 1, 2)
+    new = archive.add_topic("ord", created_ms=END_MS, topic_id=next_history_id(old.topic_id))
+    for _ in range(4):
+        new.data(END_MS)
+    new.upload(archive.store, (2, 4))
+    note = (
+        "topic ord was fetched again by `tierd refetch`; records that the source had lost or deleted by then, such as "
+        f"offsets 0 to 1 of ord-0, are only in ord.{old.topic_id}"
+    )
+    assert run_all(capsys, archive, tmp_path)[0]["message"] == note
+    for words in (["ls"], ["restore", "--dry-run", "--to", tmp_path / "all"]):
+        result = tierd(capsys, *words, "--remote", archive.url)
+        assert note in result.err
+        assert "replaced by `tierd refetch`" in result.out.lower()
+        assert "deleted" not in result.out.lower().replace(str(tmp_path), "")
 
 
 @pytest.mark.parametrize(

@@ -34,9 +34,16 @@ class WatchArchive:
         create_archive(self.store, self.keys, Archive(archive_id=Uuid(b"\1" * 16), created_ms=1))
 
     def add_topic(
-        self, name: str, *, created_ms: int = 1, config: Mapping[str, str] | None = None, adopted: bool | None = None
+        self,
+        name: str,
+        *,
+        created_ms: int = 1,
+        config: Mapping[str, str] | None = None,
+        adopted: bool | None = None,
+        topic_id: Uuid | None = None,
     ) -> PartitionBuilder:
         log = self.logs[name] = PartitionBuilder(name)
+        log.topic_id = topic_id or log.topic_id
         file = TopicFile(
             topic=name,
             topic_id=log.topic_id,

@@ -27,6 +27,7 @@ from tierd.base.clock import SystemClock
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import PartitionId, Uuid
 from tierd.base.offset_ranges import Span
+from tierd.remote.metadata._topic_histories import next_history_id
 from tierd.remote.metadata.heads import ALL_OFFSETS
 from tierd.remote.metadata.topic_files import TopicFile
 from tierd.remote.object_keys import HeadKey
@@ -68,6 +69,7 @@ class ArchiveContents:
         inventory.scans_deleted = inventory.reads_coverage = True
         topics = inventory.scan(names=names, depth=None if include_deleted else depth)
         self.live = {topic.name: topic for topic in topics.values()}
+        self._live_ids = frozenset(topics)
         self._lists: dict[PartitionId, SegmentList] = {}
         self.now_ms = inventory.bucket.store.now_ms() or SystemClock().now_ms()
         newest_first = sorted(inventory.deleted, key=lambda file: (file.deleted_ms, file.topic_id), reverse=True)
@@ -85,6 +87,10 @@ class ArchiveContents:
     def readable(self) -> dict[str, ArchivedTopic]:
         """The live topics, and the recoverable ones if deletions are included."""
         return self.recoverable | self.live if self.include_deleted else self.live
+
+    def is_refetched(self, topic: ArchivedTopic) -> bool:
+        """Return whether *topic* is a mirror's history that `tierd refetch` has replaced."""
+        return next_history_id(topic.topic_id) in self._live_ids
 
     def explain_deleted(self, name: str) -> str | None:
         """If *name* refers to a deleted topic, return a message that says so, and whether it is recoverable."""

@@ -85,8 +85,8 @@ class ArchiveReader:
             elif not topics:
                 self._require_archive()
             listing = list_topics(contents, [topics[key] for key in sorted(topics)], kafka_topics.result(), group)
-        # The listing itself says when a topic was deleted, which is its end.
-        deleted = (topic for topic in listing.topics if topic.deleted_ms or topic.kafka_deleted_ms)
+        # The listing itself says that a topic was deleted or replaced, which is its end.
+        deleted = (item for item in listing.topics if item.deleted_ms or item.kafka_deleted_ms or item.is_refetched)
         ended = {PartitionId(topics[topic.name].topic_id, p.partition) for topic in deleted for p in topic.partitions}
         selected = topics.values() if name is None else [found]
         return replace(listing, not_covered=tuple(find_not_covered(contents, selected, Selection(), bounded=ended)))

@@ -69,9 +69,11 @@ class TopicInfo:
     deadline: Deadline | None
     """When the first objects of a deleted topic are removed."""
     kafka_deleted_ms: int | None
-    """When watch mode found that Kafka had deleted the topic. It stays in the archive, and is read like any other."""
+    """When tierd found that Kafka had deleted the topic. It stays in the archive, and is read like any other."""
     unreadable: tuple[str, ...]
     """The keys of its corrupt metadata objects. The other fields may then be wrong."""
+    is_refetched: bool = False
+    """Whether `tierd refetch` has replaced this history of a mirrored topic."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,9 +106,8 @@ def list_topics(
     found = []
     for topic in topics:
         info = _describe_topic(contents, topic, tuple(islice(described, len(topic.partitions))))
-        found.append(
-            replace(info, kafka_deleted_ms=in_kafka.get(topic.topic_id), unreadable=tuple(unreadable[topic.topic_id]))
-        )
+        deleted_ms = None if info.is_refetched else in_kafka.get(topic.topic_id)
+        found.append(replace(info, kafka_deleted_ms=deleted_ms, unreadable=tuple(unreadable[topic.topic_id])))
     return ArchiveListing(tuple(found), (*inventory.unreadable, *manifests), contents.now_ms)
 
 
@@ -125,6 +126,7 @@ def _describe_topic(contents: ArchiveContents, topic: ArchivedTopic, parts: tupl
         deadline=None if tombstone is None else min(deadlines, default=None),
         kafka_deleted_ms=None,
         unreadable=(),
+        is_refetched=contents.is_refetched(topic),
     )
 
 

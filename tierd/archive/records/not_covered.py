@@ -7,6 +7,7 @@ from collections.abc import Collection, Container, Iterator, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
 from functools import partial
+from itertools import count
 
 from tierd.archive.inventory.archive_contents import ArchiveContents
 from tierd.archive.inventory.archive_end import find_end_ms, find_stop
@@ -65,7 +66,8 @@ def find_not_covered(
 
     The *bounded* partitions are known to end within the archive, and the user has left out *excluded_ids* on purpose.
     """
-    known_ids = {*excluded_ids, *(topic.topic_id for topic in topics)}
+    # A replaced history is noted even if it is selected too, because the topic that has its name may lack its offsets.
+    known_ids = {*excluded_ids, *(topic.topic_id for topic in topics if not contents.is_refetched(topic))}
     others: dict[str, list[ArchivedTopic]] = {}
     for other in sorted((*contents.live.values(), *contents.recoverable.values()), key=lambda item: item.created_ms):
         if other.topic_id not in known_ids and other.name != other.original_name:
@@ -125,7 +127,22 @@ def _describe_namesake(
     if not numbers:
         return None
     message = f"an earlier topic named {topic.name} {state}; read it as {other.name}{flag}"
+    if contents.is_refetched(other):
+        message = _describe_refetch(topic, other, numbers)
     return NotCovered(kind=NotCoveredKind.EARLIER_TOPIC, topic=other.name, partitions=tuple(numbers), message=message)
+
+
+def _describe_refetch(topic: ArchivedTopic, earlier: ArchivedTopic, numbers: Sequence[int]) -> str:
+    older = []
+    for number, old, new in zip(count(), earlier.partitions, topic.partitions):
+        if number in numbers and old.log_start < (stop := min(old.log_end, new.log_start)):
+            older.append(f"offsets {old.log_start} to {stop - 1} of {topic.name}-{number}")
+    among = f", such as {older[0]}," if older else ""
+    among += f" and the start of {counted(len(older) - 1, 'more partition')}," if older[1:] else ""
+    return (
+        f"topic {topic.name} was fetched again by `tierd refetch`; records that the source had lost or deleted by "
+        f"then{among} are only in {earlier.name}"
+    )
 
 
 def _may_have_selected(contents: ArchiveContents, topic: ArchivedTopic, number: int, selection: Selection) -> bool:

@@ -117,6 +117,8 @@ def _topic_state(topic: TopicInfo, now_ms: int) -> Iterable[str]:
     if topic.deleted_ms is not None:
         deleted = [part.deleted for part in topic.partitions if part.deleted]
         yield f"DELETED at {format_timestamp(topic.deleted_ms)}, {describe_deadline(deleted, now_ms)}"
+    elif topic.is_refetched:
+        yield "replaced by `tierd refetch`, kept in the archive"
     elif topic.kafka_deleted_ms is not None:
         yield f"deleted in Kafka at {format_timestamp(topic.kafka_deleted_ms)}, kept in the archive"
 

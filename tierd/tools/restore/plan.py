@@ -121,6 +121,7 @@ class TopicPlan:
     partitions: tuple[PartitionRestorePlan, ...]
     tombstone: TopicFile | None = None
     is_created_by_tierd: bool = False
+    is_refetched: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -197,6 +198,7 @@ def make_plan(inventory: BucketInventory, request: RestoreRequest, planned: Sequ
             partitions=tuple(_partitions(contents, source, starts)),
             tombstone=contents.tombstones.get(source.topic_id),
             is_created_by_tierd=source.topic_id in inventory.created_topics,
+            is_refetched=contents.is_refetched(source),
         )
         for source in selection.topics
     )

@@ -38,6 +38,8 @@ class RestoredSettings:
     """Whether the bucket records its deletion, Kafka has reported it as deleted, or a newer topic has its name."""
     deleted_ms: int | None = None
     """The deletion time that the bucket records."""
+    is_refetched: bool = False
+    """Whether `tierd refetch` has replaced it, which is not a deletion."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,6 +100,7 @@ def _choose_settings(
         skipped=tuple(skipped),
         source=source,
         is_known=is_known or planned.is_created_by_tierd,
-        is_deleted=is_deleted,
+        is_deleted=is_deleted and not planned.is_refetched,
+        is_refetched=planned.is_refetched,
         deleted_ms=None if planned.tombstone is None else planned.tombstone.deleted_ms,
     )

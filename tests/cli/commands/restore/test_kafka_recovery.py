@@ -266,7 +266,10 @@ def test_deleted_topic_does_not_affect_the_cut(restore: Restore, age_ms: int | N
     archive.report(1, orders=now_ms, idle=now_ms)
     archive.report(2, **({} if age_ms is None else {"payments": now_ms - age_ms}))
     archive.put_settings(replace(archive.settings_of("payments", {}), deleted_ms=START_MS + 20))
-    assert "deleted topics are restored outside this guarantee: payments" in restore("--consistent", "--dry-run").out
+    assert (
+        "replaced and deleted topics are restored outside this guarantee: payments"
+        in restore("--consistent", "--dry-run").out
+    )
     assert ends(restore.json("--consistent", "--dry-run", "--topic", "payments")) == {"payments": 2}
     document = restore.json("--consistent")
     assert (document["consistent"]["time_ms"], document["consistent"]["deleted_topics"]) == (now_ms, ["payments"])

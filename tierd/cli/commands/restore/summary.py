@@ -165,7 +165,7 @@ class RestoreSummary:
                 "producer's clock was wrong, a record there may be restored without its cause"
             )
         if cut.deleted_topics:
-            yield f"deleted topics are restored outside this guarantee: {list_names(cut.deleted_topics)}"
+            yield f"replaced and deleted topics are restored outside this guarantee: {list_names(cut.deleted_topics)}"
 
     def _consistency_limits(self) -> Iterator[str]:
         """Yield the reasons why a consistent restore cannot guarantee that no transaction is split."""

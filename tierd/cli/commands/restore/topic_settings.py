@@ -15,6 +15,8 @@ def describe_settings(settings: SettingsPlan) -> Iterator[str]:
         if topic.is_deleted:
             when = "in Kafka" if topic.deleted_ms is None else f"at {format_timestamp(topic.deleted_ms)}"
             yield f"topic {name}: DELETED {when}, but restored as a live topic; --exclude-topic omits it"
+        if topic.is_refetched:
+            yield f"topic {name}: REPLACED by `tierd refetch`, but restored as a live topic; --exclude-topic omits it"
         if topic.source is not None:
             applied = _format_settings(topic.applied.items()) or "none"
             yield f"topic {name}: replication factor was {topic.source.replication_factor}; settings: {applied}"

@@ -22,6 +22,11 @@ MAX_LAG_MS = DAY_MS
 _MAX_NAMED = 10
 _MAX_TIME_MS = 253_402_300_799_999
 """The end of the year 9999."""
+_NOT_WATCHED = (
+    "the topic was imported, excluded or only just given partitions, or its node is of an earlier release or has an "
+    "unreadable report"
+)
+_NOT_MIRRORED = "the topic was excluded, or the mirror was behind the source or waiting for an open transaction"
 
 
 def choose_time(
@@ -68,10 +73,8 @@ def choose_time(
         item for key, item in live.items() if is_mirrored or not _is_created_after(item, described.get(key), cut_ms)
     )
     if missing := [part.name for planned in older for part in planned.partitions if part.source not in times]:
-        raise StartRefused(
-            f"no recovery point is known for {list_names(missing)}: the topic was imported, excluded or only just "
-            f"given partitions, or its node is of an earlier release or has an unreadable report. {_remedy(missing)}"
-        )
+        why = _NOT_MIRRORED if is_mirrored else _NOT_WATCHED
+        raise StartRefused(f"no recovery point is known for {list_names(missing)}: {why}. {_remedy(missing)}")
     stale = [name for point_ms, name in points if point_ms < newest_ms - MAX_LAG_MS]
     if stale and request.until_ms is None:
         raise StartRefused(

@@ -154,15 +154,32 @@ def test_recreated_topic_is_a_problem_while_its_old_history_is_not_uploaded(mirr
     assert mirror.health() == ("degraded", ["t: not fetched: its new history starts once the old one is uploaded"])
 
 
+def copy(mirror, unfinished=None):
+    """Run `copy --wait` with uploads that succeed, and with --roll if the result of the catch-up is given."""
+    mirroring, done = Mirroring(mirror.broker.broker, AsyncMock(), Mock()), CommandResult(outcome=Outcome.DONE)
+    mirroring.fetcher = Mock(progress=mirror._read_progress, catch_up=AsyncMock(return_value=unfinished))
+    mirroring._reporter = AsyncMock(complete_copy=AsyncMock(return_value=done))
+    return mirror.broker.run(mirroring.copy(AsyncMock(return_value=done), unfinished is not None, None, print))
+
+
 @pytest.mark.parametrize("state", FetchState)
 def test_copy_without_roll_succeeds_only_while_all_partitions_are_fetched(mirror, state):
     mirror.set(state=state, reason="why")
-    mirroring = Mirroring(mirror.broker.broker, AsyncMock(), Mock())
-    mirroring.fetcher.progress = mirror._read_progress
-    done = CommandResult(outcome=Outcome.DONE)
-    mirroring._reporter = AsyncMock(complete_copy=AsyncMock(return_value=done))
-    result = mirror.broker.run(mirroring.copy(AsyncMock(return_value=done), False, None, print))
-    assert result.outcome is (Outcome.DONE if state is FetchState.FETCHING else Outcome.PINNED)
+    assert copy(mirror).outcome is (Outcome.DONE if state is FetchState.FETCHING else Outcome.PINNED)
+
+
+def test_copy_reports_each_partition_that_has_not_caught_up(mirror):
+    assert copy(mirror, {}).outcome is Outcome.DONE
+    result = copy(mirror, {mirror.partition.id: "open transaction"})
+    assert (result.outcome, [row.error for row in result.failures]) == (Outcome.PINNED, ["open transaction"])
+    assert copy(mirror, {replace(mirror.partition.id, partition=1): "removed"}).outcome is Outcome.PINNED
+
+
+def test_copy_warns_of_expired_offsets(mirror, monkeypatch):
+    partitions = mirror.broker.broker.partitions
+    monkeypatch.setattr(type(mirror.partition.log), "gaps", ((3, 7),))
+    monkeypatch.setattr(partitions, "defaults", replace(partitions.defaults, mirrored=True))
+    assert copy(mirror, {}).detail.startswith("t-0: offsets 3 to 6 are lost, probably because the source")
 
 
 def test_denied_topic_without_a_log_is_a_problem_that_why_explains(mirror):

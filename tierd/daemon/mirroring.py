@@ -1,11 +1,13 @@
 """Mirror mode: connects the fetcher to the broker, the tierer and `tierd copy`. Event loop thread only."""
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator, Mapping
 from dataclasses import replace
 
 from tierd.base.errors import TierdError
+from tierd.base.ids import PartitionId
 from tierd.broker.broker import Broker
+from tierd.broker.monitoring.problems import ProblemKind, list_problems
 from tierd.config.model import Settings
 from tierd.daemon import registry_state
 from tierd.daemon.commands.sweep_gaps_pause import call_tierer
@@ -75,52 +77,58 @@ class Mirroring:
         def remaining_ms() -> int | None:
             return None if timeout_ms is None else max(1, started_ms + timeout_ms - self._clock.monotonic_ms())
 
-        failure = None
+        failure, unfinished = None, None
         if roll:
             await self._reporter.begin_copy(timeout_ms)
-            failure = await self._catch_up(remaining_ms(), progress)
+            try:
+                unfinished = await self._catch_up(remaining_ms(), progress)
+            except TimeoutError:
+                failure = CommandResult(outcome=Outcome.TIMEOUT, detail=self._describe_backlog())
+            except TierdError as error:
+                failure = CommandResult(outcome=Outcome.UNAVAILABLE, detail=printable(str(error)))
         await self._reporter.send()
         result = await upload(remaining_ms())
-        if failure is None and (error := self.fetcher.progress().error) is not None:
-            failure = CommandResult(outcome=Outcome.UNAVAILABLE, detail=printable(error))
-        if failure is None or failure.outcome is Outcome.PINNED:
+        if failure is None and (reason := self.fetcher.progress().error) is not None:
+            failure = CommandResult(outcome=Outcome.UNAVAILABLE, detail=printable(reason))
+        if failure is None:
             result = await self._reporter.complete_copy(result, remaining_ms(), required=roll)
-        if failure is not None and result.outcome in (Outcome.DONE, Outcome.PINNED, failure.outcome):
+        elif result.outcome in (Outcome.DONE, Outcome.PINNED, failure.outcome):
             result = replace(result, outcome=failure.outcome, detail=failure.detail)
-        return with_failures(result, [row for row in self._list_unfetched(roll) if row not in result.failures])
+        result = with_failures(result, [row for row in self._list_unfetched(unfinished) if row not in result.failures])
+        return replace(result, detail=result.detail or self._describe_gaps())
 
-    async def _catch_up(self, timeout_ms: int | None, progress: Progress) -> CommandResult | None:
-        """Fetch up to the source's current end, and return None, or the result that says why that failed."""
+    async def _catch_up(self, timeout_ms: int | None, progress: Progress) -> Mapping[PartitionId, str]:
+        """Run `Mirror.catch_up` and report its progress. Raise TimeoutError or TierdError."""
         fetching = asyncio.ensure_future(self.fetcher.catch_up())
         try:
             async with asyncio.timeout(None if timeout_ms is None else timeout_ms / 1000):
                 while not (await asyncio.wait({fetching}, timeout=_PROGRESS_INTERVAL_S))[0]:
                     counts = dict.fromkeys(("segments_done", "segments", "bytes_done", "bytes"), 0)
                     progress({**counts, "detail": self._describe_backlog()})
-            unfinished = fetching.result()
-        except TimeoutError:
-            return CommandResult(outcome=Outcome.TIMEOUT, detail=self._describe_backlog())
-        except TierdError as error:
-            return CommandResult(outcome=Outcome.UNAVAILABLE, detail=printable(str(error)))
+            return fetching.result()
         finally:
             fetching.cancel()
-        for part, reason in unfinished.items():
-            if (partition := self._broker.partitions.by_id(part)) is not None:
-                return CommandResult(outcome=Outcome.PINNED, detail=f"{partition}: {printable(reason)}")
-        return None
 
     def _describe_backlog(self) -> str:
         parts = self.fetcher.progress().partitions.values()
         waiting = next((f"; {part.name}: {printable(part.reason)}" for part in parts if part.reason), "")
         return f"fetching from the source, {sum(part.lag_offsets or 0 for part in parts):,} offsets behind{waiting}"
 
-    def _list_unfetched(self, has_caught_up: bool) -> Iterator[Failure]:
-        """After a catch-up, which has its own result, a partition may wait briefly for a new leader."""
+    def _list_unfetched(self, unfinished: Mapping[PartitionId, str] | None) -> Iterator[Failure]:
+        """*unfinished* is the result of a catch-up. Without one, every partition that is not fetching counts."""
         progress = self.fetcher.progress()
-        for topic, reason in progress.topic_errors.items():
-            yield Failure(operation=Operation.ARCHIVE, error=reason, topic=topic)
-        for part in progress.partitions.values():
-            is_held = part.state is not FetchState.FETCHING and not has_caught_up and progress.error is None
-            if is_held or part.state is FetchState.STOPPED:
-                topic, number = part.name.topic, part.name.partition
-                yield Failure(operation=Operation.ARCHIVE, error=part.reason or "", topic=topic, partition=number)
+        for topic, error in progress.topic_errors.items():
+            yield Failure(operation=Operation.ARCHIVE, error=error, topic=topic)
+        if unfinished and not unfinished.keys() <= progress.partitions.keys():
+            yield Failure(operation=Operation.ARCHIVE, error="a topic was deleted or re-created; repeat the command")
+        for part, row in progress.partitions.items():
+            reason = None if unfinished is None else unfinished.get(part)
+            is_held = row.state is not FetchState.FETCHING and unfinished is None and progress.error is None
+            if reason or is_held or row.state is FetchState.STOPPED:
+                topic, number, error = row.name.topic, row.name.partition, reason or row.reason or row.state
+                yield Failure(operation=Operation.ARCHIVE, error=error, topic=topic, partition=number)
+
+    def _describe_gaps(self) -> str:
+        """Return a warning of the losses that are not accepted. No upload can undo them, so they are no failure."""
+        lost = [row for row in list_problems(self._broker.partitions) if row.kind is ProblemKind.LOST]
+        return "; ".join([*map(str, lost[:1]), *(["`tierd status` lists more lost offsets"] if lost[1:] else [])])

@@ -64,7 +64,7 @@ def list_problems(partitions: PartitionManager) -> list[Problem]:
     """Return all current problems. Fast and free of side effects. Event loop thread only."""
     now_ms = partitions.clock.monotonic_ms()
     served = (*partitions, *partitions.read_only)
-    found = [problem for partition in served for problem in _partition_problems(partition, now_ms)]
+    found = [problem for partition in served for problem in _partition_problems(partitions, partition, now_ms)]
     return _complete_problems(partitions, found)
 
 
@@ -72,7 +72,7 @@ async def scan_problems(partitions: PartitionManager) -> list[Problem]:
     """Like `list_problems`, but yield to the event loop regularly."""
     now_ms, found = partitions.clock.monotonic_ms(), list[Problem]()
     async for partition in iter_yielding((*partitions, *partitions.read_only), PARTITIONS_PER_TURN):
-        found += _partition_problems(partition, now_ms)
+        found += _partition_problems(partitions, partition, now_ms)
     return _complete_problems(partitions, found)
 
 
@@ -80,14 +80,14 @@ def _complete_problems(partitions: PartitionManager, found: list[Problem]) -> li
     return sorted((*found, *_availability_problems(partitions)), key=lambda problem: (problem.where, problem.kind))
 
 
-def _partition_problems(partition: Partition, now_ms: int) -> Iterator[Problem]:
+def _partition_problems(partitions: PartitionManager, partition: Partition, now_ms: int) -> Iterator[Problem]:
     local_log, name = partition.log, str(partition)
     if local_log.failed is not None:
         yield Problem(ProblemKind.FAILED, name, f"rejects writes: {local_log.failed}; restart tierd to recover the log")
     if partition.unreadable is not None and partition.unreadable[0] >= local_log.log_start:
         yield Problem(ProblemKind.UNREADABLE, name, f"offset {partition.unreadable[0]}: {partition.unreadable[1]}")
     yield from (Problem(ProblemKind.UNREADABLE, name, load_error) for load_error in partition.load_errors)
-    yield from gap_problems(partition)
+    yield from gap_problems(partition, is_mirrored=partitions.defaults.mirrored)
     for start, stop in partition.remote.lost if partition.remote is not None else ():
         yield Problem(ProblemKind.LOST_IN_BUCKET, name, _describe_remote_loss(start, stop, partition))
     if partition.remote is not None and (reason := partition.remote.rotten_head) is not None:
@@ -98,12 +98,12 @@ def _partition_problems(partition: Partition, now_ms: int) -> Iterator[Problem]:
         yield Problem(ProblemKind.UNCLEANABLE, name, f"compaction failed: {reason}")
 
 
-def gap_problems(partition: Partition) -> Iterator[Problem]:
+def gap_problems(partition: Partition, *, is_mirrored: bool = False) -> Iterator[Problem]:
     """Yield the problems for offsets that are missing from the local log."""
     found, accepted = partition.log.found_gaps, () if partition.remote is None else partition.remote.accepted
     for start, stop in permanent_gaps(partition.log.gaps, found):
         if not covers(accepted, start, stop):
-            yield Problem(ProblemKind.LOST, str(partition), describe_lost_offsets(start, stop))
+            yield Problem(ProblemKind.LOST, str(partition), describe_lost_offsets(start, stop, is_mirrored=is_mirrored))
     for start, stop in found:
         yield Problem(ProblemKind.UNDECIDED, str(partition), _describe_unresolved(start, stop, partition))
 
@@ -136,8 +136,9 @@ def _describe_unresolved(start: int, stop: int, partition: Partition) -> str:
     return f"{reason}; they will be uploaded again if they are intact on the disk"
 
 
-def describe_lost_offsets(start: int, stop: int) -> str:
-    return f"offsets {start} to {stop - 1} are lost"
+def describe_lost_offsets(start: int, stop: int, *, is_mirrored: bool = False) -> str:
+    cause = ", probably because the source deleted them before they were fetched; `tierd gaps accept` records that"
+    return f"offsets {start} to {stop - 1} are lost{cause if is_mirrored else ''}"
 
 
 def _describe_remote_loss(start: int, stop: int, partition: Partition) -> str:

@@ -61,7 +61,7 @@ def offline_status(settings: Settings) -> dict[str, object]:
         _directory_row(path, len(names), state.errors.get(path)) for path, names in state.directories.items()
     ]
     problems = [
-        Problem(ProblemKind.LOST, str(stored.name), describe_lost_offsets(*gap))
+        Problem(ProblemKind.LOST, str(stored.name), describe_lost_offsets(*gap, is_mirrored=mode.mirrors_cluster))
         for stored, row in zip(partitions, rows, strict=True)
         for gap in row["gaps"]
         if not covers(accepted.get(str(stored.name), ()), *gap)

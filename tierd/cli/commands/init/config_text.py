@@ -51,6 +51,7 @@ _TABLES: Mapping[str, tuple[_Entry, ...]] = {
     "mirror": (
         _Entry("bootstrap", "kafka:9092", modes=(MIRROR,)),
         _Entry("client.config", "/etc/tierd/client.properties", "Client properties for TLS and SASL.", (MIRROR,)),
+        _Entry("topics.include", ["*"], "Topics that are archived.", (MIRROR,)),
         _Entry("topics.exclude", ["tmp-*"], "Topics that are not archived.", (MIRROR,)),
         _Entry("fetch.bytes.per.second", "50MiB", "Limit the traffic from the source.", (MIRROR,)),
     ),
@@ -62,8 +63,12 @@ _TABLES: Mapping[str, tuple[_Entry, ...]] = {
     "http": (_Entry("address", "127.0.0.1:9644", "The status page, /health and /metrics, without authentication."),),
     "remote": (
         _Entry(
-            "url", "s3://BUCKET/PREFIX/", "The bucket, which must exist, or file:DIR. If unset, nothing is uploaded."
+            "url",
+            "s3://BUCKET/PREFIX/",
+            "The bucket, which must exist, or file:DIR. If unset, nothing is uploaded.",
+            (OWN,),
         ),
+        _Entry("url", "s3://BUCKET/PREFIX/", "The bucket, which must exist, or file:DIR.", (WATCH, MIRROR)),
         _Entry("cache.bytes", "20GiB", "Disk space for data that is read from the bucket."),
         _Entry("compression", "zstd", "Compress segments in the bucket."),
     ),

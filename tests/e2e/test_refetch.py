@@ -70,6 +70,6 @@ def test_offsets_that_the_source_deletes_with_their_topic_are_a_gap_in_the_archi
         listed = tierd(capsys, "gaps", "list", "--json", *mirror.location_args)
         assert [(gap["start"], gap["stop"]) for gap in json.loads(listed.out)] == [(archived, stop)]
         assert tierd(capsys, "verify", "--remote", remote).code == 1
-        accepted = tierd(capsys, "gaps", "accept", "orders-0", "--reason", "deleted", "--yes", *mirror.location_args)
+        accepted = tierd(capsys, "gaps", "accept", "orders-0", "--why", "deleted", *mirror.location_args)
         assert accepted.code == 0, accepted
         assert tierd(capsys, "verify", "--remote", remote).code == 0

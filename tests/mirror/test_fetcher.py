@@ -246,6 +246,15 @@ def test_catch_up_fails_for_a_topic_that_may_be_described_but_not_read(source, s
     assert "grant Read" in str(mirror.run(mirror.mirror.catch_up()))
 
 
+def test_catch_up_does_not_report_a_failure_from_before_the_call(source, start):
+    fill(source.create("t")[0], 1)
+    source.unreadable.add("t")
+    mirror = start()
+    mirror.advance(60)
+    source.unreadable.clear()
+    assert (mirror.run(mirror.mirror.catch_up()), mirror.row().position) == ({}, 1)
+
+
 def test_catch_up_waits_briefly_for_an_open_transaction(source, start):
     log = fill(source.create("t")[0], 5)
     log.last_stable = 2
@@ -276,6 +285,17 @@ def test_offsets_that_are_deleted_with_their_topic_are_a_gap(source, start, is_f
     mirror.advance()
     assert mirror.log("t").gaps == ((2 + len(mirror.values()), 50),)
     assert mirror.row().state is FetchState.RETIRING
+
+
+def test_offsets_that_expire_before_their_topic_is_deleted_are_a_gap(source, start):
+    log = fill(source.create("t")[0], 2)
+    mirror = start()
+    source.unreadable.add("t")
+    fill(log, 3).start = 5
+    mirror.advance()
+    del source.topics["t"]
+    mirror.advance()
+    assert mirror.log("t").gaps == ((2, 5),)
 
 
 def test_partition_numbers_with_a_hole_create_no_topic(source, start, monkeypatch):

@@ -26,8 +26,8 @@ _RECOVERED_MS = 30_000
 """Failures are forgotten after this time in a session."""
 _TRANSIENT_FAILURES = 4
 """A leader change causes no more than these. Only later ones are logged, and stop a partition with corrupt batches."""
-_HOPELESS_FAILURES = 8
-"""The backoff reaches these after about 15 s."""
+_MAX_AWAITED_FAILURES = 8
+"""`tierd copy` gives up after these, which take about 15 s."""
 
 
 @dataclass(slots=True, eq=False)
@@ -99,12 +99,13 @@ class PartitionTask:
             return f"offsets {start} to {stop - 1} wait for an open transaction in the source"
         return None
 
-    def find_lasting_failure(self) -> str | None:
-        """Return why a command should not wait for this partition."""
+    def find_lasting_failure(self, earlier_failures: int) -> str | None:
+        """Return why a command should not wait for this partition. It waits for an attempt after *earlier_failures*."""
         reason = self.progress(is_retiring=False).reason
         if self.task is None or self.task.done():
             return reason or "the partition is no longer fetched"
-        return reason if self.partition.failures >= _HOPELESS_FAILURES else None
+        failures = self.partition.failures
+        return reason if failures >= _MAX_AWAITED_FAILURES and failures != earlier_failures else None
 
     async def find_refetch_start(self) -> int:
         """Return where a new history starts: after what was deleted from this one, unless it may have been reused."""
@@ -123,11 +124,9 @@ class PartitionTask:
         """Record the offsets that the source has deleted with their topic as a gap. Call it after `cancel`."""
         partition, logs = self.partition, self.broker.components.mirrored_logs
         stop = max(partition.last_stable or 0, partition.high_watermark or 0)
-        if (start := max(partition.position, partition.start)) < stop:
-            fields = {"partition": str(partition.key), "start": start, "stop": stop}
-            log.error("the source deleted the topic before these offsets were fetched", extra=fields)
+        if partition.position < stop:
             # The first append to a log sets its start.
-            for offset in (stop,) if partition.local.log.log_end else (start, stop):
+            for offset in (stop,) if partition.local.log.log_end else (partition.start, stop):
                 logs.append(partition.local, memoryview(b""), (), fetch_offset=offset, high_watermark=offset)
 
     def _create_check(self) -> ContinuityCheck:
@@ -153,7 +152,7 @@ class PartitionTask:
         partition.empty_to = 0
         await check.refresh_offsets()
         if not logs.has_space(partition.local):
-            raise DiskFull("the local disk is full (tierd.disk.reserve.bytes); add space, or let uploads continue")
+            raise DiskFull("the local disk is full (tierd.disk.reserve.bytes); fetching resumes when space is free")
         if not logs.can_append(partition.local):
             raise NotFetchable("the local log takes no appends: the bucket is not claimed, or the disk has failed")
         position = await check.find_position()

@@ -227,6 +227,7 @@ class Mirror:
         clock = self._broker.partitions.clock
         deadline_ms = clock.monotonic_ms() + _TRANSACTION_WAIT_MS
         waiting = dict(self._iter_tasks())
+        failures = {part: task.partition.failures for part, task in waiting.items()}
         ends: dict[PartitionId, int | None] = {}
         failed: dict[PartitionId, str] = {}
         while True:
@@ -236,7 +237,8 @@ class Mirror:
             is_late = clock.monotonic_ms() > deadline_ms
             for part, task in list(waiting.items()):
                 if (end := ends[part]) is None or not task.has_fetched(end):
-                    if not (reason := task.find_lasting_failure() or (is_late and task.find_open_transaction())):
+                    reason = task.find_lasting_failure(failures[part]) or (is_late and task.find_open_transaction())
+                    if not reason:
                         continue
                     failed[part] = reason
                 del waiting[part]

@@ -1,4 +1,4 @@
-"""Installs the lowest declared version of each runtime dependency, and runs the main path tests with them."""
+"""Installs the lowest declared version of each runtime dependency, and runs the main path and login tests."""
 
 import os
 import subprocess
@@ -10,6 +10,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
 TEST_REQUIREMENTS = ("pytest", "pytest-timeout", "hypothesis", "moto[s3]", "flask", "flask-cors")
+TESTS = ("tests/e2e/test_main_path.py", "tests/e2e/test_kafka_connections.py")
 
 
 def lowest(requirement: str) -> str:
@@ -35,7 +36,7 @@ def main() -> int:
         no_compiler = os.environ | {"CC": "false"}
         subprocess.run([*install, "--no-deps", "-e", str(ROOT)], env=no_compiler, check=True)  # noqa: S603
         # Old libraries emit deprecation warnings of their own.
-        tests = [python, "-m", "pytest", "-q", "-o", "filterwarnings=", "tests/e2e/test_main_path.py"]
+        tests = [python, "-m", "pytest", "-q", "-o", "filterwarnings=", *TESTS]
         env = {name: value for name, value in os.environ.items() if not name.startswith("PYTEST_")}
         return subprocess.run(tests, cwd=ROOT, env=env, check=False).returncode  # noqa: S603
 

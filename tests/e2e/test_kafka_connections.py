@@ -131,7 +131,7 @@ def test_both_libraries_log_in(load, case):
     ("case", "of_mirror", "of_librdkafka"),
     [
         ("wrong password", "the broker refused the SCRAM-SHA-512 login: Authentication failed", "SASL authentication"),
-        ("wrong client secret", "HTTP 401 (invalid_client); check the client id", "OAUTHBEARER token"),
+        ("wrong client secret", "HTTP 401 (invalid_client); check the client id", "HTTP 401 (invalid_client)"),
         ("wrong CA", "check ssl.ca.location or ssl.truststore.location", "certificate verify failed"),
         ("wrong certificate", "client certificate", "ssl://"),
         ("wrong profile", "profile (absent) could not be found", "profile (absent) could not be found"),

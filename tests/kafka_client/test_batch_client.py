@@ -303,9 +303,8 @@ def test_request_without_a_response_times_out_and_the_next_one_reconnects(source
     source.create()
     with monkeypatch.context() as patch:
         patch.setattr(broker_connection._Stream, "write", lambda *_: None)
-        for connection in source.client._connections.values():
-            patch.setattr(connection, "_timeout_s", 0.01)
-        with pytest.raises(RequestFailed, match="no response to MetadataRequest"):
+        patch.setattr(broker_connection, "_TIMEOUT_S", 0.01)
+        with pytest.raises(RequestFailed, match="no complete response to MetadataRequest"):
             source.run(source.client.fetch_metadata())
     assert source.topic in source.run(source.client.fetch_metadata()).topics
 

@@ -1,6 +1,7 @@
 """What mirror mode makes of client properties, and how it obtains tokens."""
 
 import json
+import socket
 import ssl
 import threading
 import time
@@ -12,6 +13,7 @@ import botocore.auth
 import pytest
 from aws_msk_iam_sasl_signer import MSKAuthTokenProvider
 from botocore.credentials import CredentialProvider, Credentials
+from confluent_kafka import KafkaException
 
 from kit.builders.certificates import CertificateAuthority
 from kit.builders.client_files import MSK, SECRET, java_oidc, java_password, use_aws_profile, write_pkcs12
@@ -171,6 +173,14 @@ def test_client_without_brokers_requests_no_token(load, tmp_path):
         with closing(create_admin(properties, 1)) as admin:
             until("librdkafka has tried", lambda: admin.open().poll(0) and admin.connection_error is not None)
         assert not issuer.connections
+
+
+def test_admin_client_reports_a_token_endpoint_that_hangs(load, tmp_path):
+    with socket.create_server(("127.0.0.1", 0)) as issuer:
+        endpoint = f"http://127.0.0.1:{issuer.getsockname()[1]}/"
+        admin = create_admin(load(java_oidc(endpoint, CertificateAuthority(tmp_path).file)), 0.01)
+        with pytest.raises(KafkaException, match="the token service has not responded"):
+            admin.open()
 
 
 def test_token_stays_available_while_its_renewal_hangs_or_fails(monkeypatch):

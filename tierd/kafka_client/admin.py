@@ -25,8 +25,8 @@ from tierd.base.errors import TierdError, UsageError
 from tierd.base.ids import TopicPartition, Uuid
 from tierd.kafka_client.client_properties import redact, to_librdkafka
 from tierd.kafka_client.java_login import JAAS, OAUTH
-from tierd.kafka_client.msk_iam import IamSigner
-from tierd.kafka_client.token_cache import TokenCache, TokenUnavailable
+from tierd.kafka_client.token_cache import TokenUnavailable
+from tierd.kafka_client.token_login import create_token_cache
 from tierd.remote.status.failures import printable
 
 T = TypeVar("T")
@@ -65,8 +65,7 @@ class KafkaAdmin:
     def __init__(self, properties: Mapping[str, str], timeout_s: float, source: str) -> None:
         """*properties* include `bootstrap.servers`. Errors name *source* as their origin. Raises UsageError."""
         self.properties, self.timeout_s, self._source = to_librdkafka(properties), timeout_s, source
-        signs = JAAS in self.properties and self.properties["bootstrap.servers"]
-        self._tokens = TokenCache(IamSigner(self.properties).sign) if signs else None
+        self._tokens = create_token_cache(self.properties) if self.properties["bootstrap.servers"] else None
         self._opening = threading.Lock()
         self.connection_error: KafkaError | None = None
         """The last connection failure of any client of this object. `poll` updates it."""
@@ -87,7 +86,7 @@ class KafkaAdmin:
     def create_client(self, kind: Callable[[Any], T], properties: Mapping[str, str]) -> T:
         """Create a producer, consumer or admin client.
 
-        Raises UsageError if librdkafka rejects *properties*, and KafkaException if an IAM login has no credentials.
+        Raises UsageError if librdkafka rejects *properties*, and KafkaException if there is no token for the login.
         """
         settings: dict[str, Any] = {**properties, "error_cb": self._on_error}
         settings.pop(JAAS, None)
@@ -96,7 +95,8 @@ class KafkaAdmin:
         try:
             if (tokens := self._tokens) is not None:
                 tokens.get(self.timeout_s)  # the constructor would wait for ten seconds, and hide the cause
-                settings["oauth_cb"] = lambda _: tuple(tokens.get())  # called by a thread of librdkafka, without poll
+                settings = {name: value for name, value in settings.items() if not name.startswith(OAUTH)}
+                settings["oauth_cb"] = lambda _: (*tokens.get(), "", tokens.extensions)  # called without poll
             return kind(settings)
         except TokenUnavailable as error:
             raise KafkaException(KafkaError(KafkaError._AUTHENTICATION, str(error))) from None

@@ -34,7 +34,7 @@ from tierd.kafka_client.source_cluster import (
     error_name,
 )
 from tierd.wire.api_versions import API, ApiKey
-from tierd.wire.errors import ErrorCode
+from tierd.wire.errors import BadFrame, ErrorCode
 
 T = TypeVar("T")
 
@@ -63,7 +63,7 @@ class BatchClient:
     def __init__(self, properties: Mapping[str, str]) -> None:
         """*properties* include `bootstrap.servers`. Raises UsageError. It does not connect."""
         self._settings = connection_settings(properties)
-        self.rack = self._settings.rack
+        self._rack = self._settings.rack
         self._bootstrap = _parse_servers(properties["bootstrap.servers"])
         self._metadata = ClusterMetadata(None, {}, {})
         self._metadata_servers = list(self._bootstrap)
@@ -150,7 +150,7 @@ class BatchClient:
     ) -> FetchResult:
         session = self._sessions[broker_id]
         session.update(changes)
-        fields = {"max_wait_ms": max_wait_ms, "max_bytes": max_bytes, "rack_id": self.rack}
+        fields = {"max_wait_ms": max_wait_ms, "max_bytes": max_bytes, "rack_id": self._rack}
         while session.positions:
             sent = session.next_request()
             request = _build_fetch(session, sent, {}, isolation_level=_READ_COMMITTED, **fields)
@@ -287,6 +287,10 @@ async def _request_metadata(
 def _decode_metadata(version: int, body: bytes) -> ClusterMetadata:
     response = MetadataResponse.decode(body, version)
     brokers = {broker.node_id: Broker(broker.host, broker.port, broker.rack) for broker in response.brokers}
+    if not all(host and host.isprintable() and 0 < port < 65536 for host, port, _ in brokers.values()):
+        raise BadFrame("a broker has an invalid address")
+    if not all(topic.name for topic in response.topics):
+        raise BadFrame("a topic has no name")
     topics = {
         topic.name: TopicMetadata(
             NO_ID if topic.topic_id is None else Uuid(topic.topic_id.bytes),

@@ -1,7 +1,8 @@
 """A connection to one broker: kafka-python's version negotiation, SASL and re-authentication over an asyncio transport.
 
 kafka-python's own transport needs a thread, reads 4 KiB per call and copies a response five times. Here a response is
-received into one buffer, and the caller decodes it.
+received into one buffer, and the caller decodes it. Only this module uses kafka-python's undocumented interfaces: those
+between `KafkaConnection` and its transport, event loop and parser. pyproject.toml pins the version for that reason.
 """
 
 import asyncio
@@ -30,10 +31,19 @@ from tierd.wire.primitives import I32, skip_tags
 
 T = TypeVar("T")
 
-MAX_RESPONSE_BYTES: Final = 128 << 20
+_MAX_FETCH_BYTES: Final = 128 << 20
 """Above the largest request, and so the largest batch, that Kafka accepts by default."""
+_MAX_QUERY_BYTES: Final = 16 << 20
+"""The metadata of about 300,000 partitions."""
 _MAX_HANDSHAKE_BYTES: Final = 1 << 20
 _CONNECT_TIMEOUT_S: Final = 10.0
+_TIMEOUT_S: Final = 30.0
+_MIN_BYTES_PER_S: Final = 16 * 1024
+"""A response may take longer than the timeout while it arrives at least this fast."""
+_MAX_THROTTLE_MS: Final = 600_000
+_CONTINUATION_BITS: Final = bytes(byte >> 7 for byte in range(256))
+_ENDLESS_VARINT: Final = b"\1" * 256
+"""kafka-python decodes a varint of any length, in quadratic time."""
 _NO_TIMEOUT_MS: Final = 86_400_000
 _HANDSHAKE_APIS: Final = (ApiKey.API_VERSIONS, ApiKey.SASL_HANDSHAKE, ApiKey.SASL_AUTHENTICATE)
 _REJECTIONS: Final = (
@@ -55,7 +65,6 @@ class BrokerConnection:
 
     def __init__(self, host: str, port: int, settings: ConnectionSettings) -> None:
         self._host, self._port, self._settings = host, port, settings
-        self._timeout_s = settings.options.get("request_timeout_ms", 30_000) / 1000
         self._lock = asyncio.Lock()
         self._stream: _Stream | None = None
         self._throttled_until_s = 0.0
@@ -64,22 +73,27 @@ class BrokerConnection:
     async def send(self, request: Any, decode: Callable[[Response], T], wait_s: float = 0) -> T:
         """Send a kafka-python request whose response begins with the throttle time. Raises RequestFailed.
 
-        The broker may hold the request for *wait_s*. The timeout restarts whenever bytes arrive.
+        The broker may hold the request for *wait_s*.
         """
         async with self._lock:
             if (delay_s := self._throttled_until_s - time.monotonic()) > 0:
                 await asyncio.sleep(delay_s)
             try:
                 stream = self._stream if self._stream and self._stream.kafka.connected else await self._connect()
-                response: Response = await stream.exchange(request, self._timeout_s + wait_s)
+                response: Response = await stream.exchange(request, _TIMEOUT_S + wait_s)
             except BaseException as error:
                 self._disconnect()
+                if not isinstance(error, Exception):
+                    raise
                 if isinstance(error, OSError | UnicodeError | TierdError | kafka.errors.KafkaError):
-                    kind = AuthenticationFailed if isinstance(error, _REJECTIONS) else RequestFailed
-                    raise kind(self.format_error(self._settings.explain(error))) from None
-                raise
+                    reason = self._settings.explain(error)
+                else:  # kafka-python raises many kinds, such as KeyError for a SCRAM message without a nonce
+                    reason = f"invalid response ({type(error).__name__}: {self._settings.redact(str(error))})"
+                kind = AuthenticationFailed if isinstance(error, _REJECTIONS) else RequestFailed
+                raise kind(self.format_error(reason)) from None
             try:
-                self._throttled_until_s = time.monotonic() + I32.unpack_from(response.body)[0] / 1000
+                throttle_ms = min(I32.unpack_from(response.body)[0], _MAX_THROTTLE_MS)
+                self._throttled_until_s = time.monotonic() + throttle_ms / 1000
                 return decode(response)
             except (BadFrame, struct.error, IndexError, TypeError, ValueError) as error:
                 self._disconnect()
@@ -117,8 +131,7 @@ class BrokerConnection:
         self._require_open()
         await _drive(stream.kafka.initialize())
         await _wait(stream.kafka.init_future)
-        while stream.kafka.paused and stream.kafka.connected:  # ApiVersions was throttled
-            await asyncio.sleep(0.05)
+        stream.kafka.unpause("throttle")  # If ApiVersions was throttled, the broker delays the next request itself.
         return stream
 
     def _require_open(self) -> None:
@@ -128,7 +141,7 @@ class BrokerConnection:
     async def _open_stream(self, address: str) -> "_Stream":
         context = self._settings.options.get("ssl_context")
         try:
-            async with asyncio.timeout(min(_CONNECT_TIMEOUT_S, self._timeout_s)):
+            async with asyncio.timeout(_CONNECT_TIMEOUT_S):
                 _, stream = await asyncio.get_running_loop().create_connection(
                     lambda: _Stream(self._host, self._settings),
                     address,
@@ -153,20 +166,22 @@ class _Stream(asyncio.BufferedProtocol):
         self._transport: Any = None
         self._prefix = self._buffer = memoryview(bytearray(LENGTH_BYTES))
         self._filled = 0
-        self._received_s = 0.0
+        self._max_bytes = _MAX_HANDSHAKE_BYTES
+        self._deadline_s = 0.0
         self._tasks: set[asyncio.Task[None]] = set()
 
     async def exchange(self, request: Any, timeout_s: float) -> Any:
-        self._received_s = time.monotonic()
+        self._max_bytes = _MAX_FETCH_BYTES if request.API_KEY == ApiKey.FETCH else _MAX_QUERY_BYTES
+        self._deadline_s = time.monotonic() + timeout_s
         pending = self.kafka.send_request(request, _NO_TIMEOUT_MS)
         timer: asyncio.TimerHandle
 
         def check_progress() -> None:
             nonlocal timer
-            if (left_s := self._received_s + timeout_s - time.monotonic()) > 0:
+            if (left_s := self._deadline_s - time.monotonic()) > 0:
                 timer = self._loop.call_later(left_s, check_progress)
             else:
-                self.abort(TimeoutError(f"no response to {request.name} for {timeout_s:g} s"))
+                self.abort(TimeoutError(f"no complete response to {request.name} within {timeout_s:g} s"))
 
         timer = self._loop.call_later(timeout_s, check_progress)
         try:
@@ -186,7 +201,7 @@ class _Stream(asyncio.BufferedProtocol):
 
     def buffer_updated(self, nbytes: int) -> None:
         self._filled += nbytes
-        self._received_s = time.monotonic()
+        self._deadline_s = min(self._deadline_s + nbytes / _MIN_BYTES_PER_S, time.monotonic() + _TIMEOUT_S)
         if self._filled < len(self._buffer):
             return
         full, self._buffer, self._filled = self._buffer, self._prefix, 0
@@ -195,9 +210,8 @@ class _Stream(asyncio.BufferedProtocol):
                 self.kafka.data_received(full)
                 return
             (size,) = I32.unpack(full)
-            limit = MAX_RESPONSE_BYTES if self.kafka.connected else _MAX_HANDSHAKE_BYTES
-            if not 0 < size <= limit:
-                raise FrameTooLarge(size, limit)
+            if not 0 < size <= self._max_bytes:
+                raise FrameTooLarge(size, self._max_bytes)
             self._buffer = memoryview(bytearray(size))
         except FrameTooLarge as error:
             hint = "" if self.kafka.connected else "; check the port and security.protocol"
@@ -247,7 +261,10 @@ class _Stream(asyncio.BufferedProtocol):
 class _FrameParser(KafkaProtocol):  # type: ignore[misc]
     def receive_bytes(self, frame: memoryview) -> Any:
         """Take one frame without its length. Only the responses to kafka-python's own requests are decoded."""
-        if self.in_flight_requests[0].request_api_key in _HANDSHAKE_APIS:
+        api_key = self.in_flight_requests[0].request_api_key
+        if api_key != ApiKey.FETCH and _ENDLESS_VARINT in bytes(frame).translate(_CONTINUATION_BITS):
+            raise BadFrame("a varint is too long")
+        if api_key in _HANDSHAKE_APIS:
             return super().receive_bytes(I32.pack(len(frame)) + frame)
         header = self.in_flight_requests.popleft()
         version, position = header.request_api_version, I32.size

@@ -11,10 +11,10 @@ from kafka.net.sasl.oauth import AbstractTokenProvider
 from tierd.base.errors import UsageError
 from tierd.kafka_client.client_properties import redact, to_librdkafka
 from tierd.kafka_client.java_login import JAAS, require_client_credentials
-from tierd.kafka_client.msk_iam import IamSigner
-from tierd.kafka_client.oidc import TIMEOUT_S, OidcClient
+from tierd.kafka_client.oidc import TIMEOUT_S
 from tierd.kafka_client.tls import create_context
 from tierd.kafka_client.token_cache import TokenCache, TokenUnavailable
+from tierd.kafka_client.token_login import create_token_cache, is_oidc_property
 from tierd.remote.status.failures import printable
 
 _PROTOCOLS = ("PLAINTEXT", "SSL", "SASL_PLAINTEXT", "SASL_SSL")
@@ -24,10 +24,8 @@ _HONORED = re.compile(
     r"security\.protocol|(ssl|https)\.ca\.(location|pem)|ssl\.(certificate|key)\.(location|pem)|ssl\.key\.password"
     r"|ssl\.keystore\.(location|password)|ssl\.(crl\.location|cipher\.suites|endpoint\.identification\.algorithm)"
     r"|enable\.ssl\.certificate\.verification|sasl\.(mechanism|username|password|jaas\.config)"
-    r"|sasl\.oauthbearer\.(method|client\.(id|secret)|scope|extensions|token\.endpoint\.url|sub\.claim\.name)"
     r"|sasl\.kerberos\..*"  # without effect, because GSSAPI is refused
 )
-_DEFAULTS = {("sasl.oauthbearer.grant.type", "client_credentials")}
 
 
 @dataclass(frozen=True, slots=True, repr=False)
@@ -69,16 +67,16 @@ class ConnectionSettings:
 
 
 class _TokenProvider(AbstractTokenProvider):  # type: ignore[misc]
-    """Never blocks, because kafka-python calls it on the thread that serves all connections."""
+    """Never blocks, because kafka-python calls it on the event loop."""
 
-    def __init__(self, tokens: TokenCache, extensions: Mapping[str, str]) -> None:
-        self._tokens, self._extensions = tokens, extensions
+    def __init__(self, tokens: TokenCache) -> None:
+        self._tokens = tokens
 
     def token(self) -> str:
         return self._tokens.get().value
 
     def extensions(self) -> Mapping[str, str]:
-        return self._extensions
+        return self._tokens.extensions
 
 
 def connection_settings(given: Mapping[str, str]) -> ConnectionSettings:
@@ -86,7 +84,7 @@ def connection_settings(given: Mapping[str, str]) -> ConnectionSettings:
     would not honor."""
     properties, tokens = to_librdkafka(given), None
     for name, value in properties.items():
-        if value and _SECURITY.fullmatch(name) and not _HONORED.fullmatch(name) and (name, value) not in _DEFAULTS:
+        if value and _SECURITY.fullmatch(name) and not _HONORED.fullmatch(name) and not is_oidc_property(name, value):
             raise UsageError(
                 f"the client property {name} is not supported in mirror mode; see docs/kafka-connections.md"
             )
@@ -98,7 +96,6 @@ def connection_settings(given: Mapping[str, str]) -> ConnectionSettings:
     if protocol not in _PROTOCOLS:
         raise UsageError(f"the client property security.protocol must be one of {', '.join(_PROTOCOLS)}")
     options: dict[str, Any] = {
-        "bootstrap_servers": properties["bootstrap.servers"].split(","),
         "client_id": properties.get("client.id", "tierd"),
         "security_protocol": protocol,
     }
@@ -111,14 +108,10 @@ def connection_settings(given: Mapping[str, str]) -> ConnectionSettings:
                 f"mirror mode requires sasl.mechanism={', '.join(_MECHANISMS)} or AWS_MSK_IAM; it does not support "
                 "GSSAPI (Kerberos), which is the default"
             )
-        if JAAS in properties:
-            tokens = TokenCache(IamSigner(properties).sign)
-            options["sasl_oauth_token_provider"] = _TokenProvider(tokens, {})
+        if (tokens := create_token_cache(properties)) is not None:
+            options["sasl_oauth_token_provider"] = _TokenProvider(tokens)
         elif mechanism == "OAUTHBEARER":
             require_client_credentials(properties)
-            oidc = OidcClient(properties)
-            tokens = TokenCache(oidc.fetch)
-            options["sasl_oauth_token_provider"] = _TokenProvider(tokens, oidc.extensions)
         else:
             options |= _password_options(properties, mechanism)
     return ConnectionSettings(options, properties.get("client.rack", ""), properties, tokens)

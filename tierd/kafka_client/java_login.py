@@ -1,6 +1,7 @@
 """Translates the SASL login of Kafka's Java client, `sasl.jaas.config` and its callback classes, for librdkafka."""
 
 import re
+from collections.abc import Mapping
 from typing import Final
 from urllib.parse import quote_plus
 
@@ -79,14 +80,19 @@ def _convert_oidc(properties: dict[str, str], options: dict[str, str]) -> None:
             properties[name] = quote_plus(properties[name])
 
 
-def require_client_credentials(properties: dict[str, str]) -> None:
-    """Raise UsageError unless *properties* describe an OIDC login with a client id and a secret."""
-    if not (
+def has_client_credentials(properties: Mapping[str, str]) -> bool:
+    """Return whether *properties* describe an OIDC login with a client id and a secret."""
+    return bool(
         properties.get(f"{OAUTH}method", "").lower() == "oidc"
         and re.match("https?://", properties.get(f"{OAUTH}token.endpoint.url", ""), re.IGNORECASE)
         and properties.get(f"{OAUTH}client.id")
         and properties.get(f"{OAUTH}client.secret")
-    ):
+    )
+
+
+def require_client_credentials(properties: Mapping[str, str]) -> None:
+    """Raises UsageError."""
+    if not has_client_credentials(properties):
         raise UsageError(
             f"OAUTHBEARER requires an http(s) URL in {OAUTH}token.endpoint.url, and either clientId and clientSecret "
             f"in {JAAS}, or {OAUTH}method=oidc with {OAUTH}client.id and {OAUTH}client.secret"

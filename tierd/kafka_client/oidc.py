@@ -1,4 +1,7 @@
-"""Obtains tokens with OAuth's client credentials grant, as librdkafka does for its own connections."""
+"""Obtains tokens with OAuth's client credentials grant.
+
+librdkafka has this grant too, but its clients cannot be closed while a request for a token hangs.
+"""
 
 import json
 import re
@@ -28,7 +31,6 @@ class OidcClient:
         self._tls = create_trusting_context(properties, "https")
         pairs = (item.partition("=") for item in re.split(r"(?<!\\),", properties.get(f"{OAUTH}extensions", "")))
         self.extensions = {name.strip(): value.strip().replace(r"\,", ",") for name, _, value in pairs if name.strip()}
-        """The SASL extensions that accompany the token."""
 
     def fetch(self) -> Token:
         """Blocks. Raises TokenUnavailable, which never quotes more of a response than its error code."""

@@ -4,7 +4,7 @@ import logging
 import threading
 import time
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
 from tierd.base.errors import TierdError
@@ -34,9 +34,11 @@ class TokenCache:
     After a failure, the old token is used until it expires. Thread-safe.
     """
 
-    def __init__(self, fetch: Callable[[], Token]) -> None:
+    def __init__(self, fetch: Callable[[], Token], extensions: Mapping[str, str] | None = None) -> None:
         """*fetch* blocks, and raises TokenUnavailable."""
         self._fetch = fetch
+        self.extensions = dict(extensions or {})
+        """The SASL extensions that accompany each token."""
         self._token: Token | None = None
         self.failure = ""
         """Why the last attempt has failed, if it has."""

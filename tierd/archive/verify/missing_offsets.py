@@ -18,7 +18,7 @@ from tierd.storage.segment.sparse_index import OffsetEntries, TimeEntries
 
 COMPACTED = "some offsets have no record; the topic is or was compacted"
 UNEXPLAINED = "compaction could explain this, but the bucket does not record whether the topic was compacted"
-_RECORDED_LOSS = "records are missing: their loss was recorded when the partition was archived"
+RECORDED_LOSS = "records are missing: their loss was recorded when the partition was archived"
 _INDEXED = "records are missing: the segment's indexes refer to records that it does not contain"
 _NOT_COMPACTED = "records are missing, and the topic's cleanup policy does not include compaction"
 _MAX_RANGES = 20
@@ -108,7 +108,7 @@ def check_coverage(coverage: Coverage, evidence: LossEvidence, segment_id: Uuid)
     recorded = merge_spans([*recorded, *without_data])
     in_index = [hole for hole in holes if bisect_right(indexed, hole[1] - 1) > bisect_right(indexed, hole[0] - 1)]
     holes = sorted(set(holes) - set(in_index))
-    findings = list(_findings(Verdict.FAILURE, recorded, _RECORDED_LOSS, segment_id))
+    findings = list(_findings(Verdict.FAILURE, recorded, RECORDED_LOSS, segment_id))
     findings += _findings(Verdict.FAILURE, in_index, _INDEXED, segment_id)
     compacted_below = ALL_OFFSETS if coverage.has_compacted_batch else evidence.compacted_below
     if compacted_below is None:
@@ -129,7 +129,7 @@ def check_record_count(
     start = max(base, evidence.log_start)
     if records is not None and records >= stop - base:
         return []
-    findings = list(_findings(Verdict.FAILURE, _clip(evidence.lost, start, stop), _RECORDED_LOSS, segment_id))
+    findings = list(_findings(Verdict.FAILURE, _clip(evidence.lost, start, stop), RECORDED_LOSS, segment_id))
     if records is None or records >= _count_offsets(evidence, base, stop):
         return findings
     missing = stop - base - records

@@ -21,6 +21,7 @@ from tierd.archive.verify.checkpoint import (
 from tierd.archive.verify.findings import RangeVerdict, Verdict
 from tierd.archive.verify.last_failure import record_verification
 from tierd.archive.verify.local_state import LocalState, read_local_state
+from tierd.archive.verify.missing_offsets import RECORDED_LOSS
 from tierd.archive.verify.request_budget import Budget
 from tierd.archive.verify.transaction_check import UNINDEXED
 from tierd.archive.verify.verifier import Verifier, VerifyProgress, VerifyReport
@@ -51,6 +52,9 @@ _RANGES_PER_REQUEST = 500
 _HEAL_HINT = (
     "to make the daemon recheck these offsets and repair what it can, run `tierd verify --heal` with the same "
     "options, but without --sample"
+)
+_ACCEPT_HINT = (
+    "these records were never uploaded; `tierd gaps list` shows them, and `tierd gaps accept` accepts the loss"
 )
 
 
@@ -146,8 +150,11 @@ def _check_options(
 
 def _suggest_heal(report: VerifyReport, *, is_possible: bool) -> None:
     """A recheck by the daemon also writes repairs to the bucket, so it is only requested with --heal."""
-    if is_possible and any(partition.verdict is Verdict.FAILURE for partition in report.checkpoint.reports):
-        click.echo(_HEAL_HINT, err=True)
+    failed = [partition for partition in report.checkpoint.reports if partition.verdict is Verdict.FAILURE]
+    ranges = [item for partition in failed for item in partition.ranges if item.verdict is Verdict.FAILURE]
+    if is_possible and failed:
+        is_recorded = ranges and all(RECORDED_LOSS in item.reasons for item in ranges)
+        click.echo(_ACCEPT_HINT if is_recorded else _HEAL_HINT, err=True)
 
 
 def _repair_transactions(report: VerifyReport, settings: Settings) -> None:

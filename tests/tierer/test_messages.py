@@ -125,7 +125,7 @@ KAFKA_TOPIC = KafkaTopicSettings(
     topic="t", topic_id=PART.topic_id, partitions=1, replication_factor=3, overrides={"a": "b"}
 )
 REMAINDER = Remainder(kind=RemainderKind.REFUSED, where="t-0", detail="locked", failed=True, until_ms=3)
-SOURCE_TOPIC = SourceTopic(topic="t", topic_id=PART.topic_id, source_topic_id=None, partitions=1, samples=((0, 5, 9),))
+SOURCE_TOPIC = SourceTopic(topic="t", topic_id=PART.topic_id, source_topic_id=None, samples=((0, 5, 9),))
 
 
 def samples() -> list[tuple[Any, ...]]:

@@ -93,7 +93,6 @@ def _describe_topic(topic_id: Uuid, partitions: list[PartitionProgress]) -> Sour
         topic=partitions[0].name.topic,
         topic_id=topic_id,
         source_topic_id=None if source_id == NO_ID else source_id,
-        partitions=len(partitions),
         samples=tuple(filter(None, map(_sample, partitions))),
         stop_reason=next((item.reason for item in partitions if item.state is FetchState.STOPPED), None),
     )

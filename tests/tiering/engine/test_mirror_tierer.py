@@ -27,7 +27,7 @@ from tierd.status.mirror_progress import FetchState, MirrorProgress, PartitionPr
 from tierd.tierer.mirror_reporter import describe_source
 from tierd.tiering.kafka_metadata.metadata_client import MetadataClient
 from tierd.tiering.model.command_results import CommandResult, Outcome
-from tierd.tiering.model.mirror_options import MirrorOptions
+from tierd.tiering.model.mirror_options import MirrorOptions, SourceState
 from tierd.tools.restore.cut.consistent.recovery_point import choose_time
 from tierd.tools.restore.journal import RestoreRequest
 from tierd.tools.restore.topic_settings import plan_settings
@@ -138,6 +138,16 @@ def test_recovery_point_waits_for_the_upload_and_then_follows_an_idle_source(run
         assert (await mirror.point(), (await mirror.report()).unarchived_since_ms) == (idle_ms, None)
         await mirror.restart()
         assert await mirror.point() == idle_ms
+
+    run(work)
+
+
+@pytest.mark.parametrize("cluster_id", [None, "cluster"])
+def test_partition_that_was_never_compared_with_the_source_counts_as_lag(run, cluster_id):
+    async def work(mirror):
+        await mirror.upload_all()
+        mirror.tierer.source_changed(SourceState(cluster_id=cluster_id))
+        assert (await mirror.report()).unarchived_since_ms is not None
 
     run(work)
 

@@ -31,7 +31,6 @@ class SourceTopic:
     topic_id: Uuid
     """The id of the local topic, under which it is archived."""
     source_topic_id: Uuid | None
-    partitions: int
     samples: tuple[tuple[int, int, int], ...]
     """A partition, an offset, and a wall clock time at which the source's high watermark was at or below that offset.
     Partitions whose local log is not known to agree with the source are omitted."""

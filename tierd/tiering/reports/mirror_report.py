@@ -1,6 +1,7 @@
 """Builds a mirror's node report from the fetcher's progress and the uploads. Event loop thread only."""
 
 import socket
+from collections.abc import Iterator, Mapping
 
 from tierd import __version__
 from tierd.base.errors import RemoteUnavailable
@@ -44,14 +45,6 @@ class MirrorReportWriter(NodeReportWriter):
         now_ms, tiered = context.clock.now_ms(), [v for v in views.values() if v.settings.remote_storage_enable]
         points = self._recovery_points.collect({view.id: view.name.topic for view in tiered})
         waiting = [segment for view in tiered if view.closed for segment in self._scheduler.uncopied(view.id)]
-        # Records that are not even fetched are at most as old as their partition's recovery point.
-        times = find_latest_times(points)
-        since_ms = [source.unreachable_since_ms, *(view.unarchived_since_ms for view in tiered)]
-        for topic in source.topics:
-            ends = {number: offset for number, offset, _ in topic.samples}
-            for part in (PartitionId(topic.topic_id, number) for number in range(topic.partitions)):
-                if part in views and ends.get(part.partition, _UNKNOWN_END) > views[part].log_end:
-                    since_ms.append(times.get(part, self._started_ms))
         report = NodeReport(
             node=context.options.node_id,
             host=socket.gethostname(),
@@ -63,7 +56,7 @@ class MirrorReportWriter(NodeReportWriter):
             oldest_waiting_ms=min((segment.append_ms for segment in waiting), default=None),
             only_here_bytes=0,
             trouble=self._describe_problems(),
-            unarchived_since_ms=min((time_ms for time_ms in since_ms if time_ms is not None), default=None),
+            unarchived_since_ms=min(self._iter_unarchived_since(find_latest_times(points)), default=None),
             recovery_points=points,
             mirror=True,
             stopped_topics=tuple(
@@ -76,8 +69,23 @@ class MirrorReportWriter(NodeReportWriter):
             raise RemoteUnavailable(context.claim_status.why_not_owned)
         return report
 
+    def _iter_unarchived_since(self, points_ms: Mapping[PartitionId, int]) -> Iterator[int]:
+        """Records that may not even be fetched are at most as old as their partition's recovery point."""
+        source, options = self.source, self.context.options.mirror
+        assert options is not None
+        if source.unreachable_since_ms is not None or source.cluster_id is None:
+            yield source.unreachable_since_ms or self._started_ms
+        ends = {(topic.topic_id, number): offset for topic in source.topics for number, offset, _ in topic.samples}
+        for part, view in self.context.views.items():
+            if view.settings.remote_storage_enable and view.unarchived_since_ms is not None:
+                yield view.unarchived_since_ms
+            is_behind = ends.get((part.topic_id, part.partition), _UNKNOWN_END) > view.log_end
+            if is_behind and view.settings.remote_storage_enable and options.is_selected(view.name.topic):
+                yield points_ms.get(part, self._started_ms)
+
     def _summarize(self) -> object:
-        return len(self.context.views), self._scheduler.totals.segments, self._describe_problems()
+        has_lag = any(self._iter_unarchived_since({}))
+        return len(self.context.views), self._scheduler.totals.segments, has_lag, self._describe_problems()
 
     def _describe_problems(self) -> str | None:
         return "; ".join([*self.source.problems, *self._summarize_failures()]) or None

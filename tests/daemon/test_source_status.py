@@ -226,3 +226,23 @@ def test_expiry_warning_follows_the_log_start_without_the_settings(mirror):
     mirror.set(source_log_start=10)
     mirror.sample(30_000)
     assert mirror.health()[1][0].endswith("its log start offset has advanced to 10")
+
+
+@pytest.mark.parametrize(("state", "count"), [(FetchState.FETCHING, 0), (FetchState.WAITING, 1)])
+def test_backlog_of_unknown_age_is_at_risk_if_it_cannot_be_fetched(mirror, state, count):
+    mirror.set(source_last_stable=100, complete_through_ms=None, state=state)
+    mirror.sample(0)
+    mirror.sample(30_000)
+    assert mirror.metrics()["tierd_problems", "expiring"] == count
+
+
+def test_lag_includes_the_downtime_and_survives_restarts(mirror):
+    for hours in (1, 2):
+        mirror.sample(0)
+        mirror.broker.run(mirror.monitor.save_lag())
+        mirror.clock.advance(HOUR_MS)
+        mirror.monitor = SourceMonitor(mirror.broker.broker.partitions, mirror._read_progress, mirror.read_retention)
+        mirror.set(source_last_stable=100, complete_through_ms=None, state=FetchState.WAITING)
+        assert mirror.lag_ms() == hours * HOUR_MS
+    mirror.set(position=100, complete_through_ms=mirror.clock.now_ms(), state=FetchState.FETCHING)
+    assert mirror.lag_ms() is None

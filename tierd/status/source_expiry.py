@@ -39,6 +39,8 @@ class Backlog:
     age_ms: int
     """The age of the oldest of them."""
     source_log_start: int
+    may_be_older: bool = False
+    """Whether they cannot be fetched, and were in the source for an unknown time before the mirror saw them."""
 
     @property
     def offsets(self) -> int:
@@ -57,6 +59,8 @@ def find_expiry_risk(
             return f"the oldest is {age(now.age_ms)} old, and retention.ms is {show_ms(retention.retention_ms)}"
     if shrunk > 0:
         return None
+    if retention.retention_ms is not None and before.may_be_older and now.may_be_older:
+        return f"their age is unknown, and retention.ms is {show_ms(retention.retention_ms)}"
     size_bytes = int(now.offsets * bytes_per_offset)
     if retention.retention_bytes is not None and size_bytes > retention.retention_bytes / 2:
         return f"they take about {size(size_bytes)}, and retention.bytes is {show_bytes(retention.retention_bytes)}"

@@ -1,10 +1,13 @@
 """What a mirror's source cluster adds to the archive lag and to the problems. Event loop thread only."""
 
 import asyncio
+import json
 from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 
 from tierd.base.clock import format_utc
+from tierd.base.errors import TierdError
 from tierd.base.ids import PartitionId
 from tierd.broker.monitoring.problems import Problem, ProblemKind
 from tierd.broker.partitions.manager import PartitionManager
@@ -26,6 +29,8 @@ _CURRENT_MS = 30_000
 """A partition has no lag if the source had nothing more to fetch this recently."""
 _RETENTION_MAX_AGE_MS = 300_000
 _MAX_MARKS = 16
+_LAG_KEY = "mirror.lag"
+_SAVE_INTERVAL_MS = 60_000
 _AWAITS_UPLOAD = "its new history starts once the old one is uploaded"
 
 
@@ -33,7 +38,8 @@ _AWAITS_UPLOAD = "its new history starts once the old one is uploaded"
 class _History:
     """The earlier samples of one partition."""
 
-    first_seen_ms: int
+    unfetched_since_ms: int
+    """Stands in until the fetcher knows a timestamp, or a time at which the partition was complete."""
     log_start: int | None = None
     is_source_deleting: bool = False
     transaction: tuple[int, int] | None = None
@@ -60,6 +66,11 @@ class SourceMonitor:
         self._read_retention = read_retention
         self._problems: list[Problem] | None = None
         self._started_ms = self._clock.now_ms()
+        saved = json.loads(partitions.registry.get(_LAG_KEY) or "{}")
+        self._earlier_ms: dict[PartitionId, int] = {
+            part.id: saved["behind"].get(str(part.id), saved["current_ms"]) for part in partitions if saved
+        }
+        """Since when each partition may lack records according to the last run, so that a restart keeps the lag."""
         self._histories: dict[PartitionId, _History] = {}
         self._retention: dict[str, tuple[int, SourceRetention]] = {}
         """By topic, with the monotonic time of the last attempt to read it."""
@@ -69,17 +80,31 @@ class SourceMonitor:
 
     async def run(self) -> None:
         """Run until cancelled."""
+        due_ms = 0
         while True:
             is_idle = not any(history.backlog for history in self._histories.values())
             await asyncio.sleep(max(_SAMPLE_INTERVAL_S, is_idle * len(self._histories) / _IDLE_PARTITIONS_PER_S))
             await self.sample()
+            if (at_ms := self._clock.monotonic_ms()) >= due_ms:
+                due_ms = at_ms + _SAVE_INTERVAL_MS
+                await self.save_lag()
+
+    async def save_lag(self) -> None:
+        """Record since when the partitions lack records. After a failure, the next run only overstates the lag."""
+        now_ms = self._clock.now_ms()
+        found = {part.id: self._find_missing_since_ms(part.id, now_ms) for part in self._partitions if part.tiered}
+        behind = {str(part): since_ms for part, since_ms in found.items() if since_ms is not None}
+        text = json.dumps({"current_ms": now_ms, "behind": behind})
+        with suppress(TierdError, OSError):
+            await asyncio.to_thread(self._partitions.registry.put, _LAG_KEY, text)
 
     async def sample(self) -> None:
         """Record how late each partition is fetched, and judge the backlogs that have lasted for `_TREND_MS`."""
         self.refresh()
         progress, now_ms, at_ms = self.progress, self._clock.now_ms(), self._clock.monotonic_ms()
         histories = self._histories = {
-            part: self._histories.get(part) or _History(now_ms) for part in progress.partitions
+            part: self._histories.get(part) or _History(self._earlier_ms.get(part, now_ms))
+            for part in progress.partitions
         }
         due: list[tuple[Partition, _History, Backlog, Backlog]] = []
         for part, fetched in progress.partitions.items():
@@ -95,10 +120,16 @@ class SourceMonitor:
             elif (partition := self._partitions.by_id(part)) is not None:
                 since_ms, before = self._find_unfetched_since_ms(part, fetched), history.backlog
                 _add_mark(history, partition, fetched.position, since_ms)
-                backlog = Backlog(
-                    at_ms=at_ms, start=fetched.position, stop=stop, age_ms=now_ms - since_ms, source_log_start=start
-                )
                 is_dated = fetched.last_timestamp_ms is not None
+                is_age_known = is_dated or fetched.complete_through_ms is not None
+                backlog = Backlog(
+                    at_ms=at_ms,
+                    start=fetched.position,
+                    stop=stop,
+                    age_ms=now_ms - since_ms,
+                    source_log_start=start,
+                    may_be_older=not is_age_known and fetched.state is not FetchState.FETCHING,
+                )
                 if before is None or is_dated != history.is_backlog_dated:
                     history.backlog, history.is_backlog_dated = backlog, is_dated
                 elif at_ms - before.at_ms >= _TREND_MS:
@@ -134,37 +165,42 @@ class SourceMonitor:
         if (transaction_ms := self._find_transaction_ms(part, fetched)) is not None:
             return transaction_ms
         history = self._histories.get(part)
-        first_seen_ms = self._started_ms if history is None else history.first_seen_ms
+        assumed_ms = self._earlier_ms.get(part, self._started_ms) if history is None else history.unfetched_since_ms
         timestamp_ms = fetched.last_timestamp_ms if fetched.lag_offsets else None
         if fetched.complete_through_ms is None:
-            since_ms = first_seen_ms if timestamp_ms is None else timestamp_ms
+            since_ms = assumed_ms if timestamp_ms is None else timestamp_ms
         else:
             since_ms = max(fetched.complete_through_ms, timestamp_ms or 0)
         now_ms = self._clock.now_ms()
-        return since_ms if since_ms <= now_ms else min(fetched.complete_through_ms or first_seen_ms, now_ms)
+        return since_ms if since_ms <= now_ms else min(fetched.complete_through_ms or assumed_ms, now_ms)
+
+    def _find_missing_since_ms(self, part: PartitionId, now_ms: int) -> int | None:
+        """Return since when the source may have records that are not fetched, or None if the partition is current."""
+        if (fetched := self.progress.partitions.get(part)) is None:
+            return self._earlier_ms.get(part, self._started_ms)
+        is_current = (
+            fetched.state is FetchState.FETCHING
+            and self.progress.error is None
+            and fetched.lag_offsets == 0
+            and self._find_transaction_ms(part, fetched) is None
+            and now_ms - (fetched.complete_through_ms or 0) <= _CURRENT_MS
+        )
+        if is_current or fetched.state is FetchState.RETIRING:
+            return None
+        return self._find_unfetched_since_ms(part, fetched)
 
     def find_lag_ms(self, partition: Partition) -> int | None:
         """Return the age of the oldest unarchived record that is not fetched yet or was fetched late, if there is one.
 
         While a partition cannot be fetched, any record that was produced since the last fetch may be missing.
         """
-        now_ms, fetched = self._clock.now_ms(), self.progress.partitions.get(partition.id)
-        if fetched is None:
-            return max(0, now_ms - self._started_ms) if partition.tiered and self.error else None
-        history, archived_to = self._histories.get(partition.id), partition.copied_to or 0
-        times_ms = []
+        if partition.id not in self.progress.partitions and not (partition.tiered and self.error):
+            return None
+        now_ms, history, archived_to = self._clock.now_ms(), self._histories.get(partition.id), partition.copied_to or 0
+        times_ms = [self._find_missing_since_ms(partition.id, now_ms)]
         if history is not None and archived_to < partition.log.log_end:
             times_ms += [since_ms for offset, since_ms in history.marks if offset >= archived_to]
-        is_current = (
-            fetched.state is FetchState.FETCHING
-            and self.progress.error is None
-            and fetched.lag_offsets == 0
-            and self._find_transaction_ms(partition.id, fetched) is None
-            and now_ms - (fetched.complete_through_ms or 0) <= _CURRENT_MS
-        )
-        if not is_current and fetched.state is not FetchState.RETIRING:
-            times_ms.append(self._find_unfetched_since_ms(partition.id, fetched))
-        return max(0, now_ms - min(times_ms)) if times_ms else None
+        return max((max(0, now_ms - time_ms) for time_ms in times_ms if time_ms is not None), default=None)
 
     def explain_lag(self, partition: Partition) -> Waiting | None:
         """Return why the source has, or may have, records that the partition lacks."""

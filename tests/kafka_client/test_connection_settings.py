@@ -61,6 +61,7 @@ def obtain_token(properties):
         (TLS + "ssl.certificate.location={folder}/a.pem\nssl.key.location={folder}/a.key", "ssl.key.password"),
         (TLS + "ssl.keystore.location={folder}/ca.p12\nssl.keystore.password=hunter2x", "wrong ssl.keystore.password"),
         (TLS + "ssl.keystore.location={folder}/ca.p12\nssl.keystore.password=hunter2", "no private key"),
+        ('sasl.jaas.config=PlainLoginModule required username="a" password="hunter2', "lacks its closing quote"),
         ("config.providers=file", "config.providers"),
         (MSK.format(options='awsRoleSecretAccessKey="hunter2"'), "supports only awsProfileName"),
         (MSK.format(options="").replace("SASL_SSL", "SASL_PLAINTEXT"), "requires security.protocol=SASL_SSL"),

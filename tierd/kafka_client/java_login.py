@@ -53,9 +53,11 @@ def convert_login(properties: dict[str, str]) -> dict[str, str]:
 
 
 def parse_options(jaas: str) -> dict[str, str]:
-    return {
-        name: re.sub(r"\\(.)", r"\1", double or single) or bare for name, double, single, bare in _OPTION.findall(jaas)
-    }
+    """Raises UsageError."""
+    options = _OPTION.findall(jaas)
+    if any(bare.startswith(("'", '"')) for *_, bare in options):
+        raise UsageError(f"{JAAS}: a value lacks its closing quote")
+    return {name: re.sub(r"\\(.)", r"\1", double or single) or bare for name, double, single, bare in options}
 
 
 def _convert_iam(properties: dict[str, str], options: dict[str, str]) -> None:

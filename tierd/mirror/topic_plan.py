@@ -4,32 +4,26 @@ A history is one local topic from its creation to its retirement. The first hist
 id. Each further one has a hash of the previous id, so the bucket alone shows which topic of the source it belongs to.
 """
 
-import hashlib
 from collections.abc import Container, Iterable, Iterator
 from itertools import islice
 
-from tierd.base.ids import ID_BYTES, NO_ID, Uuid
+from tierd.base.ids import NO_ID, Uuid
 from tierd.kafka_client.source_cluster import TopicMetadata
+from tierd.remote.metadata._topic_histories import hash_id, next_history_id
 from tierd.wire.errors import ErrorCode
 
 _MAX_HISTORIES = 1000
 
 
-def _hash_id(seed: bytes) -> Uuid:
-    """Clears the first bit, so that the id cannot start with '-', which tools would take for an option."""
-    digest = hashlib.sha256(seed).digest()
-    return Uuid(bytes([digest[0] & 0x7F]) + digest[1:ID_BYTES])
-
-
 def _history_ids(first: Uuid) -> Iterator[Uuid]:
     while True:
         yield first
-        first = _hash_id(first.raw)
+        first = next_history_id(first)
 
 
 def choose_topic_id(name: str, source_id: Uuid, retired: Container[Uuid], now_ms: int) -> Uuid:
     """Return the id of a new history. The id of a *retired* one is never used again, because the bucket has it."""
-    first = _hash_id(f"{name} {now_ms}".encode()) if source_id == NO_ID else source_id
+    first = hash_id(f"{name} {now_ms}".encode()) if source_id == NO_ID else source_id
     return next(topic_id for topic_id in _history_ids(first) if topic_id not in retired)
 
 

@@ -298,6 +298,18 @@ def test_offsets_that_expire_before_their_topic_is_deleted_are_a_gap(source, sta
     assert mirror.log("t").gaps == ((2, 5),)
 
 
+def test_compacted_tail_of_a_deleted_topic_is_no_gap(source, start):
+    del fill(source.create("t")[0], 5).batches[2:]
+    mirror = start()
+    mirror.advance()
+    source.down.add(3)  # The deletion is confirmed only after fetching has failed.
+    del source.topics["t"]
+    mirror.advance()
+    source.down.clear()
+    mirror.advance()
+    assert (mirror.row().state, mirror.log("t").gaps) == (FetchState.RETIRING, ())
+
+
 def test_partition_numbers_with_a_hole_create_no_topic(source, start, monkeypatch):
     topic = TopicMetadata(NO_ID, {7: PartitionMetadata(1, 0)})
     monkeypatch.setattr(source, "describe", lambda: {"t": topic})

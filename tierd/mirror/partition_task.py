@@ -149,8 +149,8 @@ class PartitionTask:
         partition, leadership = self.partition, self._get_leadership()
         logs = self.broker.components.mirrored_logs
         check = self._create_check()
-        partition.empty_to = 0
         await check.refresh_offsets()
+        partition.empty_to = 0  # Not earlier, or the compacted tail of a deleted topic would be a gap.
         if not logs.has_space(partition.local):
             raise DiskFull("the local disk is full (tierd.disk.reserve.bytes); fetching resumes when space is free")
         if not logs.can_append(partition.local):

@@ -19,6 +19,7 @@ from tierd.daemon.mirroring import Mirroring
 from tierd.daemon.status_page import SnapshotSource
 from tierd.status.mirror_progress import FetchState, MirrorProgress, PartitionProgress
 from tierd.status.source_expiry import SourceRetention
+from tierd.tierer.mirror_reporter import describe_source
 from tierd.tiering.model.command_results import CommandResult, Outcome
 from tierd.web.page.render import render_page
 from tierd.web.page.view import View
@@ -92,6 +93,7 @@ def test_backlog_is_archive_lag_until_it_is_uploaded(mirror):
     metrics = mirror.metrics()
     assert metrics["tierd_oldest_unarchived_seconds", "t", "0"] == 3 * 3600
     assert metrics["tierd_source_lag_offsets", "t", "0"] == 2
+    assert describe_source(mirror.monitor.read_dated_progress()).unfetched_since_ms == old_ms
     assert mirror.health() == ("ok", [])
     assert mirror.monitor.explain_lag(mirror.partition).detail == "offsets 1 to 2 are not fetched yet"
     mirror.sample(0)

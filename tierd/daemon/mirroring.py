@@ -42,8 +42,8 @@ class Mirroring:
     def __init__(self, broker: Broker, tierer: TiererClient, client: SourceCluster) -> None:
         self._broker, self._tierer, self._clock = broker, tierer, broker.partitions.clock
         self.fetcher = Mirror(broker, client, self._check_cluster)
-        self._reporter = MirrorReporter(tierer, self.fetcher.progress, self._clock)
         self._monitor = broker.source = create_source_monitor(broker, self.fetcher.progress)
+        self._reporter = MirrorReporter(tierer, self._monitor.read_dated_progress, self._clock)
 
     async def run(self) -> None:
         """Fetch and report until cancelled. An exception terminates the daemon."""

@@ -52,6 +52,8 @@ class MirrorProgress:
     """The id of the source cluster, or None before the first contact."""
     unreachable_since_ms: int | None = None
     """The wall clock time since which metadata requests have failed, or None if the last one succeeded."""
+    unfetched_since_ms: int | None = None
+    """The wall clock time at which the source's share of the archive lag begins. `SourceMonitor` adds it."""
     error: str | None = None
     """Why the source is unreachable or refused."""
     is_refused: bool = False

@@ -83,6 +83,7 @@ def describe_source(progress: MirrorProgress) -> SourceState:
         cluster_id=None if progress.is_refused else progress.cluster_id,
         topics=tuple(_describe_topic(*item) for item in by_topic.items()),
         unreachable_since_ms=progress.unreachable_since_ms,
+        unfetched_since_ms=progress.unfetched_since_ms,
         problems=tuple(printable(problem) for problem in problems if problem),
     )
 

@@ -4,7 +4,7 @@ import asyncio
 import json
 from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from tierd.base.clock import format_utc
 from tierd.base.errors import TierdError
@@ -77,6 +77,12 @@ class SourceMonitor:
 
     def refresh(self) -> None:
         self.progress, self._problems = self._read_progress(), None
+
+    def read_dated_progress(self) -> MirrorProgress:
+        """Refresh, and return the progress with `unfetched_since_ms`."""
+        self.refresh()
+        lag_ms = max(filter(None, map(self.find_lag_ms, self._partitions)), default=None)
+        return replace(self.progress, unfetched_since_ms=None if lag_ms is None else self._clock.now_ms() - lag_ms)
 
     async def run(self) -> None:
         """Run until cancelled."""

@@ -44,4 +44,5 @@ class SourceState:
     cluster_id: str | None = None
     topics: tuple[SourceTopic, ...] = ()
     unreachable_since_ms: int | None = None
+    unfetched_since_ms: int | None = None
     problems: tuple[str, ...] = ()

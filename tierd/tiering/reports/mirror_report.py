@@ -75,6 +75,7 @@ class MirrorReportWriter(NodeReportWriter):
         assert options is not None
         if source.unreachable_since_ms is not None or source.cluster_id is None:
             yield source.unreachable_since_ms or self._started_ms
+        yield from filter(None, [source.unfetched_since_ms])
         ends = {(topic.topic_id, number): offset for topic in source.topics for number, offset, _ in topic.samples}
         for part, view in self.context.views.items():
             if view.settings.remote_storage_enable and view.unarchived_since_ms is not None:

@@ -205,6 +205,7 @@ def samples() -> list[tuple[Any, ...]]:
         (m.TopicIsNewer(PART.topic_id, {"a": "b"}, TopicOrigin(created_ms=1, adopted=False, partitions=2)),),
         (m.TombstoneWritten(PART.topic_id),),
         (m.BindSourceCluster("cluster"), None),
+        (m.FlushMetadata(), None),
         (m.ReportSource(SourceState(cluster_id="cluster", topics=(SOURCE_TOPIC,), problems=("why",))), None),
         (m.ArchiveSourceMetadata(CommandResult(outcome=Outcome.DONE), 5, True), CommandResult(outcome=Outcome.PINNED)),
         (m.RetireTopic(PART.topic_id), None),

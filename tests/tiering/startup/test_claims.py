@@ -242,8 +242,9 @@ def test_idle_owner_detects_a_takeover(tmp_path: Path) -> None:
         old.options = replace(old.options, owner_interval_ms=50)
         old.tierer.context.options = old.options
         await old.open(run_identity())
-        old.tierer.schedule()
         await new.open(run_identity("elsewhere"), recover=True)
+        clock.advance(50)  # the result of the last ownership check expires on this clock
+        old.tierer.schedule()
         await old.local.until(lambda: old.tierer.context.claim.state is ClaimState.LOST)
         await old.close()
         await new.close()

@@ -77,6 +77,27 @@ def mirror_has_an_open_transaction_before_a_gap(rng, root):
     assert case.wait_for_mirror()["gaps"] == [[1, 5]]
 
 
+def mirror_misses_a_compacted_marker(rng, root):
+    """The mirror has an aborted batch. The source removes its marker, and its producer then commits another."""
+    case, first, second = Case(rng, root, is_compacted=True), Transaction(100, 0), Transaction(101, 0)
+    case.produce("a", first)
+    case.produce("b", second)
+    case.end(first, commit=False)
+    assert case.wait_for_mirror()["log_end"] == 1
+    case.mirror.crash()
+    case.end(second, commit=True)
+    case.produce("c", third := Transaction(100, 0))
+    case.end(third, commit=True)
+    case.produce("dd")
+    for _ in range(3):
+        case.cluster.clean(case.partition, case.partition.state.leader, segment_bytes=2**20)
+        case.replicate()
+    topic_id = str(case.partition.topic.id)
+    case.start()
+    case.converge()
+    assert case.wait_for_mirror()["topic_id"] == topic_id, "no refetch was needed"
+
+
 def _lose_the_disk_with_a_marker(rng, root, *, commit):
     """The bucket has a transaction without its marker. The source compacts, and its producer has the other outcome."""
     case, first, second = Case(rng, root, is_compacted=True), Transaction(100, 0), Transaction(100, 0)
@@ -100,6 +121,7 @@ def _lose_the_disk_with_a_marker(rng, root, *, commit):
 CASES = {
     "mirror_misses_an_unclean_election": mirror_misses_an_unclean_election,
     "mirror_has_an_open_transaction_before_a_gap": mirror_has_an_open_transaction_before_a_gap,
+    "mirror_misses_a_compacted_marker": mirror_misses_a_compacted_marker,
     "mirror_loses_an_abort_marker": lambda rng, root: _lose_the_disk_with_a_marker(rng, root, commit=False),
     "mirror_loses_a_commit_marker": lambda rng, root: _lose_the_disk_with_a_marker(rng, root, commit=True),
 }

@@ -24,6 +24,7 @@ NEEDED_RULES = {
     "mirror-truncation": "case:mirror_misses_an_unclean_election",
     "mirror-gap": "mirror:44",
     "mirror-aborted-list": "mirror:33",
+    "mirror-removed-markers": "case:mirror_misses_a_compacted_marker",
     "mirror-before-retiring": "mirror:11",
     "mirror-high-watermark": "mirror:30",
 }

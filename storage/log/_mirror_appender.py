@@ -178,7 +178,7 @@ class MirrorAppender:
             target.roll()  # an empty segment has no objects, so the bucket shows the gap before a head records it
             target._continue_at(offset)
         fields = {"partition": str(target.name), "start": start, "stop": offset}
-        log.error("offsets expired in the source before they were fetched", extra=fields)
+        log.error("the source deleted offsets before they were fetched", extra=fields)
 
     def _write_marker(self, marker: Marker) -> None:
         target = self._log

@@ -80,7 +80,7 @@ def describe_source(progress: MirrorProgress) -> SourceState:
     held += (f"topic {name}: {reason}" for name, reason in progress.topic_errors.items())
     problems = [progress.error, *held[:1], f"{len(held) - 1} more are not being fetched" if held[1:] else None]
     return SourceState(
-        cluster_id=None if progress.is_refused else progress.cluster_id,
+        cluster_id=progress.cluster_id,
         topics=tuple(_describe_topic(*item) for item in by_topic.items()),
         unreachable_since_ms=progress.unreachable_since_ms,
         unfetched_since_ms=progress.unfetched_since_ms,

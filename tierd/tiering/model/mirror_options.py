@@ -42,6 +42,7 @@ class SourceState:
     """What the fetcher knows about the source cluster."""
 
     cluster_id: str | None = None
+    """The accepted cluster, even while another one responds."""
     topics: tuple[SourceTopic, ...] = ()
     unreachable_since_ms: int | None = None
     unfetched_since_ms: int | None = None

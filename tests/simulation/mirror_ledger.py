@@ -29,6 +29,8 @@ class MirrorLedger(WatchLedger):
         self._lineages = defaultdict(set)
         self._max_log_start = defaultdict(int)
         self._listed_items = defaultdict(list)
+        self._undecided = set()
+        """The transactional entries whose marker may have been lost with the mirror's disk."""
         self._uploaded = {}
         """The entries of each segment that has had a manifest."""
 
@@ -153,10 +155,15 @@ class MirrorLedger(WatchLedger):
                 self.report_archived([entry], reporter)
                 entry.is_stable |= item.is_committed and entry.offset < stable_to
 
+    def report_disk_loss(self):
+        self.follow_cluster()
+        self._undecided |= {entry for entry, item in self._items.items() if item.transaction and not entry.is_stable}
+
     def report_stable(self, history):
         """Record that every archived transaction of *history* has ended, so that no committed record may be hidden."""
         for entry, item in self._items.items():
-            entry.is_stable |= entry.topic == history and bool(entry.archived_by) and item.is_committed
+            if not (entry in self._undecided and item.removed_by):  # nothing shows that it was committed
+                entry.is_stable |= entry.topic == history and bool(entry.archived_by) and item.is_committed
 
     def check_gaps(self, report):
         """Compare the ranges that `verify` fails with the source's retention, and with what the archive lacks."""

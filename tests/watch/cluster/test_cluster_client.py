@@ -121,13 +121,13 @@ def test_unreachable_cluster_error_includes_the_cause() -> None:
 
 def test_secret_is_removed_from_the_error_of_a_rejected_property() -> None:
     properties = {"bootstrap.servers": "127.0.0.1:1", "sasl.password": "hunter2", "security.protocol": "hunter2"}
-    with pytest.raises(UsageError, match=r"watch\.client: .*\(secret\)") as refusal:
+    with pytest.raises(UsageError, match=r"invalid client properties: .*\(secret\)") as refusal:
         asking.ClusterClient(properties, FakeClock())
     assert "hunter2" not in str(refusal.value)
 
 
 def test_unknown_client_property_is_rejected() -> None:
-    with pytest.raises(UsageError, match=r"watch\.client: .*nonsense"):
+    with pytest.raises(UsageError, match=r"invalid client properties: .*nonsense"):
         asking.ClusterClient({"bootstrap.servers": "127.0.0.1:1", "nonsense": "1"}, FakeClock())
 
 

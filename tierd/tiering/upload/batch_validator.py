@@ -41,7 +41,7 @@ _MIN_LENGTH = HEADER_BYTES - LENGTH_END
 _TRANSACTION_FLAGS = TRANSACTIONAL | CONTROL
 _BELOW_ANY_MS = -(2**63) - 1
 _SCAN_LOCK = threading.Lock()
-"""One thread at a time scans timestamps. More would gain little, and make consumers' reads wait for the GIL."""
+"""Without the C module, one thread at a time scans timestamps. More would make consumers' reads wait for the GIL."""
 
 
 class BatchValidator:
@@ -95,7 +95,7 @@ class BatchValidator:
         return None if self._scan is None else self._scan.result(self.largest_ms)
 
     def feed(self, part: memoryview) -> None:
-        with nullcontext() if self._scan is None else _SCAN_LOCK:
+        with _SCAN_LOCK if self._scan is not None and native.compiled is None else nullcontext():
             self._feed(part)
 
     def _feed(self, part: memoryview) -> None:

@@ -38,8 +38,7 @@ class KafkaProbes:
 
     @property
     def connection_remedy(self) -> str:
-        table = self.table
-        return f"check that Kafka is running, and check {table}.bootstrap and the security settings in {table}.client"
+        return f"check {self.table}.bootstrap, the credentials and TLS settings in {self.table}.client, and the brokers"
 
     def list_checks(self) -> dict[str, Callable[[], Result]]:
         """Return the checks that follow `check_connection`."""

@@ -129,8 +129,8 @@ class KafkaAdmin:
 
     def explain_unavailable(self, error: KafkaError) -> ClusterUnavailable:
         servers, cause = self.properties["bootstrap.servers"], self.find_cause(error)
-        text = self.format_error(error if cause is None else cause)
-        return ClusterUnavailable(f"no response from the Kafka cluster at {servers}: {text}")
+        what = "no response from" if cause is None else "cannot connect to"
+        return ClusterUnavailable(f"{what} the Kafka cluster at {servers}: {self.format_error(cause or error)}")
 
     def fetch_metadata(self, topic: str | None = None) -> ClusterMetadata:
         """Return the metadata of all topics, or of one. Raises KafkaException.

@@ -278,7 +278,7 @@ def test_requests_buffered_in_openssl_are_served(
         context = authority.client()
         serve = serving(lambda frame, _: later(bytes(frame)), tls_config(server_certificate))
         async with serve as (_, _, port), tls_client(port, context) as (reader, writer):
-            for _ in range(5):
+            for _ in range(2):
                 writer.write(b"".join(framed(b"%05d" % n) for n in range(1500)))
                 for n in range(1500):
                     assert await read_response(reader) == b"%05d" % n

@@ -10,7 +10,8 @@ from tierd.tiering.model.mirror_options import MirrorOptions
 
 def test_a_gap_inside_a_segment_is_listed_and_accepted(tmp_path):
     async def run():
-        clock, options = FakeClock(), MirrorOptions(include=("*",), exclude=(), client={})
+        clock = FakeClock()
+        options = MirrorOptions(include=("*",), exclude=(), client={"bootstrap.servers": "127.0.0.1:1"})
         harness = TiererHarness(tmp_path, MemoryStore(clock), clock, mirror=options)
         try:
             view = harness.adopt("codec-none-0")

@@ -106,7 +106,7 @@ class Source:
         if self.metadata is None or metadata.cluster_id != self.metadata.cluster_id:
             self.is_refused = self.metadata is not None
             if metadata.cluster_id is None:
-                raise RequestFailed("the source reports no cluster id, so it cannot be told from another cluster")
+                raise RequestFailed("the source reports no cluster id, which a mirror needs to verify its identity")
             await self._check_cluster(metadata.cluster_id)
         self.metadata, self.is_refused = metadata, False
         self.limits.brokers = max(len(metadata.brokers), 1)

@@ -40,5 +40,5 @@ def _print_text(result: dict[str, Any]) -> None:
                 f"{result['topic']}-{row['partition']}: the new history includes {offsets}, which may have been reused"
             )
             click.echo(f"note: {note}; if you had erased them, erase them again", err=True)
-    verb = "would be" if result["dry_run"] else "is"
-    click.echo(f"{result['topic']} {verb} fetched again; the archive keeps the old history as {result['topic_id']}")
+    action = "would be fetched again" if result["dry_run"] else "is fetched again"
+    click.echo(f"{result['topic']} {action}; the archive keeps the old history as {result['topic_id']}")

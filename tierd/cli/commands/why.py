@@ -86,7 +86,8 @@ def _list_partitions(settings: Settings, topic: str) -> list[int]:
         status = offline_status(settings)
     numbers = sorted({row["partition"] for row in status["partitions"] if row["topic"] == topic})
     excluded = (row["topic"] for row in status.get("excluded_topics") or ())
-    return numbers or [0] * (topic in (*excluded, *(row["where"] for row in status.get("problems") or ())))
+    with_problems = (row["where"] for row in status.get("problems") or ())
+    return numbers or ([0] if topic in (*excluded, *with_problems) else [])
 
 
 def _print_topic(document: Mapping[str, Any]) -> None:

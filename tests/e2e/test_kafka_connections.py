@@ -18,7 +18,7 @@ from tierd.base.clock import SystemClock
 from tierd.kafka_client import msk_iam
 from tierd.kafka_client.admin import ClusterUnavailable, create_admin
 from tierd.kafka_client.batch_client import BatchClient
-from tierd.kafka_client.client_properties import load_source_properties
+from tierd.kafka_client.client_properties import load_connection_properties
 from tierd.kafka_client.group_offset_client import GroupOffsetClient
 from tierd.kafka_client.source_cluster import RequestFailed
 from tierd.watch.cluster.cluster_client import ClusterClient
@@ -101,7 +101,9 @@ def load(secured, files, tmp_path, monkeypatch):
     def load(case):
         listener, text = files[case]
         (tmp_path / "client.properties").write_text(text)
-        return load_source_properties(tmp_path / "client.properties", {"bootstrap.servers": secured.address(listener)})
+        return load_connection_properties(
+            tmp_path / "client.properties", {"bootstrap.servers": secured.address(listener)}
+        )
 
     return load
 

@@ -23,7 +23,7 @@ from kit.harnesses.daemon_ops import until
 from tierd.base.errors import UsageError
 from tierd.kafka_client import token_cache
 from tierd.kafka_client.admin import create_admin
-from tierd.kafka_client.client_properties import load_source_properties, to_librdkafka
+from tierd.kafka_client.client_properties import load_connection_properties, to_librdkafka
 from tierd.kafka_client.connection_settings import connection_settings
 from tierd.kafka_client.token_cache import Token, TokenCache, TokenUnavailable
 
@@ -34,7 +34,7 @@ TLS = "security.protocol=SSL\n"
 def load(tmp_path):
     def load(text, servers="127.0.0.1:1"):
         (tmp_path / "client.properties").write_text(text)
-        return load_source_properties(tmp_path / "client.properties", {"bootstrap.servers": servers})
+        return load_connection_properties(tmp_path / "client.properties", {"bootstrap.servers": servers})
 
     return load
 
@@ -95,7 +95,7 @@ def test_verification_is_on_unless_it_is_turned_off(load, text, expected):
 def test_settings_win_over_the_file_and_keep_librdkafka_tuning(tmp_path):
     (tmp_path / "file").write_text(java_password("SCRAM-SHA-256", "a=b,c", "old") + "client.rack=a\nfetch.min.bytes=9")
     table = {"bootstrap.servers": "k:1", "sasl.password": "new", "socket.timeout.ms": "9"}
-    properties = load_source_properties(tmp_path / "file", table)
+    properties = load_connection_properties(tmp_path / "file", table)
     assert to_librdkafka(properties).items() >= table.items()
     assert "fetch.min.bytes" not in properties
     settings = connection_settings(properties)

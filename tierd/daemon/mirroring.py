@@ -33,7 +33,7 @@ def create_source_client(settings: Settings) -> SourceCluster:
     from tierd.kafka_client.batch_client import BatchClient  # kafka-python is slow to import
 
     check_source_client(settings)
-    return BatchClient(load_source_properties(settings.mirror.client_config, settings.mirror.client_properties()))
+    return BatchClient(load_source_properties(settings.mirror))
 
 
 class Mirroring:

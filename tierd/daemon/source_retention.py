@@ -21,8 +21,7 @@ def create_source_monitor(broker: Broker, read_progress: Callable[[], MirrorProg
         from tierd.kafka_client.admin import create_admin  # slow to import
 
         try:
-            mirror = broker.settings.mirror
-            properties = load_source_properties(mirror.client_config, mirror.client_properties())
+            properties = load_source_properties(broker.settings.mirror)
             described = create_admin(properties, _TIMEOUT_S).describe_configs(topics)
         except TierdError as error:
             log.warning("cannot read the source's retention settings: %s", error)

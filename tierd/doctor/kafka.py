@@ -30,7 +30,7 @@ class KafkaProbes:
 
     @cached_property
     def _properties(self) -> Mapping[str, str]:
-        return load_source_properties(self._source.client_config, self._source.client_properties())
+        return load_source_properties(self._source)
 
     @cached_property
     def _client(self) -> MetadataClient:

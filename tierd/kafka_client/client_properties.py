@@ -10,6 +10,7 @@ from pathlib import Path
 
 from tierd.base.errors import UsageError
 from tierd.base.java_properties import parse_properties
+from tierd.config._modes import KafkaSource
 from tierd.config.input_files import MAX_PROPERTIES_BYTES, decode_text, read_input_file
 from tierd.kafka_client.java_login import convert_login
 
@@ -65,7 +66,12 @@ def load_properties(file: Path | None, options: Iterable[str], warn: Callable[[s
     return to_librdkafka({name: value for name, value in given.items() if name not in ignored})
 
 
-def load_source_properties(file: Path | None, settings: Mapping[str, str]) -> dict[str, str]:
+def load_source_properties(source: KafkaSource) -> dict[str, str]:
+    """Return the properties for connecting to the archived cluster. Raises UsageError."""
+    return load_connection_properties(source.client_config, source.client_properties())
+
+
+def load_connection_properties(file: Path | None, settings: Mapping[str, str]) -> dict[str, str]:
     """Return a daemon's properties from *file* and its *settings*, which win. Raises UsageError.
 
     The file may be that of any application, so only the properties of the connection are taken from it.

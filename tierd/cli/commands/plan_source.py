@@ -8,7 +8,7 @@ from tierd.config.model import Settings
 from tierd.config.topic_settings import DAY_MS, HOUR_MS
 from tierd.kafka_client.client_properties import load_source_properties
 from tierd.kafka_client.source_survey import TopicSurvey, survey_source
-from tierd.storage.format.batch_header import parse_header
+from tierd.storage.format.batch import iter_batches
 from tierd.tiering.admin.cost_forecast import PartitionSizes
 from tierd.wire.errors import ErrorCode
 
@@ -26,7 +26,7 @@ class _SourceSizes(PartitionSizes):
 def measure_source(settings: Settings, now_ms: int) -> Iterator[PartitionSizes]:
     """Yield the partitions that a mirror would fetch. Raise TierdError if one of them cannot be measured."""
     mirror, defaults = settings.mirror, replace(settings.topic_defaults, tiering=True)
-    properties = load_source_properties(mirror.client_config, mirror.client_properties())
+    properties = load_source_properties(mirror)
     for topic, survey in survey_source(properties, mirror.wants, sample=True).items():
         if not survey.is_complete or survey.fetch_error not in (0, ErrorCode.OFFSET_OUT_OF_RANGE):
             raise TierdError(f"cannot read topic {topic} in the source; run `tierd doctor`, or exclude the topic")
@@ -44,10 +44,7 @@ def _measure_sample(survey: TopicSurvey, now_ms: int) -> tuple[float, int]:
     """Return the bytes per offset and the age of the first batch, or zeros if there is none."""
     if not survey.sample:
         return 0, 0
-    first = last = parse_header(survey.sample)
-    position = first.size_bytes
-    while position < len(survey.sample):
-        last = parse_header(survey.sample, position)
-        position += last.size_bytes
+    headers = [header for _, header in iter_batches(survey.sample)]
+    first, last = headers[0], headers[-1]
     age_ms = now_ms - first.max_timestamp_ms if first.max_timestamp_ms > 0 else 0
-    return position / max(1, last.next_offset - first.base_offset), age_ms
+    return len(survey.sample) / max(1, last.next_offset - first.base_offset), age_ms

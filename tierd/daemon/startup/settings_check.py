@@ -212,14 +212,14 @@ def _check_kafka_client(settings: Settings) -> None:
     # Without bootstrap servers, the client validates its properties and connects nowhere.
     offline = {"bootstrap.servers": "", "metadata.broker.list": "", "log_level": "0"}
     source = source_of(settings)
-    ClusterClient(load_source_properties(source.client_config, source.client_properties()) | offline, SystemClock())
+    ClusterClient(load_source_properties(source) | offline, SystemClock())
 
 
 def check_source_client(settings: Settings) -> None:
     """Raise TierdError if a mirror's client properties are invalid. Nothing connects."""
     from tierd.kafka_client.connection_settings import connection_settings  # slow to import
 
-    connection_settings(load_source_properties(settings.mirror.client_config, settings.mirror.client_properties()))
+    connection_settings(load_source_properties(settings.mirror))
     if settings.mirror.client.values:  # only these can name properties that concern librdkafka alone
         _check_kafka_client(settings)
 

@@ -1,4 +1,4 @@
-"""What the tierer, the process that accesses the bucket, is told in mirror mode."""
+"""The settings and the source's state that a mirror's broker process sends to the tierer."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -21,7 +21,7 @@ class MirrorOptions:
 
 
 def mirror_options(mirror: Mirror) -> MirrorOptions:
-    client = load_source_properties(mirror.client_config, mirror.client_properties())
+    client = load_source_properties(mirror)
     return MirrorOptions(include=mirror.include, exclude=mirror.exclude, client=client)
 
 

@@ -50,5 +50,5 @@ def watch_options(watch: Watch) -> WatchOptions:
         vouched=watch.vouched,
         deleted_topics_retention=watch.deleted_topics_retention,
         rescan_ms=watch.rescan_ms,
-        client=load_source_properties(watch.client_config, watch.client_properties()),
+        client=load_source_properties(watch),
     )

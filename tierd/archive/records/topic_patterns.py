@@ -1,0 +1,56 @@
+"""Resolves the topic names and patterns of `tierd replay` and `tierd export`, by the rules of `tierd restore`."""
+
+from collections.abc import Callable, Collection, Sequence
+
+from tierd.archive.inventory.topic_names import stored_names
+from tierd.archive.records.archive_reader import ArchiveReader
+from tierd.base.errors import StartRefused, UsageError
+from tierd.config.topic_names import _SCHEMAS_TOPIC, find_unmatched, matches_any
+from tierd.config.topic_precedence import is_internal
+from tierd.remote.metadata.kafka_topic_settings import read_kafka_topic_settings
+from tierd.remote.status.views import ArchivedTopic
+
+
+def is_pattern(text: str) -> bool:
+    return any(char in text for char in "*?[")
+
+
+def match_topics(
+    archive: ArchiveReader,
+    wanted: Sequence[str],
+    excluded: Sequence[str],
+    warn: Callable[[str], None],
+    reserved: Collection[str] = (),
+) -> list[ArchivedTopic]:
+    """Return the topics that match *wanted*, or all if that is empty: `_schemas` first, and the others by name.
+
+    One scan covers them all. Only its exact name selects an internal or a *reserved* topic. *warn* is told about each
+    matching topic that is not returned, unless it is *excluded*. Raises UsageError if a name or pattern matches
+    nothing, StartRefused if the archive has no topics, and RemoteUnavailable.
+    """
+    names = [text for text in wanted if not is_pattern(text)]
+    patterns = [text for text in wanted if is_pattern(text)] if wanted else ["*"]
+    scanned = None if patterns or excluded else frozenset().union(*map(stored_names, names))
+    contents, bucket = archive._scan(scanned, archive.read_depth), archive.inventory.bucket
+    chosen = {topic.name: topic for topic in map(archive.topic, names)}
+    omitted = {name: contents.explain_deleted(name) or "" for name in contents.recoverable.keys() - contents.readable}
+    settings = read_kafka_topic_settings(bucket.store, bucket.keys) if patterns else None
+    for item in settings.topics if settings else ():
+        if item.deleted_ms is None and item.topic not in contents.readable and not is_internal(item.topic):
+            omitted[item.topic] = f"topic {item.topic!r} is left out, because its records were not archived"
+    for name, topic in contents.readable.items():
+        if name not in chosen and (is_internal(topic.original_name) or name in reserved):
+            omitted[name] = f"topic {name!r} is left out, because it is internal"
+        elif matches_any(name, patterns):
+            chosen[name] = topic
+    for name in sorted(omitted):
+        if matches_any(name, patterns) and not matches_any(name, excluded):
+            warn(omitted[name])
+    if not (wanted or chosen):
+        archive._require_archive()
+        raise StartRefused(f"{bucket.url} contains no topic to read; `tierd ls` lists its contents")
+    if unknown := find_unmatched(patterns, chosen) + find_unmatched(excluded, {*contents.readable, *omitted}):
+        raise UsageError(f"{bucket.url} has no topic that matches {unknown[0]!r}; `tierd ls` lists its topics")
+    if not (kept := [topic for name, topic in chosen.items() if not matches_any(name, excluded)]):
+        raise UsageError("--exclude-topic leaves no topic")
+    return sorted(kept, key=lambda topic: (topic.name != _SCHEMAS_TOPIC, topic.name))

@@ -12,8 +12,6 @@ from bench.archive.transfer_rows import LIFECYCLE_ROWS
 from bench.archive.workload import Payload, Shape
 
 TRANSFER_SHAPES = ("1x512MiB", "48x16MiB", "500x128KiB")
-REPLAY_ROW = "replay-to-kafka"
-REPLAY_SHAPES = ((Payload.SMALL_EVENTS, "4x2x32MiB"), (Payload.LARGE_EVENTS, "4x2x128MiB"))
 _EVENTS = (Payload.SMALL_EVENTS, Payload.LARGE_EVENTS)
 
 
@@ -42,7 +40,7 @@ FIGURE_ROWS = {
     "replay-memory": Row(record_rows.measure_replay_memory, ("2x2x32MiB",), _EVENTS),
 }
 TRANSFER_ROWS = (*LIFECYCLE_ROWS, *STANDALONE_TRANSFER_ROWS)
-ROWS = (*TRANSFER_ROWS, REPLAY_ROW, *FIGURE_ROWS)
+ROWS = (*TRANSFER_ROWS, *FIGURE_ROWS)
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,7 +59,6 @@ def plan_jobs(
     if not (rows or shapes or variants):
         return [
             *plan_jobs(TRANSFER_ROWS, (), (), make_scenario),
-            *plan_jobs([REPLAY_ROW], (), (), make_scenario),
             *plan_jobs(tuple(FIGURE_ROWS), (), (), make_scenario),
             *plan_jobs(LIFECYCLE_ROWS, (), tuple(VARIANTS), make_scenario),
         ]
@@ -81,12 +78,6 @@ def plan_jobs(
         if lifecycle:
             jobs.append(Job(lifecycle, scenario, partial(transfer_rows.measure_lifecycle, rows=lifecycle)))
         jobs += [Job([name], scenario, row.measure) for name, row in STANDALONE_TRANSFER_ROWS.items() if name in rows]
-    if REPLAY_ROW in rows:
-        jobs += [
-            Job([REPLAY_ROW], replace(scenario, payload=payload), record_rows.measure_replay)
-            for payload, shape in REPLAY_SHAPES
-            for scenario in list_scenarios([shape])
-        ]
     for name, row in FIGURE_ROWS.items():
         if name in rows:
             scenarios = [

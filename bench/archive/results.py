@@ -35,7 +35,6 @@ class Comparison:
     baseline_s: float | None
     target: float | None
     """The highest acceptable ratio."""
-    memory_target_mib: float = MEMORY_TARGET_MIB
 
     @property
     def value(self) -> float:
@@ -52,7 +51,7 @@ class Comparison:
             _mark_miss(f"{self.value:.2f}", self.value, self.target) if self.baseline_s else "",
             f"{self.target:g}" if self.target else "",
             f"{used.cpu_s:.2f}",
-            _mark_miss(f"{used.peak_mib:.0f}", used.peak_mib, self.memory_target_mib),
+            _mark_miss(f"{used.peak_mib:.0f}", used.peak_mib, MEMORY_TARGET_MIB),
             format_requests(traffic),
             f"{traffic.uploaded_bytes / 1e6:.0f} / {traffic.downloaded_bytes / 1e6:.0f}" if traffic.requests else "",
             str(traffic.peak_concurrency or ""),

@@ -25,7 +25,6 @@ from bench.archive.scenario import Scenario
 from bench.archive.stores import Store, open_store
 from bench.archive.usage import ProcessTreeMonitor, attach_profiler
 from bench.archive.workload import Workload
-from kit.servers.archive_daemon import ArchiveDaemon
 from kit.servers.daemon import LEAN, Daemon
 from kit.servers.seaweedfs import ACCESS_KEY, SECRET_KEY
 
@@ -74,11 +73,6 @@ class _SelectedDaemon(Daemon):
                 signal.pidfd_send_signal(pidfd, signal.SIGKILL)
             select.select([pidfd], [], [])
             os.close(pidfd)
-
-
-@dataclass
-class _SelectedArchive(_SelectedDaemon, ArchiveDaemon):
-    """`tierd archive` under the interpreter *python*."""
 
 
 class CommandRunner:
@@ -172,21 +166,6 @@ class Testbed(CommandRunner):
         )
         with _running(daemon):
             yield daemon
-
-    @contextmanager
-    def serve_archive(self, prefix: str) -> Iterator[Daemon]:
-        """Run `tierd archive` with an empty cache on the bucket prefix *prefix*, and kill it afterwards."""
-        with tempfile.TemporaryDirectory(dir=self.directory) as name:
-            daemon = _SelectedArchive(
-                Path(name, "archive"),
-                self.store.url(prefix),
-                Path(name, "state"),
-                extra=self.set_arguments,
-                env=self.environment,
-                python=self.options.python,
-            )
-            with _running(daemon):
-                yield daemon
 
     def measure_launch_s(self, command: str) -> float:
         """Return the time that tierd needs to load *command* and exit: the faster of two runs of its `--help`."""

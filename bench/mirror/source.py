@@ -37,11 +37,11 @@ def create_topics(address: str, partition_counts: Sequence[int]) -> Iterator[lis
         for name, count in zip(names, partition_counts, strict=True):
             admin.create_topics([NewTopic(name, count, 1)], operation_timeout=300)[name].result(STEP_TIMEOUT_S)
             stack.callback(lambda name=name: admin.delete_topics([name])[name].result(STEP_TIMEOUT_S))
-            _wait_served(address, name, count)
+            wait_served(address, name, count)
         yield names
 
 
-def _wait_served(address: str, name: str, partitions: int) -> None:
+def wait_served(address: str, name: str, partitions: int) -> None:
     def is_served() -> bool:
         try:
             return all(fetcher.fetch(0, partition) for partition in range(partitions))

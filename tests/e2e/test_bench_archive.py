@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 from botocore.exceptions import ClientError
 
-from bench.archive.plan import FIGURE_ROWS, REPLAY_ROW, ROWS, plan_jobs
+from bench.archive.plan import FIGURE_ROWS, ROWS, plan_jobs
 from bench.archive.proxy import LOOPBACK, Network, Traffic
 from bench.archive.results import Comparison, Figure, Measurement, TablePrinter
 from bench.archive.scenario import VARIANTS, Scenario
@@ -59,7 +59,7 @@ def test_lifecycle_rows_run(tmp_path: Path) -> None:
 @pytest.mark.s3
 @pytest.mark.full
 def test_other_rows_run(tmp_path: Path) -> None:
-    rows = ["import", REPLAY_ROW, *FIGURE_ROWS]
+    rows = ["import", *FIGURE_ROWS]
     results = run_benchmark(tmp_path, *rows, "--shape", "2x2x1MiB", "--idle-seconds", "1")
     assert {result["row"] for result in results} == set(rows)
 

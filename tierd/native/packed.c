@@ -1,4 +1,4 @@
-/* Converts packed records to Python lists and to Arrow buffers. */
+/* Converts packed records to Python lists, to Arrow buffers and to the payload of a batch. */
 #include "packed.h"
 
 /* The values of `Column` in packed_records.py. */
@@ -130,5 +130,81 @@ static PyObject *arrow_buffers(PyObject *module, PyObject *args) {
                          finish_output(&array.data));
 }
 
+/* summarize_packed(packed) -> the fields of `Summary` in packed_records.py */
+static PyObject *summarize_packed(PyObject *module, PyObject *args) {
+    enum { MIN_RECORD_BYTES = 7 };
+    Packed packed;
+    if (!PyArg_ParseTuple(args, "O&", parse_packed, &packed)) return NULL;
+    if (!packed.count) return PyErr_Format(PyExc_ValueError, "no records");
+    Row first = row_at(&packed, 0);
+    long long size_bytes = 0, smallest_ms = INT64_MAX, largest_ms = INT64_MIN;
+    bool has_keys = true, is_dense = true;
+    for (size_t i = 0; i < packed.count; i++) {
+        Row row = row_at(&packed, i);
+        Field name, value;
+        size_bytes += MIN_RECORD_BYTES + size_of(field_at(&packed, row.key)) + size_of(field_at(&packed, row.value));
+        for (Cursor in = cursor_of(field_at(&packed, row.headers)); read_header(&in, &name, &value);)
+            size_bytes += size_of(name) + size_of(value);
+        smallest_ms = Py_MIN(smallest_ms, row.timestamp_ms);
+        largest_ms = Py_MAX(largest_ms, row.timestamp_ms);
+        has_keys &= row.key.length >= 0;
+        is_dense &= (uint64_t)row.offset - (uint64_t)first.offset == i;
+    }
+    return Py_BuildValue("LLLLNN", size_bytes, (long long)first.timestamp_ms, smallest_ms, largest_ms,
+                         PyBool_FromLong(has_keys), PyBool_FromLong(is_dense));
+}
+
+enum { MAX_VARINT_BYTES = 10, MAX_RECORD_OVERHEAD_BYTES = 1 + 6 * MAX_VARINT_BYTES };
+
+static inline uint8_t *write_varint(uint8_t *at, int64_t number) {
+    uint64_t rest = (uint64_t)number << 1 ^ (uint64_t)(number >> 63);
+    for (; rest > 0x7f; rest >>= 7) *at++ = (uint8_t)(rest | 0x80);
+    *at++ = (uint8_t)rest;
+    return at;
+}
+
+static void append_record(Output *out, const Packed *packed, size_t index, int64_t base_ms) {
+    Row row = row_at(packed, index);
+    Field fields[] = {field_at(packed, row.key), field_at(packed, row.value), field_at(packed, row.headers)};
+    Field name, value;
+    int64_t header_count = 0;
+    for (Cursor in = cursor_of(fields[2]); read_header(&in, &name, &value);) header_count++;
+    /* The varints before each field are written first, because the record starts with its length. */
+    uint8_t varints[MAX_RECORD_OVERHEAD_BYTES] = {0}, *ends[4] = {varints}, length[MAX_VARINT_BYTES];
+    uint8_t *at = write_varint(varints + 1, (int64_t)((uint64_t)row.timestamp_ms - (uint64_t)base_ms));
+    ends[1] = write_varint(write_varint(at, (int64_t)index), fields[0].length);
+    ends[2] = write_varint(ends[1], fields[1].length);
+    ends[3] = write_varint(ends[2], header_count);
+    size_t size = (size_t)(ends[3] - varints) + size_of(fields[0]) + size_of(fields[1]) + size_of(fields[2]);
+    append(out, length, (size_t)(write_varint(length, (int64_t)size) - length));
+    for (int i = 0; i < 3; i++) {
+        append(out, ends[i], (size_t)(ends[i + 1] - ends[i]));
+        append(out, fields[i].data, size_of(fields[i]));
+    }
+}
+
+/* encode_packed(packed, base_ms) -> the uncompressed payload of a batch, with offset deltas from 0 */
+static PyObject *encode_packed(PyObject *module, PyObject *args) {
+    Packed packed;
+    long long base_ms;
+    if (!PyArg_ParseTuple(args, "O&L", parse_packed, &packed, &base_ms)) return NULL;
+    size_t max_bytes = 0;
+    for (size_t i = 0; i < packed.count; i++) {
+        Row row = row_at(&packed, i);
+        max_bytes += (size_t)MAX_RECORD_OVERHEAD_BYTES + row.key.length + row.value.length + row.headers.length;
+    }
+    Output out = {0};
+    reserve(&out, max_bytes);
+    Py_BEGIN_ALLOW_THREADS
+    for (size_t i = 0; i < packed.count; i++) append_record(&out, &packed, i, base_ms);
+    Py_END_ALLOW_THREADS
+    return finish_output(&out);
+}
+
 PyMethodDef packed_methods[] = {
-    {"column_list", column_list, METH_VARARGS}, {"arrow_buffers", arrow_buffers, METH_VARARGS}, {NULL}};
+    {"column_list", column_list, METH_VARARGS},
+    {"arrow_buffers", arrow_buffers, METH_VARARGS},
+    {"summarize_packed", summarize_packed, METH_VARARGS},
+    {"encode_packed", encode_packed, METH_VARARGS},
+    {NULL},
+};

@@ -3,6 +3,7 @@
 import pytest
 
 from kit.fakes.clock import FakeClock
+from tierd.archive.records.batch_builder import BatchBuilder
 from tierd.base.errors import StartRefused
 from tierd.remote.metadata.kafka_topic_settings import KafkaTopicSettings
 from tierd.storage.format.batch import encode_batch
@@ -10,7 +11,7 @@ from tierd.storage.format.record_columns import RecordColumns
 from tierd.storage.format.records import Record
 from tierd.tools.replay import target_policy
 from tierd.tools.replay.progress import Span
-from tierd.tools.replay.record_checker import RecordChecker, measure
+from tierd.tools.replay.record_checker import RecordChecker
 from tierd.tools.replay.target_policy import TargetTopic
 
 NOW_MS = FakeClock().now_ms()
@@ -21,7 +22,8 @@ def prepare(settings, record, replayed=()):
     records.append(record)
     target = TargetTopic("copy", "id", 1, settings)
     checker = RecordChecker("t", target, replayed, FakeClock(), lambda _: None, is_compressed=False)
-    return checker.prepare(0, records, measure(records)), records
+    (batch,) = BatchBuilder(0, checker.batch_rules(encodes=False)).build(records, b"", b"")
+    return checker.check(batch), batch.records
 
 
 @pytest.mark.parametrize(

@@ -1,6 +1,6 @@
 """The entry point for reading records from a bucket: finds topics and plans reads. Blocking."""
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from difflib import get_close_matches
@@ -15,7 +15,7 @@ from tierd.archive.records.events import RecordBlock
 from tierd.archive.records.key_lookup import look_up_key
 from tierd.archive.records.listing import ArchiveListing, list_topics
 from tierd.archive.records.not_covered import NotCovered, NotCoveredKind, find_not_covered, select_deleted
-from tierd.archive.records.partition_log import load_partition_log
+from tierd.archive.records.partition_log import PartitionCut, load_partition_log
 from tierd.archive.records.reader import RecordReader
 from tierd.archive.records.selection import Selection
 from tierd.archive.segments.stoppable_group import stoppable_group
@@ -38,6 +38,8 @@ class ArchiveReader:
         self.inventory, self.include_deleted = inventory, include_deleted
         self.read_depth: ScanDepth | None = FOR_READING
         self.listing_depth: ScanDepth | None = FOR_LISTING
+        self.cuts: dict[PartitionId, PartitionCut] = {}
+        """Where every read ends these partitions."""
         self._contents: ArchiveContents | None = None
         self._names: frozenset[str] | None = None
         """The names to which the last scan was limited."""
@@ -45,6 +47,10 @@ class ArchiveReader:
     def forget_scan(self) -> None:
         """Make the next call scan the bucket again. Planned reads are not affected."""
         self._contents = None
+
+    def contents(self, names: Iterable[str] | None) -> ArchiveContents:
+        """Scan once for several topics, or for all. Later calls for any of them reuse the scan."""
+        return self._scan(None if names is None else frozenset().union(*map(stored_names, names)), self.read_depth)
 
     def topic(self, name: str) -> ArchivedTopic:
         """Scan only the topics that *name* can refer to.
@@ -102,6 +108,7 @@ class ArchiveReader:
             partitions = f"{counted(count, 'partition')}, numbered from 0"
             raise UsageError(f"topic {name!r} has no partition {numbers[-1]}: the archive has {partitions}")
         logs = [load_partition_log(contents, topic, number) for number in numbers]
+        logs = [log.with_cut(self.cuts.get(PartitionId(topic.topic_id, log.partition))) for log in logs]
         notes = [
             *find_not_covered(contents, [topic], selection),
             *_describe_deletions(contents, topic, selection, resume_at),

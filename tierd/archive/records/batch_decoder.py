@@ -6,12 +6,13 @@ from collections import deque
 from collections.abc import Callable, Generator, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass, field
-from functools import cache, lru_cache
+from functools import cache, lru_cache, partial
 from itertools import chain
 from operator import attrgetter
 from types import ModuleType
 
 from tierd import native
+from tierd.archive.records.batch_builder import BatchBuilder, BatchRules
 from tierd.archive.records.events import Event, Formatter, MissingRecords, RecordBlock, end_with_error
 from tierd.archive.records.packed_records import PackedRecords, take
 from tierd.archive.records.selection import Selection
@@ -74,11 +75,13 @@ class BatchDecoder:
         block_bytes: int,
         formatter: Formatter | None,
         describe_corruption: Callable[[int, int, int, str], MissingRecords],
+        rules: BatchRules | None = None,
     ) -> None:
         """*describe_corruption* gets the offset range and position of a batch that does not decode, and the reason."""
         self._partition, self._selection, self._block_bytes = partition, selection, block_bytes
         self._formatter, self._describe_corruption = formatter, describe_corruption
         self._pattern = None if selection.grep is None else _compile_pattern(selection.grep)
+        self._builder = None if rules is None else BatchBuilder(partition, rules)
         self.run_bytes = block_bytes // 8
         """The size of a run that is expected to fill one block."""
         self._last_bytes = 0
@@ -151,12 +154,13 @@ class BatchDecoder:
         lines = None
         if self._formatter is not None and records:
             lines = records, self._formatter, self._formatter(self._partition, records)
-        block = RecordBlock(self._partition, records, _offset_before(run, entries, index), lines)
+        batches = self._builder.build(records, run.data, entries) if self._builder else ()
+        block = RecordBlock(self._partition, records, _offset_before(run, entries, index), lines, batches)
         return block, index, sum(map(len, packed))
 
     def _decode_in_python(self, run: BatchRun, entries: bytes, index: int, start: int) -> Generator[Event, None, _Part]:
         """Decode the entries from *index* on, up to the size of a block or the first corrupt one."""
-        records, size_bytes = RecordColumns(), 0
+        records, size_bytes, select = RecordColumns(), 0, partial(self._select, run.data, entries)
         for *fields, next_offset, at in _ENTRY.iter_unpack(memoryview(entries)[index * _ENTRY.size :]):
             header = BatchHeader(*fields)
             if size_bytes >= self._block_bytes:
@@ -168,23 +172,23 @@ class BatchDecoder:
                     _check_offsets(records.offsets[count:], header)
                     size_bytes += batch_bytes
                     continue
-                yield self._select(records, start, reached)
+                yield select(records, start, reached)
                 records, start, size_bytes = RecordColumns(), reached, self._block_bytes
                 for part in iter_large_batch(memoryview(run.data)[at:], header, self._block_bytes):
                     _check_offsets(part.offsets, header)
                     reached = min(max(start, part.offsets[-1] + 1), run.stop)
-                    yield self._select(part, start, reached)
+                    yield select(part, start, reached)
                     start = reached
             except CorruptFile as error:
                 records = records[:count]
                 if reached < stop:
-                    yield self._select(records, start, reached)
+                    yield select(records, start, reached)
                     yield self._describe_corruption(reached, stop, run.data_position + at, error.reason)
                     records, start = RecordColumns(), stop
                 break
-        return self._select(records, start, max(start, _offset_before(run, entries, index))), index, size_bytes
+        return select(records, start, max(start, _offset_before(run, entries, index))), index, size_bytes
 
-    def _select(self, records: RecordColumns, start: int, stop: int) -> RecordBlock:
+    def _select(self, data: bytes, entries: bytes, records: RecordColumns, start: int, stop: int) -> RecordBlock:
         selection = self._selection
         records = records.select(start, stop, selection.since_ms, selection.until_ms, selection.key)
         if selection.headers:
@@ -192,7 +196,8 @@ class BatchDecoder:
             records = take(records, [index for index, pairs in enumerate(records.headers) if wanted.issubset(pairs)])
         if self._pattern is not None:
             records = take(records, self._pattern.find(records.values))
-        return RecordBlock(self._partition, records, stop)
+        batches = self._builder.build(records, data, entries) if self._builder else ()
+        return RecordBlock(self._partition, records, stop, batches=batches)
 
 
 def _check_offsets(offsets: list[int], header: BatchHeader) -> None:

@@ -12,6 +12,7 @@ from tierd.archive.records.plan import SegmentRead
 from tierd.archive.records.segment_indexes import Seek, find_start, needs_indexes
 from tierd.archive.segments.segment_objects import SegmentObjects
 from tierd.base.errors import CorruptFile
+from tierd.base.ids import PartitionId
 from tierd.config.topic_settings import MIB
 from tierd.remote.byte_range import ByteRange
 from tierd.remote.segment.chunk_decoder import ChunkDecoder
@@ -148,7 +149,7 @@ class ReadAhead:
         self._started: deque[SegmentDownload] = deque()
         self._max_window_bytes = max(min(max_window_bytes, bucket.transfers.memory.limit_bytes // 2), MIB)
         self._window_bytes = min(_FIRST_WINDOW_BYTES, self._max_window_bytes)
-        self._shared: _SharedObjects | None = None
+        self._shared: dict[PartitionId, _SharedObjects] = {}
         self._skipped_fills = 0
 
     def advance_to(self, read: SegmentRead) -> SegmentDownload:
@@ -199,7 +200,7 @@ class ReadAhead:
         return self._next
 
     def _start(self, read: SegmentRead) -> None:
-        self._next = None
-        if self._shared is None or self._shared.objects.segment is not read.row.remote:
-            self._shared = _SharedObjects(self._bucket, read.row.remote)
-        self._started.append(SegmentDownload(self._bucket, self._group, read, self._shared, self._range_bytes))
+        self._next, segment = None, read.row.remote
+        if (shared := self._shared.get(segment.part)) is None or shared.objects.segment is not segment:
+            shared = self._shared[segment.part] = _SharedObjects(self._bucket, segment)
+        self._started.append(SegmentDownload(self._bucket, self._group, read, shared, self._range_bytes))

@@ -1,10 +1,11 @@
 """What a record reader yields: blocks of records, and the offset ranges that it cannot read."""
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import TypeVar
 
+from tierd.archive.records.batch_builder import PreparedBatch
 from tierd.base.errors import Archived, CorruptFile, TierdError
 from tierd.remote.errors import KeyMissing, NotFound, RequestRefused
 from tierd.storage.format.record_columns import RecordColumns
@@ -27,6 +28,8 @@ class RecordBlock:
     """Where to resume: every selected record below this offset has been yielded, or reported as missing."""
     prepared: tuple[RecordColumns, Formatter, bytes] | None = field(default=None, compare=False, repr=False)
     """Records that a decoding thread has formatted, its formatter, and the result."""
+    batches: Iterable[PreparedBatch] = field(default=(), compare=False, repr=False)
+    """The same records, if the read has `BatchRules`. Iterate only once."""
 
     def format(self, formatter: Formatter) -> bytes:
         if self.prepared is not None and self.prepared[0] is self.records and self.prepared[1] == formatter:

@@ -2,13 +2,28 @@
 
 from collections.abc import Sequence
 from enum import IntEnum
+from itertools import chain
 from types import ModuleType
-from typing import Any
+from typing import Any, NamedTuple
 
 from tierd.storage.format.record_columns import RecordColumns
+from tierd.storage.format.records import Record, encode_records
 
 _ROW_BYTES = 40
 """The size of `Row` in tierd/native/packed.h."""
+_MIN_RECORD_BYTES = 7
+
+
+class Summary(NamedTuple):
+    size_bytes: int
+    """A lower bound of the uncompressed size of the records in a log."""
+    first_ms: int
+    smallest_ms: int
+    largest_ms: int
+    has_keys: bool
+    """Whether every record has a key."""
+    is_dense: bool
+    """Whether the offsets are consecutive."""
 
 
 class Column(IntEnum):
@@ -74,3 +89,30 @@ def take(records: RecordColumns, indexes: Sequence[int]) -> RecordColumns:
         rows = b"".join([records.rows[index * _ROW_BYTES : (index + 1) * _ROW_BYTES] for index in indexes])
         return PackedRecords(records.compiled, records.data, rows)
     return RecordColumns(*([column[index] for index in indexes] for column in records.columns))
+
+
+def view_offsets(records: RecordColumns) -> Sequence[int]:
+    """Return the offsets without building a list."""
+    if isinstance(records, PackedRecords):
+        return memoryview(records.rows).cast("q")[:: _ROW_BYTES // 8]
+    return records.offsets
+
+
+def summarize(records: RecordColumns) -> Summary:
+    """*records* must not be empty."""
+    if isinstance(records, PackedRecords):
+        return Summary(*records.compiled.summarize_packed(records.packed))
+    headers, times, offsets = list(chain.from_iterable(records.headers)), records.timestamps, records.offsets
+    names = "".join(name for name, _ in headers).encode(errors="surrogateescape")
+    fields = chain(records.keys, records.values, [names], (value for _, value in headers))
+    size_bytes = sum(map(len, filter(None, fields))) + _MIN_RECORD_BYTES * len(records)
+    is_dense = offsets == list(range(offsets[0], offsets[0] + len(offsets)))
+    return Summary(size_bytes, times[0], min(times), max(times), None not in records.keys, is_dense)
+
+
+def encode_payload(records: RecordColumns, base_ms: int) -> bytes:
+    """Return the uncompressed payload of a batch in which the records have consecutive offsets."""
+    if isinstance(records, PackedRecords):
+        payload: bytes = records.compiled.encode_packed(records.packed, base_ms)
+        return payload
+    return encode_records(map(Record, range(len(records)), *records.columns[1:]), 0, base_ms)

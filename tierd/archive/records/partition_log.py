@@ -1,7 +1,8 @@
 """Collects what a bucket scan has found of one partition, including the evidence of missing records."""
 
-from collections.abc import Sequence
-from dataclasses import dataclass, field
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from typing import NamedTuple
 
 from tierd.archive.inventory.archive_contents import ArchiveContents
 from tierd.archive.inventory.segment_list import ExclusionTest, SegmentList
@@ -11,6 +12,15 @@ from tierd.base.offset_ranges import Span
 from tierd.remote.metadata.heads import ALL_OFFSETS
 from tierd.remote.object_keys import ObjectKind
 from tierd.remote.status.views import ArchivedTopic
+
+
+class PartitionCut(NamedTuple):
+    """Where a consistent read ends a partition."""
+
+    stop: int
+    """It replaces the last stable offset."""
+    left_out: Mapping[int, int]
+    """By producer id, the offset from which its transactions count as aborted."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -33,6 +43,12 @@ class PartitionLog:
     """The key of a corrupt manifest at or after `log_end`. The end of its segment is unknown."""
     excluded: ExcludedRanges = field(default_factory=ExcludedRanges)
     """What the key index shows to have no selected record."""
+    cut: PartitionCut | None = None
+
+    def with_cut(self, cut: PartitionCut | None) -> "PartitionLog":
+        if cut is None:
+            return self
+        return replace(self, cut=cut, last_stable=max(self.last_stable, min(cut.stop, self.log_end)))
 
     @property
     def corrupt_head(self) -> str | None:

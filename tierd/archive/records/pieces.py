@@ -151,25 +151,37 @@ class PieceReader:
     def _split_segment(self, piece: Piece) -> list[Piece]:
         read = piece.step
         assert isinstance(read, SegmentRead)
-        segment, objects = read.row.remote, SegmentObjects(self._bucket, read.row.remote)
-        try:
-            decoder = objects.retry(objects.decoder)
-            offsets, times = load_sparse_indexes(self._bucket, segment, decoder)
-        except UNREADABLE:  # reading the piece reports the error
-            return [replace(piece, is_large=False)]
-        chunk_bytes = 0 if segment.stored_bytes is None else decoder.chunks.original_chunk_bytes
-        max_bytes = max(_ALL_PIECES_BYTES // len(self._plans), segment.size_bytes // _SEGMENT_SHARE, 2 * chunk_bytes)
-        positions = [0, *offsets.positions, segment.size_bytes, segment.size_bytes]
-        parts = []
-        for first, last in pairwise(_choose_cuts(offsets, read, max_bytes, self._direction)):
-            start = read.start if first < 0 else max(read.start, segment.base + offsets.relatives[first] + 1)
-            stop = read.stop if last == len(offsets) else min(read.stop, segment.base + offsets.relatives[last] + 1)
-            latest_ms = _latest_below(times, stop, segment)
-            if start < stop and (read.seek_ms is None or latest_ms >= read.seek_ms):
-                part = ByteRange(positions[first + 1], positions[last + 2])  # an entry points at or before its offset
-                step = replace(read, start=start, stop=stop, byte_range=part)
-                parts.append(replace(piece, step=step, is_large=False, latest_ms=latest_ms))
-        return parts
+        max_bytes = max(_ALL_PIECES_BYTES // len(self._plans), read.row.remote.size_bytes // _SEGMENT_SHARE)
+        parts = split_read(self._bucket, read, _FIRST_PIECE_BYTES, max_bytes, 0, self._direction)
+        return [replace(piece, step=step, is_large=False, latest_ms=latest_ms) for step, latest_ms in parts]
+
+
+def split_read(
+    bucket: Bucket, read: SegmentRead, first_bytes: int, max_bytes: int, min_entries: int, direction: int
+) -> list[tuple[SegmentRead, int]]:
+    """Return the parts of *read* that may have selected records, ascending, each with a bound for its timestamps.
+
+    In *direction*, their size doubles from *first_bytes* to *max_bytes*, or to two chunks of a transformed segment. It
+    is at least the average size of *min_entries* index entries or half chunks, which adjacent parts both download.
+    """
+    segment, objects = read.row.remote, SegmentObjects(bucket, read.row.remote)
+    try:
+        decoder = objects.retry(objects.decoder)
+        offsets, times = load_sparse_indexes(bucket, segment, decoder)
+    except UNREADABLE:  # reading it reports the error
+        return [(read, latest_record_ms(segment))]
+    chunk_bytes = 0 if segment.stored_bytes is None else decoder.chunks.original_chunk_bytes
+    first_bytes = max(first_bytes, min_entries * max(segment.size_bytes // (len(offsets) + 1), chunk_bytes // 2))
+    positions = [0, *offsets.positions, segment.size_bytes, segment.size_bytes]
+    parts = []
+    for first, last in pairwise(_choose_cuts(offsets, read, first_bytes, max(max_bytes, 2 * chunk_bytes), direction)):
+        start = read.start if first < 0 else max(read.start, segment.base + offsets.relatives[first] + 1)
+        stop = read.stop if last == len(offsets) else min(read.stop, segment.base + offsets.relatives[last] + 1)
+        latest_ms = _latest_below(times, stop, segment)
+        if start < stop and (read.seek_ms is None or latest_ms >= read.seek_ms):
+            part = ByteRange(positions[first + 1], positions[last + 2])  # an entry points at or before its offset
+            parts.append((replace(read, start=start, stop=stop, byte_range=part), latest_ms))
+    return parts
 
 
 def report_gap(log: PartitionLog, start: int, stop: int) -> MissingRecords:
@@ -193,16 +205,18 @@ def _is_large(step: Step) -> bool:
     return isinstance(step, SegmentRead) and step.size_bytes > max(_LARGE_BYTES, 2 * step.row.remote.indexes_bytes)
 
 
-def _choose_cuts(offsets: OffsetEntries, read: SegmentRead, max_bytes: int, direction: int) -> list[int]:
+def _choose_cuts(
+    offsets: OffsetEntries, read: SegmentRead, first_bytes: int, max_bytes: int, direction: int
+) -> list[int]:
     """Return ascending numbers of index entries around *read*. -1 is the segment's start, and len(offsets) its end."""
     first, last = offsets.floor_at(read.start - 1), offsets.floor_at(read.stop - 2) + 1
-    at, size_bytes, cuts = first if direction > 0 else last, _FIRST_PIECE_BYTES, {first, last}
+    at, size_bytes, cuts = first if direction > 0 else last, first_bytes, {first, last}
     while first <= at <= last:
         cuts.add(at)
         position = 0 if at < 0 else offsets.positions[at] if at < len(offsets) else read.row.remote.size_bytes
         target = bisect_left(offsets.positions, position + direction * size_bytes)
         at = max(at + 1, target) if direction > 0 else min(at, target) - 1
-        size_bytes = max(min(2 * size_bytes, max_bytes), _FIRST_PIECE_BYTES)
+        size_bytes = max(min(2 * size_bytes, max_bytes), first_bytes)
     return sorted(cuts)
 
 

@@ -37,6 +37,8 @@ class SegmentRead:
     """The batches of these offsets, if a key index has located them."""
     window: SegmentWindow | None = field(default=None, repr=False)
     """Keeps the neighbouring segments loaded, because they have the outcomes of its transactions."""
+    progress_bytes: int | None = None
+    """For a piece of a read, its share of that read's size."""
 
     @property
     def size_bytes(self) -> int:

@@ -7,6 +7,7 @@ from dataclasses import replace
 from functools import cached_property
 from itertools import takewhile
 
+from tierd.archive.records.batch_builder import BatchBuilder, BatchRules
 from tierd.archive.records.downloads import ReadAhead
 from tierd.archive.records.events import (
     UNREADABLE,
@@ -52,18 +53,18 @@ class RecordReader:
         topic_notes: Sequence[NotCovered] = (),
     ) -> None:
         """*resume_at* has, by partition, the `next_offset` of the last block that an earlier run has processed."""
-        self._bucket, self._resume_at = bucket, resume_at
+        self.bucket, self._resume_at = bucket, resume_at
         self.selection, self._topic_notices, self._topic_notes = selection, topic_notices, topic_notes
         self._unfinished = {log.partition for log in logs} if selection.limit == 0 else set()
         """The partitions whose end was not reached, because the limit or the caller has ended the read."""
-        self.plans = [plan_partition(log, selection, resume_at.get(log.partition, 0)) for log in logs]
+        self.plans = [plan_partition(log, self._selection_of(log), resume_at.get(log.partition, 0)) for log in logs]
         self._newest: NewestRecords | None = None
         self.done_bytes = 0
 
     @cached_property
     def total_bytes(self) -> int:
         """The size of the segments to read."""
-        with self._task_group() as group:
+        with self.task_group() as group:
             return sum(group.imap(lambda plan: plan.size_bytes, self.plans, _PLANS_IN_FLIGHT))
 
     def keep_newest(self, count: int) -> None:
@@ -74,23 +75,25 @@ class RecordReader:
         if not count:
             self.plans = [replace(plan, fixed_steps=()) for plan in self.plans]
             return
-        with self._task_group() as group:
-            self._newest = NewestRecords(self._bucket, group, self.plans, self.selection, count)
+        with self.task_group() as group:
+            self._newest = NewestRecords(self.bucket, group, self.plans, self.selection, count)
             self.plans = self._newest.search()
 
-    def events(self, *, skip_missing: bool = False, formatter: Formatter | None = None) -> Generator[Event, None, None]:
+    def events(
+        self, *, skip_missing: bool = False, formatter: Formatter | None = None, rules: BatchRules | None = None
+    ) -> Generator[Event, None, None]:
         """Yield the records and the missing ranges, in order. Close the generator to stop early.
 
         A missing range ends its partition unless *skip_missing* is set, so that a later run can resume there. With a
         limit it ends the read, because later partitions would use up the limit. The last block of a complete partition
-        has the end of the plan as its `next_offset`. *formatter* prepares `RecordBlock.format`.
-        Raises RemoteUnavailable.
+        has the end of the plan as its `next_offset`. *formatter* prepares `RecordBlock.format`, and *rules*
+        `RecordBlock.batches`. Raises RemoteUnavailable.
         """
         remaining = self.selection.limit
         if remaining == 0:
             return
         self._unfinished = {plan.log.partition for plan in self.plans}
-        with self._task_group() as group:
+        with self.task_group() as group:
             if remaining is None:
                 self._load_first_steps(group)
             steps: deque[Iterator[Step]] = deque()  # each is dropped after its turn, with the segments that it holds
@@ -100,22 +103,47 @@ class RecordReader:
                 steps.append(own)
                 reads.append(ahead)
             upcoming = (read for plan in self.plans for read in self._while_unfinished(plan, reads.popleft()))
-            downloads = ReadAhead(self._bucket, group, upcoming, self._count_bytes)
+            downloads = ReadAhead(self.bucket, group, upcoming, self.count_bytes)
             for plan in self.plans:
-                for event in _merge_missing(self._read_partition(plan, steps.popleft(), group, downloads, formatter)):
+                transactions = TransactionOutcomes(self.bucket, group, plan.log)
+                events = self.read_partition(
+                    plan,
+                    steps.popleft(),
+                    transactions,
+                    downloads,
+                    skip_missing=skip_missing,
+                    formatter=formatter,
+                    rules=rules,
+                )
+                for event in filter(None, events):
                     if isinstance(event, RecordBlock) and remaining is not None:
                         if len(event.records) >= remaining:
-                            records = event.records.first(remaining)
-                            yield RecordBlock(event.partition, records, records.offsets[-1] + 1)
+                            yield _truncate(event, remaining, rules)
                             return
                         remaining -= len(event.records)
                     yield event
-                    if isinstance(event, MissingRecords) and not skip_missing:
-                        if remaining is not None:
-                            self._unfinished.clear()
-                            return
-                        break
-                self._unfinished.remove(plan.log.partition)
+                    if isinstance(event, MissingRecords) and not skip_missing and remaining is not None:
+                        self._unfinished.clear()
+                        return
+
+    def read_partition(
+        self,
+        plan: ReadPlan,
+        steps: Iterator[Step | None],
+        transactions: TransactionOutcomes,
+        downloads: ReadAhead,
+        *,
+        skip_missing: bool,
+        formatter: Formatter | None = None,
+        rules: BatchRules | None = None,
+    ) -> Iterator[Event | None]:
+        """Yield the events of one plan, without the limit. A None in *steps* is passed on as a point to pause at."""
+        self._unfinished.add(plan.log.partition)
+        for event in _merge_missing(self._read_steps(plan, steps, transactions, downloads, formatter, rules)):
+            yield event
+            if isinstance(event, MissingRecords) and not skip_missing:
+                break
+        self._unfinished.remove(plan.log.partition)
 
     def merge_by_time(self, render: Renderer) -> Generator[list[bytes] | MissingRecords, None, None]:
         """Yield the rendered records of all partitions by time, and each missing range where it may have had records.
@@ -126,9 +154,9 @@ class RecordReader:
         if remaining == 0:
             return
         self._unfinished = set(partitions)
-        with self._task_group() as group:
+        with self.task_group() as group:
             self._load_first_steps(group)
-            pieces, merge = PieceReader(self._bucket, group, self.plans, self.selection), TimeMerge(partitions, render)
+            pieces, merge = PieceReader(self.bucket, group, self.plans, self.selection), TimeMerge(partitions, render)
             for item in TimeOrderedRead(self.plans, pieces, merge, self._check_end, self._filter):
                 if isinstance(item, PartitionEnd):
                     self._unfinished.remove(item.partition)
@@ -153,7 +181,7 @@ class RecordReader:
         """Return what the result does not include by design. Call it after the read, which may have ended early."""
         found = list(self._topic_notes)
         for plan in self.plans:
-            found += _describe_bounds(plan, self.selection, self._resume_at.get(plan.log.partition, 0))
+            found += _describe_bounds(plan, self._selection_of(plan.log), self._resume_at.get(plan.log.partition, 0))
         return [
             note for note in found if note.kind not in _AT_THE_END or not self._unfinished.issuperset(note.partitions)
         ]
@@ -181,46 +209,75 @@ class RecordReader:
         return event if self._newest is None else self._newest.filter(event)
 
     @contextmanager
-    def _task_group(self) -> Iterator[TaskGroup]:
-        group = self._bucket.transfers.group(Priority.BULK)
+    def task_group(self) -> Iterator[TaskGroup]:
+        group = self.bucket.transfers.group(Priority.BULK)
         try:
             yield group
         finally:
             group.shutdown(wait=False, cancel_futures=True)
 
-    def _count_bytes(self, size_bytes: int) -> None:
+    def count_bytes(self, size_bytes: int) -> None:
         self.done_bytes += size_bytes
 
-    def _read_partition(
-        self, plan: ReadPlan, steps: Iterator[Step], group: TaskGroup, downloads: ReadAhead, formatter: Formatter | None
-    ) -> Iterator[Event]:
-        log = plan.log
+    def _read_steps(
+        self,
+        plan: ReadPlan,
+        steps: Iterator[Step | None],
+        transactions: TransactionOutcomes,
+        downloads: ReadAhead,
+        formatter: Formatter | None,
+        rules: BatchRules | None,
+    ) -> Iterator[Event | None]:
+        log, selection = plan.log, self._selection_of(plan.log)
         if (resumed := self._resume_at.get(log.partition)) is not None:
-            stop = log.log_start if self.selection.to_offset is None else min(log.log_start, self.selection.to_offset)
-            if resumed == (self.selection.from_offset or 0):  # the earlier run may have preceded the first upload
+            stop = log.log_start if selection.to_offset is None else min(log.log_start, selection.to_offset)
+            if resumed == (selection.from_offset or 0):  # the earlier run may have preceded the first upload
                 resumed = max(resumed, log.archived_from)
             if resumed < stop:
                 yield MissingRecords(log.topic, log.partition, resumed, stop, MissingCause.DELETED, _DELETED)
-        transactions = TransactionOutcomes(self._bucket, group, log)
         for step in steps:
-            if isinstance(step, GapStep):
+            if step is None:
+                yield None
+            elif isinstance(step, GapStep):
                 yield RecordBlock(log.partition, RecordColumns(), step.start)
                 yield report_gap(log, step.start, step.stop)
-                continue
-            reader = SegmentReader(self._bucket, log, step, self.selection, transactions, formatter)
-            done_bytes = self.done_bytes + step.size_bytes
-            for event in reader.events(downloads):
-                self.done_bytes = min(self.done_bytes, done_bytes)
-                yield self._filter(event)
-            self.done_bytes = done_bytes
-            if reader.is_past_horizon:
+            elif (
+                yield from self._read_segment(
+                    SegmentReader(self.bucket, log, step, selection, transactions, formatter, rules), step, downloads
+                )
+            ):
                 break
         yield RecordBlock(log.partition, RecordColumns(), plan.stop)
         yield from self._check_end(plan, transactions)
 
+    def _read_segment(
+        self, reader: SegmentReader, read: SegmentRead, downloads: ReadAhead
+    ) -> Generator[Event, None, bool]:
+        """Return whether the partition ends here. Its buffers are freed on return, before the partition is paused."""
+        done_bytes = self.done_bytes + (read.size_bytes if read.progress_bytes is None else read.progress_bytes)
+        for event in reader.events(downloads):
+            self.done_bytes = min(self.done_bytes, done_bytes)
+            yield self._filter(event)
+        self.done_bytes = done_bytes
+        return reader.is_past_horizon
+
+    def _selection_of(self, log: PartitionLog) -> Selection:
+        """A cut at the known end of the log is no bound, so that an unknown end is still reported."""
+        selection = self.selection
+        stop = log.log_end if selection.to_offset is None else min(log.log_end, selection.to_offset)
+        if log.cut is None or log.cut.stop >= stop:
+            return selection
+        return replace(selection, to_offset=max(log.cut.stop, selection.from_offset or 0))
+
     def _check_end(self, plan: ReadPlan, transactions: TransactionOutcomes) -> Iterator[Event]:
-        yield from _check_unstable_end(plan, self.selection, transactions)
-        yield from _unknown_bounds(plan.log, self.selection)
+        yield from _check_unstable_end(plan, self._selection_of(plan.log), transactions)
+        yield from _unknown_bounds(plan.log, self._selection_of(plan.log))
+
+
+def _truncate(block: RecordBlock, count: int, rules: BatchRules | None) -> RecordBlock:
+    records = block.records.first(count)
+    batches = () if rules is None else BatchBuilder(block.partition, rules).truncate(block.batches, count)
+    return RecordBlock(block.partition, records, records.offsets[-1] + 1, batches=batches)
 
 
 def _check_unstable_end(plan: ReadPlan, selection: Selection, transactions: TransactionOutcomes) -> Iterator[Event]:
@@ -248,12 +305,12 @@ def _unknown_bounds(log: PartitionLog, selection: Selection) -> Iterator[Missing
     yield MissingRecords(log.topic, log.partition, log.log_end, None, MissingCause.CORRUPT, detail)
 
 
-def _merge_missing(events: Iterator[Event]) -> Iterator[Event]:
+def _merge_missing(events: Iterator[Event | None]) -> Iterator[Event | None]:
     """Join consecutive missing ranges that have the same cause. The result has the detail of the first."""
     pending: MissingRecords | None = None
     empty: RecordBlock | None = None
     for event in events:
-        if pending is not None:
+        if pending is not None and event is not None:
             if isinstance(event, RecordBlock) and not event.records:
                 if empty is None or empty.next_offset == pending.stop:
                     empty = event
@@ -287,7 +344,8 @@ def _describe_bounds(plan: ReadPlan, selection: Selection, resume_at: int) -> It
         yield note(
             NotCoveredKind.ARCHIVE_START, f"the archive starts at offset {log.log_start}, not {selection.from_offset}"
         )
-    if selection.read_committed and log.last_stable < min(log.log_end, selection.to_offset or log.log_end):
+    stop = log.log_end if selection.to_offset is None else min(log.log_end, selection.to_offset)
+    if selection.read_committed and log.last_stable < stop:
         yield note(
             NotCoveredKind.OPEN_TRANSACTION,
             f"offsets {log.last_stable} to {log.log_end - 1} are left out, because the transaction at offset "

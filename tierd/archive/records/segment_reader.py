@@ -6,6 +6,7 @@ from functools import cache, cached_property
 from itertools import chain
 
 from tierd import native
+from tierd.archive.records.batch_builder import BatchRules
 from tierd.archive.records.batch_decoder import MAX_INT64, BatchDecoder, BatchRun, to_int64
 from tierd.archive.records.batch_splitter import BatchSplitter
 from tierd.archive.records.downloads import ReadAhead
@@ -49,12 +50,15 @@ class SegmentReader:
         selection: Selection,
         transactions: TransactionOutcomes,
         formatter: Formatter | None = None,
+        rules: BatchRules | None = None,
     ) -> None:
-        """Threads decode a few blocks ahead, and with a *formatter* also prepare `RecordBlock.format`."""
+        """Threads decode a few blocks ahead, and also apply the *formatter* and the *rules* to them."""
         self._bucket, self._log, self._read, self._selection = bucket, log, read, selection
         self._segment = read.row.remote
         self._transactions = transactions
-        self._decoder = BatchDecoder(log.partition, selection, _BLOCK_BYTES, formatter, self._describe_corruption)
+        self._decoder = BatchDecoder(
+            log.partition, selection, _BLOCK_BYTES, formatter, self._describe_corruption, rules
+        )
         self._offset = read.start
         """The first offset that is neither in a run nor reported."""
         self._run = BatchRun(read.start, read.start)

@@ -23,6 +23,7 @@ from tierd.archive.segments.open_transactions import read_aborted
 from tierd.archive.segments.transaction_history import Outcome, outcome_of
 from tierd.base.errors import TierdError
 from tierd.remote.errors import NotFound
+from tierd.remote.metadata.heads import ALL_OFFSETS
 from tierd.remote.store_factory import Bucket
 from tierd.remote.transfer.task_group import TaskGroup
 from tierd.storage.format.snapshot_file import open_transactions, parse_snapshot
@@ -68,6 +69,7 @@ class TransactionOutcomes:
 
     def __init__(self, bucket: Bucket, group: TaskGroup, log: PartitionLog) -> None:
         self._bucket, self._group, self._list = bucket, group, log.segments
+        self._left_out = log.cut.left_out if log.cut else {}
         self._open: tuple[RemoteSegment, dict[int, int]] | None = None
         self._indexes: dict[int, Future[list[AbortedEntry]]]
         self._use(SegmentWindow(0, 0, ()), ())
@@ -84,6 +86,9 @@ class TransactionOutcomes:
             window = self._list.window_at(end)
             self._use(window, [*self._rows, *(row for row in window.rows if row.remote.base >= end)])
             self._indexes = indexes
+        for producer_id, first in self._left_out.items():
+            earlier = [entry for entry in outcomes.aborted[producer_id] if entry.first_offset < first]
+            outcomes.aborted[producer_id] = [*earlier, AbortedEntry(producer_id, first, ALL_OFFSETS, ALL_OFFSETS)]
         return outcomes
 
     def check_last_snapshot(self) -> None:

@@ -1,26 +1,30 @@
 """Checks that the target topic will accept and keep each record, and finds what cannot be sent unchanged. No I/O.
 
-The checks use built-in functions on whole columns, and visit single records only to describe a problem.
+The checks use the summary of a batch, and visit its records only to describe a problem or to adapt them to librdkafka.
 """
 
 import re
+import sys
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from enum import StrEnum
-from itertools import chain
-from typing import Any, NamedTuple
+from math import inf
 
+from tierd.archive.records.batch_builder import BatchRules, PreparedBatch
+from tierd.archive.records.packed_records import summarize
 from tierd.base.clock import Clock
 from tierd.base.errors import StartRefused
 from tierd.storage.format.batch_header import HEADER_BYTES, NO_TIMESTAMP
+from tierd.storage.format.compression import Codec
 from tierd.storage.format.record_columns import Headers, RecordColumns
 from tierd.tools.replay.progress import Span
 from tierd.tools.replay.target_policy import TargetTopic, check_size
 
 _UNSENDABLE = re.compile("[\0\ud800-\udfff]")
-_MIN_RECORD_BYTES = 7
+_SLICES_PER_S = 10
 _MAX_RECORD_OVERHEAD_BYTES = 32
 _MAX_LENGTH_BYTES = 5
+measure = summarize
 
 
 class Alteration(StrEnum):
@@ -36,35 +40,6 @@ ALTERATIONS = {
 }
 
 
-class Measurement(NamedTuple):
-    """What the checks need from all records of a slice."""
-
-    size_bytes: int
-    """A lower bound of their uncompressed size in a log."""
-    largest_bytes: int
-    """An upper bound of the size of a batch with only one of them."""
-    header_names: str
-    """Concatenated."""
-
-
-def measure(records: RecordColumns) -> Measurement:
-    value_lengths = list(map(len, filter(None, records.values)))
-    header_fields: list[Any] = list(chain.from_iterable(chain.from_iterable(filter(None, records.headers))))
-    names = "".join(header_fields[::2])
-    other_bytes = _total_length(records.keys) + _total_length(header_fields[1::2])
-    other_bytes += len(names.encode(errors="surrogatepass"))
-    overhead_bytes = HEADER_BYTES + _MAX_RECORD_OVERHEAD_BYTES + _MAX_LENGTH_BYTES * len(header_fields)
-    return Measurement(
-        sum(value_lengths) + other_bytes + _MIN_RECORD_BYTES * len(records),
-        max(value_lengths, default=0) + other_bytes + overhead_bytes,
-        names,
-    )
-
-
-def _total_length(items: Iterable[bytes | None]) -> int:
-    return sum(map(len, filter(None, items)))
-
-
 class RecordChecker:
     def __init__(
         self,
@@ -76,32 +51,51 @@ class RecordChecker:
         *,
         is_compressed: bool,
     ) -> None:
-        """With *is_compressed*, only the broker can tell whether a record is too large."""
+        """With *is_compressed*, librdkafka compresses, so only the broker can tell whether a record is too large."""
         self._topic, self._target, self._clock, self._warn = topic, target, clock, warn
         self._is_compressed = is_compressed
+        self._max_age, self._max_lead = target.max_age, target.max_lead
         self._reported: set[str] = set()
         self._partition_bytes = Counter[int]()
         for span in replayed:
             self._partition_bytes[span.partition] += span.size_bytes
 
-    def prepare(self, partition: int, records: RecordColumns, measured: Measurement) -> Counter[str]:
-        """Make the non-empty *records* sendable in place, and count those that change. Raises StartRefused."""
-        altered = Counter[str]()
-        if 0 in records.timestamps:
-            self._replace_timestamps(partition, records, altered)
-        names = measured.header_names
-        if "\0" in names or (not names.isascii() and _UNSENDABLE.search(names)):
-            self._replace_header_names(partition, records, altered)
-        self.check_timestamps(partition, records)
-        if self._target.is_compacted and None in records.keys:
+    def batch_rules(
+        self,
+        *,
+        encodes: bool,
+        max_batch_bytes: int | None = None,
+        records_per_s: float | None = None,
+        bytes_per_s: int | None = None,
+        cuts: Mapping[int, Sequence[int]] | None = None,
+    ) -> BatchRules:
+        """Return the rules for the batches that `check` gets. Without *encodes*, they are for librdkafka."""
+        codec = self._target.settings.get("compression.type", "").replace("uncompressed", "none").upper()
+        return BatchRules(
+            max_bytes=min(self._target.max_message_bytes, max_batch_bytes or sys.maxsize),
+            encodes=encodes,
+            target_codec=Codec.__members__.get(codec) if encodes else None,
+            records_per_slice=(records_per_s or inf) / _SLICES_PER_S,
+            bytes_per_slice=(bytes_per_s or inf) / _SLICES_PER_S,
+            cuts=cuts or {},
+        )
+
+    def check(self, batch: PreparedBatch) -> Counter[str]:
+        """Raise StartRefused unless the target would keep the batch. Return how many records had to be altered."""
+        partition, records, summary, target = batch.partition, batch.records, batch.summary, self._target
+        altered = Counter[str]() if batch.data else self._adapt_to_librdkafka(batch)
+        if summary.smallest_ms <= 0 or self._find_violation(
+            summary.smallest_ms, summary.largest_ms, self._clock.now_ms()
+        ):
+            self.check_timestamps(partition, records)
+        if not summary.has_keys and target.is_compacted:
             raise StartRefused(
                 f"{self._locate(partition, records, records.keys.index(None))} has no key, which the compacted topic "
-                f"{self._target.name} rejects; set its cleanup.policy=delete"
+                f"{target.name} rejects; set its cleanup.policy=delete"
             )
-        if not self._is_compressed and measured.largest_bytes > self._target.max_message_bytes:
-            self._check_record_sizes(partition, records)
-        self._partition_bytes[partition] += measured.size_bytes
-        check_size(self._target, partition, self._partition_bytes[partition])
+        self._check_record_sizes(partition, records, [len(batch.data)])
+        self._partition_bytes[partition] += batch.size_bytes
+        check_size(target, partition, self._partition_bytes[partition])
         return altered
 
     def check_timestamps(self, partition: int, records: RecordColumns) -> None:
@@ -110,17 +104,41 @@ class RecordChecker:
         if NO_TIMESTAMP in times:  # brokers exempt it from all limits
             self._warn_once(partition, records, times.index(NO_TIMESTAMP), "no timestamp (-1), and is sent without one")
             times = [time_ms for time_ms in times if time_ms != NO_TIMESTAMP] or [now_ms]
-        for limit, extreme, sign in ((target.max_age, min, -1), (target.max_lead, max, 1)):
-            if limit is None or sign * ((time_ms := extreme(times)) - now_ms) <= limit[0]:
-                continue
+        if violation := self._find_violation(min(times), max(times), now_ms):
+            time_ms, (limit_ms, setting) = violation
             record = self._locate(partition, records, records.timestamps.index(time_ms))
-            effect = "delete it at once" if limit[1] == "retention.ms" else "reject it"
-            direction, option = ("past", "--since") if sign < 0 else ("future", "--until")
+            effect = "delete it at once" if setting == "retention.ms" else "reject it"
+            direction, option = ("past", "--since") if time_ms < now_ms else ("future", "--until")
             raise StartRefused(
                 f"{record} has timestamp {time_ms}, {abs(time_ms - now_ms)} ms in the {direction}, "
-                f"so topic {target.name} with {limit[1]}={limit[0]} would {effect}; raise that setting, or select "
+                f"so topic {target.name} with {setting}={limit_ms} would {effect}; raise that setting, or select "
                 f"records with {option}"
             )
+
+    def _find_violation(self, smallest_ms: int, largest_ms: int, now_ms: int) -> tuple[int, tuple[int, str]] | None:
+        """Return a timestamp that is beyond a limit of the target, and that limit."""
+        if self._max_age is not None and now_ms - smallest_ms > self._max_age[0]:
+            return smallest_ms, self._max_age
+        if self._max_lead is not None and largest_ms - now_ms > self._max_lead[0]:
+            return largest_ms, self._max_lead
+        return None
+
+    def _adapt_to_librdkafka(self, batch: PreparedBatch) -> Counter[str]:
+        """Make the records sendable in place, check their sizes, and count those that change."""
+        partition, records, altered = batch.partition, batch.records, Counter[str]()
+        if 0 in records.timestamps:
+            self._replace_timestamps(partition, records, altered)
+        names = [name for headers in records.headers for name, _ in headers] if any(records.headers) else []
+        if _UNSENDABLE.search("".join(set(names))):
+            self._replace_header_names(partition, records, altered)
+        value_lengths = list(map(len, filter(None, records.values)))
+        largest_bytes = batch.size_bytes - sum(value_lengths) + max(value_lengths, default=0)
+        largest_bytes += HEADER_BYTES + _MAX_RECORD_OVERHEAD_BYTES + 2 * _MAX_LENGTH_BYTES * len(names)
+        if not self._is_compressed and (altered or largest_bytes > self._target.max_message_bytes):
+            self._check_record_sizes(
+                partition, records, map(_batch_bytes, records.keys, records.values, records.headers)
+            )
+        return altered
 
     def _replace_timestamps(self, partition: int, records: RecordColumns, altered: Counter[str]) -> None:
         now_ms = self._clock.now_ms()
@@ -147,9 +165,10 @@ class RecordChecker:
             self._reported.add(problem)
             self._warn(f"{self._locate(partition, records, index)} has {problem}")
 
-    def _check_record_sizes(self, partition: int, records: RecordColumns) -> None:
+    def _check_record_sizes(self, partition: int, records: RecordColumns, sizes: Iterable[int]) -> None:
+        """*sizes* are those of batches with one record each. A prepared batch of several is never too large."""
         limit_bytes = self._target.max_message_bytes
-        for index, size_bytes in enumerate(map(_batch_bytes, records.keys, records.values, records.headers)):
+        for index, size_bytes in enumerate(sizes):
             if size_bytes > limit_bytes:
                 raise StartRefused(
                     f"{self._locate(partition, records, index)} needs {size_bytes} bytes, but topic "

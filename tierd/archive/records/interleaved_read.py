@@ -1,0 +1,189 @@
+"""Reads all partitions of several topics side by side, roughly level in time, through one download window. Blocking.
+
+Large segments are split into pieces, and the piece that starts earliest is read next. Unlike a merge by time, this
+never holds back records, so a partition that waits has no buffer.
+"""
+
+import heapq
+from collections import Counter, deque
+from collections.abc import Generator, Iterator, Sequence
+from concurrent.futures import Future
+from contextlib import closing, suppress
+from dataclasses import dataclass, replace
+from itertools import chain, islice, tee
+from operator import itemgetter
+
+from tierd.archive.records.batch_builder import BatchRules
+from tierd.archive.records.downloads import ReadAhead
+from tierd.archive.records.events import UNREADABLE, Event
+from tierd.archive.records.pieces import BEFORE_ALL_MS, split_read
+from tierd.archive.records.plan import ReadPlan, SegmentRead, Step, latest_record_ms
+from tierd.archive.records.reader import RecordReader
+from tierd.archive.records.transactions import TransactionOutcomes
+from tierd.base.errors import RemoteUnavailable, TierdError
+from tierd.config.topic_settings import MIB
+from tierd.remote.transfer.task_group import TaskGroup
+
+_ALL_PIECES_BYTES = 24 * MIB
+"""One piece of each partition adds up to this, unless the limits below make them larger."""
+_MIN_PIECE_BYTES = MIB // 2
+_ALL_PIECES = 16_384
+"""How many pieces one segment of each partition may have in all, which bounds their memory."""
+_MIN_PIECE_ENTRIES = 8
+"""Adjacent pieces share the batches of one index entry, which are downloaded twice."""
+_ALL_PLANNED_STEPS = 64
+"""A partition is planned ahead by its share of this, but at least by two steps."""
+
+TopicEvent = tuple[int, Event | TierdError | None]
+"""The index of a topic, and one of its events, the error that has ended it, or None if it is complete."""
+
+
+@dataclass(slots=True, eq=False)
+class _Partition:
+    index: int
+    """Of its topic."""
+    plan: ReadPlan
+    transactions: TransactionOutcomes
+    events: Iterator[Event | None] | None = None
+    step: Step | TierdError | None = None
+    """What its current turn reads. None after the last step."""
+    is_done: bool = False
+
+    def feed_steps(self) -> Iterator[Step | None]:
+        while self.step is not None:
+            if isinstance(self.step, TierdError):
+                raise self.step
+            yield self.step
+            yield None
+
+
+_Turn = tuple[int, _Partition, Step | TierdError | None]
+"""The time at which the step starts, and the arguments of the turn."""
+
+
+class InterleavedRead:
+    """The readers must be of one bucket. Those with a limit are read first, one partition after another."""
+
+    def __init__(self, topics: Sequence[tuple[RecordReader, BatchRules]], *, skip_missing: bool) -> None:
+        self._topics, self._skip_missing = topics, skip_missing
+        self._dropped: set[int] = set()
+        self._current = 0
+
+    def drop(self, index: int) -> None:
+        """Read no more of a topic, and yield nothing more for it."""
+        self._dropped.add(index)
+
+    def events(self) -> Generator[TopicEvent, None, None]:
+        """Yield the events of each partition as `RecordReader.events` does. Raises RemoteUnavailable."""
+        interleaved = []
+        for index, (reader, rules) in enumerate(self._topics):
+            if reader.selection.limit is None and reader.plans:
+                interleaved.append(index)
+                continue
+            with closing(reader.events(skip_missing=self._skip_missing, rules=rules)) as events:
+                yield from self._guard(index, chain(events, [None]))
+        if interleaved:
+            with self._topics[0][0].task_group() as group:
+                yield from self._interleave(interleaved, group)
+
+    def _guard(self, index: int, events: Iterator[Event | None]) -> Iterator[TopicEvent]:
+        """Yield *events* until the topic is dropped, which an error of its own does too."""
+        try:
+            for event in events if index not in self._dropped else ():
+                yield index, event
+                if index in self._dropped:
+                    return
+        except RemoteUnavailable:
+            raise
+        except TierdError as error:
+            self.drop(index)
+            yield index, error
+
+    def _interleave(self, indexes: Sequence[int], group: TaskGroup) -> Iterator[TopicEvent]:
+        bucket = self._topics[0][0].bucket
+        partitions = [
+            _Partition(index, plan, TransactionOutcomes(bucket, group, plan.log))
+            for index in indexes
+            for plan in self._topics[index][0].plans
+        ]
+        unfinished = Counter(partition.index for partition in partitions)
+
+        def start(partition: _Partition) -> Iterator[_Turn]:
+            turns = self._plan_turns(partition, group, len(partitions))
+            first = next(turns)
+            if isinstance(first[2], SegmentRead) and partition.plan.selection.read_committed:
+                with suppress(*UNREADABLE):  # these requests would otherwise be made for one partition after another
+                    partition.transactions.in_segment(first[2].row.remote)
+            return chain([first], turns)
+
+        turns, ahead = tee(heapq.merge(*group.imap(start, partitions), key=itemgetter(0)))
+        reads = (step for _, part, step in ahead if isinstance(step, SegmentRead) and self._is_wanted(part, step))
+        downloads = ReadAhead(bucket, group, reads, lambda size: self._topics[self._current][0].count_bytes(size))
+        for _, partition, step in turns:
+            if self._is_wanted(partition):
+                self._current, partition.step = partition.index, step
+                yield from self._guard(partition.index, self._take_turn(partition, downloads, unfinished))
+
+    def _is_wanted(self, partition: _Partition, read: SegmentRead | None = None) -> bool:
+        is_empty = read is not None and not read.row.remote.size_bytes
+        return not (partition.is_done or partition.index in self._dropped or is_empty)
+
+    def _take_turn(
+        self, partition: _Partition, downloads: ReadAhead, unfinished: Counter[int]
+    ) -> Iterator[Event | None]:
+        """Yield the events of the partition's step, and None if that completes its topic."""
+        reader, rules = self._topics[partition.index]
+        if partition.events is None:
+            steps, transactions = partition.feed_steps(), partition.transactions
+            partition.events = reader.read_partition(
+                partition.plan, steps, transactions, downloads, skip_missing=self._skip_missing, rules=rules
+            )
+        for event in partition.events:
+            if event is None:
+                return
+            yield event
+        partition.is_done = True
+        unfinished[partition.index] -= 1
+        if not unfinished[partition.index]:
+            yield None
+
+    def _plan_turns(self, partition: _Partition, group: TaskGroup, partitions: int) -> Iterator[_Turn]:
+        """Yield the partition's turns. The indexes of its next large segments are downloaded in advance."""
+        steps, time_ms = partition.plan.steps, BEFORE_ALL_MS
+        piece_bytes = max(_ALL_PIECES_BYTES // partitions, _MIN_PIECE_BYTES)
+        planned: deque[tuple[Step, Future[list[tuple[SegmentRead, int]]] | None]] = deque()
+        try:
+            while self._is_wanted(partition):
+                for step in islice(steps, max(_ALL_PLANNED_STEPS // partitions, 2) - len(planned)):
+                    pieces = None
+                    if isinstance(step, SegmentRead) and step.size_bytes > 2 * max(
+                        piece_bytes, step.row.remote.indexes_bytes
+                    ):
+                        size_bytes = max(piece_bytes, step.size_bytes * partitions // _ALL_PIECES)
+                        pieces = group.submit(self._split, step, size_bytes)
+                    planned.append((step, pieces))
+                if not planned:
+                    break
+                step, pieces = planned.popleft()
+                if not isinstance(step, SegmentRead):
+                    yield time_ms, partition, step
+                    continue
+                segment = step.row.remote
+                time_ms = segment.smallest_timestamp_ms if (segment.smallest_timestamp_ms or 0) > 0 else time_ms
+                for read, latest_ms in pieces.result() if pieces else [(step, latest_record_ms(segment))]:
+                    if self._is_wanted(partition):
+                        yield time_ms, partition, read
+                    time_ms = latest_ms
+        except RemoteUnavailable:
+            raise
+        except TierdError as error:
+            yield BEFORE_ALL_MS, partition, error
+        yield BEFORE_ALL_MS, partition, None
+
+    def _split(self, read: SegmentRead, size_bytes: int) -> list[tuple[SegmentRead, int]]:
+        """Return the pieces of *read*, which share its progress, each with its latest timestamp. Runs in a task."""
+        pieces = split_read(self._topics[0][0].bucket, read, size_bytes, size_bytes, _MIN_PIECE_ENTRIES, 1)
+        return [
+            (replace(piece, progress_bytes=(read.size_bytes + number) // len(pieces)), latest_ms)
+            for number, (piece, latest_ms) in enumerate(pieces)
+        ] or [(read, latest_record_ms(read.row.remote))]

@@ -49,6 +49,7 @@ class LoweredReason(StrEnum):
 
     TRUNCATED = "truncated"
     LOG_END = "log_end"
+    LATER_COMMIT = "later_commit"
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -66,17 +67,22 @@ class LoweredOffset:
         why = "the log ends there"
         if self.reason is LoweredReason.TRUNCATED:
             why = "the log was truncated there after the commit, and the records that follow are new"
+        elif self.reason is LoweredReason.LATER_COMMIT:
+            why = "the archive has no offset that the group committed before the selected time"
         where = f"group {printable(self.group)}: the offset of {printable(self.topic, MAX_CHARS)}-{self.partition}"
         return f"{where} is lowered from {self.committed} to {self.offset}, because {why}"
 
 
 def clamp_offset(
-    group: str, committed: GroupOffset, start: int, end: int, epoch_starts: Mapping[int, int]
+    group: str, committed: GroupOffset, start: int, end: int, epoch_starts: Mapping[int, int], cut_ms: int | None = None
 ) -> tuple[GroupOffset, LoweredOffset | None]:
     """Move *committed* into a restored log, given the first offset of each of its leader epochs.
 
     An offset outside the log would let `auto.offset.reset` skip records. So would one above a truncation that replaced
     what the group had read. Only `log_epoch` is evidence of that: some clients commit the same epoch for years.
+
+    An offset that was committed after *cut_ms* becomes *start*. With that offset, the group would skip input whose
+    output the cut has removed, and without any, `auto.offset.reset` could skip it too.
     """
 
     def find_end(epoch: int | None) -> int:
@@ -88,10 +94,12 @@ def clamp_offset(
     epoch = committed.leader_epoch
     keeps_epoch = offset == committed.offset <= find_end(epoch) and epoch in epoch_starts
     clamped = replace(committed, offset=offset, leader_epoch=epoch if keeps_epoch else None, log_epoch=None)
-    if offset >= committed.offset:
-        return clamped, None
     reason = LoweredReason.LOG_END if offset == end else LoweredReason.TRUNCATED
-    return clamped, LoweredOffset(group, committed.topic, committed.partition, committed.offset, offset, reason)
+    if cut_ms is not None and committed.commit_ms > cut_ms and offset > start:
+        clamped, reason = replace(clamped, offset=start, leader_epoch=None, metadata=""), LoweredReason.LATER_COMMIT
+    if clamped.offset >= committed.offset:
+        return clamped, None
+    return clamped, LoweredOffset(group, committed.topic, committed.partition, committed.offset, clamped.offset, reason)
 
 
 def describe_lowered(lowered: Sequence[LoweredOffset]) -> Iterator[str]:

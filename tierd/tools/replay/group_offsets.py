@@ -1,6 +1,7 @@
 """Commits translated consumer group offsets in the cluster that `tierd replay` produces to. Blocking.
 
-The translation depends only on committed progress, so a run that is killed here can simply be repeated.
+The translation depends only on committed progress. The progress topic has each offset before the group does, so a run
+that is killed here can be repeated, and a later run can tell a replay's offset from one that a consumer has committed.
 """
 
 from array import array
@@ -10,6 +11,7 @@ from contextlib import closing
 from dataclasses import dataclass, replace
 from enum import StrEnum
 from functools import lru_cache, partial
+from typing import NamedTuple
 
 from confluent_kafka import KafkaError
 
@@ -17,12 +19,11 @@ from tierd.archive.records.archive_reader import ArchiveReader
 from tierd.archive.records.events import RecordBlock
 from tierd.archive.records.selection import Selection
 from tierd.tools.replay.offset_translation import SourceOffset, Translation, translate
-from tierd.tools.replay.progress import Progress, ReplayKey, Span
-from tierd.tools.replay.target_cluster import TargetCluster, TargetError
+from tierd.tools.replay.progress import OwnOffsets, Progress, ReplayKey, Span, TargetHistory, encode_own_offsets
+from tierd.tools.replay.target_cluster import UNREACHABLE, TargetCluster, TargetError
 from tierd.tools.replay.target_policy import TargetTopic
 
 _HAS_MEMBERS = (KafkaError.UNKNOWN_MEMBER_ID, KafkaError.REBALANCE_IN_PROGRESS, KafkaError.ILLEGAL_GENERATION)
-_UNREACHABLE = (KafkaError._TIMED_OUT, KafkaError._TRANSPORT)
 
 
 class GroupOutcome(StrEnum):
@@ -87,54 +88,113 @@ def translate_offsets(
     return {entry: translate_entry(entry) for entry in ordered}
 
 
+class TopicOffsets(NamedTuple):
+    key: ReplayKey
+    target: TargetTopic
+    history: TargetHistory
+    translations: Mapping[SourceOffset, Translation | None]
+
+
+class _GroupUpdate:
+    """The offsets of one group in one target."""
+
+    def __init__(self, topic: TopicOffsets, group: str, results: list[GroupResult]) -> None:
+        self.topic, self.group, self.results = topic, group, results
+        self.stored = topic.history.own_offsets.get((topic.key.topic_id, group), {})
+        self.own: OwnOffsets = dict(self.stored)
+
+    @property
+    def is_pending(self) -> bool:
+        return any(result.outcome is GroupOutcome.SET for result in self.results)
+
+    @property
+    def commits(self) -> dict[int, tuple[int, str]]:
+        return {
+            result.source.partition: (result.translation.offset, result.source.metadata)
+            for result in self.results
+            if result.outcome is GroupOutcome.SET and result.translation is not None
+        }
+
+    def compare(self, committed: Mapping[tuple[str, int], int], *, overwrite: bool) -> None:
+        """Decide each outcome, given the group's offsets in the cluster."""
+        restart_offsets = self.topic.history.restart_offsets or {}
+        for index, result in enumerate(self.results):
+            partition = result.source.partition
+            if (existing := committed.get((self.topic.target.name, partition))) is None:
+                self.own.pop(partition, None)
+                continue
+            is_obsolete = partition not in self.own and existing <= restart_offsets.get(partition, -1)
+            is_own = is_obsolete or existing in self.own.get(partition, ())
+            outcome = GroupOutcome.SET if is_own or overwrite else GroupOutcome.KEPT
+            if result.translation is not None and existing == result.translation.offset:
+                outcome, is_own = GroupOutcome.UNCHANGED, is_own or overwrite
+            self.results[index] = replace(result, existing=existing, outcome=outcome)
+            self.own[partition] = [existing] if is_own else []
+
+    def fail(self, error: TargetError | None) -> None:
+        """End the pending offsets with *error*, or without one because the group has members."""
+        if error is not None and error.code in UNREACHABLE:
+            raise error
+        is_active = error is None or error.code in _HAS_MEMBERS
+        outcome, text = (GroupOutcome.ACTIVE, None) if is_active else (GroupOutcome.FAILED, str(error))
+        self.results = [
+            replace(item, outcome=outcome, error=text) if item.outcome is GroupOutcome.SET else item
+            for item in self.results
+        ]
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TargetOffsetCommitter:
     cluster: TargetCluster
-    target: TargetTopic
-    target_exists: bool
+    progress_topic: str
     overwrite: bool
     dry_run: bool
 
-    def commit(self, translations: Mapping[SourceOffset, Translation | None]) -> list[GroupResult]:
-        """A group's failure is part of the result. Raises TargetError if the cluster is unreachable."""
-        by_group: dict[str, list[GroupResult]] = defaultdict(list)
-        for source, translation in translations.items():
-            by_group[source.group].append(GroupResult(source, translation, GroupOutcome.SET))
-        return [result for group, planned in by_group.items() for result in self._commit_group(group, planned)]
-
-    def _commit_group(self, group: str, results: list[GroupResult]) -> list[GroupResult]:
-        try:
-            if self.target_exists:
-                partitions = [result.source.partition for result in results]
-                existing = self.cluster.group_offsets(group, self.target.name, partitions)
-                results = [self._compare(result, existing.get(result.source.partition)) for result in results]
-            pending = [result for result in results if result.outcome is GroupOutcome.SET]
-            if pending and self.cluster.has_members(group):
-                return _fail_pending(results, GroupOutcome.ACTIVE, None)
-            if pending and not self.dry_run:
-                offsets = {
-                    result.source.partition: (result.translation.offset, result.source.metadata)
-                    for result in pending
-                    if result.translation is not None
-                }
-                self.cluster.commit_group_offsets(group, self.target.name, offsets)
-        except TargetError as error:
-            if error.code in _UNREACHABLE:
-                raise
-            if error.code in _HAS_MEMBERS:
-                return _fail_pending(results, GroupOutcome.ACTIVE, None)
-            return _fail_pending(results, GroupOutcome.FAILED, str(error))
+    def commit(self, topics: Sequence[TopicOffsets]) -> dict[str, list[GroupResult]]:
+        """Return the results by target, including a group's failure. Raises TargetError for the cluster's."""
+        updates = [update for topic in topics for update in _split_by_group(topic)]
+        committed = self.cluster.group_offsets({item.group for item in updates if not item.topic.target.is_planned})
+        for update in updates:
+            if isinstance(found := committed.get(update.group, {}), TargetError):
+                update.fail(found)
+            else:
+                update.compare(found, overwrite=self.overwrite)
+        active = self.cluster.have_members({update.group for update in updates if update.is_pending})
+        for update in updates:
+            if state := active.get(update.group):
+                update.fail(state if isinstance(state, TargetError) else None)
+        if not self.dry_run:
+            self._commit(updates)
+        results: dict[str, list[GroupResult]] = {topic.target.name: [] for topic in topics}
+        for update in updates:
+            results[update.topic.target.name] += update.results
         return results
 
-    def _compare(self, result: GroupResult, existing: int | None) -> GroupResult:
-        if existing is None:
-            return result
-        if result.translation is not None and existing == result.translation.offset:
-            return replace(result, existing=existing, outcome=GroupOutcome.UNCHANGED)
-        return replace(result, existing=existing, outcome=GroupOutcome.SET if self.overwrite else GroupOutcome.KEPT)
+    def _commit(self, updates: Sequence[_GroupUpdate]) -> None:
+        """Until a commit is confirmed, both the old and the new offset count as the replay's own."""
+        pending = {(update.group, update.topic.target.name): update for update in updates if update.is_pending}
+        for update in pending.values():
+            update.own |= {n: [*update.own.get(n, ()), offset] for n, (offset, _) in update.commits.items()}
+        self._store(updates)
+        errors = self.cluster.commit_group_offsets({name: update.commits for name, update in pending.items()})
+        for name, update in pending.items():
+            if name in errors:
+                update.fail(errors[name])
+            update.own |= {number: [offset] for number, (offset, _) in update.commits.items()}
+        self._store(updates)
+
+    def _store(self, updates: Sequence[_GroupUpdate]) -> None:
+        changed = [item for item in updates if item.own != item.stored]
+        records = [
+            encode_own_offsets(item.topic.key, item.topic.target.topic_id, item.group, item.own) for item in changed
+        ]
+        self.cluster.write_progress(self.progress_topic, records)
+        for item in changed:
+            item.stored = dict(item.own)
 
 
-def _fail_pending(results: Iterable[GroupResult], outcome: GroupOutcome, error: str | None) -> list[GroupResult]:
-    return [
-        replace(item, outcome=outcome, error=error) if item.outcome is GroupOutcome.SET else item for item in results
-    ]
+def _split_by_group(topic: TopicOffsets) -> list[_GroupUpdate]:
+    by_group: dict[str, list[GroupResult]] = defaultdict(list)
+    for source, translation in topic.translations.items():
+        by_group[source.group].append(GroupResult(source, translation, GroupOutcome.SET))
+    return [_GroupUpdate(topic, group, results) for group, results in by_group.items()]

@@ -6,10 +6,10 @@ last replayed record if there is none.
 
 from bisect import bisect_left, bisect_right
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
-from tierd.remote.metadata.group_offset_files import GroupFile
+from tierd.remote.metadata.group_offset_files import GroupOffset
 from tierd.remote.status.views import ArchivedTopic
 from tierd.tiering.metadata.kafka_restore_policy import LoweredOffset, clamp_offset
 from tierd.tools.replay.progress import Span
@@ -31,18 +31,24 @@ class Translation(NamedTuple):
 
 
 def select_offsets(
-    file: GroupFile, topic: ArchivedTopic, partitions: Collection[int], groups: Collection[str]
+    commits: Iterable[tuple[str, GroupOffset]],
+    topic: ArchivedTopic,
+    partitions: Collection[int],
+    stops: Mapping[int, int],
+    cut_ms: int | None,
 ) -> list[SourceOffset]:
-    """Return the offsets of *groups*, or of all groups, in these partitions of *topic*."""
-    found = []
-    for group in file.groups:
-        for entry in group.offsets if not groups or group.group in groups else ():
-            is_of_topic = entry.topic == topic.name if entry.topic_id is None else entry.topic_id == topic.topic_id
-            if is_of_topic and entry.partition in partitions and entry.offset >= 0:
-                epoch_starts = {item.epoch: item.start for item in topic.partitions[entry.partition].epochs}
-                clamped, lowered = clamp_offset(group.group, entry, 0, entry.offset, epoch_starts)
-                found.append(SourceOffset(group.group, entry.partition, clamped.offset, entry.metadata, lowered))
-    return found
+    """Return the offsets of the groups in these partitions of *topic*, lowered as in a restore that ends at *stops*."""
+    found = {}
+    for group, entry in commits:
+        if entry.partition in partitions and entry.offset >= 0:
+            log, end = topic.partitions[entry.partition], stops.get(entry.partition, entry.offset)
+            clamped, lowered = clamp_offset(
+                group, entry, 0, end, {item.epoch: item.start for item in log.epochs}, cut_ms
+            )
+            found[group, entry.partition] = SourceOffset(
+                group, entry.partition, clamped.offset, clamped.metadata, lowered
+            )
+    return list(found.values())
 
 
 def cut_points(offsets: Iterable[SourceOffset]) -> dict[int, list[int]]:
@@ -51,6 +57,13 @@ def cut_points(offsets: Iterable[SourceOffset]) -> dict[int, list[int]]:
     for entry in offsets:
         cuts[entry.partition].add(entry.offset)
     return {partition: sorted(found) for partition, found in cuts.items()}
+
+
+def can_join(cuts: Sequence[int], earlier: Span, later: Span) -> bool:
+    """Whether two spans may become one. A span with holes must not grow around a cut, or it would be read again."""
+    joined = earlier.join(later)
+    has_cut = bisect_right(cuts, joined.source_start) < bisect_left(cuts, joined.source_stop)
+    return not has_cut or (joined.is_source_dense and joined.is_target_dense)
 
 
 def is_cut_between(cuts: Sequence[int], earlier: Span, later: Span) -> bool:
@@ -69,7 +82,7 @@ def translate(offset: int, spans: Sequence[Span], read_offsets: Callable[[Span],
     span = spans[index]
     if offset <= span.source_start:
         return Translation(span.target_start, True)
-    if span.source_stop - span.source_start == span.records:
+    if span.is_source_dense:
         consumed = offset - span.source_start
     elif len(offsets := read_offsets(span)) == span.records:
         consumed = bisect_left(offsets, offset)

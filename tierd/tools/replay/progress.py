@@ -1,4 +1,4 @@
-"""The progress of `tierd replay`: the checkpoints that it stores in a Kafka topic, their key and their sum. No I/O.
+"""The progress of `tierd replay`: the records that it stores in a Kafka topic, their keys and their sum. No I/O.
 
 Each transaction adds one checkpoint under a new key, so compaction removes only those that were deleted.
 remote/LAYOUT.md, "Replay checkpoints", describes the format.
@@ -9,7 +9,8 @@ import hashlib
 import json
 from base64 import b64decode, b64encode
 from collections import Counter, defaultdict
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import asdict, dataclass, field, replace
 from typing import Any, NamedTuple
 
@@ -19,6 +20,14 @@ from tierd.base.errors import StartRefused, UsageError
 from tierd.remote.status.failures import printable
 
 _VERSION = 1
+_LEFT_OUT_VERSION = 2
+"""For a checkpoint with `left_out`, so that a release that would ignore that field refuses to resume."""
+_OFFSETS, _RESTART = b"offsets:", b"restart:"
+"""Key prefixes. No topic name has a colon, so a release that knows only checkpoints ignores these records."""
+
+ProgressRecord = tuple[bytes, bytes | None]
+OwnOffsets = dict[int, list[int]]
+"""By partition, the offsets that a group can have if only replays have set it. Empty once a consumer has moved it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,8 +63,12 @@ class Span(NamedTuple):
     size_bytes: int
 
     @property
+    def is_source_dense(self) -> bool:
+        return self.source_stop - self.source_start == self.records
+
+    @property
     def is_target_dense(self) -> bool:
-        """False if another producer has written between the records."""
+        """False if another producer has written between the records, or some were sent twice."""
         return self.target_stop - self.target_start == self.records
 
     def join(self, later: "Span") -> "Span":
@@ -78,6 +91,8 @@ class Progress:
     altered: Counter[str] = field(default_factory=Counter)
     """The number of records for each `Alteration`."""
     checkpoints: int = 0
+    left_out: set[tuple[int, int, int]] = field(default_factory=set)
+    """The partition, first offset and producer id of each transaction that was passed because it was open at a cut."""
 
     @property
     def records(self) -> int:
@@ -95,6 +110,7 @@ class Progress:
         self.skipped += later.skipped
         self.altered += later.altered
         self.checkpoints += 1
+        self.left_out |= later.left_out
 
 
 @dataclass(slots=True)
@@ -103,17 +119,42 @@ class TargetHistory:
 
     replays: dict[ReplayKey, Progress] = field(default_factory=dict)
     stale_keys: list[bytes] = field(default_factory=list)
-    """The checkpoints for deleted topics of the same name."""
+    """The records for deleted topics of the same name, and those from before a restart."""
+    own_offsets: dict[tuple[str, str], OwnOffsets] = field(default_factory=dict)
+    """By the id of the archived topic and the group."""
+    restart_offsets: Mapping[int, int] | None = None
+    """The target's end offsets at the last restart."""
+    restart_record: ProgressRecord | None = None
+    """Set if this run restarts. It must be stored before anything else."""
+    start_offsets: Mapping[int, int] = field(default_factory=dict)
+    """The target's log start offsets."""
+
+    @property
+    def is_restarted(self) -> bool:
+        return self.restart_record is not None
 
 
-def key_prefix(target: str) -> bytes:
-    return f"{target}/".encode()
+def target_of(record_key: bytes) -> str:
+    return record_key.partition(b"/")[0].removeprefix(_OFFSETS).removeprefix(_RESTART).decode(errors="replace")
+
+
+def encode_own_offsets(key: ReplayKey, target_id: str | None, group: str, offsets: OwnOffsets) -> ProgressRecord:
+    record_key = _OFFSETS + f"{key.target}/{target_id or ''}/{_digest([key.topic_id, group])}".encode()
+    return record_key, _encode(target_id=target_id, topic_id=key.topic_id, group=group, offsets=sorted(offsets.items()))
+
+
+def encode_restart(target: str, target_id: str | None, ends: Mapping[int, int]) -> ProgressRecord:
+    """Return the record that makes all earlier records for the target stale. A planned target has no id."""
+    return _RESTART + f"{target}/".encode(), _encode(target_id=target_id, offsets=sorted(ends.items()))
+
+
+def _encode(**fields: object) -> bytes:
+    return json.dumps({"version": _VERSION, **fields}, separators=(",", ":")).encode()
 
 
 def encode_checkpoint(key: ReplayKey, target_id: str | None, number: int, step: Progress) -> tuple[bytes, bytes]:
     """Return the key and the value of the checkpoint record."""
     document = {
-        "version": _VERSION,
         "archive_id": key.archive_id,
         "topic_id": key.topic_id,
         "target_id": target_id,
@@ -124,39 +165,40 @@ def encode_checkpoint(key: ReplayKey, target_id: str | None, number: int, step: 
         "skipped": [asdict(missing) for missing in step.skipped],
         "altered": step.altered,
     }
-    record_key = key_prefix(key.target) + f"{target_id or ''}/{key.id}/{number}".encode()
-    return record_key, json.dumps(document, separators=(",", ":")).encode()
+    if step.left_out:
+        document |= {"version": _LEFT_OUT_VERSION, "left_out": sorted(step.left_out)}
+    return f"{key.target}/{target_id or ''}/{key.id}/{number}".encode(), _encode(**document)
 
 
 def parse_history(
-    records: Iterable[tuple[bytes, bytes | None]], target: str, target_id: str | None, *, is_unwritten: bool
+    records: Iterable[ProgressRecord], target: str, target_id: str | None, *, is_unwritten: bool
 ) -> TargetHistory:
-    """Sum the committed records of the progress topic whose keys start with `key_prefix(target)`.
+    """Sum the committed records of the progress topic that are about *target*, in the order of the log.
 
     *is_unwritten* says that all end offsets of the target are 0, which is the only sign of a new topic in a cluster
     without topic ids. Raises StartRefused if a checkpoint is invalid or missing.
     """
-    history = TargetHistory()
+    current, superseded = _find_current(records)
+    history = TargetHistory(stale_keys=superseded)
     steps: dict[ReplayKey, dict[int, Progress]] = defaultdict(dict)
-    for record_key, value in dict(records).items():
-        if value is None:
-            continue
-        try:
+    for record_key, value in current.items():
+        with _parsing(record_key):
             document = json.loads(value)
-            if document["version"] != _VERSION:
+            if document["version"] not in (_VERSION, _LEFT_OUT_VERSION):
                 raise ValueError("a newer version of tierd wrote it")
-            if document["target_id"] != target_id or (target_id is None and is_unwritten):
+            is_of_target = document["target_id"] == target_id
+            if record_key.startswith(_RESTART):  # it is never deleted, because the records before it would return
+                ends = {int(number): int(end) for number, end in document["offsets"]}
+                history.restart_offsets = ends if is_of_target or document["target_id"] is None else None
+            elif is_of_target and record_key.startswith(_OFFSETS):
+                offsets = {int(number): list(map(int, row)) for number, row in document["offsets"]}
+                history.own_offsets[document["topic_id"], document["group"]] = offsets
+            elif not is_of_target or (target_id is None and is_unwritten):
                 history.stale_keys.append(record_key)
-                continue
-            selection = _parse_selection(document["selection"])
-            key = ReplayKey(document["archive_id"], document["topic_id"], target, selection)
-            steps[key][int(document["number"])] = _parse_step(document)
-        except (ValueError, KeyError, TypeError, AttributeError, RecursionError, UsageError) as error:
-            name = printable(record_key.decode(errors="replace"))
-            raise StartRefused(
-                f"cannot parse the checkpoint {name} in the progress topic: {printable(str(error))}; "
-                "upgrade tierd, or choose another topic with --progress-topic"
-            ) from None
+            else:
+                selection = _parse_selection(document["selection"])
+                key = ReplayKey(document["archive_id"], document["topic_id"], target, selection)
+                steps[key][int(document["number"])] = _parse_step(document)
     for key, numbered in steps.items():
         progress = history.replays[key] = Progress()
         for number in range(len(numbered)):
@@ -169,12 +211,37 @@ def parse_history(
     return history
 
 
+def _find_current(records: Iterable[ProgressRecord]) -> tuple[dict[bytes, bytes], list[bytes]]:
+    """Return the last value of each key that was written since the last restart, and the other undeleted keys."""
+    current, superseded = dict[bytes, bytes | None](), dict[bytes, bytes | None]()
+    for key, value in records:
+        if key.startswith(_RESTART):
+            current, superseded = {}, superseded | current
+        superseded.pop(key, None)
+        current[key] = value
+    stale = [key for key, value in superseded.items() if value is not None]
+    return {key: value for key, value in current.items() if value is not None}, stale
+
+
+@contextmanager
+def _parsing(record_key: bytes) -> Iterator[None]:
+    try:
+        yield
+    except (ValueError, KeyError, TypeError, AttributeError, RecursionError, UsageError) as error:
+        name = printable(record_key.decode(errors="replace"))
+        raise StartRefused(
+            f"cannot parse the checkpoint {name} in the progress topic: {printable(str(error))}; "
+            "upgrade tierd, or choose another topic with --progress-topic"
+        ) from None
+
+
 def _parse_step(document: dict[str, Any]) -> Progress:
     return Progress(
         {int(partition): int(offset) for partition, offset in document["positions"]},
         [Span(*map(int, row)) for row in document["spans"]],
         [MissingRecords(**{**row, "cause": MissingCause(row["cause"])}) for row in document["skipped"]],
         Counter({str(kind): int(count) for kind, count in document["altered"].items()}),
+        left_out={(int(number), int(first), int(producer)) for number, first, producer in document.get("left_out", ())},
     )
 
 

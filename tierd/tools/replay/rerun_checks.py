@@ -12,7 +12,7 @@ from tierd.base.errors import StartRefused
 from tierd.base.text import counted
 from tierd.remote.status.failures import printable
 from tierd.remote.status.views import ArchivedTopic
-from tierd.tools.replay.progress import Progress, ReplayKey
+from tierd.tools.replay.progress import Progress, ReplayKey, TargetHistory
 
 _MAX_LISTED = 3
 _MAX_SELECTION_CHARS = 10_000
@@ -36,8 +36,15 @@ def deletion_warnings(key: ReplayKey, progress: Progress, start_offsets: Mapping
         first = min(passed)
         yield (
             f"replayed records were deleted from {counted(len(passed), 'partition')} ({key.target}-{first} starts at "
-            f"offset {start_offsets[first]}) and are not sent again; to start over, delete the topic, or use --to-topic"
+            f"offset {start_offsets[first]}) and are not sent again; to start over, empty the topic and add --restart"
         )
+
+
+def is_restart_resumable(key: ReplayKey, history: TargetHistory) -> bool:
+    """Whether this replay has written to the target since a restart, and the target still has all of that."""
+    spans = history.replays.get(key, Progress()).spans
+    is_intact = all(span.target_start >= history.start_offsets.get(span.partition, 0) for span in spans)
+    return history.restart_offsets is not None and key in history.replays and is_intact
 
 
 def check_relative_times(key: ReplayKey, replays: Mapping[ReplayKey, Progress]) -> None:

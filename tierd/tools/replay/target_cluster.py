@@ -1,10 +1,9 @@
-"""The admin and consumer requests of `tierd replay` to the target cluster. Blocking; every call has a time limit."""
+"""The requests of `tierd replay` to the target cluster, apart from sending records. Blocking, with time limits."""
 
 import time
-from collections.abc import Callable, Collection, Generator, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future, wait
 from contextlib import closing
-from functools import partial
 from typing import Any, TypeVar
 
 from confluent_kafka import (
@@ -15,20 +14,24 @@ from confluent_kafka import (
     KafkaError,
     KafkaException,
     Message,
+    Producer,
     TopicPartition,
 )
-from confluent_kafka.admin import NewTopic, OffsetSpec
+from confluent_kafka.admin import ConfigEntry, ConfigResource, NewTopic, OffsetSpec
 
 from tierd.base import ids
 from tierd.base.clock import Clock
-from tierd.base.errors import StartRefused, TierdError
-from tierd.kafka_client.admin import DENIED, KafkaAdmin, require
+from tierd.base.errors import TierdError
+from tierd.kafka_client.admin import DENIED, KafkaAdmin, describe_names, require
 from tierd.kafka_client.group_offset_client import GroupOffset, GroupOffsetClient
 from tierd.remote.status.failures import printable
-from tierd.tools.replay.progress import key_prefix
+from tierd.tools.replay.progress import ProgressRecord, target_of
 from tierd.tools.replay.target_policy import TargetTopic
 
+K = TypeVar("K")
 T = TypeVar("T")
+Offsets = dict[str, dict[int, int]]
+"""By topic and partition."""
 
 _DEFAULTS = {"client.id": "tierd-replay", "allow.auto.create.topics": "false"}
 _SILENT = {"log_level": "0", "log.queue": "true"}
@@ -44,7 +47,14 @@ _CONSUMER = {
     "queued.max.messages.kbytes": "8192",
     "fetch.max.bytes": "8388608",
 }
+_PRODUCER = {"acks": "all", "enable.idempotence": "false", "max.in.flight": "1", "compression.type": "none"}
 _POLL_S = 0.05
+_BATCH = 100
+"""The topics or groups in one request, or in one set of concurrent requests."""
+_MAX_NEW_PARTITIONS = 5_000
+"""A KRaft controller refuses a request that needs 10,000 metadata records."""
+_REFUSED = (KafkaError.INVALID_CONFIG, KafkaError.POLICY_VIOLATION)
+UNREACHABLE = (KafkaError._TIMED_OUT, KafkaError._TRANSPORT)
 _MISCONFIGURED = (KafkaError._AUTHENTICATION, KafkaError._SSL)
 _UNKNOWN_TOPIC = (KafkaError.UNKNOWN_TOPIC_OR_PART, KafkaError._UNKNOWN_TOPIC, KafkaError._UNKNOWN_PARTITION)
 _TRANSIENT = (
@@ -75,6 +85,9 @@ class TargetCluster:
         self.servers, self.properties, self.timeout_s, self._clock = servers, properties, timeout_s, clock
         self._admin = KafkaAdmin(self._settings({}, {}), timeout_s, "invalid client properties")
         self._client = self._call("connect to the cluster", self._admin.open)
+        self.format_error = self._admin.format_error
+        self._broker_id: int | None = None
+        self._producer: Producer | None = None
         self._offsets = GroupOffsetClient(self._admin.properties, timeout_s)
 
     def _settings(self, defaults: Mapping[str, str], required: Mapping[str, str]) -> dict[str, str]:
@@ -101,7 +114,7 @@ class TargetCluster:
             if (cause := self._admin.connection_error) is not None and cause.code() in _MISCONFIGURED:
                 raise self.explain("connect to the cluster", cause)
         try:
-            cluster_id = str(response.result().cluster_id)
+            cluster = response.result()
         except KafkaException as error:
             failure = self.explain("connect to the cluster", error.args[0])
             if self._admin.connection_error is not None:
@@ -111,107 +124,156 @@ class TargetCluster:
             hint = f"check that this is a Kafka listener for security.protocol={protocol}; -X debug=broker has details"
             raise TargetError(f"{failure}; {hint}", failure.code) from None
         self._admin.connection_error = None
-        return cluster_id
+        self._broker_id = next((node.id for node in cluster.nodes), None)
+        return str(cluster.cluster_id)
 
-    def _call(self, action: str, request: Callable[[], T], final: Collection[int] = ()) -> T:
-        """Repeat *request* while it fails with a transient error that is not in *final*, until the timeout."""
-        deadline_ms = self._deadline_ms(self.timeout_s)
-        while True:
-            try:
-                return request()
-            except KafkaException as error:
-                code = error.args[0].code()
-                if code in final or code not in _TRANSIENT or self._clock.monotonic_ms() >= deadline_ms:
-                    raise self.explain(action, error.args[0]) from None
-            time.sleep(_POLL_S)
+    def _call(self, action: str, request: Callable[[], T]) -> T:
+        """Repeat *request* while it fails with a transient error, until the timeout."""
+        result = self._call_each([None], lambda _: {None: _attempt(request)})[None]
+        if isinstance(result, KafkaError):
+            raise self.explain(action, result)
+        return result
+
+    def _call_each(
+        self,
+        keys: Iterable[K],
+        request: Callable[[list[K]], Mapping[K, T | KafkaError]],
+        final: Collection[int] = (),
+        size: int = _BATCH,
+    ) -> dict[K, T | KafkaError]:
+        """Request *size* keys at a time. Repeat those with a transient error that is not *final*, until the timeout."""
+        remaining, results = list(keys), dict[K, T | KafkaError]()
+        for start in range(0, len(remaining), size):
+            pending, deadline_ms = remaining[start : start + size], self._deadline_ms(self.timeout_s)
+            while True:
+                results |= request(pending)
+                errors = {key: error for key in pending if isinstance(error := results[key], KafkaError)}
+                pending = [
+                    key for key, error in errors.items() if error.code() in _TRANSIENT and error.code() not in final
+                ]
+                if not pending or self._clock.monotonic_ms() >= deadline_ms:
+                    break
+                time.sleep(_POLL_S)
+            if unanswered := [error for error in errors.values() if error.code() in UNREACHABLE]:
+                return results | dict.fromkeys(remaining[start + size :], unanswered[0])
+        return results
 
     def _deadline_ms(self, timeout_s: float) -> float:
         return self._clock.monotonic_ms() + 1000 * timeout_s
 
-    def find_topic(self, name: str) -> TargetTopic | None:
-        try:
-            return self._call(f"describe topic {name}", lambda: self._describe(name), _UNKNOWN_TOPIC)
-        except TargetError as error:
-            if error.code in _UNKNOWN_TOPIC:
-                return None
-            raise
+    def broker_settings(self) -> dict[str, str]:
+        """Return the settings of one broker, or none if they are hidden. Call `connect` first."""
+        resource = ConfigResource(ConfigResource.Type.BROKER, str(self._broker_id or 0))
+        entries = _attempt(lambda: _only(self._client.describe_configs([resource], request_timeout=self.timeout_s)))
+        return {} if isinstance(entries, KafkaError) else _values(entries)
 
-    def _describe(self, name: str) -> TargetTopic:
-        topic = require(self._admin.describe_topics([name])[name])
-        entries = require(self._admin.describe_configs([name])[name])
-        settings = {key: entry.value for key, entry in entries.items() if entry.value is not None}
-        return TargetTopic(name, None if topic.id == ids.NO_ID else str(topic.id), topic.partitions, settings)
+    def find_topics(self, names: Iterable[str], *, are_new: bool = False) -> dict[str, TargetTopic]:
+        """Omit the topics that do not exist. With *are_new*, wait for them instead."""
+        found, absent = {}, () if are_new else _UNKNOWN_TOPIC
+        for name, topic in self._call_each(names, self._describe, absent).items():
+            if not isinstance(topic, KafkaError):
+                found[name] = topic
+            elif topic.code() not in absent:
+                raise self.explain(f"describe topic {name}", topic)
+        return found
 
-    def create_topic(
-        self, name: str, partitions: int, candidates: Sequence[Mapping[str, str]], *, dry_run: bool = False
-    ) -> TargetTopic:
-        """Create the topic with the first settings that the cluster accepts. Raises StartRefused if there are none."""
-        for settings in candidates:
-            request = NewTopic(name, partitions, config=dict(settings))
+    def _describe(self, names: list[str]) -> dict[str, TargetTopic | KafkaError]:
+        topics = self._admin.describe_topics(names)
+        known = [name for name in names if not isinstance(topics[name], KafkaError)]
+        configs = self._admin.describe_configs(known) if known else {}
+
+        def combine(name: str) -> TargetTopic:
+            topic = require(topics[name])
+            topic_id = None if topic.id == ids.NO_ID else str(topic.id)
+            return TargetTopic(name, topic_id, topic.partitions, _values(require(configs[name])))
+
+        return {name: _attempt(combine, name) for name in names}
+
+    def create_topics(self, planned: Sequence[TargetTopic], *, validate_only: bool) -> dict[str, KafkaError]:
+        """Create the topics that do not exist, and return the errors of those that a policy or setting prevents."""
+        topics = {
+            item.name: NewTopic(item.name, item.partitions, config=dict(item.requested or {})) for item in planned
+        }
+
+        def check(name: str, response: Future[None]) -> None:
             try:
-                self._call(f"create topic {name}", partial(self._create, request, dry_run=dry_run))
-                break
-            except TargetError as error:
-                if error.code not in (KafkaError.INVALID_CONFIG, KafkaError.POLICY_VIOLATION):
+                response.result()
+            except KafkaException as error:
+                if error.args[0].code() != KafkaError.TOPIC_ALREADY_EXISTS:
                     raise
-                if settings is candidates[-1]:
-                    raise StartRefused(f"{error}; create the topic yourself") from None
-        if dry_run:
-            return TargetTopic(name, None, partitions, settings)
-        return self._call(f"describe the new topic {name}", lambda: self._describe(name))
+                require(self._describe([name])[name])  # a transient error while a ZooKeeper cluster is deleting it
 
-    def _create(self, topic: NewTopic, *, dry_run: bool) -> None:
-        try:
-            _only(self._client.create_topics([topic], validate_only=dry_run, request_timeout=self.timeout_s))
-        except KafkaException as error:
-            if error.args[0].code() != KafkaError.TOPIC_ALREADY_EXISTS:
-                raise
-            self._describe(topic.topic)  # a transient error while a ZooKeeper cluster is still deleting the topic
+        def request(names: list[str]) -> dict[str, KafkaError | None]:
+            batch = [topics[name] for name in names]
+            responses = self._client.create_topics(batch, validate_only=validate_only, request_timeout=self.timeout_s)
+            return {name: _attempt(check, name, response) for name, response in responses.items()}
 
-    def start_offsets(self, topic: TargetTopic) -> dict[int, int]:
-        return self._list_offsets(topic, OffsetSpec.earliest, IsolationLevel.READ_UNCOMMITTED)
+        size = max(1, min(_BATCH, _MAX_NEW_PARTITIONS // max((item.partitions for item in planned), default=1)))
+        errors = {
+            name: error for name, error in self._call_each(topics, request, size=size).items() if error is not None
+        }
+        for name, error in errors.items():
+            if error.code() not in _REFUSED:
+                raise self.explain(f"create topic {name}", error)
+        return errors
 
-    def end_offsets(self, topic: TargetTopic) -> dict[int, int]:
-        return self._list_offsets(topic, OffsetSpec.latest, IsolationLevel.READ_UNCOMMITTED)
+    def start_offsets(self, topics: Sequence[TargetTopic]) -> Offsets:
+        return self._list_offsets(topics, OffsetSpec.earliest, IsolationLevel.READ_UNCOMMITTED)
 
-    def stable_offsets(self, topic: TargetTopic) -> dict[int, int]:
-        return self._list_offsets(topic, OffsetSpec.latest, IsolationLevel.READ_COMMITTED)
+    def end_offsets(self, topics: Sequence[TargetTopic]) -> Offsets:
+        return self._list_offsets(topics, OffsetSpec.latest, IsolationLevel.READ_UNCOMMITTED)
 
-    def _list_offsets(self, topic: TargetTopic, spec: Any, isolation: Any) -> dict[int, int]:
-        def request() -> dict[int, int]:
-            self._admin.fetch_metadata(topic.name)  # refreshes the leaders
-            names = [ids.TopicPartition(topic.name, number) for number in range(topic.partitions)]
-            responses = self._admin.list_offsets(names, spec, isolation)
-            return {name.partition: require(response).offset for name, response in responses.items()}
+    def _stable_offsets(self, topics: Sequence[TargetTopic]) -> Offsets:
+        return self._list_offsets(topics, OffsetSpec.latest, IsolationLevel.READ_COMMITTED)
 
-        return self._call(f"list the offsets of {topic.name}", request)
+    def _list_offsets(self, topics: Sequence[TargetTopic], spec: Any, isolation: Any) -> Offsets:
+        def request(names: list[ids.TopicPartition]) -> Mapping[ids.TopicPartition, Any]:
+            _attempt(self._admin.fetch_metadata, topics[0].name if len(topics) == 1 else None)  # refreshes the leaders
+            return self._admin.list_offsets(names, spec, isolation)
 
-    def await_transactions(self, topic: TargetTopic, ends: Mapping[int, int], timeout_s: float) -> bool:
-        """Wait until the transactions below *ends* have ended, and return whether they have."""
+        partitions = [ids.TopicPartition(topic.name, number) for topic in topics for number in range(topic.partitions)]
+        found: Offsets = {topic.name: {} for topic in topics}
+        for name, result in self._call_each(partitions, request, size=30 * _BATCH).items():
+            if isinstance(result, KafkaError):
+                raise self.explain(f"list the offsets of {name.topic}", result)
+            found[name.topic][name.partition] = result.offset
+        return found
+
+    def await_transactions(
+        self, topics: Sequence[TargetTopic], ends: Mapping[str, Mapping[int, int]], timeout_s: float
+    ) -> set[str]:
+        """Wait until the transactions below *ends* have ended. Return the topics in which one is still open."""
         deadline_ms = self._deadline_ms(timeout_s)
-        while any(stable < ends[number] for number, stable in self.stable_offsets(topic).items()):
-            if self._clock.monotonic_ms() >= deadline_ms:
-                return False
+        while True:
+            stable = self._stable_offsets(topics)
+            topics = [item for item in topics if any(at < ends[item.name][n] for n, at in stable[item.name].items())]
+            if not topics or self._clock.monotonic_ms() >= deadline_ms:
+                return {topic.name for topic in topics}
             time.sleep(4 * _POLL_S)
-        return True
 
-    def read_committed(self, topic: TargetTopic) -> Generator[Message, None, None]:
-        """Yield the committed records, at least up to the current last stable offsets."""
-        stops = {number: stop for number, stop in self.stable_offsets(topic).items() if stop}
+    def _read_committed(self, topics: Sequence[TargetTopic], *, first_only: bool = False) -> Iterator[Message]:
+        """Yield the committed records at least up to the current last stable offsets, or one of each topic."""
+        stable = self._stable_offsets(topics)
+        stops = {(name, number): stop for name in stable for number, stop in stable[name].items() if stop}
         if not stops:
             return
-        action = f"read topic {topic.name}"
+        action = f"read {describe_names('topic', stable)}"
         with closing(self.new_client(Consumer, {}, _CONSUMER)) as consumer:
-            self._call(action, lambda: consumer.list_topics(topic.name, self.timeout_s))
-            consumer.assign([TopicPartition(topic.name, number, OFFSET_BEGINNING) for number in stops])
+            self._call(action, lambda: consumer.list_topics(topics[0].name, self.timeout_s))
+            consumer.assign([TopicPartition(*name, OFFSET_BEGINNING) for name in stops])
             positions, deadline_ms = None, self._deadline_ms(self.timeout_s)
             while stops:
                 message = consumer.poll(_POLL_S)
                 if message is None or (error := message.error()) is None:
                     yield from () if message is None else (message,)
+                    if first_only and message is not None:
+                        consumer.pause([TopicPartition(*name) for name in stops if name[0] == message.topic()])
+                        stops = {name: stop for name, stop in stops.items() if name[0] != message.topic()}
                 elif error.code() == KafkaError._PARTITION_EOF:
-                    if (message.offset() or 0) >= stops.get(number := message.partition() or 0, 0):
-                        stops.pop(number, None)
+                    if (message.offset() or 0) >= stops.get(
+                        name := (message.topic() or "", message.partition() or 0), 0
+                    ):
+                        stops.pop(name, None)
                 elif error.code() not in (KafkaError.GROUP_AUTHORIZATION_FAILED, *_TRANSIENT):
                     raise self.explain(action, error)
                 if self._clock.monotonic_ms() >= deadline_ms:  # aborted records advance only the position
@@ -220,40 +282,98 @@ class TargetCluster:
                         raise self.explain(action, KafkaError(KafkaError._TIMED_OUT))
                     deadline_ms = self._deadline_ms(self.timeout_s)
 
-    def read_checkpoints(self, topic: TargetTopic, target: str) -> list[tuple[bytes, bytes | None]]:
-        """Return the keys and values of the committed checkpoints for *target* in the progress topic."""
-        prefix = key_prefix(target)
-        with closing(self.read_committed(topic)) as messages:
-            return [(key, item.value()) for item in messages if (key := item.key() or b"").startswith(prefix)]
+    def find_nonempty(self, topics: Sequence[TargetTopic]) -> set[str | None]:
+        """Return the names of the topics that have a committed record."""
+        return {message.topic() for message in self._read_committed(topics, first_only=True)}
 
-    def group_offsets(self, group: str, topic: str, partitions: Iterable[int]) -> dict[int, int]:
-        """Return the offsets that the group has committed in these partitions."""
-        names = [(topic, number) for number in partitions]
-        found = self._call("read the offsets", lambda: _without_errors(self._offsets.fetch([group], names)[group]))
-        return {item.partition: item.offset for item in found if item.offset >= 0}
+    def read_progress(self, topic: TargetTopic, targets: Iterable[str]) -> dict[str, list[ProgressRecord]]:
+        """Return the committed records of the progress topic for each of the *targets*."""
+        found: dict[str, list[ProgressRecord]] = {name: [] for name in targets}
+        for message in self._read_committed([topic]):
+            found.get(target_of(key := message.key() or b""), []).append((key, message.value()))
+        return found
 
-    def has_members(self, group: str) -> bool:
+    def write_progress(self, topic: str, records: Sequence[ProgressRecord]) -> None:
+        """Append *records* to the progress topic without a transaction, and wait until they are stored."""
+        if not records:
+            return
+        if self._producer is None:
+            limits = {"message.timeout.ms": str(int(1000 * self.timeout_s)), "queue.buffering.max.messages": "0"}
+            self._producer = self.new_client(Producer, {}, _PRODUCER | limits | {"linger.ms": "0"})
+        producer, results = self._producer, list[KafkaError | None]()
         try:
-            described = self._call(
-                "describe the group",
-                lambda: _only(self._client.describe_consumer_groups([group], request_timeout=self.timeout_s)),
-            )
-        except TargetError as error:
-            if error.code == KafkaError.GROUP_ID_NOT_FOUND:
-                return False
-            raise
-        return bool(described.members)
+            producer.list_topics(topic, self.timeout_s)
+            for key, value in records:
+                producer.produce(topic, value, key, 0, on_delivery=lambda error, _: results.append(error))
+            while len(results) < len(records):
+                producer.poll(_POLL_S)
+            for result in results:
+                require(result)
+        except KafkaException as error:
+            raise self.explain(f"write to topic {topic}", error.args[0]) from None
 
-    def commit_group_offsets(self, group: str, topic: str, offsets: Mapping[int, tuple[int, str]]) -> None:
-        """Commit an offset and its metadata for each partition. The cluster refuses this if the group has members."""
-        partitions = [TopicPartition(topic, number, *committed) for number, committed in offsets.items()]
-        request = [ConsumerGroupTopicPartitions(group, partitions)]
+    def group_offsets(self, groups: Iterable[str]) -> dict[str, dict[tuple[str, int], int] | TargetError]:
+        """Return the offsets that each group has committed, by topic and partition."""
 
-        def commit() -> None:
-            responses = self._client.alter_consumer_group_offsets(request, request_timeout=self.timeout_s)
-            _without_errors(_only(responses).topic_partitions)
+        def convert(result: Sequence[GroupOffset] | KafkaError) -> dict[tuple[str, int], int]:
+            return {(item.topic, item.partition): item.offset for item in _without_errors(result) if item.offset >= 0}
 
-        self._call("commit the offsets", commit)
+        def request(names: list[str]) -> dict[str, dict[tuple[str, int], int] | KafkaError]:
+            return {group: _attempt(convert, result) for group, result in self._offsets.fetch(names).items()}
+
+        return self._explain_each("read the offsets", self._call_each(groups, request))
+
+    def have_members(self, groups: Iterable[str]) -> dict[str, bool | TargetError]:
+        def convert(response: Future[Any]) -> bool | KafkaError:
+            if isinstance(group := _attempt(response.result), KafkaError):
+                return False if group.code() == KafkaError.GROUP_ID_NOT_FOUND else group
+            return bool(group.members)
+
+        def request(names: list[str]) -> dict[str, bool | KafkaError]:
+            responses = self._client.describe_consumer_groups(names, request_timeout=self.timeout_s)
+            return {group: convert(response) for group, response in responses.items()}
+
+        return self._explain_each("describe the group", self._call_each(groups, request))
+
+    def commit_group_offsets(
+        self, commits: Mapping[tuple[str, str], Mapping[int, tuple[int, str]]]
+    ) -> dict[tuple[str, str], TargetError]:
+        """Commit offsets and their metadata, given by group and topic and then by partition. Return the failures.
+
+        The cluster refuses this for a group with members.
+        """
+
+        def start(group: str, topic: str) -> Any:
+            partitions = [TopicPartition(topic, number, *item) for number, item in commits[group, topic].items()]
+            request = [ConsumerGroupTopicPartitions(group, partitions)]
+            return self._client.alter_consumer_group_offsets(request, request_timeout=self.timeout_s)
+
+        def request(names: list[tuple[str, str]]) -> dict[tuple[str, str], object]:
+            started = {name: start(*name) for name in names}
+            return {
+                name: _attempt(lambda item: _without_errors(_only(item).topic_partitions), started[name])
+                for name in names
+            }
+
+        results = self._explain_each("commit the offsets", self._call_each(commits, request))
+        return {name: error for name, error in results.items() if isinstance(error, TargetError)}
+
+    def _explain_each(self, action: str, results: Mapping[K, T | KafkaError]) -> dict[K, T | TargetError]:
+        return {
+            key: self.explain(action, item) if isinstance(item, KafkaError) else item for key, item in results.items()
+        }
+
+
+def _attempt(function: Callable[..., T], *arguments: object) -> T | KafkaError:
+    try:
+        return function(*arguments)
+    except KafkaException as failure:
+        error: KafkaError = failure.args[0]
+        return error
+
+
+def _values(entries: Mapping[str, ConfigEntry]) -> dict[str, str]:
+    return {name: entry.value for name, entry in entries.items() if entry.value is not None}
 
 
 def _only(responses: Mapping[Any, Future[Any]]) -> Any:

@@ -1,23 +1,17 @@
-"""Decides the settings of a new target topic, and whether an existing one would keep the records. No I/O."""
+"""Decides whether a target topic would keep the records. No I/O."""
 
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from tierd.archive.records.plan import ReadPlan
 from tierd.archive.records.selection import Selection
 from tierd.base.errors import StartRefused
 from tierd.base.text import counted
-from tierd.remote.metadata.kafka_topic_settings import KafkaTopicSettings
-from tierd.tiering.metadata.kafka_restore_policy import split_settings
 
 _LONG_MAX = 2**63 - 1
 _KAFKA_MAX_MESSAGE_BYTES = 1_048_588
 _POLICY = "cleanup.policy"
 _BEFORE, _AFTER, _DIFFERENCE = (f"message.timestamp.{name}.max.ms" for name in ("before", "after", "difference"))
-_COPIED = (_POLICY, "max.message.bytes", "delete.retention.ms", "min.compaction.lag.ms")
-_KEEP_HISTORY = {"retention.ms": "-1", "retention.bytes": "-1", "message.timestamp.type": "CreateTime"}
-
-PROGRESS_TOPIC_SETTINGS = {_POLICY: "compact"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -27,6 +21,14 @@ class TargetTopic:
     """None if the cluster has no topic ids, or the topic is only planned."""
     partitions: int
     settings: Mapping[str, str]
+    requested: Mapping[str, str] | None = None
+    """The settings to create the topic with. None if it exists."""
+    refused: Mapping[str, str] = field(default_factory=dict)
+    """Why this run creates the topic without a setting, by its name."""
+
+    @property
+    def is_planned(self) -> bool:
+        return self.requested is not None
 
     @property
     def is_compacted(self) -> bool:
@@ -35,6 +37,13 @@ class TargetTopic:
     @property
     def max_message_bytes(self) -> int:
         return int(self.settings.get("max.message.bytes", _KAFKA_MAX_MESSAGE_BYTES))
+
+    @property
+    def max_batch_bytes(self) -> int:
+        """A broker also rejects a batch that is larger than a segment."""
+        return min(
+            self.max_message_bytes, *(self._limit(f"{kind}segment.bytes") or _LONG_MAX for kind in ("", "internal."))
+        )
 
     @property
     def retention_bytes(self) -> int | None:
@@ -61,20 +70,6 @@ class TargetTopic:
 
 def _lowest(limits: Mapping[str, int | None]) -> tuple[int, str] | None:
     return min(((value, name) for name, value in limits.items() if value is not None), default=None)
-
-
-def archived_settings(topic_config: Mapping[str, str], source: KafkaTopicSettings | None) -> dict[str, str]:
-    """Return the settings that a new target inherits. Those of the topic file take precedence, as in a restore."""
-    settings = {**({} if source is None else split_settings(source, topic_config).applied), **topic_config}
-    return {name: settings[name] for name in _COPIED if settings.get(name)}
-
-
-def creation_candidates(archived: Mapping[str, str]) -> list[dict[str, str]]:
-    """Return the settings for a new target, to try in order: the timestamp limits were renamed in Kafka 3.6 to 4.0."""
-    return [
-        {_POLICY: "delete", **archived, **_KEEP_HISTORY, **dict.fromkeys(names, str(_LONG_MAX))}
-        for names in ((_BEFORE, _AFTER, _DIFFERENCE), (_BEFORE, _AFTER), (_DIFFERENCE,), ())
-    ]
 
 
 def check_target(target: TargetTopic, plans: list[ReadPlan], selection: Selection) -> None:

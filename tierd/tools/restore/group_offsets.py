@@ -5,8 +5,8 @@ from dataclasses import dataclass, replace
 
 from tierd.base.ids import TopicPartition, Uuid
 from tierd.remote.metadata.group_offset_files import GroupFile, GroupOffset, GroupOffsets
-from tierd.tiering.metadata.kafka_restore_policy import LoweredOffset, clamp_offset
-from tierd.tools.restore.plan import PartitionRestorePlan, RestorePlan
+from tierd.tiering.metadata.kafka_restore_policy import LoweredOffset, LoweredReason, clamp_offset
+from tierd.tools.restore.plan import RestorePlan
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -30,11 +30,7 @@ def clamp_offsets(
     file: GroupFile, plan: RestorePlan, ids: Mapping[Uuid, Uuid], now_ms: int, cut_ms: int | None = None
 ) -> RestoredOffsets:
     """Map the offsets in *file* to the restored partitions. *ids* maps source topic ids to restored ones. The commit
-    time becomes *now_ms*, so that the offsets do not expire before the group can reconnect.
-
-    An offset that was committed after *cut_ms* becomes the log start offset. With that offset, the group would skip
-    input whose output the cut has removed, and without any, `auto.offset.reset` could skip it too.
-    """
+    time becomes *now_ms*, so that the offsets do not expire before the group can reconnect."""
     by_id = {(entry.source.topic_id, entry.name.partition): entry for entry in plan.partitions}
     by_name = {(entry.name.topic, entry.name.partition): entry for entry in plan.partitions}
     groups, lowered, dropped = list[GroupOffsets](), list[LoweredOffset](), 0
@@ -48,24 +44,22 @@ def clamp_offsets(
             if part is None:
                 dropped += 1
                 continue
-            moved = _to_restored_topic(entry, part, ids[part.source.topic_id], now_ms)
+            moved = replace(entry, topic=part.name.topic)
             epoch_starts = {item.epoch: item.start for item in part.epochs}
-            restored, change = clamp_offset(group.group, moved, part.log_start, part.log_end, epoch_starts)
-            if cut_ms is not None and entry.commit_ms > cut_ms and restored.offset > part.log_start:
-                restored = replace(restored, offset=part.log_start, leader_epoch=None, metadata="")
+            restored, change = clamp_offset(group.group, moved, part.log_start, part.log_end, epoch_starts, cut_ms)
+            if change is not None and change.reason is LoweredReason.LATER_COMMIT:
                 reset.setdefault(group.group, []).append(part.name)
             elif change is not None:
                 lowered.append(change)
-            kept.append(restored)
+            kept.append(_to_restored_topic(restored, ids[part.source.topic_id], now_ms))
         if kept:
             groups.append(GroupOffsets(group.group, tuple(kept)))
     return RestoredOffsets(taken_ms=file.taken_ms, groups=tuple(groups), lowered=lowered, dropped=dropped, reset=reset)
 
 
-def _to_restored_topic(committed: GroupOffset, part: PartitionRestorePlan, topic_id: Uuid, now_ms: int) -> GroupOffset:
+def _to_restored_topic(committed: GroupOffset, topic_id: Uuid, now_ms: int) -> GroupOffset:
     return replace(
         committed,
-        topic=part.name.topic,
         topic_id=topic_id,
         commit_ms=now_ms,
         expire_ms=None if committed.expire_ms is None else now_ms + max(0, committed.expire_ms - committed.commit_ms),

@@ -1,4 +1,4 @@
-"""Decides which settings each restored topic gets. No I/O.
+"""Decides which settings each restored or replayed topic gets. No I/O.
 
 They come from the topic file, which is tierd's description of a topic in the bucket, and from Kafka's topic
 configuration as watch mode archived it.
@@ -15,7 +15,7 @@ from tierd.tools.restore.journal import RestoreRequest
 from tierd.tools.restore.plan import RestorePlan, TopicPlan
 
 _NO_RETENTION = {"retention.ms": "-1", "retention.bytes": "-1"}
-_DELETES_RECORDS = "it would delete restored records; --apply-retention applies it"
+DELETES_RECORDS = "it would delete restored records; --apply-retention applies it"
 _WATCHED_COMPACTED = {"cleanup.policy": "compact"}
 """What watch mode writes to the topic file of any compacted topic."""
 
@@ -56,35 +56,42 @@ def plan_settings(plan: RestorePlan, file: KafkaTopicFile | None, request: Resto
     archived = {topic.topic_id for topic in topics} | plan.excluded_ids
     others = () if file is None or request.wanted else file.topics
     return SettingsPlan(
-        {item.topic.name: _choose_settings(item, by_id.get(item.topic.topic_id), request) for item in plan.topics},
+        {item.topic.name: _plan_topic(item, by_id.get(item.topic.topic_id), request) for item in plan.topics},
         tuple(topic for topic in others if topic.topic_id not in archived and topic.deleted_ms is None),
     )
 
 
-def _choose_settings(
-    planned: TopicPlan, source: KafkaTopicSettings | None, request: RestoreRequest
-) -> RestoredSettings:
-    """Settings in the topic file take precedence, because tierd took the topic over after Kafka."""
-    topic, own = planned.topic, planned.topic.config
-    # Retention may be what deleted the records, and would delete them again.
-    keeps_all = not request.apply_retention and any(partition.undeleted for partition in planned.partitions)
-    applied, skipped = dict(_NO_RETENTION) if request.is_for_kafka or keeps_all else {}, list[SkippedSetting]()
+def choose_settings(
+    config: Mapping[str, str],
+    source: KafkaTopicSettings | None,
+    *,
+    is_for_kafka: bool,
+    keeps_all: bool,
+    apply_retention: bool,
+) -> tuple[dict[str, str], list[SkippedSetting]]:
+    """Return the settings that a topic gets from a restore or a replay, and the archived ones that it does not get.
+
+    *config* is that of the topic file. It takes precedence, because tierd took the topic over after Kafka. Its
+    retention is applied unless *keeps_all* is set, and that of *source* only with *apply_retention*.
+    """
+    own = config
+    applied, skipped = dict(_NO_RETENTION) if is_for_kafka or keeps_all else {}, list[SkippedSetting]()
     if source is not None:
-        split = split_settings(source, topic.config)
+        split = split_settings(source, config)
         applied |= split.applied
         for name, value in split.retention.items():
-            if request.apply_retention or value == _NO_RETENTION.get(name):
+            if apply_retention or value == _NO_RETENTION.get(name):
                 applied[name] = value
             else:
-                skipped.append(SkippedSetting(name, value, _DELETES_RECORDS))
+                skipped.append(SkippedSetting(name, value, DELETES_RECORDS))
         skipped += [SkippedSetting(*item, explain_unsupported(*item) or "") for item in split.unsupported.items()]
         if own == _WATCHED_COMPACTED and "cleanup.policy" in source.effective:
             own = {}
     skipped = [item for item in skipped if item.name not in own]
     for name, value in own.items():
-        reason = explain_unsupported(name, value) if request.is_for_kafka else None
+        reason = explain_unsupported(name, value) if is_for_kafka else None
         if keeps_all and value != _NO_RETENTION.get(name, value):
-            reason = _DELETES_RECORDS
+            reason = DELETES_RECORDS
         if reason is not None:
             skipped.append(SkippedSetting(name, value, reason))
             continue
@@ -92,7 +99,21 @@ def _choose_settings(
             applied |= check_overrides({name: value})
         except TopicConfigError:
             skipped.append(SkippedSetting(name, value, "this version of tierd does not accept it"))
-    is_known = bool(own.keys() - _WATCHED_COMPACTED.keys()) if source is None else source.overrides is not None
+    return applied, skipped
+
+
+def _plan_topic(planned: TopicPlan, source: KafkaTopicSettings | None, request: RestoreRequest) -> RestoredSettings:
+    topic = planned.topic
+    # Retention may be what deleted the records, and would delete them again.
+    keeps_all = not request.apply_retention and any(partition.undeleted for partition in planned.partitions)
+    applied, skipped = choose_settings(
+        topic.config,
+        source,
+        is_for_kafka=request.is_for_kafka,
+        keeps_all=keeps_all,
+        apply_retention=request.apply_retention,
+    )
+    is_known = bool(topic.config.keys() - _WATCHED_COMPACTED.keys()) if source is None else source.overrides is not None
     is_replaced = topic.original_name != topic.name and not is_internal(topic.original_name)
     is_deleted = is_replaced or planned.tombstone is not None or (source is not None and source.deleted_ms is not None)
     return RestoredSettings(

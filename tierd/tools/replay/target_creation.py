@@ -1,0 +1,73 @@
+"""Creates the topics of `tierd replay`, without the settings that the target cluster refuses. Blocking."""
+
+from collections.abc import Iterable, Mapping
+from dataclasses import replace
+
+from confluent_kafka import KafkaError
+
+from tierd.base.errors import StartRefused
+from tierd.tools.replay.target_cluster import TargetCluster
+from tierd.tools.replay.target_policy import TargetTopic
+from tierd.tools.replay.target_settings import MIN_ISR, REFUSED, ArchivedSettings, SettingsSearch
+
+_BROKER_NAMES = {
+    "cleanup.policy": "log.cleanup.policy",
+    "max.message.bytes": "message.max.bytes",
+    "retention.bytes": "log.retention.bytes",
+    **{
+        f"message.timestamp.{name}": f"log.message.timestamp.{name}"
+        for name in ("type", "before.max.ms", "after.max.ms")
+    },
+}
+_RETENTION_UNITS_MS = {"log.retention.hours": 3_600_000, "log.retention.minutes": 60_000, "log.retention.ms": 1}
+"""The last one that is set applies."""
+
+
+def plan_topics(cluster: TargetCluster, wanted: Mapping[str, tuple[int, ArchivedSettings]]) -> dict[str, TargetTopic]:
+    """Return the topics that `create_topics` would create with these partition counts and settings.
+
+    Raises StartRefused if the cluster refuses one whatever its settings, and TargetError.
+    """
+    broker = cluster.broker_settings() if wanted else {}
+    defaults, replicas = _topic_defaults(broker), broker.get("default.replication.factor")
+    planned, searches = dict[str, TargetTopic](), dict[str, SettingsSearch]()
+    for name, (partitions, archived) in wanted.items():
+        settings, refused = dict(archived.requested), {}
+        if int(settings.get(MIN_ISR, 1)) > int(replicas or 1):
+            del settings[MIN_ISR]
+            refused[MIN_ISR] = f"the cluster's default replication factor is {replicas or 'not readable'}"
+        planned[name], searches[name] = TargetTopic(name, None, partitions, {}, {}, refused), SettingsSearch(settings)
+    while pending := {name: search for name, search in searches.items() if not search.is_done}:
+        candidates = [replace(planned[name], requested=search.candidate) for name, search in pending.items()]
+        errors = cluster.create_topics(candidates, validate_only=True)
+        for name, search in pending.items():
+            search.record(cluster.format_error(errors[name]) if name in errors else None)
+            if search.is_done and search.accepted is None:
+                raise _explain_refusal(cluster, name, errors[name])
+    for name, search in searches.items():
+        refused = {**planned[name].refused, **{key: f"{REFUSED}: {error}" for key, error in search.refused.items()}}
+        settings = defaults | (search.accepted or {})
+        planned[name] = replace(planned[name], settings=settings, requested=search.accepted, refused=refused)
+    return planned
+
+
+def create_topics(cluster: TargetCluster, planned: Iterable[TargetTopic]) -> dict[str, TargetTopic]:
+    """Create the results of `plan_topics`, and describe them. Raises like that function."""
+    topics = {topic.name: topic for topic in planned}
+    for name, error in cluster.create_topics(list(topics.values()), validate_only=False).items():
+        raise _explain_refusal(cluster, name, error)
+    created = cluster.find_topics(topics, are_new=True)
+    return {name: replace(created[name], refused=topic.refused) for name, topic in topics.items()}
+
+
+def _explain_refusal(cluster: TargetCluster, name: str, error: KafkaError) -> StartRefused:
+    return StartRefused(f"{cluster.explain(f'create topic {name}', error)}; create the topic yourself")
+
+
+def _topic_defaults(broker: Mapping[str, str]) -> dict[str, str]:
+    """Return the broker's defaults of the topic settings that decide whether records are kept."""
+    defaults = {name: broker[other] for name, other in _BROKER_NAMES.items() if other in broker}
+    for name, unit_ms in _RETENTION_UNITS_MS.items():
+        if name in broker:
+            defaults["retention.ms"] = str(max(-1, int(broker[name]) * unit_ms))
+    return defaults

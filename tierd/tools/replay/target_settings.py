@@ -1,0 +1,129 @@
+"""Decides which archived settings a target topic gets, and describes those that it lacks. No I/O."""
+
+import re
+import shlex
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+
+from tierd.config.topic_definitions import json_value
+from tierd.remote.metadata.kafka_topic_settings import KafkaTopicSettings
+from tierd.remote.status.failures import printable
+from tierd.tiering.metadata.kafka_restore_policy import explain_unsupported
+from tierd.tools.replay.target_policy import TargetTopic
+from tierd.tools.restore.topic_settings import DELETES_RECORDS, SkippedSetting, choose_settings
+
+MIN_ISR = "min.insync.replicas"
+_POLICY, _TIMESTAMP_TYPE = "cleanup.policy", "message.timestamp.type"
+_TIMESTAMP_LIMITS = [f"message.timestamp.{name}.max.ms" for name in ("before", "after", "difference")]
+"""Kafka has the first two from 3.6, and the third before 4.0."""
+_KEEP_TIMESTAMPS = {_TIMESTAMP_TYPE: "CreateTime", **dict.fromkeys(_TIMESTAMP_LIMITS, str(2**63 - 1))}
+REFUSED = "the cluster refuses it, so its default applies"
+_EXISTS = "the topic already exists with another value"
+_MAX_COMMAND_CHARS = 10_000
+
+
+@dataclass(frozen=True, slots=True)
+class ArchivedSettings:
+    requested: Mapping[str, str]
+    """What a new target gets if the cluster accepts it."""
+    values: Mapping[str, str] = field(default_factory=dict)
+    """What the archived topic had."""
+    reasons: Mapping[str, str] = field(default_factory=dict)
+    """Why an archived setting is not requested, by its name."""
+
+
+PROGRESS_SETTINGS = ArchivedSettings({_POLICY: "compact", "segment.ms": "14400000"})
+"""Only closed segments are compacted."""
+
+
+def plan_target_settings(config: Mapping[str, str], source: KafkaTopicSettings | None) -> ArchivedSettings:
+    """Apply the rules of a restore, and those for records that arrive through the network into a whole cluster."""
+    applied, skipped = choose_settings(config, source, is_for_kafka=True, keeps_all=True, apply_retention=False)
+    archived = config.keys() | (() if source is None else source.effective.keys())
+    values = {name: applied[name] for name in applied.keys() & archived} | {item.name: item.value for item in skipped}
+    requested = {_POLICY: "delete", **applied, **_KEEP_TIMESTAMPS}
+    reasons = {
+        item.name: "it would delete replayed records" if item.reason == DELETES_RECORDS else item.reason
+        for item in skipped
+    }
+    if MIN_ISR in reasons and values[MIN_ISR].isdecimal():  # `plan_topics` compares it with the replication factor
+        requested[MIN_ISR] = values[MIN_ISR]
+        del reasons[MIN_ISR]
+    for name in _KEEP_TIMESTAMPS.keys() & applied.keys():
+        if applied[name] != requested[name]:
+            reasons[name] = f"it would {'replace' if name == _TIMESTAMP_TYPE else 'reject'} archived timestamps"
+    return ArchivedSettings(requested, values, reasons)
+
+
+class SettingsSearch:
+    """Finds the settings that a cluster accepts for a new topic, from its responses to validate-only requests.
+
+    A setting that the error names costs one more request. Otherwise the settings are bisected.
+    """
+
+    def __init__(self, settings: Mapping[str, str]) -> None:
+        self._settings, self._untested = settings, [list(settings)]
+        self.accepted: dict[str, str] | None = None
+        """None until a request has succeeded, and at the end if the cluster refuses the topic itself."""
+        self.refused: dict[str, str] = {}
+        """The error for each refused setting."""
+
+    @property
+    def is_done(self) -> bool:
+        return not self._untested
+
+    @property
+    def candidate(self) -> dict[str, str]:
+        return (self.accepted or {}) | {name: self._settings[name] for name in self._untested[-1]}
+
+    def record(self, error: str | None) -> None:
+        """Apply the response to `candidate`."""
+        candidate, names = self.candidate, self._untested.pop()
+        if error is None:
+            self.accepted = candidate
+        elif not names:
+            self._untested.clear()
+        else:
+            words = re.findall(r"\w+(?:\.\w+)*", error)
+            suspects = [name for name in names if name in words] or names
+            if len(suspects) == 1:
+                self.refused[suspects[0]] = error
+                self._untested.append([name for name in names if name != suspects[0]])
+            else:
+                self._untested += [names[len(names) // 2 :], names[: len(names) // 2], []]
+        if self.accepted is not None:
+            self._untested = list(filter(None, self._untested))
+
+
+def find_not_applied(archived: ArchivedSettings, target: TargetTopic) -> list[SkippedSetting]:
+    """Return the archived settings that *target* lacks, and those that the cluster has refused to give it."""
+    refused = {name: archived.requested[name] for name in target.refused if name not in _TIMESTAMP_LIMITS}
+    found = [SkippedSetting(name, value, target.refused[name]) for name, value in refused.items()]
+    for name, value in archived.values.items():
+        if refused.get(name) != value:
+            found.append(SkippedSetting(name, value, archived.reasons.get(name) or target.refused.get(name, _EXISTS)))
+    lacking = (item for item in found if not _is_equal(item.name, item.value, target.settings.get(item.name)))
+    return sorted(lacking, key=lambda item: item.name)
+
+
+def _is_equal(name: str, value: str, other: str | None) -> bool:
+    if other is not None and name == _POLICY:
+        return set(re.findall(r"\w+", value)) == set(re.findall(r"\w+", other))
+    return other is not None and json_value(name, value) == json_value(name, other)
+
+
+def describe_not_applied(skipped: Sequence[SkippedSetting], target: str, servers: str) -> Iterator[str]:
+    """Yield a line for each reason, and the command that applies the settings that a Kafka cluster can have."""
+    for reason in dict.fromkeys(item.reason for item in skipped):
+        settings = ", ".join(printable(f"{item.name}={item.value}") for item in skipped if item.reason == reason)
+        yield f"topic {target}: not applied: {settings} ({reason})"
+    pairs = [
+        f"{item.name}=[{item.value}]" if "," in item.value else f"{item.name}={item.value}"
+        for item in skipped
+        if not item.reason.startswith(REFUSED)
+        and (item.name == MIN_ISR or not explain_unsupported(item.name, item.value))
+    ]
+    if pairs:
+        words = ["--bootstrap-server", servers, "--alter", "--topic", target, "--add-config", ",".join(pairs)]
+        command = printable(shlex.join(["kafka-configs.sh", *words]), _MAX_COMMAND_CHARS)
+        yield f"topic {target}: to apply after the last replay: {command}"

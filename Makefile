@@ -57,6 +57,7 @@ bench: $(DEV)
 	$(RUN) -m bench.archive
 	$(RUN) -m bench.reading
 	$(RUN) -m bench.mirror
+	$(RUN) -m bench.replay
 	$(RUN) -m bench
 	$(RUN) -m bench.timestamp_scan
 	$(RUN) -m bench.catalog_scale

@@ -1,5 +1,6 @@
 """Shared by all tests: the AWS environment, the split into unit and integration tests, and the S3 servers."""
 
+import gc
 import logging
 import os
 import threading
@@ -9,6 +10,8 @@ from typing import TYPE_CHECKING
 
 import hypothesis
 import pytest
+
+from kit.servers import fork_server
 
 if TYPE_CHECKING:
     from kit.harnesses.bucket import BucketFixture
@@ -42,6 +45,15 @@ def pytest_collection_modifyitems(items):
         if markers & INTEGRATION and "main_path" not in markers:
             item.add_marker("integration")
     items.sort(key=lambda item: item.get_closest_marker("run_first") is None)
+
+
+def pytest_collection_finish() -> None:
+    gc.freeze()  # each full collection would otherwise visit all test modules and items, which takes about a second
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    fork_server.is_enabled = item.get_closest_marker("cold_start") is None
 
 
 @pytest.hookimpl(wrapper=True)

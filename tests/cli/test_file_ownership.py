@@ -264,6 +264,7 @@ def test_permission_error_names_the_path_and_the_user(capsys, add_user, home, mo
     assert f"run this command as user {USER}, or with sudo" in result.err
 
 
+@pytest.mark.cold_start
 @pytest.mark.e2e
 def test_no_command_leaves_roots_files_in_the_service_users_directories(capsys, add_user, home, tmp_path):
     """The commands are discovered, so a new one is covered automatically."""

@@ -52,6 +52,7 @@ def many_files() -> Iterator[int]:
     resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
 
 
+@pytest.mark.cold_start
 def test_idle_connections_are_cheap_and_do_not_block_clients(tmp_path: Path, many_files: int) -> None:
     with (
         running(tmp_path / "data", None, f"--set=listener.max.connections={IDLE + SPARE}") as daemon,

@@ -62,6 +62,7 @@ def many_files() -> Iterator[None]:
     resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
 
 
+@pytest.mark.cold_start
 @pytest.mark.usefixtures("many_files")
 def test_memory_stays_bounded_and_others_are_served(tmp_path: Path) -> None:
     limits = [

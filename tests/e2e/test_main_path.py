@@ -12,7 +12,7 @@ from kit.clients import traffic
 from kit.harnesses import cli
 from kit.servers.daemon import running
 
-pytestmark = [pytest.mark.e2e, pytest.mark.main_path]
+pytestmark = [pytest.mark.e2e, pytest.mark.main_path, pytest.mark.cold_start]
 
 RECORDS, RECORD_BYTES = 8_000, 1_000
 CODECS = ("none", "gzip", "snappy", "lz4", "zstd")

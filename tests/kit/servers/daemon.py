@@ -6,7 +6,7 @@ import signal
 import subprocess
 import sys
 import threading
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -32,6 +32,21 @@ class StartupFailed(AssertionError):
         self.output = output
 
 
+def _environment(added: Mapping[str, str]) -> dict[str, str]:
+    given = {**os.environ, **added}
+    return given | {"PYTHONPATH": os.pathsep.join(filter(None, [str(LEAN), given.get("PYTHONPATH")]))}
+
+
+def run_tierd(*words: str, env: Mapping[str, str], timeout_s: float) -> subprocess.CompletedProcess[str]:
+    """Run `tierd WORDS` as a separate process, with *env* added to its environment, and capture its output."""
+    command = [sys.executable, "-m", "tierd", *words]
+    if fork_server.can_start(command, env):
+        return fork_server.run(command, env=_environment(env), timeout_s=timeout_s)
+    return subprocess.run(
+        command, capture_output=True, text=True, timeout=timeout_s, check=False, env=_environment(env)
+    )
+
+
 @dataclass
 class Daemon:
     """`tierd serve` on a data directory; `start` may be called again after `stop` or `kill`."""
@@ -45,7 +60,7 @@ class Daemon:
     program: Sequence[str] = ("-m", "tierd")
     """What `python` runs as tierd."""
     warm: bool = False
-    """Start through the fork server. For tests that start tierd very often."""
+    """Start through the fork server although `program` or `env` is not the default."""
     _process: subprocess.Popen[str] | fork_server.ForkedProcess | None = None
 
     @property
@@ -55,8 +70,7 @@ class Daemon:
 
     @property
     def environment(self) -> dict[str, str]:
-        given = {**os.environ, **self.env}
-        return given | {"PYTHONPATH": os.pathsep.join(filter(None, [str(LEAN), given.get("PYTHONPATH")]))}
+        return _environment(self.env)
 
     @property
     def log(self) -> Path:
@@ -84,12 +98,13 @@ class Daemon:
 
     def start(self, *, timeout_s: float = START_S) -> "Daemon":
         """Start tierd and wait for its ready line. Raises StartupFailed if it exits or times out first."""
+        command = self.command()
         with self.log.open("a") as log:
-            if self.warm:
-                self._process = fork_server.popen(self.command(), stderr=log, env=self.environment)
+            if self.warm or fork_server.can_start(command, self.env):
+                self._process = fork_server.popen(command, stderr=log, env=self.environment)
             else:
                 self._process = subprocess.Popen(
-                    self.command(), stdout=subprocess.PIPE, stderr=log, text=True, env=self.environment
+                    command, stdout=subprocess.PIPE, stderr=log, text=True, env=self.environment
                 )
         lines: Queue[str] = Queue()
         threading.Thread(target=self._pump, args=(lines,), daemon=True).start()
@@ -148,14 +163,7 @@ class Daemon:
         self, *words: str, expect: int | None = 0, timeout_s: float = 120
     ) -> subprocess.CompletedProcess[str]:
         """Run `tierd WORDS --data ...`; fails the test unless it ends with *expect* (None: any)."""
-        done = subprocess.run(
-            [sys.executable, "-m", "tierd", *words, *self.location_args],
-            capture_output=True,
-            text=True,
-            timeout=timeout_s,
-            check=False,
-            env=self.environment,
-        )
+        done = run_tierd(*words, *self.location_args, env=self.env, timeout_s=timeout_s)
         assert expect is None or done.returncode == expect, (words, done.returncode, done.stdout, done.stderr)
         return done
 

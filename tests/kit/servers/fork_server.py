@@ -1,7 +1,7 @@
 """A fork server that starts tierd processes for a tenth of the CPU time, because it has already imported tierd.
 
 Each new process becomes a child of the requester and has its own command line, so signals, exit codes and /proc behave
-as for any child. It is for tests that start tierd hundreds of times; all others start it normally.
+as for any child. Tests start tierd this way unless they are marked `cold_start`. Benchmarks start it normally.
 """
 
 import asyncio
@@ -14,12 +14,15 @@ import importlib
 import itertools
 import json
 import os
+import pkgutil
+import resource
 import runpy
 import select
 import signal
 import socket
 import subprocess
 import sys
+import tempfile
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -34,12 +37,17 @@ from kit.paths import KIT, REPOSITORY, TESTS
 _PRELOADED_MODULES = (
     "kio.static.primitive",
     "tierd.cli.main",
-    "tierd.cli.commands.serve",
     "tierd.daemon.run",
+    "tierd.mirror.service",
+    "tierd.remote.s3.capability_probe",
+    "tierd.remote.s3.client",
     "tierd.remote.s3.store",
     "tierd.tierer.modes",
+    "tierd.watch.cluster.cluster_client",
+    "tierd.worker.handlers",
 )
-_PRELOADED_APIS = (2, 3, 8, 9, 10, 11, 12, 13, 14, 18, 19, 20, 22)
+"""The modules of all commands are imported too."""
+_PRELOADED_APIS = (2, 3, 8, 9, 10, 11, 12, 13, 14, 18, 19, 20, 22, 24, 25, 26, 28, 32)
 """The APIs that clients use after every start. Their message classes are otherwise created on first use."""
 _SUBREAPER = 36
 """PR_SET_CHILD_SUBREAPER of prctl(2)."""
@@ -48,6 +56,18 @@ _LINE_BYTES = 8_000
 _REQUEST_BYTES = 100_000
 _HIGH = 100
 """A descriptor number above all that the fork server uses."""
+_STARTUP_VARIABLES = ("PYTHON", "LANG", "LC_", "TZ", "CLOCK_SKEW_S", "TIERD_NO_EXTENSIONS")
+"""Prefixes of the environment variables that are read before the fork."""
+_CHILD_MODULES = ("tierd.tierer", "tierd.worker")
+
+is_enabled = False
+"""Whether `can_start` may return True. tests/conftest.py sets it for each test."""
+
+
+def can_start(command: Sequence[str], added_env: Mapping[str, str]) -> bool:
+    """Whether *command* is a plain tierd that behaves the same when forked, with these additional variables."""
+    is_tierd = list(command[:3]) == [sys.executable, "-m", "tierd"]
+    return is_enabled and is_tierd and not any(name.startswith(_STARTUP_VARIABLES) for name in added_env)
 
 
 class ForkServer:
@@ -61,9 +81,12 @@ class ForkServer:
     def spawn(self, program: Sequence[str], env: Mapping[str, str], fds: Mapping[int, int]) -> int:
         """Run *program*, a module and its arguments, like `python -m`, and return its pid.
 
-        *fds* maps the new process's descriptor numbers to ours.
+        *fds* maps the new process's descriptor numbers to ours. The process inherits our working directory, umask and
+        open file limit.
         """
-        request = json.dumps([list(program), dict(env), list(fds)]).encode()
+        umask = int(Path("/proc/self/status").read_text().partition("Umask:")[2].split()[0], 8)
+        inherited = os.getcwd(), umask, resource.getrlimit(resource.RLIMIT_NOFILE)
+        request = json.dumps([list(program), dict(env), list(fds), inherited]).encode()
         with self._lock, _adopting():
             socket.send_fds(self._sock, [request], list(fds.values()))
             return int(self._sock.recv(20))
@@ -169,6 +192,21 @@ def popen(command: Sequence[str], *, stderr: IO[str], env: Mapping[str, str]) ->
     return ForkedProcess(pid, open(reading))
 
 
+def run(command: Sequence[str], *, env: Mapping[str, str], timeout_s: float) -> subprocess.CompletedProcess[str]:
+    """Run `PYTHON -m MODULE ARGS...` through the fork server, and capture its output."""
+    with open(os.devnull) as nothing, tempfile.TemporaryFile("w+") as out, tempfile.TemporaryFile("w+") as err:
+        fds = {0: nothing.fileno(), 1: out.fileno(), 2: err.fileno()}
+        process = ForkedProcess(shared_server().spawn(command[command.index("-m") + 1 :], env, fds))
+        try:
+            process.wait(timeout_s)
+        finally:
+            process.kill()
+            code = process.wait()
+        out.seek(0)
+        err.seek(0)
+        return subprocess.CompletedProcess(command, code, out.read(), err.read())
+
+
 def patch_subprocess_exec(started: Mapping[str, Sequence[str]], get_server: Callable[[], ForkServer]) -> None:
     """Patch asyncio so that `PYTHON -m MODULE --fd N ...` runs the program `started[MODULE]` through the fork
     server."""
@@ -195,7 +233,7 @@ def _serve(sock: socket.socket) -> NoReturn:
         raw, received, _, _ = socket.recv_fds(sock, _REQUEST_BYTES, 8)
         if not raw:
             os._exit(0)
-        program, env, numbers = json.loads(raw)
+        program, env, numbers, (directory, umask, file_limits) = json.loads(raw)
         adopted, signal_adopted = os.pipe()
         read_pid, write_pid = os.pipe()
         intermediate = os.fork()
@@ -207,6 +245,9 @@ def _serve(sock: socket.socket) -> NoReturn:
             os.read(adopted, 1)  # returns at end of file, once the requester has become our parent
             sock.detach()
             _install_fds(dict(zip(numbers, received, strict=True)))
+            os.chdir(directory)
+            os.umask(umask)
+            resource.setrlimit(resource.RLIMIT_NOFILE, file_limits)
             _run(program, env)
         os.waitpid(intermediate, 0)
         sock.send(os.read(read_pid, 20))
@@ -228,6 +269,11 @@ def _run(program: Sequence[str], env: Mapping[str, str]) -> NoReturn:
     os.environ.update(env)
     _set_command_line([sys.executable, "-m", *program])
     sys.argv = list(program)
+    if replicas := sys.modules.get("tierd.watch.model.replicas"):
+        replicas._PROCESS_SALT = os.urandom(len(replicas._PROCESS_SALT))  # it must differ in each process
+    if program[0] == "tierd":
+        children = forked()
+        patch_subprocess_exec({module: (module,) for module in _CHILD_MODULES}, lambda: children)
     runpy.run_module(program[0], run_name="__main__", alter_sys=True)
     sys.exit()
 
@@ -244,6 +290,9 @@ def _set_command_line(words: Sequence[str]) -> None:
 if __name__ == "__main__":
     for known in _PRELOADED_MODULES:
         importlib.import_module(known)
+    commands = importlib.import_module("tierd.cli.commands")
+    for found in pkgutil.walk_packages(commands.__path__, f"{commands.__name__}."):
+        importlib.import_module(found.name)
     for api_key in _PRELOADED_APIS:
         for version in schema_name_map[api_key_map[api_key]]:
             load_request_schema(api_key, version)

@@ -42,6 +42,8 @@ FLAGS = (
     "-Xmx512m",
     "-XX:+UseSerialGC",
     "-XX:TieredStopAtLevel=1",
+    "-XX:+UnlockDiagnosticVMOptions",
+    "-XX:-BytecodeVerificationRemote",
 )
 """These flags make the JVM start quickly but run slowly. Benchmarks must use others."""
 _LOGGING = (

@@ -1,8 +1,6 @@
 """A workload on a Kafka cluster with watch mode tierds, and checks that the archive has every record once, in order."""
 
 import json
-import subprocess
-import sys
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
@@ -12,7 +10,7 @@ from kit.harnesses.bucket import BucketFixture
 from kit.harnesses.daemon_ops import until
 from kit.servers import kafka
 from kit.servers.archive_daemon import ArchiveDaemon
-from kit.servers.daemon import Daemon
+from kit.servers.daemon import run_tierd
 from kit.servers.kafka import Kafka
 from kit.servers.watch_fleet import Fleet
 from kit.workloads.cluster_clients import (
@@ -127,8 +125,7 @@ def verify(remote_bucket: BucketFixture) -> dict[str, Any]:
 
 def run_command(remote_bucket: BucketFixture, *words: str) -> str:
     """Run a command that needs no daemon, and return its output."""
-    command = [sys.executable, "-m", "tierd", *words, "--remote", remote_bucket.url, *remote_bucket.set_args]
-    env = Daemon(Path(), env=remote_bucket.env).environment
-    done = subprocess.run(command, capture_output=True, text=True, timeout=WAIT_S, check=False, env=env)
+    location = "--remote", remote_bucket.url, *remote_bucket.set_args
+    done = run_tierd(*words, *location, env=remote_bucket.env, timeout_s=WAIT_S)
     assert done.returncode == 0, (words, done.stdout[-4000:], done.stderr[-4000:])
     return done.stdout

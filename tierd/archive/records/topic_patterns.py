@@ -1,7 +1,8 @@
 """Resolves the topic names and patterns of `tierd replay` and `tierd export`, by the rules of `tierd restore`."""
 
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 
+from tierd.archive.inventory.archive_contents import ArchiveContents
 from tierd.archive.inventory.topic_names import stored_names
 from tierd.archive.records.archive_reader import ArchiveReader
 from tierd.base.errors import StartRefused, UsageError
@@ -33,11 +34,7 @@ def match_topics(
     scanned = None if patterns or excluded else frozenset().union(*map(stored_names, names))
     contents, bucket = archive._scan(scanned, archive.read_depth), archive.inventory.bucket
     chosen = {topic.name: topic for topic in map(archive.topic, names)}
-    omitted = {name: contents.explain_deleted(name) or "" for name in contents.recoverable.keys() - contents.readable}
-    settings = read_kafka_topic_settings(bucket.store, bucket.keys) if patterns else None
-    for item in settings.topics if settings else ():
-        if item.deleted_ms is None and item.topic not in contents.readable and not is_internal(item.topic):
-            omitted[item.topic] = f"topic {item.topic!r} is left out, because its records were not archived"
+    omitted = dict(_explain_unreadable(contents)) if scanned is None else {}
     for name, topic in contents.readable.items():
         if name not in chosen and (is_internal(topic.original_name) or name in reserved):
             omitted[name] = f"topic {name!r} is left out, because it is internal"
@@ -54,3 +51,13 @@ def match_topics(
     if not (kept := [topic for name, topic in chosen.items() if not matches_any(name, excluded)]):
         raise UsageError("--exclude-topic leaves no topic")
     return sorted(kept, key=lambda topic: (topic.name != _SCHEMAS_TOPIC, topic.name))
+
+
+def _explain_unreadable(contents: ArchiveContents) -> Iterator[tuple[str, str]]:
+    """Yield the name of each topic that is deleted or has only its settings in the archive, and a message."""
+    bucket, readable = contents.inventory.bucket, contents.readable
+    yield from ((name, contents.explain_deleted(name) or "") for name in contents.recoverable if name not in readable)
+    settings = read_kafka_topic_settings(bucket.store, bucket.keys)
+    for item in settings.topics if settings else ():
+        if item.deleted_ms is None and item.topic not in readable and not is_internal(item.topic):
+            yield item.topic, f"topic {item.topic!r} is left out, because its records were not archived"

@@ -117,6 +117,11 @@ class ConsistentTime:
     unreliable: tuple[str, ...] = ()
     """Those of them for which archived end offsets contradict the timestamps, or do not exist."""
 
+    @property
+    def offsets_ms(self) -> int:
+        """The time of the group offsets to use. The journal of an earlier release may lack the better ones."""
+        return self.groups_ms or self.complete_ms or self.time_ms
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RestoreJournal:
@@ -135,8 +140,7 @@ class RestoreJournal:
     @property
     def cut_ms(self) -> int | None:
         """The time from which the restore lacks commits, if it cuts by time. Group offsets must not be later."""
-        cut = self.consistent
-        return self.asked.until_ms if cut is None else cut.groups_ms or cut.complete_ms or cut.time_ms
+        return self.asked.until_ms if self.consistent is None else self.consistent.offsets_ms
 
     def new_id(self, source: Uuid) -> Uuid:
         return next(mapping.topic_id for mapping in self.topics if mapping.source == source)

@@ -189,8 +189,14 @@ def make_plan(inventory: BucketInventory, request: RestoreRequest, planned: Sequ
     KeyMissing, DiskFull.
     """
     contents = ArchiveContents(inventory, include_deleted=request.include_deleted)
-    selection = select_topics(contents, request, planned)
-    resumed = planned if request.include_deleted else ()
+    return plan_topics(contents, request, select_topics(contents, request, planned), planned)
+
+
+def plan_topics(
+    contents: ArchiveContents, request: RestoreRequest, selection: TopicSelection, planned: Sequence[PlannedTopic] = ()
+) -> RestorePlan:
+    """Like `make_plan`, for topics that were chosen from the complete scan *contents*."""
+    inventory, resumed = contents.inventory, planned if request.include_deleted else ()
     starts = {PartitionId(item.source, number): start for item in resumed for number, start in enumerate(item.starts)}
     topics = (
         TopicPlan(

@@ -13,9 +13,10 @@ from tierd.base.ids import TopicPartition
 from tierd.base.text import counted
 from tierd.cli.commands.restore.group_offsets import format_groups, groups_document
 from tierd.cli.commands.restore.topic_settings import describe_settings, settings_document
-from tierd.cli.common.output import age, format_offsets, size
+from tierd.cli.common.output import format_offsets, size
 from tierd.tiering.metadata.kafka_restore_policy import describe_lowered
 from tierd.tools.restore.archived_metadata import ArchivedMetadata
+from tierd.tools.restore.cut.consistent.cut_report import CutReport
 from tierd.tools.restore.cut.consistent.recovery_point import list_names
 from tierd.tools.restore.dropped_transactions import DroppedTransaction
 from tierd.tools.restore.group_offsets import RestoredOffsets
@@ -56,8 +57,7 @@ class RestoreSummary:
 
     def document(self) -> dict[str, Any]:
         """Return the --json document. End offsets are exclusive."""
-        restored, consistent = self.restored, self.job.consistent
-        limits = [*self._consistency_limits(), *self._order_limits()]
+        restored, cut = self.restored, self._cut
         return {
             "url": self.plan.url,
             "dry_run": restored is None,
@@ -67,7 +67,7 @@ class RestoreSummary:
             "dropped_transactions": [
                 asdict(name) | asdict(txn) for name, dropped in self.dropped.items() for txn in dropped
             ],
-            "consistent": consistent and asdict(consistent) | {"guaranteed": not limits, "limits": limits},
+            "consistent": cut and cut.document(),
             **settings_document(self.settings),
             "left_out": list(map(_left_out_row, self.plan.left_out)),
             "notes": [*self._metadata_notes(), *self._deletion_notes(), *self._timestamp_notes()],
@@ -86,7 +86,7 @@ class RestoreSummary:
             self._timestamp_notes(),
             describe_lowered(() if self.groups is None else self.groups.lowered),
             self._dropped_lines(),
-            self._cut_lines(),
+            () if self._cut is None else self._cut.lines(),
         )
         for line in (line for part in lines for line in part):
             click.echo(line)
@@ -142,53 +142,10 @@ class RestoreSummary:
         elif unknown := [name for name, topic in self.settings.topics.items() if not topic.is_known]:
             yield f"the bucket has no topic settings for {list_names(unknown)}; the defaults apply"
 
-    def _cut_lines(self) -> Iterator[str]:
-        if (cut := self.job.consistent) is None:
-            return
-        if cut.partition is not None:
-            reason = f"the recovery point of {cut.partition}"
-        elif cut.time_ms == self.job.asked.until_ms:
-            reason = "requested with --until"
-        else:
-            reason = "determined by no selected topic"
-        newest = f"{age(cut.newest_ms - cut.time_ms)} before the latest recovery point"
-        yield f"cut at {format_utc(cut.time_ms)} ({cut.time_ms} ms), {reason}, {newest}"
-        if cut.end_ms is not None and cut.end_ms < cut.time_ms:
-            earlier = f"{(cut.time_ms - cut.end_ms) / 1000:.1f} s earlier"
-            yield f"the logs end {earlier} ({cut.end_ms} ms), where their offsets are known and between commits"
-        limits = [f"WARNING: transactions may be incomplete: {limit}" for limit in self._consistency_limits()]
-        yield from limits or ["each transaction is committed in all of its restored partitions or in none"]
-        yield from (f"WARNING: {limit}" for limit in self._order_limits())
-        if names := [name for name in cut.by_timestamps if name not in cut.unreliable]:
-            yield (
-                f"between two archived end offsets, record timestamps decided the end of {list_names(names)}; if a "
-                "producer's clock was wrong, a record there may be restored without its cause"
-            )
-        if cut.deleted_topics:
-            yield f"replaced and deleted topics are restored outside this guarantee: {list_names(cut.deleted_topics)}"
-
-    def _consistency_limits(self) -> Iterator[str]:
-        """Yield the reasons why a consistent restore cannot guarantee that no transaction is split."""
-        if (cut := self.job.consistent) is None:
-            return
-        if self.job.asked.assumed_archived:
-            yield f"the archive of {list_names(self.job.asked.assumed_archived)} is only assumed to be complete"
-        if gaps := {*cut.with_gaps, *(str(partition.plan.name) for partition in self.restored or () if partition.lost)}:
-            yield f"offsets are missing in {list_names(sorted(gaps))}"
-        if cut.is_estimate:
-            yield "the markers of a producer without epoch bumps could be matched only by their times"
-
-    def _order_limits(self) -> Iterator[str]:
-        """Yield the reasons why a consistent restore may have kept an effect without its cause."""
-        if (cut := self.job.consistent) is None:
-            return
-        if cut.unreliable:
-            yield (
-                f"the end of {list_names(cut.unreliable)} depends on record timestamps that archived end offsets do "
-                "not confirm: groups may skip input, and a record may be restored without its cause"
-            )
-        if not cut.is_ordered:
-            yield "records that follow a removed commit are kept, and may depend on it"
+    @property
+    def _cut(self) -> CutReport | None:
+        with_losses = [str(partition.plan.name) for partition in self.restored or () if partition.lost]
+        return None if self.job.consistent is None else CutReport(self.job.consistent, self.job.asked, with_losses)
 
     def _format_total(self, size_bytes: int) -> str:
         offsets = "" if self.groups is None else f"; {format_groups(self.groups)}"

@@ -363,7 +363,7 @@ class ConsistentCutFinder:
             with self._reader.open(log.plan, at, transactions) as batches:
                 timeline = SegmentTimeline(segment, transactions, until_ms, previous_ms, window).run(batches)
         except (NotFound, CorruptFile) as error:
-            raise _unreadable(log, error) from error
+            raise explain_unreadable(log.plan, error) from error
         log.trimmed.setdefault(at, {}).update(timeline.trimmed)  # no two threads scan the same segment at once
         return timeline
 
@@ -377,7 +377,7 @@ class ConsistentCutFinder:
         try:
             return producers_after(self.bucket, log.prefixes, at).entries()
         except (NotFound, CorruptFile) as error:
-            raise _unreadable(log, error) from error
+            raise explain_unreadable(log.plan, error) from error
 
 
 def cut_plan(
@@ -408,8 +408,8 @@ def _is_after(prefix: SegmentPrefix, time_ms: int) -> bool:
     return min(prefix.segment.append_ms, prefix.segment.largest_timestamp_ms or 0) >= time_ms
 
 
-def _unreadable(log: _Log, error: Exception) -> CutPointUnreadable:
+def explain_unreadable(plan: PartitionRestorePlan, error: Exception) -> CutPointUnreadable:
     return CutPointUnreadable(
-        f"cannot find a consistent end of {log.plan.name}: a segment is missing or corrupt: {error}; choose an earlier "
-        "time with --until, select other topics, or restore without --consistent"
+        f"cannot find a consistent end of {plan.name}: a segment is missing or corrupt: {error}; choose an earlier "
+        "time with --until, select other topics, or omit --consistent"
     )

@@ -39,7 +39,7 @@ def choose_time(
     requested. Raises UsageError.
     """
     if unknown := set(request.assumed_archived) - {planned.topic.name for planned in plan.topics}:
-        raise UsageError(f"--assume-archived: {min(unknown)!r} is not among the restored topics")
+        raise UsageError(f"--assume-archived: {min(unknown)!r} is not among the selected topics")
     reported = [point for report in reports for point in report.recovery_points or () if _is_valid(point)]
     # Partitions that the bucket does not have yet count too, because a transaction may have written to them.
     times, described = find_latest_times(reported), {} if settings is None else settings.by_id()
@@ -57,7 +57,7 @@ def choose_time(
     if not points:
         raise StartRefused(
             f"{plan.url} has no recovery point for the selected topics; only watch mode of this release or later "
-            "and mirror mode publish them. Restore without --consistent, and use --until with a time that every "
+            "and mirror mode publish them. Omit --consistent, and use --until with a time that every "
             "partition has reached"
         )
     (time_ms, partition), (newest_ms, _) = points[0], points[-1]
@@ -65,8 +65,8 @@ def choose_time(
     is_mirrored = any(report.mirror for report in reports)
     if is_mirrored and plan.newest_claim and not plan.newest_claim.mirror and request.until_ms is None:
         raise StartRefused(
-            f"{plan.url} was promoted from a mirror, whose recovery points end at {format_utc(time_ms)}. Restore "
-            f"without --consistent, or add --until {time_ms} to leave out everything that was written later"
+            f"{plan.url} was promoted from a mirror, whose recovery points end at {format_utc(time_ms)}. Omit "
+            f"--consistent, or add --until {time_ms} to leave out everything that was written later"
         )
     # A mirror knows only when it first saw a topic, which may have had records for a long time by then.
     older = (
@@ -133,4 +133,4 @@ def _remedy(partitions: Iterable[TopicPartition]) -> str:
     topics = sorted({name.topic for name in partitions})
     flags = " ".join(f"--assume-archived {topic}" for topic in topics)
     count = counted(len(topics), "topic")
-    return f"Select the other topics with --topic, or restore {count} without the guarantee: {flags}"
+    return f"Omit {count} with --exclude-topic, or continue without the guarantee: {flags}"

@@ -1,0 +1,73 @@
+"""States where `--consistent` has cut the logs and whether its guarantee holds, for `restore` and `replay`. No I/O."""
+
+from collections.abc import Collection, Iterator, Sequence
+from dataclasses import asdict, dataclass
+from typing import Any
+
+from tierd.base.clock import format_utc
+from tierd.status.text import age
+from tierd.tools.restore.cut.consistent.recovery_point import list_names
+from tierd.tools.restore.journal import ConsistentTime, RestoreRequest
+
+
+@dataclass(frozen=True, slots=True)
+class CutReport:
+    cut: ConsistentTime
+    request: RestoreRequest
+    with_losses: Collection[str] = ()
+    """The partitions in which offsets turned out to be missing after the cut was chosen."""
+    other_limits: Sequence[str] = ()
+    """The command's own reasons why transactions may be incomplete."""
+    participle: str = "restored"
+
+    def document(self) -> dict[str, Any]:
+        limits = [*self._transaction_limits(), *self._order_limits()]
+        return asdict(self.cut) | {"guaranteed": not limits, "limits": limits}
+
+    def lines(self) -> Iterator[str]:
+        cut, done = self.cut, self.participle
+        yield self._describe_end()
+        limits = [f"WARNING: transactions may be incomplete: {limit}" for limit in self._transaction_limits()]
+        yield from limits or [f"each transaction is committed in all of its {done} partitions or in none"]
+        yield from (f"WARNING: {limit}" for limit in self._order_limits())
+        if names := [name for name in cut.by_timestamps if name not in cut.unreliable]:
+            yield (
+                f"between two archived end offsets, record timestamps decided the end of {list_names(names)}; if a "
+                f"producer's clock was wrong, a record there may be {done} without its cause"
+            )
+        if cut.deleted_topics:
+            yield f"replaced and deleted topics are {done} outside this guarantee: {list_names(cut.deleted_topics)}"
+
+    def _describe_end(self) -> str:
+        cut = self.cut
+        end_ms = min(cut.time_ms, cut.end_ms or cut.time_ms)
+        if cut.partition is not None:
+            reason = f"the recovery point of {cut.partition}"
+        elif cut.time_ms == self.request.until_ms:
+            reason = "the time requested with --until"
+        else:
+            reason = "a time determined by no selected topic"
+        if end_ms < cut.time_ms:
+            reason = f"the last consistent point before {reason}"
+        newest = f"{age(cut.newest_ms - end_ms)} before the latest recovery point"
+        return f"cut at {format_utc(end_ms)} ({end_ms} ms), {reason}, {newest}"
+
+    def _transaction_limits(self) -> Iterator[str]:
+        """Yield the reasons why a transaction may be split."""
+        if self.request.assumed_archived:
+            yield f"the archive of {list_names(self.request.assumed_archived)} is only assumed to be complete"
+        if gaps := {*self.cut.with_gaps, *self.with_losses}:
+            yield f"offsets are missing in {list_names(sorted(gaps))}"
+        if self.cut.is_estimate:
+            yield "the markers of a producer without epoch bumps could be matched only by their times"
+        yield from self.other_limits
+
+    def _order_limits(self) -> Iterator[str]:
+        """Yield the reasons why an effect may have been kept without its cause."""
+        if self.cut.unreliable:
+            yield (
+                f"the end of {list_names(self.cut.unreliable)} depends on record timestamps that archived end offsets "
+                f"do not confirm: groups may skip input, and a record may be {self.participle} without its cause"
+            )
+        if not self.cut.is_ordered:
+            yield "records that follow a removed commit are kept, and may depend on it"

@@ -25,7 +25,7 @@ def match_topics(
 ) -> list[ArchivedTopic]:
     """Return the topics that match *wanted*, or all if that is empty: `_schemas` first, and the others by name.
 
-    One scan covers them all. Only its exact name selects an internal or a *reserved* topic. *warn* is told about each
+    One scan covers them all. Only its exact name selects a *reserved* topic. *warn* receives a note for each
     matching topic that is not returned, unless it is *excluded*. Raises UsageError if a name or pattern matches
     nothing, StartRefused if the archive has no topics, and RemoteUnavailable.
     """
@@ -36,8 +36,8 @@ def match_topics(
     chosen = {topic.name: topic for topic in map(archive.topic, names)}
     omitted = dict(_explain_unreadable(contents)) if scanned is None else {}
     for name, topic in contents.readable.items():
-        if name not in chosen and (is_internal(topic.original_name) or name in reserved):
-            omitted[name] = f"topic {name!r} is left out, because it is internal"
+        if name in reserved and name not in chosen:
+            omitted[name] = f"topic {name!r} is left out, because its name is reserved"
         elif matches_any(name, patterns):
             chosen[name] = topic
     for name in sorted(omitted):

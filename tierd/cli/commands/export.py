@@ -1,32 +1,40 @@
-"""`tierd export`: writes the selected records of an archived topic to JSON Lines or Parquet files."""
+"""`tierd export`: writes the selected records of archived topics to JSON Lines or Parquet files."""
 
 import shlex
 from base64 import b64encode
-from collections.abc import Iterable, Iterator, Mapping
-from contextlib import AbstractContextManager, closing
-from dataclasses import asdict, replace
+from collections.abc import Generator, Iterable, Iterator, Mapping
+from contextlib import AbstractContextManager
+from dataclasses import asdict, dataclass, replace
+from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import click
+from rich.progress import Progress
 
 from tierd.api import Archive
 from tierd.archive.catalog.catalog import ARCHIVE_ID
-from tierd.archive.records.events import Formatter, MissingRecords, RecordBlock
+from tierd.archive.records.events import Event, MissingRecords, RecordBlock
+from tierd.archive.records.not_covered import NotCovered
 from tierd.archive.records.reader import RecordReader
 from tierd.archive.records.selection import Selection
+from tierd.archive.records.topic_patterns import match_topics
 from tierd.base.clock import SystemClock, format_utc
-from tierd.base.errors import DiskFull, UsageError
+from tierd.base.errors import DiskFull, RemoteUnavailable, TierdError, UsageError
 from tierd.base.exit_codes import Exit
 from tierd.base.text import counted
 from tierd.cli.common.decode_options import Decoding, decode_options
 from tierd.cli.common.options import dry_run_option, json_option
-from tierd.cli.common.output import print_document, progress_bars, size
+from tierd.cli.common.output import plain_table, print_document, progress_bars, size
 from tierd.cli.common.parameter_types import ChoiceType, GivenTime, PathOrBucketType, SizeType
 from tierd.cli.common.read_notes import encoding_option, print_message, print_not_covered
 from tierd.cli.common.record_options import archive_options, selection_options
+from tierd.cli.common.topic_arguments import TopicArguments, topic_arguments
 from tierd.config.topic_settings import GIB
 from tierd.config.urls import BucketLocation, parse_bucket_url
+from tierd.remote.errors import KeyMissing
+from tierd.remote.status.failures import printable
+from tierd.storage.format.file_names import is_topic
 from tierd.storage.fs.posix_disk import PosixDisk
 from tierd.tools.export.export_directory import open_export_directory
 from tierd.tools.export.export_target import ExportTarget
@@ -36,8 +44,32 @@ from tierd.tools.export.progress import FLAG, Commit, ExportJob, required_versio
 from tierd.tools.export.record_formats import Encoding
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _ExportOptions:
+    """The options that apply to each topic."""
+
+    file_format: FileFormat
+    by_date: bool
+    selection: Selection
+    encoding: Encoding
+    text: bool
+    decoding: Decoding | None
+    file_bytes: int
+    skip_missing: bool
+    dry_run: bool
+
+    def describe_contents(self, topic: str) -> FileContents:
+        return FileContents(topic, self.encoding, is_text=self.text or self.decoding is not None)
+
+
+class _TopicResult(NamedTuple):
+    summary: dict[str, Any]
+    not_covered: list[NotCovered]
+    missing: list[tuple[MissingRecords, bool]]
+
+
 @click.command(epilog="Example: tierd export orders -c tierd.toml --format parquet --to orders")
-@click.argument("topic")
+@topic_arguments
 @click.option("--format", "file_format", type=ChoiceType(FileFormat), required=True,
               help="JSON Lines, or Parquet (needs pyarrow).")  # fmt: skip
 @click.option("--to", metavar="TARGET", type=PathOrBucketType(), required=True,
@@ -54,50 +86,90 @@ from tierd.tools.export.record_formats import Encoding
 @json_option
 @archive_options
 def export(
-    archive: Archive,
-    topic: str,
-    file_format: FileFormat,
-    to: Path | BucketLocation,
-    by_date: bool,
-    selection: Selection,
-    encoding: Encoding,
-    text: bool,
-    decoding: Decoding | None,
-    file_bytes: int,
-    skip_missing: bool,
-    dry_run: bool,
-    as_json: bool,
+    archive: Archive, /, *, topics: TopicArguments, to: Path | BucketLocation, as_json: bool, **values: Any
 ) -> int:
     """Write the records of TOPIC from the archive to files in TARGET.
+
+    With several names, a pattern or --all, each topic is written to the folder TARGET/TOPIC.
 
     Repeat the command to resume after an interruption, or to add the records that were uploaded since. The exit code
     is 1 as long as TARGET lacks offsets that could not be read, and if this run could not decode a record.
     """
     # Usage errors come first, so that they do not create the target.
-    contents = FileContents(topic, encoding, is_text=text or decoding is not None)
-    load_encoder(file_format, contents)
-    if isinstance(to, BucketLocation):
-        _check_bucket_target(to, archive.reader.inventory.bucket.url, file_bytes)
-    is_parquet = file_format is FileFormat.PARQUET
-    if is_parquet and encoding is not Encoding.UTF8:
+    options = _ExportOptions(**values)
+    load_encoder(options.file_format, options.describe_contents(""))
+    _check_bucket_target(to, archive.reader.inventory.bucket.url, options.file_bytes)
+    if options.file_format is FileFormat.PARQUET and options.encoding is not Encoding.UTF8:
         print_message("note", "--encoding has no effect on Parquet files; they have binary columns, or use --text")
-    decoder = decoding.open(archive, topic) if decoding else None
-    flags = {"--by-date": by_date, "--text": is_parquet and text and not decoder, "--decode": decoder is not None}
-    job = _describe_job(archive, topic, selection, file_format, encoding, flags)
+    if topics.single is None:
+        results, failed = _export_topics(archive, topics, to, options)
+        rows = [result.summary for result in results]
+        document = {
+            "url": archive.reader.inventory.bucket.url,
+            "directory": str(to),
+            "dry_run": options.dry_run,
+            "complete": not failed and all(row["complete"] for row in rows),
+            **{key: sum(row[key] for row in rows) for key in ("source_bytes", "records", "files", "bytes")},
+            "topics": rows,
+            "failed": [{"topic": topic, "error": error} for topic, error in failed.items()],
+        }
+        print_document(document, as_json, _print_table)
+    else:
+        with progress_bars() as bars:
+            results, failed = [_export_topic(archive, topics.single, to, options, bars, topics.single)], {}
+        print_document(results[0].summary, as_json, _print_summary)
+    print_not_covered([note for result in results for note in result.not_covered])
+    _print_missing([item for result in results for item in result.missing])
+    for topic, error in failed.items():
+        print_message("tierd", f"cannot export {topic}: {error}")
+    is_complete = not failed and not any(result.missing or result.summary["undecodable"] for result in results)
+    return Exit.DONE if is_complete else Exit.FAILED
+
+
+def _export_topics(
+    archive: Archive, topics: TopicArguments, to: Path | BucketLocation, options: _ExportOptions
+) -> tuple[list[_TopicResult], dict[str, str]]:
+    """Return the results, and the error of each topic that failed. An error that would affect all ends the run."""
+    found = match_topics(archive.reader, topics.wanted, topics.excluded, partial(print_message, "note"))
+    results, failed = [], {}
+    with progress_bars() as bars:
+        for number, topic in enumerate(found, 1):
+            name = topic.name
+            try:
+                if not is_topic(topic.original_name):  # it becomes part of a path
+                    raise UsageError("its name is not valid; omit it with --exclude-topic")
+                folder = to / name if isinstance(to, Path) else replace(to, prefix=f"{to.prefix}{name}/")
+                _check_bucket_target(folder, archive.reader.inventory.bucket.url, options.file_bytes)
+                results.append(_export_topic(archive, name, folder, options, bars, f"{number}/{len(found)} {name}"))
+            except (TierdError, OSError) as error:
+                if isinstance(error, DiskFull | RemoteUnavailable) and not isinstance(error, KeyMissing):
+                    raise
+                failed[name] = str(error)
+    return results, failed
+
+
+def _export_topic(
+    archive: Archive, topic: str, to: Path | BucketLocation, options: _ExportOptions, bars: Progress, label: str
+) -> _TopicResult:
+    selection, file_format, dry_run = options.selection, options.file_format, options.dry_run
+    is_parquet, by_date, skip_missing = file_format is FileFormat.PARQUET, options.by_date, options.skip_missing
+    decoder = options.decoding.open(archive, topic) if options.decoding else None
+    flags = {"--by-date": by_date, "--text": is_parquet and options.text and not decoder, "--decode": bool(decoder)}
+    job = _describe_job(archive, topic, selection, file_format, options.encoding, flags)
     archive.reader.read(topic, Selection(partitions=selection.partitions, to_offset=0))  # checks the partitions
     with _open_target(to, archive, job, dry_run=dry_run) as target:
         reader = plan_remaining(archive.reader, topic, target, selection)
         for notice in (*_resume_notices(target, job), *reader.notices()):
-            print_message("note", notice)
+            print_message("note", notice if label == topic else f"{topic}: {notice}")
         is_resumed, files_before = target.is_resumed, len(target.committed.files)
         if not dry_run:
-            contents = replace(contents, topic=target.job.topic, has_time=target.job.version > 1)  # as in earlier files
+            contents = replace(options.describe_contents(target.job.topic), has_time=target.job.version > 1)
             contents = replace(contents, decode=decoder.decode if decoder else None)
             exporter = Exporter(target, file_format, load_encoder(file_format, contents), SystemClock(),
-                                file_bytes=file_bytes, skip_missing=skip_missing, by_date=by_date)  # fmt: skip
+                                file_bytes=options.file_bytes, skip_missing=skip_missing, by_date=by_date)  # fmt: skip
             # A decoder is not thread-safe, and records that are split by date would be formatted twice.
             formatter = None if is_parquet or decoder or by_date else contents.format_json_lines
-            _run(exporter, reader, topic, formatter, skip_missing=skip_missing)
+            _run(exporter, reader, reader.events(skip_missing=skip_missing, formatter=formatter), bars, label)
     undecodable = decoder.finish() if decoder else 0
     added, total = Commit(target.committed.files[files_before:]), target.committed
     would_read = dry_run and reader.selection.limit != 0
@@ -121,14 +193,13 @@ def export(
         "missing": [asdict(item) | {"skipped": is_skipped} for item, is_skipped in missing],
         "not_covered": list(map(asdict, not_covered)),
     }
-    print_document(summary, as_json, _print_summary)
-    print_not_covered(not_covered)
-    _print_missing(missing)
-    return Exit.FAILED if missing or undecodable else Exit.DONE
+    return _TopicResult(summary, not_covered, missing)
 
 
-def _check_bucket_target(to: BucketLocation, archive_url: str, file_bytes: int) -> None:
+def _check_bucket_target(to: Path | BucketLocation, archive_url: str, file_bytes: int) -> None:
     """Inside the archive's prefix, its scans would list the export, and its lifecycle rules would apply."""
+    if isinstance(to, Path):
+        return
     source = parse_bucket_url(archive_url)
     if file_bytes > GIB:
         raise UsageError("--file-size is at most 1GiB for a bucket, because each file is sent in one request")
@@ -201,22 +272,24 @@ def _resume_notices(target: ExportTarget, requested: ExportJob) -> Iterator[str]
 
 
 def _run(
-    exporter: Exporter, reader: RecordReader, topic: str, formatter: Formatter | None, *, skip_missing: bool
+    exporter: Exporter, reader: RecordReader, events: Generator[Event, None, None], bars: Progress, label: str
 ) -> None:
-    with progress_bars() as bars, closing(reader.events(skip_missing=skip_missing, formatter=formatter)) as events:
-        task = bars.add_task(topic, total=reader.total_bytes, detail="")
+    task = bars.add_task(label, total=reader.total_bytes, detail="")
 
-        def track() -> Iterator[RecordBlock | MissingRecords]:
-            records = 0
-            for event in events:
-                yield event
-                records += len(event.records) if isinstance(event, RecordBlock) else 0
-                bars.update(task, completed=reader.done_bytes, detail=counted(records, "record"))
+    def track() -> Iterator[Event]:
+        records = 0
+        for event in events:
+            yield event
+            records += len(event.records) if isinstance(event, RecordBlock) else 0
+            bars.update(task, completed=reader.done_bytes, detail=counted(records, "record"))
 
-        try:
-            exporter.run(track())
-        except DiskFull as error:
-            raise DiskFull(f"cannot write {error}, and repeat the command to resume") from error
+    try:
+        exporter.run(track())
+    except DiskFull as error:
+        raise DiskFull(f"cannot write {error}, and repeat the command to resume") from error
+    finally:
+        events.close()
+        bars.remove_task(task)
 
 
 def _list_missing(
@@ -231,11 +304,27 @@ def _count(commit: Commit) -> dict[str, int]:
     return {"records": commit.records, "files": len(commit.files), "bytes": commit.size_bytes}
 
 
-def _print_summary(summary: Mapping[str, Any]) -> None:
+def _print_table(document: Mapping[str, Any]) -> None:
+    rows = []
+    for row in document["topics"]:
+        cells = [size(row["source_bytes"])] if row["dry_run"] else [row["records"], row["files"], size(row["bytes"])]
+        is_complete = row["complete"] and not row["undecodable"]
+        rows.append([row["topic"], *map(str, cells), "complete" if is_complete else "incomplete"])
+    columns = ["topic", *(["to read"] if document["dry_run"] else ["records", "files", "size"]), "result"]
+    rows += ([printable(row["topic"]), *("-" for _ in columns[2:]), "failed"] for row in document["failed"])
+    click.echo("\n".join(plain_table(columns, sorted(rows), range(1, len(columns) - 1))))
+    _print_total(document)
+
+
+def _print_total(summary: Mapping[str, Any]) -> None:
     if summary["dry_run"]:
         click.echo(f"would read up to {size(summary['source_bytes'])} of segments into {summary['directory']}")
     else:
         click.echo(f"exported to {summary['directory']}: {_format_counts(summary)}")
+
+
+def _print_summary(summary: Mapping[str, Any]) -> None:
+    _print_total(summary)
     if summary["resumed"]:
         place = "bucket" if summary["directory"].startswith("s3://") else "directory"
         click.echo(f"total in the {place}: {_format_counts(summary['total'])}")

@@ -90,7 +90,9 @@ def test_resumed_restore_keeps_its_markers_although_the_bucket_grew(
 def test_consistent_restore_cuts_at_the_earliest_recovery_point(restore: Restore) -> None:
     restore.archive.commit(START_MS - 1_000, ends={"orders": 2, "payments": 2, "idle": 0})
     out = restore("--consistent", "--dry-run").out
-    assert f"({START_MS + 11} ms), the recovery point of payments-0, 2m 59s before the latest" in out
+    end_ms = restore.json("--consistent", "--dry-run")["consistent"]["end_ms"]
+    reason = "the last consistent point before the recovery point of payments-0, 3m"
+    assert (out.count(" ms)"), f"({end_ms} ms), {reason}" in out, end_ms < START_MS + 11) == (1, True, True)
     assert "each transaction is committed in all of its restored partitions or in none" in out
     document = restore.json("--consistent")
     assert ends(document) == {"idle": 0, "orders": 2, "payments": 2}

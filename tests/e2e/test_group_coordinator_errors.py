@@ -13,7 +13,7 @@ from tierd.base.clock import SystemClock
 from tierd.base.ids import TopicPartition
 from tierd.kafka_client.group_offset_client import GroupOffsetClient
 from tierd.tiering.kafka_metadata.metadata_client import MetadataClient, Unreadable
-from tierd.tools.replay.target_cluster import TargetCluster, TargetError
+from tierd.tools.replay.target_cluster import TargetCluster
 
 pytestmark = pytest.mark.e2e
 
@@ -56,10 +56,10 @@ def test_watch_mode_reads_the_other_groups(address):
 
 
 def test_replay_retries_and_then_reports_the_error(address):
-    assert TargetCluster(address, {}, 30, SystemClock()).group_offsets("moved", "t", [0]) == {0: 3}
-    with pytest.raises(TargetError, match="cannot read the offsets") as caught:
-        TargetCluster(address, {}, 3, SystemClock()).group_offsets("NOT_COORDINATOR", "t", [0])
-    assert caught.value.code == KafkaError.NOT_COORDINATOR
+    assert TargetCluster(address, {}, 30, SystemClock()).group_offsets(["moved"]) == {"moved": {("t", 0): 3}}
+    found = TargetCluster(address, {}, 3, SystemClock()).group_offsets(["NOT_COORDINATOR", "stable"])
+    assert "cannot read the offsets" in str(found["NOT_COORDINATOR"])
+    assert (found["NOT_COORDINATOR"].code, found["stable"]) == (KafkaError.NOT_COORDINATOR, {("t", 0): 7})
 
 
 def test_signals_sent_to_the_process_group_do_not_fail_a_read(address):

@@ -12,7 +12,16 @@ from tierd.archive.records.selection import Selection
 from tierd.base.errors import StartRefused
 from tierd.cli.common.record_options import selection_options
 from tierd.tools.replay import rerun_checks
-from tierd.tools.replay.progress import Progress, ReplayKey, Span, encode_checkpoint, parse_history
+from tierd.tools.replay.progress import (
+    Progress,
+    ReplayKey,
+    Span,
+    encode_checkpoint,
+    encode_own_offsets,
+    encode_restart,
+    parse_history,
+    target_of,
+)
 
 KEY = ReplayKey("archive", "topic", "copy", Selection(partitions=(0, 2), since_ms=1000, key=b"\xff"))
 STEP = Progress(
@@ -67,12 +76,39 @@ def test_checkpoints_of_a_deleted_target_are_stale(written_id, current_id, is_un
         (encode_checkpoint(KEY, "id", 1, STEP), "lost checkpoint 0"),
         ((RECORDED[0], RECORDED[1].replace(b'"since_ms"', b'"later_filter"')), "later_filter.*upgrade tierd"),
         ((b"copy/x", b"[]"), "cannot parse the checkpoint copy/x"),
-        ((b"copy/x", b'{"version":2}'), "newer version"),
+        ((b"copy/x", b'{"version":3}'), "newer version"),
     ],
 )
 def test_unusable_progress_is_refused(record, expected):
     with pytest.raises(StartRefused, match=expected):
         parse_history([record], "copy", "id", is_unwritten=False)
+
+
+def test_left_out_transactions_raise_the_version():
+    record = encode_checkpoint(KEY, "id", 0, replace(STEP, left_out={(0, 12, 7)}))
+    assert record[1].startswith(b'{"version":2,')
+    assert parse_history([record], "copy", "id", is_unwritten=False).replays[KEY].left_out == {(0, 12, 7)}
+
+
+def test_other_records_are_outside_the_key_prefix_of_checkpoints():
+    keys = [encode_own_offsets(KEY, "id", "a/b", {})[0], encode_restart("copy", "id", {})[0]]
+    assert [key.partition(b"/")[0] for key in keys] == [b"offsets:copy", b"restart:copy"]
+    assert {target_of(key) for key in (*keys, RECORDED[0])} == {"copy"}
+
+
+def test_restart_voids_earlier_records_at_every_step_and_after_compaction():
+    old = [RECORDED, encode_checkpoint(KEY, "id", 1, STEP), encode_own_offsets(KEY, "id", "g", {0: [3]})]
+    log = [encode_restart("copy", "id", {0: 0}), *old, encode_restart("copy", "id", {0: 9})]
+    for deleted, (key, _) in enumerate(old):
+        compacted = [record for at, record in enumerate(log) if record[0] not in dict(log[at + 1 :])]
+        for records in (log, compacted):
+            history = parse_history(records, "copy", "id", is_unwritten=False)
+            assert (history.replays, history.own_offsets, history.restart_offsets) == ({}, {}, {0: 9})
+            assert history.stale_keys == [record[0] for record in old[deleted:]]
+        log.append((key, None))
+    history = parse_history([*log, RECORDED], "copy", "id", is_unwritten=False)
+    assert (history.replays[KEY].records, history.stale_keys) == (5, [])
+    assert parse_history(log, "copy", "recreated", is_unwritten=False).restart_offsets is None
 
 
 def test_truncated_target_is_refused():

@@ -14,6 +14,8 @@ from tierd.remote.status.views import ArchivedTopic
 from tierd.tiering.metadata.kafka_restore_policy import LoweredOffset, clamp_offset
 from tierd.tools.replay.progress import Span
 
+_MAX_SPARSE_SPAN_BYTES = 8 << 20
+
 
 class SourceOffset(NamedTuple):
     group: str
@@ -60,10 +62,12 @@ def cut_points(offsets: Iterable[SourceOffset]) -> dict[int, list[int]]:
 
 
 def can_join(cuts: Sequence[int], earlier: Span, later: Span) -> bool:
-    """Whether two spans may become one. A span with holes must not grow around a cut, or it would be read again."""
+    """Whether two spans may become one. A span with holes is read again to translate an offset inside it, so it must
+    stay small, and must not grow around a cut."""
     joined = earlier.join(later)
-    has_cut = bisect_right(cuts, joined.source_start) < bisect_left(cuts, joined.source_stop)
-    return not has_cut or (joined.is_source_dense and joined.is_target_dense)
+    if bisect_right(cuts, joined.source_start) < bisect_left(cuts, joined.source_stop):
+        return joined.is_source_dense and joined.is_target_dense
+    return joined.is_source_dense or joined.size_bytes <= _MAX_SPARSE_SPAN_BYTES
 
 
 def is_cut_between(cuts: Sequence[int], earlier: Span, later: Span) -> bool:

@@ -1,0 +1,138 @@
+"""The settings and group offsets that `tierd replay` gives a target, and `--restart`."""
+
+import json
+from functools import partial
+from itertools import count
+
+import pytest
+from confluent_kafka import ConsumerGroupTopicPartitions, TopicPartition
+
+from kit.harnesses.cli import tierd
+from kit.harnesses.own_tierer import KEYS
+from kit.harnesses.records import T0_MS
+from kit.harnesses.replay import WAIT_S, SourceTopic, Target, contents, unread
+from kit.servers import daemon
+from tierd.base.clock import format_timestamp
+from tierd.base.errors import TierdError
+from tierd.remote.crc import crc32c
+from tierd.remote.metadata.group_offset_files import GroupOffset, GroupOffsets, encode_groups
+from tierd.remote.object_keys import Series
+from tierd.tools.replay.target_cluster import TargetCluster
+
+pytestmark = pytest.mark.e2e
+_NAMES = (f"standby-{number}" for number in count())
+
+
+@pytest.fixture(scope="module")
+def target(tmp_path_factory):
+    with daemon.running(tmp_path_factory.mktemp("target") / "data") as running:
+        yield Target(running.address)
+
+
+@pytest.fixture
+def source(tmp_path):
+    return SourceTopic(tmp_path / "bucket")
+
+
+@pytest.fixture
+def topic():
+    return next(_NAMES)
+
+
+@pytest.fixture
+def run(capsys, source, target, topic):
+    return partial(
+        tierd, capsys, "replay", "t", "--remote", source.url, "--bootstrap", target.address, "--to-topic", topic
+    )
+
+
+@pytest.fixture
+def replay(run):
+    def run_as_json(*words, code=0):
+        done = run("--json", *words)
+        assert done.code == code, done
+        return json.loads(done.out)
+
+    return run_as_json
+
+
+def commit(target, group, topic, offset):
+    request = ConsumerGroupTopicPartitions(group, [TopicPartition(topic, 0, offset)])
+    target.admin.alter_consumer_group_offsets([request])[group].result(WAIT_S)
+
+
+def delete_records(target, topic, offset=-1):
+    for response in target.admin.delete_records([TopicPartition(topic, 0, offset)]).values():
+        response.result(WAIT_S)
+
+
+def test_settings_are_applied_or_named(run, replay, source, target, topic):
+    source.fill(1)
+    source.configure({"compression.type": "gzip", "retention.ms": "1000", "message.timestamp.type": "LogAppendTime"})
+    planned, created = replay("--dry-run")["not_applied"], replay()["not_applied"]
+    assert [item["name"] for item in planned] == ["message.timestamp.type", "retention.ms"]
+    assert created == planned
+    assert target.settings(topic)["compression.type"] == "gzip"
+    source.configure({"compression.type": "lz4", "retention.ms": "1000"})
+    output = run().out
+    assert "not applied: compression.type=lz4 (the topic already exists with another value)" in output
+    assert f"--alter --topic {topic} --add-config compression.type=lz4,retention.ms=1000" in output
+
+
+def test_repeated_run_advances_its_own_offsets_and_keeps_a_consumer_s(replay, source, target, topic):
+    source.fill(10)
+    source.commit({"idle": {0: 5}, "moved": {0: 5}})
+    replay("--groups")
+    commit(target, "moved", topic, 7)
+    source.fill(10)
+    source.commit({"idle": {0: 15}, "moved": {0: 15}})
+    assert [row["outcome"] for row in replay("--groups")["groups"]] == ["set", "kept"]
+    assert [target.committed(group, topic) for group in ("idle", "moved")] == [{0: 16}, {0: 7}]
+
+
+def test_until_uses_the_offsets_of_that_time(replay, source, target, topic):
+    source.fill(10)
+    until_ms = T0_MS + 1000
+    for number, (time_ms, group, offset) in enumerate([(T0_MS, "deleted", 4), (until_ms + 1, "later", 8)], 1):
+        rows = [GroupOffsets(group, (GroupOffset("t", source.topic_id, 0, offset, None, "", time_ms),))]
+        raw = encode_groups(time_ms, rows)
+        source.store.put(KEYS.numbered(Series.GROUPS, 1, number), raw, crc32c=crc32c(raw))
+    rows = replay("--groups", "--until", format_timestamp(until_ms))["groups"]
+    assert [(row["group"], row["target_offset"]) for row in rows] == [("deleted", 4)]
+    assert target.committed("deleted", topic) == {0: 4}
+
+
+def test_restart_needs_an_empty_target_and_resumes_when_repeated(replay, source, target, topic, monkeypatch):
+    source.fill(10)
+    source.commit({"reader": {0: 4}})
+    replay("--groups")
+    commit(target, "reader", topic, 8)
+    words = ("--restart", "--groups")
+    assert "has records, but --restart needs an empty one" in replay(*words, code=4)["error"]
+    delete_records(target, topic)
+    assert [replay(*words, "--dry-run")["records"], replay()["records"]] == [10, 0]
+    write_progress = TargetCluster.write_progress
+
+    def write_and_fail(*arguments):
+        write_progress(*arguments)
+        raise TierdError("killed")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(TargetCluster, "write_progress", write_and_fail)
+        assert replay(*words, code=1)["error"] == "killed"
+    assert replay("--restart")["records"] == 10
+    source.fill(2)
+    assert [(result := replay(*words))["earlier_records"], result["records"]] == [10, 2]
+    received = target.read(topic)
+    assert contents(received) == contents(source.records)
+    assert unread(received, target.committed("reader", topic)) == unread(source.records, {0: 4})
+    delete_records(target, topic, received[0][1].offset)
+    assert "--restart needs an empty one" in replay(*words, code=4)["error"]
+    delete_records(target, topic)
+    assert replay(*words)["records"] == 12
+    assert contents(target.read(topic)) == contents(source.records)
+
+
+def test_restart_of_a_new_topic_can_be_repeated(replay, source):
+    source.fill(3)
+    assert [replay("--restart")["records"] for _ in range(2)] == [3, 0]

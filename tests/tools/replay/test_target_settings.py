@@ -1,0 +1,156 @@
+"""The settings of a new target, and the report of those that a target lacks."""
+
+from dataclasses import replace
+
+import pytest
+from confluent_kafka import KafkaError
+
+from tierd.base.errors import StartRefused
+from tierd.remote.metadata.kafka_topic_settings import KafkaTopicSettings
+from tierd.tools.replay import target_policy
+from tierd.tools.replay.target_creation import plan_topics
+from tierd.tools.replay.target_policy import TargetTopic
+from tierd.tools.replay.target_settings import describe_not_applied, find_not_applied, plan_target_settings
+
+DIFFERENCE = "message.timestamp.difference.max.ms"
+
+
+class ManagedCluster:
+    """Responds to validate-only requests. *policy* returns the error message for a topic's settings, or None."""
+
+    def __init__(self, policy=lambda _: None, broker=()):
+        self.policy, self.broker, self.requests = policy, dict(broker), 0
+
+    def broker_settings(self):
+        return self.broker
+
+    def create_topics(self, planned, *, validate_only):
+        assert validate_only
+        self.requests += 1
+        messages = {topic.name: self.policy(topic.requested) for topic in planned}
+        return {name: KafkaError(KafkaError.POLICY_VIOLATION, text) for name, text in messages.items() if text}
+
+    def format_error(self, error):
+        return error.str()
+
+    def explain(self, action, error):
+        return f"cannot {action}: {error.str()}"
+
+
+def archive(overrides, config=(), inherited=()):
+    fields = {"partitions": 1, "replication_factor": 3, "overrides": overrides, "inherited": dict(inherited)}
+    return plan_target_settings(dict(config), KafkaTopicSettings(topic="t", topic_id=None, **fields))
+
+
+def plan(archived, cluster=None):
+    """Return the planned topic, and the reason for each setting that it lacks."""
+    target = plan_topics(cluster or ManagedCluster(), {"copy": (1, archived)})["copy"]
+    return target, {f"{item.name}={item.value}": item.reason for item in find_not_applied(archived, target)}
+
+
+@pytest.mark.parametrize(
+    ("name", "value", "reason"),
+    [
+        ("compression.type", "gzip", None),
+        ("max.message.bytes", "5000000", None),
+        ("segment.ms", "600000", None),
+        ("retention.ms", "-1", None),
+        ("retention.ms", "1000", "would delete replayed records"),
+        ("retention.bytes", "1000", "would delete replayed records"),
+        ("cleanup.policy", "compact", "would delete replayed records"),
+        ("message.timestamp.type", "LogAppendTime", "would replace archived timestamps"),
+        ("message.timestamp.before.max.ms", "1000", "would reject archived timestamps"),
+        ("message.timestamp.after.max.ms", "1000", "would reject archived timestamps"),
+        (DIFFERENCE, "1000", "no such setting"),
+        ("min.insync.replicas", "2", "replication factor is not readable"),
+        ("remote.storage.enable", "true", "tiered storage"),
+        ("leader.replication.throttled.replicas", "0:1", "old cluster"),
+        ("confluent.value.schema.validation", "true", "no such setting"),
+    ],
+)
+def test_each_archived_setting_is_applied_or_named(name, value, reason):
+    for archived in (archive({name: value}), plan_target_settings({name: value}, None)):
+        target, lacking = plan(archived)
+        assert (target.max_age, target.max_lead, target.retention_bytes) == (None, None, None)
+        if reason is None or (name == "cleanup.policy" and not archived.reasons):  # it was archived as compacted
+            assert (target.requested[name], lacking) == (value, {})
+        else:
+            assert target.requested.get(name) != value
+            assert reason in lacking.pop(f"{name}={value}")
+            assert not lacking
+
+
+def test_new_target_is_compacted_only_if_the_topic_was_archived_as_compacted():
+    overrides = {"cleanup.policy": "compact"}
+    assert [plan(archive(overrides, config))[0].is_compacted for config in ({}, overrides)] == [False, True]
+
+
+@pytest.mark.parametrize(("replicas", "expected"), [("1", None), ("2", "2"), ("3", "2")])
+def test_min_insync_replicas_needs_as_many_replicas(replicas, expected):
+    cluster = ManagedCluster(broker={"default.replication.factor": replicas})
+    target, lacking = plan(archive({}, inherited={"min.insync.replicas": "2"}), cluster)
+    assert (target.requested.get("min.insync.replicas"), len(lacking)) == (expected, expected is None)
+
+
+@pytest.mark.parametrize(
+    ("message", "max_requests"),
+    [("Invalid value for {}.", 3), ("Not permitted", 16), ("Only retention.ms and cleanup.policy, not {}", 16)],
+)
+def test_refused_settings_are_dropped_in_few_requests_for_all_topics(message, max_requests):
+    cluster = ManagedCluster(
+        lambda asked: next((message.format(n) for n in (DIFFERENCE, "flush.ms") if n in asked), None)
+    )
+    archived = archive({"flush.ms": "5", "compression.type": "gzip"})
+    planned = plan_topics(cluster, {f"copy-{number}": (1, archived) for number in range(300)})
+    assert cluster.requests <= max_requests
+    for target in planned.values():
+        assert archived.requested.keys() - target.requested.keys() == {DIFFERENCE, "flush.ms"}
+    (skipped,) = find_not_applied(archived, target)
+    assert skipped.reason == f"the cluster refuses it, so its default applies: {message.format('flush.ms')}"
+    assert len(list(describe_not_applied([skipped], "copy", "kafka:9092"))) == 1
+
+
+def test_default_that_replaces_a_refused_retention_is_known_before_the_topic_exists():
+    cluster = ManagedCluster(lambda asked: "retention.ms" in asked and "No", {"log.retention.hours": "1"})
+    target, lacking = plan(archive({"retention.ms": "1000"}), cluster)
+    assert target.max_age == (3_600_000, "retention.ms")
+    assert list(lacking) == ["retention.ms=-1", "retention.ms=1000"]
+
+
+def test_topic_that_is_refused_with_any_settings_takes_two_requests():
+    cluster = ManagedCluster(lambda _: "Too many partitions")
+    with pytest.raises(StartRefused, match="cannot create topic copy: Too many partitions; create the topic yourself"):
+        plan(archive({}), cluster)
+    assert cluster.requests == 2
+
+
+def test_existing_target_is_compared_by_value_and_the_command_applies_the_rest():
+    policy = {"cleanup.policy": "compact,delete"}
+    archived = archive(policy | {"retention.ms": "5", "remote.storage.enable": "true", "preallocate": "true"}, policy)
+    target = TargetTopic(
+        "copy", "id", 1, {**archived.values, "cleanup.policy": "compact, delete", "preallocate": "TRUE"}
+    )
+    assert find_not_applied(archived, target) == []
+    skipped = find_not_applied(archived, replace(target, settings={"preallocate": "true"}))
+    assert list(describe_not_applied(skipped, "copy", "kafka:9092")) == [
+        "topic copy: not applied: cleanup.policy=delete,compact (the topic already exists with another value)",
+        "topic copy: not applied: remote.storage.enable=true (it configures Kafka's tiered storage)",
+        "topic copy: not applied: retention.ms=5 (it would delete replayed records)",
+        "topic copy: to apply after the last replay: kafka-configs.sh --bootstrap-server kafka:9092 --alter "
+        "--topic copy --add-config 'cleanup.policy=[delete,compact],retention.ms=5'",
+    ]
+
+
+def test_batch_must_fit_into_a_segment():
+    assert TargetTopic("copy", "id", 1, {"segment.bytes": "1048576"}).max_batch_bytes == 1048576
+
+
+def test_more_partitions_and_unexpected_compaction_are_reported():
+    target = TargetTopic("copy", "id", 2, {"cleanup.policy": "compact"})
+    assert len(list(target_policy.target_warnings(target, 1, {}))) == 2
+    assert not list(target_policy.target_warnings(target, 2, target.settings))
+
+
+def test_progress_topic_must_not_delete():
+    with pytest.raises(StartRefused, match=r"cleanup\.policy=compact"):
+        target_policy.check_progress_topic(TargetTopic("progress", "id", 1, {"cleanup.policy": "compact,delete"}))

@@ -1,5 +1,6 @@
 """Shared by all tests: the AWS environment, the split into unit and integration tests, and the S3 servers."""
 
+import asyncio
 import gc
 import logging
 import os
@@ -34,6 +35,10 @@ hypothesis.settings.register_profile(
     "seeded", derandomize=True, deadline=None, suppress_health_check=[hypothesis.HealthCheck.too_slow]
 )
 hypothesis.settings.load_profile("seeded")
+# With -X dev, asyncio records a stack trace for each future, callback and coroutine, which takes longer than most tests.
+# Its check for calls from the wrong thread does not use these two, and stays enabled.
+asyncio.BaseEventLoop.get_debug = lambda _: False
+asyncio.constants.DEBUG_STACK_DEPTH = 0
 NEED_PROGRAMS = {"kafka", "s3", "e2e", "programs"}
 INTEGRATION = {*NEED_PROGRAMS, "extra", "slow"}
 

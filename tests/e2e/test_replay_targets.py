@@ -16,7 +16,9 @@ from tierd.base.clock import format_timestamp
 from tierd.base.errors import TierdError
 from tierd.remote.crc import crc32c
 from tierd.remote.metadata.group_offset_files import GroupOffset, GroupOffsets, encode_groups
-from tierd.remote.object_keys import Series
+from tierd.remote.metadata.kafka_snapshots import put_snapshot
+from tierd.remote.metadata.kafka_topic_settings import KafkaTopicFile, KafkaTopicSettings, encode_kafka_topics
+from tierd.remote.object_keys import KafkaSeries, Series
 from tierd.tools.replay.target_cluster import TargetCluster
 
 pytestmark = pytest.mark.e2e
@@ -79,7 +81,33 @@ def test_settings_are_applied_or_named(run, replay, source, target, topic):
     assert f"--alter --topic {topic} --add-config compression.type=lz4,retention.ms=1000" in output
 
 
-def test_repeated_run_advances_its_own_offsets_and_keeps_a_consumer_s(replay, source, target, topic):
+def test_kafka_settings_apply_until_a_mirror_is_promoted(replay, source, monkeypatch):
+    source.fill(1)
+    source.commit({})
+    fields = {"topic_id": source.topic_id, "partitions": 1, "replication_factor": 3}
+    file = KafkaTopicFile(1, (KafkaTopicSettings(topic="t", overrides={"cleanup.policy": "compact"}, **fields),))
+    put_snapshot(source.store, KEYS, KafkaSeries.TOPICS, 0, encode_kafka_topics(file))
+    named = {"name": "cleanup.policy", "value": "compact", "reason": "it would delete replayed records"}
+    assert replay("--dry-run")["not_applied"] == [named]
+    monkeypatch.setattr("tierd.tools.restore.archived_metadata.is_promoted", lambda _: True)
+    assert replay("--dry-run")["not_applied"] == []
+
+
+def test_topic_that_another_run_creates_during_the_checks_is_resumed(replay, source, target, topic, monkeypatch):
+    source.fill(3)
+    broker_settings = TargetCluster.broker_settings
+
+    def run_another_first(cluster):
+        monkeypatch.undo()
+        replay("--progress-topic", "raced")
+        return broker_settings(cluster)
+
+    monkeypatch.setattr(TargetCluster, "broker_settings", run_another_first)
+    assert replay("--progress-topic", "raced")["earlier_records"] == 3
+    assert contents(target.read(topic)) == contents(source.records)
+
+
+def test_repeated_run_advances_its_own_offsets_and_keeps_moved_ones(replay, source, target, topic):
     source.fill(10)
     source.commit({"idle": {0: 5}, "moved": {0: 5}})
     replay("--groups")

@@ -52,8 +52,13 @@ class HistoryLoader:
 
         Raises StartRefused for an unusable progress topic, and TargetError.
         """
+        # Another run may have created and filled a planned topic before it was fenced.
+        planned = (topic.name for topic in (*targets.values(), self.progress_topic) if topic and topic.is_planned)
+        created = self.cluster.find_topics(planned)
+        targets = {key: created.get(topic.name, topic) for key, topic in targets.items()}
         existing = [topic for topic in targets.values() if not topic.is_planned]
-        records = self._read_progress([topic.name for topic in existing])
+        progress_topic = self.progress_topic and created.get(self.progress_topic.name, self.progress_topic)
+        records = self._read_progress(progress_topic, [topic.name for topic in existing])
         starts, ends = self.cluster.start_offsets(existing), self.cluster.end_offsets(existing)
         states = {
             key: _TargetState(topic, starts.get(topic.name, {}), ends.get(topic.name, {}), records.get(topic.name, []))
@@ -71,9 +76,9 @@ class HistoryLoader:
                 results[key] = error
         return results
 
-    def _read_progress(self, targets: list[str]) -> dict[str, list[ProgressRecord]]:
+    def _read_progress(self, topic: TargetTopic | None, targets: list[str]) -> dict[str, list[ProgressRecord]]:
         """An open transaction of another replay can hide later checkpoints of this one, so wait for it to end."""
-        cluster, topic = self.cluster, self.progress_topic
+        cluster = self.cluster
         if topic is not None:
             check_progress_topic(topic)
         if topic is None or topic.is_planned or not targets:

@@ -113,15 +113,14 @@ def _is_equal(name: str, value: str, other: str | None) -> bool:
 
 
 def describe_not_applied(skipped: Sequence[SkippedSetting], target: str, servers: str) -> Iterator[str]:
-    """Yield a line for each reason, and the command that applies the settings that a Kafka cluster can have."""
+    """Yield a line for each reason, and the command that applies the settings that are safe in any cluster."""
     for reason in dict.fromkeys(item.reason for item in skipped):
         settings = ", ".join(printable(f"{item.name}={item.value}") for item in skipped if item.reason == reason)
         yield f"topic {target}: not applied: {settings} ({reason})"
     pairs = [
         f"{item.name}=[{item.value}]" if "," in item.value else f"{item.name}={item.value}"
         for item in skipped
-        if not item.reason.startswith(REFUSED)
-        and (item.name == MIN_ISR or not explain_unsupported(item.name, item.value))
+        if not item.reason.startswith(REFUSED) and not explain_unsupported(item.name, item.value)
     ]
     if pairs:
         words = ["--bootstrap-server", servers, "--alter", "--topic", target, "--add-config", ",".join(pairs)]

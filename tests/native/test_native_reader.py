@@ -21,13 +21,14 @@ from tierd import native
 from tierd.archive.records import batch_decoder, downloads, segment_indexes, segment_reader
 from tierd.archive.records.batch_decoder import BatchDecoder, BatchRun
 from tierd.archive.records.events import MissingCause, MissingRecords
-from tierd.archive.records.packed_records import PackedRecords
+from tierd.archive.records.packed_records import PackedRecords, encode_payload, summarize
 from tierd.archive.records.selection import Selection
 from tierd.base.errors import RemoteUnavailable
 from tierd.remote.crc import crc32c
 from tierd.storage.format.batch import encode_batch
 from tierd.storage.format.batch_header import HEADER_BYTES, LOG_APPEND_TIME, encode_header, parse_header
 from tierd.storage.format.compression import Codec, compress
+from tierd.storage.format.record_columns import RecordColumns
 from tierd.storage.format.records import Record
 
 pytestmark = pytest.mark.skipif(native.compiled is None, reason="needs the C module")
@@ -286,3 +287,34 @@ def test_positions_outside_the_data_are_refused():
         run.add(parse_header(batch), position)
         result = native.compiled.decode_batches(batch, run.entries[0], 0, 100, (0, 1, 0, 1, None, None, ()))
         assert result == ((b"", b""), 0)
+
+
+def test_packed_records_are_summarized_and_encoded_as_in_python():
+    for seed in range(300 * SCALE):
+        random = Random(seed)
+        for block in decode([random_batch(random, 0, is_damaged=seed % 2 == 1)], Selection()):
+            if isinstance(records := getattr(block, "records", None), PackedRecords) and records:
+                lists, base_ms = RecordColumns(*records.columns), records.timestamps[0]
+                assert summarize(records) == summarize(lists), seed
+                assert encode_payload(records, base_ms) == encode_payload(lists, base_ms), seed
+
+
+def test_arbitrary_rows_are_encoded_within_their_data():
+    for seed in range(300 * SCALE):
+        random = Random(seed)
+        data = bytes(random.choices([0, 1, 2, 4, 0x80, 0xFF], k=40))
+        spans = [(at, random.randint(-1, 40 - at)) for at in random.choices(range(41), k=3)]
+        numbers = random.choices([-(2**63), -1, 0, 2**63 - 1], k=3)
+        packed = data, struct.pack("qqIiIiIi", *numbers[:2], *spans[0], *spans[1], *spans[2]) * 2
+        content_bytes = sum(max(length, 0) for _, length in spans)
+        assert 14 <= native.compiled.summarize_packed(packed)[0] <= 2 * (7 + content_bytes)
+        assert (
+            2 * (7 + content_bytes)
+            <= len(native.compiled.encode_packed(packed, numbers[2]))
+            <= 2 * (17 + content_bytes)
+        )
+    for function, *arguments in ((native.compiled.summarize_packed,), (native.compiled.encode_packed, 0)):
+        with pytest.raises(ValueError, match="do not match"):
+            function((b"data", struct.pack("qqIi16x", 0, 0, 4, 1)), *arguments)
+    with pytest.raises(ValueError, match="no records"):
+        native.compiled.summarize_packed((b"", b""))

@@ -25,8 +25,15 @@ from tierd.storage.format.batch_header import (
 from tierd.storage.format.compression import Codec, compress
 from tierd.storage.format.record_columns import RecordColumns
 
-_SMALL_BYTES = 16 * 1024
-"""Smaller stored batches are merged, because a request carries only one batch of each partition."""
+_SMALL_BYTES: dict[int, int] = {
+    Codec.NONE: 64 << 10,
+    Codec.GZIP: 2 << 10,
+    Codec.SNAPPY: 16 << 10,
+    Codec.LZ4: 16 << 10,
+    Codec.ZSTD: 8 << 10,
+}
+"""Smaller stored batches are merged. A request carries only one batch of each partition, and costs a broker more CPU
+time than compressing this many bytes again."""
 _MAX_GROWTH = 1.03
 """Merging lengthens the offset and timestamp deltas, which matters for tiny records."""
 _MAX_ENCODED_RATIO = 3
@@ -103,7 +110,9 @@ class BatchBuilder:
     def _keep_or_merge(self, stored: "_StoredBatches") -> Iterator[PreparedBatch]:
         start = stored.start
         for at, size_bytes in enumerate(stored.sizes[start : stored.stop], start):
-            if size_bytes >= _SMALL_BYTES and (whole := self._keep(stored, at)):
+            if size_bytes >= _SMALL_BYTES.get(stored.attributes[at] & CODEC_MASK, 0) and (
+                whole := self._keep(stored, at)
+            ):
                 yield from self._merge(stored, start, at)
                 yield whole
                 start = at + 1

@@ -123,6 +123,8 @@ class InterleavedRead:
             if self._is_wanted(partition):
                 self._current, partition.step = partition.index, step
                 yield from self._guard(partition.index, self._take_turn(partition, downloads, unfinished))
+                if not self._is_wanted(partition):
+                    partition.events = None  # a dropped topic may have stopped with full buffers
 
     def _is_wanted(self, partition: _Partition, read: SegmentRead | None = None) -> bool:
         is_empty = read is not None and not read.row.remote.size_bytes

@@ -28,9 +28,9 @@ from tierd.storage.format.record_columns import RecordColumns
 _SMALL_BYTES: dict[int, int] = {
     Codec.NONE: 64 << 10,
     Codec.GZIP: 2 << 10,
-    Codec.SNAPPY: 16 << 10,
-    Codec.LZ4: 16 << 10,
-    Codec.ZSTD: 8 << 10,
+    Codec.SNAPPY: 8 << 10,
+    Codec.LZ4: 8 << 10,
+    Codec.ZSTD: 4 << 10,
 }
 """Smaller stored batches are merged. A request carries only one batch of each partition, and costs a broker more CPU
 time than compressing this many bytes again."""

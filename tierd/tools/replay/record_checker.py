@@ -72,7 +72,7 @@ class RecordChecker:
         """Return the rules for the batches that `check` gets. Without *encodes*, they are for librdkafka."""
         codec = self._target.settings.get("compression.type", "").replace("uncompressed", "none").upper()
         return BatchRules(
-            max_bytes=min(self._target.max_message_bytes, max_batch_bytes or sys.maxsize),
+            max_bytes=min(self._target.max_batch_bytes, max_batch_bytes or sys.maxsize),
             encodes=encodes,
             target_codec=Codec.__members__.get(codec) if encodes else None,
             records_per_slice=(records_per_s or inf) / _SLICES_PER_S,

@@ -2,7 +2,7 @@
 
 import uuid
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Hashable, Iterable, Mapping
 from enum import Enum, auto
 from functools import lru_cache
 from itertools import groupby
@@ -60,6 +60,8 @@ class _Purpose(Enum):
 class BatchClient:
     """See `SourceCluster`. It has up to one connection to each broker for each `_Purpose`."""
 
+    _MAX_IN_FLIGHT = 1
+
     def __init__(self, properties: Mapping[str, str]) -> None:
         """*properties* include `bootstrap.servers`. Raises UsageError. It does not connect."""
         self._settings = connection_settings(properties)
@@ -69,17 +71,17 @@ class BatchClient:
         self._metadata_servers = list(self._bootstrap)
         """In the order in which they are tried. Keeping to one server keeps the metadata from going back in time."""
         self._may_be_stale = self._is_closed = False
-        self._connections: dict[tuple[str, int, _Purpose], BrokerConnection] = {}
+        self._connections: dict[tuple[str, int, Hashable], BrokerConnection] = {}
         self._sessions: defaultdict[int, FetchSession] = defaultdict(FetchSession)
         self._decode_all_topics = lru_cache(1)(_decode_metadata)
         self._decode_some_topics = lru_cache(4)(_decode_metadata)
 
-    async def fetch_metadata(self) -> ClusterMetadata:
-        """Returns the previous object if the response is the same."""
+    async def fetch_metadata(self, names: list[str] | None = None) -> ClusterMetadata:
+        """Query the topics *names*, or all. Returns the previous object if the response is the same."""
         failures = []
         for server in list(self._metadata_servers):
             try:
-                metadata = await _request_metadata(self._connection(*server), None, self._decode_all_topics)
+                metadata = await _request_metadata(self._connection(*server), names, self._decode_all_topics)
             except RequestFailed as failure:
                 failures.append(failure)
                 continue
@@ -208,16 +210,16 @@ class BatchClient:
             if (topic := metadata.topics.get(part.topic, missing)).topic_id != part.topic_id
         }
 
-    def _broker(self, broker_id: int, purpose: _Purpose = _Purpose.QUERY) -> BrokerConnection:
+    def _broker(self, broker_id: int, purpose: Hashable = _Purpose.QUERY) -> BrokerConnection:
         if (broker := self._metadata.brokers.get(broker_id)) is None:
             raise RequestFailed(f"broker {broker_id} is not in the cluster's metadata")
         return self._connection(broker.host, broker.port, purpose)
 
-    def _connection(self, host: str, port: int, purpose: _Purpose = _Purpose.QUERY) -> BrokerConnection:
+    def _connection(self, host: str, port: int, purpose: Hashable = _Purpose.QUERY) -> BrokerConnection:
         if self._is_closed:
             raise RequestFailed("the client is closed")
         if (key := (host, port, purpose)) not in self._connections:
-            self._connections[key] = BrokerConnection(host, port, self._settings)
+            self._connections[key] = BrokerConnection(host, port, self._settings, self._MAX_IN_FLIGHT)
         return self._connections[key]
 
 

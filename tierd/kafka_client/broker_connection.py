@@ -7,6 +7,7 @@ between `KafkaConnection` and its transport, event loop and parser. pyproject.to
 
 import asyncio
 import logging
+import math
 import socket
 import ssl
 import struct
@@ -22,7 +23,7 @@ from kafka.protocol.parser import KafkaProtocol
 
 from tierd.base.errors import TierdError
 from tierd.kafka_client.connection_settings import ConnectionSettings
-from tierd.kafka_client.source_cluster import AuthenticationFailed, RequestFailed
+from tierd.kafka_client.source_cluster import AuthenticationFailed, RequestFailed, UnsupportedRequest
 from tierd.remote.status.failures import printable
 from tierd.wire.api_versions import ApiKey
 from tierd.wire.errors import BadFrame, FrameTooLarge
@@ -61,43 +62,68 @@ class Response(NamedTuple):
 
 
 class BrokerConnection:
-    """Sends one request at a time, and connects whenever it has to. A request that fails closes the socket."""
+    """Connects whenever it has to. A request that fails closes the socket, which fails the others in flight."""
 
-    def __init__(self, host: str, port: int, settings: ConnectionSettings) -> None:
+    def __init__(self, host: str, port: int, settings: ConnectionSettings, max_in_flight: int = 1) -> None:
         self._host, self._port, self._settings = host, port, settings
-        self._lock = asyncio.Lock()
+        self._slots, self._connecting = asyncio.Semaphore(max_in_flight), asyncio.Lock()
         self._stream: _Stream | None = None
+        self._connect_error: Exception | None = None
         self._throttled_until_s = 0.0
         self._is_closed = False
 
     async def send(self, request: Any, decode: Callable[[Response], T], wait_s: float = 0) -> T:
-        """Send a kafka-python request whose response begins with the throttle time. Raises RequestFailed.
+        """Send a kafka-python request. Raises RequestFailed.
 
-        The broker may hold the request for *wait_s*.
+        The response must begin with the throttle time, except that of Produce, which must end with it. The broker may
+        hold the request for *wait_s*.
         """
-        async with self._lock:
-            if (delay_s := self._throttled_until_s - time.monotonic()) > 0:
-                await asyncio.sleep(delay_s)
+        async with self._slots:
+            stream = None
             try:
-                stream = self._stream if self._stream and self._stream.kafka.connected else await self._connect()
+                stream = await self._await_stream()
                 response: Response = await stream.exchange(request, _TIMEOUT_S + wait_s)
             except BaseException as error:
-                self._disconnect()
+                if stream is not None:
+                    stream.abort()
                 if not isinstance(error, Exception):
                     raise
-                if isinstance(error, OSError | UnicodeError | TierdError | kafka.errors.KafkaError):
-                    reason = self._settings.explain(error)
-                else:  # kafka-python raises many kinds, such as KeyError for a SCRAM message without a nonce
-                    reason = f"invalid response ({type(error).__name__}: {self._settings.redact(str(error))})"
-                kind = AuthenticationFailed if isinstance(error, _REJECTIONS) else RequestFailed
-                raise kind(self.format_error(reason)) from None
+                raise self._explain(error) from None
             try:
-                throttle_ms = min(I32.unpack_from(response.body)[0], _MAX_THROTTLE_MS)
-                self._throttled_until_s = time.monotonic() + throttle_ms / 1000
+                position = -I32.size if request.API_KEY == ApiKey.PRODUCE else 0
+                throttle_s = min(I32.unpack_from(response.body, position)[0], _MAX_THROTTLE_MS) / 1000
+                self._throttled_until_s = max(self._throttled_until_s, time.monotonic() + throttle_s)
+                stream.deadline_s = self._throttled_until_s + _TIMEOUT_S  # for the next request in flight
                 return decode(response)
             except (BadFrame, struct.error, IndexError, TypeError, ValueError) as error:
-                self._disconnect()
+                stream.abort()
                 raise RequestFailed(self.format_error(f"invalid response to {request.name}: {error}")) from None
+
+    async def _await_stream(self) -> "_Stream":
+        """Wait for the throttle time and a connection. Requests that wait together share one attempt to connect."""
+        earlier_error = self._connect_error
+        async with self._connecting:
+            if (delay_s := self._throttled_until_s - time.monotonic()) > 0:
+                await asyncio.sleep(delay_s)
+            if self._stream is not None and self._stream.kafka.connected:
+                return self._stream
+            if self._connect_error not in (None, earlier_error):
+                raise self._connect_error
+            try:
+                return await self._connect()
+            except BaseException as error:
+                self._disconnect()
+                self._connect_error = error if isinstance(error, Exception) else None
+                raise
+
+    def _explain(self, error: Exception) -> RequestFailed:
+        if isinstance(error, OSError | UnicodeError | TierdError | kafka.errors.KafkaError):
+            reason = self._settings.explain(error)
+        else:  # kafka-python raises many kinds, such as KeyError for a SCRAM message without a nonce
+            reason = f"invalid response ({type(error).__name__}: {self._settings.redact(str(error))})"
+        if isinstance(error, kafka.errors.IncompatibleBrokerVersion):
+            return UnsupportedRequest(self.format_error(reason))
+        return (AuthenticationFailed if isinstance(error, _REJECTIONS) else RequestFailed)(self.format_error(reason))
 
     def format_error(self, reason: str) -> str:
         return printable(f"broker {self._host}:{self._port}: {reason}", 800)
@@ -113,8 +139,8 @@ class BrokerConnection:
 
     async def _connect(self) -> "_Stream":
         self._require_open()
-        await _run_in_daemon_thread(self._settings.prepare)
-        *others, last = await _run_in_daemon_thread(
+        await run_in_daemon_thread(self._settings.prepare)
+        *others, last = await run_in_daemon_thread(
             lambda: socket.getaddrinfo(self._host, self._port, type=socket.SOCK_STREAM)
         )
         for address in others:
@@ -161,24 +187,25 @@ class _Stream(asyncio.BufferedProtocol):
 
     def __init__(self, host: str, settings: ConnectionSettings) -> None:
         self.host = host
-        self.kafka: Any = KafkaConnection(self, **settings.options)
+        self.kafka: Any = KafkaConnection(self, max_in_flight_requests_per_connection=math.inf, **settings.options)
         self._loop = asyncio.get_running_loop()
         self._transport: Any = None
         self._prefix = self._buffer = memoryview(bytearray(LENGTH_BYTES))
         self._filled = 0
         self._max_bytes = _MAX_HANDSHAKE_BYTES
-        self._deadline_s = 0.0
+        self.deadline_s = 0.0
         self._tasks: set[asyncio.Task[None]] = set()
 
     async def exchange(self, request: Any, timeout_s: float) -> Any:
         self._max_bytes = _MAX_FETCH_BYTES if request.API_KEY == ApiKey.FETCH else _MAX_QUERY_BYTES
-        self._deadline_s = time.monotonic() + timeout_s
+        if not self.kafka.in_flight_requests:
+            self.deadline_s = time.monotonic() + timeout_s
         pending = self.kafka.send_request(request, _NO_TIMEOUT_MS)
         timer: asyncio.TimerHandle
 
         def check_progress() -> None:
             nonlocal timer
-            if (left_s := self._deadline_s - time.monotonic()) > 0:
+            if (left_s := self.deadline_s - time.monotonic()) > 0:
                 timer = self._loop.call_later(left_s, check_progress)
             else:
                 self.abort(TimeoutError(f"no complete response to {request.name} within {timeout_s:g} s"))
@@ -201,7 +228,7 @@ class _Stream(asyncio.BufferedProtocol):
 
     def buffer_updated(self, nbytes: int) -> None:
         self._filled += nbytes
-        self._deadline_s = min(self._deadline_s + nbytes / _MIN_BYTES_PER_S, time.monotonic() + _TIMEOUT_S)
+        self.deadline_s = min(self.deadline_s + nbytes / _MIN_BYTES_PER_S, time.monotonic() + _TIMEOUT_S)
         if self._filled < len(self._buffer):
             return
         full, self._buffer, self._filled = self._buffer, self._prefix, 0
@@ -298,7 +325,7 @@ async def _drive(coroutine: Coroutine[Any, Any, None]) -> None:
         coroutine.close()
 
 
-async def _run_in_daemon_thread(function: Callable[[], T]) -> T:
+async def run_in_daemon_thread(function: Callable[[], T]) -> T:
     """Unlike `asyncio.to_thread`, a call that hangs delays neither the exit nor the loop's other threads."""
     result: Future[T] = Future()
 

@@ -28,6 +28,14 @@ _HONORED = re.compile(
 )
 
 
+class UnsupportedProperty(UsageError):
+    """Only librdkafka honors this value of the client property `name`."""
+
+    def __init__(self, name: str, message: str) -> None:
+        super().__init__(message)
+        self.name = name
+
+
 @dataclass(frozen=True, slots=True, repr=False)
 class ConnectionSettings:
     options: Mapping[str, Any]
@@ -85,8 +93,8 @@ def connection_settings(given: Mapping[str, str]) -> ConnectionSettings:
     properties, tokens = to_librdkafka(given), None
     for name, value in properties.items():
         if value and _SECURITY.fullmatch(name) and not _HONORED.fullmatch(name) and not is_oidc_property(name, value):
-            raise UsageError(
-                f"the client property {name} is not supported in mirror mode; see docs/kafka-connections.md"
+            raise UnsupportedProperty(
+                name, f"the client property {name} is not supported in mirror mode; see docs/kafka-connections.md"
             )
     if "security.protocol" not in properties and any(map(_SECURITY.fullmatch, properties)):
         raise UsageError(
@@ -104,9 +112,10 @@ def connection_settings(given: Mapping[str, str]) -> ConnectionSettings:
     if protocol.startswith("SASL"):
         mechanism = options["sasl_mechanism"] = properties.get("sasl.mechanism", "GSSAPI")
         if mechanism not in _MECHANISMS:
-            raise UsageError(
+            raise UnsupportedProperty(
+                "sasl.mechanism",
                 f"mirror mode requires sasl.mechanism={', '.join(_MECHANISMS)} or AWS_MSK_IAM; it does not support "
-                "GSSAPI (Kerberos), which is the default"
+                "GSSAPI (Kerberos), which is the default",
             )
         if (tokens := create_token_cache(properties)) is not None:
             options["sasl_oauth_token_provider"] = _TokenProvider(tokens)
@@ -115,6 +124,18 @@ def connection_settings(given: Mapping[str, str]) -> ConnectionSettings:
         else:
             options |= _password_options(properties, mechanism)
     return ConnectionSettings(options, properties.get("client.rack", ""), properties, tokens)
+
+
+def find_librdkafka_property(properties: Mapping[str, str]) -> str | None:
+    """Return the name of a property that only librdkafka's producer honors. librdkafka must have accepted them all.
+
+    Properties that only tune a client, such as `linger.ms`, do not count.
+    """
+    try:
+        connection_settings(properties)
+    except UsageError as error:
+        return error.name if isinstance(error, UnsupportedProperty) else "security.protocol"
+    return next((name for name in ("compression.type", "compression.codec") if name in properties), None)
 
 
 def _password_options(properties: Mapping[str, str], mechanism: str) -> dict[str, str]:

@@ -21,6 +21,10 @@ class AuthenticationFailed(RequestFailed):
     """The broker rejected the credentials, or its certificate is not trusted."""
 
 
+class UnsupportedRequest(RequestFailed):
+    """The broker does not have the API, or no version of it that the client has."""
+
+
 def error_name(code: int) -> str:
     return next((error.name for error in ErrorCode if error == code), f"error {code}")
 

@@ -1,13 +1,17 @@
-"""Splits blocks of records into the slices that are sent at once, and paces them. No I/O."""
+"""Limits the rate at which a replay sends, and the amount that is in flight."""
 
+import threading
+import time
 from bisect import bisect_left
-from collections.abc import Iterator, Sequence
+from collections import Counter
+from collections.abc import Hashable, Iterator, Sequence
 from itertools import pairwise
 
 from tierd.base.clock import Clock
 from tierd.storage.format.record_columns import RecordColumns
 
 _SLICES_PER_S = 10
+_MIN_WINDOW_BYTES, _MAX_WINDOW_BYTES = 1 << 20, 32 << 20
 
 
 class RateLimit:
@@ -34,6 +38,53 @@ class RateLimit:
             records / self._records_per_s if self._records_per_s else 0.0,
             size_bytes / self._bytes_per_s if self._bytes_per_s else 0.0,
         )
+
+
+class SendWindow:
+    """Limits the memory of the unacknowledged batches of all owners, and applies the rate limit. Thread-safe.
+
+    The window is what was acknowledged in about one commit interval, so that a throttled target can drain it within the
+    transaction timeout.
+    """
+
+    def __init__(self, rate: RateLimit, interval_ms: int, clock: Clock) -> None:
+        self._rate, self._interval_ms, self._clock = rate, interval_ms, clock
+        self._changed = threading.Condition()
+        self._held, self._held_bytes = Counter[Hashable](), 0
+        self._closed: set[Hashable] = set()
+        self._interval_start_ms = clock.monotonic_ms()
+        self._released_bytes = self._released_before_bytes = 0
+
+    def acquire(self, owner: Hashable, memory_bytes: int, records: int, size_bytes: int) -> None:
+        """Wait until a batch may be sent. Only one thread may call this."""
+        if delay_s := self._rate.reserve(records, size_bytes):
+            time.sleep(delay_s)
+        with self._changed:
+            self._changed.wait_for(self._has_space)
+            if owner not in self._closed:
+                self._held[owner] += memory_bytes
+                self._held_bytes += memory_bytes
+
+    def release(self, owner: Hashable, memory_bytes: int) -> None:
+        with self._changed:
+            if (now_ms := self._clock.monotonic_ms()) - self._interval_start_ms >= self._interval_ms:
+                self._interval_start_ms = now_ms
+                self._released_before_bytes, self._released_bytes = self._released_bytes, 0
+            self._released_bytes += memory_bytes
+            self._held[owner] -= memory_bytes
+            self._held_bytes -= memory_bytes
+            self._changed.notify()
+
+    def close(self, owner: Hashable) -> None:
+        """Free all that *owner* holds or acquires later. It must not release any more."""
+        with self._changed:
+            self._closed.add(owner)
+            self._held_bytes -= self._held.pop(owner, 0)
+            self._changed.notify()
+
+    def _has_space(self) -> bool:
+        recent_bytes = max(self._released_bytes, self._released_before_bytes, _MIN_WINDOW_BYTES)
+        return self._held_bytes < min(recent_bytes, _MAX_WINDOW_BYTES)
 
 
 def split(records: RecordColumns, max_records: int, cuts: Sequence[int]) -> Iterator[RecordColumns]:

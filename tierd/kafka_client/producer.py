@@ -1,0 +1,87 @@
+"""The interface of a producer. `batch_producer` and `librdkafka_producer` implement it."""
+
+import asyncio
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Sequence
+from typing import Generic, TypeVar
+
+from confluent_kafka import KafkaError, KafkaException
+
+Payload = TypeVar("Payload")
+
+FENCED = (
+    KafkaError._FENCED,
+    KafkaError.PRODUCER_FENCED,
+    KafkaError.INVALID_PRODUCER_EPOCH,
+    KafkaError.INVALID_TXN_STATE,
+)
+"""The errors of a producer whose transaction the coordinator has aborted."""
+
+OnAck = Callable[[int, int], None]
+"""Takes the offset of the first record, and the offset after the last."""
+
+
+class Producer(ABC, Generic[Payload]):
+    """Writes with acks=all, and keeps the order within each partition. All methods run on one event loop.
+
+    With a transactional id, each record is written once, and the first `send` after a commit begins a transaction.
+    Without one, the producer is not idempotent, so a retry may duplicate records.
+
+    Methods raise KafkaException, after which only `close` may be called. They retry transient errors until they are
+    cancelled, so the caller must limit their time.
+    """
+
+    def __init__(self) -> None:
+        self.last_error = KafkaError(KafkaError._TIMED_OUT)
+        """The last transient error, which explains a call that does not return."""
+        self._failure: BaseException | None = None
+        self._unacknowledged = 0
+        self._changed = asyncio.Event()
+
+    @abstractmethod
+    async def check(self, topics: Sequence[str]) -> None:
+        """Return once it is known that transactions are available and allowed. This fences no other producer."""
+
+    @abstractmethod
+    async def fence(self, topic: str) -> None:
+        """Fence earlier producers with this transactional id, and wait until their last transaction has ended."""
+
+    @abstractmethod
+    async def find_leaders(self, topics: Sequence[str]) -> None:
+        """Announce the topics that `send` will be called for."""
+
+    @abstractmethod
+    def send(self, topic: str, partition: int, payload: Payload, on_ack: OnAck | None = None) -> None:
+        """Queue at least one record. The payloads of a partition are acknowledged in order."""
+
+    async def flush(self) -> None:
+        """Wait until all payloads are acknowledged."""
+        while self._failure is None and self._unacknowledged:
+            self._changed.clear()
+            await self._changed.wait()
+        self._raise_failure()
+
+    @abstractmethod
+    async def commit(self) -> None:
+        """Flush, and commit the open transaction, if there is one."""
+
+    @abstractmethod
+    async def close(self) -> None:
+        """Stop sending and acknowledging, and abort the open transaction, if there is one."""
+
+    def _acknowledge(self, on_ack: OnAck | None, start: int, stop: int) -> None:
+        if start < 0:
+            raise KafkaException(KafkaError(KafkaError._BAD_MSG, "the broker did not report a record's offset"))
+        if on_ack is not None:
+            on_ack(start, stop)
+        self._unacknowledged -= 1
+        if not self._unacknowledged:
+            self._changed.set()
+
+    def _fail(self, error: BaseException) -> None:
+        self._failure = self._failure or error
+        self._changed.set()
+
+    def _raise_failure(self) -> None:
+        if self._failure is not None:
+            raise self._failure

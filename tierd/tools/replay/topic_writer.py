@@ -1,0 +1,233 @@
+"""Produces the batches of one topic in transactions, each of which ends with the checkpoint that describes it."""
+
+import asyncio
+from collections import Counter
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from concurrent.futures import Future
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+
+from confluent_kafka import KafkaError, KafkaException
+
+from tierd.archive.records.batch_builder import PreparedBatch
+from tierd.archive.records.events import MissingRecords
+from tierd.base.clock import Clock
+from tierd.kafka_client.producer import FENCED, Producer
+from tierd.storage.format.batch import encode_batch
+from tierd.storage.format.record_columns import RecordColumns
+from tierd.storage.format.records import Record
+from tierd.tools.replay.offset_translation import can_join
+from tierd.tools.replay.pacing import SendWindow
+from tierd.tools.replay.progress import Progress, ReplayKey, Span, encode_checkpoint
+from tierd.tools.replay.target_cluster import TargetCluster, TargetError
+from tierd.tools.replay.target_policy import TargetTopic
+
+_MAX_CHECKPOINT_ENTRIES = 5_000
+"""Keeps a checkpoint below half of the default limit of a record."""
+_MAX_TOMBSTONES = 1_000
+_BATCH_OVERHEAD_BYTES = 1_000
+_CLIENT_RECORD_BYTES = 200
+"""What librdkafka allocates for a record in addition to its contents."""
+_ABORT_TIMEOUT_S = 5.0
+NO_COORDINATOR_HINT = "check that the cluster has at least transaction.state.log.replication.factor brokers"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class WriterContext:
+    """What the writers of all topics share."""
+
+    cluster: TargetCluster
+    loop: asyncio.AbstractEventLoop
+    clock: Clock
+    window: SendWindow
+    progress_topic: str
+    timeout_s: float
+    """The transaction timeout."""
+    commit_interval_s: float
+    at_least_once: bool
+    sends_batches: bool
+    """False if the producers take records."""
+
+
+class TopicWriter:
+    """The public methods are called from one thread, and raise TargetError once the topic has failed.
+
+    A task on the event loop sends and commits, so no transaction times out while that thread waits. Any error may leave
+    records that no checkpoint counts, so it aborts the transaction and ends all writing to this topic.
+    """
+
+    def __init__(self, context: WriterContext, key: ReplayKey, target: TargetTopic, producer: Producer[Any]) -> None:
+        """Start fencing the earlier runs of this replay."""
+        self._context, self._key, self._target, self._producer = context, key, target, producer
+        self._progress, self._step = Progress(), Progress()
+        self._stale_keys: Sequence[bytes] | None = None
+        self._cuts: Mapping[int, Sequence[int]] = {}
+        self._left_out: Collection[tuple[int, int, int]] = ()
+        self._positions: dict[int, int] = {}
+        """As of the last call, where `_step` has those of the event loop."""
+        self._last_spans: dict[int, int] = {}
+        """By partition, the index in the spans of `_step`."""
+        self._queue: asyncio.Queue[Callable[[], None] | None] = asyncio.Queue()
+        """Changes of `_step`. The first None starts the writing, and the second ends it."""
+        self._fenced: Future[None] = Future()
+        self._done = asyncio.run_coroutine_threadsafe(self._run(), context.loop)
+
+    def await_fence(self) -> None:
+        """Wait until the earlier runs are fenced, and their last transaction is committed or aborted."""
+        self._fenced.result()
+
+    def begin(
+        self,
+        target: TargetTopic,
+        progress: Progress,
+        stale_keys: Sequence[bytes],
+        cuts: Mapping[int, Sequence[int]],
+        left_out: Collection[tuple[int, int, int]] = (),
+    ) -> None:
+        """Allow writes, and delete the checkpoints *stale_keys*. Each commit is added to *progress*, on another thread.
+
+        *cuts* has the source offsets that will be translated, as `can_join` takes them. A checkpoint lists the
+        transactions of *left_out* that begin below its positions.
+        """
+        self._target, self._progress, self._positions = target, progress, dict(progress.positions)
+        self._stale_keys, self._cuts, self._left_out = stale_keys, cuts, left_out
+        self._put(None)
+
+    def write(self, batch: PreparedBatch, altered: Counter[str]) -> None:
+        """Send *batch*, and move its partition's position after it. Waits for the rate limit and the window."""
+        if self._context.sends_batches:
+            payload: object = batch.data
+            memory_bytes = len(batch.data) + _BATCH_OVERHEAD_BYTES
+        else:
+            payload, memory_bytes = batch.records, batch.size_bytes + _CLIENT_RECORD_BYTES * batch.count
+        self._raise_failure()
+        self._context.window.acquire(self, memory_bytes, batch.count, batch.size_bytes)
+        span = Span(batch.partition, batch.source_start, batch.source_stop, -1, -1, batch.count, batch.size_bytes)
+        self._put(partial(self._send, span, payload, memory_bytes, altered))
+        self._positions[batch.partition] = batch.source_stop
+
+    def advance(self, partition: int, position: int, skipped: Sequence[MissingRecords]) -> None:
+        """Record that the partition is done below *position*, except for the *skipped* ranges."""
+        self._raise_failure()
+        if skipped or position > self._positions.get(partition, -1):
+            self._put(partial(self._advance, partition, position, tuple(skipped)))
+            self._positions[partition] = position
+
+    def end(self) -> None:
+        """Start committing what has been written. This does not block or raise."""
+        self._put(None)
+
+    def wait(self) -> None:
+        """End the writing, and wait for the last commit."""
+        self.end()
+        self._done.result()
+
+    def _put(self, change: Callable[[], None] | None) -> None:
+        if not self._done.done():
+            self._context.loop.call_soon_threadsafe(self._queue.put_nowait, change)
+
+    def _raise_failure(self) -> None:
+        if self._done.done():
+            self._done.result()
+
+    # On the event loop.
+
+    async def _run(self) -> None:
+        try:
+            await self._limit(self._producer.fence(self._target.name), 2 * self._context.cluster.timeout_s)
+            self._fenced.set_result(None)
+            await self._queue.get()
+            if self._stale_keys is not None:
+                await self._write(self._stale_keys)
+        except Exception as error:  # noqa: BLE001 - raised in the caller's thread
+            failure = self._explain(error.args[0]) if isinstance(error, KafkaException) else error
+            if not self._fenced.done():
+                self._fenced.set_exception(failure)
+            raise failure from None
+        finally:
+            with suppress(KafkaException, TimeoutError):
+                await asyncio.wait_for(self._producer.close(), _ABORT_TIMEOUT_S)
+            self._context.window.close(self)
+            self._queue = asyncio.Queue()
+
+    async def _write(self, stale_keys: Sequence[bytes]) -> None:
+        await self._limit(self._producer.find_leaders([self._target.name, self._context.progress_topic]))
+        for start in range(0, len(stale_keys), _MAX_TOMBSTONES):
+            await self._commit([(key, None) for key in stale_keys[start : start + _MAX_TOMBSTONES]])
+        if self._context.at_least_once and not self._progress.checkpoints:
+            await self._commit_step()  # so that the next run recognizes the records as those of this replay
+        is_ending = False
+        while not is_ending and (change := await self._queue.get()) is not None:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(self._context.commit_interval_s):
+                    change()
+                    while not is_ending and self._count_entries() < _MAX_CHECKPOINT_ENTRIES:
+                        if (change := await self._queue.get()) is not None:
+                            change()
+                        is_ending = change is None
+            await self._commit_step()
+
+    def _count_entries(self) -> int:
+        return len(self._step.positions) + len(self._step.spans) + 5 * len(self._step.skipped)
+
+    def _send(self, span: Span, payload: object, memory_bytes: int, altered: Counter[str]) -> None:
+        spans, index = self._step.spans, self._last_spans.get(span.partition)
+        if index is not None and can_join(self._cuts.get(span.partition, ()), spans[index], span):
+            spans[index] = spans[index].join(span)
+        else:
+            index = self._last_spans[span.partition] = len(spans)
+            spans.append(span)
+        self._step.positions[span.partition] = span.source_stop
+        self._step.altered.update(altered)
+        self._producer.send(self._target.name, span.partition, payload, partial(self._on_ack, index, memory_bytes))
+
+    def _on_ack(self, index: int, memory_bytes: int, start: int, stop: int) -> None:
+        span = self._step.spans[index]
+        start = start if span.target_start < 0 else span.target_start
+        self._step.spans[index] = span._replace(target_start=start, target_stop=stop)
+        self._context.window.release(self, memory_bytes)
+
+    def _advance(self, partition: int, position: int, skipped: Sequence[MissingRecords]) -> None:
+        self._step.positions[partition] = position
+        self._step.skipped += skipped
+
+    async def _commit_step(self) -> None:
+        await self._limit(self._producer.flush())
+        step = self._step
+        step.left_out = {item for item in self._left_out if item[1] < step.positions.get(item[0], 0)}
+        await self._commit([encode_checkpoint(self._key, self._target.topic_id, self._progress.checkpoints, step)])
+        self._progress.add(step)
+        self._step, self._last_spans = Progress(), {}
+
+    async def _commit(self, entries: Sequence[tuple[bytes, bytes | None]]) -> None:
+        """Write keys and values to the progress topic, and commit."""
+        now_ms, columns = self._context.clock.now_ms(), RecordColumns()
+        records = [Record(number, now_ms, key, value) for number, (key, value) in enumerate(entries)]
+        for record in records:
+            columns.append(record)
+        payload = encode_batch(records) if self._context.sends_batches else columns
+        self._producer.send(self._context.progress_topic, 0, payload)
+        await self._limit(self._producer.commit())
+
+    async def _limit(self, call: Awaitable[None], timeout_s: float | None = None) -> None:
+        try:
+            async with asyncio.timeout(timeout_s := timeout_s or self._context.timeout_s):
+                await call
+        except TimeoutError:
+            last = self._producer.last_error
+            cause = "" if last.code() == KafkaError._TIMED_OUT else f"; last error: {last.str()}"
+            raise KafkaException(KafkaError(KafkaError._TIMED_OUT, f"timed out after {timeout_s:g} s{cause}")) from None
+
+    def _explain(self, error: KafkaError) -> TargetError:
+        code, explain = error.code(), self._context.cluster.explain
+        if not self._fenced.done():
+            failure = explain("start transactions", error)
+            return TargetError(f"{failure}; {NO_COORDINATOR_HINT}", code) if code == KafkaError._TIMED_OUT else failure
+        text = str(explain(f"write to topic {self._target.name}", error))
+        if code in FENCED:
+            text += "; another run of this replay has started, or the transaction timed out"
+        elif code == KafkaError.MSG_SIZE_TOO_LARGE:
+            text += f"; raise the topic's max.message.bytes, which is {self._target.max_message_bytes}"
+        return TargetError(f"{text}; the same command resumes after the last commit", code)

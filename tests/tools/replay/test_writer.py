@@ -1,0 +1,231 @@
+"""The writer of a replay, with both clients, against a tierd daemon."""
+
+import uuid
+from collections import Counter
+from random import Random
+
+import pytest
+
+from kit.clients import transactions
+from kit.harnesses.daemon_ops import until
+from kit.harnesses.replay import Target
+from kit.servers import secured_daemon
+from tierd.archive.records.batch_builder import PreparedBatch
+from tierd.archive.records.selection import Selection
+from tierd.base.clock import SystemClock
+from tierd.base.errors import StartRefused
+from tierd.kafka_client import broker_connection, producer_client
+from tierd.storage.format.batch import encode_batch
+from tierd.storage.format.record_columns import RecordColumns
+from tierd.storage.format.records import Record
+from tierd.tools.replay import topic_writer, writer
+from tierd.tools.replay.pacing import RateLimit
+from tierd.tools.replay.progress import Progress, ReplayKey, parse_history
+from tierd.tools.replay.target_cluster import TargetCluster, TargetError
+from tierd.tools.replay.writer import Writer
+from tierd.wire.api_versions import ApiKey
+
+PROGRESS = "producer-progress"
+LIBRDKAFKA = {"compression.type": "lz4"}
+both_clients = pytest.mark.parametrize("properties", [{}, LIBRDKAFKA], ids=["batches", "librdkafka"])
+
+
+@pytest.fixture(scope="module")
+def secured(tmp_path_factory):
+    root = tmp_path_factory.mktemp("writer")
+    with secured_daemon.running(root, "connections.max.reauth.ms = 1000", *transactions.SMALL) as running:
+        yield running
+
+
+@pytest.fixture(scope="module")
+def target(secured):
+    target = Target(secured.daemon.address)
+    target.create(PROGRESS, 1, {"cleanup.policy": "compact"})
+    return target
+
+
+class Run:
+    """A writer, and what it was given."""
+
+    def __init__(self, target, properties=None, *, address=None, at_least_once=False):
+        clock = SystemClock()
+        self.target, self.cluster = target, TargetCluster(address or target.address, properties or {}, 30, clock)
+        rate = RateLimit(None, None, clock)
+        self.writer = Writer(self.cluster, PROGRESS, clock, rate=rate, at_least_once=at_least_once)
+        self.offsets = Counter()
+
+    def __enter__(self):
+        self.writer.__enter__()
+        return self
+
+    def __exit__(self, *error):
+        self.writer.__exit__(*error)
+
+    def create(self, config=None):
+        self.target.create(name := f"producer-{uuid.uuid4()}", 3, config)
+        return name
+
+    def describe(self, name):
+        return self.cluster.find_topics([name], are_new=True)[name]
+
+    def open(self, name, cuts=None, stale_keys=()):
+        topic = self.writer.open(key_of(name), self.describe(name))
+        topic.await_fence()
+        topic.begin(self.describe(name), Progress(), stale_keys, cuts or {})
+        return topic
+
+    def write(self, topic, partition, count, padding=b""):
+        """The key of a record is its source offset."""
+        start = self.offsets[topic, partition]
+        self.offsets[topic, partition] += count
+        records, columns = [Record(n, 1000, b"%d" % n, padding) for n in range(start, start + count)], RecordColumns()
+        for record in records:
+            columns.append(record)
+        data = encode_batch(records, producer_id=7, producer_epoch=7, base_sequence=7, leader_epoch=7)
+        topic.write(PreparedBatch(partition, start, start + count, count, len(data), data, columns, None), Counter())
+
+    def received(self, name):
+        """The target offset of each source offset, by partition, in the order of the log."""
+        return {
+            number: [(int(item.key), item.offset) for item in rows] for number, rows in self.target.read(name).items()
+        }
+
+    def stored(self, name):
+        records = self.cluster.read_progress(self.describe(PROGRESS), [name])[name]
+        return parse_history(records, name, self.describe(name).topic_id, is_unwritten=False).replays.get(key_of(name))
+
+    def assert_exact(self, name, topic):
+        """Each record is there once, in order, and where the checkpoints say."""
+        counts = {partition: count for (owner, partition), count in self.offsets.items() if owner is topic}
+        until("the last commit is visible", lambda: (found := self.stored(name)) and found.positions == counts)
+        until("the records are visible", lambda: sum(map(len, self.received(name).values())) >= sum(counts.values()))
+        assert self.received(name) == {
+            partition: [
+                pair
+                for span in spans
+                for pair in zip(range(*span[1:3]), range(span.target_start, span.target_stop), strict=True)
+            ]
+            for partition, spans in self.stored(name).spans_by_partition().items()
+        }
+        assert {number: [key for key, _ in rows] for number, rows in self.received(name).items()} == {
+            partition: list(range(count)) for partition, count in counts.items()
+        }
+
+
+def key_of(name):
+    return ReplayKey("archive", "source", name, Selection())
+
+
+@both_clients
+@pytest.mark.parametrize("at_least_once", [False, True])
+def test_interleaved_partitions_are_joined_into_spans(target, properties, at_least_once, monkeypatch):
+    monkeypatch.setattr(writer, "_COMMIT_INTERVAL_MS", 60_000)
+    with Run(target, properties | {"transaction.timeout.ms": "600000"}, at_least_once=at_least_once) as run:
+        topic = run.open(name := run.create(), {1: [7]})
+        for number in range(15):
+            run.write(topic, number % 3, 3)
+        topic.wait()
+    run.assert_exact(name, topic)
+    assert [span[:3] for span in run.stored(name).spans] == [(0, 0, 15), (1, 0, 6), (2, 0, 15), (1, 6, 9), (1, 9, 15)]
+    assert run.stored(name).checkpoints == 1 + at_least_once
+
+
+def test_lost_connections_duplicate_nothing(secured, target, monkeypatch):
+    rng, exchange, dropped = Random(1), broker_connection._Stream.exchange, Counter()
+
+    async def drop_response(self, request, timeout_s):
+        response = await exchange(self, request, timeout_s)
+        if request.API_KEY not in dropped or rng.random() < 0.1:
+            dropped[request.API_KEY] += 1
+            raise ConnectionResetError
+        return response
+
+    monkeypatch.setattr(broker_connection._Stream, "exchange", drop_response)
+    monkeypatch.setattr(producer_client, "BACKOFF_S", 0.001)
+    monkeypatch.setattr(topic_writer, "_MAX_CHECKPOINT_ENTRIES", 8)
+    with Run(target, secured.librdkafka("SASL", "PLAIN"), address=secured.address("SASL")) as run:
+        assert run.writer.librdkafka_property is None
+        topics = {(name := run.create()): run.open(name, {0: range(0, 999, 40)}) for _ in range(2)}
+        for number in range(300):
+            run.write(list(topics.values())[number % 2], number % 3, 1 + number % 7)
+    for name, topic in topics.items():
+        topic.wait()
+        run.assert_exact(name, topic)
+    assert dropped.keys() >= {ApiKey.PRODUCE, ApiKey.END_TXN, ApiKey.ADD_PARTITIONS_TO_TXN, ApiKey.INIT_PRODUCER_ID}
+
+
+def test_requests_in_flight_survive_reauthentication(secured, target):
+    with Run(target, secured.librdkafka("SASL", "PLAIN"), address=secured.address("SASL")) as run:
+        topic, logins = run.open(name := run.create()), set()
+        while len(logins) < 2:
+            run.write(topic, 0, 1, bytes(20_000))
+            for (_, _, purpose), connection in list(run.writer._client._connections.items()):
+                if purpose == (ApiKey.PRODUCE, topic._producer._lane) and connection._stream:
+                    logins.add(connection._stream.kafka._reauth.authenticated_at)
+                    logins.discard(None)
+            writer.wait([topic._done], 0.01)
+        topic.wait()
+    run.assert_exact(name, topic)
+
+
+@both_clients
+def test_check_does_not_fence_but_another_run_does(target, properties):
+    with Run(target, properties | {"transaction.timeout.ms": "5000"}) as first, Run(target, properties) as second:
+        topic = first.open(name := first.create())
+        second.writer.check([key_of(name), key_of("producer-absent")])
+        first.write(topic, 0, 2)
+        first.assert_exact(name, topic)
+        second.open(name)
+        first.write(topic, 0, 2)
+        with pytest.raises(TargetError, match="another run of this replay has started"):
+            topic.wait()
+    assert first.received(name) == {0: [(0, 0), (1, 1)]}
+    assert "producer-absent" not in target.topics()
+
+
+@both_clients
+def test_rejected_batch_aborts_only_its_own_topic(target, properties):
+    with Run(target, properties) as run:
+        failing, other = run.open(small := run.create({"max.message.bytes": "1000"})), run.open(name := run.create())
+        run.write(other, 0, 2)
+        run.write(failing, 0, 1, Random(1).randbytes(2000))
+        with pytest.raises(TargetError, match=f"write to topic {small}.*max.message.bytes, which is 1000"):
+            failing.wait()
+        with pytest.raises(TargetError):
+            run.write(failing, 0, 1)
+        run.write(other, 0, 2)
+    run.assert_exact(name, other)
+    assert (run.received(small), run.stored(small)) == ({}, None)
+
+
+def hide_apis(monkeypatch, *keys):
+    connect = broker_connection.BrokerConnection._connect
+
+    async def connect_and_hide(self):
+        stream = await connect(self)
+        for key in keys:
+            del stream.kafka.broker_version_data.api_versions[key]
+        return stream
+
+    monkeypatch.setattr(broker_connection.BrokerConnection, "_connect", connect_and_hide)
+
+
+def test_cluster_without_transaction_apis_needs_at_least_once(target, monkeypatch):
+    hide_apis(monkeypatch, ApiKey.INIT_PRODUCER_ID, ApiKey.ADD_PARTITIONS_TO_TXN, ApiKey.END_TXN)
+    with Run(target) as run, pytest.raises(StartRefused, match=r"does not support.*use --at-least-once"):
+        run.writer.check([key_of("producer-absent")])
+    with Run(target, at_least_once=True) as run:
+        run.writer.check([key_of(name := run.create())])
+        run.write(topic := run.open(name), 1, 4)
+    run.assert_exact(name, topic)
+
+
+def test_cluster_that_cannot_create_its_transaction_log_is_refused(target, monkeypatch):
+    async def find_no_coordinator(*_):
+        return 15
+
+    monkeypatch.setattr(producer_client.ProducerClient, "find_coordinator", find_no_coordinator)
+    monkeypatch.setattr(writer, "_STATE_TOPIC_WAIT_S", 0.2)
+    monkeypatch.setattr(writer, "_STATE_TOPIC", "producer-absent")
+    with Run(target) as run, pytest.raises(StartRefused, match=r"replication\.factor brokers, or use --at-least-once"):
+        run.writer.check([key_of("producer-absent")])

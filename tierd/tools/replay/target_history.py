@@ -58,7 +58,7 @@ class HistoryLoader:
         targets = {key: created.get(topic.name, topic) for key, topic in targets.items()}
         existing = [topic for topic in targets.values() if not topic.is_planned]
         progress_topic = self.progress_topic and created.get(self.progress_topic.name, self.progress_topic)
-        records = self._read_progress(progress_topic, [topic.name for topic in existing])
+        records = self._read_progress(progress_topic, [key.target for key in targets])
         starts, ends = self.cluster.start_offsets(existing), self.cluster.end_offsets(existing)
         states = {
             key: _TargetState(topic, starts.get(topic.name, {}), ends.get(topic.name, {}), records.get(topic.name, []))

@@ -3,7 +3,6 @@
 from collections.abc import Callable, Collection, Iterator, Sequence
 
 from tierd.archive.inventory.archive_contents import ArchiveContents
-from tierd.archive.inventory.topic_names import stored_names
 from tierd.archive.records.archive_reader import ArchiveReader
 from tierd.base.errors import StartRefused, UsageError
 from tierd.config.topic_names import _SCHEMAS_TOPIC, find_unmatched, matches_any
@@ -31,8 +30,8 @@ def match_topics(
     """
     names = [text for text in wanted if not is_pattern(text)]
     patterns = [text for text in wanted if is_pattern(text)] if wanted else ["*"]
-    scanned = None if patterns or excluded else frozenset().union(*map(stored_names, names))
-    contents, bucket = archive._scan(scanned, archive.read_depth), archive.inventory.bucket
+    scanned = None if patterns or excluded else names
+    contents, bucket = archive.contents(scanned), archive.inventory.bucket
     chosen = {topic.name: topic for topic in map(archive.topic, names)}
     omitted = dict(_explain_unreadable(contents)) if scanned is None else {}
     for name, topic in contents.readable.items():

@@ -75,6 +75,10 @@ class ReplayCut:
         """The time of the group offsets that match the cut."""
         return self.time.offsets_ms
 
+    def stops(self, topic: ArchivedTopic) -> dict[int, int]:
+        """Return the offset before which each partition ends."""
+        return {n: self._archive.cuts[PartitionId(topic.topic_id, n)].stop for n in range(len(topic.partitions))}
+
     def apply(
         self, topics: Sequence[ArchivedTopic], report: Callable[[RestoreProgress], None] = lambda _: None
     ) -> None:

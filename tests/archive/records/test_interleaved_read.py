@@ -1,6 +1,7 @@
 """A read of several topics side by side gives each partition what a read of one partition after another does."""
 
 import gc
+import threading
 from collections import defaultdict
 from dataclasses import replace
 from itertools import pairwise
@@ -10,7 +11,7 @@ import pytest
 
 from kit.builders.plugin_bucket import PartitionBuilder, bucket_of
 from kit.harnesses.records import T0_MS, fill_randomly, open_reader
-from tierd.archive.records import interleaved_read, plan, segment_reader
+from tierd.archive.records import interleaved_read, plan, segment_reader, transactions
 from tierd.archive.records.batch_builder import BatchRules
 from tierd.archive.records.events import MissingRecords, RecordBlock
 from tierd.archive.records.interleaved_read import InterleavedRead
@@ -159,3 +160,20 @@ def test_cut_ends_a_partition_and_leaves_out_its_open_transactions(tmp_path, sto
         found, positions = collect(event for _, event in interleave([reader]).events() if event)
         assert ([record.offset for record in found[0]], positions) == (expected, {0: stop})
         assert "open_transaction" not in [note.kind for note in reader.not_covered()]
+
+
+@pytest.mark.parametrize("producer", [None, (1, 0)])
+def test_snapshots_are_read_in_parallel_and_only_for_transactions(tmp_path, monkeypatch, producer):
+    logs, on_main_thread, read_seed = partitions("t", 5), [], transactions.read_seed
+    for log in logs:
+        log.data(T0_MS, producer=producer)
+        log.marker(T0_MS, (1, 0))
+
+    def recording_read(*arguments):
+        on_main_thread.append(threading.current_thread() is threading.main_thread())
+        return read_seed(*arguments)
+
+    monkeypatch.setattr(transactions, "read_seed", recording_read)
+    with open_reader(bucket_of((log, [(0, 2)]) for log in logs), tmp_path) as archive:
+        list(interleave([archive.read("t", Selection())]).events())
+    assert on_main_thread == ([True, False, False, False, False] if producer else [])

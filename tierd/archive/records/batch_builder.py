@@ -191,13 +191,9 @@ class _StoredBatches:
     def __init__(self, records: RecordColumns, data: bytes, entries: bytes) -> None:
         self._records, self._offsets, self._data = records, view_offsets(records), data
         self._fields = fields = memoryview(entries).cast("q")
-        self._bases, self.sizes, self.attributes, self._stops, self._positions = (
-            fields[column::_ENTRY_FIELDS] for column in (0, 1, 5, 13, 14)
-        )
-        self.start, self.stop = (
-            bisect_right(self._stops, self._offsets[0]),
-            bisect_right(self._bases, self._offsets[-1]),
-        )
+        self._bases, self.sizes, self.attributes, self._positions = (fields[at::_ENTRY_FIELDS] for at in (0, 1, 5, 14))
+        self.start = max(0, bisect_right(self._bases, self._offsets[0]) - 1)
+        self.stop = max(self.start + 1, bisect_right(self._bases, self._offsets[-1]))
 
     def header(self, at: int) -> BatchHeader:
         return BatchHeader(*self._fields[at * _ENTRY_FIELDS : (at + 1) * _ENTRY_FIELDS - 2])
@@ -206,9 +202,9 @@ class _StoredBatches:
         return self._data[self._positions[at] : self._positions[at] + self.sizes[at]]
 
     def select(self, start: int, stop: int) -> RecordColumns:
-        """Return the records of the batches [start, stop)."""
-        offsets = self._offsets
-        return self._records[bisect_left(offsets, self._bases[start]) : bisect_left(offsets, self._stops[stop - 1])]
+        """Return the records of the batches [start, stop). Adjacent ranges leave none out, whatever their offsets."""
+        first = 0 if start == self.start else bisect_left(self._offsets, self._bases[start])
+        return self._records[first : None if stop == self.stop else bisect_left(self._offsets, self._bases[stop])]
 
 
 def _encode_batch(records: RecordColumns, summary: Summary, codec: int) -> bytes:

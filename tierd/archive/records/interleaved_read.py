@@ -46,8 +46,14 @@ class _Partition:
     transactions: TransactionOutcomes
     events: Iterator[Event | None] | None = None
     step: Step | TierdError | None = None
-    """What its current turn reads. None after the last step."""
+    """What its first or latest turn reads. None after the last step."""
     is_done: bool = False
+
+    def load_outcomes(self) -> None:
+        """Make the first requests about transactions, which would otherwise delay the turn of every partition."""
+        if isinstance(self.step, SegmentRead):
+            with suppress(*UNREADABLE):
+                self.transactions.in_segment(self.step.row.remote)
 
     def feed_steps(self) -> Iterator[Step | None]:
         while self.step is not None:
@@ -58,7 +64,7 @@ class _Partition:
 
 
 _Turn = tuple[int, _Partition, Step | TierdError | None]
-"""The time at which the step starts, and the arguments of the turn."""
+"""The time at which a step starts, its partition, and the step."""
 
 
 class InterleavedRead:
@@ -106,14 +112,12 @@ class InterleavedRead:
             for index in indexes
             for plan in self._topics[index][0].plans
         ]
-        unfinished = Counter(partition.index for partition in partitions)
+        unfinished, has_transactions = Counter(partition.index for partition in partitions), False
 
         def start(partition: _Partition) -> Iterator[_Turn]:
             turns = self._plan_turns(partition, group, len(partitions))
             first = next(turns)
-            if isinstance(first[2], SegmentRead) and partition.plan.selection.read_committed:
-                with suppress(*UNREADABLE):  # these requests would otherwise be made for one partition after another
-                    partition.transactions.in_segment(first[2].row.remote)
+            partition.step = first[2]
             return chain([first], turns)
 
         turns, ahead = tee(heapq.merge(*group.imap(start, partitions), key=itemgetter(0)))
@@ -125,6 +129,9 @@ class InterleavedRead:
                 yield from self._guard(partition.index, self._take_turn(partition, downloads, unfinished))
                 if not self._is_wanted(partition):
                     partition.events = None  # a dropped topic may have stopped with full buffers
+                if partition.transactions.is_used and not has_transactions:
+                    has_transactions = True
+                    list(group.imap(_Partition.load_outcomes, filter(self._is_wanted, partitions)))
 
     def _is_wanted(self, partition: _Partition, read: SegmentRead | None = None) -> bool:
         is_empty = read is not None and not read.row.remote.size_bytes

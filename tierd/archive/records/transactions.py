@@ -70,12 +70,14 @@ class TransactionOutcomes:
     def __init__(self, bucket: Bucket, group: TaskGroup, log: PartitionLog) -> None:
         self._bucket, self._group, self._list = bucket, group, log.segments
         self._left_out = log.cut.left_out if log.cut else {}
+        self.is_used = False
         self._open: tuple[RemoteSegment, dict[int, int]] | None = None
         self._indexes: dict[int, Future[list[AbortedEntry]]]
         self._use(SegmentWindow(0, 0, ()), ())
 
     def in_segment(self, segment: RemoteSegment) -> SegmentOutcomes:
         """Raises an UNREADABLE error if the segment's own indexes cannot be read, and RemoteUnavailable."""
+        self.is_used = True
         if not self._has(segment):
             window = self._list.window_at(segment.base)
             self._use(window, window.rows)

@@ -84,7 +84,7 @@ class RecordChecker:
         """Raise StartRefused unless the target would keep the batch. Return how many records had to be altered."""
         partition, records, summary, target = batch.partition, batch.records, batch.summary, self._target
         altered = Counter[str]() if batch.data else self._adapt_to_librdkafka(batch)
-        if summary.smallest_ms <= 0 or self._find_violation(
+        if summary.smallest_ms < 0 or self._find_violation(
             summary.smallest_ms, summary.largest_ms, self._clock.now_ms()
         ):
             self.check_timestamps(partition, records)

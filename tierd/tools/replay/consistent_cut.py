@@ -68,7 +68,7 @@ class ReplayCut:
         self.time: ConsistentTime
         self.open: dict[Uuid, set[LeftOut]] = {}
         """By topic id, the transactions that are open at the cut and not known to have been aborted after it."""
-        self._held_back, self._past, self._interleaved, self._resumed = (list[str]() for _ in range(4))
+        self._held_back, self._past, self._interleaved, self._resumed = (set[str]() for _ in range(4))
 
     @property
     def groups_ms(self) -> int:
@@ -118,7 +118,7 @@ class ReplayCut:
             stop = min((offset for offset in cut.left_out.values() if offset >= lowest), default=cut.stop)
             self._archive.cuts[part] = PartitionCut(stop, cut.left_out)
             if needed[number] > first:
-                (self._held_back if self._is_standby else self._interleaved).append(f"{topic.name}-{number}")
+                (self._held_back if self._is_standby else self._interleaved).add(f"{topic.name}-{number}")
 
     def resume(self, topic: ArchivedTopic, progress: Progress) -> set[LeftOut]:
         """Note where *progress* is past the cut, and return the transactions that this run may leave out.
@@ -131,20 +131,20 @@ class ReplayCut:
         for number in range(len(topic.partitions)):
             part = PartitionId(topic.topic_id, number)
             if number in begun or sent_to.get(number, 0) > cuts[part].stop:
-                self._past.append(f"{topic.name}-{number}")
+                self._past.add(f"{topic.name}-{number}")
                 cuts[part] = PartitionCut(min(cuts[part].stop, progress.positions[number]), cuts[part].left_out)
         if self._is_at_least_once and progress.checkpoints:
-            self._resumed.append(topic.name)
+            self._resumed.add(topic.name)
         return {item for item in transactions if item[0] not in begun}
 
     def notes(self) -> Iterator[str]:
         if self._interleaved:
             yield (
-                f"the cut leaves out transactions between the records of {list_names(self._interleaved)}, so the "
-                "target cannot be continued to a later cut; runs with --standby keep that possible"
+                f"the cut leaves out transactions between the records of {list_names(sorted(self._interleaved))}, so "
+                "the target cannot be continued to a later cut; runs with --standby keep that possible"
             )
 
-    def report(self, incomplete: Sequence[str] = ()) -> CutReport:
+    def report(self, incomplete: Collection[str] = ()) -> CutReport:
         """*incomplete* names the topics that failed or have missing records."""
         reasons = (
             ("the replay of {} is incomplete", incomplete),
@@ -152,7 +152,7 @@ class ReplayCut:
             ("an interrupted run with --at-least-once may have sent other records of {}", self._resumed),
             ("--standby stopped early in {}; make the last run without it", self._held_back),
         )
-        limits = [text.format(list_names(names)) for text, names in reasons if names]
+        limits = [text.format(list_names(sorted(names))) for text, names in reasons if names]
         return CutReport(self.time, self._request, (), limits, "replayed")
 
 

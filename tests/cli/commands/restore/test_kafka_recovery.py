@@ -89,7 +89,8 @@ def test_resumed_restore_keeps_its_markers_although_the_bucket_grew(
 
 def test_consistent_restore_cuts_at_the_earliest_recovery_point(restore: Restore) -> None:
     restore.archive.commit(START_MS - 1_000, ends={"orders": 2, "payments": 2, "idle": 0})
-    out = restore("--consistent", "--dry-run").out
+    out = (result := restore("--consistent", "--dry-run")).out
+    assert (" ends " in restore("--dry-run").err, " ends " in result.err) == (True, False)
     end_ms = restore.json("--consistent", "--dry-run")["consistent"]["end_ms"]
     reason = "the last consistent point before the recovery point of payments-0, 3m"
     assert (out.count(" ms)"), f"({end_ms} ms), {reason}" in out, end_ms < START_MS + 11) == (1, True, True)

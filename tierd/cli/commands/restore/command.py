@@ -64,6 +64,7 @@ from tierd.storage.fs.posix_disk import PosixDisk, make_directory
 from tierd.tools.restore import journal
 from tierd.tools.restore.archived_metadata import add_deleted_offsets, read_metadata
 from tierd.tools.restore.cut.consistent.cut_finder import cut_plan
+from tierd.tools.restore.cut.consistent.cut_report import CutReport
 from tierd.tools.restore.cut.consistent.recovery_point import choose_time
 from tierd.tools.restore.cut.until.cut_finder import UntilCutFinder
 from tierd.tools.restore.dropped_transactions import predict_dropped
@@ -226,7 +227,8 @@ def _plan(inventory: BucketInventory, job: RestoreJournal, *, dry_run: bool) -> 
         _check_keys(bucket, plan, dry_run=dry_run)
         for line in restore_warnings(plan, request):
             click.echo(line, err=True)
-        print_not_covered(plan.not_covered)
+        notes = plan.not_covered
+        print_not_covered(notes if job.consistent is None else CutReport(job.consistent, request).filter_notes(notes))
         predicted = group.imap(lambda part: (part.name, predict_dropped(bucket, part)), plan.partitions)
         dropped = dict(predicted) if dry_run else {}
     job = job.with_ids(planned.topic.topic_id for planned in plan.topics)

@@ -1,9 +1,10 @@
 """States where `--consistent` has cut the logs and whether its guarantee holds, for `restore` and `replay`. No I/O."""
 
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import asdict, dataclass
 from typing import Any
 
+from tierd.archive.records.not_covered import NotCovered, NotCoveredKind
 from tierd.base.clock import format_utc
 from tierd.status.text import age
 from tierd.tools.restore.cut.consistent.recovery_point import list_names
@@ -37,6 +38,11 @@ class CutReport:
             )
         if cut.deleted_topics:
             yield f"replaced and deleted topics are {done} outside this guarantee: {list_names(cut.deleted_topics)}"
+
+    def filter_notes(self, notes: Iterable[NotCovered]) -> list[NotCovered]:
+        """Omit the times at which archives end, unless they may be before the cut."""
+        uncertain = {*self.request.assumed_archived, *self.cut.deleted_topics}
+        return [note for note in notes if note.kind is not NotCoveredKind.ARCHIVE_END or note.topic in uncertain]
 
     def _describe_end(self) -> str:
         cut = self.cut

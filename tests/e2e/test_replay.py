@@ -8,6 +8,7 @@ from itertools import count
 from random import Random
 
 import pytest
+from confluent_kafka import TopicPartition
 from confluent_kafka.admin import AclBinding
 
 from kit.clients import transactions
@@ -19,14 +20,16 @@ from kit.harnesses.records import T0_MS
 from kit.harnesses.replay import SourceTopic, Target, contents, random_source, unread
 from kit.ports import free_ports
 from kit.servers import daemon, secured_daemon
-from tierd.archive.records.reader import RecordReader
+from tierd.archive.records.interleaved_read import InterleavedRead
 from tierd.base.clock import SystemClock
 from tierd.base.errors import RemoteUnavailable
 from tierd.storage.format.records import Record
-from tierd.tools.replay.replayer import Replayer
+from tierd.tools.replay.topic_replay import TopicReplay
 
 pytestmark = pytest.mark.e2e
 PROGRESS = "tierd-replay-progress"
+LIBRDKAFKA = ("-X", "compression.type=none")
+both_clients = pytest.mark.parametrize("replay", [(), LIBRDKAFKA], ids=["batches", "librdkafka"], indirect=True)
 _NAMES = (f"copy-{number}" for number in count())
 
 
@@ -49,6 +52,7 @@ class Replay:
     source: SourceTopic
     target: Target
     topic: str
+    client: tuple[str, ...] = ()
     err: str = ""
 
     @property
@@ -62,6 +66,7 @@ class Replay:
             self.target.address,
             "--to-topic",
             self.topic,
+            *self.client,
         ]
 
     def __call__(self, *words, code=0):
@@ -81,17 +86,18 @@ class Replay:
 
 
 @pytest.fixture
-def replay(capsys, source, target):
-    return Replay(capsys, source, target, next(_NAMES))
+def replay(request, capsys, source, target):
+    return Replay(capsys, source, target, next(_NAMES), getattr(request, "param", ()))
 
 
+@both_clients
 def test_generated_records_and_group_offsets_are_exact(replay, tmp_path, target):
     source = replay.source = random_source(tmp_path / "random", 2, 40)
     first = {f"first-{offset}": {0: offset, 1: offset + 1} for offset in (0, 17, 40, 10**6)}
     later = {f"later-{offset}": {0: offset} for offset in range(20, 40)}
     source.commit(first)
-    assert replay("--groups")["altered"]["header_name"] > 0
-    assert "U+FFFD" in replay.err
+    assert (replay("--groups")["altered"]["header_name"] > 0) == ("U+FFFD" in replay.err) == bool(replay.client)
+    assert ("compression.type needs librdkafka" in replay.err) == bool(replay.client)
     source.commit(first | later)
     result = replay("--groups")
     assert result["records"] == 0
@@ -195,51 +201,55 @@ def test_relative_time_is_not_repeated_even_with_append(replay, source):
     assert replay(option, since)["earlier_records"] == 5
 
 
+@both_clients
 def test_new_run_fences_a_running_one(replay, source, monkeypatch):
     source.fill(5)
     source.fill(5, 1)
-    send_block = Replayer._send_block
+    send = TopicReplay.send
 
     def send_and_start_another(*arguments):
         monkeypatch.undo()
-        send_block(*arguments)
+        send(*arguments)
         replay()
 
-    monkeypatch.setattr(Replayer, "_send_block", send_and_start_another)
+    monkeypatch.setattr(TopicReplay, "send", send_and_start_another)
     assert "another run of this replay has started" in replay(code=1)["error"]
     assert replay.is_exact()
 
 
+@both_clients
 def test_transaction_is_committed_while_the_bucket_stalls(replay, source, monkeypatch):
     source.fill(5)
     source.fill(5, 1)
-    events = RecordReader.events
+    events = InterleavedRead.events
 
-    def stall_and_fail(self, **options):
-        yield next(event for event in events(self, **options) if event.records)
+    def stall_and_fail(self):
+        yield next(item for item in events(self) if item[1].records)
         until("the records are committed", replay.received)
         raise RemoteUnavailable("outage")
 
     with monkeypatch.context() as patch:
-        patch.setattr(RecordReader, "events", stall_and_fail)
+        patch.setattr(InterleavedRead, "events", stall_and_fail)
         replay("-X", "transaction.timeout.ms=5000", code=5)
     assert replay()["earlier_records"] == 5
     assert replay.is_exact()
 
 
+@both_clients
 def test_rate_limit_delays_each_record(replay, source, monkeypatch):
     source.fill(4)
     delays = []
-    monkeypatch.setattr("tierd.tools.replay.replayer.time", type("Time", (), {"sleep": delays.append}))
+    monkeypatch.setattr("tierd.tools.replay.pacing.time", type("Time", (), {"sleep": delays.append}))
     replay("--rate", "0.001")
     assert [round(delay_s, -3) for delay_s in delays] == [1000, 2000, 3000]
     assert replay.is_exact()
 
 
+@both_clients
 def test_sigterm_leaves_no_open_transaction(replay, source, monkeypatch):
     source.fill(4)
     terminate = type("Time", (), {"sleep": lambda _: signal.raise_signal(signal.SIGTERM)})
-    monkeypatch.setattr("tierd.tools.replay.replayer.time", terminate)
+    monkeypatch.setattr("tierd.tools.replay.pacing.time", terminate)
     assert replay("--rate", "0.001", code=1)["error"] == "interrupted"
     assert len(replay.received()[0]) == 1
 
@@ -344,7 +354,14 @@ def test_rejected_batch_aborts_its_transaction(replay, source, target):
     assert replay.is_exact()
 
 
-def test_timestamp_zero_is_reported_and_a_missing_one_is_kept(replay, source):
+def test_timestamps_zero_and_missing_are_kept(replay, source):
+    source.add([Record(offset, time_ms, None, b"") for offset, time_ms in enumerate((-1, 0, 5))])
+    assert replay()["altered"]["zero_timestamp"] == 0
+    assert replay.is_exact()
+
+
+def test_librdkafka_reports_timestamp_zero_and_keeps_a_missing_one(replay, source):
+    replay.client = LIBRDKAFKA
     source.add([Record(offset, time_ms, None, b"") for offset, time_ms in enumerate((-1, 0, 5))])
     assert replay()["altered"]["zero_timestamp"] == 1
     assert "offset 0 of t-0 has no timestamp" in replay.err
@@ -357,15 +374,18 @@ def test_existing_offsets_are_kept_and_active_groups_are_reported(replay, source
     source.fill(5)
     source.commit({"busy": {0: 1}, "idle": {0: 1}})
     replay("--groups")
+    for group in ("busy", "idle"):
+        with target.consumer(group) as consumer:
+            consumer.commit(offsets=[TopicPartition(replay.topic, 0, 2)], asynchronous=False)
     source.commit({"busy": {0: 3}, "idle": {0: 3}})
     assert {row["outcome"] for row in replay("--groups")["groups"]} == {"kept"}
-    assert target.committed("idle", replay.topic) == {0: 1}
+    assert target.committed("idle", replay.topic) == {0: 2}
     with target.consumer("busy") as consumer:
         consumer.subscribe([replay.topic])
         until("the consumer has joined", lambda: consumer.poll(0.1) is not None)
         result = replay("--groups", "--overwrite-offsets", code=1)
     assert [row["outcome"] for row in result["groups"]] == ["active", "set"]
-    assert [target.committed(group, replay.topic) for group in ("busy", "idle")] == [{0: 1}, {0: 3}]
+    assert [target.committed(group, replay.topic) for group in ("busy", "idle")] == [{0: 2}, {0: 3}]
     assert "no offsets of group absent" in replay("--group", "absent", code=2)["error"]
 
 
@@ -376,7 +396,7 @@ def test_progress_behind_a_foreign_open_transaction_is_awaited(replay, source, t
     other.begin_transaction()
     other.produce(PROGRESS, b"{}", b"other/key")
     other.flush()
-    monkeypatch.setattr("tierd.tools.replay.replayer._FOREIGN_TRANSACTION_WAIT_S", 0)
+    monkeypatch.setattr("tierd.tools.replay.target_history._FOREIGN_TRANSACTION_WAIT_S", 0)
     assert "hides the progress" in replay.refusal()
     other.abort_transaction()
 

@@ -98,6 +98,7 @@ _MODULES = {
     "pause": "pause_resume",
     "resume": "pause_resume",
     "restore": "restore.command",
+    "replay": "replay.command",
     "demo": "demo.command",
     "help": "about",
     "version": "about",

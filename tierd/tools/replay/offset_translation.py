@@ -70,10 +70,6 @@ def can_join(cuts: Sequence[int], earlier: Span, later: Span) -> bool:
     return joined.is_source_dense or joined.size_bytes <= _MAX_SPARSE_SPAN_BYTES
 
 
-def is_cut_between(cuts: Sequence[int], earlier: Span, later: Span) -> bool:
-    return bisect_left(cuts, earlier.source_stop) < bisect_right(cuts, later.source_start)
-
-
 def translate(offset: int, spans: Sequence[Span], read_offsets: Callable[[Span], Sequence[int]]) -> Translation:
     """Translate *offset*, given the non-empty *spans* of its partition, in order.
 

@@ -2,13 +2,10 @@
 
 import threading
 import time
-from bisect import bisect_left
 from collections import Counter
-from collections.abc import Hashable, Iterator, Sequence
-from itertools import pairwise
+from collections.abc import Hashable
 
 from tierd.base.clock import Clock
-from tierd.storage.format.record_columns import RecordColumns
 
 _SLICES_PER_S = 10
 _MIN_WINDOW_BYTES, _MAX_WINDOW_BYTES = 1 << 20, 32 << 20
@@ -20,11 +17,6 @@ class RateLimit:
     def __init__(self, records_per_s: float | None, bytes_per_s: int | None, clock: Clock) -> None:
         self._records_per_s, self._bytes_per_s, self._clock = records_per_s, bytes_per_s, clock
         self._due_ms = float(clock.monotonic_ms())
-
-    def slice_records(self, records: int, size_bytes: int) -> int:
-        """Return how many records of a block to send at once."""
-        slices = self._duration_s(records, size_bytes) * _SLICES_PER_S
-        return records if slices <= 1 else max(1, int(records / slices))
 
     def reserve(self, records: int, size_bytes: int) -> float:
         """Return the seconds to wait before sending these records."""
@@ -85,15 +77,3 @@ class SendWindow:
     def _has_space(self) -> bool:
         recent_bytes = max(self._released_bytes, self._released_before_bytes, _MIN_WINDOW_BYTES)
         return self._held_bytes < min(recent_bytes, _MAX_WINDOW_BYTES)
-
-
-def split(records: RecordColumns, max_records: int, cuts: Sequence[int]) -> Iterator[RecordColumns]:
-    """Yield slices of the non-empty *records*. None has records on both sides of an offset in the sorted *cuts*."""
-    offsets = records.offsets
-    inner = cuts[bisect_left(cuts, offsets[0] + 1) : bisect_left(cuts, offsets[-1] + 1)]
-    starts = sorted({*range(0, len(offsets), max_records), *(bisect_left(offsets, cut) for cut in inner)})
-    if len(starts) == 1:
-        yield records
-        return
-    for start, stop in pairwise([*starts, len(offsets)]):
-        yield RecordColumns(*(column[start:stop] for column in records.columns))

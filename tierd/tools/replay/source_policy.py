@@ -1,23 +1,44 @@
-"""Decides whether `tierd replay` would read the topic that it writes, and which topic to read instead. No I/O.
+"""Names the targets of `tierd replay`, and decides whether it would read a topic that it writes. No I/O.
 
 A replay that recovers a topic under its own name creates a new topic in the archived cluster. Once that is archived,
 the name refers to the target.
 """
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 
 from tierd.archive.records.selection import Selection
-from tierd.base.errors import StartRefused
+from tierd.base.errors import StartRefused, UsageError
+from tierd.config.topic_names import find_name_error
 from tierd.config.topic_precedence import is_internal
 from tierd.remote.metadata.topic_ids import TopicIdFile
+from tierd.remote.status.failures import printable
 from tierd.remote.status.views import ArchivedTopic
 from tierd.tools.replay.progress import ReplayKey
+from tierd.tools.replay.request import ReplayResult
 from tierd.tools.replay.target_policy import TargetTopic
 
 
 def default_target(source: ArchivedTopic) -> str:
     """Return the name that the topic had in its cluster. An internal topic keeps its id suffix."""
     return source.name if is_internal(source.original_name) else source.original_name
+
+
+def check_name(name: str, remedy: str, progress_topic: str | None = None) -> None:
+    """Raise UsageError unless a replay may write to a topic of that name."""
+    if error := find_name_error(name) or (is_internal(name) and f"{name} is an internal topic"):
+        raise UsageError(f"{printable(error, 1_000)}; choose another name with {remedy}")
+    if name == progress_topic:
+        raise UsageError(f"{name} is the progress topic; choose another name with {remedy}")
+
+
+def check_names(results: Sequence[ReplayResult], progress_topic: str) -> None:
+    """Set the error of each result whose target has an unusable name, or another source too."""
+    sources: dict[str, str] = {}
+    for result in results:
+        with result.catch():
+            check_name(result.target, "--to-topic, in a replay of this topic alone", progress_topic)
+            if (other := sources.setdefault(result.target, result.topic)) != result.topic:
+                raise UsageError(f"its target {result.target} is that of {other} too; replay it with --to-topic")
 
 
 def has_same_identity(

@@ -1,0 +1,1 @@
+"""`tierd replay`: the command and its report."""

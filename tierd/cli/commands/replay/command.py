@@ -1,0 +1,243 @@
+"""`tierd replay`: produces archived records into a running cluster."""
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import replace
+from typing import Any
+
+import click
+
+from tierd.api import Archive
+from tierd.archive.records.archive_reader import ArchiveReader
+from tierd.archive.records.selection import Selection
+from tierd.archive.records.topic_patterns import is_pattern, match_topics
+from tierd.base.clock import Clock, SystemClock
+from tierd.base.errors import UsageError
+from tierd.base.exit_codes import Exit
+from tierd.base.text import counted
+from tierd.cli.commands.replay import report
+from tierd.cli.commands.replay.digest import Digest
+from tierd.cli.common.options import PATH, dry_run_option, json_option
+from tierd.cli.common.output import age, print_json, progress_bars
+from tierd.cli.common.parameter_types import (
+    BrokerListType,
+    ByteRateType,
+    DurationType,
+    GivenTime,
+    ListType,
+    RateType,
+    flatten,
+)
+from tierd.cli.common.read_notes import print_message, print_not_covered
+from tierd.cli.common.record_options import archive_options, selection_options
+from tierd.cli.common.topic_arguments import TopicArguments, topic_arguments
+from tierd.config.times import parse_time_ms
+from tierd.kafka_client.client_properties import load_properties
+from tierd.tools.replay.consistent_cut import ReplayCut
+from tierd.tools.replay.replayer import Replayer
+from tierd.tools.replay.request import ReplayRequest, ReplayResult
+from tierd.tools.replay.source_policy import check_name, default_target
+from tierd.tools.replay.target_cluster import TargetCluster
+from tierd.tools.replay.topic_replay import ReplayContext, TopicReplay
+
+_MAX_TIMEOUT_MS = 1_800_000
+_PROGRESS_TOPIC = "tierd-replay-progress"
+_PROGRESS_INTERVAL_MS = 200
+
+
+@click.command(epilog="Example: tierd replay orders -c tierd.toml --bootstrap kafka:9092")
+@topic_arguments
+@click.option("--bootstrap", "servers", metavar="HOST:PORT", type=BrokerListType(), required=True,
+              help="Brokers of the target, with commas.")  # fmt: skip
+@click.option(
+    "--to-topic", metavar="NAME", help="Target of one topic; created if needed. Default: TOPIC without an id."
+)
+@click.option("--topic-prefix", metavar="TEXT", default="", help="Put this before the name of each target.")
+@selection_options
+@click.option("--consistent", is_flag=True, help="End all partitions at the latest time that is archived in each.")
+@click.option("--assume-archived", metavar="TOPIC", type=ListType(), multiple=True, callback=flatten,
+              help="With --consistent, ignore this topic's recovery point; may be repeated.")  # fmt: skip
+@click.option("--standby", is_flag=True, help="With --consistent, stop before open transactions, to continue later.")
+@click.option("--append", is_flag=True, help="Add to a target that has other records.")
+@click.option("--restart", is_flag=True, help="Begin again in a target whose records were all deleted.")
+@click.option("--at-least-once", is_flag=True, help="Use no transactions; a failure may then duplicate records.")
+@click.option("--skip-missing", is_flag=True, help="Continue after records that cannot be read; still exits with 1.")
+@click.option("--groups", "all_groups", is_flag=True, help="Translate and commit the archived consumer group offsets.")
+@click.option("--group", "groups", metavar="NAME", multiple=True, help="Like --groups, for one group; may be repeated.")
+@click.option("--overwrite-offsets", is_flag=True, help="Also replace offsets that consumers have set in the target.")
+@click.option("--rate", metavar="N", type=RateType(), help="Maximum records per second.")
+@click.option("--bandwidth", metavar="BYTES", type=ByteRateType(1), help="Maximum bytes per second, such as 10MiB.")
+@click.option(
+    "--client-config",
+    "properties_file",
+    metavar="FILE",
+    type=PATH,
+    help="Client properties (librdkafka or Java): TLS, SASL.",
+)
+@click.option("-X", "properties", metavar="NAME=VALUE", multiple=True, help="Set a client property; may be repeated.")
+@click.option(
+    "--progress-topic",
+    metavar="NAME",
+    default=_PROGRESS_TOPIC,
+    help=f"Topic in the target that stores the progress. Default: {_PROGRESS_TOPIC}.",
+)
+@click.option(
+    "--timeout",
+    "timeout_ms",
+    metavar="DURATION",
+    type=DurationType(1, _MAX_TIMEOUT_MS),
+    default="15s",
+    help="How long to wait for a response from the target. Default: 15s.",
+)
+@dry_run_option
+@json_option
+@archive_options
+def replay(archive: Archive, /, *, topics: TopicArguments, selection: Selection, as_json: bool, **values: Any) -> int:
+    """Produce archived records into a running Kafka cluster or tierd. TOPIC is a name or a pattern such as 'app.*'.
+
+    Records keep their partition, order, key, headers and timestamp. Every target is checked before anything is written.
+    Repeating the command resumes it, without duplicates for read_committed consumers.
+    """
+    _check_options(topics, selection, values)
+    request, clock, reader = _build_request(selection, values), SystemClock(), archive.reader
+    names: set[str] | None = None if topics.single else set()
+    notes = Digest(names)
+
+    def warn(text: str) -> None:
+        if notes.add(text):
+            print_message("note", text)
+
+    servers = [f"{server.scheme}://{server}" if server.scheme else str(server) for server in values["servers"]]
+    properties = load_properties(values["properties_file"], values["properties"], warn)
+    cluster = TargetCluster(",".join(servers), properties, values["timeout_ms"] / 1000, clock)  # connects meanwhile
+    cut = None
+    if values["consistent"]:
+        assumed, standby = values["assume_archived"], values["standby"]
+        cut = ReplayCut(reader, selection, assumed, standby=standby, at_least_once=request.at_least_once)
+    results = _choose_topics(reader, topics, values, warn)
+    if names is not None:
+        names.update(name for result in results for name in (result.topic, result.target))
+    with _progress_display(request, clock) as show:
+        is_started = Replayer(ReplayContext(reader, cluster, request, cut, clock, warn), show).run(results)
+    if topics.single and (error := results[0].error) is not None:
+        raise error
+    for line in notes.summarize():
+        print_message("note", line)
+    print_not_covered([note for result in results for note in result.not_covered])
+    for line in Digest(names).condense(report.describe_problems(request, results)):
+        print_message("tierd", line)
+    if not is_started:
+        return _refuse(results, as_json=as_json)
+    cut_report = cut and cut.report([result.topic for result in results if result.error or result.missing])
+    if as_json:
+        document = report.build_document(request, results, is_single=names is None)
+        print_json(document | {"consistent": cut_report and cut_report.document(), "notes": notes.messages})
+    else:
+        summary = report.summarize(request, results, is_single=names is None)
+        groups = Digest(names).condense(report.summarize_groups(request, results))
+        click.echo("\n".join([*summary, *groups, *(cut_report.lines() if cut_report else ())]))
+    return report.exit_code(results)
+
+
+def _check_options(topics: TopicArguments, selection: Selection, values: dict[str, Any]) -> None:
+    check_name(values["progress_topic"], "--progress-topic")
+    if values["to_topic"] is not None:
+        check_name(values["to_topic"], "--to-topic", values["progress_topic"])
+    if values["topic_prefix"]:
+        check_name(f"{values['topic_prefix']}x", "--topic-prefix")
+    if values["to_topic"] is not None and (values["topic_prefix"] or not topics.single):
+        raise UsageError("--to-topic names the target of one topic; use only --topic-prefix to rename several")
+    for_one_topic = {
+        "--partition": selection.partitions,
+        "--from-offset": selection.from_offset,
+        "--to-offset": selection.to_offset,
+        "--limit": selection.limit,
+    }
+    for option, value in for_one_topic.items():
+        if value is not None and not topics.single:
+            raise UsageError(f"{option} applies to one topic; name exactly one, or select with --since and --until")
+    if values["overwrite_offsets"] and not (values["groups"] or values["all_groups"]):
+        raise UsageError("--overwrite-offsets requires --groups or --group")
+    if (values["standby"] or values["assume_archived"]) and not values["consistent"]:
+        raise UsageError(f"{'--standby' if values['standby'] else '--assume-archived'} requires --consistent")
+    if values["restart"] and values["append"]:
+        raise UsageError("--restart and --append cannot be combined: --restart needs an empty target")
+
+
+def _build_request(selection: Selection, values: dict[str, Any]) -> ReplayRequest:
+    if values["consistent"]:  # --until is the time of the cut, so that a later run continues the same replay
+        selection = replace(selection, until_ms=None, max_lateness_ms=None)
+    return ReplayRequest(
+        selection=selection,
+        has_relative_time=any(map(_is_relative, (selection.since_ms, selection.until_ms))),
+        progress_topic=values["progress_topic"],
+        append=values["append"],
+        restart=values["restart"],
+        at_least_once=values["at_least_once"],
+        skip_missing=values["skip_missing"],
+        dry_run=values["dry_run"],
+        records_per_s=values["rate"],
+        bytes_per_s=values["bandwidth"],
+        groups=values["groups"] if values["groups"] or values["all_groups"] else None,
+        overwrite_offsets=values["overwrite_offsets"],
+    )
+
+
+def _is_relative(time_ms: int | None) -> bool:
+    return isinstance(time_ms, GivenTime) and parse_time_ms(time_ms.text, now_ms=0) != time_ms
+
+
+def _choose_topics(
+    reader: ArchiveReader, topics: TopicArguments, values: dict[str, Any], warn: Callable[[str], None]
+) -> list[ReplayResult]:
+    """An earlier topic `orders.ID` gets its original name only if it is named exactly."""
+    sources = match_topics(reader, topics.wanted, topics.excluded, warn, {_PROGRESS_TOPIC, values["progress_topic"]})
+    given = {reader.topic(name).name: name for name in topics.wanted if not is_pattern(name)}
+    return [
+        ReplayResult(
+            given.get(source.name, source.name),
+            values["to_topic"]
+            or values["topic_prefix"] + (default_target(source) if source.name in given else source.name),
+        )
+        for source in sources
+    ]
+
+
+@contextmanager
+def _progress_display(request: ReplayRequest, clock: Clock) -> Iterator[Callable[[Sequence[TopicReplay]], None]]:
+    with progress_bars() as bars:
+        task, due_ms = bars.add_task("checking", total=None, detail=""), 0
+
+        def show(topics: Sequence[TopicReplay]) -> None:
+            nonlocal due_ms
+            if bars.disable or clock.monotonic_ms() < due_ms:
+                return
+            due_ms = clock.monotonic_ms() + _PROGRESS_INTERVAL_MS
+            details = [counted(sum(topic.result.records for topic in topics), "record")]
+            if len(topics) > 1:
+                details.append(f"{sum(topic.is_read for topic in topics)}/{len(topics)} topics")
+            if left_s := bars.tasks[0].time_remaining:
+                details.append(f"{age(int(left_s * 1000))} left")
+            bars.update(
+                task,
+                description="checking" if request.dry_run else "replaying",
+                completed=sum(topic.reader.done_bytes for topic in topics),
+                total=sum(
+                    topic.reader.done_bytes if topic.result.error else topic.reader.total_bytes for topic in topics
+                ),
+                detail=", ".join(details),
+            )
+
+        yield show
+
+
+def _refuse(results: Sequence[ReplayResult], *, as_json: bool) -> int:
+    refused = [{"topic": item.topic, "target": item.target, "error": str(item.error)} for item in results if item.error]
+    text = (
+        f"{len(refused)} of {counted(len(results), 'topic')} cannot be replayed, so nothing was written; "
+        "correct the causes, or omit these topics with --exclude-topic"
+    )
+    print_message("tierd", text)
+    if as_json:
+        print_json({"error": text, "exit": int(Exit.REFUSED), "refused": refused})
+    return Exit.REFUSED

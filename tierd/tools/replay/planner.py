@@ -1,0 +1,121 @@
+"""The checks of `tierd replay`, which precede any write, and the creation of its topics. Blocking.
+
+An error of one topic is stored in its result, so that all refusals can be reported at once. Others are raised.
+"""
+
+from collections.abc import Iterable, Sequence
+
+from tierd.base.errors import StartRefused, UsageError
+from tierd.remote.status.failures import printable
+from tierd.tools.replay.request import ReplayResult
+from tierd.tools.replay.source_metadata import SourceMetadata
+from tierd.tools.replay.source_policy import check_names
+from tierd.tools.replay.source_resolver import resolve_sources
+from tierd.tools.replay.target_creation import create_topics, plan_topics
+from tierd.tools.replay.target_history import HistoryLoader, record_restarts
+from tierd.tools.replay.target_policy import TargetTopic
+from tierd.tools.replay.target_settings import PROGRESS_SETTINGS, describe_not_applied, find_not_applied
+from tierd.tools.replay.topic_replay import ReplayContext, TopicReplay
+from tierd.tools.replay.writer import Writer
+
+
+def without_error(topics: Iterable[TopicReplay]) -> list[TopicReplay]:
+    return [topic for topic in topics if topic.result.error is None]
+
+
+class ReplayPlanner:
+    def __init__(self, context: ReplayContext, writer: Writer) -> None:
+        self._context, self._cluster, self._request, self._writer = context, context.cluster, context.request, writer
+        self._progress_topic: TargetTopic
+
+    def plan(self, results: list[ReplayResult]) -> list[TopicReplay]:
+        """Return the topics that pass the checks which need no progress. *results* loses those that another resumes."""
+        cluster, progress_name = self._cluster, self._request.progress_topic
+        check_names(results, progress_name)
+        named = [result for result in results if result.error is None]
+        cluster_id = cluster.connect()
+        targets = cluster.find_topics([progress_name, *(result.target for result in named)])
+        resolve_sources(self._context, named, targets, cluster_id)
+        resumed = {result.topic for result in named if result.topic != result.target}
+        results[:] = [result for result in results if not result.topic == result.target in resumed]
+        topics = self._plan_reads([result for result in results if result.error is None])
+        wanted = {topic.key.target: (len(topic.source.partitions), topic.settings) for topic in topics}
+        wanted[progress_name] = (1, PROGRESS_SETTINGS)
+        targets |= plan_topics(cluster, {name: item for name, item in wanted.items() if name not in targets})
+        self._progress_topic = targets[progress_name]
+        for topic in topics:
+            with topic.result.catch():
+                topic.check_target(targets[topic.key.target])
+        self._writer.check([topic.key for topic in without_error(topics)])
+        return without_error(topics)
+
+    def _plan_reads(self, results: Sequence[ReplayResult]) -> list[TopicReplay]:
+        context, groups, cut = self._context, self._request.groups, self._context.cut
+        if not (sources := [context.archive.topic(result.topic) for result in results]):
+            return []
+        if cut is not None:
+            cut.apply(sources)
+            for note in cut.notes():
+                context.warn(note)
+        until_ms = self._request.selection.until_ms if cut is None else cut.groups_ms
+        metadata = SourceMetadata(context.archive, sources, groups, until_ms)
+        topics = [TopicReplay(context, result, metadata) for result in results]
+        found = {entry.group for topic in topics for entry in topic.offsets}
+        where = sources[0].name if len(sources) == 1 else "these topics"
+        if unknown := set(groups or ()) - found:
+            raise UsageError(
+                f"the archive has no offsets of group {printable(min(unknown))} in the selected partitions of {where}; "
+                "check --group and --partition"
+            )
+        if groups is not None and not found:
+            context.warn(f"the archive has no group offsets for {where}")
+        return topics
+
+    def fence(self, topics: Sequence[TopicReplay]) -> None:
+        """Open the writers, which ends the earlier runs and their transactions. Raises TargetError."""
+        writers = [self._writer.open(topic.key, topic.target) for topic in topics]
+        for topic, writer in zip(topics, writers, strict=True):
+            topic.writer = writer
+            writer.await_fence()
+
+    def load_progress(self, topics: Sequence[TopicReplay], *, is_fenced: bool, is_checked: bool = False) -> None:
+        """Read the progress topic once. With *is_checked*, this run has already created or restarted the targets."""
+        request, archive, names = self._request, self._context.archive, {item.key: item.result.topic for item in topics}
+        loader = HistoryLoader(
+            self._cluster,
+            self._progress_topic,
+            append=request.append,
+            restart=request.restart and not is_checked,
+            has_relative_time=request.has_relative_time,
+            dry_run=not is_fenced,
+            has_groups=request.groups is not None,
+            warn=self._context.warn,
+        )
+        histories = loader.load(
+            {topic.key: topic.target for topic in topics}, lambda key: archive.namesakes(names[key])
+        )
+        for topic in topics:
+            with topic.result.catch():
+                if isinstance(history := histories[topic.key], StartRefused):
+                    raise history
+                topic.resume(history)
+
+    def create(self, topics: Sequence[TopicReplay]) -> None:
+        """Create the missing topics unless this is a dry run, and name the settings that the targets lack."""
+        cluster, name = self._cluster, self._progress_topic.name
+        planned = [item for item in (self._progress_topic, *(topic.target for topic in topics)) if item.is_planned]
+        created = {item.name: item for item in planned}
+        if not self._request.dry_run:
+            created = create_topics(cluster, planned)
+            self._progress_topic = created.get(name, self._progress_topic)
+            record_restarts(cluster, name, [topic.history for topic in topics])
+        for topic in topics:
+            result = topic.result
+            result.created = created.get(result.target)
+            with result.catch():
+                if result.created is not None:  # the cluster's defaults may differ from those that were visible
+                    topic.check_target(result.created)
+                    topic.check_oldest_records()
+            result.not_applied = find_not_applied(topic.settings, topic.target)
+            for line in describe_not_applied(result.not_applied, result.target, cluster.servers):
+                self._context.warn(line)

@@ -1,0 +1,66 @@
+"""What a run of `tierd replay` is asked to do, and its result for each topic."""
+
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+
+from tierd.archive.records.events import MissingRecords
+from tierd.archive.records.not_covered import NotCovered
+from tierd.archive.records.selection import Selection
+from tierd.base.errors import RemoteUnavailable, TierdError
+from tierd.tools.replay.group_offsets import GroupOutcome, GroupResult
+from tierd.tools.replay.target_policy import TargetTopic
+from tierd.tools.restore.topic_settings import SkippedSetting
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ReplayRequest:
+    selection: Selection
+    has_relative_time: bool
+    progress_topic: str
+    append: bool
+    restart: bool
+    at_least_once: bool
+    skip_missing: bool
+    dry_run: bool
+    records_per_s: float | None
+    bytes_per_s: int | None
+    groups: tuple[str, ...] | None
+    """The groups whose offsets to translate. Empty for all."""
+    overwrite_offsets: bool
+
+
+@dataclass(slots=True)
+class ReplayResult:
+    topic: str
+    target: str
+    error: TierdError | None = None
+    """Why the topic was refused, or has failed."""
+    transactional_id: str | None = None
+    created: TargetTopic | None = None
+    is_restarted: bool = False
+    not_applied: Sequence[SkippedSetting] = ()
+    earlier_records: int = 0
+    records: int = 0
+    size_bytes: int = 0
+    altered: Counter[str] = field(default_factory=Counter)
+    missing: list[MissingRecords] = field(default_factory=list)
+    """Like `altered`, this includes earlier runs."""
+    groups: list[GroupResult] = field(default_factory=list)
+    not_covered: Sequence[NotCovered] = ()
+
+    @property
+    def is_complete(self) -> bool:
+        failures = (GroupOutcome.ACTIVE, GroupOutcome.INCOMPLETE, GroupOutcome.FAILED)
+        return not (self.error or self.missing or any(group.outcome in failures for group in self.groups))
+
+    @contextmanager
+    def catch(self) -> Iterator[None]:
+        """Make an error this topic's own, so that the others continue. An outage of the bucket concerns them all."""
+        try:
+            yield
+        except RemoteUnavailable:
+            raise
+        except TierdError as error:
+            self.error = error.with_traceback(None)  # its frames would keep blocks of records

@@ -1,0 +1,189 @@
+"""One topic of a replay: its own checks, its progress, and what is done with each block of its records. Blocking."""
+
+from collections import defaultdict
+from collections.abc import Callable, Collection
+from contextlib import closing
+from dataclasses import dataclass, replace
+
+from tierd.archive.catalog.catalog import ARCHIVE_ID
+from tierd.archive.records.archive_reader import ArchiveReader
+from tierd.archive.records.batch_builder import BatchRules
+from tierd.archive.records.events import Event, MissingRecords, RecordBlock
+from tierd.base.clock import Clock
+from tierd.base.errors import StartRefused
+from tierd.base.text import counted
+from tierd.tools.replay import target_policy
+from tierd.tools.replay.consistent_cut import LeftOut, ReplayCut, check_left_out
+from tierd.tools.replay.group_offsets import GroupOutcome, GroupResult, TopicOffsets, translate_offsets
+from tierd.tools.replay.offset_translation import SourceOffset, Translation, cut_points
+from tierd.tools.replay.progress import Progress, ReplayKey, TargetHistory
+from tierd.tools.replay.record_checker import RecordChecker
+from tierd.tools.replay.request import ReplayRequest, ReplayResult
+from tierd.tools.replay.source_metadata import SourceMetadata
+from tierd.tools.replay.target_cluster import TargetCluster
+from tierd.tools.replay.target_policy import TargetTopic
+from tierd.tools.replay.topic_writer import TopicWriter
+from tierd.tools.replay.writer import Writer
+
+
+@dataclass(frozen=True, slots=True)
+class ReplayContext:
+    """What all topics of a run share."""
+
+    archive: ArchiveReader
+    cluster: TargetCluster
+    request: ReplayRequest
+    cut: ReplayCut | None
+    clock: Clock
+    warn: Callable[[str], None]
+
+
+class TopicReplay:
+    """Call `check_target` and `resume` before the other methods. All of them raise TierdError."""
+
+    def __init__(self, context: ReplayContext, result: ReplayResult, metadata: SourceMetadata) -> None:
+        archive, selection = context.archive, context.request.selection
+        self._context, self._archive, self._request, self.result = context, archive, context.request, result
+        self.source = source = archive.topic(result.topic)
+        self.key = ReplayKey(archive.inventory.catalog.get(ARCHIVE_ID), str(source.topic_id), result.target, selection)
+        result.transactional_id = self.key.transactional_id
+        self.reader = archive.read(result.topic, selection)
+        """Reads what remains to be sent."""
+        self._all_plans = self.reader.plans
+        self.settings = metadata.settings(source)
+        partitions = {plan.log.partition for plan in self._all_plans}
+        self.offsets = metadata.offsets(source, partitions, context.cut.stops(source) if context.cut else {})
+        self._cuts = cut_points(self.offsets)
+        self.target: TargetTopic
+        self.history, self._progress = TargetHistory(), Progress()
+        self.writer: TopicWriter | None = None
+        """None in a dry run."""
+        self._earlier_spans, self.is_read = 0, False
+        self._checker: RecordChecker
+        self._left_out: Collection[LeftOut] = ()
+        self._extended: set[int] = set()
+        """The partitions that get records in this run."""
+        self._stops: dict[int, int] = {}
+        """The offsets at which missing records have ended partitions."""
+        self._passed: dict[int, list[MissingRecords]] = defaultdict(list)
+
+    def check_target(self, target: TargetTopic) -> None:
+        self.target = target
+        target_policy.check_target(target, self._all_plans, self._request.selection)
+        for warning in target_policy.target_warnings(target, len(self.source.partitions), self.settings.values):
+            self._context.warn(warning)
+
+    def resume(self, history: TargetHistory) -> None:
+        """Plan to continue after the progress in *history*."""
+        result, selection = self.result, self._request.selection
+        self.history, self._progress = history, history.replays.setdefault(self.key, Progress())
+        progress = self._progress
+        first_offsets = {span.partition: span.source_start for span in reversed(progress.spans)}
+        self._archive.check_resumable(result.topic, selection, progress.positions | first_offsets)
+        self._left_out = check_left_out(self._archive, self.source, progress, self._context.cut)
+        result.earlier_records, result.altered = progress.records, progress.altered.copy()
+        result.missing, self._earlier_spans = list(progress.skipped), len(progress.spans)
+        result.is_restarted |= history.is_restarted
+        if progress.checkpoints:
+            if selection.limit is not None:
+                selection = replace(selection, limit=max(0, selection.limit - progress.records))
+            self.reader = self._archive.read(result.topic, selection, dict(progress.positions))
+        self.check_oldest_records()
+
+    def check_oldest_records(self) -> None:
+        """Refuse before anything is written if a partition starts with records that are too old for the target."""
+        selection, max_age = self._request.selection, self.target.max_age
+        if max_age is None or selection.limit is not None:
+            return
+        since_ms, until_ms = max(1, selection.since_ms or 0), self._context.clock.now_ms() - max_age[0]
+        until_ms = until_ms if selection.until_ms is None else min(until_ms, selection.until_ms)
+        if since_ms >= until_ms:
+            return
+        oldest = replace(selection, since_ms=since_ms, until_ms=until_ms, max_lateness_ms=0, limit=1)
+        with closing(self._archive.read(self.result.topic, oldest, self._progress.positions).events()) as events:
+            for event in events:
+                if isinstance(event, RecordBlock) and event.records:
+                    self._new_checker().check_timestamps(event.partition, event.records)
+
+    def _new_checker(self) -> RecordChecker:
+        context = self._context
+        codecs = {context.cluster.properties.get(name, "none") for name in ("compression.type", "compression.codec")}
+        arguments = self.source.name, self.target, self._progress.spans, context.clock, context.warn
+        return RecordChecker(*arguments, is_compressed=codecs != {"none"})
+
+    def begin(self, writer: Writer) -> BatchRules:
+        """Start writing, and return the rules for the batches that `send` gets."""
+        self._checker = self._new_checker()
+        for notice in self.reader.notices():
+            self._context.warn(notice)
+        if self.writer is not None:
+            self.writer.begin(self.target, self._progress, self.history.stale_keys, self._cuts, self._left_out)
+        return self._checker.batch_rules(
+            encodes=writer.librdkafka_property is None,
+            max_batch_bytes=writer.max_batch_bytes,
+            records_per_s=self.writer and self._request.records_per_s,
+            bytes_per_s=self.writer and self._request.bytes_per_s,
+            cuts=self._cuts,
+        )
+
+    def send(self, event: Event) -> None:
+        if isinstance(event, MissingRecords):
+            self._add_missing(event)
+            return
+        result, writer, partition = self.result, self.writer, event.partition
+        if writer is not None and (passed := self._passed.pop(partition, None)):
+            # The range and a position after it share a checkpoint, which precedes any later record.
+            writer.advance(partition, event.records.offsets[0] if event.records else event.next_offset, passed)
+        for batch in event.batches:
+            altered = self._checker.check(batch)
+            if writer is not None:
+                writer.write(batch, altered)
+            self._extended.add(partition)
+            result.records += batch.count
+            result.size_bytes += batch.size_bytes
+            result.altered.update(altered)
+        if writer is not None:
+            writer.advance(partition, event.next_offset, ())
+
+    def _add_missing(self, missing: MissingRecords) -> None:
+        if missing not in self.result.missing:
+            self.result.missing.append(missing)
+        if not self._request.skip_missing:
+            unread = [] if self._request.selection.limit is None else self.reader.plans  # a limit ends the whole read
+            self._stops |= {plan.log.partition: plan.start for plan in unread if plan.log.partition > missing.partition}
+            self._stops[missing.partition] = missing.start
+        elif missing.stop is not None:
+            self._passed[missing.partition].append(missing)
+
+    def end(self) -> None:
+        """Start the last commit."""
+        if self.writer is not None:
+            self.writer.end()
+
+    def wait(self) -> None:
+        """Wait for the last commit, and reduce the counts to what is committed."""
+        result = self.result
+        result.missing.sort(key=lambda item: (item.partition, item.start))
+        result.not_covered = self.reader.not_covered()
+        if self.writer is None:
+            return
+        try:
+            self.writer.wait()
+        finally:
+            spans = self._progress.spans[self._earlier_spans :]
+            result.records, result.size_bytes = sum(s.records for s in spans), sum(s.size_bytes for s in spans)
+        if isinstance(result.error, StartRefused) and self._progress.records:
+            replayed = counted(self._progress.records, "record is", "records are")
+            raise StartRefused(f"{result.error}. So far, {replayed} replayed; the same command resumes")
+
+    def translate_offsets(self) -> TopicOffsets:
+        """Return the offsets to commit. Those after missing records are added to the result instead."""
+        request, result, stops = self._request, self.result, self._stops
+        # Such an offset would be too low until the missing records are replayed.
+        incomplete = {entry for entry in self.offsets if entry.offset > stops.get(entry.partition, entry.offset)}
+        result.groups = [GroupResult(entry, None, GroupOutcome.INCOMPLETE) for entry in incomplete]
+        translations: dict[SourceOffset, Translation | None] = dict.fromkeys(set(self.offsets) - incomplete)
+        known = [entry for entry in translations if not (request.dry_run and entry.partition in self._extended)]
+        replays = {key: item for key, item in self.history.replays.items() if key.topic_id == self.key.topic_id}
+        translations |= translate_offsets(self._archive, result.topic, replays, known, self.history.start_offsets)
+        return TopicOffsets(self.key, self.target, self.history, translations)

@@ -178,7 +178,7 @@ class InterleavedRead:
                     yield time_ms, partition, step
                     continue
                 segment = step.row.remote
-                time_ms = segment.smallest_timestamp_ms if (segment.smallest_timestamp_ms or 0) > 0 else time_ms
+                time_ms = max(segment.smallest_timestamp_ms or 0, 0) or time_ms
                 for read, latest_ms in pieces.result() if pieces else [(step, latest_record_ms(segment))]:
                     if self._is_wanted(partition):
                         yield time_ms, partition, read

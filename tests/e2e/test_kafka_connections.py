@@ -187,6 +187,15 @@ def test_replay_and_its_offset_reader_log_in_with_iam(load, secured, capsys, tmp
     assert (done.code, "profile (absent) could not be found" in done.err) == (1, True), done
 
 
+def test_replay_sends_whole_batches_with_oauth(load, secured, capsys, tmp_path):
+    source = SourceTopic(tmp_path / "bucket")
+    source.fill(3)
+    login = ("--bootstrap", load("Java OIDC")["bootstrap.servers"], "--client-config", tmp_path / "client.properties")
+    done = tierd(capsys, "replay", "t", "--remote", source.url, "--to-topic", "oauth", *login)
+    assert (done.code, "librdkafka" in done.err) == (0, False), done
+    assert contents(Target(secured.daemon.address).read("oauth")) == contents(source.records)
+
+
 def test_offset_reader_reports_missing_credentials(load):
     with closing(GroupOffsetClient(load("wrong profile"), WAIT_S)) as client:
         assert "could not be found" in client.fetch(["g"])["g"].str()

@@ -23,8 +23,8 @@ from kit.harnesses.daemon_ops import until
 from tierd.base.errors import UsageError
 from tierd.kafka_client import token_cache
 from tierd.kafka_client.admin import create_admin
-from tierd.kafka_client.client_properties import load_connection_properties, to_librdkafka
-from tierd.kafka_client.connection_settings import connection_settings
+from tierd.kafka_client.client_properties import load_connection_properties, load_properties, to_librdkafka
+from tierd.kafka_client.connection_settings import connection_settings, find_librdkafka_property
 from tierd.kafka_client.token_cache import Token, TokenCache, TokenUnavailable
 
 TLS = "security.protocol=SSL\n"
@@ -207,3 +207,21 @@ def test_token_stays_available_while_its_renewal_hangs_or_fails(monkeypatch):
     assert cache.get().value == "first"
     may_succeed.set()
     until("the token is renewed", lambda: cache.get().value == "second")
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        ("linger.ms=100\nbatch.size=65536\ntransaction.timeout.ms=9000\nsocket.keepalive.enable=true", None),
+        (java_password("PLAIN", "key", SECRET) + "\nclient.dns.lookup=use_all_dns_ips\nsession.timeout.ms=45000", None),
+        (MSK.format(options=""), None),
+        ("compression.type=none", "compression.type"),
+        ("compression.codec=zstd", "compression.codec"),
+        ("security.protocol=SASL_SSL\nsasl.mechanism=GSSAPI", "sasl.mechanism"),
+        (f"{TLS}ssl.curves.list=X25519", "ssl.curves.list"),
+    ],
+)
+def test_only_properties_that_change_the_result_need_librdkafka(tmp_path, text, expected):
+    (file := tmp_path / "client.properties").write_text(text)
+    properties = load_properties(file, [], lambda _: None) | {"bootstrap.servers": "127.0.0.1:1"}
+    assert find_librdkafka_property(properties) == expected

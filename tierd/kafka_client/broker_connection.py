@@ -198,8 +198,7 @@ class _Stream(asyncio.BufferedProtocol):
 
     async def exchange(self, request: Any, timeout_s: float) -> Any:
         self._max_bytes = _MAX_FETCH_BYTES if request.API_KEY == ApiKey.FETCH else _MAX_QUERY_BYTES
-        if not self.kafka.in_flight_requests:
-            self.deadline_s = time.monotonic() + timeout_s
+        self.deadline_s = time.monotonic() + timeout_s
         pending = self.kafka.send_request(request, _NO_TIMEOUT_MS)
         timer: asyncio.TimerHandle
 

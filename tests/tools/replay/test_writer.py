@@ -1,5 +1,6 @@
 """The writer of a replay, with both clients, against a tierd daemon."""
 
+import asyncio
 import uuid
 from collections import Counter
 from random import Random
@@ -196,6 +197,25 @@ def test_rejected_batch_aborts_only_its_own_topic(target, properties):
         run.write(other, 0, 2)
     run.assert_exact(name, other)
     assert (run.received(small), run.stored(small)) == ({}, None)
+
+
+def test_produce_waits_for_the_throttle_time_at_the_end_of_a_response(target, monkeypatch):
+    exchange, sleep, delays = broker_connection._Stream.exchange, asyncio.sleep, []
+
+    async def throttle(self, request, timeout_s):
+        response = await exchange(self, request, timeout_s)
+        if request.API_KEY == ApiKey.PRODUCE:
+            response.body[-4:] = (500_000).to_bytes(4)
+        return response
+
+    async def skip_long_sleep(delay_s):
+        await sleep(delay_s) if delay_s < 1 else delays.append(delay_s)
+
+    monkeypatch.setattr(broker_connection._Stream, "exchange", throttle)
+    monkeypatch.setattr(asyncio, "sleep", skip_long_sleep)
+    with Run(target) as run:
+        run.write(run.open(run.create()), 0, 1)
+    assert delays[0] == pytest.approx(500, abs=100)
 
 
 def hide_apis(monkeypatch, *keys):

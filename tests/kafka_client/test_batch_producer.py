@@ -1,0 +1,210 @@
+"""The retries of `BatchProducer`, against a model of Kafka's sequence checks with seeded faults."""
+
+import asyncio
+from collections import Counter, defaultdict, deque
+from random import Random
+from types import SimpleNamespace
+
+import pytest
+from confluent_kafka import KafkaException
+
+from tierd.kafka_client import batch_producer
+from tierd.kafka_client.batch_producer import BatchProducer
+from tierd.kafka_client.source_cluster import RequestFailed
+from tierd.storage.format.batch import encode_batch
+from tierd.storage.format.batch_header import HEADER_BYTES, check_crc, parse_header
+from tierd.storage.format.records import Record
+from tierd.wire.errors import ErrorCode
+
+PARTITIONS = 4
+WRAP = 1 << 31
+
+
+class Log:
+    def __init__(self):
+        self.batches, self.end = [], 0
+        self.recent = deque(maxlen=5)
+        """The sequence, count and offset of the producer's last batches."""
+
+    def append(self, header, records):
+        """Return an error code and an offset."""
+        if header.has_producer:
+            for sequence, count, offset in self.recent:
+                if (sequence, count) == (header.base_sequence, header.count):
+                    return 0, offset
+            if self.recent and header.base_sequence != sum(self.recent[-1][:2]) % WRAP:
+                return ErrorCode.OUT_OF_ORDER_SEQUENCE_NUMBER, -1
+            self.recent.append((header.base_sequence, header.count, self.end))
+        self.batches.append((self.end, records))
+        self.end += header.count
+        return 0, self.end - header.count
+
+
+class Cluster:
+    """Stands in for a `ProducerClient`, its coordinator connection and two brokers. Requests may overtake each other."""
+
+    def __init__(self, seed, fault_rate):
+        self.rng, self.fault_rate = Random(seed), fault_rate
+        self.logs, self.added = defaultdict(Log), set()
+        self.leaders, self.known = {number: number % 2 for number in range(PARTITIONS)}, {}
+        self.in_flight, self.most_in_flight, self.outcomes = Counter(), Counter(), []
+        self.rejection = 0
+
+    def has_fault(self):
+        return self.rng.random() < self.fault_rate
+
+    async def travel(self):
+        for _ in range(self.rng.randrange(1, 12)):
+            await asyncio.sleep(0)
+        if self.has_fault():
+            raise RequestFailed("connection lost")
+
+    async def refresh(self):
+        await self.travel()
+        self.known = {number: leader for number, leader in self.leaders.items() if not self.has_fault()}
+
+    def find_leader(self, _, partition):
+        return self.known.get(partition)
+
+    async def find_coordinator(self, *_):
+        await self.travel()
+        return ErrorCode.COORDINATOR_NOT_AVAILABLE if self.has_fault() else self
+
+    async def send(self, request, _):
+        await self.travel()
+        if self.has_fault():
+            codes = (ErrorCode.NOT_COORDINATOR, ErrorCode.CONCURRENT_TRANSACTIONS)
+            return SimpleNamespace(error_code=self.rng.choice(codes))
+        if request.name == "AddPartitionsToTxnRequest":
+            self.added.update(*(topic.partitions for topic in request.v3_and_below_topics))
+        elif request.name == "EndTxnRequest" and self.added:
+            assert not self.in_flight.total()
+            self.outcomes.append(request.committed)
+            while self.added:
+                log = self.logs[self.added.pop()]
+                log.end += 1
+                if self.has_fault():  # the producer's state expires
+                    log.recent.clear()
+        await self.travel()
+        return SimpleNamespace(error_code=0, producer_id=5, producer_epoch=2)
+
+    async def produce(self, broker_id, _, transactional_id, batches):
+        (rows,) = batches.values()
+        assert len({row[0] for row in rows}) == len(rows)
+        assert len(rows) == 1 or sum(HEADER_BYTES + len(row[2]) for row in rows) <= batch_producer._MAX_REQUEST_BYTES
+        self.in_flight[broker_id] += 1
+        self.most_in_flight |= self.in_flight
+        try:
+            await self.travel()
+            results = {("t", row[0]): self.append(broker_id, transactional_id, *row) for row in rows}
+            await self.travel()
+        finally:
+            self.in_flight[broker_id] -= 1
+        return {
+            key: SimpleNamespace(error_code=code, base_offset=offset, error_message=None)
+            for key, (code, offset) in results.items()
+        }
+
+    def append(self, broker_id, transactional_id, partition, raw_header, records):
+        header, log = parse_header(raw_header), self.logs[partition]
+        assert check_crc(raw_header + records, 0, header.size_bytes)
+        assert (header.base_offset, header.producer_id, header.producer_epoch, header.transactional) == (
+            (0, 5, 2, True) if transactional_id else (0, -1, -1, False)
+        )
+        assert partition in self.added or not transactional_id
+        if self.has_fault():  # the new leader has restarted, and its snapshot has only the last batch
+            self.leaders[partition] = self.rng.randrange(2)
+            log.recent = deque(list(log.recent)[-1:], maxlen=5)
+        if self.rejection or self.leaders[partition] != broker_id:
+            return self.rejection or ErrorCode.NOT_LEADER_OR_FOLLOWER, -1
+        result = log.append(header, bytes(records))
+        return (ErrorCode.NOT_ENOUGH_REPLICAS_AFTER_APPEND, -1) if self.has_fault() else result
+
+
+@pytest.fixture(autouse=True)
+def _small_limits(monkeypatch):
+    monkeypatch.setattr(batch_producer, "BACKOFF_S", 0)
+    monkeypatch.setattr(batch_producer, "_MAX_REQUEST_BYTES", 200)
+
+
+async def send_randomly(cluster, producer, count):
+    """Return, by partition, the acknowledged offset and the records of each batch."""
+    acknowledged, rng = defaultdict(list), cluster.rng
+    await producer.fence("t")
+    for number in range(count):
+        partition, records = rng.randrange(PARTITIONS), rng.randint(1, 3)
+        data = encode_batch([Record(90 + n, 1, None, b"%d" % number) for n in range(records)], producer_id=1)
+
+        def on_ack(start, stop, partition=partition, data=data, records=records):
+            assert stop - start == records
+            acknowledged[partition].append((start, data[HEADER_BYTES:]))
+
+        producer.send("t", partition, data, on_ack)
+        if rng.random() < 0.5:
+            await asyncio.sleep(0)
+        if rng.random() < 0.02:
+            await producer.commit()
+    await producer.commit()
+    assert sum(map(len, acknowledged.values())) == count
+    for rows in acknowledged.values():
+        numbers = [int(records[6 : 6 + records[5] // 2]) for _, records in rows]
+        assert numbers == sorted(numbers)
+    return acknowledged
+
+
+def run(work):
+    return asyncio.run(asyncio.wait_for(work, 60))
+
+
+@pytest.mark.parametrize("seed", range(12))
+def test_batches_are_written_once_at_the_acknowledged_offsets(seed):
+    cluster = Cluster(seed, 0.1)
+    producer = BatchProducer(cluster, "id", 1000)
+    producer._partitions["t", 0] = batch_producer._Partition("t", 0, None, next_sequence=WRAP - 20)
+    assert run(send_randomly(cluster, producer, 150)) == {number: log.batches for number, log in cluster.logs.items()}
+    assert all(cluster.outcomes)
+    assert not cluster.added
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_without_transactions_a_duplicate_follows_its_original_at_once(seed):
+    cluster = Cluster(seed, 0.1)
+    for partition, rows in run(send_randomly(cluster, BatchProducer(cluster, None, 1000), 100)).items():
+        stored = cluster.logs[partition].batches
+        last_copies = [row for row, after in zip(stored, [*stored[1:], (0, b"")], strict=True) if row[1] != after[1]]
+        assert rows == last_copies
+    assert sum(len(log.batches) for log in cluster.logs.values()) > 100
+
+
+def test_five_requests_are_in_flight_to_each_broker():
+    cluster = Cluster(1, 0)
+    run(send_randomly(cluster, BatchProducer(cluster, "id", 1000), 300))
+    assert cluster.most_in_flight == {0: 5, 1: 5}
+
+
+@pytest.mark.parametrize("code", [ErrorCode.INVALID_PRODUCER_EPOCH, ErrorCode.INVALID_RECORD, 999])
+def test_permanent_error_aborts_after_the_requests_in_flight(code):
+    cluster = Cluster(1, 0)
+    producer, cluster.rejection = BatchProducer(cluster, "id", 1000), code
+
+    async def fail_and_close():
+        with pytest.raises(KafkaException) as failure:
+            await send_randomly(cluster, producer, 50)
+        await producer.close()
+        return failure.value.args[0].code()
+
+    assert run(fail_and_close()) == code
+    assert cluster.outcomes == [False]
+
+
+def test_offset_that_goes_back_is_an_error():
+    cluster = Cluster(1, 0)
+    producer = BatchProducer(cluster, "id", 1000)
+
+    async def send_to_a_recreated_topic():
+        await send_randomly(cluster, producer, 20)
+        cluster.logs.clear()
+        await send_randomly(cluster, producer, 20)
+
+    with pytest.raises(KafkaException, match="has lost acknowledged records"):
+        run(send_to_a_recreated_topic())

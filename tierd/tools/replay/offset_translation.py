@@ -62,11 +62,11 @@ def cut_points(offsets: Iterable[SourceOffset]) -> dict[int, list[int]]:
 
 
 def can_join(cuts: Sequence[int], earlier: Span, later: Span) -> bool:
-    """Whether two spans may become one. A span with holes is read again to translate an offset inside it, so it must
-    stay small, and must not grow around a cut."""
+    """Whether two spans may become one. To translate an offset inside a span with holes, the span is read again, so
+    it must stay small. No span grows around a cut, because it may have holes in the target too."""
     joined = earlier.join(later)
     if bisect_right(cuts, joined.source_start) < bisect_left(cuts, joined.source_stop):
-        return joined.is_source_dense and joined.is_target_dense
+        return False
     return joined.is_source_dense or joined.size_bytes <= _MAX_SPARSE_SPAN_BYTES
 
 

@@ -154,7 +154,7 @@ def _encode(**fields: object) -> bytes:
 
 def encode_checkpoint(key: ReplayKey, target_id: str | None, number: int, step: Progress) -> tuple[bytes, bytes]:
     """Return the key and the value of the checkpoint record."""
-    document = {
+    document: dict[str, Any] = {
         "archive_id": key.archive_id,
         "topic_id": key.topic_id,
         "target_id": target_id,

@@ -86,7 +86,7 @@ class TargetCluster:
         self._admin = KafkaAdmin(self._settings({}, {}), timeout_s, "invalid client properties")
         self._client = self._call("connect to the cluster", self._admin.open)
         self.format_error = self._admin.format_error
-        self._broker_id: int | None = None
+        self.broker_ids: list[int] = []
         self._producer: Producer | None = None
         self._offsets = GroupOffsetClient(self._admin.properties, timeout_s)
 
@@ -124,7 +124,7 @@ class TargetCluster:
             hint = f"check that this is a Kafka listener for security.protocol={protocol}; -X debug=broker has details"
             raise TargetError(f"{failure}; {hint}", failure.code) from None
         self._admin.connection_error = None
-        self._broker_id = next((node.id for node in cluster.nodes), None)
+        self.broker_ids = [node.id for node in cluster.nodes]
         return str(cluster.cluster_id)
 
     def _call(self, action: str, request: Callable[[], T]) -> T:
@@ -163,7 +163,7 @@ class TargetCluster:
 
     def broker_settings(self) -> dict[str, str]:
         """Return the settings of one broker, or none if they are hidden. Call `connect` first."""
-        resource = ConfigResource(ConfigResource.Type.BROKER, str(self._broker_id or 0))
+        resource = ConfigResource(ConfigResource.Type.BROKER, str(min(self.broker_ids, default=0)))
         entries = _attempt(lambda: _only(self._client.describe_configs([resource], request_timeout=self.timeout_s)))
         return {} if isinstance(entries, KafkaError) else _values(entries)
 

@@ -76,7 +76,7 @@ def test_settings_are_applied_or_named(run, replay, source, target, topic):
     assert created == planned
     assert target.settings(topic)["compression.type"] == "gzip"
     source.configure({"compression.type": "lz4", "retention.ms": "1000"})
-    output = run().out
+    output = run().err
     assert "not applied: compression.type=lz4 (the topic already exists with another value)" in output
     assert f"--alter --topic {topic} --add-config compression.type=lz4,retention.ms=1000" in output
 

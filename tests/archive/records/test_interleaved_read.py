@@ -177,3 +177,35 @@ def test_snapshots_are_read_in_parallel_and_only_for_transactions(tmp_path, monk
     with open_reader(bucket_of((log, [(0, 2)]) for log in logs), tmp_path) as archive:
         list(interleave([archive.read("t", Selection())]).events())
     assert on_main_thread == ([True, False, False, False, False] if producer else [])
+
+
+def test_outage_during_the_read_ahead_of_a_dropped_topic_is_raised(tmp_path, monkeypatch):
+    steps = plan._steps
+
+    def failing_steps(log, *arguments):
+        yield from steps(log, *arguments)
+        if log.topic == "b":
+            raise RemoteUnavailable("down")
+
+    monkeypatch.setattr(plan, "_steps", failing_steps)
+    monkeypatch.setattr(interleaved_read, "_ALL_PLANNED_STEPS", 0)
+    with open_reader(bucket_of(steady("a", 1, 10, 3) + steady("b", 1, 10, 3)), tmp_path) as archive:
+        read = interleave([archive.read(name, Selection()) for name in "ab"])
+        events = read.events()
+        index, first = next(events)
+        assert (index, bool(first.records)) == (0, True)
+        read.drop(0)
+        with pytest.raises(RemoteUnavailable):
+            list(events)
+
+
+def test_timestamp_in_the_far_future_does_not_hold_back_its_partition(tmp_path):
+    logs = partitions("t", 2)
+    for log in logs:
+        for number in range(6):
+            log.data(2 * T0_MS if (log.partition, number) == (0, 1) else T0_MS + 1000 * number)
+            log.append_ms[log.end] = T0_MS + 1000 * number
+    with open_reader(bucket_of((log, list(pairwise(range(7)))) for log in logs), tmp_path) as archive:
+        events = interleave([archive.read("t", Selection())]).events()
+        offsets = [event.records.offsets[0] for _, event in events if event and event.records]
+    assert max(earlier - later for earlier, later in pairwise(offsets)) <= 1

@@ -15,11 +15,12 @@ from operator import itemgetter
 
 from tierd.archive.records.batch_builder import BatchRules
 from tierd.archive.records.downloads import ReadAhead
-from tierd.archive.records.events import UNREADABLE, Event
+from tierd.archive.records.events import UNREADABLE, Event, end_with_error
 from tierd.archive.records.pieces import BEFORE_ALL_MS, split_read
 from tierd.archive.records.plan import ReadPlan, SegmentRead, Step, latest_record_ms
 from tierd.archive.records.reader import RecordReader
 from tierd.archive.records.transactions import TransactionOutcomes
+from tierd.archive.segments.append_time import latest_plausible_ms
 from tierd.base.errors import RemoteUnavailable, TierdError
 from tierd.config.topic_settings import MIB
 from tierd.remote.transfer.task_group import TaskGroup
@@ -63,6 +64,8 @@ class _Partition:
             yield None
 
 
+_Pieces = list[tuple[SegmentRead, int]]
+"""Each with a bound for its timestamps."""
 _Turn = tuple[int, _Partition, Step | TierdError | None]
 """The time at which a step starts, its partition, and the step."""
 
@@ -120,10 +123,15 @@ class InterleavedRead:
             partition.step = first[2]
             return chain([first], turns)
 
-        turns, ahead = tee(heapq.merge(*group.imap(start, partitions), key=itemgetter(0)))
-        reads = (step for _, part, step in ahead if isinstance(step, SegmentRead) and self._is_wanted(part, step))
-        downloads = ReadAhead(bucket, group, reads, lambda size: self._topics[self._current][0].count_bytes(size))
-        for _, partition, step in turns:
+        # Only the turns raise an outage. The read-ahead runs within the turn of a partition, which may end early.
+        turns, ahead = tee(end_with_error(heapq.merge(*group.imap(start, partitions), key=itemgetter(0))))
+        downloads = ReadAhead(
+            bucket, group, self._select_reads(ahead), lambda size: self._topics[self._current][0].count_bytes(size)
+        )
+        for turn in turns:
+            if isinstance(turn, TierdError):
+                raise turn
+            _, partition, step = turn
             if self._is_wanted(partition):
                 self._current, partition.step = partition.index, step
                 yield from self._guard(partition.index, self._take_turn(partition, downloads, unfinished))
@@ -133,9 +141,13 @@ class InterleavedRead:
                     has_transactions = True
                     list(group.imap(_Partition.load_outcomes, filter(self._is_wanted, partitions)))
 
-    def _is_wanted(self, partition: _Partition, read: SegmentRead | None = None) -> bool:
-        is_empty = read is not None and not read.row.remote.size_bytes
-        return not (partition.is_done or partition.index in self._dropped or is_empty)
+    def _is_wanted(self, partition: _Partition) -> bool:
+        return not partition.is_done and partition.index not in self._dropped
+
+    def _select_reads(self, turns: Iterator[_Turn | TierdError]) -> Iterator[SegmentRead]:
+        for _, partition, step in (turn for turn in turns if not isinstance(turn, TierdError)):
+            if isinstance(step, SegmentRead) and step.row.remote.size_bytes and self._is_wanted(partition):
+                yield step
 
     def _take_turn(
         self, partition: _Partition, downloads: ReadAhead, unfinished: Counter[int]
@@ -159,18 +171,11 @@ class InterleavedRead:
     def _plan_turns(self, partition: _Partition, group: TaskGroup, partitions: int) -> Iterator[_Turn]:
         """Yield the partition's turns. The indexes of its next large segments are downloaded in advance."""
         steps, time_ms = partition.plan.steps, BEFORE_ALL_MS
-        piece_bytes = max(_ALL_PIECES_BYTES // partitions, _MIN_PIECE_BYTES)
-        planned: deque[tuple[Step, Future[list[tuple[SegmentRead, int]]] | None]] = deque()
+        planned: deque[tuple[Step, Future[_Pieces] | None]] = deque()
         try:
             while self._is_wanted(partition):
-                for step in islice(steps, max(_ALL_PLANNED_STEPS // partitions, 2) - len(planned)):
-                    pieces = None
-                    if isinstance(step, SegmentRead) and step.size_bytes > 2 * max(
-                        piece_bytes, step.row.remote.indexes_bytes
-                    ):
-                        size_bytes = max(piece_bytes, step.size_bytes * partitions // _ALL_PIECES)
-                        pieces = group.submit(self._split, step, size_bytes)
-                    planned.append((step, pieces))
+                more = islice(steps, max(_ALL_PLANNED_STEPS // partitions, 2) - len(planned))
+                planned.extend((step, self._start_split(step, group, partitions)) for step in more)
                 if not planned:
                     break
                 step, pieces = planned.popleft()
@@ -180,17 +185,26 @@ class InterleavedRead:
                 segment = step.row.remote
                 time_ms = max(segment.smallest_timestamp_ms or 0, 0) or time_ms
                 for read, latest_ms in pieces.result() if pieces else [(step, latest_record_ms(segment))]:
-                    if self._is_wanted(partition):
-                        yield time_ms, partition, read
-                    time_ms = latest_ms
+                    yield time_ms, partition, read
+                    # One timestamp in the far future must not hold back the rest of the partition.
+                    time_ms = (
+                        time_ms if 0 < time_ms <= latest_plausible_ms(segment.append_ms) < latest_ms else latest_ms
+                    )
         except RemoteUnavailable:
             raise
         except TierdError as error:
             yield BEFORE_ALL_MS, partition, error
         yield BEFORE_ALL_MS, partition, None
 
-    def _split(self, read: SegmentRead, size_bytes: int) -> list[tuple[SegmentRead, int]]:
-        """Return the pieces of *read*, which share its progress, each with its latest timestamp. Runs in a task."""
+    def _start_split(self, step: Step, group: TaskGroup, partitions: int) -> Future[_Pieces] | None:
+        """Return None for a step that is too small to pay for the download of its segment's indexes."""
+        piece_bytes = max(_ALL_PIECES_BYTES // partitions, _MIN_PIECE_BYTES)
+        if not isinstance(step, SegmentRead) or step.size_bytes <= 2 * max(piece_bytes, step.row.remote.indexes_bytes):
+            return None
+        return group.submit(self._split, step, max(piece_bytes, step.size_bytes * partitions // _ALL_PIECES))
+
+    def _split(self, read: SegmentRead, size_bytes: int) -> _Pieces:
+        """Return the pieces of *read*, which share its progress. Runs in a task."""
         pieces = split_read(self._topics[0][0].bucket, read, size_bytes, size_bytes, _MIN_PIECE_ENTRIES, 1)
         return [
             (replace(piece, progress_bytes=(read.size_bytes + number) // len(pieces)), latest_ms)

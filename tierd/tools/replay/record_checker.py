@@ -11,7 +11,6 @@ from enum import StrEnum
 from math import inf
 
 from tierd.archive.records.batch_builder import BatchRules, PreparedBatch
-from tierd.archive.records.packed_records import summarize
 from tierd.base.clock import Clock
 from tierd.base.errors import StartRefused
 from tierd.storage.format.batch_header import HEADER_BYTES, NO_TIMESTAMP
@@ -24,7 +23,6 @@ _UNSENDABLE = re.compile("[\0\ud800-\udfff]")
 _SLICES_PER_S = 10
 _MAX_RECORD_OVERHEAD_BYTES = 32
 _MAX_LENGTH_BYTES = 5
-measure = summarize
 
 
 class Alteration(StrEnum):

@@ -96,7 +96,7 @@ def test_generated_records_and_group_offsets_are_exact(replay, tmp_path, target)
     first = {f"first-{offset}": {0: offset, 1: offset + 1} for offset in (0, 17, 40, 10**6)}
     later = {f"later-{offset}": {0: offset} for offset in range(20, 40)}
     source.commit(first)
-    assert (replay("--groups")["altered"]["header_name"] > 0) == ("U+FFFD" in replay.err) == bool(replay.client)
+    replay("--groups")
     assert ("compression.type needs librdkafka" in replay.err) == bool(replay.client)
     source.commit(first | later)
     result = replay("--groups")
@@ -358,6 +358,14 @@ def test_timestamps_zero_and_missing_are_kept(replay, source):
     source.add([Record(offset, time_ms, None, b"") for offset, time_ms in enumerate((-1, 0, 5))])
     assert replay()["altered"]["zero_timestamp"] == 0
     assert replay.is_exact()
+
+
+def test_only_librdkafka_replaces_invalid_header_names(replay, source):
+    source.add([Record(0, T0_MS, None, b"", (("é\udcff", b"v"),))])
+    assert replay("--dry-run")["altered"]["header_name"] == 0
+    assert replay(*LIBRDKAFKA)["altered"]["header_name"] == 1
+    assert "U+FFFD" in replay.err
+    assert replay.received()[0][0].headers == (("é\ufffd", b"v"),)
 
 
 def test_librdkafka_reports_timestamp_zero_and_keeps_a_missing_one(replay, source):

@@ -1,17 +1,19 @@
 """Builds small archives for `tierd replay`, and reads what a target has received."""
 
+import struct
 from collections import defaultdict
 from contextlib import closing
 from pathlib import Path
 from random import Random
 
-from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaError, TopicPartition
+from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaError, TopicCollection, TopicPartition
 from confluent_kafka.admin import AdminClient, ConfigResource, NewTopic
 
 from kit.builders.plugin_bucket import EPOCH, PartitionBuilder
 from kit.harnesses.bucket import in_folder
 from kit.harnesses.own_tierer import KEYS
 from kit.harnesses.records import T0_MS, fill_randomly
+from tierd.base.ids import Uuid
 from tierd.remote.crc import crc32c
 from tierd.remote.metadata.group_offset_files import GroupOffset, GroupOffsets, encode_groups
 from tierd.remote.metadata.topic_files import TopicFile, put_topic
@@ -23,16 +25,16 @@ WAIT_S = 60
 
 
 class SourceTopic:
-    """A topic named `t` in a `file:` bucket."""
+    """A topic in a `file:` bucket, which others may share."""
 
-    def __init__(self, folder: Path, partitions: int = 1) -> None:
+    def __init__(self, folder: Path, partitions: int = 1, name: str = "t") -> None:
         folder.mkdir(parents=True, exist_ok=True)
-        self.folder = folder
+        self.folder, self.name = folder, name
         self.store = in_folder(folder).bucket.store
         self.url = f"file:{folder}/{KEYS.prefix}"
-        self.logs = [PartitionBuilder("t")]
+        self.logs = [PartitionBuilder(name)]
         self.topic_id = self.logs[0].topic_id
-        self.logs += [PartitionBuilder("t", number, self.topic_id) for number in range(1, partitions)]
+        self.logs += [PartitionBuilder(name, number, self.topic_id) for number in range(1, partitions)]
         self.records = defaultdict(list)
         """The committed records by partition."""
         self._backups = 0
@@ -55,12 +57,19 @@ class SourceTopic:
 
     def configure(self, config):
         fields = {"topic_id": self.topic_id, "partitions": len(self.logs), "created_ms": 1, "epoch": EPOCH}
-        put_topic(self.store, KEYS, TopicFile(topic="t", config=config, **fields))
+        put_topic(self.store, KEYS, TopicFile(topic=self.name, config=config, **fields))
 
-    def commit(self, groups):
-        """Write a backup of group offsets, given as {group: {partition: offset}}."""
+    def commit(self, groups, *others):
+        """Write a backup of group offsets, given as {group: {partition: offset}}, for this and the *others* topics."""
         rows = [
-            GroupOffsets(group, tuple(GroupOffset("t", self.topic_id, *item, None, "m", 1) for item in found.items()))
+            GroupOffsets(
+                group,
+                tuple(
+                    GroupOffset(topic.name, topic.topic_id, *item, None, "m", 1)
+                    for topic in (self, *others)
+                    for item in found.items()
+                ),
+            )
             for group, found in sorted(groups.items())
         ]
         self._backups += 1
@@ -78,6 +87,10 @@ class Target:
 
     def topics(self):
         return self.admin.list_topics(timeout=WAIT_S).topics
+
+    def topic_id(self, topic):
+        found = self.admin.describe_topics(TopicCollection([topic]))[topic].result(WAIT_S).topic_id
+        return Uuid(struct.pack(">qq", found.get_most_significant_bits(), found.get_least_significant_bits()))
 
     def create(self, topic, partitions=1, config=None):
         self.admin.create_topics([NewTopic(topic, partitions, config=config or {})])[topic].result(WAIT_S)
@@ -137,20 +150,11 @@ def unread(records_by_partition, offsets):
 
 
 def random_source(folder, partitions, batches):
-    """Return a topic with every codec and with transactions. `records` has the header names as they are replayed."""
+    """Return a topic with every codec and with transactions."""
     source = SourceTopic(folder, partitions)
     for log in source.logs:
-        _, committed, starts = fill_randomly(log, Random(log.partition), batches)
+        _, committed, starts = fill_randomly(log, Random(log.partition), batches, header_name="é")
         middle = starts[len(starts) // 2]
         log.upload(source.store, (0, middle), (middle, log.end))
-        source.records[log.partition] = [
-            Record(
-                item.offset,
-                item.timestamp_ms,
-                item.key,
-                item.value,
-                tuple((name.replace("\udcff", "\ufffd"), value) for name, value in item.headers),
-            )
-            for item in committed
-        ]
+        source.records[log.partition] = committed
     return source

@@ -123,12 +123,14 @@ def replay(archive: Archive, /, *, topics: TopicArguments, selection: Selection,
         raise error
     for line in notes.summarize():
         print_message("note", line)
-    print_not_covered([note for result in results for note in result.not_covered])
-    for line in Digest(names).condense(report.describe_problems(request, results)):
-        print_message("tierd", line)
+    problems = Digest(names).condense(report.describe_problems(request, results))
     if not is_started:
-        return _refuse(results, as_json=as_json)
+        return _refuse(results, problems, as_json=as_json)
     cut_report = cut and cut.report([result.topic for result in results if result.error or result.missing])
+    not_covered = [note for result in results for note in result.not_covered]
+    print_not_covered(cut_report.filter_notes(not_covered) if cut_report else not_covered)
+    for line in problems:
+        print_message("tierd", line)
     if as_json:
         document = report.build_document(request, results, is_single=names is None)
         print_json(document | {"consistent": cut_report and cut_report.document(), "notes": notes.messages})
@@ -231,13 +233,14 @@ def _progress_display(request: ReplayRequest, clock: Clock) -> Iterator[Callable
         yield show
 
 
-def _refuse(results: Sequence[ReplayResult], *, as_json: bool) -> int:
+def _refuse(results: Sequence[ReplayResult], problems: Sequence[str], *, as_json: bool) -> int:
     refused = [{"topic": item.topic, "target": item.target, "error": str(item.error)} for item in results if item.error]
     text = (
         f"{len(refused)} of {counted(len(results), 'topic')} cannot be replayed, so nothing was written; "
         "correct the causes, or omit these topics with --exclude-topic"
     )
-    print_message("tierd", text)
+    for line in (*problems, text):
+        print_message("tierd", line)
     if as_json:
         print_json({"error": text, "exit": int(Exit.REFUSED), "refused": refused})
     return Exit.REFUSED

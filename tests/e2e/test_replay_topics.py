@@ -1,0 +1,214 @@
+"""`tierd replay` of several topics into a tierd daemon."""
+
+import json
+import signal
+from itertools import count
+
+import pytest
+
+from kit.harnesses.cli import tierd
+from kit.harnesses.daemon_ops import alter
+from kit.harnesses.own_tierer import KEYS
+from kit.harnesses.records import T0_MS
+from kit.harnesses.replay import SourceTopic, Target, contents, unread
+from kit.servers import daemon
+from tierd.base.errors import RemoteUnavailable
+from tierd.remote.crc import crc32c
+from tierd.remote.metadata.kafka_topic_settings import KafkaTopicFile, KafkaTopicSettings, encode_kafka_topics
+from tierd.remote.object_keys import KafkaSeries
+from tierd.storage.format.records import Record
+from tierd.tools.replay.topic_replay import TopicReplay
+
+pytestmark = pytest.mark.e2e
+_PREFIXES = (f"run{number}." for number in count())
+
+
+@pytest.fixture(scope="module")
+def target(tmp_path_factory):
+    with daemon.running(tmp_path_factory.mktemp("target") / "data") as running:
+        yield Target(running.address)
+
+
+class Replay:
+    """Runs the command with a bucket and a topic prefix of its own."""
+
+    def __init__(self, capsys, folder, target):
+        self.capsys, self.folder, self.target, self.prefix = capsys, folder, target, next(_PREFIXES)
+        self.sources = {}
+
+    def add(self, *names, partitions=1, records=3):
+        for name in names:
+            source = self.sources[name] = SourceTopic(self.folder, partitions, name)
+            for number in range(partitions):
+                source.fill(records, number)
+        return source
+
+    def text(self, *words, code=0):
+        url = next(iter(self.sources.values())).url
+        common = ("--remote", url, "--bootstrap", self.target.address, "--topic-prefix", self.prefix)
+        done = tierd(self.capsys, "replay", *common, *words)
+        assert done.code == code, done
+        return done
+
+    def __call__(self, *words, code=0):
+        return json.loads(self.text(*words, "--json", code=code).out)
+
+    def targets(self):
+        return {name.removeprefix(self.prefix) for name in self.target.topics() if name.startswith(self.prefix)}
+
+    def is_exact(self, *names):
+        return all(contents(self.target.read(self.prefix + n)) == contents(self.sources[n].records) for n in names)
+
+
+@pytest.fixture
+def replay(capsys, tmp_path, target):
+    return Replay(capsys, tmp_path / "bucket", target)
+
+
+def after_each_block(monkeypatch, action):
+    send = TopicReplay.send
+
+    def send_and_act(topic, event):
+        send(topic, event)
+        if event.records:
+            action(topic.result.topic)
+
+    monkeypatch.setattr(TopicReplay, "send", send_and_act)
+
+
+@pytest.mark.parametrize("client", [(), ("-X", "compression.type=lz4")], ids=["batches", "librdkafka"])
+def test_all_topics_get_their_records_and_offsets_and_resume_a_run_of_one(replay, target, client):
+    replay.add("a", "b", partitions=2)
+    replay.add("skipped", "tierd-replay-progress")
+    first, second = replay.sources["a"], replay.sources["b"]
+    first.commit({"g": {0: 1, 1: 2}}, second)
+    assert replay("a")["target"] == f"{replay.prefix}a"
+    first.fill(2)
+    result = replay("--all", "--exclude-topic", "skip*", "--groups", *client)
+    rows = [(row["topic"], row["created"], row["earlier_records"], row["records"]) for row in result["topics"]]
+    assert rows == [("a", False, 6, 2), ("b", True, 0, 6)]
+    assert (result["complete"], result["records"], replay.targets()) == (True, 8, {"a", "b"})
+    assert replay.is_exact("a", "b")
+    for source in (first, second):
+        name = replay.prefix + source.name
+        assert unread(target.read(name), target.committed("g", name)) == unread(source.records, {0: 1, 1: 2})
+    lines = replay.text("a", "b", "--group", "g").out.splitlines()
+    assert lines[1].split() == ["a", f"{replay.prefix}a", "0", "0", "B", "complete"]
+    assert lines[3:] == [
+        "replayed 0 records (0 B) into 2 topics, after 14 in earlier runs",
+        "group g: 4 offsets already set",
+    ]
+
+
+def test_schemas_are_committed_before_other_topics_begin(replay, monkeypatch):
+    replay.add("A")
+    replay.add("_schemas", records=1).fill(1, start_ms=T0_MS + 10**6)
+    seen = []
+    after_each_block(monkeypatch, lambda name: name == "A" and seen.append(replay.is_exact("_schemas")))
+    replay("--all")
+    assert seen == [True]
+
+
+def test_all_refusals_are_reported_before_anything_is_written(replay, target):
+    long = "l" * 249
+    replay.add("fine", "narrow", "used", long, partitions=2)
+    replay("used", "--limit", "1")
+    target.create(f"{replay.prefix}narrow", 1)
+    refused = {row["topic"]: row["error"] for row in replay("--all", code=4)["refused"]}
+    assert refused.keys() == {long, "narrow", "used"}
+    assert "longer than the max allowed length" in refused[long]
+    assert "has 1 partition" in refused["narrow"]
+    assert "has records" in refused["used"]
+    assert replay.targets() == {"narrow", "used"}
+    assert "3 of 4 topics cannot be replayed" in replay.text("--all", "--dry-run", code=4).err
+
+
+def test_earlier_topic_of_a_name_keeps_its_suffix_unless_it_is_named(replay):
+    ids = [replay.add("t").topic_id for _ in range(2)]
+    targets = {row["topic"]: row["target"] for row in replay("--all", "--dry-run")["topics"]}
+    assert targets == {name: replay.prefix + name for name in targets}
+    (earlier,) = targets.keys() - {"t"}
+    assert earlier in [f"t.{topic_id}" for topic_id in ids]
+    assert "is that of t too" in replay("t", earlier, code=4)["refused"][0]["error"]
+
+
+def test_topic_that_is_both_read_and_written_is_refused(replay, target):
+    name = f"{replay.prefix}t"
+    replay.add("t")
+    target.create(name)
+    itself = replay.sources[name] = SourceTopic(replay.folder, 1, name)
+    itself.topic_id = target.topic_id(name)
+    itself.configure({})
+    assert "both read and write" in replay("--all", code=4)["refused"][0]["error"]
+    assert "the target topic" in replay(name, "t", "--topic-prefix", "", code=4)["refused"][0]["error"]
+
+
+def test_other_topics_continue_after_one_has_failed(replay, target):
+    failing = replay.add("a")
+    failing.add([Record(3, T0_MS + 3, None, b"no key")])
+    replay.add("b").fill(3, start_ms=T0_MS + 10**6)
+    failing.commit({"g": {0: 1}}, replay.sources["b"])
+    target.create(f"{replay.prefix}a", 1, {"cleanup.policy": "compact"})
+    failed, other = replay("--all", "--groups", code=1)["topics"]
+    assert (failed["complete"], failed["records"], failed["groups"]) == (False, 3, [])
+    assert "has no key" in failed["error"]
+    assert (other["complete"], other["error"], other["groups"][0]["outcome"]) == (True, None, "set")
+    assert "1 topic is NOT COMPLETE" in replay.text("--all", code=1).out
+    alter(target, f"{replay.prefix}a", cleanup_policy="delete", retention_ms="-1")
+    assert replay("--all")["records"] == 1
+    assert replay.is_exact("a", "b")
+
+
+def test_outage_of_the_bucket_ends_with_a_report(replay, monkeypatch):
+    replay.add("_schemas", "a")
+
+    def fail(name):
+        if name == "a":
+            raise RemoteUnavailable("outage")
+
+    with monkeypatch.context() as patch:
+        after_each_block(patch, fail)
+        assert [row["error"] for row in replay("--all", code=5)["topics"]] == [None, "outage"]
+    assert replay("--all")["earlier_records"] == 6
+
+
+def test_sigterm_commits_the_transactions_of_all_topics(replay, monkeypatch):
+    replay.add("a", "b")
+    for source in replay.sources.values():
+        source.fill(3, start_ms=T0_MS + 10**6)
+    sent = count(1)
+    after_each_block(monkeypatch, lambda _: next(sent) == 2 and signal.raise_signal(signal.SIGTERM))
+    assert replay("--all", code=1)["error"] == "interrupted"
+    assert [len(replay.target.read(replay.prefix + name)[0]) for name in "ab"] == [3, 3]
+
+
+def test_output_for_many_topics_is_short_and_names_what_the_archive_lacks(replay):
+    for number in range(40):
+        replay.add(f"topic-{number}", records=1).configure({"retention.ms": str(1000 + number)})
+    absent = KafkaTopicSettings(topic="absent", topic_id=None, partitions=1, replication_factor=1, overrides={})
+    raw = encode_kafka_topics(KafkaTopicFile(1, (absent,)))
+    replay.sources["topic-0"].store.put(KEYS.kafka_snapshot(KafkaSeries.TOPICS, 1), raw, crc32c=crc32c(raw))
+    done = replay.text("--all", "--dry-run")
+    assert "'absent' is left out, because its records were not archived" in done.err
+    assert "37 more like" in done.err
+    assert len(done.err.splitlines()) < 12
+    assert done.out.splitlines()[-3:-1] == ["and 10 more topics (--json lists all)", "would create 40 topics"]
+
+
+@pytest.mark.parametrize(
+    ("words", "expected"),
+    [
+        ("a b --limit 1", "--limit applies to one topic"),
+        ("--all --partition 0", "--partition applies to one topic"),
+        ("a* --from-offset 1", "--from-offset applies to one topic"),
+        ("a b --to-offset 1", "--to-offset applies to one topic"),
+        ("a b --to-topic c", "--to-topic names the target of one topic"),
+        ("a --topic-prefix a/", "choose another name with --topic-prefix"),
+        ("a b --group absent", "no offsets of group absent"),
+        ("a --standby", "--standby requires --consistent"),
+        ("a --restart --append", "cannot be combined"),
+    ],
+)
+def test_contradicting_options_are_usage_errors(replay, words, expected):
+    replay.add("a", "b")
+    assert expected in replay(*words.split(), code=2)["error"]

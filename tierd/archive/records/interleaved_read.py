@@ -123,8 +123,9 @@ class InterleavedRead:
             partition.step = first[2]
             return chain([first], turns)
 
+        merged = heapq.merge(*group.imap(start, partitions), key=itemgetter(0))
         # Only the turns raise an outage. The read-ahead runs within the turn of a partition, which may end early.
-        turns, ahead = tee(end_with_error(heapq.merge(*group.imap(start, partitions), key=itemgetter(0))))
+        turns, ahead = tee(end_with_error(merged))
         downloads = ReadAhead(
             bucket, group, self._select_reads(ahead), lambda size: self._topics[self._current][0].count_bytes(size)
         )

@@ -95,3 +95,14 @@ def test_each_topic_is_an_export_of_its_own_and_a_failure_stops_no_other(export)
     result = export("--all", "--json")
     assert (result.code, json.loads(result.out)["complete"], json.loads(result.out)["records"]) == (0, True, 2)
     assert {name: len(read_export(export.out / name)) for name in COUNTS} == COUNTS
+
+
+@pytest.mark.s3
+def test_each_topic_has_a_prefix_in_a_bucket(export, minio_bucket, tmp_path, monkeypatch):
+    for name, value in minio_bucket.env.items():
+        monkeypatch.setenv(name, value)
+    target = minio_bucket.with_prefix(tmp_path.name)
+    words = ("orders*", *target.set_args, "--to", target.url, "--json")
+    assert [json.loads(export(*words).out)["records"] for _ in range(2)] == [7, 0]
+    folders = [key.removeprefix(target.bucket.keys.prefix).split("/")[0] for key in target.objects()]
+    assert sorted(folders) == ["orders", "orders", "orders-eu", "orders-eu"]

@@ -129,7 +129,8 @@ class TargetCluster:
 
     def _call(self, action: str, request: Callable[[], T]) -> T:
         """Repeat *request* while it fails with a transient error, until the timeout."""
-        result = self._call_each([None], lambda _: {None: _attempt(request)})[None]
+        results: dict[None, T | KafkaError] = self._call_each([None], lambda _: {None: _attempt(request)})
+        result = results[None]
         if isinstance(result, KafkaError):
             raise self.explain(action, result)
         return result

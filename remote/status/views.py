@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from enum import StrEnum
 
-from tierd.base.ids import PartitionId, Uuid
+from tierd.base.ids import ID_CHARS, PartitionId, Uuid
 from tierd.base.offset_ranges import PendingGap
 from tierd.remote.segment.manifest import EpochStart
 from tierd.remote.status.gap_holders import GapHolder
@@ -144,7 +144,8 @@ class ArchivedTopic:
     @property
     def original_name(self) -> str:
         """The name that the topic had in its cluster."""
-        return self.name.removesuffix(f".{self.topic_id}")
+        may_have_suffix = self.name[-ID_CHARS - 1 : -ID_CHARS] == "."  # formatting the id is slow
+        return self.name.removesuffix(f".{self.topic_id}") if may_have_suffix else self.name
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -3,11 +3,9 @@
 import json
 from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
-from rich.console import Console
-from rich.progress import BarColumn, DownloadColumn, Progress, TextColumn, TimeElapsedColumn, TransferSpeedColumn
 
 from tierd.base.text import counted
 from tierd.cli.common.control_client import Reply
@@ -18,6 +16,10 @@ from tierd.status.text import format_reason as format_reason
 from tierd.status.text import format_refused_delete as format_refused_delete
 from tierd.status.text import money as money
 from tierd.status.text import size as size
+
+if TYPE_CHECKING:
+    from rich.console import Console
+    from rich.progress import Progress
 
 _MAX_COLUMN_WIDTH = 40
 _MAX_UNGROUPED = 3
@@ -61,13 +63,17 @@ def plain_table(
         yield "  ".join(f"{text:{'>' if i in numeric else '<'}{width}}" for i, (text, width) in cells).rstrip()
 
 
-def stderr_console() -> Console:
+def stderr_console() -> "Console":
+    from rich.console import Console  # slow to import
+
     return Console(stderr=True)
 
 
 @contextmanager
-def progress_bars() -> Iterator[Progress]:
+def progress_bars() -> Iterator["Progress"]:
     """Show progress bars that count bytes. They are drawn only on a terminal and removed at the end."""
+    from rich.progress import BarColumn, DownloadColumn, Progress, TextColumn, TimeElapsedColumn, TransferSpeedColumn
+
     columns = (
         TextColumn("{task.description}"),
         BarColumn(),

@@ -17,6 +17,7 @@ from tierd.tools.replay.target_policy import TargetTopic
 from tierd.tools.replay.target_settings import PROGRESS_SETTINGS, describe_not_applied, find_not_applied
 from tierd.tools.replay.topic_replay import ReplayContext, TopicReplay
 from tierd.tools.replay.writer import Writer
+from tierd.tools.restore.archived_metadata import read_metadata
 
 
 def without_error(topics: Iterable[TopicReplay]) -> list[TopicReplay]:
@@ -58,6 +59,14 @@ class ReplayPlanner:
             for note in cut.notes():
                 context.warn(note)
         until_ms = self._request.selection.until_ms if cut is None else cut.groups_ms
+        bucket = context.archive.inventory.bucket
+        archived = read_metadata(bucket, until_ms) if context.metadata is None else context.metadata.result()
+        described = archived.settings.by_id() if archived.settings and len(sources) > 1 else {}
+        for source in sources:
+            if source.topic_id in described and described[source.topic_id].deleted_ms is not None:
+                context.warn(
+                    f"topic {source.name} was deleted in its cluster, but is replayed; --exclude-topic omits it"
+                )
         metadata = SourceMetadata(context.archive, sources, groups, until_ms)
         topics = [TopicReplay(context, result, metadata) for result in results]
         found = {entry.group for topic in topics for entry in topic.offsets}

@@ -34,6 +34,11 @@ class Replayer:
         planner, needed = self._planner, self._writer.librdkafka_property
         if needed:
             self._context.warn(f"the client property {needed} needs librdkafka, which is slower than sending batches")
+        if self._request.at_least_once:
+            self._context.warn(
+                "with --at-least-once, a retried batch may be stored twice, and after a failure the next run repeats "
+                "the records since the last checkpoint, about 2 seconds of them"
+            )
         with self._writer:
             topics = self._topics = planner.plan(results)
             is_fenced = len(topics) == len(results) and not self._request.dry_run

@@ -2,8 +2,10 @@
 
 from collections import defaultdict
 from collections.abc import Callable, Collection
+from concurrent.futures import Future
 from contextlib import closing
 from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING
 
 from tierd.archive.catalog.catalog import ARCHIVE_ID
 from tierd.archive.records.archive_reader import ArchiveReader
@@ -13,7 +15,6 @@ from tierd.base.clock import Clock
 from tierd.base.errors import StartRefused
 from tierd.base.text import counted
 from tierd.tools.replay import target_policy
-from tierd.tools.replay.consistent_cut import LeftOut, ReplayCut, check_left_out
 from tierd.tools.replay.group_offsets import GroupOutcome, GroupResult, TopicOffsets, translate_offsets
 from tierd.tools.replay.offset_translation import SourceOffset, Translation, cut_points
 from tierd.tools.replay.progress import Progress, ReplayKey, TargetHistory
@@ -24,6 +25,10 @@ from tierd.tools.replay.target_cluster import TargetCluster
 from tierd.tools.replay.target_policy import TargetTopic
 from tierd.tools.replay.topic_writer import TopicWriter
 from tierd.tools.replay.writer import Writer
+from tierd.tools.restore.archived_metadata import ArchivedMetadata
+
+if TYPE_CHECKING:
+    from tierd.tools.replay.consistent_cut import LeftOut, ReplayCut
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,7 +38,9 @@ class ReplayContext:
     archive: ArchiveReader
     cluster: TargetCluster
     request: ReplayRequest
-    cut: ReplayCut | None
+    cut: "ReplayCut | None"
+    metadata: Future[ArchivedMetadata] | None
+    """None with a cut, which decides the time of the group offsets."""
     clock: Clock
     warn: Callable[[str], None]
 
@@ -80,7 +87,10 @@ class TopicReplay:
         progress = self._progress
         first_offsets = {span.partition: span.source_start for span in reversed(progress.spans)}
         self._archive.check_resumable(result.topic, selection, progress.positions | first_offsets)
-        self._left_out = check_left_out(self._archive, self.source, progress, self._context.cut)
+        if self._context.cut or progress.left_out:
+            from tierd.tools.replay.consistent_cut import check_left_out  # slow to import
+
+            self._left_out = check_left_out(self._archive, self.source, progress, self._context.cut)
         result.earlier_records, result.altered = progress.records, progress.altered.copy()
         result.missing, self._earlier_spans = list(progress.skipped), len(progress.spans)
         result.is_restarted |= history.is_restarted

@@ -1,9 +1,8 @@
 """`tierd replay`: produces archived records into a running cluster."""
 
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Sequence
 from dataclasses import replace
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -11,14 +10,16 @@ from tierd.api import Archive
 from tierd.archive.records.archive_reader import ArchiveReader
 from tierd.archive.records.selection import Selection
 from tierd.archive.records.topic_patterns import is_pattern, match_topics
-from tierd.base.clock import Clock, SystemClock
+from tierd.archive.segments.stoppable_group import stoppable_group
+from tierd.base.clock import SystemClock
 from tierd.base.errors import UsageError
 from tierd.base.exit_codes import Exit
 from tierd.base.text import counted
 from tierd.cli.commands.replay import report
 from tierd.cli.commands.replay.digest import Digest
+from tierd.cli.commands.replay.progress_display import progress_display
 from tierd.cli.common.options import PATH, dry_run_option, json_option
-from tierd.cli.common.output import age, print_json, progress_bars
+from tierd.cli.common.output import print_json
 from tierd.cli.common.parameter_types import (
     BrokerListType,
     ByteRateType,
@@ -33,16 +34,18 @@ from tierd.cli.common.record_options import archive_options, selection_options
 from tierd.cli.common.topic_arguments import TopicArguments, topic_arguments
 from tierd.config.times import parse_time_ms
 from tierd.kafka_client.client_properties import load_properties
-from tierd.tools.replay.consistent_cut import ReplayCut
 from tierd.tools.replay.replayer import Replayer
 from tierd.tools.replay.request import ReplayRequest, ReplayResult
 from tierd.tools.replay.source_policy import check_name, default_target
 from tierd.tools.replay.target_cluster import TargetCluster
-from tierd.tools.replay.topic_replay import ReplayContext, TopicReplay
+from tierd.tools.replay.topic_replay import ReplayContext
+from tierd.tools.restore.archived_metadata import read_metadata
+
+if TYPE_CHECKING:
+    from tierd.tools.replay.consistent_cut import ReplayCut
 
 _MAX_TIMEOUT_MS = 1_800_000
 _PROGRESS_TOPIC = "tierd-replay-progress"
-_PROGRESS_INTERVAL_MS = 200
 
 
 @click.command(epilog="Example: tierd replay orders -c tierd.toml --bootstrap kafka:9092")
@@ -110,15 +113,13 @@ def replay(archive: Archive, /, *, topics: TopicArguments, selection: Selection,
     servers = [f"{server.scheme}://{server}" if server.scheme else str(server) for server in values["servers"]]
     properties = load_properties(values["properties_file"], values["properties"], warn)
     cluster = TargetCluster(",".join(servers), properties, values["timeout_ms"] / 1000, clock)  # connects meanwhile
-    cut = None
-    if values["consistent"]:
-        assumed, standby = values["assume_archived"], values["standby"]
-        cut = ReplayCut(reader, selection, assumed, standby=standby, at_least_once=request.at_least_once)
-    results = _choose_topics(reader, topics, values, warn)
-    if names is not None:
-        names.update(name for result in results for name in (result.topic, result.target))
-    with _progress_display(request, clock) as show:
-        is_started = Replayer(ReplayContext(reader, cluster, request, cut, clock, warn), show).run(results)
+    cut = _create_cut(reader, selection, values) if values["consistent"] else None
+    with stoppable_group(reader.inventory.bucket) as (bucket, group), progress_display(request, clock) as show:
+        metadata = None if cut else group.submit(read_metadata, bucket, selection.until_ms)  # during the scan
+        results = _choose_topics(reader, topics, values, warn)
+        if names is not None:
+            names.update(name for result in results for name in (result.topic, result.target))
+        is_started = Replayer(ReplayContext(reader, cluster, request, cut, metadata, clock, warn), show).run(results)
     if topics.single and (error := results[0].error) is not None:
         raise error
     for line in notes.summarize():
@@ -189,6 +190,13 @@ def _is_relative(time_ms: int | None) -> bool:
     return isinstance(time_ms, GivenTime) and parse_time_ms(time_ms.text, now_ms=0) != time_ms
 
 
+def _create_cut(reader: ArchiveReader, selection: Selection, values: dict[str, Any]) -> "ReplayCut":
+    from tierd.tools.replay.consistent_cut import ReplayCut  # slow to import
+
+    assumed, standby, at_least_once = values["assume_archived"], values["standby"], values["at_least_once"]
+    return ReplayCut(reader, selection, assumed, standby=standby, at_least_once=at_least_once)
+
+
 def _choose_topics(
     reader: ArchiveReader, topics: TopicArguments, values: dict[str, Any], warn: Callable[[str], None]
 ) -> list[ReplayResult]:
@@ -203,34 +211,6 @@ def _choose_topics(
         )
         for source in sources
     ]
-
-
-@contextmanager
-def _progress_display(request: ReplayRequest, clock: Clock) -> Iterator[Callable[[Sequence[TopicReplay]], None]]:
-    with progress_bars() as bars:
-        task, due_ms = bars.add_task("checking", total=None, detail=""), 0
-
-        def show(topics: Sequence[TopicReplay]) -> None:
-            nonlocal due_ms
-            if bars.disable or clock.monotonic_ms() < due_ms:
-                return
-            due_ms = clock.monotonic_ms() + _PROGRESS_INTERVAL_MS
-            details = [counted(sum(topic.result.records for topic in topics), "record")]
-            if len(topics) > 1:
-                details.append(f"{sum(topic.is_read for topic in topics)}/{len(topics)} topics")
-            if left_s := bars.tasks[0].time_remaining:
-                details.append(f"{age(int(left_s * 1000))} left")
-            bars.update(
-                task,
-                description="checking" if request.dry_run else "replaying",
-                completed=sum(topic.reader.done_bytes for topic in topics),
-                total=sum(
-                    topic.reader.done_bytes if topic.result.error else topic.reader.total_bytes for topic in topics
-                ),
-                detail=", ".join(details),
-            )
-
-        yield show
 
 
 def _refuse(results: Sequence[ReplayResult], problems: Sequence[str], *, as_json: bool) -> int:

@@ -3,10 +3,11 @@
 import re
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator
+from textwrap import shorten
 
 from tierd.base.text import printable
 
-_MAX_SHOWN, _MAX_NAMED, _MAX_QUOTED_CHARS = 3, 20, 80
+_MAX_SHOWN, _MAX_QUOTED_CHARS, _MAX_NAMES_CHARS = 3, 70, 120
 _WORD = re.compile(r"(?P<settings>(?:\S+=\S+ ?)+)|(?P<name>(?<=^group )[^:]+|(?<=')[\w.-]+(?='))|[\w.-]*\w")
 
 
@@ -39,8 +40,8 @@ class Digest:
         """Yield a line for each kind of message of which some were not shown."""
         for similar in () if self._topics is None else self._similar.values():
             if hidden := list(similar.values())[_MAX_SHOWN:]:
-                names = list(dict.fromkeys(filter(None, hidden)))
-                listed = ", ".join(names[:_MAX_NAMED]) + (", ..." if names[_MAX_NAMED:] else "")
+                names = ", ".join(dict.fromkeys(filter(None, hidden)))
+                listed = shorten(names, _MAX_NAMES_CHARS, placeholder=" ...", break_on_hyphens=False)
                 example = printable(next(iter(similar)), _MAX_QUOTED_CHARS)
                 yield f'{len(hidden)} more like "{example}"{listed and f", for {listed}"} (--json lists all)'
 

@@ -177,3 +177,18 @@ def test_later_run_is_refused_only_if_the_transaction_was_committed(tmp_path, ab
 def test_filters_are_refused(tmp_path, selection):
     with open_archive(WatchArchive(tmp_path / "bucket").url) as archive, pytest.raises(UsageError, match="any filter"):
         ReplayCut(archive.reader, selection)
+
+
+def test_partition_does_not_continue_inside_a_transaction_that_is_open_at_the_cut(tmp_path):
+    source = Source(tmp_path / "bucket", Random(0), 1)
+    log, target = source.logs["a"], Target(source)
+    for producer in ((7, 0), (7, 0), None):
+        log.data(START_MS, producer=producer)
+    log.marker(START_MS + 20_000, (7, 1))
+    source.now_ms += 10_000
+    source.advance(0)
+    target.replay("plain", kill_after=1)
+    for _ in range(2):
+        assert "an earlier run has replayed records after the cut in a-0" in target.replay("consistent")["limits"]
+    target.replay("plain")
+    assert target.offsets["a"] == [0, 1, 2]

@@ -6,7 +6,7 @@ refused unless it leaves that transaction out too. A standby run ends each parti
 it leaves none out.
 """
 
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import closing, suppress
 from dataclasses import replace
 
@@ -31,7 +31,6 @@ from tierd.tools.restore.cut.consistent.cut_report import CutReport
 from tierd.tools.restore.cut.consistent.recovery_point import choose_time, list_names
 from tierd.tools.restore.journal import ConsistentTime, RestoreRequest
 from tierd.tools.restore.plan import PartitionRestorePlan, plan_topics
-from tierd.tools.restore.restorer import RestoreProgress
 from tierd.tools.restore.topic_selection import TopicSelection
 
 LeftOut = tuple[int, int, int]
@@ -79,15 +78,13 @@ class ReplayCut:
         """Return the offset before which each partition ends."""
         return {n: self._archive.cuts[PartitionId(topic.topic_id, n)].stop for n in range(len(topic.partitions))}
 
-    def apply(
-        self, topics: Sequence[ArchivedTopic], report: Callable[[RestoreProgress], None] = lambda _: None
-    ) -> None:
+    def apply(self, topics: Sequence[ArchivedTopic]) -> None:
         """Make all later reads of *topics* end at the cut. Raises as `choose_time` and `cut_plan` do."""
         bucket, request, contents = self._bucket, self._request, self._archive.contents(item.name for item in topics)
         topics = [self._archive.topic(item.name) for item in topics]
         plan = plan_topics(contents, request, TopicSelection(topics, frozenset()))
         time = choose_time(plan, self._reports, read_kafka_topic_settings(bucket.store, bucket.keys), request)
-        plan, self.time = cut_plan(bucket, plan, time, request, report)
+        plan, self.time = cut_plan(bucket, plan, time, request, lambda _: None)
         parts = list(plan.partitions)
         logs = [load_partition_log(contents, item, n) for item in topics for n in range(len(item.partitions))]
         with bucket.transfers.group() as group:

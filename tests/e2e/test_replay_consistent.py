@@ -1,0 +1,85 @@
+"""`tierd replay --consistent` into a tierd daemon, while the source's transactions overlap the cut."""
+
+import json
+
+import pytest
+
+from kit.builders.watch_archive import GROUP, START_MS, WatchArchive
+from kit.harnesses.cli import tierd
+from kit.harnesses.replay import Target
+from kit.servers import daemon
+
+pytestmark = pytest.mark.e2e
+
+
+@pytest.fixture(scope="module")
+def target(tmp_path_factory):
+    with daemon.running(tmp_path_factory.mktemp("target") / "data") as running:
+        yield Target(running.address)
+
+
+class Cluster:
+    """In each round, a transaction stays open in `out` and `audit` across the cut, while a later one commits."""
+
+    def __init__(self, capsys, folder, target, prefix):
+        self.capsys, self.target, self.archive, self.round = capsys, target, WatchArchive(folder / "bucket"), 0
+        self.logs = [self.archive.add_topic(f"{prefix}-{name}") for name in ("out", "audit")]
+
+    def advance(self):
+        self.round += 1
+        now_ms = START_MS + 10_000 * self.round
+        for log in self.logs:
+            if self.round > 1:
+                log.marker(now_ms, (7, self.round))
+            log.data(now_ms + 1, producer=(7, self.round))
+        out, audit = self.logs
+        out.data(now_ms + 2, producer=(8, self.round))
+        out.marker(now_ms + 3, (8, self.round + 1))
+        stable = out.end - 3
+        self.archive.commit(now_ms + 1_000, ends={log.topic: log.end for log in self.logs}, **{out.topic: stable})
+        self.archive.upload()
+        self.archive.report(1, **{out.topic: now_ms + 5_000, audit.topic: now_ms + 6_000})
+
+    def replay(self, *words):
+        places = ("--remote", self.archive.url, "--bootstrap", self.target.address)
+        return tierd(self.capsys, "replay", "--all", "--groups", *places, *words)
+
+    def limits(self, *words):
+        result = self.replay("--consistent", "--json", *words)
+        assert result.code == 0, result
+        return json.loads(result.out)["consistent"]["limits"]
+
+    def times(self, number, *, unread=False):
+        """Return the timestamps of the committed records in the target, or of those that the group has not read."""
+        topic = self.logs[number].topic
+        start = self.target.committed(GROUP, topic)[0] if unread else 0
+        return [item.timestamp_ms - START_MS for item in self.target.read(topic).get(0, ()) if item.offset >= start]
+
+
+def test_last_run_completes_a_standby(capsys, tmp_path, target):
+    cluster = Cluster(capsys, tmp_path, target, "standby")
+    for _ in range(2):
+        cluster.advance()
+        assert cluster.limits("--standby") == ["--standby stopped early in standby-out-0; make the last run without it"]
+    assert cluster.times(0) == [10_001, 10_002]
+    cluster.advance()
+    assert (cluster.limits(), cluster.limits()) == ([], [])
+    assert (cluster.times(0), cluster.times(1)) == ([10_001, 10_002, 20_001, 20_002, 30_002], [10_001, 20_001])
+    assert cluster.times(0, unread=True) == [30_002]
+
+    cluster.advance()
+    for words in (["--consistent"], []):
+        result = cluster.replay(*words)
+        assert (result.code, "left out the transaction at offset 8" in result.err) == (4, True), result
+    assert cluster.times(1) == [10_001, 20_001]
+
+
+def test_target_that_is_past_the_cut_is_not_consistent(capsys, tmp_path, target):
+    cluster = Cluster(capsys, tmp_path, target, "past")
+    cluster.advance()
+    cluster.advance()
+    assert cluster.replay().code == 0
+    result = cluster.replay("--consistent", "--until", str(START_MS + 15_000))
+    assert "an earlier run has replayed records after the cut in past-audit-0, past-out-0" in result.out
+    assert "or in none" not in result.out
+    assert (cluster.limits(), cluster.times(0)) == ([], [10_001, 10_002, 20_002])

@@ -1,4 +1,7 @@
-"""Log directories of real Kafka brokers are archived to MinIO by watch mode, import and adoption, and read back."""
+"""Log directories of real Kafka brokers are archived to MinIO by watch mode, import and adoption, and read back.
+
+The older brokers are also the targets of a replay.
+"""
 
 import shutil
 from contextlib import closing
@@ -15,6 +18,7 @@ from kit.harnesses.daemon_ops import until
 from kit.servers import kafka
 from kit.servers.daemon import running
 from kit.workloads import cluster_workload
+from kit.workloads.replay_kills import check_whole_batches_are_replayed
 
 pytestmark = [pytest.mark.e2e, pytest.mark.kafka, pytest.mark.s3, pytest.mark.timeout(900)]
 
@@ -36,6 +40,7 @@ class Source:
     watched: BucketFixture
     """What watch mode archived while the broker ran."""
     served_by_watcher: dict[str, list]
+    replay_error: Exception | None
 
 
 def read_all(address):
@@ -70,6 +75,15 @@ def write_workload(address):
         consumer.commit(offsets=[confluent_kafka.TopicPartition(TOPIC, 0, COMMITTED_OFFSET)], asynchronous=False)
 
 
+def try_replay(broker, folder):
+    """Return the error of the check, so that it fails only its own test."""
+    try:
+        check_whole_batches_are_replayed(folder, broker)
+    except Exception as error:  # noqa: BLE001
+        return error
+    return None
+
+
 @pytest.fixture(scope="module", params=[*kafka.ZOOKEEPER_VERSIONS, "4.3"])
 def source(request, tmp_path_factory, minio_bucket):
     version, home = request.param, tmp_path_factory.mktemp("kafka")
@@ -87,8 +101,11 @@ def source(request, tmp_path_factory, minio_bucket):
             watcher.run_command("copy", "--wait")
             assert watcher.status()["failures"] == []
             served = read_all(watcher.address)
+        replay_error = None if version == "4.3" else try_replay(broker, home / "archive")
+    for directory in (*broker.data.glob("replayed-*"), *broker.data.glob("tierd-replay-progress-*")):
+        shutil.rmtree(directory)
     assert (broker.data / f"{TOPIC}-0" / "partition.metadata").exists() == (version != "2.8.2")
-    return Source(version, broker.data, records, watched, served)
+    return Source(version, broker.data, records, watched, served, replay_error)
 
 
 def read_log(directory, partition, *, closed_only=False):
@@ -111,6 +128,12 @@ def assert_archive_is_complete(source, remote_bucket, home, *, closed_only=False
 def test_watch(source, tmp_path):
     assert source.served_by_watcher == source.records
     assert_archive_is_complete(source, source.watched, tmp_path, closed_only=True)
+
+
+@pytest.mark.parametrize("source", kafka.ZOOKEEPER_VERSIONS, indirect=True)
+def test_replay_sends_whole_batches(source):
+    if source.replay_error is not None:
+        raise source.replay_error
 
 
 def test_import(source, tmp_path, minio_bucket):

@@ -14,7 +14,7 @@ from kit.harnesses.daemon_ops import until
 from kit.harnesses.watch_tierer import KEYS, WatchTiererHarness
 from kit.servers.kafka import START_S
 from kit.servers.kafka_cluster import Cluster, running
-from kit.workloads.replay_kills import check_replay_survives_ten_kills
+from kit.workloads.replay_kills import check_replay_of_release_is_resumed, check_replay_survives_ten_kills
 from tierd.base.clock import SystemClock
 from tierd.base.ids import PartitionId
 from tierd.remote.memory_store import MemoryStore
@@ -290,6 +290,10 @@ def led_by_one_of_two(cluster: Cluster, topic: str) -> PartitionId:
 def test_replay_survives_ten_kills(tmp_path: Path, cluster: Cluster) -> None:
     """It is in this module to share the cluster."""
     check_replay_survives_ten_kills(tmp_path, cluster.bootstrap)
+
+
+def test_killed_replay_of_an_earlier_release_is_resumed(tmp_path: Path, cluster: Cluster) -> None:
+    check_replay_of_release_is_resumed(tmp_path, cluster.bootstrap, "d57b784e")
 
 
 @pytest.mark.full

@@ -41,7 +41,7 @@ class Log:
 
 
 class Cluster:
-    """Stands in for a `ProducerClient`, its coordinator connection and two brokers. Requests may overtake each other."""
+    """Stands in for a `ProducerClient`, its coordinator and two brokers. Requests may overtake each other."""
 
     def __init__(self, seed, fault_rate):
         self.rng, self.fault_rate = Random(seed), fault_rate

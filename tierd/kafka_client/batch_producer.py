@@ -89,7 +89,7 @@ class BatchProducer(Producer[Buffer]):
         self._partitions: dict[tuple[str, int], _Partition] = {}
         self._added: set[_Partition] = set()
         """The partitions of the open transaction."""
-        self._blocked: set[_Partition] = set()
+        self._blocked: dict[_Partition, None] = {}
         """Those that wait for a leader, or to be added to the transaction."""
         self._ready: defaultdict[int, dict[_Partition, None]] = defaultdict(dict)
         """By leader: those that may send their next batch, in the order of their turns."""
@@ -138,9 +138,6 @@ class BatchProducer(Producer[Buffer]):
     async def close(self) -> None:
         self._fail(KafkaException(KafkaError(KafkaError._DESTROY)))
         self._partitions.clear()
-        # A batch that arrived after the abort marker would open a transaction that nothing ends (KIP-890).
-        while self._tasks:
-            await asyncio.wait(self._tasks)
         await self._end_transaction(is_commit=False)
 
     def _start(self, work: Coroutine[Any, Any, None]) -> None:
@@ -163,7 +160,7 @@ class BatchProducer(Producer[Buffer]):
         if part.leader is None or (self._transactional_id is not None and part not in self._added):
             if not self._blocked:
                 self._start(self._unblock())
-            self._blocked.add(part)
+            self._blocked[part] = None
         else:
             if not self._ready[part.leader]:
                 asyncio.get_running_loop().call_soon(self._send_requests, part.leader)
@@ -186,7 +183,7 @@ class BatchProducer(Producer[Buffer]):
                         self._note_error(ErrorCode.LEADER_NOT_AVAILABLE, f"{part.topic}-{part.number}")
             for part in parts:
                 if part.leader is not None:
-                    self._blocked.remove(part)
+                    del self._blocked[part]
                     self._schedule(part)
 
     def _send_requests(self, broker_id: int) -> None:
@@ -255,6 +252,9 @@ class BatchProducer(Producer[Buffer]):
         await self._call_coordinator(request, transaction.AddPartitionsToTxnResponse, accepted)
 
     async def _end_transaction(self, *, is_commit: bool) -> None:
+        # A batch that arrived after the marker would open a transaction that nothing ends (KIP-890).
+        while self._tasks:
+            await asyncio.wait(self._tasks)
         if self._added:
             request = transaction.EndTxnRequest(
                 max_version=3,

@@ -1,8 +1,10 @@
 """The writer of a replay, with both clients, against a tierd daemon."""
 
 import asyncio
+import time
 import uuid
 from collections import Counter
+from contextlib import nullcontext
 from random import Random
 
 import pytest
@@ -25,6 +27,7 @@ from tierd.tools.replay.progress import Progress, ReplayKey, parse_history
 from tierd.tools.replay.target_cluster import TargetCluster, TargetError
 from tierd.tools.replay.writer import Writer
 from tierd.wire.api_versions import ApiKey
+from tierd.wire.errors import ErrorCode
 
 PROGRESS = "producer-progress"
 LIBRDKAFKA = {"compression.type": "lz4"}
@@ -164,7 +167,7 @@ def test_requests_in_flight_survive_reauthentication(secured, target):
                 if purpose == (ApiKey.PRODUCE, topic._producer._lane) and connection._stream:
                     logins.add(connection._stream.kafka._reauth.authenticated_at)
                     logins.discard(None)
-            writer.wait([topic._done], 0.01)
+            time.sleep(0.01)
         topic.wait()
     run.assert_exact(name, topic)
 
@@ -240,12 +243,26 @@ def test_cluster_without_transaction_apis_needs_at_least_once(target, monkeypatc
     run.assert_exact(name, topic)
 
 
-def test_cluster_that_cannot_create_its_transaction_log_is_refused(target, monkeypatch):
-    async def find_no_coordinator(*_):
-        return 15
+@pytest.mark.parametrize("factor", ["1", "3"])
+def test_unavailable_coordinator_is_awaited_unless_brokers_are_missing(target, monkeypatch, factor):
+    find, asked = producer_client.ProducerClient.find_coordinator, []
 
-    monkeypatch.setattr(producer_client.ProducerClient, "find_coordinator", find_no_coordinator)
-    monkeypatch.setattr(writer, "_STATE_TOPIC_WAIT_S", 0.2)
+    async def find_late(*arguments):
+        asked.append(True)
+        return await find(*arguments) if settings == {writer._FACTOR: "1"} else ErrorCode.COORDINATOR_NOT_AVAILABLE
+
+    def describe_broker():
+        until("the first response has arrived", lambda: len(asked) > 1)
+        settings[writer._FACTOR] = factor
+        return settings
+
+    settings = {}
+    monkeypatch.setattr(producer_client.ProducerClient, "find_coordinator", find_late)
+    monkeypatch.setattr(writer, "_FIRST_WAIT_S", 0)
     monkeypatch.setattr(writer, "_STATE_TOPIC", "producer-absent")
-    with Run(target) as run, pytest.raises(StartRefused, match=r"replication\.factor brokers, or use --at-least-once"):
+    refusal = pytest.raises(StartRefused, match=r"has 1 broker but \S+factor=3; change either, or use --at-least-once")
+    with Run(target) as run, refusal if factor == "3" else nullcontext():
+        run.cluster.connect()
+        monkeypatch.setattr(run.cluster, "broker_settings", describe_broker)
         run.writer.check([key_of("producer-absent")])
+    assert settings

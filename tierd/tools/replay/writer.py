@@ -12,6 +12,7 @@ from confluent_kafka import KafkaError, KafkaException
 
 from tierd.base.clock import Clock
 from tierd.base.errors import StartRefused
+from tierd.base.text import counted
 from tierd.kafka_client.admin import DENIED
 from tierd.kafka_client.batch_producer import BatchProducer
 from tierd.kafka_client.connection_settings import find_librdkafka_property
@@ -28,8 +29,8 @@ TRANSACTION_TIMEOUT_MS = 60_000
 _COMMIT_INTERVAL_MS = 2_000
 _LIBRDKAFKA_BATCH_BYTES = 1_000_000
 _STATE_TOPIC = "__transaction_state"
-_STATE_TOPIC_WAIT_S = 3.0
-"""Kafka creates that topic when a coordinator is first asked for, if it has enough brokers."""
+_FACTOR = "transaction.state.log.replication.factor"
+_FIRST_WAIT_S = 1.0
 _CHECK_ID = "tierd-replay-check"
 
 
@@ -105,26 +106,29 @@ class Writer:
             await asyncio.gather(*(item.check(row) for item, row in zip(producers[1:], topics[1:], strict=False)))
 
         checked = asyncio.run_coroutine_threadsafe(check_all(), self._context.loop)
-        if not wait([checked], _STATE_TOPIC_WAIT_S).done and not self._lacks_state_topic(producers[0]):
-            wait([checked], 2 * self._cluster.timeout_s - _STATE_TOPIC_WAIT_S)
+        shortage = None if wait([checked], _FIRST_WAIT_S).done else self._find_broker_shortage()
+        if shortage is None:
+            wait([checked], 2 * self._cluster.timeout_s)
         try:
             if checked.cancel():
                 raise KafkaException(producers[0].last_error)
             checked.result()
         except KafkaException as error:
             failure = self._cluster.explain("start transactions", error.args[0])
-            if failure.code in (*DENIED, KafkaError._TRANSPORT, KafkaError._TIMED_OUT):
+            if shortage is None and failure.code in (*DENIED, KafkaError._TRANSPORT, KafkaError._TIMED_OUT):
                 raise failure from None
             hint = f"{NO_COORDINATOR_HINT}, or " if failure.code == KafkaError.COORDINATOR_NOT_AVAILABLE else ""
             raise StartRefused(
-                f"{failure}; {hint}use --at-least-once, which needs no transactions but may duplicate records"
+                f"{failure}; {shortage or hint}use --at-least-once, which may duplicate records"
             ) from None
 
-    def _lacks_state_topic(self, producer: Producer[Any]) -> bool:
-        if producer.last_error.code() == KafkaError.COORDINATOR_NOT_AVAILABLE:
-            with suppress(TargetError):  # the client may not be allowed to describe it
-                return not self._cluster.find_topics([_STATE_TOPIC])
-        return False
+    def _find_broker_shortage(self) -> str | None:
+        """Return the start of a hint if the cluster is known to have too few brokers for its transaction log."""
+        factor, brokers = self._cluster.broker_settings().get(_FACTOR, "0"), len(self._cluster.broker_ids)
+        with suppress(TargetError):  # the client may not be allowed to describe the topic
+            if factor.isdecimal() and int(factor) > brokers and not self._cluster.find_topics([_STATE_TOPIC]):
+                return f"the cluster has {counted(brokers, 'broker')} but {_FACTOR}={factor}; change either, or "
+        return None
 
     def _create_producer(self, transactional_id: str | None, max_message_bytes: int) -> Producer[Any]:
         if self._client is not None:

@@ -35,7 +35,7 @@ hypothesis.settings.register_profile(
     "seeded", derandomize=True, deadline=None, suppress_health_check=[hypothesis.HealthCheck.too_slow]
 )
 hypothesis.settings.load_profile("seeded")
-# With -X dev, asyncio records a stack trace for each future, callback and coroutine, which takes longer than most tests.
+# With -X dev, asyncio records a stack trace for each future, callback and coroutine, which is slower than the tests.
 # Its check for calls from the wrong thread does not use these two, and stays enabled.
 asyncio.BaseEventLoop.get_debug = lambda _: False
 asyncio.constants.DEBUG_STACK_DEPTH = 0
@@ -52,8 +52,16 @@ def pytest_collection_modifyitems(items):
     items.sort(key=lambda item: item.get_closest_marker("run_first") is None)
 
 
-def pytest_collection_finish() -> None:
-    gc.freeze()  # each full collection would otherwise visit all test modules and items, which takes about a second
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
+    """Keep the garbage collector from visiting all test modules and items, which takes about a second each time."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.collect()
+        gc.freeze()
+        gc.enable()
 
 
 @pytest.hookimpl(tryfirst=True)

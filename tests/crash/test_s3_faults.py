@@ -15,11 +15,13 @@ pytestmark = pytest.mark.s3
 
 
 @pytest.mark.e2e
-@pytest.mark.timeout(600)
-def test_a_thousand_faults_lose_nothing(
-    tmp_path: Path, weed_server: SeaweedServer, report_figure: Callable[[str], None]
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize(("count", "share"), [(400, 0.3), pytest.param(1_000, 0.6, marks=pytest.mark.full)])
+def test_random_faults_lose_nothing(
+    tmp_path: Path, weed_server: SeaweedServer, count: int, share: float, report_figure: Callable[[str], None]
 ) -> None:
-    plan = FaultPlan(seed=1, share=0.6, max_faults=1_000)
+    """With a share of 0.6, claiming the bucket takes minutes, and so does uploading the backlog."""
+    plan = FaultPlan(seed=1, share=share, max_faults=count)
     days = S3FaultRun(tmp_path, weed_server, plan, print).run()
     assert set(plan.done) == set(Fault), "a fault never happened"
     assert all(ledger.acknowledged for ledger in days.ledgers.values())

@@ -8,6 +8,7 @@ import tempfile
 import threading
 from concurrent.futures import wait
 from contextlib import closing
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -23,6 +24,7 @@ from tierd.daemon import registry_state
 from tierd.daemon.process_identity import switched_user
 from tierd.doctor import checklist, kafka, systemd_unit
 from tierd.doctor.results import blocked_by, failed, passed
+from tierd.doctor.runner import Runner
 from tierd.doctor.service import acting_as, find_service
 
 USER, OTHER = 4242, 4343
@@ -140,7 +142,8 @@ def test_full_disk_fails(capsys, home):
         assert doctor(capsys, *own_mode(disk)).problems["free space"] == "fail"
 
 
-def test_hung_daemon_is_identified_without_a_response(capsys, home):
+def test_hung_daemon_is_identified_without_a_response(capsys, home, monkeypatch):
+    monkeypatch.setattr("tierd.doctor.runner.Runner", partial(Runner, timeout_s=5))
     (home / "data.tierd").mkdir()
     with socket.socket(socket.AF_UNIX) as listener:
         listener.bind(str(home / "data.tierd" / "control.sock"))

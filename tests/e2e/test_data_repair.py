@@ -135,8 +135,15 @@ def _damage(remote_bucket: bucket.BucketFixture, key: str, how: str) -> None:
         store.put(key, raw[: len(raw) // 2], crc32c=crc32c(raw[: len(raw) // 2]))
 
 
-@pytest.mark.parametrize("how", ["deleted", "truncated"])
-@pytest.mark.parametrize("kind", ["file", pytest.param("s3", marks=pytest.mark.s3)])
+@pytest.mark.parametrize(
+    ("kind", "how"),
+    [
+        ("file", "deleted"),
+        pytest.param("file", "truncated", marks=pytest.mark.full),
+        pytest.param("s3", "deleted", marks=[pytest.mark.s3, pytest.mark.full]),
+        pytest.param("s3", "truncated", marks=pytest.mark.s3),
+    ],
+)
 def test_damaged_object_is_reported_and_uploaded_again(
     tmp_path: Path, kind: str, how: str, request: pytest.FixtureRequest
 ) -> None:

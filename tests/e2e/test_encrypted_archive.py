@@ -17,7 +17,7 @@ pytestmark = pytest.mark.e2e
 RECORDS = 3000
 
 
-@pytest.fixture(params=["file", pytest.param("s3", marks=pytest.mark.s3)])
+@pytest.fixture(params=[pytest.param("file", marks=pytest.mark.full), pytest.param("s3", marks=pytest.mark.s3)])
 def remote_bucket(request: pytest.FixtureRequest, tmp_path: Path) -> BucketFixture:
     if request.param == "file":
         return bucket.in_folder(tmp_path / "bucket")

@@ -9,6 +9,7 @@ import pytest
 ROOT = Path(__file__).parents[2]
 
 
+@pytest.mark.full
 @pytest.mark.e2e
 @pytest.mark.timeout(900)
 def test_main_path_passes_with_the_lowest_declared_versions():

@@ -14,7 +14,7 @@ from kit.servers.daemon import Daemon, running
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(300)]
 
 
-@pytest.fixture(params=["file", pytest.param("s3", marks=pytest.mark.s3)])
+@pytest.fixture(params=["file", pytest.param("s3", marks=[pytest.mark.s3, pytest.mark.full])])
 def adopted(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Daemon]:
     """tierd on a directory that a real Kafka wrote, with a bucket."""
     shutil.copytree(golden("kafka") / "final", tmp_path / "data")

@@ -25,6 +25,7 @@ FILLER = bytes(1850)
 """A record value so large that only a transaction marker fits in the segment after its batch."""
 
 
+@pytest.mark.full
 def test_aborted_record_stays_hidden(tmp_path, minio_bucket, capsys, monkeypatch):
     bucket = minio_bucket.with_prefix(tmp_path.name)
     for name, value in bucket.env.items():

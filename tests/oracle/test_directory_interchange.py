@@ -132,6 +132,7 @@ def committed(address: str) -> tuple[int, int]:
     return plain, in_transactions
 
 
+@pytest.mark.full
 def test_kafka_opens_a_directory_written_by_tierd(tmp_path: Path) -> None:
     data = write_with_tierd(tmp_path / "tierd")
     logs = list(topics_in(data))

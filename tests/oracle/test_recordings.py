@@ -8,7 +8,7 @@ from kit.checkers.kafka_responses import check
 from kit.golden import golden
 from kit.servers.kafka import Kafka, opened, running
 
-pytestmark = pytest.mark.kafka
+pytestmark = [pytest.mark.kafka, pytest.mark.full]
 
 
 def test_kafka_reproduces_every_recorded_response(tmp_path: Path) -> None:

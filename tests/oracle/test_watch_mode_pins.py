@@ -137,6 +137,7 @@ def test_pins_survive_retention_and_topic_deletion(tmp_path: Path) -> None:
         assert not [line for line in kafka.log_warnings() if "NetworkClient" not in line]
 
 
+@pytest.mark.full
 def test_pins_follow_the_truncation_after_an_unclean_election(tmp_path: Path) -> None:
     """The old leader truncates pinned files to the new leader's log."""
     with cluster_running(tmp_path, FAST_RETENTION) as cluster:

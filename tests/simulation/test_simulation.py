@@ -51,10 +51,12 @@ def test_misspelled_case_is_an_error():
         simulate("case:nope")
 
 
+@pytest.mark.slow
 def test_scripted_cases():
     assert_passed(simulate("case:all"))
 
 
+@pytest.mark.slow
 def test_fixed_seeds_pass_and_repeat_their_runs():
     results = simulate("own:1-4", "watch:1-3", "mirror:1-2")
     assert_passed(results)
@@ -64,6 +66,7 @@ def test_fixed_seeds_pass_and_repeat_their_runs():
     assert all(result["digest"] == digests[result["seed"]] for result in simulate("watch:3", "own:4", "mirror:2"))
 
 
+@pytest.mark.slow
 def test_checker_notices_the_loss_in_a_takeover_without_a_fence():
     (result,) = simulate("case:owner_evicts_during_takeover", "--disable", "own-fence")
     assert result["failure"].startswith("1: ")

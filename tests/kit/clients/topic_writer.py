@@ -63,6 +63,7 @@ class TopicWriter:
 def read_to_end(address, topic, partitions=1, isolation="read_uncommitted"):
     """Return (partition, offset, timestamp, key, value) of every record, sorted. Every partition must report EOF."""
     config = {"group.id": "reader", "enable.auto.commit": False, "enable.partition.eof": True, "log_level": 0}
+    config["fetch.wait.max.ms"] = 50  # the end is reported only after an empty fetch
     consumer = confluent_kafka.Consumer({"bootstrap.servers": address, "isolation.level": isolation, **config})
     records, unfinished = [], set(range(partitions))
 

@@ -48,6 +48,7 @@ def read(address: str, topic: str, *, committed: bool = True, partitions: int = 
             "group.id": "reader",
             "enable.auto.commit": False,
             "enable.partition.eof": True,
+            "fetch.wait.max.ms": 50,  # the end is reported only after an empty fetch
             "auto.offset.reset": "earliest",
             "isolation.level": "read_committed" if committed else "read_uncommitted",
         }

@@ -14,6 +14,7 @@ from kit.fakes.power_cut_disk import PowerCut, PowerCutDisk
 from kit.harnesses.own_tierer import KEYS, TiererHarness, run_identity
 from kit.harnesses.restore import RestoreHarness
 from kit.harnesses.verify import VerifyHarness, reasons, topic_of, verdicts
+from kit.seeds import seeds
 from tierd.archive.verify.findings import Verdict
 from tierd.base.offset_ranges import merge_spans
 from tierd.remote.memory_store import MemoryStore
@@ -146,7 +147,7 @@ def test_consumers_get_exactly_the_committed_records(tmp_path, seed):
     check_recovery_from_logs(run.root, expected)
 
 
-@pytest.mark.parametrize("seed", range(8))
+@pytest.mark.parametrize("seed", seeds(8, in_ci=4))
 def test_archive_verifies_and_restores_the_same_records(tmp_path, seed):
     run, clock = Run(tmp_path / "mirror", seed, expires=seed % 2), FakeClock()
     store = MemoryStore(clock)

@@ -124,7 +124,7 @@ def pinned(log_dir, pin_dir):
     return found
 
 
-@pytest.mark.parametrize("seed", [1, 2, *(pytest.param(seed, marks=pytest.mark.full) for seed in range(3, 20))])
+@pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.full) for seed in range(2, 20))])
 def test_all_readers_find_the_same_records(seed, tmp_path, capsys):
     rng, place = random.Random(seed), ImportHarness(capsys, tmp_path)
     generated = {f"t-{n}": GeneratedPartition(rng, place.source, f"t-{n}") for n in range(PARTITIONS)}

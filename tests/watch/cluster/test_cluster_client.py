@@ -86,6 +86,7 @@ def test_recreated_topic_has_a_new_id(kafka: Cluster, client: asking.ClusterClie
     assert topic.compacted
 
 
+@pytest.mark.full
 @pytest.mark.kafka
 def test_unclean_election_gives_a_new_epoch_and_a_lower_end(kafka: Cluster, client: asking.ClusterClient) -> None:
     topic_id = kafka.create("forgetful", min_insync_replicas=1)

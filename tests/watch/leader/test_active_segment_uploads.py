@@ -8,6 +8,7 @@ import pytest
 import zstandard
 
 from kit.harnesses.watched_replica import MAX_AGE_MS, fail_uploads, with_watched_replica
+from kit.seeds import seeds
 from tierd.base.errors import RemoteUnavailable
 from tierd.config.model import RemoteSettings
 from tierd.config.topic_settings import HOUR_MS
@@ -234,7 +235,7 @@ async def test_uploads_continue_after_a_batch_that_spans_the_end_of_the_archive(
     assert watched.spans == [(0, 4), (6, 8)]
 
 
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("seed", seeds(6, in_ci=3))
 @with_watched_replica()
 async def test_random_history_is_archived_within_the_age_limit(watched, seed):
     rng, replica = random.Random(seed), watched.replica

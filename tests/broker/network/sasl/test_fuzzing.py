@@ -8,6 +8,7 @@ import pytest
 
 from broker.client import Client, request_frame
 from broker.network.sasl.harness import PASSWORD, Scram, bearer, log_in, sasl_broker
+from kit.seeds import seeds
 from tierd.broker.network.sasl.exchange import AuthenticationFailed
 from tierd.broker.network.sasl.oauthbearer import OAuthBearerExchange
 
@@ -31,7 +32,7 @@ def _changed(random: Random, raw: bytes) -> bytes:
     return bytes(data)
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", seeds(3, in_ci=1))
 def test_mutated_requests_do_not_break_the_listener(tmp_path: Path, seed: int) -> None:
     random = Random(seed)
     with sasl_broker(tmp_path) as (broker, issuer):

@@ -11,7 +11,6 @@ from kafka.net.sasl.oauth import AbstractTokenProvider
 from tierd.base.errors import UsageError
 from tierd.kafka_client.client_properties import redact, to_librdkafka
 from tierd.kafka_client.java_login import JAAS, require_client_credentials
-from tierd.kafka_client.oidc import TIMEOUT_S
 from tierd.kafka_client.tls import create_context
 from tierd.kafka_client.token_cache import TokenCache, TokenUnavailable
 from tierd.kafka_client.token_login import create_token_cache, is_oidc_property
@@ -47,6 +46,8 @@ class ConnectionSettings:
     def prepare(self) -> None:
         """Block until the first OAUTHBEARER token has been obtained, if one is needed. Raises TokenUnavailable."""
         if self._tokens is not None:
+            from tierd.kafka_client.oidc import TIMEOUT_S  # slow to import
+
             self._tokens.get(TIMEOUT_S + 1)
 
     def redact(self, text: str) -> str:

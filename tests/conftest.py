@@ -54,14 +54,20 @@ def pytest_collection_modifyitems(items):
 
 @pytest.hookimpl(wrapper=True)
 def pytest_collection() -> Generator[None, object, object]:
-    """Keep the garbage collector from visiting all test modules and items, which takes about a second each time."""
+    """Garbage collections would take a fifth of the time to import the tests."""
     gc.disable()
     try:
         return (yield)
     finally:
+        gc.enable()
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _freeze_heap() -> None:
+    """Keep each full garbage collection from visiting all test modules and items, which takes about a second."""
+    if not gc.get_freeze_count():  # rendering a status page unfreezes them
         gc.collect()
         gc.freeze()
-        gc.enable()
 
 
 @pytest.hookimpl(tryfirst=True)

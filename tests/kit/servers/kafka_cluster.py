@@ -172,14 +172,15 @@ def running(home: Path, settings: Mapping[str, str] | None = None, flags: Sequen
 
     In a setting's value, `{node}` stands for the node id.
     """
-    cluster = _formatted(home, settings or {}, flags)
+    cluster = formatted(home, settings or {}, flags)
     try:
         yield cluster.start()
     finally:
         cluster.kill()
 
 
-def _formatted(home: Path, settings: Mapping[str, str], flags: Sequence[str]) -> Cluster:
+def formatted(home: Path, settings: Mapping[str, str], flags: Sequence[str] = FLAGS) -> Cluster:
+    """Return a new cluster that is not started."""
     ports = free_ports(6)
     nodes = range(1, 4)
     voters = ",".join(f"{node}@127.0.0.1:{port}" for node, port in zip(nodes, ports[3:], strict=True))

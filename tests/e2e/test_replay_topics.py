@@ -2,6 +2,7 @@
 
 import json
 import signal
+from dataclasses import replace
 from itertools import count
 
 import pytest
@@ -182,16 +183,27 @@ def test_sigterm_commits_the_transactions_of_all_topics(replay, monkeypatch):
     assert [len(replay.target.read(replay.prefix + name)[0]) for name in "ab"] == [3, 3]
 
 
+def test_terminal_shows_one_bar_for_all_topics(replay, monkeypatch):
+    replay.add("a", "b")
+    monkeypatch.setattr("sys.stderr.isatty", lambda: True)
+    monkeypatch.setattr("tierd.cli.commands.replay.progress_display._INTERVAL_MS", 0)
+    monkeypatch.setenv("TERM", "xterm")
+    monkeypatch.setenv("COLUMNS", "120")
+    assert "2/2 topics" in replay.text("--all", "--dry-run").err
+
+
 def test_output_for_many_topics_is_short_and_names_what_the_archive_lacks(replay):
     for number in range(40):
         replay.add(f"topic-{number}", records=1).configure({"retention.ms": str(1000 + number)})
     absent = KafkaTopicSettings(topic="absent", topic_id=None, partitions=1, replication_factor=1, overrides={})
-    raw = encode_kafka_topics(KafkaTopicFile(1, (absent,)))
+    deleted = replace(absent, topic="topic-1", topic_id=replay.sources["topic-1"].topic_id, deleted_ms=1)
+    raw = encode_kafka_topics(KafkaTopicFile(1, (absent, deleted)))
     replay.sources["topic-0"].store.put(KEYS.kafka_snapshot(KafkaSeries.TOPICS, 1), raw, crc32c=crc32c(raw))
     done = replay.text("--all", "--dry-run")
     assert "'absent' is left out, because its records were not archived" in done.err
+    assert "topic topic-1 was deleted in its cluster" in done.err
     assert "37 more like" in done.err
-    assert len(done.err.splitlines()) < 12
+    assert len(done.err.splitlines()) < 15
     assert done.out.splitlines()[-3:-1] == ["and 10 more topics (--json lists all)", "would create 40 topics"]
 
 

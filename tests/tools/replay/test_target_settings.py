@@ -119,8 +119,9 @@ def test_default_that_replaces_a_refused_retention_is_known_before_the_topic_exi
 
 def test_topic_that_is_refused_with_any_settings_takes_two_requests():
     cluster = ManagedCluster(lambda _: "Too many partitions")
-    with pytest.raises(StartRefused, match="cannot create topic copy: Too many partitions; create the topic yourself"):
-        plan(archive({}), cluster)
+    refusal = plan_topics(cluster, {"copy": (1, archive({}))})["copy"]
+    assert isinstance(refusal, StartRefused)
+    assert "cannot create topic copy: Too many partitions; create the topic yourself" in str(refusal)
     assert cluster.requests == 2
 
 

@@ -4,6 +4,7 @@ An error of one topic is stored in its result, so that all refusals can be repor
 """
 
 from collections.abc import Iterable, Sequence
+from typing import TypeVar
 
 from tierd.base.errors import StartRefused, UsageError
 from tierd.remote.status.failures import printable
@@ -19,9 +20,17 @@ from tierd.tools.replay.topic_replay import ReplayContext, TopicReplay
 from tierd.tools.replay.writer import Writer
 from tierd.tools.restore.archived_metadata import read_metadata
 
+T = TypeVar("T")
+
 
 def without_error(topics: Iterable[TopicReplay]) -> list[TopicReplay]:
     return [topic for topic in topics if topic.result.error is None]
+
+
+def _unless_refused(outcome: T | StartRefused) -> T:
+    if isinstance(outcome, StartRefused):
+        raise outcome
+    return outcome
 
 
 class ReplayPlanner:
@@ -33,20 +42,22 @@ class ReplayPlanner:
         """Return the topics that pass the checks which need no progress. *results* loses those that another resumes."""
         cluster, progress_name = self._cluster, self._request.progress_topic
         check_names(results, progress_name)
-        named = [result for result in results if result.error is None]
+        if not (named := [result for result in results if result.error is None]):
+            return []
         cluster_id = cluster.connect()
         targets = cluster.find_topics([progress_name, *(result.target for result in named)])
         resolve_sources(self._context, named, targets, cluster_id)
+        # A pattern may also have matched the earlier topic that has just become a source.
         resumed = {result.topic for result in named if result.topic != result.target}
         results[:] = [result for result in results if not result.topic == result.target in resumed]
         topics = self._plan_reads([result for result in results if result.error is None])
         wanted = {topic.key.target: (len(topic.source.partitions), topic.settings) for topic in topics}
         wanted[progress_name] = (1, PROGRESS_SETTINGS)
-        targets |= plan_topics(cluster, {name: item for name, item in wanted.items() if name not in targets})
-        self._progress_topic = targets[progress_name]
+        planned = targets | plan_topics(cluster, {name: item for name, item in wanted.items() if name not in targets})
+        self._progress_topic = _unless_refused(planned[progress_name])
         for topic in topics:
             with topic.result.catch():
-                topic.check_target(targets[topic.key.target])
+                topic.check_target(_unless_refused(planned[topic.key.target]))
         self._writer.check([topic.key for topic in without_error(topics)])
         return without_error(topics)
 
@@ -61,13 +72,9 @@ class ReplayPlanner:
         until_ms = self._request.selection.until_ms if cut is None else cut.groups_ms
         bucket = context.archive.inventory.bucket
         archived = read_metadata(bucket, until_ms) if context.metadata is None else context.metadata.result()
-        described = archived.settings.by_id() if archived.settings and len(sources) > 1 else {}
-        for source in sources:
-            if source.topic_id in described and described[source.topic_id].deleted_ms is not None:
-                context.warn(
-                    f"topic {source.name} was deleted in its cluster, but is replayed; --exclude-topic omits it"
-                )
-        metadata = SourceMetadata(context.archive, sources, groups, until_ms)
+        metadata = SourceMetadata(context.archive, archived, sources, groups, until_ms)
+        for source in filter(metadata.is_deleted, sources) if len(sources) > 1 else ():
+            context.warn(f"topic {source.name} was deleted in its cluster, but is replayed; --exclude-topic omits it")
         topics = [TopicReplay(context, result, metadata) for result in results]
         found = {entry.group for topic in topics for entry in topic.offsets}
         where = sources[0].name if len(sources) == 1 else "these topics"
@@ -105,9 +112,7 @@ class ReplayPlanner:
         )
         for topic in topics:
             with topic.result.catch():
-                if isinstance(history := histories[topic.key], StartRefused):
-                    raise history
-                topic.resume(history)
+                topic.resume(_unless_refused(histories[topic.key]))
 
     def create(self, topics: Sequence[TopicReplay]) -> None:
         """Create the missing topics unless this is a dry run, and name the settings that the targets lack."""

@@ -41,6 +41,8 @@ class Replayer:
             )
         with self._writer:
             topics = self._topics = planner.plan(results)
+            if not topics:
+                return False
             is_fenced = len(topics) == len(results) and not self._request.dry_run
             # A librdkafka producer has its own threads and connections, so only one is open at a time.
             is_serial = is_fenced and needed is not None and len(topics) > 1

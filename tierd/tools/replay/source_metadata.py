@@ -10,7 +10,7 @@ from tierd.remote.metadata.group_offset_files import GroupOffset
 from tierd.remote.status.views import ArchivedTopic
 from tierd.tools.replay.offset_translation import SourceOffset, select_offsets
 from tierd.tools.replay.target_settings import ArchivedSettings, plan_target_settings
-from tierd.tools.restore.archived_metadata import add_deleted_offsets, read_metadata
+from tierd.tools.restore.archived_metadata import ArchivedMetadata, add_deleted_offsets
 
 
 class SourceMetadata:
@@ -19,13 +19,13 @@ class SourceMetadata:
     def __init__(
         self,
         archive: ArchiveReader,
+        metadata: ArchivedMetadata,
         topics: Sequence[ArchivedTopic],
         groups: Collection[str] | None,
         until_ms: int | None,
     ) -> None:
         """*groups* is empty for all groups, and None for none. Raises TierdError if their offsets are corrupt."""
         bucket, ids = archive.inventory.bucket, {topic.topic_id for topic in topics}
-        metadata = read_metadata(bucket, until_ms)
         self._until_ms = until_ms
         self._settings = {} if metadata.settings is None else metadata.settings.by_id()
         self._commits: dict[object, list[tuple[str, GroupOffset]]] = defaultdict(list)
@@ -39,6 +39,10 @@ class SourceMetadata:
         for group in () if file is None else file.groups:
             for entry in group.offsets if not groups or group.group in groups else ():
                 self._commits[entry.topic_id or entry.topic].append((group.group, entry))
+
+    def is_deleted(self, topic: ArchivedTopic) -> bool:
+        """Whether Kafka has reported the topic as deleted."""
+        return (described := self._settings.get(topic.topic_id)) is not None and described.deleted_ms is not None
 
     def settings(self, topic: ArchivedTopic) -> ArchivedSettings:
         return plan_target_settings(topic.config, self._settings.get(topic.topic_id))

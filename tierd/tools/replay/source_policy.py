@@ -36,7 +36,7 @@ def check_names(results: Sequence[ReplayResult], progress_topic: str) -> None:
     sources: dict[str, str] = {}
     for result in results:
         with result.catch():
-            check_name(result.target, "--to-topic, in a replay of this topic alone", progress_topic)
+            check_name(result.target, "--to-topic", progress_topic)
             if (other := sources.setdefault(result.target, result.topic)) != result.topic:
                 raise UsageError(f"its target {result.target} is that of {other} too; replay it with --to-topic")
 

@@ -23,10 +23,12 @@ _RETENTION_UNITS_MS = {"log.retention.hours": 3_600_000, "log.retention.minutes"
 """The last one that is set applies."""
 
 
-def plan_topics(cluster: TargetCluster, wanted: Mapping[str, tuple[int, ArchivedSettings]]) -> dict[str, TargetTopic]:
+def plan_topics(
+    cluster: TargetCluster, wanted: Mapping[str, tuple[int, ArchivedSettings]]
+) -> dict[str, TargetTopic | StartRefused]:
     """Return the topics that `create_topics` would create with these partition counts and settings.
 
-    Raises StartRefused if the cluster refuses one whatever its settings, and TargetError.
+    The result is StartRefused for one that the cluster refuses whatever its settings. Raises TargetError.
     """
     broker = cluster.broker_settings() if wanted else {}
     defaults, replicas = _topic_defaults(broker), broker.get("default.replication.factor")
@@ -37,22 +39,23 @@ def plan_topics(cluster: TargetCluster, wanted: Mapping[str, tuple[int, Archived
             del settings[MIN_ISR]
             refused[MIN_ISR] = f"the cluster's default replication factor is {replicas or 'not readable'}"
         planned[name], searches[name] = TargetTopic(name, None, partitions, {}, {}, refused), SettingsSearch(settings)
+    refusals: dict[str, StartRefused] = {}
     while pending := {name: search for name, search in searches.items() if not search.is_done}:
         candidates = [replace(planned[name], requested=search.candidate) for name, search in pending.items()]
         errors = cluster.create_topics(candidates, validate_only=True)
         for name, search in pending.items():
             search.record(cluster.format_error(errors[name]) if name in errors else None)
             if search.is_done and search.accepted is None:
-                raise _explain_refusal(cluster, name, errors[name])
+                refusals[name] = _explain_refusal(cluster, name, errors[name])
     for name, search in searches.items():
         refused = {**planned[name].refused, **{key: f"{REFUSED}: {error}" for key, error in search.refused.items()}}
         settings = defaults | (search.accepted or {})
         planned[name] = replace(planned[name], settings=settings, requested=search.accepted, refused=refused)
-    return planned
+    return planned | refusals
 
 
 def create_topics(cluster: TargetCluster, planned: Iterable[TargetTopic]) -> dict[str, TargetTopic]:
-    """Create the results of `plan_topics`, and describe them. Raises like that function."""
+    """Create the results of `plan_topics`, and describe them. Raises StartRefused and TargetError."""
     topics = {topic.name: topic for topic in planned}
     for name, error in cluster.create_topics(list(topics.values()), validate_only=False).items():
         raise _explain_refusal(cluster, name, error)

@@ -36,7 +36,7 @@ class _TargetState:
 @dataclass(frozen=True, slots=True)
 class HistoryLoader:
     cluster: TargetCluster
-    progress_topic: TargetTopic | None
+    progress_topic: TargetTopic
     _: KW_ONLY
     append: bool
     restart: bool
@@ -53,11 +53,11 @@ class HistoryLoader:
         Raises StartRefused for an unusable progress topic, and TargetError.
         """
         # Another run may have created and filled a planned topic before it was fenced.
-        planned = (topic.name for topic in (*targets.values(), self.progress_topic) if topic and topic.is_planned)
+        planned = (topic.name for topic in (*targets.values(), self.progress_topic) if topic.is_planned)
         created = self.cluster.find_topics(planned)
         targets = {key: created.get(topic.name, topic) for key, topic in targets.items()}
         existing = [topic for topic in targets.values() if not topic.is_planned]
-        progress_topic = self.progress_topic and created.get(self.progress_topic.name, self.progress_topic)
+        progress_topic = created.get(self.progress_topic.name, self.progress_topic)
         records = self._read_progress(progress_topic, [key.target for key in targets])
         starts, ends = self.cluster.start_offsets(existing), self.cluster.end_offsets(existing)
         states = {
@@ -76,12 +76,11 @@ class HistoryLoader:
                 results[key] = error
         return results
 
-    def _read_progress(self, topic: TargetTopic | None, targets: list[str]) -> dict[str, list[ProgressRecord]]:
+    def _read_progress(self, topic: TargetTopic, targets: list[str]) -> dict[str, list[ProgressRecord]]:
         """An open transaction of another replay can hide later checkpoints of this one, so wait for it to end."""
         cluster = self.cluster
-        if topic is not None:
-            check_progress_topic(topic)
-        if topic is None or topic.is_planned or not targets:
+        check_progress_topic(topic)
+        if topic.is_planned:
             return {}
         ends = cluster.end_offsets([topic])
         if cluster.await_transactions([topic], ends, 1):

@@ -5,7 +5,7 @@ from contextlib import closing
 from itertools import groupby
 
 from tierd.archive.records.interleaved_read import InterleavedRead
-from tierd.base.errors import RemoteUnavailable, TierdError
+from tierd.base.errors import TierdError
 from tierd.config.topic_names import _SCHEMAS_TOPIC
 from tierd.tools.replay.group_offsets import TargetOffsetCommitter
 from tierd.tools.replay.pacing import RateLimit
@@ -62,21 +62,21 @@ class Replayer:
         return True
 
     def _send_all(self, *, is_serial: bool) -> None:
-        """A record may refer to a schema, so `_schemas`, which is listed first, ends before any other topic begins."""
-        topics = without_error(self._topics)
+        """A record may refer to a schema, so `_schemas` ends before any other topic begins."""
+        topics = sorted(without_error(self._topics), key=_has_schemas, reverse=True)
         if is_serial:
             for topic in topics:
                 self._planner.fence([topic])
                 self._planner.load_progress([topic], is_fenced=True, is_checked=True)
                 self._send(without_error([topic]))
         else:
-            for _, stage in groupby(topics, lambda topic: topic.source.name == _SCHEMAS_TOPIC):
+            for _, stage in groupby(topics, _has_schemas):
                 self._send(list(stage))
 
     def _send(self, topics: Sequence[TopicReplay]) -> None:
         try:
             self._read(topics)
-        except RemoteUnavailable:
+        except TierdError:
             self._finish(topics)
             raise
         self._finish(topics)
@@ -116,3 +116,7 @@ class Replayer:
         committed = committer.commit([topic.translate_offsets() for topic in topics]) if topics else {}
         for result in (topic.result for topic in topics):
             result.groups = sorted([*result.groups, *committed[result.target]], key=lambda item: item.source)
+
+
+def _has_schemas(topic: TopicReplay) -> bool:
+    return topic.source.original_name == _SCHEMAS_TOPIC

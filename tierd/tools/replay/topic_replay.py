@@ -131,8 +131,8 @@ class TopicReplay:
         return self._checker.batch_rules(
             encodes=writer.librdkafka_property is None,
             max_batch_bytes=writer.max_batch_bytes,
-            records_per_s=self.writer and self._request.records_per_s,
-            bytes_per_s=self.writer and self._request.bytes_per_s,
+            records_per_s=None if self._request.dry_run else self._request.records_per_s,
+            bytes_per_s=None if self._request.dry_run else self._request.bytes_per_s,
             cuts=self._cuts,
         )
 

@@ -144,6 +144,18 @@ def test_topic_that_is_both_read_and_written_is_refused(replay, target):
     assert "the target topic" in replay(name, "t", "--topic-prefix", "", code=4)["refused"][0]["error"]
 
 
+def test_pattern_resumes_a_topic_whose_target_has_been_archived_under_its_name(replay, target):
+    name, words = f"{replay.prefix}t", ("--all", "--topic-prefix", "")
+    earlier = replay.add(name)
+    earlier.configure({})
+    replay(*words)
+    recovered = SourceTopic(replay.folder, 1, name)
+    recovered.topic_id = target.topic_id(name)
+    recovered.configure({}, created_ms=2)
+    rows = [(row["topic"], row["target"], row["earlier_records"]) for row in replay(*words)["topics"]]
+    assert rows == [(f"{name}.{earlier.topic_id}", name, 3)]
+
+
 def test_other_topics_continue_after_one_has_failed(replay, target):
     failing = replay.add("a")
     failing.add([Record(3, T0_MS + 3, None, b"no key")])

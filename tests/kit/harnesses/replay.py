@@ -55,8 +55,8 @@ class SourceTopic:
         records = [Record(n, start_ms + n, b"k%d" % n, (b"%d-%d" % (partition, n)).ljust(value_bytes)) for n in offsets]
         return self.add(records, partition, upload=upload)
 
-    def configure(self, config):
-        fields = {"topic_id": self.topic_id, "partitions": len(self.logs), "created_ms": 1, "epoch": EPOCH}
+    def configure(self, config, created_ms=1):
+        fields = {"topic_id": self.topic_id, "partitions": len(self.logs), "created_ms": created_ms, "epoch": EPOCH}
         put_topic(self.store, KEYS, TopicFile(topic=self.name, config=config, **fields))
 
     def commit(self, groups, *others):

@@ -47,11 +47,14 @@ def arguments(root, address):
     }
 
 
-def snapshot(root):
-    """The content of every file. Left out: the daemon's log, and the request counters, which also count reads."""
+def snapshot(root, is_running):
+    """The content of every file. Left out: the daemon's log, the request counters, which also count reads, and the
+    coverage report, which a running daemon writes periodically."""
     found = {}
     for path in root.rglob("*"):
         if path.name.endswith((".daemon.log", "-wal", "-shm")) or path.name == USAGE:
+            continue
+        if is_running and "coverage.json" in path.name:
             continue
         if path.suffix == ".sqlite":
             with closing(sqlite3.connect(path)) as database:
@@ -67,12 +70,12 @@ def snapshot(root):
 def run_all(capsys, root, address=None):
     """Return the results of each command. *address* is that of the daemon, if it is running."""
     default, listed = arguments(root, address)
-    results, before = {}, snapshot(root)
+    results, before = {}, snapshot(root, address is not None)
     for command in commands_with_option("--dry-run"):
         results[command] = []
         for words in listed.get(command, [default]):
             results[command].append(tierd(capsys, *command.split(), *words, "--dry-run"))
-            assert snapshot(root) == before, f"`tierd {command} --dry-run` wrote something"
+            assert snapshot(root, address is not None) == before, f"`tierd {command} --dry-run` wrote something"
     return results
 
 

@@ -9,6 +9,7 @@ from tierd.archive.records.batch_decoder import BatchDecoder, BatchRun
 from tierd.archive.records.selection import Selection
 from tierd.base.errors import StartRefused
 from tierd.storage.format.batch import encode_batch, parse_header
+from tierd.storage.format.batch_header import ATTRIBUTES_AT
 from tierd.storage.format.compression import Codec
 from tierd.storage.format.records import Record
 from tierd.tools.replay.progress import Span
@@ -49,7 +50,7 @@ def check_record(encodes, settings, record, replayed=()):
     ],
 )
 def test_timestamp_limits_are_exact_and_exempt_records_without_one(prepare, encodes, name, sign):
-    for time_ms in (NOW_MS + sign * 1000, NOW_MS, -1, *([] if encodes else [0])):
+    for time_ms in (NOW_MS + sign * 1000, NOW_MS, -1, 0):
         prepare({name: "1000"}, Record(7, time_ms, None, None))
     with pytest.raises(StartRefused, match=f"offset 7 of t-0 .* {name}=1000"):
         prepare({name: "1000"}, Record(7, NOW_MS + sign * 1001, None, None))
@@ -88,6 +89,22 @@ def test_timestamp_0_and_odd_header_names_are_altered_only_for_librdkafka(prepar
     altered, records = prepare({}, record)
     assert altered == ({} if encodes else {"zero_timestamp": 1, "header_name": 1})
     assert (Record(*next(zip(*records.columns, strict=True))) == record) == encodes
+
+
+@pytest.mark.parametrize("size_bytes", [1, 70_000], ids=["merged", "whole"])
+def test_timestamp_0_is_replaced_if_the_target_would_not_keep_it(size_bytes):
+    records = [
+        Record(number, time_ms, b"k", bytes(size_bytes)) for number, time_ms in enumerate((0, -1, NOW_MS - 5, 0))
+    ]
+    run = BatchRun(0, 4, encode_batch(records))
+    run.add(parse_header(run.data), 0)
+    target = TargetTopic("copy", "id", 1, {"retention.ms": "1000"})
+    checker = RecordChecker("t", target, (), FakeClock(), lambda _: None, is_compressed=False)
+    (block,) = BatchDecoder(0, Selection(), 10**6, None, None, checker.batch_rules(encodes=True)).decode(iter([run]))
+    (batch,) = block.batches
+    assert checker.check(batch) == {"zero_timestamp": 2}
+    expected = [Record(record.offset, record.timestamp_ms or NOW_MS, b"k", record.value) for record in records]
+    assert batch.data[ATTRIBUTES_AT:] == encode_batch(expected)[ATTRIBUTES_AT:]
 
 
 def test_rules_follow_the_settings_of_the_target():

@@ -5,7 +5,7 @@ the others are encoded again, together with those of adjacent small batches.
 """
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import pairwise
 from math import ceil, inf
@@ -57,6 +57,8 @@ class BatchRules:
     """In the unit of `Summary.size_bytes`."""
     cuts: Mapping[int, Sequence[int]] = field(default_factory=dict)
     """By partition, the ascending offsets that only a whole batch may span."""
+    now_ms: Callable[[], int] | None = None
+    """If set, its result replaces timestamp 0 in `PreparedBatch.data`, but not in the records or their summary."""
 
     @property
     def is_paced(self) -> bool:
@@ -132,7 +134,7 @@ class BatchBuilder:
         summary = summarize(records)
         if not summary.is_dense or summary.largest_ms != header.max_timestamp_ms:
             return None
-        if self._count_slices(header.count, summary, header.codec) > 1:
+        if self._count_slices(header.count, summary, header.codec) > 1 or self._replace_zero(records, summary):
             return None
         return self._describe(records, summary, stored.copy(at))
 
@@ -159,7 +161,8 @@ class BatchBuilder:
             summary, data = summarize(records), b""
             slices = self._count_slices(count, summary, codec)
             if slices == 1 and self._rules.encodes:
-                data = _encode_batch(records, summary, codec)
+                replaced = self._replace_zero(records, summary)
+                data = _encode_batch(replaced or records, summarize(replaced) if replaced else summary, codec)
                 slices = min(count, ceil(len(data) / max(1, self._rules.max_bytes)))
             if slices == 1:
                 yield self._describe(records, summary, data)
@@ -167,6 +170,13 @@ class BatchBuilder:
             starts = {count * number // slices for number in range(1, slices)}
         for start, stop in pairwise([0, *sorted(starts), count]):
             yield from self._encode(records[start:stop], codec)
+
+    def _replace_zero(self, records: RecordColumns, summary: Summary) -> RecordColumns | None:
+        """Return a copy of *records* if `BatchRules.now_ms` changes any."""
+        if self._rules.now_ms is None or summary.smallest_ms > 0 or 0 not in records.timestamps:
+            return None
+        offsets, times, *others = records.columns
+        return RecordColumns(offsets, [time_ms or self._rules.now_ms() for time_ms in times], *others)
 
     def _count_slices(self, count: int, summary: Summary, codec: int) -> int:
         """Return into how many batches *count* records must be split, as far as that is known without encoding them."""

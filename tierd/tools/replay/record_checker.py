@@ -33,12 +33,14 @@ class Alteration(StrEnum):
 
 
 ALTERATIONS = {
-    Alteration.ZERO_TIMESTAMP: "timestamp 0, which librdkafka replaces with the current time",
+    Alteration.ZERO_TIMESTAMP: "timestamp 0, which is replaced with the current time",
     Alteration.HEADER_NAME: "a header name with NUL or invalid UTF-8, which is replaced with U+FFFD",
 }
 
 
 class RecordChecker:
+    """Checks the batches of one topic, in the order in which they are sent."""
+
     def __init__(
         self,
         topic: str,
@@ -53,6 +55,7 @@ class RecordChecker:
         self._topic, self._target, self._clock, self._warn = topic, target, clock, warn
         self._is_compressed = is_compressed
         self._max_age, self._max_lead = target.max_age, target.max_lead
+        self._is_zero_too_old = self._find_violation(0, 0, clock.now_ms()) is not None
         self._reported: set[str] = set()
         self._partition_bytes = Counter[int]()
         for span in replayed:
@@ -76,15 +79,18 @@ class RecordChecker:
             records_per_slice=(records_per_s or inf) / _SLICES_PER_S,
             bytes_per_slice=(bytes_per_s or inf) / _SLICES_PER_S,
             cuts=cuts or {},
+            now_ms=self._clock.now_ms if self._is_zero_too_old else None,
         )
 
     def check(self, batch: PreparedBatch) -> Counter[str]:
         """Raise StartRefused unless the target would keep the batch. Return how many records had to be altered."""
         partition, records, summary, target = batch.partition, batch.records, batch.summary, self._target
-        altered = Counter[str]() if batch.data else self._adapt_to_librdkafka(batch)
-        if summary.smallest_ms < 0 or self._find_violation(
-            summary.smallest_ms, summary.largest_ms, self._clock.now_ms()
-        ):
+        altered, smallest_ms = Counter[str](), summary.smallest_ms
+        if smallest_ms <= 0 and (self._is_zero_too_old or not batch.data):  # librdkafka cannot send timestamp 0
+            self._replace_timestamps(partition, records, altered)
+        if not batch.data:
+            self._adapt_to_librdkafka(batch, altered)
+        if smallest_ms < 0 or self._find_violation(smallest_ms, summary.largest_ms, self._clock.now_ms()):
             self.check_timestamps(partition, records)
         if not summary.has_keys and target.is_compacted:
             raise StartRefused(
@@ -121,11 +127,9 @@ class RecordChecker:
             return largest_ms, self._max_lead
         return None
 
-    def _adapt_to_librdkafka(self, batch: PreparedBatch) -> Counter[str]:
-        """Make the records sendable in place, check their sizes, and count those that change."""
-        partition, records, altered = batch.partition, batch.records, Counter[str]()
-        if 0 in records.timestamps:
-            self._replace_timestamps(partition, records, altered)
+    def _adapt_to_librdkafka(self, batch: PreparedBatch, altered: Counter[str]) -> None:
+        """Make the header names sendable in place, count the records that change, and check all sizes."""
+        partition, records = batch.partition, batch.records
         names = [name for headers in records.headers for name, _ in headers] if any(records.headers) else []
         if _UNSENDABLE.search("".join(set(names))):
             self._replace_header_names(partition, records, altered)
@@ -136,7 +140,6 @@ class RecordChecker:
             self._check_record_sizes(
                 partition, records, map(_batch_bytes, records.keys, records.values, records.headers)
             )
-        return altered
 
     def _replace_timestamps(self, partition: int, records: RecordColumns, altered: Counter[str]) -> None:
         now_ms = self._clock.now_ms()

@@ -8,8 +8,9 @@ from tierd.base.ids import PartitionId, Uuid
 from tierd.remote.metadata.group_offset_files import GroupOffset
 from tierd.remote.segment.manifest import EpochStart
 from tierd.remote.status.views import ArchivedPartition, ArchivedTopic, RemotePartition
-from tierd.tools.replay.offset_translation import can_join, select_offsets, translate
-from tierd.tools.replay.progress import Span
+from tierd.tools.replay.offset_translation import select_offsets, translate
+from tierd.tools.replay.progress import Progress, Span
+from tierd.tools.replay.span_joining import SpanJoiner, summarize_progress
 
 MAX_BATCH = 9
 
@@ -21,15 +22,13 @@ def replay(random, offsets, cuts, foreign):
     while batch := remaining[: random.randint(1, MAX_BATCH)]:
         del remaining[: len(batch)]
         is_new_transaction = not spans or random.random() < 0.1
-        end += random.randint(1, 5) if is_new_transaction else 0  # markers and aborted attempts
+        if is_new_transaction:
+            end += random.randint(1, 5)  # markers and aborted attempts
+            joiner = SpanJoiner(spans, {0: cuts})
         for offset in batch:
             end += random.random() < foreign
             targets[offset], end = end, end + 1
-        span = Span(0, batch[0], batch[-1] + 1, targets[batch[0]], end, len(batch), 0)
-        if not is_new_transaction and can_join(cuts, spans[-1], span):
-            spans[-1] = spans[-1].join(span)
-        else:
-            spans.append(span)
+        joiner.add(Span(0, batch[0], batch[-1] + 1, targets[batch[0]], end, len(batch), 0))
     return spans, targets
 
 
@@ -39,6 +38,8 @@ def test_translation_is_exact_or_flagged_and_never_skips(seed):
     offsets = sorted(random.sample(range(5, 100), random.choice([1, 30, 80, 95])))
     cuts = sorted(random.sample(range(110), 3))
     spans, targets = replay(random, offsets, cuts, foreign)
+    joined = [span for part in summarize_progress(Progress(spans=spans), {0: cuts}, 1, 2) for span in part.spans]
+    assert len(joined) <= 2 * len(cuts) + 2
     reads = []
 
     def read_offsets(span):
@@ -51,12 +52,17 @@ def test_translation_is_exact_or_flagged_and_never_skips(seed):
         found = translate(offset, spans, read_offsets)
         assert found.offset == expected if found.is_exact else found.offset <= expected
         assert found.is_exact or foreign
+        summarized = translate(offset, joined, lambda span: [n for n in offsets if n in range(*span[1:3])])
+        assert summarized.offset == expected if summarized.is_exact else summarized.offset <= expected
+        assert summarized == found or (offset not in cuts and offset < spans[-1].source_start)
         assert offset not in cuts or sum(span.records for span in reads) <= MAX_BATCH
 
 
 def test_only_a_span_without_holes_grows_without_limit():
     large = Span(0, 0, 10, 0, 10, 10, 8 << 20)
-    assert [can_join([], large, Span(0, start, start + 1, 10, 11, 1, 1)) for start in (10, 11)] == [True, False]
+    for start, index in ((10, 0), (11, 1)):
+        joiner = SpanJoiner([], {})
+        assert (joiner.add(large), joiner.add(Span(0, start, start + 1, 10, 11, 1, 1))) == (0, index)
 
 
 def test_changed_archive_gives_the_start_of_the_span():

@@ -22,6 +22,7 @@ from tierd.tools.replay.progress import (
     parse_history,
     target_of,
 )
+from tierd.tools.replay.span_joining import summarize_progress
 
 KEY = ReplayKey("archive", "topic", "copy", Selection(partitions=(0, 2), since_ms=1000, key=b"\xff"))
 STEP = Progress(
@@ -88,6 +89,34 @@ def test_left_out_transactions_raise_the_version():
     record = encode_checkpoint(KEY, "id", 0, replace(STEP, left_out={(0, 12, 7)}))
     assert record[1].startswith(b'{"version":2,')
     assert parse_history([record], "copy", "id", is_unwritten=False).replays[KEY].left_out == {(0, 12, 7)}
+
+
+def test_summary_replaces_earlier_checkpoints_only_once_it_is_complete():
+    def parse(records):
+        history = parse_history(records, "copy", "id", is_unwritten=False)
+        return history.replays[KEY], history.stale_keys
+
+    def step(number):
+        span = Span(0, 10 * number, 10 * number + 10, 11 * number, 11 * number + 10, 10, 1)
+        return replace(STEP, positions={0: span.source_stop}, spans=[span], left_out={(0, number, 7)})
+
+    old = [encode_checkpoint(KEY, "id", number, step(number)) for number in range(6)]
+    before, _ = parse(old)
+    parts = summarize_progress(before, {}, 2, 10)
+    numbers = range(6, 6 + len(parts))
+    new = [encode_checkpoint(KEY, "id", number, part, numbers) for number, part in zip(numbers, parts, strict=True)]
+    assert new[0][1].startswith(b'{"version":2,')
+    for number in numbers:  # a run is killed, and the next one continues with this number
+        after, stale = parse([*old, *new[: number - 6], encode_checkpoint(KEY, "id", number, step(6))])
+        assert (after.spans, after.checkpoints, stale) == ([*before.spans, *step(6).spans], number + 1, [])
+    spans = [Span(0, 0, 40, 0, 43, 40, 4), *before.spans[4:]]
+    expected = replace(before, spans=spans, first_checkpoint=6, checkpoints=numbers.stop)
+    for deleted in range(7):
+        assert parse([*old[deleted:], *new]) == (expected, [key for key, _ in old[deleted:]])
+    before.replace_with(parts)
+    assert before == expected
+    with pytest.raises(StartRefused, match="lost checkpoint 6"):
+        parse(new[1:])
 
 
 def test_other_records_are_outside_the_key_prefix_of_checkpoints():

@@ -134,6 +134,28 @@ def test_interleaved_partitions_are_joined_into_spans(target, properties, at_lea
     assert run.stored(name).checkpoints == 1 + at_least_once
 
 
+@both_clients
+def test_old_checkpoints_are_replaced_by_a_summary(target, properties, monkeypatch):
+    monkeypatch.setattr(topic_writer, "_MAX_STORED_ENTRIES", 0)
+    monkeypatch.setattr(topic_writer, "_MIN_PARTITION_ENTRIES", 2)
+    monkeypatch.setattr(topic_writer, "_MAX_CHECKPOINT_ENTRIES", 12)
+    with Run(target, properties) as run:
+        topic = run.open(name := run.create(), {0: [4]})
+        for _ in range(20):
+            run.write(topic, 0, 2)
+        topic.wait()
+    until("the last commit is visible", lambda: run.stored(name) == topic._progress)
+    stored, offsets = run.stored(name), dict(run.received(name)[0])
+    assert (stored.records, stored.positions, list(offsets)) == (40, {0: 40}, list(range(40)))
+    assert len(stored.spans) < 10
+    assert [span[1:4] for span in stored.spans[:2]] == [(0, 4, 0), (4, stored.spans[1].source_stop, offsets[4])]
+
+    def count_stored():
+        return sum(map(bool, dict(run.cluster.read_progress(run.describe(PROGRESS), [name])[name]).values()))
+
+    until("the replaced ones are deleted", lambda: count_stored() == stored.checkpoints - stored.first_checkpoint < 10)
+
+
 def test_lost_connections_duplicate_nothing(secured, target, monkeypatch):
     rng, exchange, dropped = Random(1), broker_connection._Stream.exchange, Counter()
 

@@ -14,8 +14,6 @@ from tierd.remote.status.views import ArchivedTopic
 from tierd.tiering.metadata.kafka_restore_policy import LoweredOffset, clamp_offset
 from tierd.tools.replay.progress import Span
 
-_MAX_SPARSE_SPAN_BYTES = 8 << 20
-
 
 class SourceOffset(NamedTuple):
     group: str
@@ -59,15 +57,6 @@ def cut_points(offsets: Iterable[SourceOffset]) -> dict[int, list[int]]:
     for entry in offsets:
         cuts[entry.partition].add(entry.offset)
     return {partition: sorted(found) for partition, found in cuts.items()}
-
-
-def can_join(cuts: Sequence[int], earlier: Span, later: Span) -> bool:
-    """Whether two spans may become one. To translate an offset inside a span with holes, the span is read again, so
-    it must stay small. No span grows around a cut, because it may have holes in the target too."""
-    joined = earlier.join(later)
-    if bisect_right(cuts, joined.source_start) < bisect_left(cuts, joined.source_stop):
-        return False
-    return joined.is_source_dense or joined.size_bytes <= _MAX_SPARSE_SPAN_BYTES
 
 
 def translate(offset: int, spans: Sequence[Span], read_offsets: Callable[[Span], Sequence[int]]) -> Translation:

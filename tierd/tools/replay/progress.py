@@ -1,6 +1,7 @@
 """The progress of `tierd replay`: the records that it stores in a Kafka topic, their keys and their sum. No I/O.
 
-Each transaction adds one checkpoint under a new key, so compaction removes only those that were deleted.
+Each transaction adds one checkpoint under a new key, so compaction removes only those that were deleted. A summary is a
+range of checkpoints that replaces all earlier ones once it is complete.
 remote/LAYOUT.md, "Replay checkpoints", describes the format.
 """
 
@@ -20,8 +21,11 @@ from tierd.base.errors import StartRefused, UsageError
 from tierd.remote.status.failures import printable
 
 _VERSION = 1
-_LEFT_OUT_VERSION = 2
-"""For a checkpoint with `left_out`, so that a release that would ignore that field refuses to resume."""
+_EXTENDED_VERSION = 2
+"""For a checkpoint with `left_out` or `summary`, so that a release that would ignore these refuses to resume."""
+SKIPPED_ENTRIES = 5
+_HEADER_ENTRIES = 10
+"""The size of a skipped range, and of the other fields of a checkpoint, in the unit of `Progress.count_entries`."""
 _OFFSETS, _RESTART = b"offsets:", b"restart:"
 """Key prefixes. No topic name has a colon, so a release that knows only checkpoints ignores these records."""
 
@@ -91,12 +95,21 @@ class Progress:
     altered: Counter[str] = field(default_factory=Counter)
     """The number of records for each `Alteration`."""
     checkpoints: int = 0
+    """The number of the next checkpoint."""
     left_out: set[tuple[int, int, int]] = field(default_factory=set)
     """The partition, first offset and producer id of each transaction that was passed because it was open at a cut."""
+    first_checkpoint: int = 0
+    """A summary has replaced the checkpoints below this number."""
+    stored_entries: int = field(default=0, compare=False)
+    """The size of the checkpoints that were added."""
 
     @property
     def records(self) -> int:
         return sum(span.records for span in self.spans)
+
+    def count_entries(self) -> int:
+        """Return the size as one checkpoint, in which a span counts as 1."""
+        return _HEADER_ENTRIES + len(self.positions) + len(self.spans) + SKIPPED_ENTRIES * len(self.skipped)
 
     def spans_by_partition(self) -> dict[int, list[Span]]:
         found = defaultdict(list)
@@ -111,6 +124,14 @@ class Progress:
         self.altered += later.altered
         self.checkpoints += 1
         self.left_out |= later.left_out
+        self.stored_entries += later.count_entries()
+
+    def replace_with(self, summary: Iterable["Progress"]) -> None:
+        """Continue with the checkpoints of a *summary* that has been stored."""
+        self.positions, self.spans, self.skipped, self.altered = {}, [], [], Counter()
+        self.first_checkpoint, self.stored_entries = self.checkpoints, 0
+        for part in summary:
+            self.add(part)
 
 
 @dataclass(slots=True)
@@ -119,7 +140,7 @@ class TargetHistory:
 
     replays: dict[ReplayKey, Progress] = field(default_factory=dict)
     stale_keys: list[bytes] = field(default_factory=list)
-    """The records for deleted topics of the same name, and those from before a restart."""
+    """The records for deleted topics of the same name, and those from before a restart or a summary."""
     own_offsets: dict[tuple[str, str], OwnOffsets] = field(default_factory=dict)
     """By the id of the archived topic and the group."""
     restart_offsets: Mapping[int, int] | None = None
@@ -152,8 +173,14 @@ def _encode(**fields: object) -> bytes:
     return json.dumps({"version": _VERSION, **fields}, separators=(",", ":")).encode()
 
 
-def encode_checkpoint(key: ReplayKey, target_id: str | None, number: int, step: Progress) -> tuple[bytes, bytes]:
-    """Return the key and the value of the checkpoint record."""
+def encode_checkpoint_key(key: ReplayKey, target_id: str | None, number: int) -> bytes:
+    return f"{key.target}/{target_id or ''}/{key.id}/{number}".encode()
+
+
+def encode_checkpoint(
+    key: ReplayKey, target_id: str | None, number: int, step: Progress, summary: range | None = None
+) -> tuple[bytes, bytes]:
+    """Return the key and the value of the record. *summary* has the numbers of the summary that it is a part of."""
     document: dict[str, Any] = {
         "archive_id": key.archive_id,
         "topic_id": key.topic_id,
@@ -166,8 +193,10 @@ def encode_checkpoint(key: ReplayKey, target_id: str | None, number: int, step: 
         "altered": step.altered,
     }
     if step.left_out:
-        document |= {"version": _LEFT_OUT_VERSION, "left_out": sorted(step.left_out)}
-    return f"{key.target}/{target_id or ''}/{key.id}/{number}".encode(), _encode(**document)
+        document |= {"version": _EXTENDED_VERSION, "left_out": sorted(step.left_out)}
+    if summary is not None:
+        document |= {"version": _EXTENDED_VERSION, "summary": [summary.start, summary.stop]}
+    return encode_checkpoint_key(key, target_id, number), _encode(**document)
 
 
 def parse_history(
@@ -180,11 +209,11 @@ def parse_history(
     """
     current, superseded = _find_current(records)
     history = TargetHistory(stale_keys=superseded)
-    steps: dict[ReplayKey, dict[int, Progress]] = defaultdict(dict)
+    steps: dict[ReplayKey, dict[int, _Checkpoint]] = defaultdict(dict)
     for record_key, value in current.items():
         with _parsing(record_key):
             document = json.loads(value)
-            if document["version"] not in (_VERSION, _LEFT_OUT_VERSION):
+            if document["version"] not in (_VERSION, _EXTENDED_VERSION):
                 raise ValueError("a newer version of tierd wrote it")
             is_of_target = document["target_id"] == target_id
             if record_key.startswith(_RESTART):  # it is never deleted, because the records before it would return
@@ -198,17 +227,34 @@ def parse_history(
             else:
                 selection = _parse_selection(document["selection"])
                 key = ReplayKey(document["archive_id"], document["topic_id"], target, selection)
-                steps[key][int(document["number"])] = _parse_step(document)
+                summary = range(*document.get("summary", (0, 0)))
+                steps[key][int(document["number"])] = _Checkpoint(record_key, _parse_step(document), summary)
     for key, numbered in steps.items():
-        progress = history.replays[key] = Progress()
-        for number in range(len(numbered)):
-            if number not in numbered:
-                raise StartRefused(
-                    f"the progress topic has lost checkpoint {number} of a replay into {target}, so that replay cannot "
-                    "be resumed; replay into a new topic"
-                )
-            progress.add(numbered[number])
+        progress = history.replays[key] = _sum_checkpoints(numbered, target)
+        history.stale_keys += [item.key for number, item in numbered.items() if number < progress.first_checkpoint]
     return history
+
+
+class _Checkpoint(NamedTuple):
+    key: bytes
+    step: Progress
+    summary: range
+    """Empty unless it is a part of one."""
+
+
+def _sum_checkpoints(numbered: Mapping[int, _Checkpoint], target: str) -> Progress:
+    """Sum the last complete summary and the checkpoints after it. A killed run may have left an incomplete one."""
+    complete = [item.summary for number, item in numbered.items() if number == item.summary.stop - 1]
+    summary = max(complete, key=lambda item: item.start, default=range(0))
+    progress = Progress(checkpoints=summary.start, first_checkpoint=summary.start)
+    for number in range(summary.start, max(numbered) + 1):
+        if number not in numbered:
+            raise StartRefused(
+                f"the progress topic has lost checkpoint {number} of a replay into {target}, so that replay cannot "
+                "be resumed; replay into a new topic"
+            )
+        progress.add(numbered[number].step if number in summary or not numbered[number].summary else Progress())
+    return progress
 
 
 def _find_current(records: Iterable[ProgressRecord]) -> tuple[dict[bytes, bytes], list[bytes]]:

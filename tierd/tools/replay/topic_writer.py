@@ -2,10 +2,10 @@
 
 import asyncio
 from collections import Counter
-from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
@@ -18,14 +18,18 @@ from tierd.kafka_client.producer import FENCED, Producer
 from tierd.storage.format.batch import encode_batch
 from tierd.storage.format.record_columns import RecordColumns
 from tierd.storage.format.records import Record
-from tierd.tools.replay.offset_translation import can_join
 from tierd.tools.replay.pacing import SendWindow
-from tierd.tools.replay.progress import Progress, ReplayKey, Span, encode_checkpoint
+from tierd.tools.replay.progress import Progress, ReplayKey, Span, encode_checkpoint, encode_checkpoint_key
+from tierd.tools.replay.span_joining import Cuts, SpanJoiner, summarize_progress
 from tierd.tools.replay.target_cluster import TargetCluster, TargetError
 from tierd.tools.replay.target_policy import TargetTopic
 
 _MAX_CHECKPOINT_ENTRIES = 5_000
 """Keeps a checkpoint below half of the default limit of a record."""
+_MAX_STORED_ENTRIES = 200_000
+_MIN_PARTITION_ENTRIES = 64
+"""A topic's checkpoints are summarized when they exceed its partitions' share of the first number, and the second for
+each partition. The first takes about 40 MB of memory."""
 _MAX_TOMBSTONES = 1_000
 _BATCH_OVERHEAD_BYTES = 1_000
 _CLIENT_RECORD_BYTES = 200
@@ -49,6 +53,8 @@ class WriterContext:
     at_least_once: bool
     sends_batches: bool
     """False if the producers take records."""
+    partitions: Counter[str] = field(default_factory=Counter)
+    """Of each topic that has been opened."""
 
 
 class TopicWriter:
@@ -63,15 +69,16 @@ class TopicWriter:
         self._context, self._key, self._target, self._producer = context, key, target, producer
         self._progress, self._step = Progress(), Progress()
         self._stale_keys: Sequence[bytes] | None = None
-        self._cuts: Mapping[int, Sequence[int]] = {}
+        self._cuts: Cuts = {}
         self._left_out: Collection[tuple[int, int, int]] = ()
         self._positions: dict[int, int] = {}
         """As of the last call, where `_step` has those of the event loop."""
-        self._last_spans: dict[int, int] = {}
-        """By partition, the index in the spans of `_step`."""
+        self._joiner: SpanJoiner
+        self._max_stored_entries = self._recent_spans = 0
         self._queue: asyncio.Queue[Callable[[], None] | None] = asyncio.Queue()
         """Changes of `_step`. The first None starts the writing, and the second ends it."""
         self._fenced: Future[None] = Future()
+        context.partitions[target.name] = target.partitions
         self._done = asyncio.run_coroutine_threadsafe(self._run(), context.loop)
 
     def await_fence(self) -> None:
@@ -83,16 +90,21 @@ class TopicWriter:
         target: TargetTopic,
         progress: Progress,
         stale_keys: Sequence[bytes],
-        cuts: Mapping[int, Sequence[int]],
+        cuts: Cuts,
         left_out: Collection[tuple[int, int, int]] = (),
     ) -> None:
         """Allow writes, and delete the checkpoints *stale_keys*. Each commit is added to *progress*, on another thread.
 
-        *cuts* has the source offsets that will be translated, as `can_join` takes them. A checkpoint lists the
-        transactions of *left_out* that begin below its positions.
+        A checkpoint lists the transactions of *left_out* that begin below its positions.
         """
         self._target, self._progress, self._positions = target, progress, dict(progress.positions)
         self._stale_keys, self._cuts, self._left_out = stale_keys, cuts, left_out
+        share = max(_MAX_STORED_ENTRIES // self._context.partitions.total(), _MIN_PARTITION_ENTRIES) * target.partitions
+        self._joiner, self._max_stored_entries, self._recent_spans = (
+            SpanJoiner(self._step.spans, cuts),
+            share,
+            share // 4,
+        )
         self._put(None)
 
     def write(self, batch: PreparedBatch, altered: Counter[str]) -> None:
@@ -154,8 +166,7 @@ class TopicWriter:
 
     async def _write(self, stale_keys: Sequence[bytes]) -> None:
         await self._limit(self._producer.find_leaders([self._target.name, self._context.progress_topic]))
-        for start in range(0, len(stale_keys), _MAX_TOMBSTONES):
-            await self._commit([(key, None) for key in stale_keys[start : start + _MAX_TOMBSTONES]])
+        await self._delete(stale_keys)
         if self._context.at_least_once and not self._progress.checkpoints:
             await self._commit_step()  # so that the next run recognizes the records as those of this replay
         is_ending = False
@@ -163,22 +174,16 @@ class TopicWriter:
             with suppress(TimeoutError):
                 async with asyncio.timeout(self._context.commit_interval_s):
                     change()
-                    while not is_ending and self._count_entries() < _MAX_CHECKPOINT_ENTRIES:
+                    while not is_ending and self._step.count_entries() < _MAX_CHECKPOINT_ENTRIES:
                         if (change := await self._queue.get()) is not None:
                             change()
                         is_ending = change is None
             await self._commit_step()
-
-    def _count_entries(self) -> int:
-        return len(self._step.positions) + len(self._step.spans) + 5 * len(self._step.skipped)
+            if self._progress.stored_entries > self._max_stored_entries:
+                await self._summarize()
 
     def _send(self, span: Span, payload: object, memory_bytes: int, altered: Counter[str]) -> None:
-        spans, index = self._step.spans, self._last_spans.get(span.partition)
-        if index is not None and can_join(self._cuts.get(span.partition, ()), spans[index], span):
-            spans[index] = spans[index].join(span)
-        else:
-            index = self._last_spans[span.partition] = len(spans)
-            spans.append(span)
+        index = self._joiner.add(span)
         self._step.positions[span.partition] = span.source_stop
         self._step.altered.update(altered)
         self._producer.send(self._target.name, span.partition, payload, partial(self._on_ack, index, memory_bytes))
@@ -199,7 +204,25 @@ class TopicWriter:
         step.left_out = {item for item in self._left_out if item[1] < step.positions.get(item[0], 0)}
         await self._commit([encode_checkpoint(self._key, self._target.topic_id, self._progress.checkpoints, step)])
         self._progress.add(step)
-        self._step, self._last_spans = Progress(), {}
+        self._step = Progress()
+        self._joiner = SpanJoiner(self._step.spans, self._cuts)
+
+    async def _summarize(self) -> None:
+        """Replace the checkpoints with a summary, unless that saves less than half of their size."""
+        progress, key, target_id = self._progress, self._key, self._target.topic_id
+        parts = summarize_progress(progress, self._cuts, self._recent_spans, _MAX_CHECKPOINT_ENTRIES)
+        self._max_stored_entries = max(self._max_stored_entries, 2 * sum(part.count_entries() for part in parts))
+        if progress.stored_entries > self._max_stored_entries:
+            replaced = range(progress.first_checkpoint, progress.checkpoints)
+            numbers = range(replaced.stop, replaced.stop + len(parts))
+            for number, part in zip(numbers, parts, strict=True):
+                await self._commit([encode_checkpoint(key, target_id, number, part, numbers)])
+            progress.replace_with(parts)
+            await self._delete([encode_checkpoint_key(key, target_id, number) for number in replaced])
+
+    async def _delete(self, keys: Sequence[bytes]) -> None:
+        for start in range(0, len(keys), _MAX_TOMBSTONES):
+            await self._commit([(key, None) for key in keys[start : start + _MAX_TOMBSTONES]])
 
     async def _commit(self, entries: Sequence[tuple[bytes, bytes | None]]) -> None:
         """Write keys and values to the progress topic, and commit."""

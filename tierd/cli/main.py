@@ -99,6 +99,7 @@ _MODULES = {
     "resume": "pause_resume",
     "restore": "restore.command",
     "replay": "replay.command",
+    "export": "export.command",
     "demo": "demo.command",
     "help": "about",
     "version": "about",

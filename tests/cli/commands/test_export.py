@@ -20,7 +20,7 @@ from kit.harnesses.records import T0_MS, fill_randomly
 from kit.servers.archive_daemon import tree
 from tierd.archive.records import segment_reader
 from tierd.base.clock import SystemClock
-from tierd.cli.commands import export as export_command
+from tierd.cli.commands.export import command as export_command
 from tierd.tools.export.file_names import PROGRESS
 from tierd.tools.export.progress import ExportJob
 

@@ -8,7 +8,9 @@ import pytest
 from kit.builders.watch_archive import START_MS, WatchArchive
 from kit.harnesses.cli import tierd
 from kit.harnesses.record_outputs import read_export
+from tierd.base.errors import DiskFull, RemoteUnavailable
 from tierd.base.ids import Uuid
+from tierd.tools.export.exporter import Exporter
 
 COUNTS = {"_schemas": 1, "Audit": 2, "orders": 3, "orders-eu": 4}
 
@@ -84,17 +86,35 @@ def test_each_topic_is_an_export_of_its_own_and_a_failure_stops_no_other(export)
     assert (result.code, "cannot export Audit: " in result.err) == (1, True)
     rows = [line.split() for line in result.out.splitlines()[1:-1]]
     assert [(row[0], row[1], row[-1]) for row in rows] == [
-        ("Audit", "-", "failed"),
         ("_schemas", "1", "complete"),
+        ("Audit", "-", "failed"),
         ("orders", "0", "complete"),
         ("orders-eu", "4", "complete"),
     ]
     document = json.loads(export("--all", "--json").out)
-    assert (document["complete"], [row["topic"] for row in document["failed"]]) == (False, ["Audit"])
+    assert (document["complete"], [row["topic"] for row in document["topics"] if row["error"]]) == (False, ["Audit"])
     (export.out / "Audit" / "notes.txt").unlink()
     result = export("--all", "--json")
     assert (result.code, json.loads(result.out)["complete"], json.loads(result.out)["records"]) == (0, True, 2)
     assert {name: len(read_export(export.out / name)) for name in COUNTS} == COUNTS
+
+
+@pytest.mark.parametrize(("error", "code"), [(RemoteUnavailable("outage"), 5), (DiskFull("outage"), 1)])
+def test_failure_of_the_bucket_or_disk_ends_the_run_with_a_report(export, monkeypatch, error, code):
+    run = Exporter.run
+
+    def fail_in_audit(exporter, events):
+        if (export.out / "Audit").exists():
+            raise error
+        run(exporter, events)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(Exporter, "run", fail_in_audit)
+        result = export("--all")
+    assert (result.code, "cannot export Audit: " in result.err, "outage" in result.err) == (code, True, True), result
+    states = [line.rpartition("  ")[2] for line in result.out.splitlines()[1:-1]]
+    assert states == ["complete", "failed", "not started", "not started"]
+    assert json.loads(export("--all", "--json").out)["records"] == 9
 
 
 @pytest.mark.s3

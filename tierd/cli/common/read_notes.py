@@ -1,10 +1,10 @@
 """What the commands that read records share: the option --encoding, and messages about the read."""
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 import click
 
-from tierd.archive.records.not_covered import NotCovered, summarize_not_covered
+from tierd.archive.records.not_covered import NotCovered, NotCoveredKind, summarize_not_covered
 from tierd.cli.common.parameter_types import ChoiceType
 from tierd.remote.status.failures import printable
 from tierd.tools.export.record_formats import Encoding
@@ -22,6 +22,12 @@ encoding_option = click.option(
 def print_message(label: str, message: object) -> None:
     """Print a line to stderr. The message may contain text from the bucket."""
     click.echo(f"{label}: {printable(str(message), _MAX_MESSAGE_CHARS)}", err=True)
+
+
+def join_not_covered(by_topic: Mapping[str, Sequence[NotCovered]]) -> list[NotCovered]:
+    """Return the notes of several reads, except those about an earlier topic that was read too."""
+    notes = (note for notes in by_topic.values() for note in notes)
+    return [note for note in notes if note.kind is not NotCoveredKind.EARLIER_TOPIC or note.topic not in by_topic]
 
 
 def print_not_covered(notes: Sequence[NotCovered]) -> None:

@@ -7,7 +7,7 @@ from contextlib import AbstractContextManager
 from dataclasses import asdict, dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 import click
 from rich.progress import Progress
@@ -15,25 +15,24 @@ from rich.progress import Progress
 from tierd.api import Archive
 from tierd.archive.catalog.catalog import ARCHIVE_ID
 from tierd.archive.records.events import Event, MissingRecords, RecordBlock
-from tierd.archive.records.not_covered import NotCovered
 from tierd.archive.records.reader import RecordReader
 from tierd.archive.records.selection import Selection
 from tierd.archive.records.topic_patterns import match_topics
 from tierd.base.clock import SystemClock, format_utc
 from tierd.base.errors import DiskFull, RemoteUnavailable, TierdError, UsageError
-from tierd.base.exit_codes import Exit
+from tierd.base.exit_codes import Exit, exit_code_for
 from tierd.base.text import counted
+from tierd.cli.commands.export.report import TopicResult, report_topic, report_topics
 from tierd.cli.common.decode_options import Decoding, decode_options
 from tierd.cli.common.options import dry_run_option, json_option
-from tierd.cli.common.output import plain_table, print_document, progress_bars, size
+from tierd.cli.common.output import progress_bars
 from tierd.cli.common.parameter_types import ChoiceType, GivenTime, PathOrBucketType, SizeType
-from tierd.cli.common.read_notes import encoding_option, print_message, print_not_covered
+from tierd.cli.common.read_notes import encoding_option, print_message
 from tierd.cli.common.record_options import archive_options, selection_options
 from tierd.cli.common.topic_arguments import TopicArguments, topic_arguments
 from tierd.config.topic_settings import GIB
 from tierd.config.urls import BucketLocation, parse_bucket_url
 from tierd.remote.errors import KeyMissing
-from tierd.remote.status.failures import printable
 from tierd.storage.format.file_names import is_topic
 from tierd.storage.fs.posix_disk import PosixDisk
 from tierd.tools.export.export_directory import open_export_directory
@@ -60,12 +59,6 @@ class _ExportOptions:
 
     def describe_contents(self, topic: str) -> FileContents:
         return FileContents(topic, self.encoding, is_text=self.text or self.decoding is not None)
-
-
-class _TopicResult(NamedTuple):
-    summary: dict[str, Any]
-    not_covered: list[NotCovered]
-    missing: list[tuple[MissingRecords, bool]]
 
 
 @click.command(epilog="Example: tierd export orders -c tierd.toml --format parquet --to orders")
@@ -102,36 +95,19 @@ def export(
     if options.file_format is FileFormat.PARQUET and options.encoding is not Encoding.UTF8:
         print_message("note", "--encoding has no effect on Parquet files; they have binary columns, or use --text")
     if topics.single is None:
-        results, failed = _export_topics(archive, topics, to, options)
-        rows = [result.summary for result in results]
-        document = {
-            "url": archive.reader.inventory.bucket.url,
-            "directory": str(to),
-            "dry_run": options.dry_run,
-            "complete": not failed and all(row["complete"] for row in rows),
-            **{key: sum(row[key] for row in rows) for key in ("source_bytes", "records", "files", "bytes")},
-            "topics": rows,
-            "failed": [{"topic": topic, "error": error} for topic, error in failed.items()],
-        }
-        print_document(document, as_json, _print_table)
-    else:
-        with progress_bars() as bars:
-            results, failed = [_export_topic(archive, topics.single, to, options, bars, topics.single)], {}
-        print_document(results[0].summary, as_json, _print_summary)
-    print_not_covered([note for result in results for note in result.not_covered])
-    _print_missing([item for result in results for item in result.missing])
-    for topic, error in failed.items():
-        print_message("tierd", f"cannot export {topic}: {error}")
-    is_complete = not failed and not any(result.missing or result.summary["undecodable"] for result in results)
-    return Exit.DONE if is_complete else Exit.FAILED
+        return _export_topics(archive, topics, to, options, as_json=as_json)
+    with progress_bars() as bars:
+        result = _export_topic(archive, topics.single, to, options, bars, topics.single)
+    return report_topic(result, as_json=as_json)
 
 
 def _export_topics(
-    archive: Archive, topics: TopicArguments, to: Path | BucketLocation, options: _ExportOptions
-) -> tuple[list[_TopicResult], dict[str, str]]:
-    """Return the results, and the error of each topic that failed. An error that would affect all ends the run."""
+    archive: Archive, topics: TopicArguments, to: Path | BucketLocation, options: _ExportOptions, *, as_json: bool
+) -> Exit:
+    """Continue after the error of a topic, unless it would affect all. Either way, print the report."""
     found = match_topics(archive.reader, topics.wanted, topics.excluded, partial(print_message, "note"))
-    results, failed = [], {}
+    url, code = archive.reader.inventory.bucket.url, Exit.DONE
+    outcomes: dict[str, TopicResult | str | None] = dict.fromkeys(topic.name for topic in found)
     with progress_bars() as bars:
         for number, topic in enumerate(found, 1):
             name = topic.name
@@ -139,18 +115,20 @@ def _export_topics(
                 if not is_topic(topic.original_name):  # it becomes part of a path
                     raise UsageError("its name is not valid; omit it with --exclude-topic")
                 folder = to / name if isinstance(to, Path) else replace(to, prefix=f"{to.prefix}{name}/")
-                _check_bucket_target(folder, archive.reader.inventory.bucket.url, options.file_bytes)
-                results.append(_export_topic(archive, name, folder, options, bars, f"{number}/{len(found)} {name}"))
+                _check_bucket_target(folder, url, options.file_bytes)
+                outcomes[name] = _export_topic(archive, name, folder, options, bars, f"{number}/{len(found)} {name}")
             except (TierdError, OSError) as error:
+                outcomes[name] = str(error)
                 if isinstance(error, DiskFull | RemoteUnavailable) and not isinstance(error, KeyMissing):
-                    raise
-                failed[name] = str(error)
-    return results, failed
+                    code = exit_code_for(error)
+                    break
+    reported = report_topics({"url": url, "directory": str(to), "dry_run": options.dry_run}, outcomes, as_json=as_json)
+    return code or reported
 
 
 def _export_topic(
     archive: Archive, topic: str, to: Path | BucketLocation, options: _ExportOptions, bars: Progress, label: str
-) -> _TopicResult:
+) -> TopicResult:
     selection, file_format, dry_run = options.selection, options.file_format, options.dry_run
     is_parquet, by_date, skip_missing = file_format is FileFormat.PARQUET, options.by_date, options.skip_missing
     decoder = options.decoding.open(archive, topic) if options.decoding else None
@@ -193,7 +171,7 @@ def _export_topic(
         "missing": [asdict(item) | {"skipped": is_skipped} for item, is_skipped in missing],
         "not_covered": list(map(asdict, not_covered)),
     }
-    return _TopicResult(summary, not_covered, missing)
+    return TopicResult(summary, not_covered, missing)
 
 
 def _check_bucket_target(to: Path | BucketLocation, archive_url: str, file_bytes: int) -> None:
@@ -302,46 +280,3 @@ def _list_missing(
 
 def _count(commit: Commit) -> dict[str, int]:
     return {"records": commit.records, "files": len(commit.files), "bytes": commit.size_bytes}
-
-
-def _print_table(document: Mapping[str, Any]) -> None:
-    rows = []
-    for row in document["topics"]:
-        cells = [size(row["source_bytes"])] if row["dry_run"] else [row["records"], row["files"], size(row["bytes"])]
-        is_complete = row["complete"] and not row["undecodable"]
-        rows.append([row["topic"], *map(str, cells), "complete" if is_complete else "incomplete"])
-    columns = ["topic", *(["to read"] if document["dry_run"] else ["records", "files", "size"]), "result"]
-    rows += ([printable(row["topic"]), *("-" for _ in columns[2:]), "failed"] for row in document["failed"])
-    click.echo("\n".join(plain_table(columns, sorted(rows), range(1, len(columns) - 1))))
-    _print_total(document)
-
-
-def _print_total(summary: Mapping[str, Any]) -> None:
-    if summary["dry_run"]:
-        click.echo(f"would read up to {size(summary['source_bytes'])} of segments into {summary['directory']}")
-    else:
-        click.echo(f"exported to {summary['directory']}: {_format_counts(summary)}")
-
-
-def _print_summary(summary: Mapping[str, Any]) -> None:
-    _print_total(summary)
-    if summary["resumed"]:
-        place = "bucket" if summary["directory"].startswith("s3://") else "directory"
-        click.echo(f"total in the {place}: {_format_counts(summary['total'])}")
-    if not summary["complete"]:
-        click.echo(f"incomplete: {counted(len(summary['missing']), 'offset range is', 'offset ranges are')} missing")
-
-
-def _format_counts(counts: Mapping[str, Any]) -> str:
-    return f"{counted(counts['records'], 'record')}, {counted(counts['files'], 'file')}, {size(counts['bytes'])}"
-
-
-def _print_missing(missing: list[tuple[MissingRecords, bool]]) -> None:
-    for item, is_skipped in missing:
-        print_message("skipped" if is_skipped else "tierd", item)
-    if any(not is_skipped and item.stop is not None for item, is_skipped in missing):
-        print_message(
-            "note",
-            "a partition ends at its first missing range; repeat the command when the range is readable, "
-            "or add --skip-missing to leave it out permanently",
-        )

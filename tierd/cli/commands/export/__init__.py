@@ -1,0 +1,1 @@
+"""`tierd export`: the command and its report."""

@@ -14,6 +14,7 @@ from tierd.base.ids import TopicPartition
 from tierd.kafka_client.group_offset_client import GroupOffsetClient
 from tierd.tiering.kafka_metadata.metadata_client import MetadataClient, Unreadable
 from tierd.tools.replay.target_cluster import TargetCluster
+from tierd.tools.replay.target_groups import TargetGroups
 
 pytestmark = pytest.mark.e2e
 
@@ -56,8 +57,10 @@ def test_watch_mode_reads_the_other_groups(address):
 
 
 def test_replay_retries_and_then_reports_the_error(address):
-    assert TargetCluster(address, {}, 30, SystemClock()).group_offsets(["moved"]) == {"moved": {("t", 0): 3}}
-    found = TargetCluster(address, {}, 3, SystemClock()).group_offsets(["NOT_COORDINATOR", "stable"])
+    assert TargetGroups(TargetCluster(address, {}, 30, SystemClock())).fetch_offsets(["moved"]) == {
+        "moved": {("t", 0): 3}
+    }
+    found = TargetGroups(TargetCluster(address, {}, 3, SystemClock())).fetch_offsets(["NOT_COORDINATOR", "stable"])
     assert "cannot read the offsets" in str(found["NOT_COORDINATOR"])
     assert (found["NOT_COORDINATOR"].code, found["stable"]) == (KafkaError.NOT_COORDINATOR, {("t", 0): 7})
 

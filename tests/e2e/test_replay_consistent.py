@@ -1,6 +1,7 @@
 """`tierd replay --consistent` into a tierd daemon, while the source's transactions overlap the cut."""
 
 import json
+import re
 
 import pytest
 
@@ -72,6 +73,15 @@ def test_last_run_completes_a_standby(capsys, tmp_path, target):
         result = cluster.replay(*words)
         assert (result.code, "left out the transaction at offset 8" in result.err) == (4, True), result
     assert cluster.times(1) == [10_001, 20_001]
+
+
+def test_run_is_resumed_in_a_grown_archive_with_the_time_that_it_printed(capsys, tmp_path, target):
+    cluster = Cluster(capsys, tmp_path, target, "grown")
+    cluster.advance()
+    words = re.search(r"resume it with (--until \d+)", cluster.replay("--consistent").err)[1].split()
+    cluster.advance()
+    assert "the --until that it printed" in cluster.replay("--consistent").err
+    assert (cluster.limits(*words), cluster.times(0), cluster.times(1)) == ([], [10_002], [])
 
 
 def test_target_that_is_past_the_cut_is_not_consistent(capsys, tmp_path, target):

@@ -20,6 +20,7 @@ from tierd.remote.metadata.kafka_snapshots import put_snapshot
 from tierd.remote.metadata.kafka_topic_settings import KafkaTopicFile, KafkaTopicSettings, encode_kafka_topics
 from tierd.remote.object_keys import KafkaSeries, Series
 from tierd.tools.replay.target_cluster import TargetCluster
+from tierd.tools.replay.target_records import ProgressAppender
 
 pytestmark = pytest.mark.e2e
 _NAMES = (f"standby-{number}" for number in count())
@@ -118,6 +119,15 @@ def test_repeated_run_advances_its_own_offsets_and_keeps_moved_ones(replay, sour
     assert [target.committed(group, topic) for group in ("idle", "moved")] == [{0: 16}, {0: 7}]
 
 
+def test_offset_is_not_below_the_start_of_the_target(replay, source, target, topic):
+    source.fill(10)
+    source.commit({"slow": {0: 2}})
+    replay()
+    delete_records(target, topic, 6)
+    replay("--groups")
+    assert target.committed("slow", topic) == {0: 6}
+
+
 def test_until_uses_the_offsets_of_that_time(replay, source, target, topic):
     source.fill(10)
     until_ms = T0_MS + 1000
@@ -139,14 +149,14 @@ def test_restart_needs_an_empty_target_and_resumes_when_repeated(replay, source,
     assert "has records, but --restart needs an empty one" in replay(*words, code=4)["error"]
     delete_records(target, topic)
     assert [replay(*words, "--dry-run")["records"], replay()["records"]] == [10, 0]
-    write_progress = TargetCluster.write_progress
+    append = ProgressAppender.append
 
     def write_and_fail(*arguments):
-        write_progress(*arguments)
+        append(*arguments)
         raise TierdError("killed")
 
     with monkeypatch.context() as patch:
-        patch.setattr(TargetCluster, "write_progress", write_and_fail)
+        patch.setattr(ProgressAppender, "append", write_and_fail)
         assert replay(*words, code=1)["error"] == "killed"
     assert replay("--restart")["records"] == 10
     source.fill(2)

@@ -6,13 +6,14 @@ from dataclasses import replace
 from itertools import count
 
 import pytest
+from confluent_kafka.admin import AclBinding
 
 from kit.harnesses.cli import tierd
 from kit.harnesses.daemon_ops import alter
 from kit.harnesses.own_tierer import KEYS
 from kit.harnesses.records import T0_MS
 from kit.harnesses.replay import SourceTopic, Target, contents, unread
-from kit.servers import daemon
+from kit.servers import daemon, secured_daemon
 from tierd.base.errors import RemoteUnavailable
 from tierd.remote.crc import crc32c
 from tierd.remote.metadata.kafka_topic_settings import KafkaTopicFile, KafkaTopicSettings, encode_kafka_topics
@@ -80,7 +81,7 @@ def after_each_block(monkeypatch, action):
 @pytest.mark.parametrize("client", [(), ("-X", "compression.type=lz4")], ids=["batches", "librdkafka"])
 def test_all_topics_get_their_records_and_offsets_and_resume_a_run_of_one(replay, target, client):
     replay.add("a", "b", partitions=2)
-    replay.add("skipped", "tierd-replay-progress")
+    replay.add("skipped", "tierd-replay-progress", "__consumer_offsets")
     first, second = replay.sources["a"], replay.sources["b"]
     first.commit({"g": {0: 1, 1: 2}}, second)
     assert replay("a")["target"] == f"{replay.prefix}a"
@@ -130,7 +131,47 @@ def test_earlier_topic_of_a_name_keeps_its_suffix_unless_it_is_named(replay):
     assert targets == {name: replay.prefix + name for name in targets}
     (earlier,) = targets.keys() - {"t"}
     assert earlier in [f"t.{topic_id}" for topic_id in ids]
+    notes = replay.text("--all", "--dry-run").err
+    assert (f"topic {earlier} was replaced" in notes, "read it as" in notes) == (True, False)
     assert "is that of t too" in replay("t", earlier, code=4)["refused"][0]["error"]
+
+
+def test_empty_topic_is_created(replay, target):
+    replay.add("a")
+    SourceTopic(replay.folder, 3, "empty").configure({})
+    assert replay("--all")["complete"]
+    assert len(target.topics()[f"{replay.prefix}empty"].partitions) == 3
+
+
+def test_source_that_was_created_again_is_refused_until_its_target_is_deleted(replay, target):
+    replay.add("t").configure({})
+    replay("--all")
+    replay.add("t", records=2).configure({}, created_ms=T0_MS + 10**6)
+    assert f"delete {replay.prefix}t in the target cluster" in replay("t", code=4)["error"]
+    target.delete(f"{replay.prefix}t")
+    replay("t")
+    assert replay.is_exact("t")
+
+
+@pytest.mark.full
+def test_all_topics_without_an_acl_are_refused_at_once(capsys, tmp_path):
+    acls = ("--set", "authorizer.enable=true", "--set", "super.users=User:ANONYMOUS")
+    with secured_daemon.running(tmp_path, "", *acls) as secured:
+        replay = Replay(
+            capsys, tmp_path / "bucket", Target(secured.address("SASL"), secured.librdkafka("SASL", "PLAIN"))
+        )
+        replay.add("allowed", "hidden", "visible")
+        granted = [("TOPIC", name, "ALL") for name in ("tierd-replay-", f"{replay.prefix}allowed")]
+        granted += [("TOPIC", f"{replay.prefix}visible", "READ"), ("TRANSACTIONAL_ID", "tierd-replay-", "WRITE")]
+        rules = [AclBinding(kind, name, "PREFIXED", "User:alice", "*", what, "ALLOW") for kind, name, what in granted]
+        admin = Target(secured.daemon.address).admin
+        for response in admin.create_acls(rules).values():
+            response.result()
+        words = ("--client-config", secured.java("SASL", "PLAIN"))
+        hidden, visible = replay("--all", *words, code=4)["refused"]
+        assert ("cannot describe" in hidden["error"], "cannot create" in visible["error"]) == (True, True)
+        assert [replay(name, *words, code=1)["exit"] for name in ("hidden", "visible")] == [1, 1]
+        assert replay("--all", "--exclude-topic", "hidden,visible", *words)["records"] == 3
 
 
 def test_topic_that_is_both_read_and_written_is_refused(replay, target):
@@ -206,17 +247,20 @@ def test_terminal_shows_one_bar_for_all_topics(replay, monkeypatch):
 
 def test_output_for_many_topics_is_short_and_names_what_the_archive_lacks(replay):
     for number in range(40):
-        replay.add(f"topic-{number}", records=1).configure({"retention.ms": str(1000 + number)})
+        replay.add(f"topic-{number}", records=1).configure({"retention.ms": str(1000 + number % 2)})
     absent = KafkaTopicSettings(topic="absent", topic_id=None, partitions=1, replication_factor=1, overrides={})
     deleted = replace(absent, topic="topic-1", topic_id=replay.sources["topic-1"].topic_id, deleted_ms=1)
     raw = encode_kafka_topics(KafkaTopicFile(1, (absent, deleted)))
     replay.sources["topic-0"].store.put(KEYS.kafka_snapshot(KafkaSeries.TOPICS, 1), raw, crc32c=crc32c(raw))
-    done = replay.text("--all", "--dry-run")
+    replay.sources["topic-0"].commit({f"group-{number}": {0: 1} for number in range(40)})
+    done = replay.text("--all", "--groups", "--dry-run")
     assert "'absent' is left out, because its records were not archived" in done.err
     assert "topic topic-1 was deleted in its cluster" in done.err
-    assert "37 more like" in done.err
+    assert done.err.count("for topic in ") == 2
     assert len(done.err.splitlines()) < 15
-    assert done.out.splitlines()[-3:-1] == ["and 10 more topics (--json lists all)", "would create 40 topics"]
+    assert done.out.splitlines()[-4:-2] == ["and 10 more topics (--json lists all)", "would create 40 topics"]
+    assert done.out.splitlines()[1].endswith(" ready")
+    assert done.out.splitlines()[-1] == "all groups: 40 offsets would be set"
 
 
 @pytest.mark.parametrize(

@@ -18,6 +18,8 @@ from tierd.kafka_client.batch_producer import BatchProducer
 from tierd.kafka_client.librdkafka_producer import LibrdkafkaProducer
 from tierd.tools.replay import topic_writer
 from tierd.tools.replay.target_cluster import TargetCluster
+from tierd.tools.replay.target_groups import TargetGroups
+from tierd.tools.replay.target_records import ProgressAppender
 
 _IN_FLIGHT_S = 0.002
 """The delay of a signal that should hit a request in flight."""
@@ -74,16 +76,16 @@ def _instrument_producer(kind, reach) -> None:
     kind.fence, kind.send, kind.commit = fence_and_reach, send_and_reach, commit_and_reach
 
 
-def _instrument_cluster(method, point, reach) -> None:
-    original = getattr(TargetCluster, method)
+def _instrument_request(kind, method, point, reach) -> None:
+    original = getattr(kind, method)
 
     def call_and_reach(self, items, *arguments, **options):
         result = original(self, items, *arguments, **options)
-        if items and all(arguments) and not options.get("validate_only"):
+        if items and not options.get("validate_only"):
             reach(point)
         return result
 
-    setattr(TargetCluster, method, call_and_reach)
+    setattr(kind, method, call_and_reach)
 
 
 def _main(how: signal.Signals, point: str, count: int, words: list[str]) -> int:
@@ -98,9 +100,10 @@ def _main(how: signal.Signals, point: str, count: int, words: list[str]) -> int:
 
     for kind in (BatchProducer, LibrdkafkaProducer):
         _instrument_producer(kind, reach)
-    _instrument_cluster("create_topics", "topic_created", reach)
-    for method in ("group_offsets", "write_progress", "commit_group_offsets"):
-        _instrument_cluster(method, method, reach)
+    _instrument_request(TargetCluster, "create_topics", "topic_created", reach)
+    _instrument_request(TargetGroups, "fetch_offsets", "group_offsets", reach)
+    _instrument_request(ProgressAppender, "append", "write_progress", reach)
+    _instrument_request(TargetGroups, "commit_offsets", "commit_group_offsets", reach)
     return run(words)
 
 

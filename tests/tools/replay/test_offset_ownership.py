@@ -24,18 +24,18 @@ class Cluster:
     def __init__(self, offset=None):
         self.offset, self.is_active, self.log, self.writes_left = offset, False, [], inf
 
-    def group_offsets(self, groups):
+    def fetch_offsets(self, groups):
         return {group: {} if self.offset is None else {("copy", 0): self.offset} for group in groups}
 
     def have_members(self, groups):
         return dict.fromkeys(groups, self.is_active)
 
-    def write_progress(self, _, records):
+    def append(self, records):
         for record in records:
             self._count_write()
             self.log.append(record)
 
-    def commit_group_offsets(self, commits):
+    def commit_offsets(self, commits):
         for offsets in commits.values():
             self._count_write()
             self.offset = offsets[0][0]
@@ -51,7 +51,7 @@ class Cluster:
         """Return the outcome and the group's offset."""
         history = parse_history(self.log, "copy", "id", is_unwritten=False)
         translations = {SourceOffset("g", 0, offset, ""): Translation(offset, True)}
-        committer = TargetOffsetCommitter(cluster=self, progress_topic="p", overwrite=overwrite, dry_run=dry_run)
+        committer = TargetOffsetCommitter(groups=self, progress=self, overwrite=overwrite, dry_run=dry_run)
         (result,) = committer.commit([TopicOffsets(key, TargetTopic("copy", "id", 1, {}), history, translations)])[
             "copy"
         ]

@@ -1,5 +1,6 @@
 """The settings of a new target, and the report of those that a target lacks."""
 
+import re
 from dataclasses import replace
 
 import pytest
@@ -11,6 +12,7 @@ from tierd.tools.replay import target_policy
 from tierd.tools.replay.target_creation import plan_topics
 from tierd.tools.replay.target_policy import TargetTopic
 from tierd.tools.replay.target_settings import describe_not_applied, find_not_applied, plan_target_settings
+from tierd.tools.restore.topic_settings import SkippedSetting
 
 DIFFERENCE = "message.timestamp.difference.max.ms"
 
@@ -107,7 +109,7 @@ def test_refused_settings_are_dropped_in_few_requests_for_all_topics(message, ma
         assert archived.requested.keys() - target.requested.keys() == {DIFFERENCE, "flush.ms"}
     (skipped,) = find_not_applied(archived, target)
     assert skipped.reason == f"the cluster refuses it, so its default applies: {message.format('flush.ms')}"
-    assert len(list(describe_not_applied([skipped], "copy", "kafka:9092"))) == 1
+    assert len(list(describe_not_applied({"copy": [skipped]}, "kafka:9092"))) == 1
 
 
 def test_default_that_replaces_a_refused_retention_is_known_before_the_topic_exists():
@@ -133,13 +135,22 @@ def test_existing_target_is_compared_by_value_and_the_command_applies_the_rest()
     )
     assert find_not_applied(archived, target) == []
     skipped = find_not_applied(archived, replace(target, settings={"preallocate": "true"}))
-    assert list(describe_not_applied(skipped, "copy", "kafka:9092")) == [
+    assert list(describe_not_applied({"copy": skipped}, "kafka:9092")) == [
         "topic copy: not applied: cleanup.policy=delete,compact (the topic already exists with another value)",
         "topic copy: not applied: remote.storage.enable=true (it configures Kafka's tiered storage)",
         "topic copy: not applied: retention.ms=5 (it would delete replayed records)",
-        "topic copy: to apply after the last replay: kafka-configs.sh --bootstrap-server kafka:9092 --alter "
+        "to apply after the last replay: kafka-configs.sh --bootstrap-server kafka:9092 --alter "
         "--topic copy --add-config 'cleanup.policy=[delete,compact],retention.ms=5'",
     ]
+
+
+def test_every_topic_is_in_a_command_and_equal_settings_share_one():
+    names = [f"topic-{number}" for number in range(300)]
+    lacking = {name: [SkippedSetting("retention.ms", "5", "why")] for name in names}
+    lines = list(describe_not_applied(lacking | {"complete": []}, "kafka:9092"))
+    loops = [re.search(r"for topic in (.*); do kafka-configs.sh .* --topic \$topic .*; done$", line) for line in lines]
+    assert [name for loop in loops[1::2] for name in loop[1].split()] == names
+    assert (len(lines), max(map(len, lines)) < 1500) == (6, True)
 
 
 def test_batch_must_fit_into_a_segment():

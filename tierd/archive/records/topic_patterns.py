@@ -1,6 +1,6 @@
 """Resolves the topic names and patterns of `tierd replay` and `tierd export`, by the rules of `tierd restore`."""
 
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 
 from tierd.archive.inventory.archive_contents import ArchiveContents
 from tierd.archive.records.archive_reader import ArchiveReader
@@ -20,12 +20,12 @@ def match_topics(
     wanted: Sequence[str],
     excluded: Sequence[str],
     warn: Callable[[str], None],
-    reserved: Collection[str] = (),
+    is_reserved: Callable[[str], bool] = lambda _: False,
 ) -> list[ArchivedTopic]:
     """Return the topics that match *wanted*, or all if that is empty: `_schemas` first, and the others by name.
 
-    One scan covers them all. Only its exact name selects a *reserved* topic. *warn* receives a note for each
-    matching topic that is not returned, unless it is *excluded*. Raises UsageError if a name or pattern matches
+    One scan covers them all. No pattern matches a topic whose original name *is_reserved*. *warn* receives a note for
+    each matching topic that is not returned, unless it is *excluded*. Raises UsageError if a name or pattern matches
     nothing, StartRefused if the archive has no topics, and RemoteUnavailable.
     """
     names = [text for text in wanted if not is_pattern(text)]
@@ -35,11 +35,13 @@ def match_topics(
     chosen = {topic.name: topic for topic in map(archive.topic, names)}
     omitted = dict(_explain_unreadable(contents)) if scanned is None else {}
     for name, topic in contents.readable.items():
-        if name in reserved and name not in chosen:
+        if is_reserved(topic.original_name) and name not in chosen:
             omitted[name] = f"topic {name!r} is left out, because its name is reserved"
         elif matches_any(name, patterns):
             chosen[name] = topic
-    for name in sorted(omitted):
+    # The read of a topic notes its deleted predecessors.
+    noted = {name for name, topic in contents.recoverable.items() if topic.original_name in chosen}
+    for name in sorted(omitted.keys() - noted):
         if matches_any(name, patterns) and not matches_any(name, excluded):
             warn(omitted[name])
     if not (wanted or chosen):

@@ -67,7 +67,14 @@ class ReplayCut:
         self.time: ConsistentTime
         self.open: dict[Uuid, set[LeftOut]] = {}
         """By topic id, the transactions that are open at the cut and not known to have been aborted after it."""
-        self._held_back, self._past, self._interleaved, self._resumed = (set[str]() for _ in range(4))
+        self._held_back: set[str] = set()
+        """The partitions that --standby has ended before records that a restore would have."""
+        self._interleaved: set[str] = set()
+        """The partitions in which this run leaves a transaction out."""
+        self._past: set[str] = set()
+        """The partitions that an earlier run has replayed beyond the cut."""
+        self._resumed: set[str] = set()
+        """The topics of which an earlier run without transactions may have sent more than its checkpoints count."""
 
     @property
     def groups_ms(self) -> int:
@@ -138,7 +145,8 @@ class ReplayCut:
         if self._interleaved:
             yield (
                 f"the cut leaves out transactions between the records of {list_names(sorted(self._interleaved))}, so "
-                "the target cannot be continued to a later cut; runs with --standby keep that possible"
+                "the target cannot be continued to a later cut, which --standby would keep possible. If this run is "
+                f"interrupted while the archive grows, resume it with --until {self.time.time_ms}"
             )
 
     def report(self, incomplete: Collection[str] = ()) -> CutReport:
@@ -165,8 +173,9 @@ def check_left_out(
         if not _is_aborted(archive.inventory.bucket, log, item):
             raise StartRefused(
                 f"{topic.name}-{item[0]}: an earlier run with --consistent left out the transaction at offset "
-                f"{item[1]}, which cannot be added after the records that follow it. To replay to a later point, "
-                "empty the target and add --restart; to keep a target up to date, use --consistent --standby"
+                f"{item[1]}, which cannot be added after the records that follow it. To finish that run, use "
+                "--consistent with the --until that it printed. To replay to a later point, delete the target topic "
+                "or use --restart; to keep a target up to date, use --consistent --standby"
             )
     return cut.resume(topic, progress) if cut else ()
 

@@ -20,8 +20,10 @@ from tierd.archive.records.events import RecordBlock
 from tierd.archive.records.selection import Selection
 from tierd.tools.replay.offset_translation import SourceOffset, Translation, translate
 from tierd.tools.replay.progress import OwnOffsets, Progress, ReplayKey, Span, TargetHistory, encode_own_offsets
-from tierd.tools.replay.target_cluster import UNREACHABLE, TargetCluster, TargetError
+from tierd.tools.replay.target_cluster import UNREACHABLE, TargetError
+from tierd.tools.replay.target_groups import TargetGroups
 from tierd.tools.replay.target_policy import TargetTopic
+from tierd.tools.replay.target_records import ProgressAppender
 
 _HAS_MEMBERS = (KafkaError.UNKNOWN_MEMBER_ID, KafkaError.REBALANCE_IN_PROGRESS, KafkaError.ILLEGAL_GENERATION)
 
@@ -56,7 +58,7 @@ def translate_offsets(
 ) -> dict[SourceOffset, Translation]:
     """*replays* are all replays of the topic into the target, so that a group skips the unread records of none.
 
-    A partition without replayed records translates to its offset in *target_starts*.
+    No result is below its partition's offset in *target_starts*, because `auto.offset.reset` could then skip records.
     """
 
     @lru_cache(maxsize=len(replays))
@@ -81,14 +83,17 @@ def translate_offsets(
             for selection, spans in replayed
             if entry.offset < spans[-1].source_stop
         ]
-        end = max((spans[-1].target_stop for _, spans in replayed), default=target_starts.get(entry.partition, 0))
-        return min(first_unread, default=Translation(end, True))
+        end = max((spans[-1].target_stop for _, spans in replayed), default=0)
+        found = min(first_unread, default=Translation(end, True))
+        return found._replace(offset=max(found.offset, target_starts.get(entry.partition, 0)))
 
     ordered = sorted(offsets, key=lambda entry: (entry.partition, entry.offset))
     return {entry: translate_entry(entry) for entry in ordered}
 
 
 class TopicOffsets(NamedTuple):
+    """The offsets to set in one target."""
+
     key: ReplayKey
     target: TargetTopic
     history: TargetHistory
@@ -145,21 +150,23 @@ class _GroupUpdate:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TargetOffsetCommitter:
-    cluster: TargetCluster
-    progress_topic: str
+    """Sets the offsets of all groups in all targets with a few concurrent requests."""
+
+    groups: TargetGroups
+    progress: ProgressAppender
     overwrite: bool
     dry_run: bool
 
     def commit(self, topics: Sequence[TopicOffsets]) -> dict[str, list[GroupResult]]:
         """Return the results by target, including a group's failure. Raises TargetError for the cluster's."""
         updates = [update for topic in topics for update in _split_by_group(topic)]
-        committed = self.cluster.group_offsets({item.group for item in updates if not item.topic.target.is_planned})
+        committed = self.groups.fetch_offsets({item.group for item in updates if not item.topic.target.is_planned})
         for update in updates:
             if isinstance(found := committed.get(update.group, {}), TargetError):
                 update.fail(found)
             else:
                 update.compare(found, overwrite=self.overwrite)
-        active = self.cluster.have_members({update.group for update in updates if update.is_pending})
+        active = self.groups.have_members({update.group for update in updates if update.is_pending})
         for update in updates:
             if state := active.get(update.group):
                 update.fail(state if isinstance(state, TargetError) else None)
@@ -176,7 +183,7 @@ class TargetOffsetCommitter:
         for update in pending.values():
             update.own |= {n: [*update.own.get(n, ()), offset] for n, (offset, _) in update.commits.items()}
         self._store(updates)
-        errors = self.cluster.commit_group_offsets({name: update.commits for name, update in pending.items()})
+        errors = self.groups.commit_offsets({name: update.commits for name, update in pending.items()})
         for name, update in pending.items():
             if name in errors:
                 update.fail(errors[name])
@@ -188,7 +195,7 @@ class TargetOffsetCommitter:
         records = [
             encode_own_offsets(item.topic.key, item.topic.target.topic_id, item.group, item.own) for item in changed
         ]
-        self.cluster.write_progress(self.progress_topic, records)
+        self.progress.append(records)
         for item in changed:
             item.stored = dict(item.own)
 

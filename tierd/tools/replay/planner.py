@@ -4,36 +4,31 @@ An error of one topic is stored in its result, so that all refusals can be repor
 """
 
 from collections.abc import Iterable, Sequence
-from typing import TypeVar
 
-from tierd.base.errors import StartRefused, UsageError
+from tierd.base.errors import UsageError
 from tierd.remote.status.failures import printable
 from tierd.tools.replay.request import ReplayResult
 from tierd.tools.replay.source_metadata import SourceMetadata
 from tierd.tools.replay.source_policy import check_names
 from tierd.tools.replay.source_resolver import resolve_sources
+from tierd.tools.replay.target_cluster import unless_error
 from tierd.tools.replay.target_creation import create_topics, plan_topics
-from tierd.tools.replay.target_history import HistoryLoader, record_restarts
+from tierd.tools.replay.target_history import HistoryLoader
 from tierd.tools.replay.target_policy import TargetTopic
+from tierd.tools.replay.target_records import ProgressAppender
 from tierd.tools.replay.target_settings import PROGRESS_SETTINGS, describe_not_applied, find_not_applied
 from tierd.tools.replay.topic_replay import ReplayContext, TopicReplay
 from tierd.tools.replay.writer import Writer
 from tierd.tools.restore.archived_metadata import read_metadata
-
-T = TypeVar("T")
 
 
 def without_error(topics: Iterable[TopicReplay]) -> list[TopicReplay]:
     return [topic for topic in topics if topic.result.error is None]
 
 
-def _unless_refused(outcome: T | StartRefused) -> T:
-    if isinstance(outcome, StartRefused):
-        raise outcome
-    return outcome
-
-
 class ReplayPlanner:
+    """Call `plan`, `fence`, `load_progress` and `create` in this order. Only the last one writes to a topic."""
+
     def __init__(self, context: ReplayContext, writer: Writer) -> None:
         self._context, self._cluster, self._request, self._writer = context, context.cluster, context.request, writer
         self._progress_topic: TargetTopic
@@ -45,19 +40,24 @@ class ReplayPlanner:
         if not (named := [result for result in results if result.error is None]):
             return []
         cluster_id = cluster.connect()
-        targets = cluster.find_topics([progress_name, *(result.target for result in named)])
-        resolve_sources(self._context, named, targets, cluster_id)
-        # A pattern may also have matched the earlier topic that has just become a source.
-        resumed = {result.topic for result in named if result.topic != result.target}
-        results[:] = [result for result in results if not result.topic == result.target in resumed]
+        described = cluster.describe_topics([progress_name, *(result.target for result in named)])
+        unless_error(described.get(progress_name))
+        for result in named:
+            with result.catch():
+                unless_error(described.get(result.target))
+        targets = {name: item for name, item in described.items() if isinstance(item, TargetTopic)}
+        resolve_sources(self._context, [result for result in named if result.error is None], targets, cluster_id)
+        # If `orders` now resumes the earlier topic `orders.ID`, a pattern's own match of that topic is dropped.
+        renamed = {result.topic for result in named if result.topic != result.target}
+        results[:] = [result for result in results if result.topic not in renamed or result.topic != result.target]
         topics = self._plan_reads([result for result in results if result.error is None])
         wanted = {topic.key.target: (len(topic.source.partitions), topic.settings) for topic in topics}
         wanted[progress_name] = (1, PROGRESS_SETTINGS)
         planned = targets | plan_topics(cluster, {name: item for name, item in wanted.items() if name not in targets})
-        self._progress_topic = _unless_refused(planned[progress_name])
+        self._progress_topic = unless_error(planned[progress_name])
         for topic in topics:
             with topic.result.catch():
-                topic.check_target(_unless_refused(planned[topic.key.target]))
+                topic.check_target(unless_error(planned[topic.key.target]))
         self._writer.check([topic.key for topic in without_error(topics)])
         return without_error(topics)
 
@@ -73,8 +73,11 @@ class ReplayPlanner:
         bucket = context.archive.inventory.bucket
         archived = read_metadata(bucket, until_ms) if context.metadata is None else context.metadata.result()
         metadata = SourceMetadata(context.archive, archived, sources, groups, until_ms)
-        for source in filter(metadata.is_deleted, sources) if len(sources) > 1 else ():
-            context.warn(f"topic {source.name} was deleted in its cluster, but is replayed; --exclude-topic omits it")
+        for source in sources if len(sources) > 1 else ():
+            if source.name == source.original_name and metadata.is_deleted(source):
+                context.warn(
+                    f"topic {source.name} was deleted in its cluster, but is replayed; --exclude-topic omits it"
+                )
         topics = [TopicReplay(context, result, metadata) for result in results]
         found = {entry.group for topic in topics for entry in topic.offsets}
         where = sources[0].name if len(sources) == 1 else "these topics"
@@ -103,7 +106,7 @@ class ReplayPlanner:
             append=request.append,
             restart=request.restart and not is_checked,
             has_relative_time=request.has_relative_time,
-            dry_run=not is_fenced,
+            is_fenced=is_fenced,
             has_groups=request.groups is not None,
             warn=self._context.warn,
         )
@@ -112,7 +115,7 @@ class ReplayPlanner:
         )
         for topic in topics:
             with topic.result.catch():
-                topic.resume(_unless_refused(histories[topic.key]))
+                topic.resume(unless_error(histories[topic.key]))
 
     def create(self, topics: Sequence[TopicReplay]) -> None:
         """Create the missing topics unless this is a dry run, and name the settings that the targets lack."""
@@ -122,7 +125,8 @@ class ReplayPlanner:
         if not self._request.dry_run:
             created = create_topics(cluster, planned)
             self._progress_topic = created.get(name, self._progress_topic)
-            record_restarts(cluster, name, [topic.history for topic in topics])
+            restarts = [record for topic in topics if (record := topic.history.restart_record)]
+            ProgressAppender(cluster, name).append(restarts)
         for topic in topics:
             result = topic.result
             result.created = created.get(result.target)
@@ -131,5 +135,6 @@ class ReplayPlanner:
                     topic.check_target(result.created)
                     topic.check_oldest_records()
             result.not_applied = find_not_applied(topic.settings, topic.target)
-            for line in describe_not_applied(result.not_applied, result.target, cluster.servers):
-                self._context.warn(line)
+        lacking = {topic.result.target: topic.result.not_applied for topic in topics}
+        for line in describe_not_applied(lacking, cluster.servers):
+            self._context.warn(line)

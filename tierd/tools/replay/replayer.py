@@ -11,11 +11,15 @@ from tierd.tools.replay.group_offsets import TargetOffsetCommitter
 from tierd.tools.replay.pacing import RateLimit
 from tierd.tools.replay.planner import ReplayPlanner, without_error
 from tierd.tools.replay.request import ReplayResult
+from tierd.tools.replay.target_groups import TargetGroups
+from tierd.tools.replay.target_records import ProgressAppender
 from tierd.tools.replay.topic_replay import ReplayContext, TopicReplay
 from tierd.tools.replay.writer import Writer
 
 
 class Replayer:
+    """Runs once. *on_progress* is called with all topics after each block of records."""
+
     def __init__(self, context: ReplayContext, on_progress: Callable[[Sequence[TopicReplay]], None]) -> None:
         self._context, self._request, self._on_progress = context, context.request, on_progress
         request, clock = context.request, context.clock
@@ -46,27 +50,34 @@ class Replayer:
             is_fenced = len(topics) == len(results) and not self._request.dry_run
             # A librdkafka producer has its own threads and connections, so only one is open at a time.
             is_serial = is_fenced and needed is not None and len(topics) > 1
-            for topic in topics if is_serial else ():
-                self._writer.open(topic.key, topic.target).wait()
-            planner.fence(topics if is_fenced and not is_serial else ())
+            if is_serial:
+                for topic in topics:
+                    self._writer.open(topic.key, topic.target).wait()
+            elif is_fenced:
+                planner.fence(topics)
             planner.load_progress(topics, is_fenced=is_fenced)
             if any(result.error for result in results):
                 return False
             planner.create(topics)
-            try:
-                self._send_all(is_serial=is_serial)
-                self._set_offsets([topic for topic in without_error(topics) if topic.offsets])
-            except TierdError as error:
-                for topic in without_error(topics):
-                    topic.result.error = error if topic.offsets or not topic.is_read else None
+            self._replay(is_serial=is_serial)
         return True
+
+    def _replay(self, *, is_serial: bool) -> None:
+        """An error that belongs to no topic, such as an outage, fails each one that has work left."""
+        try:
+            self._send_all(is_serial=is_serial)
+            self._set_offsets([topic for topic in without_error(self._topics) if topic.offsets])
+        except TierdError as error:
+            for topic in without_error(self._topics):
+                if topic.offsets or not topic.is_read:
+                    topic.result.error = error
 
     def _send_all(self, *, is_serial: bool) -> None:
         """A record may refer to a schema, so `_schemas` ends before any other topic begins."""
         topics = sorted(without_error(self._topics), key=_has_schemas, reverse=True)
         if is_serial:
             for topic in topics:
-                self._planner.fence([topic])
+                self._planner.fence([topic])  # another run may have written since the first fence
                 self._planner.load_progress([topic], is_fenced=True, is_checked=True)
                 self._send(without_error([topic]))
         else:
@@ -90,11 +101,12 @@ class Replayer:
                 with topic.result.catch():
                     if isinstance(event, TierdError):
                         raise event
-                    if event is not None:
+                    if event is None:
+                        topic.end_read()
+                    else:
                         topic.send(event)
                 if event is None or topic.result.error is not None:
                     read.drop(index)
-                    topic.is_read = event is None
                     topic.end()
                 self._on_progress(self._topics)
 
@@ -106,10 +118,10 @@ class Replayer:
                 topic.wait()
 
     def _set_offsets(self, topics: Sequence[TopicReplay]) -> None:
-        request = self._request
+        request, cluster = self._request, self._context.cluster
         committer = TargetOffsetCommitter(
-            cluster=self._context.cluster,
-            progress_topic=request.progress_topic,
+            groups=TargetGroups(cluster),
+            progress=ProgressAppender(cluster, request.progress_topic),
             overwrite=request.overwrite_offsets,
             dry_run=request.dry_run,
         )

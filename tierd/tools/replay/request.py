@@ -16,6 +16,8 @@ from tierd.tools.restore.topic_settings import SkippedSetting
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ReplayRequest:
+    """The options that apply to all topics."""
+
     selection: Selection
     has_relative_time: bool
     progress_topic: str
@@ -33,6 +35,8 @@ class ReplayRequest:
 
 @dataclass(slots=True)
 class ReplayResult:
+    """What a run has done with one topic. It begins with only the names of the source and the target."""
+
     topic: str
     target: str
     error: TierdError | None = None

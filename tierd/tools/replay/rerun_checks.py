@@ -73,6 +73,7 @@ def explain_not_empty(
     for topic in namesakes:
         if any(other.topic_id == str(topic.topic_id) for other in replays):
             text += f". To resume the replay of another topic of that name, use `tierd replay {topic.name}`"
+            text += f"; to replace that topic with this one, delete {key.target} in the target cluster"
     return StartRefused(text)
 
 

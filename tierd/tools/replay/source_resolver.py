@@ -10,6 +10,7 @@ from tierd.tools.replay import source_policy
 from tierd.tools.replay.progress import parse_history
 from tierd.tools.replay.request import ReplayResult
 from tierd.tools.replay.target_policy import TargetTopic
+from tierd.tools.replay.target_records import read_progress
 from tierd.tools.replay.topic_replay import ReplayContext
 
 
@@ -29,7 +30,7 @@ def resolve_sources(
     targets = [existing[source.original_name] for source in suspects.values()]
     # A killed run can be fenced only once its source is known, so this does not wait for open transactions.
     progress_topic = existing.get(request.progress_topic)
-    records = {} if progress_topic is None else cluster.read_progress(progress_topic, [item.name for item in targets])
+    records = {} if progress_topic is None else read_progress(cluster, progress_topic, [item.name for item in targets])
     end_offsets = cluster.end_offsets(targets)
 
     def resolve(result: ReplayResult, source: ArchivedTopic, target: TargetTopic) -> None:

@@ -5,11 +5,12 @@ from dataclasses import replace
 
 from confluent_kafka import KafkaError
 
-from tierd.base.errors import StartRefused
+from tierd.base.errors import StartRefused, TierdError
 from tierd.tools.replay.target_cluster import TargetCluster
 from tierd.tools.replay.target_policy import TargetTopic
 from tierd.tools.replay.target_settings import MIN_ISR, REFUSED, ArchivedSettings, SettingsSearch
 
+_REFUSED_SETTINGS = (KafkaError.INVALID_CONFIG, KafkaError.POLICY_VIOLATION)
 _BROKER_NAMES = {
     "cleanup.policy": "log.cleanup.policy",
     "max.message.bytes": "message.max.bytes",
@@ -25,10 +26,10 @@ _RETENTION_UNITS_MS = {"log.retention.hours": 3_600_000, "log.retention.minutes"
 
 def plan_topics(
     cluster: TargetCluster, wanted: Mapping[str, tuple[int, ArchivedSettings]]
-) -> dict[str, TargetTopic | StartRefused]:
+) -> dict[str, TargetTopic | TierdError]:
     """Return the topics that `create_topics` would create with these partition counts and settings.
 
-    The result is StartRefused for one that the cluster refuses whatever its settings. Raises TargetError.
+    The result is an error for one that the cluster refuses whatever its settings. Raises TargetError.
     """
     broker = cluster.broker_settings() if wanted else {}
     defaults, replicas = _topic_defaults(broker), broker.get("default.replication.factor")
@@ -39,13 +40,14 @@ def plan_topics(
             del settings[MIN_ISR]
             refused[MIN_ISR] = f"the cluster's default replication factor is {replicas or 'not readable'}"
         planned[name], searches[name] = TargetTopic(name, None, partitions, {}, {}, refused), SettingsSearch(settings)
-    refusals: dict[str, StartRefused] = {}
-    while pending := {name: search for name, search in searches.items() if not search.is_done}:
+    refusals: dict[str, TierdError] = {}
+    while pending := {name: search for name, search in searches.items() if not (search.is_done or name in refusals)}:
         candidates = [replace(planned[name], requested=search.candidate) for name, search in pending.items()]
         errors = cluster.create_topics(candidates, validate_only=True)
         for name, search in pending.items():
             search.record(cluster.format_error(errors[name]) if name in errors else None)
-            if search.is_done and search.accepted is None:
+            is_final = name in errors and errors[name].code() not in _REFUSED_SETTINGS
+            if is_final or (search.is_done and search.accepted is None):
                 refusals[name] = _explain_refusal(cluster, name, errors[name])
     for name, search in searches.items():
         refused = {**planned[name].refused, **{key: f"{REFUSED}: {error}" for key, error in search.refused.items()}}
@@ -63,8 +65,9 @@ def create_topics(cluster: TargetCluster, planned: Iterable[TargetTopic]) -> dic
     return {name: replace(created[name], refused=topic.refused) for name, topic in topics.items()}
 
 
-def _explain_refusal(cluster: TargetCluster, name: str, error: KafkaError) -> StartRefused:
-    return StartRefused(f"{cluster.explain(f'create topic {name}', error)}; create the topic yourself")
+def _explain_refusal(cluster: TargetCluster, name: str, error: KafkaError) -> TierdError:
+    failure = cluster.explain(f"create topic {name}", error)
+    return StartRefused(f"{failure}; create the topic yourself") if error.code() in _REFUSED_SETTINGS else failure
 
 
 def _topic_defaults(broker: Mapping[str, str]) -> dict[str, str]:

@@ -10,6 +10,7 @@ from tierd.tools.replay import rerun_checks
 from tierd.tools.replay.progress import ProgressRecord, ReplayKey, TargetHistory, encode_restart, parse_history
 from tierd.tools.replay.target_cluster import TargetCluster
 from tierd.tools.replay.target_policy import TargetTopic, check_progress_topic
+from tierd.tools.replay.target_records import find_nonempty, read_progress
 
 _FOREIGN_TRANSACTION_WAIT_S = 90
 """Kafka aborts the transaction of a killed replay at its first check after the timeout of 60 seconds."""
@@ -19,6 +20,8 @@ Namesakes = Callable[[ReplayKey], Iterable[ArchivedTopic]]
 
 @dataclass(slots=True)
 class _TargetState:
+    """The log start and end offsets of a target, and the records that the progress topic has about it."""
+
     topic: TargetTopic
     starts: Mapping[int, int]
     ends: Mapping[int, int]
@@ -35,20 +38,23 @@ class _TargetState:
 
 @dataclass(frozen=True, slots=True)
 class HistoryLoader:
+    """Decides for each target whether the run resumes, begins or restarts a replay. It writes nothing."""
+
     cluster: TargetCluster
     progress_topic: TargetTopic
     _: KW_ONLY
     append: bool
     restart: bool
     has_relative_time: bool
-    dry_run: bool
+    is_fenced: bool
+    """False if the run will not write. An open transaction may then be that of an earlier run, and is not awaited."""
     has_groups: bool
     warn: Callable[[str], None]
 
     def load(
         self, targets: Mapping[ReplayKey, TargetTopic], namesakes: Namesakes
     ) -> dict[ReplayKey, TargetHistory | StartRefused]:
-        """Return each target's history, or why this run must not write to it. Earlier runs must have been fenced.
+        """Return each target's history, or why this run must not write to it.
 
         Raises StartRefused for an unusable progress topic, and TargetError.
         """
@@ -84,13 +90,13 @@ class HistoryLoader:
             return {}
         ends = cluster.end_offsets([topic])
         if cluster.await_transactions([topic], ends, 1):
-            if self.dry_run:
+            if not self.is_fenced:
                 self.warn(f"{topic.name} has an open transaction, so the progress may be out of date")
             else:
                 self.warn(f"waiting for the open transaction of another replay in {topic.name}")
                 if cluster.await_transactions([topic], ends, _FOREIGN_TRANSACTION_WAIT_S):
                     raise StartRefused(f"an open transaction in {topic.name} hides the progress; retry after it ends")
-        return cluster.read_progress(topic, targets)
+        return read_progress(cluster, topic, targets)
 
     def _find_resumed(self, key: ReplayKey, state: _TargetState) -> TargetHistory | None:
         with suppress(StartRefused):  # `_begin` raises it again, unless a restart discards the unusable checkpoints
@@ -103,11 +109,11 @@ class HistoryLoader:
         """Aborted records do not count: a run that was killed before its first commit leaves them."""
         topics = [state.topic for state in states]
         unstable = self.cluster.await_transactions(topics, {state.topic.name: state.ends for state in states}, 1)
-        nonempty = self.cluster.find_nonempty(topics)
+        nonempty = find_nonempty(self.cluster, topics)
         for state in states:
             if (name := state.topic.name) in nonempty:
                 state.contents = "has records"
-            elif name in unstable and self.dry_run:
+            elif name in unstable and not self.is_fenced:
                 self.warn(f"{name} has an open transaction, which needs --append unless a run of this replay left it")
             elif name in unstable:
                 state.contents = "has an open transaction"
@@ -145,8 +151,3 @@ class HistoryLoader:
         history = state.parse(record)
         history.restart_record = record
         return history
-
-
-def record_restarts(cluster: TargetCluster, progress_topic: str, histories: Iterable[TargetHistory]) -> None:
-    """Discard the earlier progress of the targets that this run restarts. Raises TargetError."""
-    cluster.write_progress(progress_topic, [item.restart_record for item in histories if item.restart_record])

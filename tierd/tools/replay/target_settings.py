@@ -1,9 +1,11 @@
 """Decides which archived settings a target topic gets, and describes those that it lacks. No I/O."""
 
 import re
-import shlex
+from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from shlex import quote
+from textwrap import wrap
 
 from tierd.config.topic_definitions import json_value
 from tierd.remote.metadata.kafka_topic_settings import KafkaTopicSettings
@@ -19,11 +21,13 @@ _TIMESTAMP_LIMITS = [f"message.timestamp.{name}.max.ms" for name in ("before", "
 _KEEP_TIMESTAMPS = {_TIMESTAMP_TYPE: "CreateTime", **dict.fromkeys(_TIMESTAMP_LIMITS, str(2**63 - 1))}
 REFUSED = "the cluster refuses it, so its default applies"
 _EXISTS = "the topic already exists with another value"
-_MAX_COMMAND_CHARS = 10_000
+_MAX_NAMES_CHARS, _MAX_COMMAND_CHARS = 1_000, 10_000
 
 
 @dataclass(frozen=True, slots=True)
 class ArchivedSettings:
+    """The settings of an archived topic, and those of them that its target should get."""
+
     requested: Mapping[str, str]
     """What a new target gets if the cluster accepts it."""
     values: Mapping[str, str] = field(default_factory=dict)
@@ -32,7 +36,7 @@ class ArchivedSettings:
     """Why an archived setting is not requested, by its name."""
 
 
-PROGRESS_SETTINGS = ArchivedSettings({_POLICY: "compact", "segment.ms": "14400000"})
+PROGRESS_SETTINGS = ArchivedSettings({_POLICY: "compact", "segment.ms": "14400000", "segment.bytes": "67108864"})
 """Only closed segments are compacted."""
 
 
@@ -112,17 +116,34 @@ def _is_equal(name: str, value: str, other: str | None) -> bool:
     return other is not None and json_value(name, value) == json_value(name, other)
 
 
-def describe_not_applied(skipped: Sequence[SkippedSetting], target: str, servers: str) -> Iterator[str]:
-    """Yield a line for each reason, and the command that applies the settings that are safe in any cluster."""
-    for reason in dict.fromkeys(item.reason for item in skipped):
-        settings = ", ".join(printable(f"{item.name}={item.value}") for item in skipped if item.reason == reason)
-        yield f"topic {target}: not applied: {settings} ({reason})"
-    pairs = [
+def describe_not_applied(lacking: Mapping[str, Sequence[SkippedSetting]], servers: str) -> Iterator[str]:
+    """Yield a line for each reason, and the command that applies the settings that are safe in any cluster.
+
+    *lacking* has the settings by target. Targets that lack the same ones share their lines.
+    """
+    similar: dict[tuple[SkippedSetting, ...], list[str]] = defaultdict(list)
+    for target, skipped in lacking.items():
+        similar[tuple(skipped)].append(target)
+    for skipped, targets in similar.items():
+        for names in map(str.split, wrap(" ".join(targets), _MAX_NAMES_CHARS, break_on_hyphens=False)):
+            label = f"{'topic' if len(names) == 1 else 'topics'} {', '.join(names)}"
+            for reason in dict.fromkeys(item.reason for item in skipped):
+                pairs = (printable(f"{item.name}={item.value}") for item in skipped if item.reason == reason)
+                yield f"{label}: not applied: {', '.join(pairs)} ({reason})"
+            if command := _format_command(skipped, names, servers):
+                yield f"to apply after the last replay: {printable(command, _MAX_COMMAND_CHARS)}"
+
+
+def _format_command(skipped: Sequence[SkippedSetting], names: Sequence[str], servers: str) -> str | None:
+    pairs = ",".join(
         f"{item.name}=[{item.value}]" if "," in item.value else f"{item.name}={item.value}"
         for item in skipped
         if not item.reason.startswith(REFUSED) and not explain_unsupported(item.name, item.value)
-    ]
-    if pairs:
-        words = ["--bootstrap-server", servers, "--alter", "--topic", target, "--add-config", ",".join(pairs)]
-        command = printable(shlex.join(["kafka-configs.sh", *words]), _MAX_COMMAND_CHARS)
-        yield f"topic {target}: to apply after the last replay: {command}"
+    )
+    if not pairs:
+        return None
+    topic = names[0] if len(names) == 1 else "$topic"
+    command = (
+        f"kafka-configs.sh --bootstrap-server {quote(servers)} --alter --topic {topic} --add-config {quote(pairs)}"
+    )
+    return command if len(names) == 1 else f"for topic in {' '.join(names)}; do {command}; done"

@@ -65,7 +65,7 @@ class TopicReplay:
         self.history, self._progress = TargetHistory(), Progress()
         self.writer: TopicWriter | None = None
         """None in a dry run."""
-        self._earlier_spans, self.is_read = 0, False
+        self._earlier_bytes, self.is_read = 0, False
         self._checker: RecordChecker
         self._left_out: Collection[LeftOut] = ()
         self._extended: set[int] = set()
@@ -92,7 +92,7 @@ class TopicReplay:
 
             self._left_out = check_left_out(self._archive, self.source, progress, self._context.cut)
         result.earlier_records, result.altered = progress.records, progress.altered.copy()
-        result.missing, self._earlier_spans = list(progress.skipped), len(progress.spans)
+        result.missing, self._earlier_bytes = list(progress.skipped), sum(span.size_bytes for span in progress.spans)
         result.is_restarted |= history.is_restarted
         if progress.checkpoints:
             if selection.limit is not None:
@@ -165,6 +165,10 @@ class TopicReplay:
         elif missing.stop is not None:
             self._passed[missing.partition].append(missing)
 
+    def end_read(self) -> None:
+        """Record that `send` has got every event."""
+        self.result.not_covered, self.is_read = self.reader.not_covered(), True
+
     def end(self) -> None:
         """Start the last commit."""
         if self.writer is not None:
@@ -174,14 +178,13 @@ class TopicReplay:
         """Wait for the last commit, and reduce the counts to what is committed."""
         result = self.result
         result.missing.sort(key=lambda item: (item.partition, item.start))
-        result.not_covered = self.reader.not_covered()
         if self.writer is None:
             return
         try:
             self.writer.wait()
         finally:
-            spans = self._progress.spans[self._earlier_spans :]
-            result.records, result.size_bytes = sum(s.records for s in spans), sum(s.size_bytes for s in spans)
+            result.records = self._progress.records - result.earlier_records
+            result.size_bytes = sum(span.size_bytes for span in self._progress.spans) - self._earlier_bytes
         if isinstance(result.error, StartRefused) and self._progress.records:
             replayed = counted(self._progress.records, "record is", "records are")
             raise StartRefused(f"{result.error}. So far, {replayed} replayed; the same command resumes")

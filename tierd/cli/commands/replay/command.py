@@ -1,6 +1,6 @@
 """`tierd replay`: produces archived records into a running cluster."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
@@ -13,13 +13,9 @@ from tierd.archive.records.topic_patterns import is_pattern, match_topics
 from tierd.archive.segments.stoppable_group import stoppable_group
 from tierd.base.clock import SystemClock
 from tierd.base.errors import UsageError
-from tierd.base.exit_codes import Exit
-from tierd.base.text import counted
-from tierd.cli.commands.replay import report
-from tierd.cli.commands.replay.digest import Digest
 from tierd.cli.commands.replay.progress_display import progress_display
+from tierd.cli.commands.replay.report import Report, print_refusal
 from tierd.cli.common.options import PATH, dry_run_option, json_option
-from tierd.cli.common.output import print_json
 from tierd.cli.common.parameter_types import (
     BrokerListType,
     ByteRateType,
@@ -29,10 +25,11 @@ from tierd.cli.common.parameter_types import (
     RateType,
     flatten,
 )
-from tierd.cli.common.read_notes import print_message, print_not_covered
+from tierd.cli.common.read_notes import print_message
 from tierd.cli.common.record_options import archive_options, selection_options
 from tierd.cli.common.topic_arguments import TopicArguments, topic_arguments
 from tierd.config.times import parse_time_ms
+from tierd.config.topic_precedence import is_internal
 from tierd.kafka_client.client_properties import load_properties
 from tierd.tools.replay.replayer import Replayer
 from tierd.tools.replay.request import ReplayRequest, ReplayResult
@@ -103,11 +100,11 @@ def replay(archive: Archive, /, *, topics: TopicArguments, selection: Selection,
     """
     _check_options(topics, selection, values)
     request, clock, reader = _build_request(selection, values), SystemClock(), archive.reader
-    names: set[str] | None = None if topics.single else set()
-    notes = Digest(names)
+    notes: dict[str, None] = {}
 
     def warn(text: str) -> None:
-        if notes.add(text):
+        if text not in notes:
+            notes[text] = None
             print_message("note", text)
 
     servers = [f"{server.scheme}://{server}" if server.scheme else str(server) for server in values["servers"]]
@@ -117,29 +114,13 @@ def replay(archive: Archive, /, *, topics: TopicArguments, selection: Selection,
     with stoppable_group(reader.inventory.bucket) as (bucket, group), progress_display(request, clock) as show:
         metadata = None if cut else group.submit(read_metadata, bucket, selection.until_ms)  # during the scan
         results = _choose_topics(reader, topics, values, warn)
-        if names is not None:
-            names.update(name for result in results for name in (result.topic, result.target))
         is_started = Replayer(ReplayContext(reader, cluster, request, cut, metadata, clock, warn), show).run(results)
     if topics.single and (error := results[0].error) is not None:
         raise error
-    for line in notes.summarize():
-        print_message("note", line)
-    problems = Digest(names).condense(report.describe_problems(request, results))
     if not is_started:
-        return _refuse(results, problems, as_json=as_json)
+        return print_refusal(results, as_json=as_json)
     cut_report = cut and cut.report([result.topic for result in results if result.error or result.missing])
-    not_covered = [note for result in results for note in result.not_covered]
-    print_not_covered(cut_report.filter_notes(not_covered) if cut_report else not_covered)
-    for line in problems:
-        print_message("tierd", line)
-    if as_json:
-        document = report.build_document(request, results, is_single=names is None)
-        print_json(document | {"consistent": cut_report and cut_report.document(), "notes": notes.messages})
-    else:
-        summary = report.summarize(request, results, is_single=names is None)
-        groups = Digest(names).condense(report.summarize_groups(request, results))
-        click.echo("\n".join([*summary, *groups, *(cut_report.lines() if cut_report else ())]))
-    return report.exit_code(results)
+    return Report(request, results, cut_report, list(notes), is_single=bool(topics.single)).print(as_json=as_json)
 
 
 def _check_options(topics: TopicArguments, selection: Selection, values: dict[str, Any]) -> None:
@@ -201,26 +182,15 @@ def _choose_topics(
     reader: ArchiveReader, topics: TopicArguments, values: dict[str, Any], warn: Callable[[str], None]
 ) -> list[ReplayResult]:
     """An earlier topic `orders.ID` gets its original name only if it is named exactly."""
-    sources = match_topics(reader, topics.wanted, topics.excluded, warn, {_PROGRESS_TOPIC, values["progress_topic"]})
-    given = {reader.topic(name).name: name for name in topics.wanted if not is_pattern(name)}
-    return [
-        ReplayResult(
-            given.get(source.name, source.name),
-            values["to_topic"]
-            or values["topic_prefix"] + (default_target(source) if source.name in given else source.name),
-        )
-        for source in sources
-    ]
-
-
-def _refuse(results: Sequence[ReplayResult], problems: Sequence[str], *, as_json: bool) -> int:
-    refused = [{"topic": item.topic, "target": item.target, "error": str(item.error)} for item in results if item.error]
-    text = (
-        f"{len(refused)} of {counted(len(results), 'topic')} cannot be replayed, so nothing was written; "
-        "correct the causes, or omit these topics with --exclude-topic"
+    progress_topics = (_PROGRESS_TOPIC, values["progress_topic"])
+    sources = match_topics(
+        reader, topics.wanted, topics.excluded, warn, lambda name: is_internal(name) or name in progress_topics
     )
-    for line in (*problems, text):
-        print_message("tierd", line)
-    if as_json:
-        print_json({"error": text, "exit": int(Exit.REFUSED), "refused": refused})
-    return Exit.REFUSED
+    given = {reader.topic(name).name: name for name in topics.wanted if not is_pattern(name)}
+    results = []
+    for source in sources:
+        name = default_target(source) if source.name in given else source.name
+        results.append(ReplayResult(given.get(source.name, name), values["to_topic"] or values["topic_prefix"] + name))
+        if source.name not in given and name != source.original_name:
+            warn(f"topic {name} was replaced by a newer one of its name, but is replayed; --exclude-topic omits it")
+    return results

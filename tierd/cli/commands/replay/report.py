@@ -1,20 +1,30 @@
-"""The result of `tierd replay` as text and as JSON, for one topic and for several. No I/O."""
+"""Prints the result of `tierd replay` as text or as JSON, for one topic and for several."""
 
-from collections import Counter
+from collections import defaultdict
 from collections.abc import Iterator, Sequence
-from dataclasses import asdict
-from typing import Any
+from dataclasses import asdict, dataclass
+from typing import TYPE_CHECKING, Any
+
+import click
 
 from tierd.base.errors import RemoteUnavailable
 from tierd.base.exit_codes import Exit
 from tierd.base.text import counted
-from tierd.cli.common.output import plain_table, size
+from tierd.cli.common.output import plain_table, print_json, size
+from tierd.cli.common.read_notes import join_not_covered, print_message, print_not_covered
+from tierd.kafka_client.admin import describe_names
 from tierd.remote.status.failures import printable
+from tierd.tiering.metadata.kafka_restore_policy import describe_lowered
 from tierd.tools.replay.group_offsets import GroupOutcome
 from tierd.tools.replay.record_checker import ALTERATIONS
 from tierd.tools.replay.request import ReplayRequest, ReplayResult
 
+if TYPE_CHECKING:
+    from tierd.tools.restore.cut.consistent.cut_report import CutReport
+
 _MAX_ROWS = 30
+_DONE = (GroupOutcome.SET, GroupOutcome.UNCHANGED)
+_STOPPED = "the replay is incomplete; a partition ends at its first missing record unless --skip-missing is given"
 _GROUP_OUTCOMES = {
     GroupOutcome.SET: "set",
     GroupOutcome.UNCHANGED: "already set",
@@ -25,78 +35,133 @@ _GROUP_OUTCOMES = {
 }
 
 
-def describe_problems(request: ReplayRequest, results: Sequence[ReplayResult]) -> Iterator[str]:
-    yield from (f"{result.topic}: {result.error}" for result in results if result.error)
-    missing = [str(item) for result in results for item in result.missing]
-    yield from missing
-    if missing and not request.skip_missing:
-        yield "the replay is incomplete; a partition ends at its first missing record unless --skip-missing is given"
-    for kind, description in ALTERATIONS.items():
-        if count := sum(result.altered[kind] for result in results):
-            yield f"{counted(count, 'record has', 'records have')} {description}"
-    for result in results:
-        for item in result.groups:
-            if item.source.lowered is not None:
-                yield str(item.source.lowered)
+def print_refusal(results: Sequence[ReplayResult], *, as_json: bool) -> Exit:
+    """Report a run of several topics that has not passed its checks."""
+    refused = [{"topic": item.topic, "target": item.target, "error": str(item.error)} for item in results if item.error]
+    text = (
+        f"{len(refused)} of {counted(len(results), 'topic')} cannot be replayed, so nothing was written; "
+        "correct the causes, or omit these topics with --exclude-topic"
+    )
+    for line in (*_describe_errors(results), text):
+        print_message("tierd", line)
+    if as_json:
+        print_json({"error": text, "exit": int(Exit.REFUSED), "refused": refused})
+    return Exit.REFUSED
+
+
+@dataclass(frozen=True, slots=True)
+class Report:
+    """The result of a run that has passed its checks."""
+
+    request: ReplayRequest
+    results: Sequence[ReplayResult]
+    cut: "CutReport | None"
+    notes: Sequence[str]
+    """They were printed during the run, so only the JSON document has them."""
+    is_single: bool
+    """Whether the command names exactly one topic, which has a report without a list of topics."""
+
+    def print(self, *, as_json: bool) -> Exit:
+        results, cut = self.results, self.cut
+        not_covered = join_not_covered({result.topic: result.not_covered for result in results})
+        print_not_covered(cut.filter_notes(not_covered) if cut else not_covered)
+        for line in self._describe_problems():
+            print_message("tierd", line)
+        if as_json:
+            print_json(self._build_document() | {"consistent": cut and cut.document(), "notes": self.notes})
+        else:
+            click.echo("\n".join([*self._summarize(), *self._summarize_groups(), *(cut.lines() if cut else ())]))
+        if any(isinstance(result.error, RemoteUnavailable) for result in results):
+            return Exit.BUCKET_SILENT
+        return Exit.DONE if all(result.is_complete for result in results) else Exit.FAILED
+
+    def _describe_problems(self) -> Iterator[str]:
+        results = self.results
+        yield from _describe_errors(results)
+        missing = [str(item) for result in results for item in result.missing]
+        yield from missing
+        if missing and not self.request.skip_missing:
+            yield _STOPPED
+        for kind, description in ALTERATIONS.items():
+            if count := sum(result.altered[kind] for result in results):
+                yield f"{counted(count, 'record has', 'records have')} {description}"
+        offsets = [(result.target, item) for result in results for item in result.groups]
+        yield from describe_lowered([item.source.lowered for _, item in offsets if item.source.lowered])
+        for target, item in offsets:
             if item.translation is not None and not item.translation.is_exact:
                 yield (
-                    f"group {item.source.group} may read records of {result.target}-{item.source.partition} again: "
+                    f"group {item.source.group} may read records of {target}-{item.source.partition} again: "
                     "another producer wrote between the replayed records, or the archive has changed since"
                 )
 
+    def _summarize(self) -> Iterator[str]:
+        results, dry_run = self.results, self.request.dry_run
+        created = [item.created for item in results if item.created is not None]
+        if not self.is_single:
+            yield from self._format_table()
+        if created:
+            what = counted(len(created), "topic")
+            if self.is_single:
+                what = f"topic {created[0].name} with {counted(created[0].partitions, 'partition')}"
+            yield f"{'would create' if dry_run else 'created'} {what}"
+        totals, target = _totals(results), results[0].target if self.is_single else counted(len(results), "topic")
+        records = f"{counted(totals['records'], 'record')} ({size(totals['bytes'])})"
+        earlier = f", after {totals['earlier_records']} in earlier runs" if totals["earlier_records"] else ""
+        yield f"{'would replay' if dry_run else 'replayed'} {records} into {target}{earlier}"
+        if not self.is_single and (count := sum(not item.is_complete for item in results)):
+            yield f"{counted(count, 'topic is', 'topics are')} NOT COMPLETE; correct the cause and repeat the command"
 
-def exit_code(results: Sequence[ReplayResult]) -> Exit:
-    if any(isinstance(result.error, RemoteUnavailable) for result in results):
-        return Exit.BUCKET_SILENT
-    return Exit.DONE if all(result.is_complete for result in results) else Exit.FAILED
+    def _format_table(self) -> Iterator[str]:
+        """A long table has only the topics that need attention, and then the largest."""
+        shown = self.results
+        if len(shown) > _MAX_ROWS:
+            shown = sorted(shown, key=lambda item: (item.is_complete, -item.size_bytes))[:_MAX_ROWS]
+        rows = [
+            (item.topic, item.target, str(item.records), size(item.size_bytes), self._state(item)) for item in shown
+        ]
+        yield from plain_table(("topic", "target", "records", "size", "result"), rows, (2, 3))
+        if more := len(self.results) - len(rows):
+            yield f"and {counted(more, 'more topic')} (--json lists all)"
+
+    def _state(self, result: ReplayResult) -> str:
+        if result.is_complete:
+            return "ready" if self.request.dry_run else "complete"
+        return "failed" if result.error else "records missing" if result.missing else "offsets not set"
+
+    def _summarize_groups(self) -> Iterator[str]:
+        """Yield a line for each group and outcome. Of many groups, only those that need attention have their own."""
+        names = {item.source.group for result in self.results for item in result.groups}
+        is_long = not self.is_single and len(names) > _MAX_ROWS
+        found: dict[tuple[str, GroupOutcome, str], list[str]] = defaultdict(list)
+        for result in self.results:
+            for item in result.groups:
+                label = "all groups" if is_long and item.outcome in _DONE else f"group {printable(item.source.group)}"
+                found[label, item.outcome, item.error or ""].append(result.target)
+        for (label, outcome, error), targets in sorted(found.items()):
+            text = "would be set" if self.request.dry_run and outcome is GroupOutcome.SET else _GROUP_OUTCOMES[outcome]
+            where = "" if self.is_single or outcome in _DONE else f" in {describe_names('topic', set(targets))}"
+            yield f"{label}: {counted(len(targets), 'offset')}{where} {text}" + (error and f": {error}")
+
+    def _build_document(self) -> dict[str, Any]:
+        request, results = self.request, self.results
+        if self.is_single:
+            return _topic_document(request, results[0])
+        return {
+            "dry_run": request.dry_run,
+            "complete": all(item.is_complete for item in results),
+            **_totals(results),
+            "topics": [_topic_document(request, item) | {"error": item.error and str(item.error)} for item in results],
+        }
 
 
-def summarize(request: ReplayRequest, results: Sequence[ReplayResult], *, is_single: bool) -> Iterator[str]:
-    return _summarize_topic(request, results[0]) if is_single else _summarize_topics(request, results)
-
-
-def _summarize_topic(request: ReplayRequest, result: ReplayResult) -> Iterator[str]:
-    if result.created is not None:
-        partitions = counted(result.created.partitions, "partition")
-        yield f"{'would create' if request.dry_run else 'created'} topic {result.target} with {partitions}"
-    yield _describe_total(request, [result], result.target)
-
-
-def _summarize_topics(request: ReplayRequest, results: Sequence[ReplayResult]) -> Iterator[str]:
-    """A long table has only the topics that need attention, and then the largest."""
-    shown = sorted(results, key=lambda item: (item.is_complete, -item.size_bytes))[:_MAX_ROWS]
-    rows = [
-        (item.topic, item.target, str(item.records), size(item.size_bytes), _describe_state(item))
-        for item in (shown if len(shown) < len(results) else results)
-    ]
-    yield from plain_table(("topic", "target", "records", "size", "result"), rows, (2, 3))
-    if more := len(results) - len(rows):
-        yield f"and {counted(more, 'more topic')} (--json lists all)"
-    if created := sum(item.created is not None for item in results):
-        yield f"{'would create' if request.dry_run else 'created'} {counted(created, 'topic')}"
-    yield _describe_total(request, results, counted(len(results), "topic"))
-    if incomplete := sum(not item.is_complete for item in results):
-        yield f"{counted(incomplete, 'topic is', 'topics are')} NOT COMPLETE; correct the cause and repeat the command"
-
-
-def _describe_state(result: ReplayResult) -> str:
-    if result.is_complete:
-        return "complete"
-    return "failed" if result.error else "records missing" if result.missing else "offsets not set"
-
-
-def _describe_total(request: ReplayRequest, results: Sequence[ReplayResult], target: str) -> str:
-    totals = _totals(results)
-    records = f"{counted(totals['records'], 'record')} ({size(totals['bytes'])})"
-    earlier = f", after {totals['earlier_records']} in earlier runs" if totals["earlier_records"] else ""
-    return f"{'would replay' if request.dry_run else 'replayed'} {records} into {target}{earlier}"
-
-
-def summarize_groups(request: ReplayRequest, results: Sequence[ReplayResult]) -> Iterator[str]:
-    counts = Counter((item.source.group, item.outcome, item.error or "") for topic in results for item in topic.groups)
-    for (group, outcome, error), count in sorted(counts.items()):
-        text = "would be set" if request.dry_run and outcome is GroupOutcome.SET else _GROUP_OUTCOMES[outcome]
-        yield f"group {printable(group)}: {counted(count, 'offset')} {text}" + (error and f": {error}")
+def _describe_errors(results: Sequence[ReplayResult]) -> Iterator[str]:
+    """An error that has ended several topics, such as an outage, is described once."""
+    topics = defaultdict(list)
+    for result in results:
+        if result.error is not None:
+            topics[str(result.error)].append(result.topic)
+    for error, names in topics.items():
+        yield f"{names[0] if len(names) == 1 else describe_names('topic', names)}: {error}"
 
 
 def _totals(results: Sequence[ReplayResult]) -> dict[str, int]:
@@ -104,17 +169,6 @@ def _totals(results: Sequence[ReplayResult]) -> dict[str, int]:
         "records": sum(item.records for item in results),
         "bytes": sum(item.size_bytes for item in results),
         "earlier_records": sum(item.earlier_records for item in results),
-    }
-
-
-def build_document(request: ReplayRequest, results: Sequence[ReplayResult], *, is_single: bool) -> dict[str, Any]:
-    if is_single:
-        return _topic_document(request, results[0])
-    return {
-        "dry_run": request.dry_run,
-        "complete": all(item.is_complete for item in results),
-        **_totals(results),
-        "topics": [_topic_document(request, item) | {"error": item.error and str(item.error)} for item in results],
     }
 
 

@@ -1,0 +1,88 @@
+"""The requests of `tierd replay` about the consumer groups of the target cluster. Blocking, with time limits."""
+
+from collections.abc import Iterable, Mapping, Sequence
+from concurrent.futures import Future
+from typing import Any, TypeVar
+
+from confluent_kafka import ConsumerGroupTopicPartitions, KafkaError, KafkaException, TopicPartition
+
+from tierd.kafka_client.admin import require
+from tierd.kafka_client.group_offset_client import GroupOffset, GroupOffsetClient
+from tierd.tools.replay.target_cluster import TargetCluster, TargetError, attempt, only_result
+
+K = TypeVar("K")
+T = TypeVar("T")
+
+
+class TargetGroups:
+    """Each method requests many groups at once, and returns their errors instead of raising them."""
+
+    def __init__(self, cluster: TargetCluster) -> None:
+        self._cluster, self._offsets = cluster, GroupOffsetClient(cluster.admin_properties, cluster.timeout_s)
+
+    def fetch_offsets(self, groups: Iterable[str]) -> dict[str, dict[tuple[str, int], int] | TargetError]:
+        """Return the offsets that each group has committed, by topic and partition."""
+
+        def convert(result: Sequence[GroupOffset] | KafkaError) -> dict[tuple[str, int], int]:
+            return {(item.topic, item.partition): item.offset for item in _without_errors(result) if item.offset >= 0}
+
+        def request(names: list[str]) -> dict[str, dict[tuple[str, int], int] | KafkaError]:
+            return {group: attempt(convert, result) for group, result in self._offsets.fetch(names).items()}
+
+        return self._explain_each("read the offsets", self._cluster.call_each(groups, request))
+
+    def have_members(self, groups: Iterable[str]) -> dict[str, bool | TargetError]:
+        def convert(response: Future[Any]) -> bool | KafkaError:
+            if isinstance(group := attempt(response.result), KafkaError):
+                return False if group.code() == KafkaError.GROUP_ID_NOT_FOUND else group
+            return bool(group.members)
+
+        def request(names: list[str]) -> dict[str, bool | KafkaError]:
+            responses = self._cluster.admin_client.describe_consumer_groups(
+                names, request_timeout=self._cluster.timeout_s
+            )
+            return {group: convert(response) for group, response in responses.items()}
+
+        return self._explain_each("describe the group", self._cluster.call_each(groups, request))
+
+    def commit_offsets(
+        self, commits: Mapping[tuple[str, str], Mapping[int, tuple[int, str]]]
+    ) -> dict[tuple[str, str], TargetError]:
+        """Commit offsets and their metadata, given by group and topic and then by partition. Return the failures.
+
+        The cluster refuses this for a group with members.
+        """
+
+        def start(group: str, topic: str) -> Any:
+            partitions = [TopicPartition(topic, number, *item) for number, item in commits[group, topic].items()]
+            request = [ConsumerGroupTopicPartitions(group, partitions)]
+            return self._cluster.admin_client.alter_consumer_group_offsets(
+                request, request_timeout=self._cluster.timeout_s
+            )
+
+        def request(names: list[tuple[str, str]]) -> dict[tuple[str, str], object]:
+            started = {name: start(*name) for name in names}
+            return {
+                name: attempt(lambda item: _without_errors(only_result(item).topic_partitions), started[name])
+                for name in names
+            }
+
+        results = self._explain_each("commit the offsets", self._cluster.call_each(commits, request))
+        return {name: error for name, error in results.items() if isinstance(error, TargetError)}
+
+    def _explain_each(self, action: str, results: Mapping[K, T | KafkaError]) -> dict[K, T | TargetError]:
+        return {
+            key: self._cluster.explain(action, item) if isinstance(item, KafkaError) else item
+            for key, item in results.items()
+        }
+
+
+def _without_errors(
+    result: Sequence[GroupOffset | TopicPartition] | KafkaError,
+) -> Sequence[GroupOffset | TopicPartition]:
+    """Return the partitions of a group. Raise KafkaException if the group or one of them has an error."""
+    partitions = require(result)
+    for item in partitions:
+        if item.error is not None:
+            raise KafkaException(item.error)
+    return partitions

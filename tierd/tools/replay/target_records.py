@@ -1,0 +1,113 @@
+"""Reads the committed records of the target cluster, and writes progress records that belong to no transaction.
+
+Blocking, with time limits. Everything here raises TargetError.
+"""
+
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import closing
+
+from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaError, KafkaException, Message, Producer, TopicPartition
+
+from tierd.kafka_client.admin import describe_names, require
+from tierd.tools.replay.progress import ProgressRecord, target_of
+from tierd.tools.replay.target_cluster import POLL_S, TRANSIENT, TargetCluster
+from tierd.tools.replay.target_policy import TargetTopic
+
+_EOF = KafkaError._PARTITION_EOF
+_CONSUMER = {
+    "group.id": "tierd-replay",  # required by the client, but never joined
+    "enable.auto.commit": "false",
+    "enable.partition.eof": "true",
+    "isolation.level": "read_committed",
+    "auto.offset.reset": "earliest",
+    "fetch.wait.max.ms": "10",
+    "fetch.queue.backoff.ms": "10",
+    "queued.max.messages.kbytes": "8192",
+    "fetch.max.bytes": "8388608",
+}
+_PRODUCER = {
+    "acks": "all",
+    "enable.idempotence": "false",
+    "max.in.flight": "1",
+    "compression.type": "none",
+    "linger.ms": "0",
+    "queue.buffering.max.messages": "0",
+}
+
+
+def find_nonempty(cluster: TargetCluster, topics: Sequence[TargetTopic]) -> set[str | None]:
+    """Return the names of the topics that have a committed record."""
+    return {message.topic() for message in _read_committed(cluster, topics, first_only=True)}
+
+
+def read_progress(
+    cluster: TargetCluster, topic: TargetTopic, targets: Iterable[str]
+) -> dict[str, list[ProgressRecord]]:
+    """Return the committed records of the progress topic for each of the *targets*, as compaction would leave them."""
+    found: dict[str, dict[bytes, bytes]] = {name: {} for name in targets}
+    for message in _read_committed(cluster, [topic]):
+        latest = found.get(target_of(key := message.key() or b""), {})
+        latest.pop(key, None)  # the order of the last writes decides what a restart discards
+        if (value := message.value()) is not None:
+            latest[key] = value
+    return {name: list(latest.items()) for name, latest in found.items()}
+
+
+def _read_committed(
+    cluster: TargetCluster, topics: Sequence[TargetTopic], *, first_only: bool = False
+) -> Iterator[Message]:
+    """Yield the committed records at least up to the current last stable offsets, or one of each topic."""
+    stable = cluster.stable_offsets(topics)
+    stops = {(name, number): stop for name in stable for number, stop in stable[name].items() if stop}
+    if not stops:
+        return
+    action = f"read {describe_names('topic', stable)}"
+    with closing(cluster.new_client(Consumer, {}, _CONSUMER)) as consumer:
+        cluster.call(action, lambda: consumer.list_topics(topics[0].name, cluster.timeout_s))
+        consumer.assign([TopicPartition(*name, OFFSET_BEGINNING) for name in stops])
+        positions, deadline_ms = None, cluster.deadline_ms(cluster.timeout_s)
+        while stops:
+            if (message := consumer.poll(POLL_S)) is not None:
+                topic, number, error = message.topic() or "", message.partition() or 0, message.error()
+                if error is None:
+                    yield message
+                    if first_only:
+                        consumer.pause([TopicPartition(*name) for name in stops if name[0] == topic])
+                        stops = {name: stop for name, stop in stops.items() if name[0] != topic}
+                elif error.code() == _EOF and (message.offset() or 0) >= stops.get((topic, number), 0):
+                    stops.pop((topic, number), None)
+                elif error.code() not in (_EOF, KafkaError.GROUP_AUTHORIZATION_FAILED, *TRANSIENT):
+                    raise cluster.explain(action, error)
+            if cluster.clock.monotonic_ms() >= deadline_ms:  # aborted records advance only the position
+                before, positions = positions, [item.offset for item in consumer.position(consumer.assignment())]
+                if positions == before:
+                    raise cluster.explain(action, KafkaError(KafkaError._TIMED_OUT))
+                deadline_ms = cluster.deadline_ms(cluster.timeout_s)
+
+
+class ProgressAppender:
+    """Appends to the progress topic without a transaction. It connects on first use."""
+
+    def __init__(self, cluster: TargetCluster, topic: str) -> None:
+        self._cluster, self._topic = cluster, topic
+        self._producer: Producer | None = None
+
+    def append(self, records: Sequence[ProgressRecord]) -> None:
+        """Wait until the *records* are stored."""
+        if not records:
+            return
+        cluster, topic = self._cluster, self._topic
+        if self._producer is None:
+            timeout = {"message.timeout.ms": str(int(1000 * cluster.timeout_s))}
+            self._producer = cluster.new_client(Producer, {}, _PRODUCER | timeout)
+        producer, results = self._producer, list[KafkaError | None]()
+        try:
+            producer.list_topics(topic, cluster.timeout_s)
+            for key, value in records:
+                producer.produce(topic, value, key, 0, on_delivery=lambda error, _: results.append(error))
+            while len(results) < len(records):
+                producer.poll(POLL_S)
+            for result in results:
+                require(result)
+        except KafkaException as error:
+            raise cluster.explain(f"write to topic {topic}", error.args[0]) from None

@@ -93,3 +93,11 @@ def test_target_that_is_past_the_cut_is_not_consistent(capsys, tmp_path, target)
     assert "an earlier run has replayed records after the cut in past-audit-0, past-out-0" in result.out
     assert "or in none" not in result.out
     assert (cluster.limits(), cluster.times(0)) == ([], [10_001, 10_002, 20_002])
+
+
+def test_target_with_the_records_of_another_replay_is_not_consistent(capsys, tmp_path, target):
+    cluster = Cluster(capsys, tmp_path, target, "mixed")
+    cluster.advance()
+    cluster.advance()
+    assert cluster.replay("--since", str(START_MS + 10_002)).code == 0
+    assert cluster.limits("--append") == ["the target also has what a replay with filters has selected of mixed-out"]

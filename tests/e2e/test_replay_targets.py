@@ -1,6 +1,7 @@
 """The settings and group offsets that `tierd replay` gives a target, and `--restart`."""
 
 import json
+import re
 from functools import partial
 from itertools import count
 
@@ -79,7 +80,8 @@ def test_settings_are_applied_or_named(run, replay, source, target, topic):
     source.configure({"compression.type": "lz4", "retention.ms": "1000"})
     output = run().err
     assert "not applied: compression.type=lz4 (the topic already exists with another value)" in output
-    assert f"--alter --topic {topic} --add-config compression.type=lz4,retention.ms=1000" in output
+    assert f"--alter --topic {topic} --add-config compression.type=lz4\n" in output
+    assert f"--alter --topic {topic} --add-config retention.ms=1000\n" in output
 
 
 def test_kafka_settings_apply_until_a_mirror_is_promoted(replay, source, monkeypatch):
@@ -138,6 +140,14 @@ def test_until_uses_the_offsets_of_that_time(replay, source, target, topic):
     rows = replay("--groups", "--until", format_timestamp(until_ms))["groups"]
     assert [(row["group"], row["target_offset"]) for row in rows] == [("deleted", 4)]
     assert target.committed("deleted", topic) == {0: 4}
+
+
+def test_refusal_says_how_to_continue_after_until(replay, source, target, topic):
+    source.fill(10)
+    assert replay("--until", str(T0_MS + 4))["records"] == 4
+    words = re.search(r"To add the later records, use `(.*)`", replay(code=4)["error"])[1].split()
+    assert replay(*words)["records"] == 6
+    assert contents(target.read(topic)) == contents(source.records)
 
 
 def test_restart_needs_an_empty_target_and_resumes_when_repeated(replay, source, target, topic, monkeypatch):

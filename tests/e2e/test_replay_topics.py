@@ -271,7 +271,7 @@ def test_output_for_many_topics_is_short_and_names_what_the_archive_lacks(replay
         ("a* --from-offset 1", "--from-offset applies to one topic"),
         ("a b --to-offset 1", "--to-offset applies to one topic"),
         ("a b --to-topic c", "--to-topic names the target of one topic"),
-        ("a --topic-prefix a/", "choose another name with --topic-prefix"),
+        ("a --topic-prefix a/", "--topic-prefix must be"),
         ("a b --group absent", "no offsets of group absent"),
         ("a --standby", "--standby requires --consistent"),
         ("a --restart --append", "cannot be combined"),

@@ -139,8 +139,10 @@ def test_existing_target_is_compared_by_value_and_the_command_applies_the_rest()
         "topic copy: not applied: cleanup.policy=delete,compact (the topic already exists with another value)",
         "topic copy: not applied: remote.storage.enable=true (it configures Kafka's tiered storage)",
         "topic copy: not applied: retention.ms=5 (it would delete replayed records)",
-        "to apply after the last replay: kafka-configs.sh --bootstrap-server kafka:9092 --alter "
-        "--topic copy --add-config 'cleanup.policy=[delete,compact],retention.ms=5'",
+        "to apply now: kafka-configs.sh --bootstrap-server kafka:9092 --alter --topic copy --add-config "
+        "'cleanup.policy=[delete,compact]'",
+        "to apply after the last replay: kafka-configs.sh --bootstrap-server kafka:9092 --alter --topic copy "
+        "--add-config retention.ms=5",
     ]
 
 

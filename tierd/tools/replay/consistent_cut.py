@@ -75,6 +75,8 @@ class ReplayCut:
         """The partitions that an earlier run has replayed beyond the cut."""
         self._resumed: set[str] = set()
         """The topics of which an earlier run without transactions may have sent more than its checkpoints count."""
+        self.appended: set[str] = set()
+        """The topics whose target also has the records of a replay with filters. The caller adds them."""
 
     @property
     def groups_ms(self) -> int:
@@ -155,6 +157,7 @@ class ReplayCut:
             ("the replay of {} is incomplete", incomplete),
             ("an earlier run has replayed records after the cut in {}", self._past),
             ("an interrupted run with --at-least-once may have sent other records of {}", self._resumed),
+            ("the target also has what a replay with filters has selected of {}", self.appended),
             ("--standby stopped early in {}; make the last run without it", self._held_back),
         )
         limits = [text.format(list_names(sorted(names))) for text, names in reasons if names]
@@ -172,10 +175,10 @@ def check_left_out(
         log = load_partition_log(archive.contents([topic.name]), topic, item[0])
         if not _is_aborted(archive.inventory.bucket, log, item):
             raise StartRefused(
-                f"{topic.name}-{item[0]}: an earlier run with --consistent left out the transaction at offset "
-                f"{item[1]}, which cannot be added after the records that follow it. To finish that run, use "
-                "--consistent with the --until that it printed. To replay to a later point, delete the target topic "
-                "or use --restart; to keep a target up to date, use --consistent --standby"
+                f"an earlier run without --standby left out the transaction at offset {item[1]} of "
+                f"{topic.name}-{item[0]}, which cannot be added after the records that follow it. If clients already "
+                "use the target, stop replaying into it. To finish an interrupted run, use --consistent with the "
+                "--until that it printed. To replay to a later point, delete the target topic, or use --restart"
             )
     return cut.resume(topic, progress) if cut else ()
 

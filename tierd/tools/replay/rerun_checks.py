@@ -64,12 +64,15 @@ def explain_not_empty(
     """*state* says what the target has, such as "has records". *namesakes* have had the source's name."""
     text = (
         f"topic {key.target} {state}, but the progress topic has no progress of this replay; --append adds all "
-        "selected records to it, even those that it already has, and --to-topic names another"
+        "selected records to it, even those that it already has, and --to-topic or --topic-prefix names another"
     )
     earlier = [other for other in replays if (other.archive_id, other.topic_id) == (key.archive_id, key.topic_id)]
     if earlier:
         options = ", or with ".join(format_selection(other.selection) for other in earlier[-_MAX_LISTED:])
         text += f". To resume an earlier replay instead, select with {options}"
+    ends = [other.selection.until_ms for other in earlier]
+    if ends and None not in ends:
+        text += f". To add the later records, use `--since {_format_time(max(filter(None, ends), default=0))} --append`"
     for topic in namesakes:
         if any(other.topic_id == str(topic.topic_id) for other in replays):
             text += f". To resume the replay of another topic of that name, use `tierd replay {topic.name}`"
@@ -100,7 +103,7 @@ def format_selection(selection: Selection) -> str:
     }
     words = [f"--{name} {value}" for name, value in options.items() if value is not None]
     text = printable(" ".join([*words, *starmap(_format_header, selection.headers)]), _MAX_SELECTION_CHARS)
-    return f"`{text}`" if text else "no filter"
+    return f"`{text}`" if text else "no filters"
 
 
 def _format_header(name: bytes, value: bytes) -> str:

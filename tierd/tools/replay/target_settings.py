@@ -117,7 +117,7 @@ def _is_equal(name: str, value: str, other: str | None) -> bool:
 
 
 def describe_not_applied(lacking: Mapping[str, Sequence[SkippedSetting]], servers: str) -> Iterator[str]:
-    """Yield a line for each reason, and the command that applies the settings that are safe in any cluster.
+    """Yield a line for each reason, and the commands that apply the settings that are safe in any cluster.
 
     *lacking* has the settings by target. Targets that lack the same ones share their lines.
     """
@@ -130,8 +130,10 @@ def describe_not_applied(lacking: Mapping[str, Sequence[SkippedSetting]], server
             for reason in dict.fromkeys(item.reason for item in skipped):
                 pairs = (printable(f"{item.name}={item.value}") for item in skipped if item.reason == reason)
                 yield f"{label}: not applied: {', '.join(pairs)} ({reason})"
-            if command := _format_command(skipped, names, servers):
-                yield f"to apply after the last replay: {printable(command, _MAX_COMMAND_CHARS)}"
+            # What a new topic would get does no harm to a replay, which may need it for a large record.
+            for when, is_now in (("now", True), ("after the last replay", False)):
+                if command := _format_command([i for i in skipped if (i.reason == _EXISTS) == is_now], names, servers):
+                    yield f"to apply {when}: {printable(command, _MAX_COMMAND_CHARS)}"
 
 
 def _format_command(skipped: Sequence[SkippedSetting], names: Sequence[str], servers: str) -> str | None:

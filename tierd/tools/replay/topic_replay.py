@@ -74,6 +74,11 @@ class TopicReplay:
         """The offsets at which missing records have ended partitions."""
         self._passed: dict[int, list[MissingRecords]] = defaultdict(list)
 
+    @property
+    def _replays(self) -> dict[ReplayKey, Progress]:
+        """All replays of this topic into the target, whatever their filters."""
+        return {key: item for key, item in self.history.replays.items() if key.topic_id == self.key.topic_id}
+
     def check_target(self, target: TargetTopic) -> None:
         self.target = target
         target_policy.check_target(target, self._all_plans, self._request.selection)
@@ -91,6 +96,8 @@ class TopicReplay:
             from tierd.tools.replay.consistent_cut import check_left_out  # slow to import
 
             self._left_out = check_left_out(self._archive, self.source, progress, self._context.cut)
+        if self._context.cut and any(item.spans for key, item in self._replays.items() if key != self.key):
+            self._context.cut.appended.add(self.source.name)
         result.earlier_records, result.altered = progress.records, progress.altered.copy()
         result.missing, self._earlier_bytes = list(progress.skipped), sum(span.size_bytes for span in progress.spans)
         result.is_restarted |= history.is_restarted
@@ -197,6 +204,5 @@ class TopicReplay:
         result.groups = [GroupResult(entry, None, GroupOutcome.INCOMPLETE) for entry in incomplete]
         translations: dict[SourceOffset, Translation | None] = dict.fromkeys(set(self.offsets) - incomplete)
         known = [entry for entry in translations if not (request.dry_run and entry.partition in self._extended)]
-        replays = {key: item for key, item in self.history.replays.items() if key.topic_id == self.key.topic_id}
-        translations |= translate_offsets(self._archive, result.topic, replays, known, self.history.start_offsets)
+        translations |= translate_offsets(self._archive, result.topic, self._replays, known, self.history.start_offsets)
         return TopicOffsets(self.key, self.target, self.history, translations)

@@ -29,6 +29,7 @@ from tierd.cli.common.read_notes import print_message
 from tierd.cli.common.record_options import archive_options, selection_options
 from tierd.cli.common.topic_arguments import TopicArguments, topic_arguments
 from tierd.config.times import parse_time_ms
+from tierd.config.topic_names import find_name_error
 from tierd.config.topic_precedence import is_internal
 from tierd.kafka_client.client_properties import load_properties
 from tierd.tools.replay.replayer import Replayer
@@ -127,8 +128,8 @@ def _check_options(topics: TopicArguments, selection: Selection, values: dict[st
     check_name(values["progress_topic"], "--progress-topic")
     if values["to_topic"] is not None:
         check_name(values["to_topic"], "--to-topic", values["progress_topic"])
-    if values["topic_prefix"]:
-        check_name(f"{values['topic_prefix']}x", "--topic-prefix")
+    if find_name_error(f"{values['topic_prefix']}x"):
+        raise UsageError("--topic-prefix must be shorter than a topic name, and have only letters, digits and . _ -")
     if values["to_topic"] is not None and (values["topic_prefix"] or not topics.single):
         raise UsageError("--to-topic names the target of one topic; use only --topic-prefix to rename several")
     for_one_topic = {

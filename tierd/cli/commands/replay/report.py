@@ -28,9 +28,9 @@ _STOPPED = "the replay is incomplete; a partition ends at its first missing reco
 _GROUP_OUTCOMES = {
     GroupOutcome.SET: "set",
     GroupOutcome.UNCHANGED: "already set",
-    GroupOutcome.KEPT: "kept, because a consumer or another tool has set them; --overwrite-offsets replaces them",
+    GroupOutcome.KEPT: "kept, because a consumer or another tool has committed; --overwrite-offsets overrides that",
     GroupOutcome.ACTIVE: "not set, because the group has members; stop them and repeat the command",
-    GroupOutcome.INCOMPLETE: "not set, because the replay stopped at missing records before them",
+    GroupOutcome.INCOMPLETE: "not set, because the replay stopped earlier, at missing records",
     GroupOutcome.FAILED: "not set",
 }
 

@@ -25,7 +25,7 @@ def test_dry_run_detects_the_cluster_and_at_least_once_survives_kills(tmp_path, 
         words = ["replay", "t", "--remote", source.url, "--bootstrap", broker.address, "--groups", "--timeout", "90s"]
         for options in (["--dry-run"], []):
             refused = tierd(capsys, *words, *options)
-            assert refused.code == 4, refused
+            assert refused.code == 1, refused
             assert "transaction.state.log.replication.factor" in refused.err
             assert "--at-least-once" in refused.err
         words.append("--at-least-once")

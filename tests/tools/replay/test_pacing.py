@@ -35,8 +35,8 @@ def test_window_follows_the_throughput_between_its_limits():
             window.release("a", MIB)
         return count
 
-    assert [round_trip(1) for _ in range(8)] == [1, 1, 2, 4, 8, 16, 32, 32]
-    assert [round_trip(2000) for _ in range(2)] == [32, 1]
+    assert [round_trip(1) for _ in range(8)] == [1, 3, 12, 32, 32, 32, 32, 32]
+    assert [round_trip(2000) for _ in range(2)] == [32, 3]
 
 
 def test_failed_owner_holds_nothing():

@@ -16,7 +16,6 @@ from kit.servers import secured_daemon
 from tierd.archive.records.batch_builder import PreparedBatch
 from tierd.archive.records.selection import Selection
 from tierd.base.clock import SystemClock
-from tierd.base.errors import StartRefused
 from tierd.kafka_client import broker_connection, producer_client
 from tierd.storage.format.batch import encode_batch
 from tierd.storage.format.record_columns import RecordColumns
@@ -257,7 +256,7 @@ def hide_apis(monkeypatch, *keys):
 
 def test_cluster_without_transaction_apis_needs_at_least_once(target, monkeypatch):
     hide_apis(monkeypatch, ApiKey.INIT_PRODUCER_ID, ApiKey.ADD_PARTITIONS_TO_TXN, ApiKey.END_TXN)
-    with Run(target) as run, pytest.raises(StartRefused, match=r"does not support.*use --at-least-once"):
+    with Run(target) as run, pytest.raises(TargetError, match=r"does not support.*use --at-least-once"):
         run.writer.check([key_of("producer-absent")])
     with Run(target, at_least_once=True) as run:
         run.writer.check([key_of(name := run.create())])
@@ -282,7 +281,7 @@ def test_unavailable_coordinator_is_awaited_unless_brokers_are_missing(target, m
     monkeypatch.setattr(producer_client.ProducerClient, "find_coordinator", find_late)
     monkeypatch.setattr(writer, "_FIRST_WAIT_S", 0)
     monkeypatch.setattr(writer, "_STATE_TOPIC", "producer-absent")
-    refusal = pytest.raises(StartRefused, match=r"has 1 broker but \S+factor=3; change either, or use --at-least-once")
+    refusal = pytest.raises(TargetError, match=r"has 1 broker but \S+factor=3; change either, or use --at-least-once")
     with Run(target) as run, refusal if factor == "3" else nullcontext():
         run.cluster.connect()
         monkeypatch.setattr(run.cluster, "broker_settings", describe_broker)

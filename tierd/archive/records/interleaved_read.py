@@ -25,7 +25,7 @@ from tierd.base.errors import RemoteUnavailable, TierdError
 from tierd.config.topic_settings import MIB
 from tierd.remote.transfer.task_group import TaskGroup
 
-_ALL_PIECES_BYTES = 24 * MIB
+_ALL_PIECES_BYTES = 8 * MIB
 """One piece of each partition adds up to this, unless the limits below make them larger."""
 _MIN_PIECE_BYTES = MIB // 2
 _ALL_PIECES = 16_384

@@ -7,7 +7,9 @@ from collections.abc import Hashable
 
 from tierd.base.clock import Clock
 
-_SLICES_PER_S = 10
+SLICES_PER_S = 10
+"""Under a rate limit, a batch has at most this fraction of a second's records."""
+_WINDOW_INTERVALS = 3
 _MIN_WINDOW_BYTES, _MAX_WINDOW_BYTES = 1 << 20, 32 << 20
 
 
@@ -21,7 +23,7 @@ class RateLimit:
     def reserve(self, records: int, size_bytes: int) -> float:
         """Return the seconds to wait before sending these records."""
         now_ms = self._clock.monotonic_ms()
-        start_ms = max(self._due_ms, now_ms - 1000 / _SLICES_PER_S)
+        start_ms = max(self._due_ms, now_ms - 1000 / SLICES_PER_S)
         self._due_ms = start_ms + 1000 * self._duration_s(records, size_bytes)
         return max(0.0, (start_ms - now_ms) / 1000)
 
@@ -35,8 +37,8 @@ class RateLimit:
 class SendWindow:
     """Limits the memory of the unacknowledged batches of all owners, and applies the rate limit. Thread-safe.
 
-    The window is what was acknowledged in about one commit interval, so that a throttled target can drain it within the
-    transaction timeout.
+    The window is what the target acknowledges in a few commit intervals, so that a throttled one can drain it within
+    the transaction timeout. It should have batches of many partitions, because a request carries only one of each.
     """
 
     def __init__(self, rate: RateLimit, interval_ms: int, clock: Clock) -> None:
@@ -52,7 +54,8 @@ class SendWindow:
         if delay_s := self._rate.reserve(records, size_bytes):
             time.sleep(delay_s)
         with self._changed:
-            self._changed.wait_for(self._has_space)
+            if not self._has_space():
+                self._changed.wait_for(self._is_refill_due)
             if owner not in self._closed:
                 self._held[owner] += memory_bytes
                 self._held_bytes += memory_bytes
@@ -65,7 +68,8 @@ class SendWindow:
             self._released_bytes += memory_bytes
             self._held[owner] -= memory_bytes
             self._held_bytes -= memory_bytes
-            self._changed.notify()
+            if self._is_refill_due():
+                self._changed.notify()
 
     def close(self, owner: Hashable) -> None:
         """Free all that *owner* holds or acquires later. It must not release any more."""
@@ -74,6 +78,10 @@ class SendWindow:
             self._held_bytes -= self._held.pop(owner, 0)
             self._changed.notify()
 
-    def _has_space(self) -> bool:
-        recent_bytes = max(self._released_bytes, self._released_before_bytes, _MIN_WINDOW_BYTES)
-        return self._held_bytes < min(recent_bytes, _MAX_WINDOW_BYTES)
+    def _has_space(self, share: float = 1) -> bool:
+        recent_bytes = _WINDOW_INTERVALS * max(self._released_bytes, self._released_before_bytes)
+        return self._held_bytes < share * min(max(recent_bytes, _MIN_WINDOW_BYTES), _MAX_WINDOW_BYTES)
+
+    def _is_refill_due(self) -> bool:
+        """A switch of threads costs too much to make one for each batch."""
+        return self._has_space(0.9)

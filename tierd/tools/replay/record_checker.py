@@ -16,11 +16,11 @@ from tierd.base.errors import StartRefused
 from tierd.storage.format.batch_header import HEADER_BYTES, NO_TIMESTAMP
 from tierd.storage.format.compression import Codec
 from tierd.storage.format.record_columns import Headers, RecordColumns
+from tierd.tools.replay.pacing import SLICES_PER_S
 from tierd.tools.replay.progress import Span
 from tierd.tools.replay.target_policy import TargetTopic, check_size
 
 _UNSENDABLE = re.compile("[\0\ud800-\udfff]")
-_SLICES_PER_S = 10
 _MAX_RECORD_OVERHEAD_BYTES = 32
 _MAX_LENGTH_BYTES = 5
 
@@ -76,8 +76,8 @@ class RecordChecker:
             max_bytes=min(self._target.max_batch_bytes, max_batch_bytes or sys.maxsize),
             encodes=encodes,
             target_codec=Codec.__members__.get(codec) if encodes else None,
-            records_per_slice=(records_per_s or inf) / _SLICES_PER_S,
-            bytes_per_slice=(bytes_per_s or inf) / _SLICES_PER_S,
+            records_per_slice=(records_per_s or inf) / SLICES_PER_S,
+            bytes_per_slice=(bytes_per_s or inf) / SLICES_PER_S,
             cuts=cuts or {},
             now_ms=self._clock.now_ms if self._is_zero_too_old else None,
         )

@@ -1,7 +1,7 @@
 """Produces the batches of one topic in transactions, each of which ends with the checkpoint that describes it."""
 
 import asyncio
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
@@ -34,6 +34,8 @@ _MAX_TOMBSTONES = 1_000
 _BATCH_OVERHEAD_BYTES = 1_000
 _CLIENT_RECORD_BYTES = 200
 """What librdkafka allocates for a record in addition to its contents."""
+_LINGER_S = 0.01
+"""Waking the event loop for each batch would slow the reader to its pace, and leave one batch for each request."""
 _ABORT_TIMEOUT_S = 5.0
 NO_COORDINATOR_HINT = "check that the cluster has at least transaction.state.log.replication.factor brokers"
 
@@ -75,8 +77,9 @@ class TopicWriter:
         """As of the last call, where `_step` has those of the event loop."""
         self._joiner: SpanJoiner
         self._max_stored_entries = self._recent_spans = 0
-        self._queue: asyncio.Queue[Callable[[], None] | None] = asyncio.Queue()
+        self._queue: deque[Callable[[], None] | None] = deque()
         """Changes of `_step`. The first None starts the writing, and the second ends it."""
+        self._has_changes, self._is_wake_up_due = asyncio.Event(), False
         self._fenced: Future[None] = Future()
         context.partitions[target.name] = target.partitions
         self._done = asyncio.run_coroutine_threadsafe(self._run(), context.loop)
@@ -138,7 +141,10 @@ class TopicWriter:
 
     def _put(self, change: Callable[[], None] | None) -> None:
         if not self._done.done():
-            self._context.loop.call_soon_threadsafe(self._queue.put_nowait, change)
+            self._queue.append(change)
+            if change is None or not self._is_wake_up_due:
+                self._is_wake_up_due, loop = True, self._context.loop
+                loop.call_soon_threadsafe(loop.call_later, 0 if change is None else _LINGER_S, self._wake_up)
 
     def _raise_failure(self) -> None:
         if self._done.done():
@@ -146,11 +152,21 @@ class TopicWriter:
 
     # On the event loop.
 
+    def _wake_up(self) -> None:
+        self._is_wake_up_due = False
+        self._has_changes.set()
+
+    async def _take(self) -> Callable[[], None] | None:
+        while not self._queue:
+            self._has_changes.clear()
+            await self._has_changes.wait()
+        return self._queue.popleft()
+
     async def _run(self) -> None:
         try:
             await self._limit(self._producer.fence(self._target.name), 2 * self._context.cluster.timeout_s)
             self._fenced.set_result(None)
-            await self._queue.get()
+            await self._take()
             if self._stale_keys is not None:
                 await self._write(self._stale_keys)
         except Exception as error:  # noqa: BLE001 - raised in the caller's thread
@@ -162,7 +178,7 @@ class TopicWriter:
             with suppress(KafkaException, TimeoutError):
                 await asyncio.wait_for(self._producer.close(), _ABORT_TIMEOUT_S)
             self._context.window.close(self)
-            self._queue = asyncio.Queue()
+            self._queue.clear()
 
     async def _write(self, stale_keys: Sequence[bytes]) -> None:
         await self._limit(self._producer.find_leaders([self._target.name, self._context.progress_topic]))
@@ -170,12 +186,12 @@ class TopicWriter:
         if self._context.at_least_once and not self._progress.checkpoints:
             await self._commit_step()  # so that the next run recognizes the records as those of this replay
         is_ending = False
-        while not is_ending and (change := await self._queue.get()) is not None:
+        while not is_ending and (change := await self._take()) is not None:
             with suppress(TimeoutError):
                 async with asyncio.timeout(self._context.commit_interval_s):
                     change()
                     while not is_ending and self._step.count_entries() < _MAX_CHECKPOINT_ENTRIES:
-                        if (change := await self._queue.get()) is not None:
+                        if (change := await self._take()) is not None:
                             change()
                         is_ending = change is None
             await self._commit_step()

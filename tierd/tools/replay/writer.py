@@ -11,7 +11,6 @@ import confluent_kafka
 from confluent_kafka import KafkaError, KafkaException
 
 from tierd.base.clock import Clock
-from tierd.base.errors import StartRefused
 from tierd.base.text import counted
 from tierd.kafka_client.admin import DENIED
 from tierd.kafka_client.batch_producer import BatchProducer
@@ -91,7 +90,7 @@ class Writer:
         return self._topics[-1]
 
     def check(self, keys: Sequence[ReplayKey]) -> None:
-        """Raise StartRefused if the cluster has no usable transactions, and TargetError if a Write ACL is missing.
+        """Raise TargetError if the cluster has no usable transactions, or a Write ACL is missing.
 
         The topics need not exist, and a running replay is not fenced.
         """
@@ -118,9 +117,8 @@ class Writer:
             if shortage is None and failure.code in (*DENIED, KafkaError._TRANSPORT, KafkaError._TIMED_OUT):
                 raise failure from None
             hint = f"{NO_COORDINATOR_HINT}, or " if failure.code == KafkaError.COORDINATOR_NOT_AVAILABLE else ""
-            raise StartRefused(
-                f"{failure}; {shortage or hint}use --at-least-once, which may duplicate records"
-            ) from None
+            advice = f"{shortage or hint}use --at-least-once, which may duplicate records"
+            raise TargetError(f"{failure}; {advice}", failure.code) from None
 
     def _find_broker_shortage(self) -> str | None:
         """Return the start of a hint if the cluster is known to have too few brokers for its transaction log."""

@@ -48,7 +48,9 @@ class Cluster:
         self.logs, self.added = defaultdict(Log), set()
         self.leaders, self.known = {number: number % 2 for number in range(PARTITIONS)}, {}
         self.in_flight, self.most_in_flight, self.outcomes = Counter(), Counter(), []
-        self.rejection = 0
+        self.rejection, self.outage = 0, None
+        self.epoch, self.late_commits = 1, set()
+        """The epochs of the commits that may still arrive."""
 
     def has_fault(self):
         return self.rng.random() < self.fault_rate
@@ -71,11 +73,19 @@ class Cluster:
         return ErrorCode.COORDINATOR_NOT_AVAILABLE if self.has_fault() else self
 
     async def send(self, request, _):
+        if request.name == "EndTxnRequest" and self.has_fault():
+            self.late_commits.add(request.producer_epoch)
+            raise RequestFailed("timed out")
         await self.travel()
         if self.has_fault():
             codes = (ErrorCode.NOT_COORDINATOR, ErrorCode.CONCURRENT_TRANSACTIONS)
             return SimpleNamespace(error_code=self.rng.choice(codes))
-        if request.name == "AddPartitionsToTxnRequest":
+        if request.name == "InitProducerIdRequest" and request.producer_epoch in (-1, self.epoch):
+            self.epoch += 1
+            for log in self.logs.values():
+                log.recent.clear()
+        elif request.name == "AddPartitionsToTxnRequest":
+            assert self.epoch not in self.late_commits
             self.added.update(*(topic.partitions for topic in request.v3_and_below_topics))
         elif request.name == "EndTxnRequest" and self.added:
             assert not self.in_flight.total()
@@ -86,7 +96,7 @@ class Cluster:
                 if self.has_fault():  # the producer's state expires
                     log.recent.clear()
         await self.travel()
-        return SimpleNamespace(error_code=0, producer_id=5, producer_epoch=2)
+        return SimpleNamespace(error_code=0, producer_id=5, producer_epoch=self.epoch)
 
     async def produce(self, broker_id, _, transactional_id, batches):
         (rows,) = batches.values()
@@ -109,7 +119,7 @@ class Cluster:
         header, log = parse_header(raw_header), self.logs[partition]
         assert check_crc(raw_header + records, 0, header.size_bytes)
         assert (header.base_offset, header.producer_id, header.producer_epoch, header.transactional) == (
-            (0, 5, 2, True) if transactional_id else (0, -1, -1, False)
+            (0, 5, self.epoch, True) if transactional_id else (0, -1, -1, False)
         )
         assert partition in self.added or not transactional_id
         if self.has_fault():  # the new leader has restarted, and its snapshot has only the last batch
@@ -127,10 +137,13 @@ def _small_limits(monkeypatch):
     monkeypatch.setattr(batch_producer, "_MAX_REQUEST_BYTES", 200)
 
 
-async def send_randomly(cluster, producer, count):
+async def send_randomly(cluster, producer, count, first_sequence=0):
     """Return, by partition, the acknowledged offset and the records of each batch."""
     acknowledged, rng = defaultdict(list), cluster.rng
-    await producer.fence("t")
+    if not cluster.logs and not cluster.outcomes:
+        await producer.fence("t")
+    if first_sequence:
+        producer._partitions["t", 0] = batch_producer._Partition("t", 0, None, next_sequence=first_sequence)
     for number in range(count):
         partition, records = rng.randrange(PARTITIONS), rng.randint(1, 3)
         data = encode_batch([Record(90 + n, 1, None, b"%d" % number) for n in range(records)], producer_id=1)
@@ -160,8 +173,8 @@ def run(work):
 def test_batches_are_written_once_at_the_acknowledged_offsets(seed):
     cluster = Cluster(seed, 0.1)
     producer = BatchProducer(cluster, "id", 1000)
-    producer._partitions["t", 0] = batch_producer._Partition("t", 0, None, next_sequence=WRAP - 20)
-    assert run(send_randomly(cluster, producer, 150)) == {number: log.batches for number, log in cluster.logs.items()}
+    acknowledged = run(send_randomly(cluster, producer, 150, WRAP - 20))
+    assert acknowledged == {number: log.batches for number, log in cluster.logs.items()}
     assert all(cluster.outcomes)
     assert not cluster.added
 

@@ -7,6 +7,8 @@ It uses the transaction protocol of KIP-98, which every Kafka since 0.11 accepts
   sent alone.
 - A broker responds to a duplicate of one of the last five batches with its offset. After a restart it may know only
   the last one, and responds to the others with OUT_OF_ORDER_SEQUENCE_NUMBER.
+- A commit names only the producer's epoch, so one without a response could arrive late and commit half of the next
+  transaction. The producer then continues with a new epoch (KIP-360).
 """
 
 import asyncio
@@ -85,6 +87,7 @@ class BatchProducer(Producer[Buffer]):
         self._client, self._transactional_id, self._timeout_ms = client, transactional_id, timeout_ms
         self._lane = next(self._lanes)
         self._producer_id = self._epoch = -1
+        self._failed_requests = 0
         self._coordinator: BrokerConnection | None = None
         self._partitions: dict[tuple[str, int], _Partition] = {}
         self._added: set[_Partition] = set()
@@ -104,17 +107,16 @@ class BatchProducer(Producer[Buffer]):
 
     async def fence(self, topic: str) -> None:
         if self._transactional_id is not None:
-            request = transaction.InitProducerIdRequest(
-                max_version=4, transactional_id=self._transactional_id, transaction_timeout_ms=self._timeout_ms
-            )
-            response = await self._call_coordinator(request, transaction.InitProducerIdResponse)
-            self._producer_id, self._epoch = response.producer_id, response.producer_epoch
+            await self._start_epoch()
 
     async def find_leaders(self, topics: Sequence[str]) -> None:
         self._client.topics.update(topics)
 
     def send(self, topic: str, partition: int, payload: Buffer, on_ack: OnAck | None = None) -> None:
         self._raise_failure()
+        if (outage := self._client.outage) is not None and 1000 * outage.duration_s >= self._timeout_ms:
+            # Otherwise one producer after another would wait for its own timeout.
+            raise KafkaException(KafkaError(KafkaError._ALL_BROKERS_DOWN, f"no broker responds: {outage.failure}"))
         if (part := self._partitions.get((topic, partition))) is None:
             part = _Partition(topic, partition, self._client.find_leader(topic, partition))
             self._partitions[topic, partition] = part
@@ -133,7 +135,10 @@ class BatchProducer(Producer[Buffer]):
 
     async def commit(self) -> None:
         await self.flush()
+        failed_before = self._failed_requests
         await self._end_transaction(is_commit=True)
+        if self._transactional_id is not None and self._failed_requests > failed_before:
+            await self._start_epoch()
 
     async def close(self) -> None:
         self._fail(KafkaException(KafkaError(KafkaError._DESTROY)))
@@ -238,6 +243,21 @@ class BatchProducer(Producer[Buffer]):
             part.next_offset = start + batch.count
             self._acknowledge(batch.on_ack, start, part.next_offset)
 
+    async def _start_epoch(self) -> None:
+        """The request has the current epoch, if there is one, so that a producer that is fenced stays so."""
+        request = transaction.InitProducerIdRequest(
+            min_version=0 if self._epoch < 0 else 3,
+            max_version=4,
+            transactional_id=self._transactional_id,
+            transaction_timeout_ms=self._timeout_ms,
+            producer_id=self._producer_id,
+            producer_epoch=self._epoch,
+        )
+        response = await self._call_coordinator(request, transaction.InitProducerIdResponse)
+        self._producer_id, self._epoch = response.producer_id, response.producer_epoch
+        for part in self._partitions.values():
+            part.next_sequence = 0
+
     async def _add_partitions(self, parts: Sequence[_Partition], accepted: Collection[int] = ()) -> None:
         numbers, kind = defaultdict(list), transaction.AddPartitionsToTxnRequest
         for part in parts:
@@ -292,6 +312,7 @@ class BatchProducer(Producer[Buffer]):
     def _note_failure(self, failure: RequestFailed) -> None:
         if isinstance(failure, UnsupportedRequest):
             raise KafkaException(KafkaError(KafkaError._UNSUPPORTED_FEATURE, str(failure)))
+        self._failed_requests += 1
         self.last_error = KafkaError(KafkaError._TRANSPORT, str(failure))
 
     def _note_error(self, code: int, detail: str) -> None:

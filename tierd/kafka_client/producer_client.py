@@ -5,7 +5,7 @@ import struct
 from collections.abc import Hashable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from kafka.protocol.api_header import RequestHeader
 from kafka.protocol.metadata import FindCoordinatorRequest, FindCoordinatorResponse
@@ -26,6 +26,14 @@ Batches = Mapping[str, Sequence[tuple[int, bytes, memoryview]]]
 """By topic: the partition, the header of its batch, and the records."""
 
 
+class Outage(NamedTuple):
+    """A time in which no broker has responded to a request for metadata, or accepted one with batches."""
+
+    start_s: float
+    duration_s: float
+    failure: RequestFailed
+
+
 class ProducerClient(BatchClient):
     """All methods run on one event loop, and raise RequestFailed."""
 
@@ -35,6 +43,7 @@ class ProducerClient(BatchClient):
         super().__init__(properties)
         self.topics: set[str] = set()
         """The topics whose leaders `refresh` queries."""
+        self.outage: Outage | None = None
         self._refresh: asyncio.Task[None] | None = None
         self._next_refresh_s = 0.0
 
@@ -49,7 +58,13 @@ class ProducerClient(BatchClient):
         loop = asyncio.get_running_loop()
         await asyncio.sleep(self._next_refresh_s - loop.time())
         self._next_refresh_s, self._may_be_stale = loop.time() + BACKOFF_S, True
-        await self.fetch_metadata(sorted(self.topics))
+        start_s = loop.time() if self.outage is None else self.outage.start_s
+        try:
+            await self.fetch_metadata(sorted(self.topics))
+        except RequestFailed as failure:
+            self.outage = Outage(start_s, loop.time() - start_s, failure)
+            raise
+        self.outage = None
 
     def find_leader(self, topic: str, partition: int) -> int | None:
         with suppress(KeyError):
@@ -72,7 +87,7 @@ class ProducerClient(BatchClient):
         self, broker_id: int, lane: Hashable, transactional_id: str | None, batches: Batches
     ) -> dict[tuple[str, int], Any]:
         """Return the response for each topic and partition. Requests with the same *lane* share a connection."""
-        return await self._broker(broker_id, (ApiKey.PRODUCE, lane)).send(
+        results = await self._broker(broker_id, (ApiKey.PRODUCE, lane)).send(
             _ProduceRequest(transactional_id, batches),
             lambda response: {
                 (topic.name, row.index): row
@@ -80,6 +95,8 @@ class ProducerClient(BatchClient):
                 for row in topic.partition_responses
             },
         )
+        self.outage = None
+        return results
 
 
 @dataclass

@@ -5,6 +5,7 @@ import time
 import uuid
 from collections import Counter
 from contextlib import nullcontext
+from dataclasses import replace
 from random import Random
 
 import pytest
@@ -20,7 +21,7 @@ from tierd.kafka_client import broker_connection, producer_client
 from tierd.storage.format.batch import encode_batch
 from tierd.storage.format.record_columns import RecordColumns
 from tierd.storage.format.records import Record
-from tierd.tools.replay import topic_writer, writer
+from tierd.tools.replay import pacing, topic_writer, writer
 from tierd.tools.replay.pacing import RateLimit
 from tierd.tools.replay.progress import Progress, ReplayKey, parse_history
 from tierd.tools.replay.target_cluster import TargetCluster, TargetError
@@ -221,6 +222,40 @@ def test_rejected_batch_aborts_only_its_own_topic(target, properties):
         run.write(other, 0, 2)
     run.assert_exact(name, other)
     assert (run.received(small), run.stored(small)) == ({}, None)
+
+
+def test_stuck_topic_that_fills_the_window_does_not_fail_another(target, monkeypatch):
+    find = producer_client.ProducerClient.find_leader
+    monkeypatch.setattr(pacing, "_MAX_WINDOW_BYTES", 3000)
+    with Run(target) as run:
+        stuck, other = run.open(lost := run.create()), run.open(name := run.create())
+        stuck._context = replace(stuck._context, timeout_s=0.5, commit_interval_s=0.05)
+        monkeypatch.setattr(
+            producer_client.ProducerClient, "find_leader", lambda *args: None if args[1] == lost else find(*args)
+        )
+        run.write(other, 0, 2)
+        run.write(stuck, 0, 1, bytes(3000))
+        run.write(other, 0, 2)
+        with pytest.raises(TargetError, match=f"timed out after 0.5 s; last error: .*{lost}-0"):
+            stuck.wait()
+    run.assert_exact(name, other)
+
+
+def test_topic_does_not_wait_for_a_cluster_that_has_been_down_for_the_timeout(target, monkeypatch):
+    async def refuse(*_):
+        raise ConnectionRefusedError("connection refused")
+
+    with Run(target) as run:
+        first, second = run.open(run.create()), run.open(run.create())
+        first._context = replace(first._context, timeout_s=0.5, commit_interval_s=0.05)
+        second._producer._timeout_ms = 100
+        monkeypatch.setattr(broker_connection.BrokerConnection, "_await_stream", refuse)
+        monkeypatch.setattr(topic_writer, "_ABORT_TIMEOUT_S", 0.01)
+        run.write(first, 0, 1)
+        until("the outage has lasted", lambda: (outage := run.writer._client.outage) and outage.duration_s > 0.1)
+        run.write(second, 0, 1)
+        with pytest.raises(TargetError, match=r"no broker responds: .*connection refused"):
+            second.wait()
 
 
 def test_produce_waits_for_the_throttle_time_at_the_end_of_a_response(target, monkeypatch):

@@ -14,7 +14,11 @@ from kit.harnesses.daemon_ops import until
 from kit.harnesses.watch_tierer import KEYS, WatchTiererHarness
 from kit.servers.kafka import START_S
 from kit.servers.kafka_cluster import Cluster, running
-from kit.workloads.replay_kills import check_replay_of_release_is_resumed, check_replay_survives_ten_kills
+from kit.workloads.replay_kills import (
+    check_replay_of_release_is_resumed,
+    check_replay_survives_a_failover,
+    check_replay_survives_ten_kills,
+)
 from tierd.base.clock import SystemClock
 from tierd.base.ids import PartitionId
 from tierd.remote.memory_store import MemoryStore
@@ -294,6 +298,11 @@ def test_replay_survives_ten_kills(tmp_path: Path, cluster: Cluster) -> None:
 
 def test_killed_replay_of_an_earlier_release_is_resumed(tmp_path: Path, cluster: Cluster) -> None:
     check_replay_of_release_is_resumed(tmp_path, cluster.bootstrap, "d57b784e")
+
+
+@pytest.mark.full
+def test_replay_survives_a_failover(tmp_path: Path, cluster: Cluster) -> None:
+    check_replay_survives_a_failover(tmp_path, cluster)
 
 
 @pytest.mark.full

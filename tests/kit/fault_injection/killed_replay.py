@@ -13,6 +13,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from kit.paths import TESTS
+from kit.servers import fork_server
 from tierd.cli.main import run
 from tierd.kafka_client.batch_producer import BatchProducer
 from tierd.kafka_client.librdkafka_producer import LibrdkafkaProducer
@@ -31,7 +32,7 @@ def run_killed(point: str, count: int, *words: str, commit_often: bool = True) -
     With *commit_often*, every batch gets its own transaction.
     """
     command = _build_command(signal.SIGKILL, point, count, commit_often, words)
-    done = subprocess.run(command, capture_output=True, text=True, timeout=240, check=False, cwd=TESTS)
+    done = fork_server.run(command, env=os.environ, timeout_s=240)
     assert done.returncode == -signal.SIGKILL, (point, done.returncode, done.stdout, done.stderr)
 
 

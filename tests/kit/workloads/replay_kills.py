@@ -4,16 +4,18 @@ import os
 import signal
 import subprocess
 import sys
+import time
 from pathlib import Path
 from random import Random
 
 from compat.installation import check_out
 from kit.builders.plugin_bucket import EPOCH
-from kit.fault_injection.killed_replay import run_killed
+from kit.fault_injection.killed_replay import run_killed, start_suspended
 from kit.harnesses.daemon_ops import until
 from kit.harnesses.records import T0_MS
 from kit.harnesses.replay import WAIT_S, SourceTopic, Target, contents, random_source, unread
 from kit.servers.kafka import Kafka
+from kit.servers.kafka_cluster import Cluster
 from tierd.cli.main import run
 from tierd.storage.format.batch import encode_batch
 from tierd.storage.format.batch_header import HEADER_BYTES
@@ -67,6 +69,32 @@ def check_replay_survives_ten_kills(folder: Path, bootstrap: str) -> None:
     assert run(words) == 0
     check_exact(target, "replayed", source, groups)
     assert contents(target.read("replayed", "read_uncommitted")) != contents(source.records)
+
+
+def check_replay_survives_a_failover(folder: Path, cluster: Cluster) -> None:
+    """A leader dies with batches that it has appended but not acknowledged, because a follower was suspended."""
+    source, target = SourceTopic(folder, 6), Target(cluster.bootstrap)
+    for log in source.logs:
+        for _ in range(200):
+            source.fill(30, log.partition, value_bytes=1000, upload=False)
+        log.upload(source.store, (0, log.end))
+    groups = {"failed-over": dict.fromkeys(range(6), 3001)}
+    source.commit(groups)
+    words = ["replay", "t", "--remote", source.url, "--bootstrap", cluster.bootstrap, "--to-topic", "failed-over"]
+    words += ["-X", "batch.size=40000"]  # so that each partition has several batches in flight
+    leader, follower = cluster.nodes[2], cluster.nodes[3]
+    with start_suspended("records_sent", 300, *words, "--groups", "--timeout", "90s") as replay:
+        assert 2 in {item.leader for item in cluster.partitions("failed-over").values()}
+        os.kill(follower.pid, signal.SIGSTOP)
+        os.kill(replay.pid, signal.SIGCONT)
+        time.sleep(1)
+        leader.kill()
+        os.kill(follower.pid, signal.SIGCONT)
+        leader.start()
+        output = replay.communicate(timeout=WAIT_S * 3)
+    assert replay.returncode == 0, output
+    check_exact(target, "failed-over", source, groups)
+    until("the leader is in sync again", lambda: cluster.is_fully_replicated("failed-over"), timeout_s=WAIT_S)
 
 
 def check_whole_batches_are_replayed(folder: Path, broker: Kafka) -> None:

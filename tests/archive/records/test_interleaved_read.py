@@ -122,6 +122,18 @@ def test_partitions_stay_level_in_time_and_hold_no_block_while_they_wait(tmp_pat
     assert blocks <= 3
 
 
+def test_partition_of_one_small_segment_does_not_run_ahead(tmp_path, monkeypatch):
+    monkeypatch.setattr(interleaved_read, "_MIN_PIECE_BYTES", 1 << 20)
+    monkeypatch.setattr(interleaved_read, "_MIN_SMALL_PIECE_BYTES", 500)
+    with open_reader(bucket_of(steady("a", 2, 1, 120)), tmp_path) as archive:
+        reached_ms = [T0_MS, T0_MS]
+        for _, event in interleave([archive.read("a", Selection())]).events():
+            if event and event.records:
+                reached_ms[event.partition] = event.records.timestamps[-1]
+                assert max(reached_ms) - min(reached_ms) <= 15_000
+    assert min(reached_ms) >= T0_MS + 119_000
+
+
 def test_failed_and_dropped_topics_do_not_end_the_others(tmp_path, monkeypatch):
     steps, error = plan._steps, CorruptFile("page", 0, "corrupt")
 

@@ -81,6 +81,10 @@ class PreparedBatch(NamedTuple):
     """They keep the memory of their whole block alive."""
     summary: Summary
 
+    @property
+    def codec(self) -> int:
+        return self.data[ATTRIBUTES_AT + 1] & CODEC_MASK if self.data else Codec.NONE
+
 
 class BatchBuilder:
     def __init__(self, partition: int, rules: BatchRules) -> None:
@@ -102,8 +106,7 @@ class BatchBuilder:
         """Yield the batches for the first *count* records."""
         for batch in batches:
             if batch.count > count:
-                codec = batch.data[ATTRIBUTES_AT + 1] & CODEC_MASK if batch.data else Codec.NONE
-                yield from self._encode(batch.records[:count], codec)
+                yield from self._encode(batch.records[:count], batch.codec)
                 return
             yield batch
             if not (count := count - batch.count):

@@ -5,8 +5,9 @@ never holds back records, so a partition that waits has no buffer.
 """
 
 import heapq
+import struct
 from collections import Counter, deque
-from collections.abc import Generator, Iterator, Sequence
+from collections.abc import Generator, Iterable, Iterator, Sequence
 from concurrent.futures import Future
 from contextlib import closing, suppress
 from dataclasses import dataclass, replace
@@ -14,6 +15,7 @@ from itertools import chain, islice, tee
 from operator import itemgetter
 
 from tierd.archive.records.batch_builder import BatchRules
+from tierd.archive.records.batch_decoder import to_int64
 from tierd.archive.records.downloads import ReadAhead
 from tierd.archive.records.events import UNREADABLE, Event, end_with_error
 from tierd.archive.records.pieces import BEFORE_ALL_MS, split_read
@@ -23,13 +25,21 @@ from tierd.archive.records.transactions import TransactionOutcomes
 from tierd.archive.segments.append_time import latest_plausible_ms
 from tierd.base.errors import RemoteUnavailable, TierdError
 from tierd.config.topic_settings import MIB
+from tierd.remote.byte_range import ByteRange
 from tierd.remote.transfer.task_group import TaskGroup
 
 _ALL_PIECES_BYTES = 8 * MIB
-"""One piece of each partition adds up to this, unless the limits below make them larger."""
+"""One piece of each partition adds up to this, unless the limits below apply. A sender can then fill its requests,
+which carry one batch of each partition, from a window of a few such rounds."""
 _MIN_PIECE_BYTES = MIB // 2
-_ALL_PIECES = 16_384
+_MIN_ALL_PIECES, _MIN_PARTITION_PIECES = 128, 25
+_MIN_SMALL_PIECE_BYTES = 16 << 10
+"""A small partition may span as much time as a large one. It gets smaller pieces, so that it has its share of the first
+number or the second, whichever is less."""
+_ALL_PIECES = 262_144
 """How many pieces one segment of each partition may have in all, which bounds their memory."""
+_PIECE = struct.Struct("5q")
+"""A piece that waits for its turn: its offsets, its byte range, and the bound for its timestamps."""
 _MIN_PIECE_ENTRIES = 8
 """Adjacent pieces share the batches of one index entry, which are downloaded twice."""
 _ALL_PLANNED_STEPS = 64
@@ -64,7 +74,7 @@ class _Partition:
             yield None
 
 
-_Pieces = list[tuple[SegmentRead, int]]
+_Pieces = Iterable[tuple[SegmentRead, int]]
 """Each with a bound for its timestamps."""
 _Turn = tuple[int, _Partition, Step | TierdError | None]
 """The time at which a step starts, its partition, and the step."""
@@ -176,7 +186,7 @@ class InterleavedRead:
         try:
             while self._is_wanted(partition):
                 more = islice(steps, max(_ALL_PLANNED_STEPS // partitions, 2) - len(planned))
-                planned.extend((step, self._start_split(step, group, partitions)) for step in more)
+                planned.extend((step, self._start_split(step, partition.plan, group, partitions)) for step in more)
                 if not planned:
                     break
                 step, pieces = planned.popleft()
@@ -197,17 +207,31 @@ class InterleavedRead:
             yield BEFORE_ALL_MS, partition, error
         yield BEFORE_ALL_MS, partition, None
 
-    def _start_split(self, step: Step, group: TaskGroup, partitions: int) -> Future[_Pieces] | None:
+    def _start_split(self, step: Step, plan: ReadPlan, group: TaskGroup, partitions: int) -> Future[_Pieces] | None:
         """Return None for a step that is too small to pay for the download of its segment's indexes."""
+        if not isinstance(step, SegmentRead):
+            return None
         piece_bytes = max(_ALL_PIECES_BYTES // partitions, _MIN_PIECE_BYTES)
-        if not isinstance(step, SegmentRead) or step.size_bytes <= 2 * max(piece_bytes, step.row.remote.indexes_bytes):
+        if 1 < partitions < _MIN_ALL_PIECES:
+            partition_bytes = step.size_bytes * (plan.stop - plan.start) // max(1, step.stop - step.start)  # estimated
+            pieces = min(_MIN_ALL_PIECES // partitions, _MIN_PARTITION_PIECES)
+            piece_bytes = min(piece_bytes, max(partition_bytes // pieces, _MIN_SMALL_PIECE_BYTES))
+        if step.size_bytes <= 2 * max(piece_bytes, step.row.remote.indexes_bytes):
             return None
         return group.submit(self._split, step, max(piece_bytes, step.size_bytes * partitions // _ALL_PIECES))
 
     def _split(self, read: SegmentRead, size_bytes: int) -> _Pieces:
         """Return the pieces of *read*, which share its progress. Runs in a task."""
         pieces = split_read(self._topics[0][0].bucket, read, size_bytes, size_bytes, _MIN_PIECE_ENTRIES, 1)
-        return [
-            (replace(piece, progress_bytes=(read.size_bytes + number) // len(pieces)), latest_ms)
-            for number, (piece, latest_ms) in enumerate(pieces)
-        ] or [(read, latest_record_ms(read.row.remote))]
+        rows = [
+            _PIECE.pack(piece.start, piece.stop, part.start, part.stop, to_int64(latest_ms, 0))
+            for piece, latest_ms in pieces
+            if (part := piece.byte_range) is not None
+        ]
+        return _unpack_pieces(read, b"".join(rows)) if rows else [(read, latest_record_ms(read.row.remote))]
+
+
+def _unpack_pieces(read: SegmentRead, rows: bytes) -> _Pieces:
+    for number, (start, stop, *part, latest_ms) in enumerate(_PIECE.iter_unpack(rows)):
+        share = (read.size_bytes + number) // (len(rows) // _PIECE.size)
+        yield replace(read, start=start, stop=stop, byte_range=ByteRange(*part), progress_bytes=share), latest_ms

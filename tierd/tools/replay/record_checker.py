@@ -97,7 +97,7 @@ class RecordChecker:
                 f"{self._locate(partition, records, records.keys.index(None))} has no key, which the compacted topic "
                 f"{target.name} rejects; set its cleanup.policy=delete"
             )
-        self._check_record_sizes(partition, records, [len(batch.data)])
+        self._check_record_sizes(partition, records, [len(batch.data)], batch.codec)
         self._partition_bytes[partition] += batch.size_bytes
         check_size(target, partition, self._partition_bytes[partition])
         return altered
@@ -138,7 +138,7 @@ class RecordChecker:
         largest_bytes += HEADER_BYTES + _MAX_RECORD_OVERHEAD_BYTES + 2 * _MAX_LENGTH_BYTES * len(names)
         if not self._is_compressed and (altered or largest_bytes > self._target.max_message_bytes):
             self._check_record_sizes(
-                partition, records, map(_batch_bytes, records.keys, records.values, records.headers)
+                partition, records, map(_batch_bytes, records.keys, records.values, records.headers), Codec.NONE
             )
 
     def _replace_timestamps(self, partition: int, records: RecordColumns, altered: Counter[str]) -> None:
@@ -166,15 +166,15 @@ class RecordChecker:
             self._reported.add(problem)
             self._warn(f"{self._locate(partition, records, index)} has {problem}")
 
-    def _check_record_sizes(self, partition: int, records: RecordColumns, sizes: Iterable[int]) -> None:
+    def _check_record_sizes(self, partition: int, records: RecordColumns, sizes: Iterable[int], codec: int) -> None:
         """*sizes* are those of batches with one record each. A prepared batch of several is never too large."""
         limit_bytes = self._target.max_message_bytes
         for index, size_bytes in enumerate(sizes):
             if size_bytes > limit_bytes:
+                hint = ", or compress with -X compression.type=zstd" if codec == Codec.NONE else ""
                 raise StartRefused(
                     f"{self._locate(partition, records, index)} needs {size_bytes} bytes, but topic "
-                    f"{self._target.name} has max.message.bytes={limit_bytes}; raise that setting, or compress with "
-                    "-X compression.type=zstd"
+                    f"{self._target.name} has max.message.bytes={limit_bytes}; raise that setting{hint}"
                 )
 
     def _locate(self, partition: int, records: RecordColumns, index: int) -> str:

@@ -301,6 +301,7 @@ class BatchProducer(Producer[Buffer]):
                     errors = {code: where for code, where in _find_errors(response).items() if code not in accepted}
                     self._coordinator = None if errors.keys() & _COORDINATOR_MOVED else found
                     if not errors:
+                        self.last_error = KafkaError(KafkaError._TIMED_OUT)
                         return response
                 for code, where in errors.items():
                     self._note_error(code, where)

@@ -213,6 +213,16 @@ def test_other_topics_continue_after_one_has_failed(replay, target):
     assert replay.is_exact("a", "b")
 
 
+def test_range_that_was_skipped_is_not_reported_as_the_end_of_its_partition(replay):
+    source = replay.add("a")
+    gap = source.fill(3, upload=False)
+    source.fill(3)
+    assert "earlier run" not in replay.text("--all", "--skip-missing", code=1).err
+    source.logs[0].upload(source.store, gap)
+    notes = replay.text("--all", code=1).err
+    assert ("has left these records out permanently: a-0" in notes, "a partition ends" in notes) == (True, False)
+
+
 def test_outage_of_the_bucket_ends_with_a_report(replay, monkeypatch):
     replay.add("_schemas", "a")
 
@@ -232,7 +242,8 @@ def test_sigterm_commits_the_transactions_of_all_topics(replay, monkeypatch):
         source.fill(3, start_ms=T0_MS + 10**6)
     sent = count(1)
     after_each_block(monkeypatch, lambda _: next(sent) == 2 and signal.raise_signal(signal.SIGTERM))
-    assert replay("--all", code=1)["error"] == "interrupted"
+    assert "resumes after the records that are committed" in (done := replay.text("--all", "--json", code=1)).err
+    assert json.loads(done.out)["error"] == "interrupted"
     assert [len(replay.target.read(replay.prefix + name)[0]) for name in "ab"] == [3, 3]
 
 

@@ -45,7 +45,7 @@ def test_names_and_patterns_select_topics(export):
     assert export.names("orders", "orders*", "Audit") == ["Audit", "orders", "orders-eu"]
     assert export.names("orders,Audit") == ["Audit", "orders"]
     assert export.names("--all", "--exclude-topic", "*-eu,_*") == ["Audit", "orders"]
-    assert export.names("Aud?t") == ["Audit"]
+    assert export.names("Aud?t") == export.names("Audit", "--exclude-topic", "debug-*") == ["Audit"]
     assert not export.out.exists()
 
 
@@ -99,6 +99,13 @@ def test_each_topic_is_an_export_of_its_own_and_a_failure_stops_no_other(export)
     assert {name: len(read_export(export.out / name)) for name in COUNTS} == COUNTS
 
 
+def test_topics_are_not_nested_in_the_export_of_one(export):
+    export("orders")
+    result = export("--all")
+    assert (result.code, "has the export of one topic" in result.err) == (4, True), result
+    assert not (export.out / "Audit").exists()
+
+
 @pytest.mark.parametrize(("error", "code"), [(RemoteUnavailable("outage"), 5), (DiskFull("outage"), 1)])
 def test_failure_of_the_bucket_or_disk_ends_the_run_with_a_report(export, monkeypatch, error, code):
     run = Exporter.run
@@ -124,5 +131,6 @@ def test_each_topic_has_a_prefix_in_a_bucket(export, minio_bucket, tmp_path, mon
     target = minio_bucket.with_prefix(tmp_path.name)
     words = ("orders*", *target.set_args, "--to", target.url, "--json")
     assert [json.loads(export(*words).out)["records"] for _ in range(2)] == [7, 0]
+    assert export(*words, "--to", f"{target.url}orders/").code == 4
     folders = [key.removeprefix(target.bucket.keys.prefix).split("/")[0] for key in target.objects()]
     assert sorted(folders) == ["orders", "orders", "orders-eu", "orders-eu"]

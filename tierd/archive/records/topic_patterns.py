@@ -1,6 +1,6 @@
 """Resolves the topic names and patterns of `tierd replay` and `tierd export`, by the rules of `tierd restore`."""
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 
 from tierd.archive.inventory.archive_contents import ArchiveContents
 from tierd.archive.records.archive_reader import ArchiveReader
@@ -25,8 +25,8 @@ def match_topics(
     """Return the topics that match *wanted*, or all if that is empty: `_schemas` first, and the others by name.
 
     One scan covers them all. No pattern matches a topic whose original name *is_reserved*. *warn* receives a note for
-    each matching topic that is not returned, unless it is *excluded*. Raises UsageError if a name or pattern matches
-    nothing, StartRefused if the archive has no topics, and RemoteUnavailable.
+    each matching topic that is not returned, unless it is *excluded*. Raises UsageError if a name or wanted pattern
+    matches nothing, StartRefused if the archive has no topics, and RemoteUnavailable.
     """
     names = [text for text in wanted if not is_pattern(text)]
     patterns = [text for text in wanted if is_pattern(text)] if wanted else ["*"]
@@ -47,11 +47,21 @@ def match_topics(
     if not (wanted or chosen):
         archive._require_archive()
         raise StartRefused(f"{bucket.url} contains no topic to read; `tierd ls` lists its contents")
-    if unknown := find_unmatched(patterns, chosen) + find_unmatched(excluded, {*contents.readable, *omitted}):
+    if unknown := find_unmatched(patterns, chosen):
         raise UsageError(f"{bucket.url} has no topic that matches {unknown[0]!r}; `tierd ls` lists its topics")
+    _check_excluded(excluded, {*contents.readable, *omitted}, warn)
     if not (kept := [topic for name, topic in chosen.items() if not matches_any(name, excluded)]):
         raise UsageError("--exclude-topic leaves no topic")
     return sorted(kept, key=lambda topic: (topic.name != _SCHEMAS_TOPIC, topic.name))
+
+
+def _check_excluded(excluded: Sequence[str], known: Collection[str], warn: Callable[[str], None]) -> None:
+    """A name without a match is probably misspelled. A pattern without one must not stop a scheduled command."""
+    for text in find_unmatched(excluded, known):
+        message = f"--exclude-topic: the archive has no topic that matches {text!r}"
+        if not is_pattern(text):
+            raise UsageError(f"{message}; `tierd ls` lists its topics")
+        warn(message)
 
 
 def _explain_unreadable(contents: ArchiveContents) -> Iterator[tuple[str, str]]:

@@ -55,6 +55,20 @@ def open_export_bucket(
         yield target
 
 
+def has_export(location: BucketLocation, settings: RemoteSettings) -> bool:
+    """Whether the prefix has the export of one topic."""
+    with open_bucket(str(location), settings, PosixDisk(), SystemClock(), writable=False) as bucket:
+        try:
+            return any(bucket.store.list(bucket.keys.prefix + PROGRESS))
+        except RemoteUnavailable as error:
+            raise _name_target(bucket.url, error) from error
+
+
+def _name_target(url: str, error: RemoteUnavailable) -> RemoteUnavailable:
+    """The command uses two buckets, and the store's message names neither."""
+    return type(error)(f"cannot export to {url}: {error}")
+
+
 class ExportBucket(ExportTarget):
     kind = "prefix"
 
@@ -70,8 +84,8 @@ class ExportBucket(ExportTarget):
     def load(self) -> None:
         try:
             super().load()
-        except RemoteUnavailable as error:  # the command uses two buckets, and the store's message names neither
-            raise type(error)(f"cannot export to {self.location}: {error}") from error
+        except RemoteUnavailable as error:
+            raise _name_target(self.location, error) from error
         except TierdError:
             if self._head_progress() != self._etag:  # the listing is newer than the progress that was read
                 raise self._conflict() from None

@@ -51,6 +51,8 @@ class ReplayResult:
     altered: Counter[str] = field(default_factory=Counter)
     missing: list[MissingRecords] = field(default_factory=list)
     """Like `altered`, this includes earlier runs."""
+    skipped_earlier: Sequence[MissingRecords] = ()
+    """The part of `missing` that earlier runs have left out permanently."""
     groups: list[GroupResult] = field(default_factory=list)
     not_covered: Sequence[NotCovered] = ()
 

@@ -13,6 +13,7 @@ from tierd.base.text import counted
 from tierd.remote.status.failures import printable
 from tierd.remote.status.views import ArchivedTopic
 from tierd.tools.replay.progress import Progress, ReplayKey, TargetHistory
+from tierd.tools.replay.target_policy import RENAME_TARGET
 
 _MAX_LISTED = 3
 _MAX_SELECTION_CHARS = 10_000
@@ -25,7 +26,7 @@ def check_not_truncated(key: ReplayKey, progress: Progress, end_offsets: Mapping
         if (end := end_offsets.get(span.partition, 0)) < span.target_stop:
             raise StartRefused(
                 f"{key.target}-{span.partition} ends at offset {end}, but this replay has written up to "
-                f"{span.target_stop}: the topic was truncated or replaced; delete it, or use --to-topic"
+                f"{span.target_stop}: the topic was truncated or replaced; delete it, or {RENAME_TARGET}"
             )
 
 
@@ -73,10 +74,15 @@ def explain_not_empty(
     ends = [other.selection.until_ms for other in earlier]
     if ends and None not in ends:
         text += f". To add the later records, use `--since {_format_time(max(filter(None, ends), default=0))} --append`"
+    if replays and not earlier:
+        text += (
+            ". Its records are those of another archived topic, as when the source was deleted and created again; "
+            f"to replace them, delete {key.target} in the target cluster"
+        )
     for topic in namesakes:
         if any(other.topic_id == str(topic.topic_id) for other in replays):
             text += f". To resume the replay of another topic of that name, use `tierd replay {topic.name}`"
-            text += f"; to replace that topic with this one, delete {key.target} in the target cluster"
+            text += ", with --include-deleted if that was deleted"
     return StartRefused(text)
 
 

@@ -75,7 +75,7 @@ def find_resumed(
 def explain_self_replay(target: str, older: Collection[ArchivedTopic], deleted_ids: Collection[object]) -> StartRefused:
     text = (
         f"the source is the target topic {target} itself, so the replay would duplicate its records; "
-        "--to-topic names another target"
+        "--to-topic or --topic-prefix names another target"
     )
     commands = [
         f"`tierd replay {topic.name}{' --include-deleted' if topic.topic_id in deleted_ids else ''}`" for topic in older

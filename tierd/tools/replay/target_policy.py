@@ -8,6 +8,7 @@ from tierd.archive.records.selection import Selection
 from tierd.base.errors import StartRefused
 from tierd.base.text import counted
 
+RENAME_TARGET = "choose another target with --to-topic or --topic-prefix"
 _LONG_MAX = 2**63 - 1
 _KAFKA_MAX_MESSAGE_BYTES = 1_048_588
 _POLICY = "cleanup.policy"
@@ -78,12 +79,12 @@ def check_target(target: TargetTopic, plans: list[ReadPlan], selection: Selectio
     if target.partitions < needed:
         raise StartRefused(
             f"topic {target.name} has {counted(target.partitions, 'partition')}, but the records keep their partition "
-            f"and need {needed}; add partitions, select fewer with --partition, or use --to-topic"
+            f"and need {needed}; add partitions to it, select fewer, or {RENAME_TARGET}"
         )
     if target.settings.get("message.timestamp.type") == "LogAppendTime":
         raise StartRefused(
             f"topic {target.name} has message.timestamp.type=LogAppendTime, which would replace every timestamp; "
-            "set it to CreateTime, or use --to-topic"
+            f"set it to CreateTime, or {RENAME_TARGET}"
         )
     for plan in plans if target.retention_bytes is not None else ():  # measuring lists the selected segments
         check_size(target, plan.log.partition, _fully_selected_bytes(plan, selection))

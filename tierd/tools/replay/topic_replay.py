@@ -100,6 +100,7 @@ class TopicReplay:
             self._context.cut.appended.add(self.source.name)
         result.earlier_records, result.altered = progress.records, progress.altered.copy()
         result.missing, self._earlier_bytes = list(progress.skipped), sum(span.size_bytes for span in progress.spans)
+        result.skipped_earlier = tuple(progress.skipped)
         result.is_restarted |= history.is_restarted
         if progress.checkpoints:
             if selection.limit is not None:

@@ -19,7 +19,7 @@ from tierd.archive.records.reader import RecordReader
 from tierd.archive.records.selection import Selection
 from tierd.archive.records.topic_patterns import match_topics
 from tierd.base.clock import SystemClock, format_utc
-from tierd.base.errors import DiskFull, RemoteUnavailable, TierdError, UsageError
+from tierd.base.errors import DiskFull, RemoteUnavailable, StartRefused, TierdError, UsageError
 from tierd.base.exit_codes import Exit, exit_code_for
 from tierd.base.text import counted
 from tierd.cli.commands.export.report import TopicResult, report_topic, report_topics
@@ -39,6 +39,7 @@ from tierd.tools.export.export_directory import open_export_directory
 from tierd.tools.export.export_target import ExportTarget
 from tierd.tools.export.exporter import Exporter, plan_remaining
 from tierd.tools.export.file_encoders import FileContents, FileFormat, load_encoder
+from tierd.tools.export.file_names import PROGRESS
 from tierd.tools.export.progress import FLAG, Commit, ExportJob, required_version
 from tierd.tools.export.record_formats import Encoding
 
@@ -106,6 +107,8 @@ def _export_topics(
 ) -> Exit:
     """Continue after the error of a topic, unless it would affect all. Either way, print the report."""
     found = match_topics(archive.reader, topics.wanted, topics.excluded, partial(print_message, "note"))
+    if _has_export(to, archive):
+        raise StartRefused(f"{to} has the export of one topic, which folders of others would mix with; choose another")
     url, code = archive.reader.inventory.bucket.url, Exit.DONE
     outcomes: dict[str, TopicResult | str | None] = dict.fromkeys(topic.name for topic in found)
     with progress_bars() as bars:
@@ -183,6 +186,14 @@ def _check_bucket_target(to: Path | BucketLocation, archive_url: str, file_bytes
         raise UsageError("--file-size is at most 1GiB for a bucket, because each file is sent in one request")
     if (to.scheme, to.bucket) == (source.scheme, source.bucket) and to.prefix.startswith(source.prefix):
         raise UsageError(f"--to {to} is inside the archive {archive_url}; export to a prefix outside it")
+
+
+def _has_export(to: Path | BucketLocation, archive: Archive) -> bool:
+    if isinstance(to, Path):
+        return (to / PROGRESS).exists()
+    from tierd.tools.export.export_bucket import has_export  # boto3 is slow to import
+
+    return has_export(to, archive._settings.remote)
 
 
 def _open_target(

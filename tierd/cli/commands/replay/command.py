@@ -115,7 +115,13 @@ def replay(archive: Archive, /, *, topics: TopicArguments, selection: Selection,
     with stoppable_group(reader.inventory.bucket) as (bucket, group), progress_display(request, clock) as show:
         metadata = None if cut else group.submit(read_metadata, bucket, selection.until_ms)  # during the scan
         results = _choose_topics(reader, topics, values, warn)
-        is_started = Replayer(ReplayContext(reader, cluster, request, cut, metadata, clock, warn), show).run(results)
+        replayer = Replayer(ReplayContext(reader, cluster, request, cut, metadata, clock, warn), show)
+        try:
+            is_started = replayer.run(results)
+        except KeyboardInterrupt:
+            if not request.dry_run:
+                warn("the same command resumes after the records that are committed")
+            raise
     if topics.single and (error := results[0].error) is not None:
         raise error
     if not is_started:

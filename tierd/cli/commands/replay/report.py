@@ -24,6 +24,7 @@ if TYPE_CHECKING:
 
 _MAX_ROWS = 30
 _DONE = (GroupOutcome.SET, GroupOutcome.UNCHANGED)
+_SKIPPED = "an earlier run with --skip-missing has left these records out permanently: "
 _STOPPED = "the replay is incomplete; a partition ends at its first missing record unless --skip-missing is given"
 _GROUP_OUTCOMES = {
     GroupOutcome.SET: "set",
@@ -78,9 +79,9 @@ class Report:
     def _describe_problems(self) -> Iterator[str]:
         results = self.results
         yield from _describe_errors(results)
-        missing = [str(item) for result in results for item in result.missing]
-        yield from missing
-        if missing and not self.request.skip_missing:
+        missing = [(item, item in result.skipped_earlier) for result in results for item in result.missing]
+        yield from (f"{_SKIPPED if is_earlier else ''}{item}" for item, is_earlier in missing)
+        if not (self.request.skip_missing or all(is_earlier for _, is_earlier in missing)):
             yield _STOPPED
         for kind, description in ALTERATIONS.items():
             if count := sum(result.altered[kind] for result in results):

@@ -168,7 +168,7 @@ def test_lost_connections_duplicate_nothing(secured, target, monkeypatch):
 
     monkeypatch.setattr(broker_connection._Stream, "exchange", drop_response)
     monkeypatch.setattr(producer_client, "BACKOFF_S", 0.001)
-    monkeypatch.setattr(topic_writer, "_MAX_CHECKPOINT_ENTRIES", 8)
+    monkeypatch.setattr(topic_writer, "_MAX_CHECKPOINT_ENTRIES", 18)
     with Run(target, secured.librdkafka("SASL", "PLAIN"), address=secured.address("SASL")) as run:
         assert run.writer.librdkafka_property is None
         topics = {(name := run.create()): run.open(name, {0: range(0, 999, 40)}) for _ in range(2)}

@@ -36,6 +36,8 @@ _SMALL_BYTES: dict[int, int] = {
 time than compressing this many bytes again."""
 _MAX_GROWTH = 1.03
 """Merging lengthens the offset and timestamp deltas, which matters for tiny records."""
+_FAST_LEVEL = 1
+"""The compression level that is tried first. It suffices after most merges and filters."""
 _MAX_ENCODED_RATIO = 3
 """Of the encoded size of uncompressed records to `Summary.size_bytes`."""
 _BY_RATIO = (Codec.NONE, Codec.SNAPPY, Codec.LZ4, Codec.GZIP, Codec.ZSTD)
@@ -148,15 +150,19 @@ class BatchBuilder:
         if stop - start == 1 and (whole := self._keep(stored, start)):
             return (whole,)
         codecs = {attributes & CODEC_MASK for attributes in set(stored.attributes[start:stop])}
-        batches = self._encode(records, next((codec for codec in _BY_RATIO[::-1] if codec in codecs), Codec.NONE))
+        codec = next((codec for codec in _BY_RATIO[::-1] if codec in codecs), Codec.NONE)
         if self._rules.is_paced:
-            return batches
-        merged, max_bytes = list(batches), _MAX_GROWTH * sum(stored.sizes[start:stop])
-        if len(merged) >= stop - start or sum(len(batch.data) for batch in merged) <= max_bytes:
+            return self._encode(records, codec)
+        max_bytes = _MAX_GROWTH * sum(stored.sizes[start:stop])
+        for level in (_FAST_LEVEL, None) if codec in (Codec.GZIP, Codec.ZSTD) else (None,):
+            merged = list(self._encode(records, codec, level))
+            if sum(len(batch.data) for batch in merged) <= max_bytes:
+                return merged
+        if len(merged) >= stop - start:
             return merged
         return [*self._merge(stored, start, middle := (start + stop) // 2), *self._merge(stored, middle, stop)]
 
-    def _encode(self, records: RecordColumns, codec: int) -> Iterator[PreparedBatch]:
+    def _encode(self, records: RecordColumns, codec: int, level: int | None = None) -> Iterator[PreparedBatch]:
         """Yield the non-empty *records* in as few batches as the rules allow."""
         offsets, count, cuts = view_offsets(records), len(records), self._cuts
         inner = cuts[bisect_right(cuts, offsets[0]) : bisect_right(cuts, offsets[-1])]
@@ -165,14 +171,14 @@ class BatchBuilder:
             slices = self._count_slices(count, summary, codec)
             if slices == 1 and self._rules.encodes:
                 replaced = self._replace_zero(records, summary)
-                data = _encode_batch(replaced or records, summarize(replaced) if replaced else summary, codec)
+                data = _encode_batch(replaced or records, summarize(replaced) if replaced else summary, codec, level)
                 slices = min(count, ceil(len(data) / max(1, self._rules.max_bytes)))
             if slices == 1:
                 yield self._describe(records, summary, data)
                 return
             starts = {count * number // slices for number in range(1, slices)}
         for start, stop in pairwise([0, *sorted(starts), count]):
-            yield from self._encode(records[start:stop], codec)
+            yield from self._encode(records[start:stop], codec, level)
 
     def _replace_zero(self, records: RecordColumns, summary: Summary) -> RecordColumns | None:
         """Return a copy of *records* if `BatchRules.now_ms` changes any."""
@@ -220,8 +226,8 @@ class _StoredBatches:
         return self._records[first : None if stop == self.stop else bisect_left(self._offsets, self._bases[stop])]
 
 
-def _encode_batch(records: RecordColumns, summary: Summary, codec: int) -> bytes:
-    payload, count = compress(codec, encode_payload(records, summary.first_ms)), len(records)
+def _encode_batch(records: RecordColumns, summary: Summary, codec: int, level: int | None) -> bytes:
+    payload, count = compress(codec, encode_payload(records, summary.first_ms), level=level), len(records)
     # The sum of a stored base timestamp and delta can exceed 64 bits. Java wraps it.
     first_ms, max_ms = ((time_ms + 2**63) % 2**64 - 2**63 for time_ms in (summary.first_ms, summary.largest_ms))
     header = BatchHeader(

@@ -90,7 +90,7 @@ class BatchDecoder:
     def decode(self, steps: Iterator[BatchRun | MissingRecords]) -> Iterator[Event]:
         """Yield the events of *steps* in order. The number of runs in progress grows with those that were delivered."""
         pending: deque[tuple[_Step, Future[_Part] | None]] = deque()
-        depth = 0
+        depth = 0 if self._builder is None else 2  # a sender reads many short pieces, and each to its end
         try:
             for step in end_with_error(steps):
                 pending.append((step, self._submit(step) if depth and _THREADS > 1 else None))

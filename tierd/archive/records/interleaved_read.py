@@ -32,7 +32,7 @@ _ALL_PIECES_BYTES = 8 * MIB
 """One piece of each partition adds up to this, unless the limits below apply. A sender can then fill its requests,
 which carry one batch of each partition, from a window of a few such rounds."""
 _MIN_PIECE_BYTES = MIB // 2
-_MIN_ALL_PIECES, _MIN_PARTITION_PIECES = 128, 25
+_MIN_ALL_PIECES, _MIN_PARTITION_PIECES = 64, 25
 _MIN_SMALL_PIECE_BYTES = 16 << 10
 """A small partition may span as much time as a large one. It gets smaller pieces, so that it has its share of the first
 number or the second, whichever is less."""

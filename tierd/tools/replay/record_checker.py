@@ -11,7 +11,7 @@ from enum import StrEnum
 from math import inf
 
 from tierd.archive.records.batch_builder import BatchRules, PreparedBatch
-from tierd.base.clock import Clock
+from tierd.base.clock import Clock, format_timestamp
 from tierd.base.errors import StartRefused
 from tierd.storage.format.batch_header import HEADER_BYTES, NO_TIMESTAMP
 from tierd.storage.format.compression import Codec
@@ -114,7 +114,7 @@ class RecordChecker:
             effect = "delete it at once" if setting == "retention.ms" else "reject it"
             direction, option = ("past", "--since") if time_ms < now_ms else ("future", "--until")
             raise StartRefused(
-                f"{record} has timestamp {time_ms}, {abs(time_ms - now_ms)} ms in the {direction}, "
+                f"{record} has timestamp {format_timestamp(time_ms)}, which is too far in the {direction}, "
                 f"so topic {target.name} with {setting}={limit_ms} would {effect}; raise that setting, or select "
                 f"records with {option}"
             )

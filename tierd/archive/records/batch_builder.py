@@ -101,7 +101,9 @@ class BatchBuilder:
             return ()
         if not self._rules.encodes:
             return self._encode(records, Codec.NONE)
-        batches = self._keep_or_merge(_StoredBatches(records, data, entries))
+        stored = _StoredBatches(records, data, entries)
+        is_thinned = 2 * len(records) < sum(stored.counts[stored.start + 1 : stored.stop - 1])  # so few are complete
+        batches = self._merge(stored, stored.start, stored.stop) if is_thinned else self._keep_or_merge(stored)
         return batches if self._rules.is_paced else list(batches)
 
     def truncate(self, batches: Iterable[PreparedBatch], count: int) -> Iterator[PreparedBatch]:
@@ -211,6 +213,7 @@ class _StoredBatches:
         self._records, self._offsets, self._data = records, view_offsets(records), data
         self._fields = fields = memoryview(entries).cast("q")
         self._bases, self.sizes, self.attributes, self._positions = (fields[at::_ENTRY_FIELDS] for at in (0, 1, 5, 14))
+        self.counts = fields[12::_ENTRY_FIELDS]
         self.start = max(0, bisect_right(self._bases, self._offsets[0]) - 1)
         self.stop = max(self.start + 1, bisect_right(self._bases, self._offsets[-1]))
 

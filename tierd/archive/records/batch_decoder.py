@@ -82,8 +82,8 @@ class BatchDecoder:
         self._formatter, self._describe_corruption = formatter, describe_corruption
         self._pattern = None if selection.grep is None else _compile_pattern(selection.grep)
         self._builder = None if rules is None else BatchBuilder(partition, rules)
-        self.run_bytes = block_bytes // 8
-        """The size of a run that is expected to fill one block."""
+        self.run_bytes = block_bytes // 8 if rules is None else block_bytes * 3 // 8
+        """The size of a run that is expected to fill one block. A sender's pieces are too short to learn it."""
         self._last_bytes = 0
         """The size of the last run and of its records."""
 

@@ -25,6 +25,7 @@ from tierd.tools.replay import pacing, topic_writer, writer
 from tierd.tools.replay.pacing import RateLimit
 from tierd.tools.replay.progress import Progress, ReplayKey, parse_history
 from tierd.tools.replay.target_cluster import TargetCluster, TargetError
+from tierd.tools.replay.target_records import read_progress
 from tierd.tools.replay.writer import Writer
 from tierd.wire.api_versions import ApiKey
 from tierd.wire.errors import ErrorCode
@@ -95,7 +96,7 @@ class Run:
         }
 
     def stored(self, name):
-        records = self.cluster.read_progress(self.describe(PROGRESS), [name])[name]
+        records = read_progress(self.cluster, self.describe(PROGRESS), [name])[name]
         return parse_history(records, name, self.describe(name).topic_id, is_unwritten=False).replays.get(key_of(name))
 
     def assert_exact(self, name, topic):
@@ -151,7 +152,7 @@ def test_old_checkpoints_are_replaced_by_a_summary(target, properties, monkeypat
     assert [span[1:4] for span in stored.spans[:2]] == [(0, 4, 0), (4, stored.spans[1].source_stop, offsets[4])]
 
     def count_stored():
-        return sum(map(bool, dict(run.cluster.read_progress(run.describe(PROGRESS), [name])[name]).values()))
+        return len(read_progress(run.cluster, run.describe(PROGRESS), [name])[name])
 
     until("the replaced ones are deleted", lambda: count_stored() == stored.checkpoints - stored.first_checkpoint < 10)
 

@@ -168,7 +168,7 @@ def test_later_run_is_refused_only_if_the_transaction_was_committed(tmp_path, ab
     if abort:
         target.replay("plain")
     else:
-        with pytest.raises(StartRefused, match=r"a-0: an earlier run .* left out the transaction at offset 0"):
+        with pytest.raises(StartRefused, match=r"an earlier run .* left out the transaction at offset 0 of a-0,"):
             target.replay("plain")
     assert target.offsets["a"] == ([1, 3] if abort else [1])
 

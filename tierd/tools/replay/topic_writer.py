@@ -176,7 +176,8 @@ class TopicWriter:
             raise failure from None
         finally:
             with suppress(KafkaException, TimeoutError):
-                await asyncio.wait_for(self._producer.close(), _ABORT_TIMEOUT_S)
+                async with asyncio.timeout(_ABORT_TIMEOUT_S):
+                    await self._producer.close()
             self._context.window.close(self)
             self._queue.clear()
 

@@ -28,7 +28,7 @@ from tierd.config.topic_settings import MIB
 from tierd.remote.byte_range import ByteRange
 from tierd.remote.transfer.task_group import TaskGroup
 
-_ALL_PIECES_BYTES = 8 * MIB
+_ALL_PIECES_BYTES = 16 * MIB
 """One piece of each partition adds up to this, unless the limits below apply. A sender can then fill its requests,
 which carry one batch of each partition, from a window of a few such rounds."""
 _MIN_PIECE_BYTES = MIB // 2

@@ -92,7 +92,8 @@ class Report:
             if item.translation is not None and not item.translation.is_exact:
                 yield (
                     f"group {item.source.group} may read records of {target}-{item.source.partition} again: "
-                    "another producer wrote between the replayed records, or the archive has changed since"
+                    "another producer or a retry wrote between the replayed records, their checkpoints were "
+                    "summarized, or the archive has changed since"
                 )
 
     def _summarize(self) -> Iterator[str]:

@@ -35,6 +35,11 @@ def collision_key(name: str) -> str:
     return name.replace(".", "_")
 
 
+def _is_pattern(text: str) -> bool:
+    """Whether *text* has a wildcard, so that it can match more than one name."""
+    return any(char in text for char in "*?[")
+
+
 def matches_any(topic: str, patterns: Iterable[str]) -> bool:
     """Whether *topic* matches one of the shell-style *patterns*. A topic name is a pattern that matches only itself."""
     return any(fnmatchcase(topic, pattern) for pattern in patterns)

@@ -142,13 +142,13 @@ class KafkaAdmin:
     def describe_topics(self, names: Collection[str]) -> dict[str, DescribedTopic | KafkaError]:
         """Unlike the metadata, the errors distinguish a topic that does not exist from one that is denied."""
         responses = self.open().describe_topics(TopicCollection(list(names)), request_timeout=self.timeout_s)
-        results = {name: _await_result(response) for name, response in responses.items()}
+        results = {name: attempt(response.result) for name, response in responses.items()}
         return {name: topic if isinstance(topic, KafkaError) else _summarize(topic) for name, topic in results.items()}
 
     def describe_configs(self, names: Collection[str]) -> dict[str, Mapping[str, ConfigEntry] | KafkaError]:
         resources = [ConfigResource(ConfigResource.Type.TOPIC, name) for name in names]
         responses = self.open().describe_configs(resources, request_timeout=self.timeout_s)
-        return {resource.name: _await_result(response) for resource, response in responses.items()}
+        return {resource.name: attempt(response.result) for resource, response in responses.items()}
 
     def list_offsets(
         self,
@@ -161,7 +161,7 @@ class KafkaAdmin:
         responses: dict[confluent_kafka.TopicPartition, Future[ListOffsetsResultInfo]] = {}
         while specs := {name: spec() for name in islice(remaining, _LIST_BATCH)}:
             responses |= self.open().list_offsets(specs, isolation_level=isolation, request_timeout=self.timeout_s)
-        return {TopicPartition(name.topic, name.partition): _await_result(item) for name, item in responses.items()}
+        return {TopicPartition(name.topic, name.partition): attempt(item.result) for name, item in responses.items()}
 
 
 def create_admin(properties: Mapping[str, str], timeout_s: float) -> KafkaAdmin:
@@ -171,6 +171,15 @@ def create_admin(properties: Mapping[str, str], timeout_s: float) -> KafkaAdmin:
 def describe_names(kind: str, names: Collection[str]) -> str:
     """Name the first of several topics or groups, and count the others."""
     return f"{kind} {printable(min(names))}" + (f" and {len(names) - 1} more" if len(names) > 1 else "")
+
+
+def attempt(function: Callable[..., T], *arguments: object) -> T | KafkaError:
+    """Call *function*, and return the error of a KafkaException instead of raising it."""
+    try:
+        return function(*arguments)
+    except KafkaException as failure:
+        error: KafkaError = failure.args[0]
+        return error
 
 
 def require(result: T | KafkaError) -> T:
@@ -187,14 +196,6 @@ def omit_errors(results: Mapping[TopicPartition, T | KafkaError]) -> dict[TopicP
 def to_uuid(topic_id: Any) -> Uuid:
     """Convert a topic id by its bits. The text form of confluent-kafka is not Kafka's: it has `+` and `/`."""
     return Uuid(struct.pack(">qq", topic_id.get_most_significant_bits(), topic_id.get_least_significant_bits()))
-
-
-def _await_result(response: Future[T]) -> T | KafkaError:
-    try:
-        return response.result()
-    except KafkaException as failure:
-        error: KafkaError = failure.args[0]
-        return error
 
 
 def _summarize(topic: Any) -> DescribedTopic:

@@ -89,7 +89,7 @@ class ArchiveReader:
                 found = self._find(contents, topics, name)
                 topics = {item.name: item for item in (found, *_deleted_namesakes(contents, found))}
             elif not topics:
-                self._require_archive()
+                self.require_archive()
             listing = list_topics(contents, [topics[key] for key in sorted(topics)], kafka_topics.result(), group)
         # The listing itself says that a topic was deleted or replaced, which is its end.
         deleted = (item for item in listing.topics if item.deleted_ms or item.kafka_deleted_ms or item.is_refetched)
@@ -152,12 +152,13 @@ class ArchiveReader:
             raise UsageError(deleted)
         others = {*list_topic_names(self.inventory.bucket), *topics}
         if not others:
-            self._require_archive()
+            self.require_archive()
         close = get_close_matches(name, others - {name}, n=1)
         hint = f"did you mean {close[0]}?" if close else "`tierd ls` lists its topics"
         raise UsageError(f"{self.inventory.bucket.url} has no topic {name!r}; {hint}")
 
-    def _require_archive(self) -> None:
+    def require_archive(self) -> None:
+        """Raise StartRefused if the last scan has found no archive."""
         if not self.inventory.has_owner:
             url = self.inventory.bucket.url
             raise StartRefused(f"{url} contains no archive; {advise_on_empty_location(url)}")

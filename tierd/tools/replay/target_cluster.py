@@ -15,7 +15,7 @@ from confluent_kafka.admin import ConfigEntry, ConfigResource, NewTopic, OffsetS
 from tierd.base import ids
 from tierd.base.clock import Clock
 from tierd.base.errors import TierdError
-from tierd.kafka_client.admin import DENIED, KafkaAdmin, require
+from tierd.kafka_client.admin import DENIED, KafkaAdmin, attempt, require
 from tierd.remote.status.failures import printable
 from tierd.tools.replay.target_policy import TargetTopic
 
@@ -245,15 +245,6 @@ def unless_error(outcome: T | TierdError) -> T:
     if isinstance(outcome, TierdError):
         raise outcome
     return outcome
-
-
-def attempt(function: Callable[..., T], *arguments: object) -> T | KafkaError:
-    """Call *function*, and return the error of a KafkaException instead of raising it."""
-    try:
-        return function(*arguments)
-    except KafkaException as failure:
-        error: KafkaError = failure.args[0]
-        return error
 
 
 def _values(entries: Mapping[str, ConfigEntry]) -> dict[str, str]:

@@ -6,9 +6,9 @@ from typing import Any, TypeVar
 
 from confluent_kafka import ConsumerGroupTopicPartitions, KafkaError, KafkaException, TopicPartition
 
-from tierd.kafka_client.admin import require
+from tierd.kafka_client.admin import attempt, require
 from tierd.kafka_client.group_offset_client import GroupOffset, GroupOffsetClient
-from tierd.tools.replay.target_cluster import TargetCluster, TargetError, attempt, only_result
+from tierd.tools.replay.target_cluster import TargetCluster, TargetError, only_result
 
 K = TypeVar("K")
 T = TypeVar("T")

@@ -11,9 +11,10 @@ from tierd.tools.replay.progress import ProgressRecord, ReplayKey, TargetHistory
 from tierd.tools.replay.target_cluster import TargetCluster
 from tierd.tools.replay.target_policy import TargetTopic, check_progress_topic
 from tierd.tools.replay.target_records import find_nonempty, read_progress
+from tierd.tools.replay.writer import TRANSACTION_TIMEOUT_MS
 
-_FOREIGN_TRANSACTION_WAIT_S = 90
-"""Kafka aborts the transaction of a killed replay at its first check after the timeout of 60 seconds."""
+_FOREIGN_TRANSACTION_WAIT_S = TRANSACTION_TIMEOUT_MS / 1000 + 30
+"""Kafka aborts the transaction of a killed replay at its first check after the timeout."""
 
 Namesakes = Callable[[ReplayKey], Iterable[ArchivedTopic]]
 

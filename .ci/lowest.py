@@ -24,7 +24,7 @@ def lowest(requirement: str) -> str:
 def main() -> int:
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     extras = project["optional-dependencies"]
-    declared = [*project["dependencies"], *extras["parquet"], *extras["schemas"]]
+    declared = [*project["dependencies"], *extras["azure"], *extras["parquet"], *extras["schemas"]]
     pinned = [lowest(requirement) for requirement in declared]
     print(*pinned, flush=True)
     with tempfile.TemporaryDirectory(prefix="tierd-lowest-") as directory:

@@ -6,6 +6,8 @@ RUN := $(VENV)/bin/python
 WORKERS ?= 3
 MINUTES ?= 10
 FUZZ_SCALE ?= 50
+# /dev/null installs the newest versions instead of the tested ones.
+CONSTRAINTS ?= constraints.txt
 RUNTIME := $(VENV)/.installed
 TEST := $(VENV)/.installed-test
 DEV := $(VENV)/.installed-dev
@@ -18,7 +20,8 @@ unexport PYTHONDONTWRITEBYTECODE
 PYTEST := PYTHONMALLOC=default $(RUN) -X dev -m pytest -q --tx "$(WORKERS)*popen//python=$(RUN) -X dev" \
 	--dist loadfile --no-loadscope-reorder
 
-.PHONY: demo test test-python test-integration check full chaos simulate bench peers fuzz fuzz-native docs package lowest clean
+.PHONY: demo test test-python test-integration check full chaos simulate bench peers fuzz fuzz-native docs package lowest \
+	constraints clean
 
 demo: $(RUNTIME)
 	$(RUN) -m tierd demo --mib 256
@@ -90,14 +93,18 @@ package: $(DEV)
 lowest: $(RUNTIME)
 	$(RUN) .ci/lowest.py
 
+constraints: $(DEV)
+	echo '# The versions with which tierd is tested. pip installs only the packages that it needs. Written by `make constraints`.' > constraints.txt
+	$(RUN) -m pip freeze --exclude tierd >> constraints.txt
+
 $(RUNTIME): REQUIREMENT := .
 $(TEST): REQUIREMENT := .[test]
 $(DEV): REQUIREMENT := .[dev]
-$(RUNTIME) $(TEST) $(DEV): pyproject.toml setup.py $(C_SOURCES)
+$(RUNTIME) $(TEST) $(DEV): pyproject.toml constraints.txt setup.py $(C_SOURCES)
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "tierd needs Python 3.11 or newer: make PYTHON=...")'
 	test -x $(RUN) || $(PYTHON) -m venv $(VENV)
 	rm -f tierd/native/*.so
-	if [ -t 1 ]; then quiet=; else quiet=-q; fi; $(RUN) -m pip install $$quiet --no-compile -e '$(REQUIREMENT)'
+	if [ -t 1 ]; then quiet=; else quiet=-q; fi; $(RUN) -m pip install $$quiet --no-compile -c $(CONSTRAINTS) -e '$(REQUIREMENT)'
 	touch $(sort $(RUNTIME) $@)
 
 clean:

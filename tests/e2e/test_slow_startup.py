@@ -1,10 +1,11 @@
-"""A long log recovery reports its progress, extends the systemd timeout and can be interrupted."""
+"""A slow startup reports its progress, extends the systemd timeout and can be interrupted."""
 
 import os
 import re
 import signal
 import socket
 import subprocess
+import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -13,6 +14,8 @@ import pytest
 
 from kit.builders.logs import batch
 from kit.clients import traffic
+from kit.harnesses.cli import tierd
+from kit.servers import fork_server
 from kit.servers.daemon import Daemon
 from tierd.storage.format.batch import assign_offset_and_epoch
 from tierd.storage.format.file_names import Suffix, segment_file
@@ -63,6 +66,30 @@ def test_long_startup_reports_progress_and_can_be_interrupted(tmp_path: Path) ->
         daemon.start()
         assert daemon.partition("much")["log_end"] == BATCHES
         assert daemon.stop() == 0
+
+
+@pytest.mark.parametrize("mode", ["own", "archive"])
+def test_scan_of_the_bucket_shows_in_status_and_can_be_interrupted(tmp_path, capsys, mode):
+    location = ["--state", str(tmp_path / "state"), *(["--data", str(tmp_path / "data")] if mode == "own" else [])]
+    with socket.create_server(("127.0.0.1", 0)) as bucket, (tmp_path / "log").open("w") as log:
+        bucket.settimeout(60)
+        env = {"AWS_ACCESS_KEY_ID": "id", "AWS_SECRET_ACCESS_KEY": "key", "AWS_REGION": "us-east-1"}
+        env["AWS_ENDPOINT_URL"] = f"http://127.0.0.1:{bucket.getsockname()[1]}"
+        options = ["--mode", mode, "--remote", "s3://bucket/", "--listen", "127.0.0.1:0", *location]
+        process = fork_server.popen(
+            [sys.executable, "-m", "tierd", "serve", *options], stderr=log, env=os.environ | env
+        )
+        try:
+            with process.stdout, bucket.accept()[0]:  # the request gets no response
+                process.send_signal(signal.SIGSTOP)  # otherwise the daemon would stop waiting for it
+                assert tierd(capsys, "status", *location).out.startswith("STARTING: ")
+                process.send_signal(signal.SIGTERM)
+                process.send_signal(signal.SIGCONT)
+                assert (process.wait(60), process.stdout.read()) == (0, "")
+        finally:
+            process.kill()
+    assert (tmp_path / "log").read_text().endswith("startup was interrupted while scanning the bucket\n")
+    assert tierd(capsys, "status", *location).out.startswith("STOPPED: ")
 
 
 def _has_pending(notifications: socket.socket) -> bool:

@@ -139,7 +139,7 @@ class _Daemon:
         broker: Broker
         tierer: TiererClient | None
         if not mode_of(self._settings).owns_logs:
-            broker, tierer = await assemble_read_only(self._storage)
+            broker, tierer = await assemble_read_only(self._storage, self._progress.interruptible_scan)
         else:
             broker, tierer = await self._assemble_broker()
         notice = explain_adopted(self._settings) if mode_of(self._settings).owns_logs else None
@@ -161,6 +161,7 @@ class _Daemon:
         try:
             address = await broker.start()
             await control.start()
+            self._storage.startup_marker.close()
             if http is not None:
                 host, port = await http.start()
                 log.info("health and metrics", extra={"listening": f"{host}:{port}"})
@@ -187,6 +188,7 @@ class _Daemon:
                 recover=self._recover,
                 apply_retention=self._apply_retention,
                 begin_phase=progress.begin_phase,
+                scan_context=progress.interruptible_scan,
             )
         )
         try:

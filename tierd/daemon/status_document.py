@@ -56,6 +56,7 @@ async def collect_status(
         _replace_effects(outage, document)
     return {
         **document,
+        "starting": False,
         "pause": None if pause is None else pause.row(),
         "mode": broker.settings.mode,
         "health": {"status": health.state.value, "reasons": list(health.reasons)},

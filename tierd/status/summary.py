@@ -42,6 +42,7 @@ class Verdict(StrEnum):
     FAILING = "failing"
     UNKNOWN = "unknown"
     """/health has no complaint yet, but a part of the status could not be obtained."""
+    STARTING = "starting"
     STOPPED = "stopped"
 
 
@@ -182,7 +183,7 @@ class Summary:
     @property
     def verdict(self) -> Verdict:
         if not self.document["running"]:
-            return Verdict.STOPPED
+            return Verdict.STARTING if self.document.get("starting") else Verdict.STOPPED
         status = (self.document.get("health") or {}).get("status") or Verdict.UNKNOWN
         return Verdict.UNKNOWN if status == Verdict.OK and self._is_tierer_unresponsive else Verdict(status)
 
@@ -260,7 +261,7 @@ class Summary:
         """Return the state of a topic or partition that has no problem and no blocked upload."""
         if not totals.is_tiered:
             return TopicState.UNTIERED
-        is_known = self.verdict not in (Verdict.STOPPED, Verdict.UNKNOWN) and not self._is_tierer_unresponsive
+        is_known = self.document["running"] and self.verdict is not Verdict.UNKNOWN and not self._is_tierer_unresponsive
         return TopicState.OK if is_known else TopicState.UNKNOWN
 
     def _add_problem(self, problem: Row) -> None:

@@ -81,7 +81,8 @@ def _format_banner(summary: Summary, width: int | None) -> Iterator[str]:
 
 def _format_verdict(summary: Summary) -> str:
     document = summary.document
-    facts = [f"tierd {document['version']}", "running" if document["running"] else "not running"]
+    state = "running" if document["running"] else "not serving yet" if document.get("starting") else "not running"
+    facts = [f"tierd {document['version']}", state]
     if document["claim"] == ClaimState.NONE:
         facts += [f"{summary.mode} mode"] if summary.mode else []  # these modes do not claim the bucket
     elif document["running"]:

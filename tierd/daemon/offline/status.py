@@ -1,4 +1,4 @@
-"""The `tierd status` document of a stopped daemon. Values that only a running daemon knows are None."""
+"""The `tierd status` document of a stopped or starting daemon. Values that only a running daemon knows are None."""
 
 import os
 import time
@@ -25,6 +25,7 @@ from tierd.config.state_files import ARCHIVE_DATA, PAUSED, REGISTRY, SET_ASIDE
 from tierd.config.topic_precedence import TopicDefaults, is_internal
 from tierd.daemon.offline.state_reader import STOPPED, StoredPartition, StoredState, open_catalog
 from tierd.daemon.remote_binding import with_stored_remote
+from tierd.daemon.startup.startup_marker import is_starting
 from tierd.mirror.saved_state import SavedState
 from tierd.status.mirror_progress import FetchState
 from tierd.storage.fs.node_and_topic_ids import read_identity
@@ -43,6 +44,7 @@ _UNKNOWN_KEYS = (
 
 def offline_status(settings: Settings) -> dict[str, object]:
     """Return the status document. Raise StartRefused if the registry or the catalog cannot be read."""
+    starting = is_starting(settings.state_dir)  # first, because the startup may end while the files are read
     state, mode = StoredState(settings), find_stored_mode(settings)
     if state.errors and len(state.errors) == len(state.directories):
         raise next(iter(state.errors.values()))
@@ -76,6 +78,7 @@ def offline_status(settings: Settings) -> dict[str, object]:
     return {
         "version": __version__,
         "running": False,
+        "starting": starting,
         "mode": mode.name,
         **dict.fromkeys(_UNKNOWN_KEYS),
         "conditions": _list_conditions(settings),

@@ -2,9 +2,11 @@
 
 import logging
 from collections.abc import Callable, Sequence
+from contextlib import AbstractAsyncContextManager, ExitStack, nullcontext
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
+from typing import TypeVar
 
 from tierd.archive.catalog.topic_state import TopicState
 from tierd.base.clock import Clock, SystemClock
@@ -28,14 +30,15 @@ from tierd.daemon.metadata_backups import MetadataBackupClient
 from tierd.daemon.startup import acl_recovery, disaster_recovery, mirror_marker
 from tierd.daemon.startup.data_directories import DataDirectories, open_registry
 from tierd.daemon.startup.promotion import Promotion, require_all_online
+from tierd.daemon.startup.startup_marker import mark_starting
 from tierd.daemon.startup.topic_id_lookup import TopicIdLookup, bucket_source, catalog_source, sibling_source
 from tierd.remote.status.views import ClaimState
 from tierd.storage.fs import ballast
 from tierd.storage.fs.posix_disk import PosixDisk, make_directory
 from tierd.storage.logdir.log_directory import LogDirectory
-from tierd.storage.segment.load_progress import OnProgress, no_progress
+from tierd.storage.segment.load_progress import LoadCancelled, OnProgress, no_progress
 from tierd.tierer.archive_session import ArchiveSession
-from tierd.tierer.client import ARCHIVE_COMMAND, COMMAND, WATCH_COMMAND, TiererClient
+from tierd.tierer.client import ARCHIVE_COMMAND, COMMAND, WATCH_COMMAND, Session, TiererClient
 from tierd.tierer.own_session import OwnSession
 from tierd.tierer.watch_session import WatchSession
 from tierd.tiering.model.mirror_options import mirror_options
@@ -44,6 +47,10 @@ from tierd.tiering.model.watch_options import watch_options
 from tierd.worker.client import LOW_PRIORITY_COMMAND, WorkerClient
 
 log = logging.getLogger(__name__)
+
+Opened = TypeVar("Opened")
+ScanContext = Callable[[], AbstractAsyncContextManager[None]]
+"""Returns the context in which the bucket is scanned. It may end the scan with LoadCancelled."""
 
 
 @dataclass(slots=True)
@@ -63,6 +70,8 @@ class LocalStorage:
     promote: bool = False
     """Whether a mirror's directories are opened in own mode. `open` clears it if they are promoted already."""
     recover: bool = False
+    startup_marker: ExitStack = field(default_factory=ExitStack, init=False)
+    """From `open` until this is closed, `tierd status` reports that the daemon is starting."""
     _directories: DataDirectories = field(init=False)
     _registry: Registry | None = None
 
@@ -103,6 +112,7 @@ class LocalStorage:
             raise StartRefused(
                 f"cannot create the state directory {self.settings.state_dir}: {error.strerror}; pass --state DIR"
             ) from error
+        self.startup_marker.enter_context(mark_starting(self.settings.state_dir))
         ballast.update_ballast(self.settings.state_dir)
         self._registry = open_registry(self.settings.state_dir / REGISTRY)
         self._directories.lock(self._lock, self._registry)
@@ -158,6 +168,7 @@ class LocalStorage:
 
     def close(self, *, clean: bool) -> None:
         """Try to close every directory, and raise the first error at the end."""
+        self.startup_marker.close()
         first_error: OSError | None = None
         for directory in self.directories:
             try:
@@ -178,6 +189,7 @@ async def assemble_own_mode(
     recover: bool = False,
     apply_retention: bool = False,
     begin_phase: Callable[[Callable[[], str]], None] = lambda text: None,
+    scan_context: ScanContext = nullcontext,
 ) -> tuple[Broker, TiererClient | None]:
     """Claim the bucket, start each log at or after its remote end offset, and build the broker.
 
@@ -223,7 +235,7 @@ async def assemble_own_mode(
         is_mirror=is_mirror,
         promotes=storage.promote,
     )
-    report = await tierer.start(OwnSession(tierer, callbacks, request))
+    report = await _start_tierer(tierer, OwnSession(tierer, callbacks, request), scan_context)
     remote_binding.record_remote(registry, settings.remote, claimed=report.claim.state is ClaimState.HELD)
     await _record_bucket_state(registry, partitions, callbacks, report)
     try:
@@ -248,6 +260,15 @@ async def assemble_own_mode(
         raise
     callbacks.begin_waiting()
     return broker, tierer
+
+
+async def _start_tierer(tierer: TiererClient, session: Session[Opened], scan_context: ScanContext) -> Opened:
+    try:
+        async with scan_context():
+            return await tierer.start(session)
+    except LoadCancelled:
+        await tierer.close()
+        raise
 
 
 async def _create_archived_topics(
@@ -323,7 +344,9 @@ def _describe_partition_start(partitions: PartitionManager) -> str:
     return f"starting partitions: {started} of {len(partitions)}"
 
 
-async def assemble_read_only(storage: LocalStorage) -> tuple[Broker, TiererClient]:
+async def assemble_read_only(
+    storage: LocalStorage, scan_context: ScanContext = nullcontext
+) -> tuple[Broker, TiererClient]:
     """Build the broker for archive mode or watch mode, without claiming the bucket.
 
     It serves the bucket's topics and, in watch mode, Kafka's local segments. Only its internal topics are writable.
@@ -338,9 +361,10 @@ async def assemble_read_only(storage: LocalStorage) -> tuple[Broker, TiererClien
         command=WATCH_COMMAND if mode_of(settings).reads_broker_files else storage.archive_command,
     )
     if mode_of(settings).reads_broker_files:
-        await tierer.start(WatchSession(tierer, WatchedTopics(partitions, directory)))
+        await _start_tierer(tierer, WatchSession(tierer, WatchedTopics(partitions, directory)), scan_context)
     else:
-        await tierer.start(ArchiveSession(tierer, ArchivedTopics(partitions, remote_only_log_factory(directory))))
+        topics = ArchivedTopics(partitions, remote_only_log_factory(directory))
+        await _start_tierer(tierer, ArchiveSession(tierer, topics), scan_context)
     remote_binding.store_remote(registry, settings.remote)
     try:
         local_epoch = max((partition.log.leader_epoch for partition in partitions), default=-1)

@@ -1,9 +1,10 @@
-"""Reports startup progress as systemd STATUS lines and log lines, and extends systemd's start timeout."""
+"""Reports startup progress to systemd and the log, extends systemd's start timeout, and interrupts slow phases."""
 
 import asyncio
 import logging
 import threading
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 
@@ -30,6 +31,7 @@ class StartupProgress:
         self._lock = threading.Lock()
         self._latest: dict[Path, LoadProgress] = {}
         self._stopped = False
+        self._scan: asyncio.Timeout | None = None
         self._describe: Callable[[], str] = self._describe_log_loading
 
     def begin_phase(self, text: Callable[[], str]) -> None:
@@ -44,8 +46,25 @@ class StartupProgress:
             self._latest[progress.directory] = progress
 
     def stop(self) -> None:
-        """Make the threads stop opening logs."""
+        """Make the threads stop opening logs, or cancel the scan of the bucket. Event loop thread only."""
+        if self._scan is not None and not self._stopped:
+            self._scan.reschedule(0)
         self._stopped = True
+
+    @asynccontextmanager
+    async def interruptible_scan(self) -> AsyncIterator[None]:
+        """Cancel the block on `stop`, and raise LoadCancelled. It must not write to the logs, which are closed next."""
+        if self._stopped:
+            raise LoadCancelled("startup was interrupted before scanning the bucket")
+        try:
+            async with asyncio.timeout(None) as self._scan:
+                yield
+        except TimeoutError:
+            if not self._stopped:
+                raise
+            raise LoadCancelled("startup was interrupted while scanning the bucket") from None
+        finally:
+            self._scan = None
 
     def text(self) -> str:
         """Return a one-line description of the progress, which is empty at first."""

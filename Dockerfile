@@ -1,0 +1,24 @@
+# docs/container.md describes this image. BASE can be any Debian 12 root file system.
+ARG BASE=debian:bookworm-slim
+
+FROM $BASE AS build
+RUN apt-get update && apt-get install -y --no-install-recommends ca-certificates gcc libc6-dev python3-dev python3-venv
+COPY . /src
+RUN python3 -m venv /opt/tierd \
+    && /opt/tierd/bin/pip install --no-cache-dir -c /src/constraints.txt '/src[azure,parquet,schemas]'
+
+FROM $BASE
+# Without a machine id, the host name identifies the daemon in its claim on the bucket.
+RUN apt-get update && apt-get install -y --no-install-recommends ca-certificates python3 tini \
+    && apt-get clean && rm -rf /var/lib/apt/lists/* /etc/machine-id \
+    && useradd --uid 10001 --user-group --home-dir /var/lib/tierd tierd \
+    && install -d -o tierd -g tierd -m 700 /var/lib/tierd
+COPY --from=build /opt/tierd /opt/tierd
+ENV PATH=/opt/tierd/bin:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin
+ENV TIERD_DATA=/var/lib/tierd/data TIERD_STATE=/var/lib/tierd/state
+USER 10001:10001
+# pip succeeds even if the C module does not compile.
+RUN python -c 'import sys; from tierd import native; sys.exit(native.unavailable_reason or native.load_codecs() or 0)'
+# As PID 1, tierd would miss a SIGTERM while Python starts, and would not reap the children of a crashed tierer.
+ENTRYPOINT ["tini", "--", "tierd"]
+CMD ["serve"]

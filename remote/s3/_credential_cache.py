@@ -9,7 +9,7 @@ import botocore.exceptions as boto
 from botocore.credentials import Credentials, RefreshableCredentials
 
 from tierd.base.clock import Clock
-from tierd.remote.errors import AccessRefused
+from tierd.remote._http.retry import CredentialsUnavailable
 from tierd.remote.s3._credential_sources import CredentialChain
 from tierd.remote.status.failures import printable
 
@@ -25,10 +25,6 @@ _SETTINGS_ERRORS = (
     boto.ProfileNotFound,
     boto.UnknownCredentialError,
 )
-
-
-class CredentialsUnavailable(AccessRefused):
-    """The source of the credentials has failed, so the request was not sent. It is retried like a network error."""
 
 
 @dataclass(slots=True)

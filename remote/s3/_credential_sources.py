@@ -15,9 +15,9 @@ from botocore.credentials import ProcessProvider, create_credential_resolver
 from botocore.parsers import ResponseParserError
 
 from tierd.base.clock import SystemClock
+from tierd.remote._http.watchdog import Watchdog
 from tierd.remote.errors import RemoteUnavailable, RequestTimedOut
 from tierd.remote.s3.connections import install_connection_classes
-from tierd.remote.s3.watchdog import Watchdog
 
 
 class CredentialChain(botocore.session.Session):

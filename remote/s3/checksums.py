@@ -7,8 +7,8 @@ from typing import Any
 from typing_extensions import Buffer
 
 from tierd.remote import crc
+from tierd.remote._http.request_body import verified_md5
 from tierd.remote.store import UploadData
-from tierd.remote.upload_data import verified_pieces
 
 
 def content_md5(body: Buffer) -> str:
@@ -24,10 +24,7 @@ def checksum_params(key: str, body: UploadData, crc32c: int, *, send_crc: bool, 
     """
     params = {"ChecksumCRC32C": crc.to_header(crc32c)} if send_crc else {}
     if send_md5 or not send_crc:
-        digest = hashlib.md5(usedforsecurity=False)
-        for piece in verified_pieces(key, body, crc32c):
-            digest.update(piece)
-        params["ContentMD5"] = base64.b64encode(digest.digest()).decode("ascii")
+        params["ContentMD5"] = verified_md5(key, body, crc32c)
     return params
 
 

@@ -1,10 +1,5 @@
-"""botocore connection classes that let `watchdog` abort stalled requests, and that reject truncated headers.
+"""botocore connection classes that let the watchdog abort stalled requests, and that reject truncated headers."""
 
-http.client treats the end of the stream as the end of the headers. A response cut off there would look like a success
-without an ETag, or like an empty listing.
-"""
-
-import http.client
 import threading
 from contextlib import suppress
 from pathlib import Path
@@ -13,66 +8,18 @@ from weakref import WeakKeyDictionary
 
 from botocore.awsrequest import AWSHTTPConnection, AWSHTTPConnectionPool, AWSHTTPSConnection, AWSHTTPSConnectionPool
 
-from tierd.remote.s3.watchdog import register_socket
+from tierd.remote._http.connections import WatchdogMixin
 
-_BLANK_LINES = (b"\r\n", b"\n")
 _LOADED_BUNDLES: WeakKeyDictionary[Any, str] = WeakKeyDictionary()
 """The CA bundle that has been loaded into each TLS context."""
 _LOADING = threading.Lock()
 
 
-class _LastLineReader:
-    """Wraps the stream that http.client reads headers from, and remembers the last line."""
-
-    def __init__(self, plain: Any) -> None:
-        self.plain = plain
-        self.last = b""
-
-    def readline(self, limit: int = -1) -> bytes:
-        line: bytes = self.plain.readline(limit)
-        self.last = line
-        return line
-
-    def close(self) -> None:
-        self.plain.close()
-
-
-class CompleteHeadersResponse(http.client.HTTPResponse):
-    """An HTTP response that raises RemoteDisconnected if its headers are truncated."""
-
-    def begin(self) -> None:
-        lines = _LastLineReader(self.fp)
-        self.fp: Any = lines
-        try:
-            super().begin()
-        finally:
-            if self.fp is lines:
-                self.fp = lines.plain
-        if lines.last not in _BLANK_LINES:
-            self.close()
-            raise http.client.RemoteDisconnected("the connection closed before the end of the response headers")
-
-
-class _WatchdogMixin:
-    """A mixin that registers the socket of this thread's request with the watchdog."""
-
-    sock: Any
-    response_class = CompleteHeadersResponse
-
-    def connect(self) -> None:
-        super().connect()  # type: ignore[misc]
-        register_socket(self.sock)
-
-    def request(self, *args: Any, **kwargs: Any) -> None:
-        register_socket(self.sock)
-        super().request(*args, **kwargs)  # type: ignore[misc]
-
-
-class _HttpConnection(_WatchdogMixin, AWSHTTPConnection):  # type: ignore[misc]
+class _HttpConnection(WatchdogMixin, AWSHTTPConnection):  # type: ignore[misc]
     """A watched HTTP connection."""
 
 
-class _HttpsConnection(_WatchdogMixin, AWSHTTPSConnection):  # type: ignore[misc]
+class _HttpsConnection(WatchdogMixin, AWSHTTPSConnection):  # type: ignore[misc]
     """A watched HTTPS connection. It loads the CA bundle into the pool's shared TLS context only once."""
 
     def connect(self) -> None:

@@ -20,17 +20,17 @@ from botocore.parsers import RestXMLParser
 from botocore.response import StreamingBody
 
 from tierd.base.clock import Clock
+from tierd.remote._http.request_body import S3Body, body_size
+from tierd.remote._http.watchdog import register_socket
 from tierd.remote.s3._credential_cache import CredentialCache
 from tierd.remote.s3.client import CONNECT_TIMEOUT_S, S3Options, make_client
 from tierd.remote.s3.hedge_policy import HedgePolicy
 from tierd.remote.s3.hedged_get import HedgedGet
 from tierd.remote.s3.http_connection import Connection, ConnectionPool, ResponseHead, poll_ready
 from tierd.remote.s3.operation_codec import OperationCodec
-from tierd.remote.s3.request_body import S3Body, body_size
 from tierd.remote.s3.request_defaults import RequestDefaults
 from tierd.remote.s3.responses import reject_html
 from tierd.remote.s3.route import Request, Route, RouteResolver
-from tierd.remote.s3.watchdog import register_socket
 from tierd.remote.transfer.priority import current_priority
 
 _OPERATIONS = ("get_object", "head_object", "put_object", "upload_part", "list_objects_v2")

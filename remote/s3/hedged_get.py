@@ -7,8 +7,8 @@ from contextlib import suppress
 
 from typing_extensions import Buffer
 
+from tierd.remote._http.watchdog import register_socket
 from tierd.remote.s3.http_connection import Connection, ConnectionPool, ResponseHead, poll_ready
-from tierd.remote.s3.watchdog import register_socket
 
 SendHedge = Callable[[str | None], Connection | None]
 """Sends the request again, with another Range header if one is given. Returns None if no hedge was sent."""

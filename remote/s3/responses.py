@@ -83,11 +83,6 @@ def etag_of(response: Mapping[str, Any]) -> str:
     return etag if etag.strip('"') else ""
 
 
-def is_same_etag(one: str, other: str) -> bool:
-    """Compare without quotes, which some servers omit in some responses."""
-    return one.strip('"') == other.strip('"')
-
-
 def http_headers(answer: Mapping[str, Any]) -> Mapping[str, str]:
     """Return the headers of a response or of `ClientError.response`, with lowercase names."""
     headers: Mapping[str, str] = answer.get("ResponseMetadata", {}).get("HTTPHeaders", {})

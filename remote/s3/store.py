@@ -10,7 +10,7 @@ import threading
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 from functools import partial
 from itertools import groupby, islice
 from types import MappingProxyType
@@ -22,6 +22,13 @@ from tierd.base.clock import Clock
 from tierd.base.errors import TierdError
 from tierd.config.s3 import CUSTOMER, FROZEN
 from tierd.remote import crc
+from tierd.remote._http.conditional_put import ConditionalPut, is_same_etag, read_current, retry_put
+from tierd.remote._http.endpoint_notice import EndpointNotice
+from tierd.remote._http.request_body import S3Body, body_size, create_upload_body
+from tierd.remote._http.response_body import range_ignored_error, stream_body
+from tierd.remote._http.retry import CredentialsUnavailable, Retrier, RetryPolicy
+from tierd.remote._http.server_clock import ServerClock
+from tierd.remote._http.watchdog import RETRY_WINDOW_TIMEOUTS, Watchdog, extend_deadline
 from tierd.remote.byte_range import http_range
 from tierd.remote.errors import (
     AccessRefused,
@@ -37,8 +44,7 @@ from tierd.remote.features.bucket_config import BucketConfig
 from tierd.remote.features.glacier import ColdObject, GlacierState, GlacierStatus
 from tierd.remote.features.versioning import ObjectVersion
 from tierd.remote.object_limits import check_object_size
-from tierd.remote.s3._credential_cache import CredentialCache, CredentialsUnavailable
-from tierd.remote.s3._endpoint_notice import EndpointNotice
+from tierd.remote.s3._credential_cache import CredentialCache
 from tierd.remote.s3.capabilities import S3Features, Support
 from tierd.remote.s3.checksums import checksum_params
 from tierd.remote.s3.client import S3Options
@@ -46,26 +52,21 @@ from tierd.remote.s3.credential_reloader import CredentialReloader, find_credent
 from tierd.remote.s3.direct_client import DirectClient
 from tierd.remote.s3.error_mapping import BODY_READ_ERRORS, NOT_CONFIGURED, _UnexplainedRefusal, map_error
 from tierd.remote.s3.hedge_policy import HedgePolicy
-from tierd.remote.s3.request_body import S3Body, body_size, create_upload_body
 from tierd.remote.s3.responses import (
     DeleteTarget,
     check_response,
     describe_object_lock,
     etag_of,
     http_headers,
-    is_same_etag,
     parse_delete_errors,
     parse_lifecycle_rules,
     parse_object_info,
     parse_versions,
     to_ms,
 )
-from tierd.remote.s3.retry import Retrier, RetryPolicy
-from tierd.remote.s3.server_clock import ServerClock
-from tierd.remote.s3.watchdog import RETRY_WINDOW_TIMEOUTS, Watchdog, extend_deadline
-from tierd.remote.store import PART_BYTES, PIECE_BYTES, DeleteOutcome, FileRange, ObjectInfo, UploadData, UploadInfo
+from tierd.remote.store import PART_BYTES, DeleteOutcome, ObjectInfo, UploadData, UploadInfo
 from tierd.remote.transfer.concurrency import ConcurrencyLimiter
-from tierd.remote.upload_data import size_of, verified_pieces
+from tierd.remote.upload_data import size_of
 from tierd.remote.wrappers.metering import UsageMeter
 from tierd.remote.wrappers.rate_limits import RateLimits
 
@@ -94,28 +95,8 @@ _SSE_C_HINT = (
 )
 
 
-@dataclass(frozen=True, slots=True)
-class PutRequest:
-    """The arguments of `ObjectStore.put`."""
-
-    key: str
-    body: UploadData
-    crc32c: int
-    metadata: Mapping[str, str] = field(default_factory=dict)
-    if_none_match: bool = False
-    if_match: str | None = None
-
-    def condition_holds(self, current: ObjectInfo | None) -> bool:
-        """Return whether the PUT's conditions hold for *current*, the object now stored under the key, if any."""
-        if self.if_none_match and current is not None:
-            return False
-        return self.if_match is None or (current is not None and is_same_etag(current.etag, self.if_match))
-
-    def has_content(self, content: bytes) -> bool:
-        """Return whether *content* equals the PUT's body."""
-        if not isinstance(self.body, FileRange):
-            return content == memoryview(self.body)
-        return content == b"".join(verified_pieces(self.key, self.body, self.crc32c))
+class PutRequest(ConditionalPut):
+    """The arguments of `ObjectStore.put`, with their form in an S3 request."""
 
     def condition_params(self, features: S3Features) -> dict[str, str]:
         params = {}
@@ -175,7 +156,8 @@ class S3Store:
         self.retrier = Retrier(policy, clock, limiter=self._limiter)
         self._watchdog = Watchdog(clock, options.timeout_ms)
         self._requests_lock = threading.Lock()
-        self._notice = EndpointNotice(self.client.meta.endpoint_url)
+        self._endpoint_url = self.client.meta.endpoint_url
+        self._notice = EndpointNotice(self._endpoint_url)
         self._credentials = CredentialReloader(find_credential_files(options, os.environ), self.renew, clock=clock)
         self._credentials.start()
 
@@ -210,58 +192,25 @@ class S3Store:
         if request.if_match == "" and features.if_match is Support.ENFORCED:
             raise PreconditionFailed(request.key, "the object's ETag is unknown; read the object again")
         if any(support is not Support.ENFORCED for support in used):
-            current, _ = self._read_current(request.key)
+            current, _ = read_current(self, request.key)
             if not request.condition_holds(current):
                 raise PreconditionFailed(request.key, "the condition does not hold")
         return self.send_put(request, features, confirm_conflict=True)
 
     def send_put(self, request: PutRequest, features: S3Features, *, confirm_conflict: bool) -> ObjectInfo:
-        """Send a PUT in the form given by *features*, with retries.
-
-        With *confirm_conflict*, a 412 is reported as PreconditionFailed only if a read confirms that the condition does
-        not hold. Otherwise it is no evidence of another writer, and counts as a transient error.
-        """
+        """Send a PUT in the form given by *features*. See `retry_put`."""
         key = request.key
         params: dict[str, Any] = {"Key": key, "Metadata": dict(request.metadata), **request.condition_params(features)}
         params |= checksum_params(
             key, request.body, request.crc32c, send_crc=features.put_checksums, send_md5=features.put_md5
         )
 
-        def attempt(failures: int) -> ObjectInfo:
+        def send() -> ObjectInfo:
             body = create_upload_body(key, request.body, request.crc32c, self.limits)
-            try:
-                response = self.call(key, self.client.put_object, Body=body, **params)
-            except (PreconditionFailed, NotFound) as error:  # AWS answers If-Match on a missing key with NoSuchKey
-                if failures or confirm_conflict:
-                    current, content = self._read_current(key)
-                    if failures and current is not None and self._has_body_of(request, current, content):
-                        return current  # an earlier attempt succeeded, and its response was lost
-                    if confirm_conflict and request.condition_holds(current):
-                        raise RemoteUnavailable(f"{error}; the server refused a write whose condition holds") from error
-                if isinstance(error, NotFound):
-                    raise PreconditionFailed(key, "the object does not exist") from error
-                raise
+            response = self.call(key, self.client.put_object, Body=body, **params)
             return self.stored(key, response, size_of(request.body), request.crc32c, request.metadata)
 
-        return self.retrier.run(attempt)
-
-    def _has_body_of(self, request: PutRequest, current: ObjectInfo, content: bytes) -> bool:
-        """Return whether *current*, which was read as *content*, has the body of *request*.
-
-        Without a stored checksum, only a second read can tell another writer's data from corruption in transit. Raise
-        TransferCorrupted if the two reads differ.
-        """
-        if request.has_content(content):
-            return True
-        if current.crc32c is None and self._read_current(request.key)[1] != content:
-            raise TransferCorrupted(f"{request.key}: two reads of the object returned different data")
-        return False
-
-    def _read_current(self, key: str) -> tuple[ObjectInfo | None, bytes]:
-        try:
-            return self.get_with_info(key)
-        except NotFound:
-            return None, b""
+        return retry_put(self, self.retrier, request, send, confirm_conflict=confirm_conflict)
 
     def stored(
         self, key: str, answer: Mapping[str, Any], size: int, crc32c: int, metadata: Mapping[str, str] | None
@@ -411,21 +360,10 @@ class S3Store:
         return body
 
     def _stream_body(self, key: str, stream: Any, length: int) -> Iterator[bytes]:
-        """Yield a response body of *length* bytes in pieces, within the download rate limit."""
-        remaining, piece_bytes = length, self.limits.download_piece(PIECE_BYTES)
-        while remaining:
-            size = min(piece_bytes, remaining)
-            self.limits.download(size)
-            try:
-                with self._watchdog.reading(size):
-                    piece: bytes = stream.read(size)
-            except BODY_READ_ERRORS as error:
-                raise map_error(key, error) from error
-            if not piece:
-                raise TransferCorrupted(f"{key}: received {length - remaining} of {length} bytes")
-            remaining -= len(piece)
-            self._limiter.record_bytes(len(piece))
-            yield piece
+        try:
+            yield from stream_body(key, stream.read, length, self.limits, self._watchdog, self._limiter)
+        except BODY_READ_ERRORS as error:
+            raise map_error(key, error) from error
 
     def head(self, key: str) -> ObjectInfo:
         return parse_object_info(key, self.head_object(key))
@@ -795,9 +733,7 @@ def _target_params(target: DeleteTarget) -> dict[str, Any]:
 
 def _check_range_honored(key: str, params: Mapping[str, Any], response: Mapping[str, Any]) -> None:
     if "Range" in params and response["ResponseMetadata"]["HTTPStatusCode"] != _PARTIAL_CONTENT:
-        error = RequestRefused(key, "NoRange", "the server ignores Range headers, which tierd needs to read segments")
-        error._is_server_wide = True
-        raise error
+        raise range_ignored_error(key)
 
 
 # The functions below are part of the released library interface. New code calls the S3Store methods instead.

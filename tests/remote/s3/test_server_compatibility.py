@@ -25,6 +25,7 @@ from kit.servers import seaweedfs
 from tierd.base.clock import SystemClock
 from tierd.base.errors import StartRefused, UsageError
 from tierd.config.model import S3, RemoteSettings
+from tierd.remote._http.retry import RetryPolicy
 from tierd.remote.crc import crc32c
 from tierd.remote.errors import (
     AccessRefused,
@@ -38,7 +39,6 @@ from tierd.remote.errors import (
 from tierd.remote.features.bucket_config import bucket_warnings
 from tierd.remote.s3.capability_probe import MULTIPART_RETRY_MS, Prober
 from tierd.remote.s3.client import make_client
-from tierd.remote.s3.retry import RetryPolicy
 from tierd.remote.s3.store import S3Store
 from tierd.remote.store_factory import open_store
 from tierd.storage.fs.posix_disk import PosixDisk

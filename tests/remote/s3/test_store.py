@@ -17,6 +17,7 @@ from tierd.base.clock import SystemClock
 from tierd.base.errors import TierdError, UsageError
 from tierd.config.model import S3, RemoteSettings
 from tierd.remote import crc
+from tierd.remote._http.retry import Retrier, RetryPolicy
 from tierd.remote.errors import (
     AccessRefused,
     BucketMissing,
@@ -31,7 +32,6 @@ from tierd.remote.errors import (
 from tierd.remote.s3.capability_probe import Prober
 from tierd.remote.s3.client import make_client
 from tierd.remote.s3.error_mapping import BODY_READ_ERRORS, map_error
-from tierd.remote.s3.retry import Retrier, RetryPolicy
 from tierd.remote.s3.store import S3Features, S3Options, S3Store, delete, delete_versions
 from tierd.remote.store import PIECE_BYTES, ObjectInfo
 

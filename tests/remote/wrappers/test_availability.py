@@ -8,10 +8,10 @@ import pytest
 
 from kit.fakes.clock import FakeClock
 from tierd.base.errors import RemoteUnavailable
+from tierd.remote._http.retry import Retrier, RetryPolicy
 from tierd.remote.crc import crc32c
 from tierd.remote.errors import AccessRefused, NotFound
 from tierd.remote.memory_store import MemoryStore
-from tierd.remote.s3.retry import Retrier, RetryPolicy
 from tierd.remote.store import ObjectInfo
 from tierd.remote.transfer.concurrency import ConcurrencyLimiter
 from tierd.remote.wrappers.availability import AvailabilityTracker, MonitoredStore

@@ -1,4 +1,4 @@
-"""Estimates the S3 server's time from the `Date` headers of its responses."""
+"""Estimates the server's time from the `Date` headers of its responses."""
 
 import functools
 from email.utils import parsedate_to_datetime
@@ -7,7 +7,7 @@ from tierd.base.clock import Clock
 
 
 class ServerClock:
-    """An estimate of the S3 server's time.
+    """An estimate of the server's time.
 
     It uses the median of the last three `Date` headers, so that a single wrong one cannot change when data is deleted.
     Thread-safe, because the state is replaced by one tuple assignment.

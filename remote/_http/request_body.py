@@ -3,6 +3,8 @@
 urllib3 reads a body 16 KiB at a time, which is 65,536 calls per GiB. It accepts more, so `read` returns more.
 """
 
+import base64
+import hashlib
 import io
 from collections.abc import Iterator
 
@@ -81,9 +83,17 @@ def create_upload_body(key: str, data: UploadData, crc32c: int, limits: RateLimi
 
 
 def create_body(data: Buffer, limits: RateLimits | None = None) -> S3Body | bytearray:
-    """Return boto3's Body parameter. A small body is sent at once, so the sender must apply its rate limit."""
+    """Return the body of a request. A small body is sent at once, so the sender must apply its rate limit."""
     view = memoryview(data)
     return bytearray(view) if view.nbytes <= SMALL_BYTES else S3Body(view, limits)
+
+
+def verified_md5(key: str, data: UploadData, crc32c: int) -> str:
+    """Return the Content-MD5 header for *data*. Raise SourceChanged unless the same bytes match *crc32c*."""
+    digest = hashlib.md5(usedforsecurity=False)
+    for piece in verified_pieces(key, data, crc32c):
+        digest.update(piece)
+    return base64.b64encode(digest.digest()).decode("ascii")
 
 
 def body_size(body: S3Body | bytearray | None) -> int:

@@ -9,16 +9,19 @@ from typing import TypeVar
 from tierd.base.backoff import Backoff
 from tierd.base.clock import Clock
 from tierd.remote.errors import AccessRefused, BucketMissing, RemoteUnavailable, SourceChanged, Throttled
-from tierd.remote.s3._credential_cache import CredentialsUnavailable
 from tierd.remote.transfer.concurrency import ConcurrencyLimiter
 from tierd.remote.wrappers.availability import report_queued
 
 T = TypeVar("T")
 
 
+class CredentialsUnavailable(AccessRefused):
+    """The source of the credentials has failed, so the request was not sent. It is retried like a network error."""
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RetryPolicy:
-    """How often and how long a failed S3 request is retried.
+    """How often and how long a failed request is retried.
 
     Delays double from *first_ms* to *longest_ms*, and are quadrupled when throttled. Jitter removes up to half.
     """

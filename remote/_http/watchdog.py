@@ -1,4 +1,4 @@
-"""Aborts stalled S3 requests. One that makes too little progress or takes too long has its socket shut down.
+"""Aborts stalled requests. One that makes too little progress or takes too long has its socket shut down.
 
 A socket timeout applies only between two bytes, so it never fires for a server that trickles data. Progress is read
 from the kernel's counters (TCP_INFO), so watching adds no cost to a request.

@@ -191,11 +191,11 @@ class FilePaths:
 
 @dataclass(frozen=True, slots=True)
 class BucketUrl:
-    """`s3://bucket/prefix` or `file:DIR`."""
+    """`s3://bucket/prefix`, `az://container/prefix` or `file:DIR`."""
 
     @property
     def allowed(self) -> str:
-        return "s3://BUCKET/PREFIX or file:DIR"
+        return "s3://BUCKET/PREFIX, az://CONTAINER/PREFIX or file:DIR"
 
     def resolve(self, raw: object, base: Path) -> object:
         return absolute_bucket(raw, base) if isinstance(raw, str) else raw

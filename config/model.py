@@ -11,6 +11,7 @@ from typing import Annotated
 
 from pydantic.fields import FieldInfo
 
+from tierd.config._azure import Azure
 from tierd.config._mirror import Mirror
 from tierd.config.authorization import AccessSettings
 from tierd.config.coordinators import GroupSettings, TransactionSettings
@@ -210,6 +211,7 @@ class RemoteSettings(Section):
         ),
     ] = 60_000
     s3: S3 = S3()
+    azure: Azure = Azure()
 
     @property
     def copy_limit(self) -> int | None:

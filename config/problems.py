@@ -13,9 +13,12 @@ ENVIRONMENT = "environment"
 _CREDENTIALS = re.compile(r"^(?!file:)(\s*[A-Za-z][\w+.-]*://)?+(?:[^/:@]*:.*|[^/]*)@", re.DOTALL)
 """`USER@` or `USER:PASSWORD@` before the host of a URL. An AWS secret key may contain slashes."""
 _SECRET_QUERY = re.compile(
-    r"(?is)^(?!file:)((?>[^?]*?://)[^?]*+)\?(?=.*(?:secret|passw|signature|credential|s\w{6,7}.?token)[\w.-]{0,30}=).*"
+    r"(?is)^(?!file:)((?>[^?]*?://)[^?]*+)\?"
+    r"(?=.*(?:(?:secret|passw|signature|credential|s\w{6,7}.?token)[\w.-]{0,30}|(?<=[?&])sig)=).*"
 )
-"""The query of a URL, if it has a parameter such as `secret_key` or `X-Amz-Signature`."""
+"""The query of a URL, if it has a parameter such as `secret_key`, `X-Amz-Signature` or Azure's `sig`."""
+_AZURE_SECRET = re.compile(r"(?i)\b(AccountKey|sig)=[^;&]+")
+"""In a connection string or a SAS token that was given in place of a URL."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,7 +65,8 @@ def without_credentials(url: str) -> str:
 
 
 def _redacted(text: str) -> str:
-    return _CREDENTIALS.sub(r"\1(secret)@", _SECRET_QUERY.sub(r"\1?(secret)", text))
+    text = _AZURE_SECRET.sub(r"\1=(secret)", _SECRET_QUERY.sub(r"\1?(secret)", text))
+    return _CREDENTIALS.sub(r"\1(secret)@", text)
 
 
 @dataclass(slots=True)

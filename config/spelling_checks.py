@@ -10,7 +10,7 @@ from contextlib import suppress
 from tierd.config._modes import log_dirs_of
 from tierd.config.listeners import PROTOCOLS
 from tierd.config.location_types import HostPort
-from tierd.config.model import Settings
+from tierd.config.model import RemoteSettings, Settings
 from tierd.config.problems import SettingProblem, quote_value
 from tierd.config.s3 import AWS_STORAGE_CLASSES, S3
 from tierd.config.spelling import parse_choice
@@ -50,7 +50,7 @@ def find_spelling_warnings(settings: Settings) -> Iterator[str]:
     yield from (f"{problem}; it is unused without an s3:// bucket" for problem in check_endpoint(settings.remote.s3))
     yield from _storage_class_warnings(settings.remote.s3)
     if settings.remote.url is not None:
-        yield from _bucket_warnings(settings.remote.url)
+        yield from _bucket_warnings(settings.remote)
     for path in log_dirs_of(settings):
         if "," in str(path):
             yield f'{str(path)!r} is one directory with a comma in its name; write several as an array: ["/a", "/b"]'
@@ -90,9 +90,11 @@ def _storage_class_warnings(s3: S3) -> Iterator[str]:
                 )
 
 
-def _bucket_warnings(url: str) -> Iterator[str]:
-    location = parse_bucket_url(url)
-    part, text = ("prefix", location.prefix) if location.scheme == "s3" else ("directory", location.bucket)
+def _bucket_warnings(remote: RemoteSettings) -> Iterator[str]:
+    location = parse_bucket_url(remote.url or "")
+    if location.scheme == "az" and remote.s3 != S3():
+        yield "the remote.s3 settings, including encryption and storage classes, do not apply to an az:// bucket"
+    part, text = ("prefix", location.prefix) if location.scheme != "file" else ("directory", location.bucket)
     remedy = "correct it before the first start; later, keep it, or move the data and run `tierd relocate`"
     if re.search("[?#]", text):
         yield (

@@ -20,26 +20,32 @@ _ACCESS_POINT: Final = re.compile(r"arn:(?:[^:/]*:){4}(?:outpost[:/][^:/]+[:/])?
 """The only bucket names that may contain a slash."""
 _HOST_LABEL: Final = re.compile(r"(?!-)[a-z0-9-]{1,63}(?<!-)")
 _AWS_HOST: Final = re.compile(r"(?:(?P<bucket>.+)\.)?s3(?:[.-][a-z0-9-]+){0,3}\.amazonaws\.com(?:\.cn)?")
+_CONTAINER_NAME: Final = re.compile(r"(?!.*--)[a-z0-9][a-z0-9-]{1,61}[a-z0-9]")
+_AZURE_URL: Final = re.compile(
+    r"(?i)\s*(?:(?:abfs|wasb)s?://(?P<container>[\w-]*)@?|https?://(?=[^/]*\.(?:blob|dfs)\.core\.))"
+    r"(?P<host>[\w.-]*)(?P<path>[^?#]*)"
+)
 _PLAIN_PATH: Final = re.compile(r"/|~|\.\.?(/|$)")
 
 
 @dataclass(frozen=True, slots=True)
 class BucketLocation:
     scheme: str
-    """`s3` or `file`."""
+    """`s3`, `az` or `file`."""
     bucket: str
-    """The bucket name, or the directory of a `file:` URL."""
+    """The name of the bucket or container, or the directory of a `file:` URL."""
     prefix: str
     """Prepended unchanged to every key."""
 
     def __str__(self) -> str:
-        return f"file:{self.bucket}" if self.scheme == "file" else f"s3://{self.bucket}/{self.prefix}"
+        return f"file:{self.bucket}" if self.scheme == "file" else f"{self.scheme}://{self.bucket}/{self.prefix}"
 
 
 def parse_bucket_url(text: str) -> BucketLocation:
-    """Parse `s3://BUCKET/PREFIX`, `file:DIR` or a path that starts with `/`, `.` or `~`. Raise ValueError.
+    """Parse `s3://BUCKET/PREFIX`, `az://CONTAINER/PREFIX`, `file:DIR` or a path. Raise ValueError.
 
-    The prefix and the directory are taken literally, including `?`, `#` and trailing spaces: data may be stored there.
+    A path starts with `/`, `.` or `~`. An S3 prefix and a directory are taken literally, including `?`, `#` and
+    trailing spaces: data may be stored there.
     """
     if not text.startswith(("s3://", "file:")):  # no earlier release stored data under this spelling
         text = trim(text)
@@ -53,7 +59,14 @@ def parse_bucket_url(text: str) -> BucketLocation:
             remedy = f"write s3://{text.rstrip('/')}/ for a bucket, or file:{text} for a directory"
             raise ValueError(f"ambiguous without a scheme: {remedy}")
         raise ValueError("not a bucket URL")
-    scheme, rest = match[1].lower(), match[2]
+    return _parse_by_scheme(text, match[1].lower(), match[2])
+
+
+def _parse_by_scheme(text: str, scheme: str, rest: str) -> BucketLocation:
+    if (advice := _advise_on_azure_url(text)) is not None:
+        raise ValueError(advice)
+    if scheme == "az":
+        return _parse_azure(rest)
     if scheme in _S3_SCHEMES:
         return _parse_s3(rest)
     if scheme == "file":
@@ -81,7 +94,7 @@ def absolute_bucket(url: str, base: Path) -> str:
         location = parse_bucket_url(url)
     except ValueError:
         return url
-    return normalize_bucket_url(url) if location.scheme == "s3" else f"file:{absolute(Path(location.bucket), base)}"
+    return normalize_bucket_url(url) if location.scheme != "file" else f"file:{absolute(Path(location.bucket), base)}"
 
 
 def parse_http_url(text: str) -> SplitResult:
@@ -133,6 +146,30 @@ def _parse_s3(rest: str) -> BucketLocation:
     if re.search(r":\d+$", bucket):
         raise ValueError("s3:// is followed by the bucket, not the server: put the server in remote.s3.endpoint")
     raise ValueError("a bucket name has up to 255 letters, digits, periods, hyphens and underscores")
+
+
+def _parse_azure(rest: str) -> BucketLocation:
+    container, _, prefix = rest.removeprefix("//").partition("/")
+    if not rest.startswith("//") or not _CONTAINER_NAME.fullmatch(container):
+        raise ValueError(
+            "write az://CONTAINER/PREFIX/; a container name has 3 to 63 lowercase letters, digits and single hyphens,"
+            " and the account belongs in remote.azure.account.url"
+        )
+    if re.search(r"[\\#]|\./|//", f"/{prefix}"):  # Azure or an HTTP library would change the name
+        raise ValueError("the prefix must not contain a backslash, #, an empty name, or a name that ends with a period")
+    return BucketLocation("az", container, prefix)
+
+
+def _advise_on_azure_url(text: str) -> str | None:
+    """Return the remedy for an `az://` URL with a query, or for another spelling of a location in Azure."""
+    token = "a SAS token belongs in AZURE_STORAGE_SAS_TOKEN"  # noqa: S105
+    if re.match(r"(?is)\s*az:.*\?", text):
+        return f"an az:// URL takes no parameters; {token}"
+    if (url := _AZURE_URL.match(text)) is None:
+        return None
+    path = f"{url['container'] or ''}/{url['path'].strip('/')}".strip("/") or "CONTAINER/PREFIX"
+    host = url["host"].replace(".dfs.", ".blob.") or "ACCOUNT.blob.core.windows.net"
+    return f"write az://{path}/ and set remote.azure.account.url=https://{host}" + f"; {token}" * ("?" in text)
 
 
 def _parse_file(rest: str) -> BucketLocation:

@@ -22,7 +22,12 @@ class BackendDescription:
 
 
 _LOCAL: Final = BackendDescription(has_server_clock=False, needs_probe=False)
-_BY_SCHEME: Final = {"file": _LOCAL, "memory": _LOCAL, "s3": BackendDescription(may_be_unmounted=False)}
+_BY_SCHEME: Final = {
+    "az": BackendDescription(needs_probe=False, may_be_unmounted=False),
+    "file": _LOCAL,
+    "memory": _LOCAL,
+    "s3": BackendDescription(may_be_unmounted=False),
+}
 
 
 def describe_backend(url: str) -> BackendDescription:

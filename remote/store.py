@@ -1,4 +1,4 @@
-"""The `ObjectStore` interface. `tests/contract/` tests its three backends: S3, file and memory.
+"""The `ObjectStore` interface. `tests/contract/` tests its four backends: S3, Azure, file and memory.
 
 Calls block and are thread-safe. Keys include the prefix (see `object_keys.Keys`). After the backend's own bounded
 retries, any call may raise RemoteUnavailable or a subclass (Throttled, AccessRefused, BucketMissing,
@@ -91,7 +91,7 @@ class Upload(Protocol):
         """
 
     def complete(self) -> ObjectInfo:
-        """Join the parts, which must be numbered 1 to n. The result has the object's CRC. Safe to repeat."""
+        """Join the parts, which must be numbered 1 to n. Safe to repeat."""
 
     def abort(self) -> None:
         """Discard the parts. An upload that no longer exists is not an error."""

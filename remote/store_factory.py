@@ -12,7 +12,7 @@ from tierd.base.errors import UsageError
 from tierd.config.model import RemoteSettings
 from tierd.config.problems import without_credentials
 from tierd.config.urls import BucketLocation as BucketLocation
-from tierd.config.urls import parse_bucket_url
+from tierd.config.urls import _advise_on_azure_url, parse_bucket_url
 from tierd.remote.file.store import FileStore
 from tierd.remote.object_keys import Keys
 from tierd.remote.segment.keyring import NO_KEYS, KeyRing
@@ -41,17 +41,17 @@ class Bucket:
 
 
 def parse_location(url: str) -> BucketLocation:
-    """Parse `s3://BUCKET/PREFIX` or `file:DIR`, where DIR has already been made absolute. Raise UsageError."""
+    """Parse a bucket URL. The directory of a `file:` URL has already been made absolute. Raise UsageError."""
     try:
         return parse_bucket_url(url)
     except ValueError:
-        shown = without_credentials(url)
-        raise UsageError(f"{shown!r} is not a bucket URL: use s3://BUCKET/PREFIX/ or file:DIR") from None
+        shown, advice = without_credentials(url), "use s3://BUCKET/PREFIX/, az://CONTAINER/PREFIX/ or file:DIR"
+        raise UsageError(f"{shown!r} is not a bucket URL: {_advise_on_azure_url(url) or advice}") from None
 
 
 def advise_on_empty_location(url: str) -> str:
     """Return the remedy for a URL at which no archive was found."""
-    prefix = parse_location(url).prefix if url.startswith("s3://") else ""
+    prefix = parse_location(url).prefix if url.startswith(("s3://", "az://")) else ""
     hint = f"; a trailing slash is part of it, so try {url}/" if prefix and not prefix.endswith("/") else ""
     return f"check --remote, including the prefix{hint}"
 
@@ -92,6 +92,16 @@ def open_store(
         store = FileStore(Path(location.bucket), disk=disk, clock=clock)
         if meter is not None or limits.any:
             store = MeteredStore(store, meter or UsageMeter(), limits)
+    elif location.scheme == "az":
+        try:
+            with _garbage_collection_paused():
+                from tierd.remote._azure.store import AzureStore
+
+                store = AzureStore(location.bucket, settings, clock, meter or UsageMeter(), limits, transfers)
+        except ImportError as error:
+            raise UsageError(
+                f"az:// needs tierd's extra `azure`: pip install azure-identity azure-storage-blob ({error})"
+            ) from error
     else:
         if location.bucket.endswith(_DIRECTORY_BUCKET):
             raise UsageError(
@@ -110,7 +120,7 @@ def open_store(
 
 @contextmanager
 def _garbage_collection_paused() -> Iterator[None]:
-    """Pause the cycle collector, which would otherwise take a fifth of the time to load boto3 and free nothing."""
+    """Pause the cycle collector, which would otherwise take a fifth of the time to load an SDK and free nothing."""
     was_enabled = gc.isenabled()
     gc.disable()
     try:

@@ -16,13 +16,14 @@ from kit.servers import fork_server
 
 if TYPE_CHECKING:
     from kit.harnesses.bucket import BucketFixture
+    from kit.servers.azurite import Azurite
     from kit.servers.minio import S3Server
     from kit.servers.seaweedfs import SeaweedServer
 
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)  # otherwise each child process would compile tierd again
 os.environ.pop("COLUMNS", None)  # it changes where `tierd status` wraps its messages
 # A test that forgets its endpoint gets "connection refused" on loopback instead of reaching AWS.
-for _name in [name for name in os.environ if name.startswith("AWS_")]:
+for _name in [name for name in os.environ if name.startswith(("AWS_", "AZURE_"))]:
     del os.environ[_name]
 os.environ.update(AWS_ENDPOINT_URL="http://127.0.0.1:1", AWS_EC2_METADATA_DISABLED="true")
 # No test reads the settings of the host. An empty TIERD_CONFIG disables /etc/tierd/tierd.toml.
@@ -39,7 +40,7 @@ hypothesis.settings.load_profile("seeded")
 # Its check for calls from the wrong thread does not use these two, and stays enabled.
 asyncio.BaseEventLoop.get_debug = lambda _: False
 asyncio.constants.DEBUG_STACK_DEPTH = 0
-NEED_PROGRAMS = {"kafka", "s3", "e2e", "programs"}
+NEED_PROGRAMS = {"kafka", "s3", "azure", "e2e", "programs"}
 INTEGRATION = {*NEED_PROGRAMS, "extra", "slow"}
 
 
@@ -181,6 +182,15 @@ def remote_bucket(
     for name, value in prefixed.env.items():
         monkeypatch.setenv(name, value)
     return prefixed
+
+
+@pytest.fixture(scope="session")
+def azurite_server() -> Iterator["Azurite"]:
+    """One Azurite; each test creates its own containers."""
+    from kit.servers import azurite
+
+    with azurite.running() as server:
+        yield server
 
 
 @pytest.fixture(scope="session")

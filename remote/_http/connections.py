@@ -48,7 +48,7 @@ class WatchdogMixin:
     """A mixin that registers the socket of this thread's request with the watchdog."""
 
     sock: Any
-    response_class = CompleteHeadersResponse
+    response_class: type[http.client.HTTPResponse] = CompleteHeadersResponse
 
     def connect(self) -> None:
         super().connect()  # type: ignore[misc]

@@ -1,7 +1,7 @@
 """Counts billable bucket requests and transferred bytes per topic and operation. Thread-safe.
 
-Every attempt counts as a request when it is sent, and only the bytes of bodies are counted. `S3Store` reports its own
-requests. `MeteredStore` meters and rate-limits a `file:` bucket as if each call were the corresponding S3 request.
+Every attempt counts as a request when it is sent, and only the bytes of bodies are counted. The S3 and Azure stores
+report their own. `MeteredStore` meters and rate-limits a `file:` bucket as if each call were the matching S3 request.
 """
 
 import functools

@@ -148,7 +148,7 @@ retention.ms = 1
         "num.partitions = 0: Value must be at least 1 (integer, 1 to 10000)",
         'listener.max.frame.bytes = "1MB": MB is ambiguous (powers of 1000 or 1024); '
         "sizes use binary units: write MiB (size, 16KiB to 1GiB)",
-        'remote.url = "ftp://x": not a bucket URL (s3://BUCKET/PREFIX or file:DIR)',
+        'remote.url = "ftp://x": not a bucket URL (s3://BUCKET/PREFIX, az://CONTAINER/PREFIX or file:DIR)',
     ]
 
 

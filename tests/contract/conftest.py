@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from kit.fakes.clock import FakeClock
-from kit.servers import ceph, seaweedfs
+from kit.servers import azurite, ceph, seaweedfs
 from kit.servers.minio import S3Server
 from tierd.base.clock import SystemClock
 from tierd.remote.file.store import FileStore
@@ -43,14 +43,19 @@ SERVERS = [
 ]
 
 
-@pytest.fixture(params=["memory", "file", "moto", *SERVERS])
-def store(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[ObjectStore]:
+@pytest.fixture(params=["memory", "file", "moto", *SERVERS, pytest.param("azurite", marks=pytest.mark.azure)])
+def store(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[ObjectStore]:
     """An empty store. An S3 store has the features that the probe selected for its server."""
     backend: ObjectStore
     if request.param == "memory":
         backend = MemoryStore(FakeClock())
     elif request.param == "file":
         backend = FileStore(tmp_path / "bucket", disk=PosixDisk(), clock=SystemClock())
+    elif request.param == "azurite":
+        server = request.getfixturevalue("azurite_server")
+        monkeypatch.setenv("AZURE_STORAGE_CONNECTION_STRING", server.connection_string)
+        monkeypatch.setattr("tierd.remote._azure.store._PAGE_ENTRIES", 50)
+        backend = azurite.open_container(server.create_container())
     else:
         server = request.getfixturevalue("moto_endpoint" if request.param == "moto" else f"{request.param}_server")
         backend = s3_store(server if request.param == "moto" else server.endpoint)

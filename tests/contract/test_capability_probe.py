@@ -16,6 +16,7 @@ from tierd.remote.s3.store import S3Options, S3Store
 from tierd.remote.store import ObjectStore
 
 MISSING = {
+    "azurite": {"checksum_stored", "part_checksums"},
     "moto": {"checksum_stored", "checksum_verified"},
     "old_minio": {"part_checksums"},
     "ceph": {"checksum_stored", "checksum_verified", "part_checksums"},

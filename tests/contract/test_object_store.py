@@ -11,6 +11,7 @@ import pytest
 from tierd.base.bounded_input import LimitExceeded
 from tierd.base.ids import Uuid
 from tierd.remote import crc, object_limits
+from tierd.remote._azure.store import AzureStore
 from tierd.remote.errors import NotFound, PreconditionFailed, RemoteUnavailable, RequestRefused, TransferCorrupted
 from tierd.remote.object_keys import Keys, ObjectKind, SegmentName
 from tierd.remote.s3.store import S3Store
@@ -256,7 +257,8 @@ class TestObjectStore:
         assert keys_of(store, "many/") == names
         assert not isinstance(store, S3Store) or store.requests["list_objects_v2"] >= 3
         assert keys_of(store, "many/", start_after="many/00020") == names[21:]
-        over_one_batch = [*names, *(f"none/{n}" for n in range(1000))]
+        has_batches = not isinstance(store, AzureStore)
+        over_one_batch = [*names, *(f"none/{n}" for n in range(1000 * has_batches))]
         assert all(outcome.refused is None for outcome in store.delete(over_one_batch))
         assert keys_of(store, "many/") == []
 

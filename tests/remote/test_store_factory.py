@@ -29,7 +29,7 @@ def test_parses_bucket_urls(url: str, location: BucketLocation) -> None:
 
 @pytest.mark.parametrize("url", ["", "s3:bucket", "s3://", "s3:///x", "file:", "ftp://x/y", "var/lib"])
 def test_invalid_bucket_url_is_rejected(url: str) -> None:
-    with pytest.raises(UsageError, match="s3://BUCKET/PREFIX/ or file:DIR"):
+    with pytest.raises(UsageError, match="s3://BUCKET/PREFIX/, az://CONTAINER/PREFIX/ or file:DIR"):
         parse_location(url)
 
 

@@ -158,7 +158,7 @@ class LazyCommandGroup(click.Group):
 )
 @click.version_option(__version__, message="tierd %(version)s")
 def group() -> None:
-    """tierd uploads Kafka-format logs to an S3-compatible bucket, and serves them from local disk and the bucket."""
+    """tierd uploads Kafka-format logs to a bucket in S3 or Azure, and serves them from local disk and the bucket."""
 
 
 def run(arguments: Sequence[str]) -> int:

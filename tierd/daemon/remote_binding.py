@@ -8,7 +8,7 @@ import json
 import logging
 import os
 from collections.abc import Mapping
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -16,6 +16,7 @@ from typing import Any
 from tierd.archive.catalog.catalog import ARCHIVE_ID, HELD_EPOCH
 from tierd.base.errors import StartRefused
 from tierd.broker.partitions.registry import Registry
+from tierd.config._azure import CONNECTION_STRING, read_account_url
 from tierd.config._modes import mode_of
 from tierd.config.model import RemoteSettings, Settings
 from tierd.config.problems import without_credentials
@@ -33,6 +34,8 @@ _VARIABLES: Mapping[str, tuple[str, ...]] = {
     "path_style": (),
 }
 """The stored fields of `remote.s3`, each with the environment variables that botocore reads in its place."""
+_ACCOUNT_URL = "account_url"
+"""The stored field of `remote.azure`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,14 +54,16 @@ class StoredRemote:
         if remote.url not in (None, self.url):
             return remote
         inherited = {name: value for name, value in self.inherited.items() if _from_environment(name) is None}
+        stored = {**inherited, **self.configured}
         defaults = {
-            name: value
-            for name, value in {**inherited, **self.configured}.items()
-            if name in _VARIABLES and getattr(remote.s3, name) is None
+            name: value for name, value in stored.items() if name in _VARIABLES and getattr(remote.s3, name) is None
         }
         if (bundle := defaults.pop("ca_bundle", None)) is not None and os.path.exists(bundle):
             defaults["ca_bundle"] = Path(bundle)
-        return remote.model_copy(update={"url": self.url, "s3": remote.s3.model_copy(update=defaults)})
+        azure = remote.azure
+        if azure.account_url is None and not os.environ.get(CONNECTION_STRING):  # that names the account itself
+            azure = azure.model_copy(update={_ACCOUNT_URL: stored.get(_ACCOUNT_URL)})
+        return remote.model_copy(update={"url": self.url, "s3": remote.s3.model_copy(update=defaults), "azure": azure})
 
 
 def with_stored_remote(settings: Settings) -> Settings:
@@ -138,8 +143,9 @@ def store_remote(registry: Registry, remote: RemoteSettings) -> None:
     """Store the URL and the connection settings, replacing any earlier ones."""
     configured: dict[str, object] = {}
     inherited: dict[str, object] = {}
-    for name in _VARIABLES if remote.url is not None and remote.url.startswith("s3:") else ():
-        if (value := getattr(remote.s3, name)) is not None:
+    fields = {"s3": {name: getattr(remote.s3, name) for name in _VARIABLES}, "az": dict(remote.azure)}
+    for name, value in fields.get((remote.url or "").partition(":")[0], {}).items():
+        if value is not None:
             configured[name] = str(value) if isinstance(value, Path) else value
         elif (value := _from_environment(name)) is not None:
             inherited[name] = os.path.abspath(value) if name == "ca_bundle" else without_credentials(value)
@@ -155,6 +161,9 @@ def _put(registry: Registry, key: str, value: str) -> None:
 
 
 def _from_environment(name: str) -> str | None:
+    if name == _ACCOUNT_URL and not os.environ.get(CONNECTION_STRING):
+        with suppress(ValueError):  # opening the bucket reports it
+            return read_account_url(os.environ)
     return next(filter(None, map(os.environ.get, _VARIABLES.get(name, ()))), None)
 
 

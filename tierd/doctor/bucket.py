@@ -3,12 +3,13 @@
 import os
 from collections.abc import Collection, Iterable
 from contextlib import suppress
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from tierd.archive.listing.folders import list_topics
 from tierd.base.errors import CorruptFile, StartRefused, TierdError
 from tierd.base.ids import Uuid
+from tierd.config._azure import CONNECTION_STRING, SAS_TOKEN
 from tierd.config._modes import mode_of
 from tierd.config.model import Settings
 from tierd.daemon.claim_identity import new_identity
@@ -32,18 +33,38 @@ from tierd.tiering.startup.owner_check import (
 from tierd.watch.bucket_owner_check import require_same_cluster, require_unclaimed
 
 WARN_SKEW_MS = 10_000
-CONNECTION_REMEDY = "check remote.url, remote.s3.endpoint, remote.s3.region, and the network and proxy to the server"
-_CREDENTIALS_REMEDY = (
-    "set remote.s3.access.key.id and remote.s3.secret.access.key, or give this command the service's AWS_* variables"
-)
-_LOCATION_REMEDY = "check the bucket name and prefix in remote.url, and that remote.s3.endpoint names only the server"
 _SOURCES = {"explicit": "the settings", "env": "the environment", "shared-credentials-file": "the AWS credentials file"}
-_PERSONAL_SOURCES = {"env": {"AWS_ACCESS_KEY_ID"}, "shared-credentials-file": {"AWS_SHARED_CREDENTIALS_FILE"}}
+_PERSONAL_SOURCES = {
+    "env": {"AWS_ACCESS_KEY_ID"},
+    "shared-credentials-file": {"AWS_SHARED_CREDENTIALS_FILE"},
+    **{name: {name} for name in (CONNECTION_STRING, SAS_TOKEN)},
+}
 """The sources that belong to the user who runs the command, unless the unit sets one of these variables."""
 _LIFECYCLE_ACTION = "s3:GetLifecycleConfiguration"
 
 
-def judge_connection(url: str, endpoint: str, error: TierdError | None, *, has_responded: bool = False) -> Result:
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Remedies:
+    """The advice that differs between kinds of servers."""
+
+    connection: str
+    location: str
+    credentials: str
+    variables: str
+
+
+S3_REMEDIES = Remedies(
+    connection="check remote.url, remote.s3.endpoint, remote.s3.region, and the network and proxy to the server",
+    location="check the bucket name and prefix in remote.url, and that remote.s3.endpoint names only the server",
+    credentials="set remote.s3.access.key.id and remote.s3.secret.access.key, or give this command the service's AWS_*"
+    " variables",
+    variables="AWS_*",
+)
+
+
+def judge_connection(
+    url: str, endpoint: str, error: TierdError | None, remedies: Remedies, *, has_responded: bool
+) -> Result:
     """Judge the outcome of the first request to the bucket."""
     if error is None:
         return passed(f"{url} exists at {endpoint}")
@@ -52,9 +73,9 @@ def judge_connection(url: str, endpoint: str, error: TierdError | None, *, has_r
     if isinstance(error, AccessRefused):
         return passed(f"{endpoint} responds") if error.denied else blocked_by("credentials")
     if has_responded:
-        remedy = CONNECTION_REMEDY if isinstance(error, RemoteUnavailable) else _LOCATION_REMEDY
+        remedy = remedies.connection if isinstance(error, RemoteUnavailable) else remedies.location
         return failed(f"{endpoint} responds, but the request for {url} failed: {error}", remedy)
-    return failed(f"cannot reach {url} at {endpoint}: {error}", CONNECTION_REMEDY)
+    return failed(f"cannot reach {url} at {endpoint}: {error}", remedies.connection)
 
 
 def check_directory_bucket(settings: Settings) -> Result:
@@ -68,11 +89,15 @@ def check_directory_bucket(settings: Settings) -> Result:
 
 
 def judge_credentials(
-    error: TierdError | None, source: str, unit_variables: Collection[str] | None, environment_file: Path | None = None
+    error: TierdError | None,
+    source: str,
+    unit_variables: Collection[str] | None,
+    environment_file: Path | None = None,
+    remedies: Remedies = S3_REMEDIES,
 ) -> Result:
     """Judge the outcome of the first request to the bucket.
 
-    *source* is botocore's name for where it found the credentials. *unit_variables* is None if there is no unit.
+    *source* is the store's name for where it found the credentials. *unit_variables* is None if there is no unit.
     """
     if error is None or (isinstance(error, AccessRefused) and error.denied):
         found = f"the server accepts the credentials from {_SOURCES.get(source, source)}"
@@ -82,9 +107,10 @@ def judge_credentials(
         return passed(found)
     if isinstance(error, AccessRefused):
         is_skewed = "RequestTimeTooSkewed" in str(error)
-        remedy = _CREDENTIALS_REMEDY
+        remedy = remedies.credentials
         if environment_file is not None and source != "explicit":
-            remedy = f"check the AWS_* variables in {environment_file}" + " and in this shell" * (source == "env")
+            remedy = f"check the {remedies.variables} variables in {environment_file}"
+            remedy += " and in this shell" * (source in ("env", CONNECTION_STRING, SAS_TOKEN))
         return failed(str(error), "correct the clock" if is_skewed else remedy)
     return blocked_by("bucket")
 

@@ -15,6 +15,7 @@ from pydantic import SecretStr
 from tierd.base.clock import Clock
 from tierd.base.disk import Disk
 from tierd.base.errors import StartRefused, TierdError
+from tierd.config import _azure
 from tierd.config._modes import describe_mode, log_dirs_of, mode_of, source_of
 from tierd.config.command_line import CommandLineOptions
 from tierd.config.default_location import DEFAULT_CONFIG
@@ -26,9 +27,11 @@ from tierd.config.watch import LINKS, is_secret
 from tierd.daemon.startup.settings_check import NOT_COMPARED, check_settings, list_addresses
 from tierd.doctor import bucket as bucket_checks
 from tierd.doctor import daemon, decoder, directories, disks, limits
+from tierd.doctor.azure_checklist import AzureChecklist
 from tierd.doctor.directories import Directory
 from tierd.doctor.results import NEEDS_WRITES, Result, blocked_by, failed, list_names, not_checked, passed, warned
 from tierd.doctor.runner import REQUEST_TIMEOUT_S, Runner
+from tierd.doctor.server_checklist import ServerChecklist
 from tierd.doctor.service import Service, User, acting_as, find_daemon, find_service, judge_service
 from tierd.doctor.stored_state import StoredState, read_stored_state
 from tierd.doctor.systemd_unit import UNIT_DIRECTORIES, Unit, find_unit
@@ -40,8 +43,8 @@ from tierd.watch.pins.usable_log_dirs import read_cluster_id
 
 _DISK_REMEDY = "check the file system and its disk"
 _SERVE_OPTIONS = "pass the same -c FILE or options as to `tierd serve`"
-_UNIT_VARIABLE = re.compile(r"AWS_\w+|TIERD_\w+|(?i:(https?|no)_proxy)")
-_CREDENTIAL_VARIABLES = frozenset({"AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN", "AWS_PROFILE"})
+_UNIT_VARIABLE = re.compile(r"(AWS|AZURE)_\w+|TIERD_\w+|(?i:(https?|no)_proxy)")
+_AWS_CREDENTIALS = frozenset({"AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN", "AWS_PROFILE"})
 _SECRET_VARIABLES = ("AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN", "AWS_CONTAINER_AUTHORIZATION_TOKEN")
 
 
@@ -91,8 +94,9 @@ def run_checks(request: DoctorRequest, runner: Runner, disk: Disk, clock: Clock)
 
 @contextmanager
 def _environment(variables: Mapping[str, str]) -> Iterator[None]:
-    """Set *variables* in the process environment, where botocore reads them. Two sets of credentials are not mixed."""
-    replaced = {*variables, *(() if _CREDENTIAL_VARIABLES.isdisjoint(variables) else _CREDENTIAL_VARIABLES)}
+    """Set *variables* in the process environment, where the SDKs read them. Two sets of credentials are not mixed."""
+    credentials = _AWS_CREDENTIALS, _azure.CREDENTIAL_VARIABLES
+    replaced = set(variables).union(*(names for names in credentials if not names.isdisjoint(variables)))
     before = {name: os.environ.pop(name) for name in replaced if name in os.environ}
     os.environ.update(variables)
     try:
@@ -155,7 +159,15 @@ def _list_secrets(settings: Settings) -> Iterator[str]:
     values = (get_value(field, settings) for field in daemon_settings())
     yield from (value.get_secret_value() for value in values if isinstance(value, SecretStr))
     yield from (value for name, value in source_of(settings).client.values.items() if is_secret(name))
-    yield from (os.environ.get(name, "") for name in _SECRET_VARIABLES)
+    yield from (os.environ.get(name, "") for name in (*_SECRET_VARIABLES, *_azure.SECRET_VARIABLES))
+
+
+def _find_server_checklist(url: str) -> type[ServerChecklist[Any]] | None:
+    if url.startswith("s3:"):
+        from tierd.doctor.s3_checklist import S3Checklist  # boto3 is slow to import
+
+        return S3Checklist
+    return AzureChecklist if url.startswith("az:") else None
 
 
 class _Checklist:
@@ -362,11 +374,9 @@ class _Checklist:
             clock=self._clock,
             limits=RateLimits(self._clock),  # the configured limits could make a probe miss its deadline
         )
-        if remote.url.startswith("s3:"):
-            from tierd.doctor.s3_checklist import S3Checklist  # boto3 is slow to import
-
+        if (checklist := _find_server_checklist(remote.url)) is not None:
             variables = None if self._unit is None else self._unit_variables
-            checks = S3Checklist(
+            checks = checklist(
                 self._settings,
                 open_bucket,
                 variables,

@@ -5,6 +5,7 @@ from collections.abc import Mapping
 from datetime import UTC, datetime
 from typing import Any
 
+from tierd.config.prices import Prices
 from tierd.remote.status.failures import printable
 from tierd.remote.status.views import WaitReason
 
@@ -34,6 +35,12 @@ def shorten(text: str, max_chars: int) -> str:
     """Sanitize *text* and then abbreviate it. In the other order, a part of a secret could go unrecognized."""
     text = abbreviate_names(sanitize(text))
     return text if len(text) <= max_chars else f"{text[:max_chars]}..."
+
+
+def describe_prices(document: Mapping[str, Any]) -> str | None:
+    """Return a note if a document of `cost` or `plan` has the default prices, which other providers do not charge."""
+    is_default = document.get("prices") == Prices().model_dump(exclude={"currency"})
+    return "at the list prices of AWS S3 (see prices.*)" if is_default else None
 
 
 def abbreviate_names(text: str) -> str:

@@ -100,7 +100,7 @@ def explain(error: TierdError) -> tuple[MissingCause, str]:
     if isinstance(error, KeyMissing):
         return MissingCause.KEY_MISSING, str(error)
     if isinstance(error, Archived):
-        return MissingCause.GLACIER, f"{error}; request a readable copy with `tierd restore --thaw`"
+        return MissingCause.GLACIER, str(error)  # it has the remedy
     if isinstance(error, NotFound):
         return MissingCause.GAP, f"{error}; it was deleted after the bucket was listed"
     if isinstance(error, RequestRefused):

@@ -18,6 +18,7 @@ from tierd.config._modes import mode_of
 from tierd.config.load import CommandLineOptions, load
 from tierd.config.model import Settings
 from tierd.config.state_files import CATALOG, USAGE
+from tierd.status.text import describe_prices
 from tierd.storage.fs.database import DatabaseDamaged
 
 if TYPE_CHECKING:
@@ -30,7 +31,7 @@ _NO_TOPIC = "(no topic)"
 @click.command("cost", epilog="Example: tierd cost --data data --month 2026-11")
 @location_options
 @click.option("--month", metavar="YYYY-MM", type=MonthType(), help="Month, in UTC. Default: the current month.")
-@click.option("--operations", "show_operations", is_flag=True, help="Also show each S3 operation, and exact amounts.")
+@click.option("--operations", "show_operations", is_flag=True, help="Also show each operation, and exact amounts.")
 @json_option
 def cost(options: CommandLineOptions, month: str | None, show_operations: bool, as_json: bool) -> int:
     """Show a month's bucket requests and traffic by topic, their cost, and the monthly storage cost.
@@ -86,7 +87,8 @@ def _print_table(document: Mapping[str, Any], *, show_operations: bool) -> None:
         rows.append(_topic_cells(topic["topic"] or _NO_TOPIC, topic, format_money))
         rows += [_operation_cells(operation) for operation in topic["operations"] if show_operations]
     rows.append(_topic_cells("total", document["total"], format_money))
-    click.echo(f"{document['month']} (UTC), costs in {document['currency']}, storage class {document['storage_class']}")
+    title = f"{document['month']} (UTC), costs in {document['currency']}, storage class {document['storage_class']}"
+    click.echo(", ".join(filter(None, (title, describe_prices(document)))))
     click.echo("\n".join(plain_table(_COLUMNS, rows, range(1, len(_COLUMNS)))))
 
 

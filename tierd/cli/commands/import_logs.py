@@ -58,7 +58,7 @@ _HOLDER = "import_id"
 @click.command("import", epilog="Example: tierd import --from logs --remote s3://my-bucket/ --state state")
 @click.option("--from", "sources", metavar="DIR", type=PathListType(READABLE_PATH), multiple=True, callback=flatten,
               required=True, help="Kafka log directory, which is only read; may be repeated.")  # fmt: skip
-@click.option("--remote", metavar="URL", required=True, help="Bucket URL: s3://BUCKET/PREFIX/ or file:DIR.")
+@click.option("--remote", metavar="URL", required=True, help="s3://BUCKET/PREFIX/, az://CONTAINER/PREFIX/ or file:DIR.")
 @click.option(
     "--state", metavar="DIR", type=READABLE_PATH, required=True, help="Directory that stores the import's progress."
 )

@@ -29,6 +29,7 @@ from tierd.daemon.offline.state_reader import (
     require_directories,
     scan_data_directory,
 )
+from tierd.status.text import describe_prices
 from tierd.storage.format.batch_header import HEADER_BYTES, parse_header
 from tierd.storage.format.file_names import Suffix, segment_file
 from tierd.tiering.admin.cost_forecast import Assumptions, PartitionSizes, forecast_costs
@@ -166,7 +167,8 @@ def _index_bytes(log: Path, base: int) -> int:
 
 def _format_forecast(document: Mapping[str, Any]) -> Iterator[str]:
     currency = document["currency"]
-    yield f"costs in {currency}, storage class {document['storage_class']}, without compression"
+    title = f"costs in {currency}, storage class {document['storage_class']}, without compression"
+    yield ", ".join(filter(None, (title, describe_prices(document))))
     for topic in document["topics"]:
         upload = topic["upload"]
         contents = f"{counted(topic['partitions'], 'partition')}, {counted(topic['segments'], 'closed segment')}"

@@ -151,7 +151,7 @@ def _reload_settings(options: CommandLineOptions) -> Settings:
 
 
 def _with_stored_connection(settings: Settings) -> Settings:
-    """Return *settings* with the S3 connection settings that the state directory has stored as defaults.
+    """Return *settings* with the connection settings that the state directory has stored as defaults.
 
     Errors are ignored here, because startup reports them with a remedy.
     """

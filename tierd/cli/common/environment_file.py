@@ -8,6 +8,7 @@ from pathlib import Path
 import click
 
 from tierd.base.bounded_input import LimitExceeded, read_file
+from tierd.config import _azure
 from tierd.config.file_access import user_name
 
 MAX_BYTES = 1024 * 1024
@@ -17,8 +18,8 @@ _ASSIGNMENT = re.compile(
 )
 _EXPORT = re.compile(r"[ \t]*export[ \t]+(\w{1,100})=", re.ASCII)
 _MAX_REPORTED_LINES = 10
-_APPLIED = re.compile(r"AWS_\w+|TIERD_(?!CONFIG$)\w+|(?i:(https?|no)_proxy)")
-_CREDENTIALS = frozenset(
+_APPLIED = re.compile(r"(AWS|AZURE)_\w+|TIERD_(?!CONFIG$)\w+|(?i:(https?|no)_proxy)")
+_AWS_CREDENTIALS = frozenset(
     {"AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN"}
     | {"AWS_PROFILE", "AWS_DEFAULT_PROFILE", "AWS_WEB_IDENTITY_TOKEN_FILE"}
 )
@@ -51,7 +52,9 @@ def parse_environment_file(text: str) -> dict[str, str]:
 
 def select_variables(variables: Mapping[str, str], environ: Mapping[str, str]) -> dict[str, str]:
     """Return the variables to add to *environ*. Its own take precedence, and two sets of credentials are not mixed."""
-    kept = {*environ, *(_CREDENTIALS if any(environ.get(name) for name in _CREDENTIALS) else ())}
+    kept = set(environ).union(
+        *(names for names in (_AWS_CREDENTIALS, _azure.CREDENTIAL_VARIABLES) if any(map(environ.get, names)))
+    )
     return {
         name: value
         for name, value in variables.items()

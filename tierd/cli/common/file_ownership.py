@@ -26,7 +26,7 @@ from tierd.storage.format.file_names import RECOVERY_POINT_CHECKPOINT
 _SHARED_WRITE = stat.S_IWGRP | stat.S_IWOTH
 _MODULES = (Path(os.__file__), Path(__file__))
 """Representatives of the modules that are imported later. A container may lack the capability to read any file."""
-_AWS_FILE_VARIABLE = re.compile(r"AWS_\w+_(FILE|BUNDLE)")
+_FILE_VARIABLE = re.compile(r"AWS_\w+_(FILE|BUNDLE)|AZURE_\w+_(FILE|PATH)")
 
 
 def act_as_service_user(
@@ -99,8 +99,8 @@ def input_paths(settings: Settings) -> list[Path]:
     """Return the paths that a command with these settings may read outside its own directories. Some do not exist."""
     paths = [*named_files(settings, is_written=False), *settings.watch.log_dirs, *file_bucket(settings)]
     if not file_bucket(settings):
-        paths += [Path(value) for name, value in os.environ.items() if _AWS_FILE_VARIABLE.fullmatch(name)]
-        if "AWS_ACCESS_KEY_ID" not in os.environ:
+        paths += [Path(value) for name, value in os.environ.items() if _FILE_VARIABLE.fullmatch(name)]
+        if "AWS_ACCESS_KEY_ID" not in os.environ and not (settings.remote.url or "").startswith("az:"):
             paths += [Path(os.path.expanduser(f"~/.aws/{name}")) for name in ("credentials", "config")]
     return paths
 

@@ -41,7 +41,7 @@ data_option = click.option(
 )
 state_option = click.option("--state", metavar="DIR", type=PATH, help="State directory. Default: <data>.tierd.")
 set_option = click.option("--set", "sets", metavar="KEY=VALUE", multiple=True, help="Set any setting; may be repeated.")
-remote_option = click.option("--remote", metavar="URL", help="Bucket URL: s3://BUCKET/PREFIX/ or file:DIR.")
+remote_option = click.option("--remote", metavar="URL", help="s3://BUCKET/PREFIX/, az://CONTAINER/PREFIX/ or file:DIR.")
 listen_option = click.option("--listen", metavar="HOST:PORT", help="Address for Kafka clients; port 0 picks any.")
 advertise_option = click.option("--advertise", metavar="HOST:PORT", help="Address advertised to clients, if different.")
 json_option = click.option("--json", "as_json", is_flag=True, help="Print the result as JSON.")

@@ -68,7 +68,7 @@ class PathOrBucketType(LocalPathType):
         try:
             location = parse_bucket_url(value)
         except ValueError as error:
-            self.fail(f"{error}; the target is a directory or s3://BUCKET/PREFIX/", param, ctx)
+            self.fail(f"{error}; the target is a directory, s3://BUCKET/PREFIX/ or az://CONTAINER/PREFIX/", param, ctx)
         if location.scheme == "file":
             return Path(os.path.expanduser(location.bucket))
         return replace(location, prefix=location.prefix and f"{location.prefix.removesuffix('/')}/")

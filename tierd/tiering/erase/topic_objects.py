@@ -13,6 +13,7 @@ from tierd.base.text import counted
 from tierd.config.topic_settings import MAX_PARTITIONS
 from tierd.remote._backends import backend_of
 from tierd.remote.errors import AccessRefused, RequestRefused
+from tierd.remote.features._protection import as_protected_store
 from tierd.remote.features.versioning import VersionedStore, as_versioned_store
 from tierd.remote.file.store import FileStore
 from tierd.remote.metadata.topic_files import read_topic
@@ -101,12 +102,16 @@ class TopicObjects:
         self._has_versions = False
         """Whether the bucket has confirmed that it keeps versions."""
         self._versioned = self._find_versioned_store()
+        self._protected = as_protected_store(bucket.store)
+        self._protection = (
+            {} if self._protected is None else self._protected.read_protection(bucket.keys.own_folder).describe()
+        )
         self._uploads: defaultdict[str, list[UploadInfo]] = defaultdict(list)
         try:
             for upload in bucket.store.list_uploads(bucket.keys.name_prefix(bucket.keys.prefix, topic)):
                 self._uploads[upload.key.rpartition("/")[0] + "/"].append(upload)
         except (AccessRefused, RequestRefused) as error:
-            self._record_denial("multipart uploads (s3:ListBucketMultipartUploads)", error)
+            self._record_denial("multipart uploads (in S3, s3:ListBucketMultipartUploads)", error)
 
     @property
     def remainders(self) -> list[Remainder]:
@@ -116,6 +121,11 @@ class TopicObjects:
         found = [Remainder(kind=RemainderKind.UNCHECKED, where=url, detail=d, failed=True) for d in details]
         if _is_google_cloud_storage(self._bucket):
             found.append(Remainder(kind=RemainderKind.BACKUPS, where=url, detail=_SOFT_DELETE))
+        if unknown := [name for name, effect in self._protection.items() if effect is None]:
+            detail = f"cannot find out whether the account has {' or '.join(unknown)}; the erasure lists what it keeps"
+            found.append(Remainder(kind=RemainderKind.UNCHECKED, where=url, detail=detail))
+        if effects := "; ".join(filter(None, self._protection.values())):
+            found.append(Remainder(kind=RemainderKind.BACKUPS, where=url, detail=effects))
         return found
 
     def scan(self, part: PartitionId, is_selected: Callable[[SegmentName], bool] = lambda _: True) -> ListedObjects:
@@ -155,6 +165,10 @@ class TopicObjects:
             refused |= self._delete(part, found, refused.keys())
             found = self.scan(part, is_selected)
         remainders = self._erase_index(part, None if strays else stop)
+        remainders += self._describe_retained(
+            self._folder(part),
+            lambda key: isinstance(parsed := self._bucket.keys.parse(key), SegmentObject) and is_selected(parsed.name),
+        )
         if not found.names:
             return remainders
         refusal = BatchRefusal.of(refused[key] for key in found.names if key in refused)
@@ -188,13 +202,26 @@ class TopicObjects:
             refused |= purge_versions(
                 self._versioned, [old for old in self._list_versions(folder) if is_selected(old.key)]
             )
+        retained = self._describe_retained(folder, is_selected)
         if (refusal := BatchRefusal.of(refused.values())) is None:
-            return []
+            return retained
         detail = f"{counted(len(refused), 'object')} with hashes of erased keys could not be deleted: "
         detail += printable(refusal.why)
         return [
-            Remainder(kind=RemainderKind.REFUSED, where=folder, detail=detail, failed=True, until_ms=refusal.until_ms)
+            Remainder(kind=RemainderKind.REFUSED, where=folder, detail=detail, failed=True, until_ms=refusal.until_ms),
+            *retained,
         ]
+
+    def _describe_retained(self, folder: str, is_selected: Callable[[str], bool]) -> list[Remainder]:
+        """Describe the deleted objects that Azure can still restore. A listing shows them whatever the settings are."""
+        retained = set() if self._protected is None else set(filter(is_selected, self._protected.list_retained(folder)))
+        if not retained:
+            return []
+        detail = (
+            f"{counted(len(retained), 'deleted object')} can still be restored; wait until soft delete expires, and"
+            " delete any previous versions in Azure"
+        )
+        return [Remainder(kind=RemainderKind.BACKUPS, where=folder, detail=detail, failed=True)]
 
     def remove_temporary_files(self) -> None:
         """In a `file:` bucket, delete what crashed writers have left. Nothing shows which topic such a file is from."""

@@ -1,6 +1,6 @@
-"""A prefix of an S3 bucket as the target of an export. Blocking.
+"""A prefix of a bucket as the target of an export. Blocking.
 
-A rename is a server-side copy and a delete. There is no lock: the progress file is replaced with a conditional write,
+A rename is a copy and a delete. There is no lock: the progress file is replaced with a conditional write,
 so of two runs, the one that commits second is refused. Until then, each has temporary names of its own.
 """
 
@@ -12,7 +12,7 @@ from concurrent.futures import Future
 from contextlib import contextmanager, suppress
 from functools import partial
 from io import BytesIO
-from typing import BinaryIO, cast
+from typing import TYPE_CHECKING, BinaryIO, cast
 
 from tierd.base.bounded_input import LimitExceeded, describe_excess
 from tierd.base.clock import SystemClock
@@ -25,8 +25,6 @@ from tierd.remote.crc import crc32c
 from tierd.remote.errors import NotFound, PreconditionFailed
 from tierd.remote.object_keys import PROBE_PREFIX
 from tierd.remote.object_limits import MAX_DOCUMENT_BYTES
-from tierd.remote.s3.capability_probe import Prober
-from tierd.remote.s3.store import S3Store
 from tierd.remote.store import FileRange, ObjectInfo
 from tierd.remote.store_factory import Bucket
 from tierd.remote.transfer.priority import Priority
@@ -34,6 +32,10 @@ from tierd.storage.fs.posix_disk import PosixDisk
 from tierd.tools.export.export_target import ExportTarget, HiddenFile
 from tierd.tools.export.file_names import PROGRESS
 from tierd.tools.export.progress import Commit, ExportJob
+
+if TYPE_CHECKING:
+    from tierd.remote._azure.store import AzureStore
+    from tierd.remote.s3.store import S3Store
 
 _MAX_UPLOADS = 16
 """Each upload in flight holds a local file open."""
@@ -46,7 +48,9 @@ def open_export_bucket(
     """Like `open_export_directory`. The prefix must be empty or end in "/"."""
     settings = settings.model_copy(update={"s3": settings.s3.model_copy(update={"storage_class": StorageClass()})})
     with open_bucket(str(location), settings, PosixDisk(), SystemClock(), writable=not dry_run) as bucket:
-        if isinstance(bucket.store, S3Store):  # the probe's objects get hidden names too
+        if hasattr(bucket.store, "prober"):  # the probe's objects get hidden names too
+            from tierd.remote.s3.capability_probe import Prober  # boto3 is slow to import
+
             bucket.store.prober = Prober(bucket.store, f"{location.prefix}.", SystemClock(), bucket.transfers)
         target = ExportBucket(bucket, job)
         target.load()
@@ -74,7 +78,7 @@ class ExportBucket(ExportTarget):
 
     def __init__(self, bucket: Bucket, job: ExportJob) -> None:
         super().__init__(bucket.url, job, secrets.token_hex(8))
-        self._store, self._prefix = cast(S3Store, bucket.store), bucket.keys.prefix
+        self._store, self._prefix = cast("S3Store | AzureStore", bucket.store), bucket.keys.prefix
         self._group = bucket.transfers.group(Priority.BULK)
         self._progress = b""
         self._etag: str | None = None
@@ -166,7 +170,7 @@ class ExportBucket(ExportTarget):
         for outcome in self._store.delete([self._prefix + name for name in names]):
             if outcome.refused is not None:
                 problem = f"cannot delete the temporary object {outcome.key}: {outcome.refused}"
-                raise TierdError(f"{problem}; allow s3:DeleteObject, and repeat the command to resume")
+                raise TierdError(f"{problem}; allow deletes (in S3, s3:DeleteObject), and repeat the command to resume")
 
 
 class _SpooledFile:

@@ -52,7 +52,10 @@ def thaw(bucket: Bucket, topics: Sequence[str], *, days: int, tier: str, dry: bo
     UsageError if the store has no archive storage classes, RequestRefused, RemoteUnavailable."""
     store = as_glacier_store(bucket.store)
     if store is None:
-        raise UsageError(f"{bucket.url} is not an S3 bucket, so it has no archived objects to thaw")
+        raise UsageError(
+            f"{bucket.url} is not an S3 bucket, so tierd cannot thaw its objects; in Azure, move archived blobs to an"
+            " online tier with `az storage blob set-tier`"
+        )
     summaries: dict[str, ThawSummary] = {}
     with bucket.transfers.group(Priority.BULK) as group:
         for cold, state in group.imap(

@@ -10,7 +10,7 @@ from itertools import islice
 from tierd.base.text import counted
 from tierd.config._modes import describe_mode
 from tierd.status.summary import Cause, Row, Summary, Totals, Verdict, describe_deleted_topic, omit_repeated
-from tierd.status.text import age, format_lag, format_time, money, shorten, size
+from tierd.status.text import age, describe_prices, format_lag, format_time, money, shorten, size
 from tierd.web.page.bars import PATTERNS, render_usage
 from tierd.web.page.markup import Html, join, tag
 from tierd.web.page.tables import PAGE_ROWS, render_number, render_partitions, render_state, render_topics
@@ -152,12 +152,13 @@ def _render_tiles(snapshot: Snapshot) -> Iterator[Html]:
         return
     storage, currency = cost["total"]["storage_cost_per_month"], cost["currency"]
     usage = _format_cost(cost["total"]["requests_cost"] + cost["total"]["egress_cost"], currency)
+    prices = "" if describe_prices(cost) is None else " (AWS prices)"
     if describe_mode(summary.mode).writes_bucket:
-        detail = f"storage per month; requests and traffic this month: {usage}"
+        detail = f"storage per month{prices}; requests and traffic this month: {usage}"
         title = "Estimated cost" if describe_mode(summary.mode).owns_logs else "Estimated cost of this node"
         yield _render_tile(title, _format_cost(storage, currency), detail)
     else:
-        yield _render_tile("Estimated cost", usage, "requests and traffic this month")
+        yield _render_tile("Estimated cost", usage, f"requests and traffic this month{prices}")
 
 
 def _format_cost(amount: float, currency: str) -> str:

@@ -67,7 +67,7 @@ class _ExportOptions:
 @click.option("--format", "file_format", type=ChoiceType(FileFormat), required=True,
               help="JSON Lines, or Parquet (needs pyarrow).")  # fmt: skip
 @click.option("--to", metavar="TARGET", type=PathOrBucketType(), required=True,
-              help="A directory or s3://BUCKET/PREFIX/: an empty one, or that of an earlier run.")  # fmt: skip
+              help="A directory, or an s3:// or az:// prefix: an empty one, or that of an earlier run.")  # fmt: skip
 @click.option("--by-date", is_flag=True, help="Write a folder date=YYYY-MM-DD for each UTC date.")
 @selection_options
 @encoding_option
@@ -191,7 +191,7 @@ def _check_bucket_target(to: Path | BucketLocation, archive_url: str, file_bytes
 def _has_export(to: Path | BucketLocation, archive: Archive) -> bool:
     if isinstance(to, Path):
         return (to / PROGRESS).exists()
-    from tierd.tools.export.export_bucket import has_export  # boto3 is slow to import
+    from tierd.tools.export.export_bucket import has_export  # slow to import
 
     return has_export(to, archive._settings.remote)
 
@@ -201,7 +201,7 @@ def _open_target(
 ) -> AbstractContextManager[ExportTarget]:
     if isinstance(to, Path):
         return open_export_directory(PosixDisk(), to, job, dry_run=dry_run)
-    from tierd.tools.export.export_bucket import open_export_bucket  # boto3 is slow to import
+    from tierd.tools.export.export_bucket import open_export_bucket  # slow to import
 
     return open_export_bucket(to, archive._settings.remote, job, dry_run=dry_run)
 

@@ -83,7 +83,7 @@ def _print_total(summary: Mapping[str, Any]) -> None:
 def _print_summary(summary: Mapping[str, Any]) -> None:
     _print_total(summary)
     if summary["resumed"]:
-        place = "bucket" if summary["directory"].startswith("s3://") else "directory"
+        place = "bucket" if summary["directory"].startswith(("s3://", "az://")) else "directory"
         click.echo(f"total in the {place}: {_format_counts(summary['total'])}")
     if not summary["complete"]:
         click.echo(f"incomplete: {counted(len(summary['missing']), 'offset range is', 'offset ranges are')} missing")

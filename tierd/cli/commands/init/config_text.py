@@ -76,6 +76,9 @@ _TABLES: Mapping[str, tuple[_Entry, ...]] = {
         _Entry("endpoint", "https://s3.example.org", "For servers other than AWS. Credentials: see the .env file."),
         _Entry("region", "eu-west-1"),
     ),
+    "remote.azure": (
+        _Entry("account.url", "https://ACCOUNT.blob.core.windows.net", "For an az://CONTAINER/PREFIX/ URL."),
+    ),
     "defaults": (
         _Entry("local.retention.ms", "3d", "How long uploaded records also stay on the local disk.", (OWN,)),
         _Entry("retention.ms", "365d", _RETENTION, (OWN,)),
@@ -105,6 +108,10 @@ ENVIRONMENT_TEXT = """\
 # Leave the AWS variables unset on a host with an instance role.
 #AWS_ACCESS_KEY_ID=
 #AWS_SECRET_ACCESS_KEY=
+
+# For Azure, one of these, or neither with a managed identity:
+#AZURE_STORAGE_CONNECTION_STRING=
+#AZURE_STORAGE_SAS_TOKEN=
 
 # In watch mode or mirror mode, the password for Kafka:
 #TIERD_WATCH_CLIENT_SASL_PASSWORD=

@@ -35,7 +35,7 @@ def remaining_steps(plan: Plan) -> list[Step]:
         return [*variables, *unit.command, *words, *location]
 
     steps = [step(f"Give user {unit.user} its directories and files.", *_prepare_files(plan))]
-    if url.startswith("s3:"):
+    if url.startswith(("s3:", "az:")):
         steps.append(step(f"Create the bucket of {url}, and put its credentials in {plan.environment_file.path}."))
     if plan.settings.is_watch and "pin_max_bytes" not in plan.settings.watch.model_fields_set:
         choice = "without a limit, pins can fill Kafka's disk during a bucket outage; with one, records can be lost"

@@ -1,0 +1,79 @@
+"""Maps Azure's error responses to tierd's error classes, and keeps SAS tokens out of messages.
+
+Callers take NotFound and RequestRefused as facts about a blob, and may skip records because of them. An error that can
+come from a proxy, or that concerns the whole container, therefore becomes RemoteUnavailable.
+"""
+
+import re
+
+from tierd.base.errors import TierdError
+from tierd.remote.errors import (
+    AccessRefused,
+    BucketMissing,
+    NotFound,
+    ObjectArchived,
+    PreconditionFailed,
+    RemoteUnavailable,
+    RequestRefused,
+    RequestTimedOut,
+    Throttled,
+    TransferCorrupted,
+)
+from tierd.remote.status.failures import printable
+
+_SIGNATURE = re.compile(r"(?i)(sig(?:=|%3D))[\w%+/=-]+")
+_MESSAGE = re.compile(r"<Message>\s*([^<\r\n]*)")
+"""Later lines and elements have the request id, and can repeat the request."""
+_DENIED = frozenset(
+    {
+        "AuthorizationPermissionMismatch",
+        "AuthorizationResourceTypeMismatch",
+        "AuthorizationServiceMismatch",
+        "InsufficientAccountPermissions",
+        "UnauthorizedBlobOverwrite",
+    }
+)
+_ABOUT_BLOB = ("Blob", "Block", "InvalidBlob", "InvalidRange", "Lease", "Metadata", "RequestBodyTooLarge", "Snapshots")
+"""The beginnings of the codes that refuse a request because of the blob or its state."""
+
+
+def redact(text: str) -> str:
+    return _SIGNATURE.sub(r"\1(secret)", text)
+
+
+def describe_safely(cause: object) -> str:
+    """Return one line for an exception or a server's message, which may quote a URL with a SAS token."""
+    return printable(" ".join(redact(str(cause)).split()))
+
+
+def map_error(key: str, status: int, code: str, body: bytes) -> TierdError:
+    """*code* is the `x-ms-error-code` header, which a response from a proxy lacks."""
+    found = _MESSAGE.search(body.decode(errors="replace"))
+    code, message = describe_safely(code or status), describe_safely(found[1] if found else f"HTTP {status}")
+    if code in ("BlobNotFound", "InvalidBlockList"):  # the blocks of an aborted upload no longer exist
+        return NotFound(key, f"{code}: {message}")
+    if code in ("BlobAlreadyExists", "ConditionNotMet"):
+        return PreconditionFailed(key, f"{code}: {message}")
+    if code in ("BlobArchived", "BlobBeingRehydrated"):
+        return ObjectArchived(key, code, f"{message}; move it to an online tier with `az storage blob set-tier`")
+    if code.startswith(_ABOUT_BLOB):
+        return RequestRefused(key, code, message)
+    return _map_outage(f"{key}: {code}: {message}", status, code)
+
+
+def _map_outage(text: str, status: int, code: str) -> RemoteUnavailable:
+    if code == "ContainerNotFound":
+        return BucketMissing(f"{text}; the container does not exist: create it, or correct the URL")
+    if code in _DENIED:
+        error = AccessRefused(f"{text}; check the role assignment, or the permissions of the SAS token")
+        error.denied = True
+        return error
+    if status in (401, 403):
+        return AccessRefused(f"{text}; check the credentials and their expiry, the account's firewall and the clock")
+    if code == "Md5Mismatch":
+        return TransferCorrupted(text)
+    if status in (429, 503):
+        return Throttled(text)
+    if code == "OperationTimedOut":
+        return RequestTimedOut(text)
+    return RemoteUnavailable(text if status >= 500 else f"{text}; check the account URL and any proxy")

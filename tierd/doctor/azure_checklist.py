@@ -1,0 +1,94 @@
+"""The checks of a container in Azure Blob Storage."""
+
+import secrets
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from typing import TYPE_CHECKING
+
+from tierd.config._modes import mode_of
+from tierd.doctor.bucket import Remedies
+from tierd.doctor.results import NEEDS_WRITES, Result, blocked_by, failed, not_checked, passed, warned
+from tierd.doctor.server_checklist import ServerChecklist
+from tierd.remote.crc import crc32c
+from tierd.remote.errors import AccessRefused, NotFound, RequestRefused
+from tierd.remote.features._protection import Protection
+from tierd.remote.object_keys import PROBE_PREFIX
+from tierd.remote.store_factory import Bucket
+
+if TYPE_CHECKING:
+    from tierd.remote._azure.store import AzureStore  # noqa: F401
+
+_BODY = b"tierd doctor\n"
+_READER = "assign the role Storage Blob Data Reader, or use a SAS token with the permissions rl"
+_WRITER = "assign the role Storage Blob Data Contributor, or use a SAS token with the permissions rwdl"
+_LIFECYCLE = not_checked(
+    "the blob service does not report lifecycle management rules", "check that no rule deletes or archives this prefix"
+)
+_PROTECTION_REMEDIES = {
+    "soft delete": "turn it off, unless it is acceptable that `tierd erase` completes only after that time",
+    "versioning": "turn it off, or add a lifecycle rule that deletes previous versions: tierd does not",
+    "immutability": "remove it: tierd must replace and delete blobs",
+}
+
+
+class AzureChecklist(ServerChecklist["AzureStore"]):
+    _REMEDIES = Remedies(
+        connection="check remote.url, remote.azure.account.url, and the network and proxy to the account",
+        location="check remote.url and remote.azure.account.url",
+        credentials="give this command the service's AZURE_* variables",
+        variables="AZURE_*",
+    )
+    _SERVER_REMEDY = "check the storage account and the network"
+    _may_read = False
+    _protection: Protection
+
+    def _list_first_key(self) -> str | None:
+        return next((info.key for info in self._store.list(self._bucket.keys.prefix)), None)
+
+    def _later_checks(self, check_owner: Callable[[Bucket], Result]) -> dict[str, Callable[[], Result]]:
+        checks: dict[str, Callable[[], Result]] = {"lifecycle": lambda: _LIFECYCLE, "read": self._check_read}
+        if mode_of(self._settings).writes_bucket:
+            checks["write"] = self._check_write
+            checks |= {name: partial(self._check_protection, name) for name in _PROTECTION_REMEDIES}
+        checks["archive"] = lambda: check_owner(self._bucket) if self._may_read else blocked_by("read")
+        return checks
+
+    def _check_read(self) -> Result:
+        try:
+            self._list_first_key()
+            with suppress(NotFound):  # the server authorizes a request before it looks for the blob
+                self._store.get(self._name_probe())
+        except AccessRefused as error:
+            return failed(str(error), _READER)
+        self._may_read = True
+        return passed("listing and reading blobs is allowed")
+
+    def _check_write(self) -> Result:
+        """Write only after a delete was allowed. The probe also shows whether versioning is on now."""
+        store, key = self._store, self._name_probe()
+        self._protection = store.read_protection(self._bucket.keys.own_folder)
+        if self._dry_run:
+            return NEEDS_WRITES
+        if self._protection.immutability:
+            return not_checked("immutability could keep the probe's blob", "see the daemon's log at startup")
+        if (refusal := store.delete([key])[0].refused) is None:
+            try:
+                store.put(key, _BODY, crc32c=crc32c(_BODY), if_none_match=True)
+                self._protection = store.read_protection(key)
+            except (AccessRefused, RequestRefused) as error:
+                return failed(str(error), _WRITER)
+            finally:
+                refusal = store.delete([key])[0].refused
+        if refusal is not None:
+            return failed(f"cannot delete {key}: {refusal}", f"remove any immutability policy, and {_WRITER}")
+        return passed("writing and deleting blobs is allowed")
+
+    def _check_protection(self, name: str) -> Result:
+        if (effect := self._protection.describe()[name]) is None:
+            return not_checked(f"cannot find out whether the account has {name}", "look it up in the Azure portal")
+        return warned(effect, _PROTECTION_REMEDIES[name]) if effect else passed(f"found no {name}")
+
+    def _name_probe(self) -> str:
+        """The sweep deletes such a key if this process is killed."""
+        return f"{self._bucket.keys.own_folder}{PROBE_PREFIX}{secrets.token_hex(8)}-0"

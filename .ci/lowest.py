@@ -1,4 +1,4 @@
-"""Installs the lowest declared version of each runtime dependency, and runs the main path and login tests."""
+"""Installs the lowest declared version of each runtime dependency, and runs the main path, login and Azure tests."""
 
 import os
 import subprocess
@@ -10,7 +10,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
 TEST_REQUIREMENTS = ("pytest", "pytest-timeout", "hypothesis", "moto[s3]", "flask", "flask-cors")
-TESTS = ("tests/e2e/test_main_path.py", "tests/e2e/test_kafka_connections.py")
+TESTS = ("tests/e2e/test_main_path.py", "tests/e2e/test_kafka_connections.py", "tests/remote/azure")
 
 
 def lowest(requirement: str) -> str:

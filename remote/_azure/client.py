@@ -83,7 +83,9 @@ class BlobClient:
         self._adapter = _WatchedAdapter(pool_maxsize=2 * MAX_CONCURRENCY)
         with requests.Session() as session:  # reads the proxy variables and REQUESTS_CA_BUNDLE
             options = session.merge_environment_settings(account.url, {}, True, True, None)
-        self._send: Callable[[requests.PreparedRequest], requests.Response] = partial(self._adapter.send, timeout=timeout_ms / 1000, **options)
+        self._send: Callable[[requests.PreparedRequest], requests.Response] = partial(
+            self._adapter.send, timeout=timeout_ms / 1000, **options
+        )
 
     @contextmanager
     def request(

@@ -37,6 +37,10 @@ _ABOUT_BLOB = ("Blob", "Block", "InvalidBlob", "InvalidRange", "Lease", "Metadat
 """The beginnings of the codes that refuse a request because of the blob or its state."""
 
 
+class UnexplainedRefusal(RemoteUnavailable):
+    """A request was rejected, but nothing shows that its blob is the cause."""
+
+
 def redact(text: str) -> str:
     return _SIGNATURE.sub(r"\1(secret)", text)
 
@@ -76,4 +80,6 @@ def _map_outage(text: str, status: int, code: str) -> RemoteUnavailable:
         return Throttled(text)
     if code == "OperationTimedOut":
         return RequestTimedOut(text)
-    return RemoteUnavailable(text if status >= 500 else f"{text}; check the account URL and any proxy")
+    if status >= 500:
+        return RemoteUnavailable(text)
+    return UnexplainedRefusal(f"{text}; check the account URL and any proxy")

@@ -22,6 +22,7 @@ from tierd.remote._azure import responses
 from tierd.remote._azure.block_upload import BlockUpload, discard_blocks
 from tierd.remote._azure.client import BlobClient
 from tierd.remote._azure.credentials import find_account
+from tierd.remote._azure.error_mapping import UnexplainedRefusal
 from tierd.remote._http.conditional_put import ConditionalPut, retry_put
 from tierd.remote._http.request_body import create_upload_body, verified_md5
 from tierd.remote._http.response_body import range_ignored_error
@@ -51,6 +52,8 @@ _NONE: Fields = MappingProxyType({})
 _PAGE_ENTRIES = 1000
 """As on S3, which request budgets and cost forecasts assume."""
 _PARTIAL_CONTENT = 206
+_NOT_REPORTED = (AccessRefused, UnexplainedRefusal)
+"""The errors of a request for properties that leave them unknown."""
 _IMMUTABILITY = (
     "x-ms-has-immutability-policy",
     "x-ms-has-legal-hold",
@@ -154,17 +157,17 @@ class AzureStore:
     def read_protection(self, prefix: str) -> Protection:
         """The blob service does not report whether versioning is on, but then gives each new blob a version id."""
         days = versioning = immutability = None
-        with suppress(AccessRefused):
+        with suppress(*_NOT_REPORTED):
             query = {"restype": "service", "comp": "properties"}
             raw = self._request("GetBlobServiceProperties", "the account", "GET", "", query)[1]
             service = responses.parse_document("the account", raw, "StorageServiceProperties")
             is_enabled = service.findtext("DeleteRetentionPolicy/Enabled") == "true"
             with responses.parsing("the account"):
                 days = int(service.findtext("DeleteRetentionPolicy/Days", "")) if is_enabled else 0
-        with suppress(AccessRefused):
+        with suppress(*_NOT_REPORTED):
             headers = self._read_properties("GetContainerProperties", {"restype": "container"})
             immutability = any(headers.get(name) == "true" for name in _IMMUTABILITY)
-        with suppress(AccessRefused):
+        with suppress(*_NOT_REPORTED):
             if blobs := next(self._list_pages(prefix, {"include": "versions"})).findall("Blobs/Blob"):
                 versioning = any(blob.findtext("VersionId") for blob in blobs)
         return Protection(soft_delete_days=days, versioning=versioning, immutability=immutability)
@@ -304,7 +307,7 @@ class AzureStore:
                 headers = self._read_properties("GetAccountInformation", {"restype": "account", "comp": "properties"})
             except CredentialsUnavailable:
                 raise
-            except AccessRefused:
+            except _NOT_REPORTED:
                 headers = _NONE
             self._is_hierarchical = self._is_hierarchical or headers.get("x-ms-is-hns-enabled") == "true"
         if self._is_hierarchical:

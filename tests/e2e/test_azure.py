@@ -203,6 +203,16 @@ def test_daemon_without_an_account_does_not_start(tmp_path):
 
 
 @pytest.mark.full
+def test_daemon_refuses_a_hierarchical_namespace(azurite_server, url, store, tmp_path):
+    with azurite.proxy_to(
+        azurite_server, lambda _, reply: reply.headers.update({"x-ms-is-hns-enabled": "true"})
+    ) as account_url:
+        env = {"AZURE_STORAGE_CONNECTION_STRING": replace(azurite_server, url=account_url).connection_string}
+        assert "hierarchical namespace" in daemon_ops.expect_startup_refused(Daemon(tmp_path / "data", url, env=env))
+    assert list(store.list("")) == []
+
+
+@pytest.mark.full
 def test_mirror_export_and_relocation(azurite_server, container, url, store, start, command, tmp_path, capsys):
     source = start(Daemon(tmp_path / "source"))
     sent = daemon_ops.fill(source, "t", 1)
@@ -240,7 +250,8 @@ def test_import_archive_mode_and_the_archive_tier(
     imported = offsets(url, "codec-none")
     assert imported == list(range(len(imported))) != []
     with serving(url, tmp_path / "archive") as archive:
-        assert len(traffic.consume_confluent(archive.address, "codec-none", 0, len(imported))) == len(imported)
+        host, port = archive.address
+        assert len(traffic.consume_confluent(f"{host}:{port}", "codec-none", 0, len(imported))) == len(imported)
 
     monkeypatch.delenv("AZURE_STORAGE_CONNECTION_STRING")
     config = tmp_path / "etc" / "tierd.toml"
@@ -253,9 +264,9 @@ def test_import_archive_mode_and_the_archive_tier(
     with azurite_server.client() as client:
         key = next(info.key for info in store.list("logs/") if info.key.endswith(".log"))
         client.get_blob_client(container, key).set_standard_blob_tier("Archive")
-    for words in (("cat", "codec-none"), ("verify", "--deep"), ("restore", "--thaw")):
-        ended = cli.tierd(capsys, *words, "-c", config)
-        assert (ended.code != 0, "az storage blob set-tier" in ended.out + ended.err) == (True, True), ended
+    for words, code in ((("cat", "codec-none"), 1), (("verify", "--deep"), 0), (("restore", "--thaw"), 2)):
+        ended = cli.tierd(capsys, *words, "-c", config)  # as for Glacier, `verify` warns that it could not check
+        assert (ended.code, "az storage blob set-tier" in ended.out + ended.err) == (code, True), ended
 
 
 @pytest.mark.full

@@ -20,7 +20,7 @@ def test_cost_requests_the_month_and_prints_a_table(capsys: pytest.CaptureFixtur
         result = tierd(capsys, "cost", "--state", tmp_path / "s", "--month", "2026-12")
     assert requests == [{"do": "cost", "month": "2026-12"}]
     assert result.out.splitlines() == [
-        "2026-12 (UTC), costs in USD, storage class STANDARD",
+        "2026-12 (UTC), costs in USD, storage class STANDARD, at the list prices of AWS S3 (see prices.*)",
         "TOPIC       REQUESTS     SENT  READ  REQUEST COST  EGRESS COST   STORED  STORAGE/MONTH",
         "(no topic)         1      0 B   0 B         <0.01         0.00      0 B           0.00",
         "t              1,234  1.5 KiB   0 B         <0.01         0.00  1.0 TiB          23.55",

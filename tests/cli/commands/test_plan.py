@@ -38,7 +38,8 @@ def test_plan_counts_the_closed_segments_of_a_kafka_directory(
     assert document["upload"]["segments"] == sum(topic["segments"] for topic in topics.values())
     assert sum(topic["bytes_per_day"] for topic in topics.values()) == pytest.approx(2**30, rel=0.001)
     lines = tierd(capsys, "plan", "--data", data, "--set", "prices.currency=EUR").out.splitlines()
-    assert lines[0] == "costs in EUR, storage class STANDARD, without compression"
+    prices = "at the list prices of AWS S3 (see prices.*)"
+    assert lines[0] == f"costs in EUR, storage class STANDARD, without compression, {prices}"
     assert any(line.startswith("first upload: ") for line in lines)
     assert lines[-1].startswith("month 12: ")
     assert tree(data) == before

@@ -14,7 +14,7 @@ from kit.fakes.scripted_http import scripted_server
 from kit.servers.azurite import open_container
 from tierd.base.errors import StartRefused
 from tierd.remote import errors
-from tierd.remote._azure.error_mapping import map_error
+from tierd.remote._azure.error_mapping import UnexplainedRefusal, map_error
 from tierd.remote._http.retry import RetryPolicy
 from tierd.remote.crc import crc32c
 from tierd.remote.features._protection import Protection
@@ -82,11 +82,11 @@ def store(server):
     [
         (404, "BlobNotFound", errors.NotFound),
         (404, "ContainerNotFound", errors.BucketMissing),
-        (404, "ResourceNotFound", errors.RemoteUnavailable),
-        (404, "", errors.RemoteUnavailable),
-        (400, "InvalidHeaderValue", errors.RemoteUnavailable),
-        (409, "ContainerBeingDeleted", errors.RemoteUnavailable),
-        (307, "", errors.RemoteUnavailable),
+        (404, "ResourceNotFound", UnexplainedRefusal),
+        (404, "", UnexplainedRefusal),
+        (400, "InvalidHeaderValue", UnexplainedRefusal),
+        (409, "ContainerBeingDeleted", UnexplainedRefusal),
+        (307, "", UnexplainedRefusal),
         (500, "InternalError", errors.RemoteUnavailable),
         (500, "OperationTimedOut", errors.RequestTimedOut),
         (503, "ServerBusy", errors.Throttled),
@@ -237,7 +237,7 @@ def test_protection_is_reported_or_unknown(server, store):
     server.script = [ok(f"<StorageServiceProperties>{policy}</StorageServiceProperties>".encode())]
     server.script += [ok(x_ms_has_legal_hold="true"), page(blob("a", "<VersionId>1</VersionId>"))]
     assert store.read_protection("") == Protection(soft_delete_days=7, versioning=True, immutability=True)
-    server.script = [error(403, "AuthorizationPermissionMismatch"), error(403, "AuthorizationFailure"), page()]
+    server.script = [error(403, "AuthorizationFailure"), *[error(400, "InvalidUri")] * RetryPolicy().tries, page()]
     assert set(store.read_protection("").describe().values()) == {None}
     current = blob("current", "<VersionId>2</VersionId><IsCurrentVersion>true</IsCurrentVersion>")
     server.script = [

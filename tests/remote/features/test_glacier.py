@@ -60,7 +60,10 @@ def bucket_of(store: S3Store) -> Bucket:
     return Bucket(MonitoredStore(store, SystemClock()), Keys(""), "s3://b/")
 
 
-def test_reading_an_archived_object_fails_without_marking_the_bucket_unavailable(store: S3Store) -> None:
+def test_reading_an_archived_object_fails_without_marking_the_bucket_unavailable(
+    store: S3Store, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(store._hedging, "try_hedge", lambda: False)  # a slow response would add a GET
     watched = MonitoredStore(store, SystemClock())
     with pytest.raises(ObjectArchived, match=r"one-.*InvalidObjectState.*restore --thaw") as caught:
         watched.get(ONE + ".log", 2, 4)

@@ -165,6 +165,6 @@ def test_refused_delete_is_an_error():
     store = Store(FakeClock())
     client = store.view()
     client.delete = lambda keys: [DeleteOutcome(key, "AccessDenied") for key in keys]
-    with pytest.raises(TierdError, match="AccessDenied; allow s3:DeleteObject"):
+    with pytest.raises(TierdError, match="AccessDenied; allow deletes"):
         run(load(client))
     assert_completes(store)

@@ -1,7 +1,7 @@
 """CRC-32C: computation, combination of parts, and the S3 header encoding.
 
 The CRC is linear over GF(2), so that of a concatenation follows from the CRCs and lengths of its parts: crc(a + b) =
-(crc(a) * x^(8*len(b)) mod P) xor crc(b). This takes about 0.1 ms regardless of the lengths.
+(crc(a) * x^(8*len(b)) mod P) xor crc(b). This does not read the data.
 """
 
 import base64

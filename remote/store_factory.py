@@ -109,7 +109,7 @@ def open_store(
                 " purpose bucket"
             )
         with _garbage_collection_paused():
-            from tierd.remote.s3.capability_probe import Prober  # imported lazily, because boto3 takes 0.3 s to load
+            from tierd.remote.s3.capability_probe import Prober  # imported lazily, because boto3 is slow to load
             from tierd.remote.s3.store import S3Options, S3Store
 
             options, limiter = S3Options.of(settings), transfers.concurrency

@@ -25,7 +25,7 @@ class S3Features:
     put_checksums: bool = True
     """Send CRC-32C with a single PUT."""
     put_md5: bool = True
-    """Send Content-MD5 with a single PUT. It costs thirty times the CPU of CRC-32C, so it is turned off once the server
+    """Send Content-MD5 with a single PUT. It costs far more CPU than CRC-32C, so it is turned off once the server
     has been seen to verify CRC-32C."""
     part_checksums: bool = True
     """Send CRC-32C in multipart uploads: of each part, and of the whole object (FULL_OBJECT)."""

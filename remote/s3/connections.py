@@ -15,11 +15,11 @@ _LOADED_BUNDLES: WeakKeyDictionary[Any, str] = WeakKeyDictionary()
 _LOADING = threading.Lock()
 
 
-class _HttpConnection(WatchdogMixin, AWSHTTPConnection):
+class _HttpConnection(WatchdogMixin, AWSHTTPConnection):  # type: ignore[misc]
     """A watched HTTP connection."""
 
 
-class _HttpsConnection(WatchdogMixin, AWSHTTPSConnection):
+class _HttpsConnection(WatchdogMixin, AWSHTTPSConnection):  # type: ignore[misc]
     """A watched HTTPS connection. It loads the CA bundle into the pool's shared TLS context only once."""
 
     def connect(self) -> None:

@@ -5,6 +5,7 @@ import logging
 import subprocess
 import sys
 import traceback
+from collections import Counter
 from contextlib import closing
 from urllib.parse import parse_qs, urlsplit
 
@@ -12,12 +13,18 @@ import pytest
 
 from kit.fakes.scripted_http import scripted_server
 from kit.servers.azurite import open_container
+from tierd.base.clock import SystemClock
 from tierd.base.errors import StartRefused
+from tierd.config.model import RemoteSettings
 from tierd.remote import errors
 from tierd.remote._azure.error_mapping import UnexplainedRefusal, map_error
 from tierd.remote._http.retry import RetryPolicy
 from tierd.remote.crc import crc32c
 from tierd.remote.features._protection import Protection
+from tierd.remote.store_factory import open_store
+from tierd.remote.wrappers.metering import RequestUsage, UsageMeter
+from tierd.remote.wrappers.rate_limits import RateLimits
+from tierd.storage.fs.posix_disk import PosixDisk
 
 SIGNATURE = "c2VjcmV0c2lnbmF0dXJl"
 DATE = "Sun, 06 Nov 1994 08:49:37 GMT"
@@ -244,6 +251,25 @@ def test_protection_is_reported_or_unknown(server, store):
         page(blob("a"), current, blob("old", "<VersionId>1</VersionId>"), blob("soft", "<Deleted>true</Deleted>"))
     ]
     assert list(store.list_retained("")) == ["old", "soft"]
+
+
+def test_every_attempt_is_metered_and_rate_limited(server, monkeypatch):
+    meter, limits, charged = UsageMeter(), RateLimits(SystemClock()), Counter()
+    for name in ("request", "upload", "download"):
+        monkeypatch.setattr(limits, name, lambda amount=1, name=name: charged.update({name: amount}))
+    server.script = [ok(), error(503, "ServerBusy"), ok(status=201), ok(status=201), ok(b"hello")]
+    bucket = open_store(
+        "az://box/", RemoteSettings(), disk=PosixDisk(), clock=SystemClock(), meter=meter, limits=limits
+    )
+    with closing(bucket.store) as store:
+        put(store, "small", bytes(10))
+        put(store, "streamed", bytes(2**21))
+        store.get("k")
+    assert charged == {"request": 5, "upload": 20 + 2**21, "download": 5}
+    assert (meter.totals["", "PutBlob"], meter.totals["", "GetBlob"]) == (
+        RequestUsage(3, 20 + 2**21),
+        RequestUsage(1, 0, 5),
+    )
 
 
 def test_response_that_trickles_is_aborted(server):

@@ -57,15 +57,7 @@ simulate: $(TEST)
 	PYTHONPATH=tests $(RUN) -m simulation --minutes $(MINUTES)
 
 bench: $(DEV)
-	$(RUN) -m bench.archive
-	$(RUN) -m bench.reading
-	$(RUN) -m bench.mirror
-	$(RUN) -m bench.replay
-	$(RUN) -m bench
-	$(RUN) -m bench.timestamp_scan
-	$(RUN) -m bench.catalog_scale
-	$(RUN) -m bench.watch_mode
-	$(RUN) -m bench.status_page
+	@$(RUN) -m bench.sections $(SECTIONS)
 
 # Python's own allocator would hide an overrun of a small object. The interpreter does not free everything at exit.
 fuzz-native: SANITIZED := $(abspath $(VENV))/sanitized

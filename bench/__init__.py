@@ -1,7 +1,6 @@
 """Benchmarks that compare tierd with minimal baselines and with Kafka.
 
-See `python -m bench --help` for the local log, `python -m bench.archive --help` for the bucket, and
-`python -m bench.reading --help` for finding and reading records.
+`make bench` runs `bench.sections`, which lists the commands behind docs/performance.md.
 """
 
 import sys

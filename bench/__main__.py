@@ -21,11 +21,8 @@ StandaloneBenchmark = Callable[[RunOptions], report.Result | Sequence[report.Res
 LOCAL: dict[str, LocalBenchmark] = {
     "produce-64k": lambda targets, run: produce_fetch.produce(targets, run, 64 * 1024),
     "produce-1m": lambda targets, run: produce_fetch.produce(targets, run, MIB),
-    "librdkafka-64k": lambda targets, run: produce_fetch.produce_librdkafka(targets, run, 64 * 1024),
-    "librdkafka-1m": lambda targets, run: produce_fetch.produce_librdkafka(targets, run, MIB),
     "fetch-1m": lambda targets, run: produce_fetch.local_fetch(targets, run, MIB),
     "fetch-8m": lambda targets, run: produce_fetch.local_fetch(targets, run, 8 * MIB),
-    "fetch-50m": lambda targets, run: produce_fetch.local_fetch(targets, run, 50 * MIB),
 }
 STANDALONE: dict[str, StandaloneBenchmark] = {
     "recovery": startup.recovery,
@@ -35,7 +32,6 @@ STANDALONE: dict[str, StandaloneBenchmark] = {
     "crowd-produce": lambda run: connections.measure_connections(run, "produce"),
     "crowd-fetch": lambda run: connections.measure_connections(run, "fetch"),
     "crowd-produce-tls": lambda run: connections.measure_connections(run, "produce", tls=True),
-    "crowd-fetch-tls": lambda run: connections.measure_connections(run, "fetch", tls=True),
 }
 """Benchmarks that start their own servers."""
 NAMES = [*LOCAL, *STANDALONE]
@@ -43,8 +39,8 @@ NAMES = [*LOCAL, *STANDALONE]
 
 @click.command()
 @click.argument("names", metavar="[ROW]...", nargs=-1, type=click.Choice(NAMES))
-@click.option("--rounds", default=3, show_default=True, help="Measured rounds, after one warm-up round.")
-@click.option("--mib", default=512, show_default=True, help="MiB transferred per server and round.")
+@click.option("--rounds", default=3, show_default=True, help="Measured rounds, after a warm-up.")
+@click.option("--mib", default=256, show_default=True, help="MiB transferred per server and round.")
 @click.option("--kafka/--no-kafka", default=True, help="Also measure Kafka (needs Java 17 and Maven). Default: on.")
 @click.option("--cold", is_flag=True, help="Drop the logs from the page cache before recovery.")
 @click.option("--segments", default=10_000, show_default=True, help="Closed segments in the `start` benchmark.")

@@ -3,34 +3,22 @@
 `python -m bench.baseline_server MODE FILE` prints its port and serves one connection at a time. The modes:
 
 - append: receives frames of <u32 length><bytes>, appends them to FILE, and acknowledges each with 8 bytes.
-- checked-append: also computes the CRC-32C of each batch, and fsyncs each segment in a thread, as a log must.
 - send: receives <u64 position><u64 length> and responds with <u64 length><bytes>, using sendfile.
-- async-send: like send, on an event loop that blocks on neither the peer nor the disk. This is the least that a Python
-  server with many clients must do.
 """
 
-import asyncio
 import os
 import socket
 import struct
 import subprocess
 import sys
-import tempfile
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
-from itertools import chain, islice
 from pathlib import Path
 
-from crc32c import crc32c
-
 from bench.raw_client import next_offset
-from tierd.broker.network.sender import TURN_BYTES, resident_until
 
 _LENGTH = struct.Struct(">I")
 _RANGE = struct.Struct(">QQ")
 _SIZE = struct.Struct(">Q")
-_SEGMENT_BYTES = 64 << 20
-_FLUSHER = ThreadPoolExecutor(1)
 
 
 def _receive(sock: socket.socket, into: memoryview) -> bool:
@@ -57,21 +45,6 @@ def append(sock: socket.socket, fd: int) -> None:
         os.write(fd, frame)
 
 
-def checked_append(sock: socket.socket, fd: int) -> None:
-    """Serve checked-append mode: checksum each frame, append it to a segment file, and fsync full segments in a thread.
-
-    Separate segment files are created next to FILE, so that no file is written while it is being flushed.
-    """
-    path, frames = os.readlink(f"/proc/self/fd/{fd}"), _frames(sock)
-    for first in frames:
-        segment, _ = tempfile.mkstemp(prefix=path)
-        for frame in chain([first], islice(frames, _SEGMENT_BYTES // len(first))):
-            crc32c(frame)
-            os.write(segment, frame)
-        _FLUSHER.submit(os.fsync, segment)
-        _FLUSHER.submit(os.close, segment)
-
-
 def send(sock: socket.socket, fd: int) -> None:
     request = memoryview(bytearray(16))
     while _receive(sock, request):
@@ -82,53 +55,7 @@ def send(sock: socket.socket, fd: int) -> None:
             position, length = position + n, length - n
 
 
-class _AsyncSender:
-    """The server side of one connection in async-send mode: it sends the requested file ranges without blocking."""
-
-    def __init__(self, loop: asyncio.AbstractEventLoop, sock: socket.socket, fd: int, done: asyncio.Event) -> None:
-        self._loop, self._sock, self._fd, self._done = loop, sock, fd, done
-        self._request = bytearray(16)
-        self._position = self._stop = 0
-        loop.add_reader(sock, self._readable)
-
-    def _readable(self) -> None:
-        if self._sock.recv_into(self._request) != len(self._request):
-            self._loop.remove_reader(self._sock)
-            self._done.set()
-            return
-        self._position, length = _RANGE.unpack(self._request)
-        self._stop = self._position + length
-        resident_until(self._fd, self._position, self._stop)
-        self._sock.send(_SIZE.pack(length), socket.MSG_MORE)
-        if not self._send_available():
-            self._loop.add_writer(self._sock, self._writable)
-
-    def _writable(self) -> None:
-        if self._send_available():
-            self._loop.remove_writer(self._sock)
-
-    def _send_available(self) -> bool:
-        try:
-            while self._position < self._stop:
-                self._position += os.sendfile(
-                    self._sock.fileno(), self._fd, self._position, min(self._stop - self._position, TURN_BYTES)
-                )
-        except BlockingIOError:
-            return False
-        return True
-
-
-def async_send(sock: socket.socket, fd: int) -> None:
-    async def run() -> None:
-        sock.setblocking(False)
-        done = asyncio.Event()
-        _AsyncSender(asyncio.get_running_loop(), sock, fd, done)
-        await done.wait()
-
-    asyncio.run(run())
-
-
-_SERVE = {"append": append, "checked-append": checked_append, "send": send, "async-send": async_send}
+_SERVE = {"append": append, "send": send}
 
 
 def serve(kind: str, path: str) -> None:

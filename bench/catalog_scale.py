@@ -1,4 +1,4 @@
-"""Measures the tierer with a very large catalog: startup, lookups, retention, status and head updates.
+"""Measures the tierer with a very large catalog: startup, lookups, retention and status.
 
 Run `python -m bench.catalog_scale [--segments 1000000] [--partitions 10000]`. The tierer runs in this process with a
 real catalog on disk. The bucket is in memory, so its latency is excluded, and its requests are counted.
@@ -17,7 +17,7 @@ from pathlib import Path
 
 import click
 
-from bench.measure import MIB
+from bench.measure import MIB, describe_machine
 from kit.fakes.local_tier import FakeLocalTier
 from kit.harnesses.own_tierer import KEYS, REMOTE, run_identity
 from tierd.archive.catalog.catalog import Catalog
@@ -49,9 +49,6 @@ _SEGMENTS_PER_LIST = 333
 """A LIST returns 1,000 keys, and each segment has three."""
 CATALOG = "catalog.sqlite"
 LOOKUPS = 2_000
-HEADS = 200
-IDLE_S = 120
-"""Long enough for two of the passes that run every minute."""
 _ROWS_PER_COMMIT = 5_000
 SETTINGS = TopicSettings(local_retention_ms=DAY_MS, retention_ms=400 * DAY_MS, retention_bytes=1 << 60)
 
@@ -60,15 +57,14 @@ SETTINGS = TopicSettings(local_retention_ms=DAY_MS, retention_ms=400 * DAY_MS, r
 @click.option("--segments", default=1_000_000, show_default=True, help="Segments in the bucket.")
 @click.option("--partitions", default=10_000, show_default=True, help="Partitions that they belong to.")
 @click.option("--place", type=click.Path(file_okay=False, path_type=Path), help="Catalog directory. Default: /tmp.")
-@click.option("--idle-s", default=IDLE_S, show_default=True, help="Seconds of the idle measurement.")
-def main(segments: int, partitions: int, place: Path | None, idle_s: int) -> None:
+def main(segments: int, partitions: int, place: Path | None) -> None:
     """Build the catalog, measure each step, and print a table."""
     folder = Path(tempfile.mkdtemp(prefix="tierd-scale-", dir=place))
     try:
-        rows = asyncio.run(_ScaleBenchmark(folder, segments, partitions).run(idle_s))
+        rows = asyncio.run(_ScaleBenchmark(folder, segments, partitions).run())
     finally:
         shutil.rmtree(folder, ignore_errors=True)
-    click.echo(f"{segments:,} segments in {partitions:,} partitions\n")
+    click.echo(f"{describe_machine()}; {segments:,} segments in {partitions:,} partitions\n")
     click.echo("| what | s | CPU s | longest step ms | requests | memory MiB |\n| --- | --- | --- | --- | --- | --- |")
     for row in rows:
         click.echo(f"| {' | '.join(row)} |")
@@ -118,7 +114,7 @@ class _ScaleBenchmark:
         self._folders = [KEYS.partition_folder(f"t{n}", part.topic_id, 0) for n, part in enumerate(self._parts)]
         self._store.folders = {folder: n for n, folder in enumerate(self._folders)}
 
-    async def run(self, idle_s: int) -> list[tuple[str, ...]]:
+    async def run(self) -> list[tuple[str, ...]]:
         first = self._tierer()
         await first.open(self._request({}))  # initializes the archive
         await first.close()
@@ -130,12 +126,6 @@ class _ScaleBenchmark:
         await self._measured("retention pass, with the daily check of each segment", tierer.retention.tick)
         await self._measured("retention pass", tierer.retention.tick)
         await self._measured("status", tierer.status)
-        parts = self._parts[:HEADS]
-        await self._measured(f"{HEADS} heads written the first time", lambda: tierer.publisher.write_heads(parts))
-        await self._measured(f"{HEADS} heads written again", lambda: tierer.publisher.write_heads(parts))
-        await self._measured("all other heads, as after a takeover", tierer.publisher.tick)
-        tierer.schedule()
-        await self._measured(f"{idle_s} s idle", lambda: asyncio.sleep(idle_s))
         await tierer.close()
         return self._rows
 

@@ -5,8 +5,8 @@ import statistics
 import subprocess
 import sys
 import threading
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager
+from collections.abc import Mapping, Sequence
+from contextlib import ExitStack
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
@@ -21,11 +21,10 @@ from bench.produce_fetch import RunOptions, batch_of
 from bench.servers import Server
 from kit.builders.certificates import CertificateAuthority, IssuedCertificate
 
-CONNECTIONS: Final = (1, 16, 256, 4_096)
-SECONDS: Final = 2.0
+CONNECTIONS: Final = (1, 256, 4_096)
+SECONDS: Final = 1.5
 WARM_SECONDS: Final = 10.0
-"""Duration of the requests before the measurement, which lets the JVM compile its hot paths."""
-BARE: Final = "bare event loop"
+"""Duration of Kafka's requests before the measurement, which lets the JVM compile its hot paths."""
 _TOPIC: Final = "crowd"
 _ATTEMPTS: Final = 100
 
@@ -61,20 +60,17 @@ class TlsFiles:
 
 
 def measure_connections(run: RunOptions, kind: str, *, tls: bool = False) -> list[ConnectionsResult]:
-    """Measure the baseline server, tierd and, if available, Kafka in turn, at every connection count."""
+    """Measure tierd and, if available, Kafka in turn, at every connection count."""
     directory = run.directory / f"crowd-{kind}{'-tls' * tls}"
     directory.mkdir()
     secure = _certificates(directory) if tls else None
     with ExitStack() as stack:
-        targets = [stack.enter_context(baseline_server(directory / "bare", secure))]
-        targets.append(
-            stack.enter_context(servers.tierd(directory / "tierd", *(secure.tierd_settings if secure else ())))
-        )
+        targets = [stack.enter_context(servers.tierd(directory / "tierd", *(secure.tierd_settings if secure else ())))]
         kafka_settings = secure.kafka_overrides if secure else {}
         kafka = stack.enter_context(servers.kafka(directory / "kafka", kafka_settings)) if run.with_kafka else None
         targets += [kafka] if kafka is not None else []
         work = _Workload(kind, batch_of(connections_load.RECORD_BYTES), secure)
-        for server in targets[1:]:
+        for server in targets:
             work.prepare(server)
         return [_measure(run, targets, work, count) for count in CONNECTIONS]
 
@@ -85,18 +81,6 @@ def _certificates(place: Path) -> TlsFiles:
     joined = place / "tls" / "joined.pem"
     joined.write_bytes(server_cert.key.read_bytes() + server_cert.certificate.read_bytes())
     return TlsFiles(str(authority.file), server_cert, str(joined))
-
-
-@contextmanager
-def baseline_server(path: Path, secure: TlsFiles | None) -> Iterator[Server]:
-    files = [] if secure is None else [str(secure.server_cert.certificate), str(secure.server_cert.key)]
-    command = [sys.executable, "-m", "bench.connections_load", "serve", str(path), *files]
-    with subprocess.Popen(command, stdout=subprocess.PIPE) as process:
-        assert process.stdout is not None
-        try:
-            yield Server(BARE, f"127.0.0.1:{int(process.stdout.readline())}", {"loop": process.pid})
-        finally:
-            process.kill()
 
 
 @dataclass(frozen=True, slots=True)
@@ -119,23 +103,13 @@ class _Workload:
             except subprocess.CalledProcessError:
                 pause.wait(0.1)
             else:
-                self.send_requests(server, 16, seconds=WARM_SECONDS)
+                self.send_requests(server, 16, seconds=WARM_SECONDS if server.name == servers.KAFKA else SECONDS)
                 return
         raise RuntimeError(f"{server.name} does not accept records")
 
-    def send_requests(
-        self, server: Server, count: int, *, kind: str | None = None, seconds: float = SECONDS
-    ) -> LoadResult:
-        request_kind = kind or (f"bare-{self.kind}" if server.name == BARE else self.kind)
-        words = [
-            server.address,
-            request_kind,
-            _TOPIC,
-            str(count),
-            str(seconds),
-            *([self.secure.ca] if self.secure else ()),
-        ]
-        command = [sys.executable, "-m", "bench.connections_load", "ask", *words]
+    def send_requests(self, server: Server, count: int, *, seconds: float, kind: str | None = None) -> LoadResult:
+        words = [server.address, kind or self.kind, _TOPIC, str(count), str(seconds)]
+        command = [sys.executable, "-m", "bench.connections_load", *words, *([self.secure.ca] if self.secure else ())]
         done = subprocess.run(command, input=self.batch, stdout=subprocess.PIPE, timeout=120, check=True)
         return LoadResult(**json.loads(done.stdout))
 
@@ -143,15 +117,14 @@ class _Workload:
 def _measure(run: RunOptions, targets: Sequence[Server], work: _Workload, count: int) -> ConnectionsResult:
     name = f"{work.kind} of 1 KiB{', TLS' if work.secure else ''}"
     taken: dict[str, list[tuple[LoadResult, float]]] = {server.name: [] for server in targets}
-    for number in range(run.rounds + 1):
+    for number in range(1, run.rounds + 1):
         for server in targets:
             before = sum(map(cpu_seconds, server.pids.values()))
-            result = work.send_requests(server, count)
+            result = work.send_requests(server, count, seconds=SECONDS)
             spent_us = 1e6 * (sum(map(cpu_seconds, server.pids.values())) - before) / result.answers
             summary = f"{result.per_s:.0f}/s, p99 {result.ms['99']:.1f} ms"
             run.report(f"{name}, {count} connections, round {number} of {run.rounds}: {server.name} {summary}")
-            if number:
-                taken[server.name].append((result, spent_us))
+            taken[server.name].append((result, spent_us))
     return ConnectionsResult(name, count, taken)
 
 

@@ -1,16 +1,11 @@
-"""Load generator and baseline server for small requests on many connections.
+"""Load generator for small requests on many connections.
 
-`python -m bench.connections_load ask ADDRESS KIND TOPIC CONNECTIONS SECONDS [CA]` keeps one request in flight per
+`python -m bench.connections_load ADDRESS KIND TOPIC CONNECTIONS SECONDS [CA]` keeps one request in flight per
 connection and prints JSON: the number of responses, the duration, and latency percentiles. KIND is produce or fetch, of
-one 1 KiB batch; with the prefix `bare-`, the same bytes are sent to the baseline server.
-
-`python -m bench.connections_load serve FILE [CERTIFICATE KEY]` runs the baseline server and prints its port. It appends
-Produce requests to FILE without parsing them, and sends responses of the same size as a broker's.
+one 1 KiB batch, which is read from stdin.
 """
 
-import asyncio
 import json
-import os
 import resource
 import select
 import socket
@@ -20,15 +15,12 @@ import sys
 import time
 from array import array
 from dataclasses import dataclass
-from pathlib import Path
 from typing import Final
 
 from bench import raw_client
 
 RECORD_BYTES: Final = 1024
 PERCENTILES: Final = (50.0, 99.0, 99.9)
-_RESPONSE_BYTES: Final = {"produce": 62, "fetch": 1180}
-"""The size of a broker's response, including the length prefix."""
 _EVENTS: Final = 512
 _READ_BYTES: Final = 1 << 16
 
@@ -47,7 +39,7 @@ class LoadResult:
 
 
 def request(kind: str, topic: str, batch: bytes) -> bytes:
-    if kind.endswith("produce"):
+    if kind == "produce":
         return raw_client.produce_frame(topic, batch)
     return raw_client.fetch_frame(topic, 0, RECORD_BYTES, 0)
 
@@ -60,7 +52,7 @@ def generate_load(
     Raise RuntimeError if a response has an error code.
     """
     raw = request(kind, topic, batch)
-    error_at = None if kind.startswith("bare") else _error_at(kind, topic)
+    error_at = _error_at(kind, topic)
     context = ssl.create_default_context(cafile=ca) if ca else None
     socks = [_connect(address, context) for _ in range(count)]
     poll = select.epoll()
@@ -80,7 +72,7 @@ def generate_load(
             response = _receive_response(by_fd[fd], parts, fd)
             if response is None:
                 continue
-            if error_at is not None and response[error_at : error_at + 2] != b"\0\0":
+            if response[error_at : error_at + 2] != b"\0\0":
                 raise RuntimeError(f"{kind} failed with error {struct.unpack_from('>h', response, error_at)[0]}")
             now = time.perf_counter()
             latencies.append(now - sent_s[fd])
@@ -122,50 +114,10 @@ def _receive_response(sock: socket.socket, parts: dict[int, bytearray], fd: int)
     return data
 
 
-class _BaselineConnection(asyncio.Protocol):
-    """One connection of the baseline server."""
-
-    def __init__(self, fd: int) -> None:
-        self._fd = fd
-        self._buffer = bytearray()
-
-    def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        assert isinstance(transport, asyncio.Transport)
-        self._transport = transport
-
-    def data_received(self, data: bytes) -> None:
-        self._buffer += data
-        size = 4 + int.from_bytes(self._buffer[:4], "big")
-        if len(self._buffer) >= size:
-            produced = self._buffer[4:6] == b"\0\0"
-            if produced:
-                os.write(self._fd, self._buffer)
-            self._buffer.clear()
-            self._transport.write(_RESPONSES["produce" if produced else "fetch"])
-
-
-_RESPONSES: Final = {kind: (size - 4).to_bytes(4, "big") + bytes(size - 4) for kind, size in _RESPONSE_BYTES.items()}
-
-
-async def serve(path: Path, *pem: str) -> None:
-    """Run the baseline server and print its port. *pem* holds the paths of a certificate and its key, for TLS."""
-    fd = os.open(path, os.O_RDWR | os.O_CREAT, 0o600)
-    tls_context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH) if pem else None
-    if tls_context is not None:
-        tls_context.load_cert_chain(*pem)
-    loop = asyncio.get_running_loop()
-    server = await loop.create_server(lambda: _BaselineConnection(fd), "127.0.0.1", 0, backlog=4096, ssl=tls_context)
-    print(server.sockets[0].getsockname()[1], flush=True)
-    await server.serve_forever()
-
-
 def main(words: list[str]) -> None:
     hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
-    if words[0] == "serve":
-        asyncio.run(serve(Path(words[1]), *words[2:]))
-        return
-    address, kind, topic, count, seconds, *ca = words[1:]
+    address, kind, topic, count, seconds, *ca = words
     batch = sys.stdin.buffer.read()
     result = generate_load(address, kind, topic, batch, int(count), float(seconds), ca[0] if ca else None)
     print(json.dumps({"answers": result.answers, "wall_s": result.wall_s, "ms": result.ms}))

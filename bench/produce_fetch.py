@@ -8,8 +8,6 @@ from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from confluent_kafka import Producer
-
 from bench import raw_client
 from bench.baseline_server import BaselineServer
 from bench.measure import GIB, MIB, Sample, interleaved, timed
@@ -20,8 +18,6 @@ from tierd.storage.format.records import Record
 T0_MS = 1_700_000_000_000
 RECORD_BYTES = 1024
 BARE = "bare loop"
-CHECKED = "bare loop, checked"
-EVENT_LOOP = "bare event loop"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -70,22 +66,18 @@ def warm_up(server: Server) -> None:
 
 
 def produce(servers: list[Server], run: RunOptions, batch_bytes: int) -> ThroughputResult:
-    """Produce with acks=all and five requests in flight, compared with the receive-and-append baselines."""
+    """Produce with acks=all and five requests in flight, compared with the receive-and-append baseline."""
     batch = batch_of(batch_bytes)
     with ExitStack() as stack:
         directory = Path(stack.enter_context(TemporaryDirectory(dir=run.directory)))
-        runs: dict[str, Callable[[], Sample]] = {}
-        for name, kind in ((BARE, "append"), (CHECKED, "checked-append")):
-            baseline = BaselineServer(kind, directory / kind)
-            stack.callback(baseline.close)
-            runs[name] = partial(timed, partial(baseline.append, batch, run.total_bytes), {"bare": baseline.pid})
+        baseline = stack.enter_context(closing(BaselineServer("append", directory / "append")))
+        runs = {BARE: partial(timed, partial(baseline.append, batch, run.total_bytes), {"bare": baseline.pid})}
         for server in servers:
             topic = _topic(stack, server, f"produce-{batch_bytes}")
-            runs[server.name] = _run(
-                server, lambda server_address, t: raw_client.produce(server_address, t, batch, run.total_bytes), topic
-            )
+            send = partial(raw_client.produce, server.address, topic, batch, run.total_bytes)
+            runs[server.name] = partial(timed, send, server.pids)
         runs = {name: partial(_with_prefaulted_memory, measure, 3 * run.total_bytes) for name, measure in runs.items()}
-        return _row(f"produce, {batch_bytes // 1024} KiB batches", BARE, servers, runs, run)
+        return _row(f"produce, {batch_bytes // 1024} KiB batches", servers, runs, run)
 
 
 def _with_prefaulted_memory(run: Callable[[], Sample], size_bytes: int) -> Sample:
@@ -97,66 +89,21 @@ def _with_prefaulted_memory(run: Callable[[], Sample], size_bytes: int) -> Sampl
     return run()
 
 
-def produce_librdkafka(servers: list[Server], run: RunOptions, batch_bytes: int) -> ThroughputResult:
-    """Produce with idempotent librdkafka. The client is the bottleneck, so this shows what its users get."""
-    with ExitStack() as stack:
-        runs = {}
-        for server in servers:
-            topic = _topic(stack, server, f"librdkafka-{batch_bytes}")
-            runs[server.name] = _run(
-                server, lambda server_address, t: _librdkafka(server_address, t, batch_bytes, run.total_bytes), topic
-            )
-        return _row(f"produce by librdkafka, {batch_bytes // 1024} KiB batches", None, servers, runs, run)
-
-
-def _librdkafka(address: str, topic: str, batch_bytes: int, total_bytes: int) -> int:
-    failed: list[object] = []
-    producer = Producer(
-        {
-            "bootstrap.servers": address,
-            "acks": "all",
-            "enable.idempotence": True,
-            "linger.ms": 5,
-            "batch.size": min(batch_bytes, 1_000_000),
-            "queue.buffering.max.kbytes": 65_536,
-            "delivery.report.only.error": True,
-            "on_delivery": lambda error, _: failed.append(error),
-        }
-    )
-    value = b"v" * RECORD_BYTES
-    count = total_bytes // RECORD_BYTES
-    for n in range(count):
-        while True:
-            try:
-                producer.produce(topic, value)
-                break
-            except BufferError:
-                producer.poll(0.1)
-        if not n & 1023:
-            producer.poll(0)
-    if producer.flush(60) or failed:
-        raise RuntimeError(f"librdkafka could not deliver: {failed[:1]}")
-    return count * RECORD_BYTES
-
-
 def local_fetch(servers: list[Server], run: RunOptions, fetch_bytes: int) -> ThroughputResult:
-    """Fetch sequentially from the page cache, compared with sendfile baselines with and without an event loop."""
+    """Fetch sequentially from the page cache, compared with the sendfile baseline."""
     batch = batch_of(64 * 1024)
     data = run.directory / f"send-{fetch_bytes}"
     size = _append_all(data, batch, run.total_bytes + 2 * fetch_bytes)
     with ExitStack() as stack:
-        runs: dict[str, Callable[[], Sample]] = {}
-        for name, kind in ((BARE, "send"), (EVENT_LOOP, "async-send")):
-            baseline = BaselineServer(kind, data)
-            stack.callback(baseline.close)
-            read = partial(baseline.read, size, fetch_bytes - fetch_bytes % len(batch), run.total_bytes)
-            runs[name] = partial(timed, read, {"bare": baseline.pid})
+        baseline = stack.enter_context(closing(BaselineServer("send", data)))
+        read = partial(baseline.read, size, fetch_bytes - fetch_bytes % len(batch), run.total_bytes)
+        runs = {BARE: partial(timed, read, {"bare": baseline.pid})}
         for server in servers:
             topic = _topic(stack, server, f"fetch-{fetch_bytes}")
             raw_client.produce(server.address, topic, batch, size)
             fetcher = stack.enter_context(closing(raw_client.Fetcher(server.address, topic, fetch_bytes)))
-            runs[server.name] = _fetch_run(server, fetcher, run.total_bytes)
-        row = _row(f"local fetch, {fetch_bytes // MIB} MiB", BARE, servers, runs, run)
+            runs[server.name] = partial(timed, partial(fetcher.read, 0, run.total_bytes), server.pids)
+        row = _row(f"local fetch, {fetch_bytes // MIB} MiB", servers, runs, run)
     data.unlink()
     return row
 
@@ -172,24 +119,16 @@ def _append_all(path: Path, batch: bytes, total_bytes: int) -> int:
         return file.tell()
 
 
-def _fetch_run(server: Server, fetcher: raw_client.Fetcher, total_bytes: int) -> Callable[[], Sample]:
-    return lambda: timed(lambda: fetcher.read(0, total_bytes), server.pids)
-
-
 def _topic(stack: ExitStack, server: Server, name: str) -> str:
     server.create(name)
     stack.callback(server.drop, name)
     return name
 
 
-def _run(server: Server, work: Callable[[str, str], int], topic: str) -> Callable[[], Sample]:
-    return lambda: timed(lambda: work(server.address, topic), server.pids)
-
-
 def _row(
-    name: str, baseline: str | None, servers: list[Server], runs: Mapping[str, Callable[[], Sample]], run: RunOptions
+    name: str, servers: list[Server], runs: Mapping[str, Callable[[], Sample]], run: RunOptions
 ) -> ThroughputResult:
     samples = interleaved(runs, run.rounds, lambda text: run.report(f"{name}, {text}"))
     return ThroughputResult(
-        name=name, baseline=baseline, samples=samples, private_mib={s.name: s.private_mib() for s in servers}
+        name=name, baseline=BARE, samples=samples, private_mib={s.name: s.private_mib() for s in servers}
     )

@@ -90,7 +90,7 @@ def markdown(rows: Sequence[Result]) -> str:
 
 _STARTUP_HEADER = ("work", "server", "s until ready", "MiB read", "CPU s", "private MiB")
 _THROUGHPUT_HEADER = ("work", "server", "MB/s", "x bare", "x Kafka", "CPU s/GiB", "by process", "private MiB")
-_CONNECTIONS_HEADER = ("work", "connections", "server", "answers/s", "p50 ms", "p99 ms", "p99.9 ms", "CPU us/answer")
+_CONNECTIONS_HEADER = ("work", "connections", "server", "1,000/s", "p50 ms", "p99 ms", "p99.9 ms", "CPU us/request")
 
 
 def _throughput_cells(line: Mapping[str, Any]) -> list[str]:
@@ -108,7 +108,7 @@ def _throughput_cells(line: Mapping[str, Any]) -> list[str]:
 
 def _connections_cells(line: Mapping[str, Any]) -> list[str]:
     latencies = [_number(line[f"p{percent:g}_ms"], 2) for percent in PERCENTILES]
-    speed, spent = _number(line["per_s"], 0), _number(line["cpu_us"], 0)
+    speed, spent = _number(line["per_s"] / 1000, 0), _number(line["cpu_us"], 0)
     return [line["row"], str(line["connections"]), line["server"], speed, *latencies, spent]
 
 

@@ -101,7 +101,7 @@ def recovery(run: RunOptions) -> ThroughputResult:
 def many_segments(run: RunOptions) -> StartupResult:
     """Start with the recovery point at the active segment, so that closed segments need not be read.
 
-    A start with a single closed segment is measured for comparison.
+    For comparison, tierd also starts with a single closed segment.
     """
     memory: dict[str, dict[str, float]] = {}
 
@@ -124,11 +124,12 @@ def many_segments(run: RunOptions) -> StartupResult:
             directory = run.directory / f"segments-{count}"
             run.report(f"writing {count:,} segments")
             write_segments(directory / "data", count)
-            kafka = _kafka(stack, run, directory / "kafka", directory / "data")
-            suffix = "" if count == run.segments else ", 1 closed segment"
-            runs[f"tierd{suffix}"] = runs_of(f"tierd{suffix}", "broker", _tierd(stack, directory / "data"))
+            is_long = count == run.segments
+            kafka = _kafka(stack, run, directory / "kafka", directory / "data") if is_long else None
+            name = "tierd" if is_long else "tierd, 1 closed segment"
+            runs[name] = runs_of(name, "broker", _tierd(stack, directory / "data"))
             if kafka is not None:
-                runs[servers.KAFKA + suffix] = runs_of(servers.KAFKA + suffix, "kafka", kafka)
+                runs[servers.KAFKA] = runs_of(servers.KAFKA, "kafka", kafka)
         samples = interleaved(runs, run.rounds, lambda text: run.report(f"start, {text}"), _describe)
     return StartupResult(name=f"start, {run.segments:,} closed segments", samples=samples, private_mib=memory)
 

@@ -2,7 +2,6 @@
 
 Phases with and without page loads alternate. One client sends a small Produce request every 2 ms without waiting
 for responses, so that a stall counts for every request that it delays.
-The setup takes about 5 ms of CPU time per topic.
 """
 
 import itertools
@@ -35,7 +34,7 @@ _TOPICS_PER_REQUEST = 250
 @click.option("--partitions", default=5_000, help="Partitions in all.")
 @click.option("--topics", default=1, help="The number of topics that share them.")
 @click.option("--seconds", default=12, help="Length of a phase. The page takes a new snapshot every 5 seconds.")
-@click.option("--rounds", default=3)
+@click.option("--rounds", default=2)
 def main(partitions: int, topics: int, seconds: int, rounds: int) -> None:
     with tempfile.TemporaryDirectory() as directory:
         home = Path(directory)

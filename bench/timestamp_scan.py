@@ -19,22 +19,19 @@ _ROUNDS = 5
 
 
 def main() -> None:
-    print(f"{describe_machine()}. Added CPU ms per stored MB, and the compression ratio.\n")
-    print("| Record | Records per batch | " + " | ".join(codec.name.lower() for codec in _CODECS) + " |")
-    print("|---" * (2 + len(_CODECS)) + "|")
-    for record_bytes, count in _BATCHES:
-        cells = [_measure(record_bytes, count, codec) for codec in _CODECS]
-        print(f"| {record_bytes} B | {count} | {' | '.join(cells)} |", flush=True)
+    print(f"{describe_machine()}. The highest of {len(_BATCHES)} batch sizes.\n")
+    print("| Codec | Added CPU ms per stored MB |\n|---|---|")
+    for codec in _CODECS:
+        print(f"| {codec.name.lower()} | {max(_measure(*batch, codec) for batch in _BATCHES):.1f} |", flush=True)
 
 
-def _measure(record_bytes: int, count: int, codec: Codec) -> str:
+def _measure(record_bytes: int, count: int, codec: Codec) -> float:
     records, log = make_events(random.Random(1), count, record_bytes), bytearray()
     batch, batches = encode_batch(records, codec=codec), _UNCOMPRESSED_BYTES // (record_bytes * count)
     for number in range(batches):
         log += struct.pack(">q", number * count) + batch[8:]
     without_s, with_s = (min(_validate(memoryview(log), scan) for _ in range(_ROUNDS)) for scan in (False, True))
-    ratio = f" ({len(encode_batch(records)) / len(batch):.1f}x)" if codec else ""
-    return f"{(with_s - without_s) * 1e9 / len(log):.1f}{ratio}"
+    return (with_s - without_s) * 1e9 / len(log)
 
 
 def _validate(log: memoryview, scan: bool) -> float:

@@ -22,7 +22,7 @@ _DEFAULTS = RunOptions()
 @click.argument("rows", metavar="[ROW]...", nargs=-1, type=click.Choice(ROWS))
 @click.option("--variant", "variants", multiple=True, type=click.Choice(list(VARIANTS)), help="May be repeated.")
 @click.option("--samples", default=_DEFAULTS.samples, type=click.IntRange(1), help="Fetches behind each percentile.")
-@click.option("--idle-seconds", default=float(_DEFAULTS.idle_s), help="Duration of the idle row.")
+@click.option("--idle-seconds", default=float(_DEFAULTS.idle_s), help="Duration of the idle rows.")
 @click.option("--set", "settings", metavar="KEY=VALUE", multiple=True, help="A tierd setting; may be repeated.")
 @run_options
 def main(
@@ -38,7 +38,7 @@ def main(
     rounds: int,
     json_file: Path | None,
 ) -> None:
-    """Run the given rows, or the complete benchmark. Results are printed as they come; bold ones miss their target.
+    """Run the given rows, or all of them. Results are printed as they come; bold ones miss their target.
 
     Exits with 1 if a row failed. The other rows still run.
     """

@@ -1,4 +1,4 @@
-"""librdkafka clients. Like the baseline, they run in the client process."""
+"""A librdkafka consumer. Like the baseline, it runs in the client process."""
 
 import time
 from contextlib import closing
@@ -29,18 +29,6 @@ def replay(address: str, topic: str, partitions: int, partition_records: int) ->
         if incomplete:
             raise RuntimeError(f"the replay did not reach the end of partitions {incomplete}")
         return progress_s - started_s
-
-
-def look_up_time(address: str, topic: str, partitions: int, timestamp_ms: int, expected_offset: int) -> float:
-    """Look up a timestamp in all partitions and return the seconds that it took. Raise if an offset is wrong."""
-    with closing(_connect(address)) as consumer:
-        consumer.list_topics(topic, timeout=_MAX_IDLE_S)
-        started_s = time.perf_counter()
-        query = [TopicPartition(topic, partition, timestamp_ms) for partition in range(partitions)]
-        offsets = {entry.offset for entry in consumer.offsets_for_times(query, timeout=_MAX_IDLE_S)}
-        if offsets != {expected_offset}:
-            raise RuntimeError(f"the time lookup returned offsets {sorted(offsets)} instead of {expected_offset}")
-        return time.perf_counter() - started_s
 
 
 def _connect(address: str) -> Consumer:

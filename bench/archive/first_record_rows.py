@@ -1,4 +1,4 @@
-"""The rows that measure how long a consumer waits for old offsets: stalls, busy and lookup."""
+"""The rows that measure how long a consumer waits for old offsets: stalls and busy."""
 
 import random
 import shutil
@@ -10,8 +10,8 @@ from contextlib import closing, contextmanager
 from dataclasses import replace
 
 from bench import raw_client
-from bench.archive import consumer, topics
-from bench.archive.results import MEMORY_TARGET_MIB, Figure, format_requests
+from bench.archive import topics
+from bench.archive.results import MEMORY_TARGET_MIB, Figure
 from bench.archive.testbed import Testbed
 from bench.archive.workload import TOPIC
 from bench.measure import MIB, percentile
@@ -41,8 +41,7 @@ def measure_stalls(testbed: Testbed) -> Iterator[Figure]:
     steady_ms, stalled_ms = latencies_ms
     yield testbed.figure("stalls", "p99 / p50 without stalls", _tail_ratio(steady_ms), None, _describe(steady_ms))
     yield testbed.figure("stalls", "p99 / p50 with stalls", _tail_ratio(stalled_ms), 5, _describe(stalled_ms))
-    if gets[0]:
-        yield testbed.figure("stalls", "GETs with / without stalls", gets[1] / gets[0], 1.1, f"{gets[1]} / {gets[0]}")
+    yield testbed.figure("stalls", "GETs with / without stalls", gets[1] / gets[0], 1.1, f"{gets[1]} / {gets[0]}")
 
 
 def measure_busy(testbed: Testbed) -> Iterator[Figure]:
@@ -69,17 +68,6 @@ def measure_busy(testbed: Testbed) -> Iterator[Figure]:
     yield testbed.figure("busy", "p99 with / without an upload", ratio, 2, details)
     speed = f"uploading at {uploaded_bytes / 1e6 / upload_s:.0f} MB/s"
     yield testbed.figure("busy", "peak MiB", peak_mib, MEMORY_TARGET_MIB, speed)
-
-
-def measure_lookup(testbed: Testbed) -> Iterator[Figure]:
-    """Look up one timestamp in all partitions, with an empty cache."""
-    workload = testbed.workload
-    batch = workload.partition_batches * 2 // 3
-    query = (workload.shape.partitions, workload.first_timestamp_ms + batch, batch * workload.batch_records)
-    with topics.serve_evicted(testbed) as daemon, testbed.measure("lookup", daemon.pid) as measurement:
-        seconds = testbed.run_client(consumer.look_up_time, daemon.address, TOPIC, *query)
-    details = f"{seconds:.2f} s, {format_requests(measurement.traffic) or 'no requests'}"
-    yield testbed.figure("lookup", "MB downloaded", measurement.traffic.downloaded_bytes / 1e6, None, details)
 
 
 @contextmanager

@@ -32,15 +32,14 @@ STANDALONE_TRANSFER_ROWS = {
 FIGURE_ROWS = {
     "stalls": Row(first_record_rows.measure_stalls, ("50x16MiB",)),
     "busy": Row(first_record_rows.measure_busy, ("50x16MiB",)),
-    "lookup": Row(first_record_rows.measure_lookup, ("48x16MiB",)),
     "scale-partitions": Row(scale_rows.measure_partition_scaling, ("500x128KiB",)),
     "scale-bytes": Row(scale_rows.measure_byte_scaling, ("8x32MiB",)),
     "idle": Row(scale_rows.measure_idle, ("10000x64KiB",)),
+    "watch-idle": Row(watch_row.measure_watch_idle, ("9000x1KiB",)),
     "cat-since": Row(record_rows.measure_cat, ("1x1GiB",), (*_EVENTS, Payload.SMALL_BATCHES)),
     "replay-memory": Row(record_rows.measure_replay_memory, ("2x2x32MiB",), _EVENTS),
 }
-TRANSFER_ROWS = (*LIFECYCLE_ROWS, *STANDALONE_TRANSFER_ROWS)
-ROWS = (*TRANSFER_ROWS, *FIGURE_ROWS)
+ROWS = (*LIFECYCLE_ROWS, *STANDALONE_TRANSFER_ROWS, *FIGURE_ROWS)
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,23 +54,12 @@ class Job:
 def plan_jobs(
     rows: Sequence[str], shapes: Sequence[Shape], variants: Sequence[str], make_scenario: Callable[[Shape], Scenario]
 ) -> list[Job]:
-    """Return the jobs in the order of their tables. Without any selection, that is the complete benchmark."""
-    if not (rows or shapes or variants):
-        return [
-            *plan_jobs(TRANSFER_ROWS, (), (), make_scenario),
-            *plan_jobs(tuple(FIGURE_ROWS), (), (), make_scenario),
-            *plan_jobs(LIFECYCLE_ROWS, (), tuple(VARIANTS), make_scenario),
-        ]
-    rows = rows or TRANSFER_ROWS
+    """Return the jobs in the order of their tables. Without *rows*, all are selected."""
+    rows = rows or ROWS
 
     def list_scenarios(default_shapes: Sequence[str]) -> list[Scenario]:
-        if not variants:
-            return [make_scenario(shape) for shape in shapes or map(Shape.parse, default_shapes)]
-        return [
-            VARIANTS[name].apply(replace(make_scenario(shape), variant=name))
-            for name in variants
-            for shape in shapes or map(Shape.parse, VARIANTS[name].shapes)
-        ]
+        scenarios = [make_scenario(shape) for shape in shapes or map(Shape.parse, default_shapes)]
+        return [VARIANTS[name](replace(base, variant=name)) for name in variants for base in scenarios] or scenarios
 
     jobs, lifecycle = [], [name for name in LIFECYCLE_ROWS if name in rows]
     for scenario in list_scenarios(TRANSFER_SHAPES):

@@ -10,10 +10,12 @@ from bench.archive.testbed import Testbed, open_testbed
 from bench.archive.transfer_rows import LIFECYCLE_ROWS, measure_lifecycle
 from bench.archive.workload import Shape
 from kit.harnesses import daemon_ops
+from kit.servers.daemon import Daemon
 
 FACTOR = 10
 TARGET_GROWTH = 12
-SETTLE_S = 35
+IDLE_TARGET_PERCENT = 2
+_SETTLE_S = 35
 """Covers the first retention check after the upload, which visits every changed partition and is not idle work."""
 
 
@@ -35,13 +37,23 @@ def measure_idle(testbed: Testbed) -> Iterator[Figure]:
         topics.create_topic(daemon, testbed.workload)
         testbed.workload.produce(daemon.address)
         daemon_ops.copy(daemon, roll=True)
-        time.sleep(min(SETTLE_S, testbed.options.idle_s))
-        with testbed.measure("idle", daemon.pid) as measurement:
-            time.sleep(testbed.options.idle_s)
+        measurement = observe_idle(testbed, "idle", daemon)
         topics.check_offsets(daemon, testbed.workload, "copied_to")
-    details = f"{format_requests(measurement.traffic) or 'no requests'} in {measurement.seconds:.0f} s"
-    yield testbed.figure("idle", "% of a core", 100 * measurement.cpu_s / measurement.seconds, 2, details)
-    yield testbed.figure("idle", "peak MiB", measurement.peak_mib, MEMORY_TARGET_MIB)
+    yield from report_idle(testbed, "idle", measurement, IDLE_TARGET_PERCENT)
+
+
+def observe_idle(testbed: Testbed, row: str, daemon: Daemon) -> Measurement:
+    """Wait for the work that follows an upload, and then measure the daemon."""
+    time.sleep(min(_SETTLE_S, testbed.options.idle_s))
+    with testbed.measure(row, daemon.pid) as measurement:
+        time.sleep(testbed.options.idle_s)
+    return measurement
+
+
+def report_idle(testbed: Testbed, row: str, used: Measurement, target_percent: float) -> Iterator[Figure]:
+    details = f"{format_requests(used.traffic) or 'no requests'} in {used.seconds:.0f} s"
+    yield testbed.figure(row, "% of a core", 100 * used.cpu_s / used.seconds, target_percent, details)
+    yield testbed.figure(row, "peak MiB", used.peak_mib, MEMORY_TARGET_MIB)
 
 
 def _measure_growth(testbed: Testbed, row: str, large_shape: Shape) -> Iterator[Figure]:

@@ -1,4 +1,4 @@
-"""The object stores that tierd is measured against: MinIO behind the latency proxy, and a directory."""
+"""The object store that tierd is measured against: MinIO behind the latency proxy."""
 
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
@@ -42,34 +42,9 @@ class S3Store:
             return {entry["Key"]: entry["Size"] for page in pages for entry in page.get("Contents", ())}
 
 
-@dataclass(frozen=True, slots=True)
-class DirectoryStore:
-    """A `file:` bucket, with the same methods as `S3Store`. It has no proxy and no baseline."""
-
-    root: Path
-    bucket: None = None
-    settings: tuple[str, ...] = ()
-
-    def url(self, prefix: str) -> str:
-        return f"file:{self.root / prefix}"
-
-    def reset(self, network: Network) -> Traffic:
-        return Traffic()
-
-    def list_sizes(self, prefix: str) -> dict[str, int]:
-        files = (path for path in (self.root / prefix).rglob("*") if ".tierd-meta" not in path.parts and path.is_file())
-        return {str(path.relative_to(self.root)): path.stat().st_size for path in files}
-
-
-Store = S3Store | DirectoryStore
-
-
 @contextmanager
-def open_store(scheme: str, directory: Path) -> Iterator[Store]:
-    """Start an empty store. *scheme* is `http`, `https` or `file`."""
-    if scheme == "file":
-        yield DirectoryStore(directory / "bucket")
-        return
+def open_store(scheme: str, directory: Path) -> Iterator[S3Store]:
+    """Start an empty store. *scheme* is `http` or `https`."""
     authority = CertificateAuthority(directory / "tls") if scheme == "https" else None
     with minio.running() as server:
         server.bucket(BUCKET)

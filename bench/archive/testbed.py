@@ -22,7 +22,7 @@ from cryptography.hazmat.primitives.asymmetric import rsa
 from bench.archive.proxy import LOOPBACK, Network
 from bench.archive.results import Comparison, Figure, Measurement
 from bench.archive.scenario import Scenario
-from bench.archive.stores import Store, open_store
+from bench.archive.stores import S3Store, open_store
 from bench.archive.usage import ProcessTreeMonitor, attach_profiler
 from bench.archive.workload import Workload
 from kit.servers.daemon import LEAN, Daemon
@@ -78,7 +78,7 @@ class _SelectedDaemon(Daemon):
 class CommandRunner:
     """Runs and measures commands on a store. Outside measurements, the proxy adds no delay."""
 
-    def __init__(self, case: str, network: Network, options: RunOptions, directory: Path, store: Store) -> None:
+    def __init__(self, case: str, network: Network, options: RunOptions, directory: Path, store: S3Store) -> None:
         self.case, self.network, self.options, self.directory, self.store = case, network, options, directory, store
         self.set_arguments = _to_set_arguments(store.settings)
         self.environment = {
@@ -148,7 +148,7 @@ class CommandRunner:
 class Testbed(CommandRunner):
     """Runs tierd's daemons and the baseline in one scenario."""
 
-    def __init__(self, scenario: Scenario, options: RunOptions, directory: Path, store: Store, client: Pool) -> None:
+    def __init__(self, scenario: Scenario, options: RunOptions, directory: Path, store: S3Store, client: Pool) -> None:
         super().__init__(str(scenario), scenario.network, options, directory, store)
         self.scenario, self.workload, self._client = scenario, Workload(scenario.shape, scenario.payload), client
         encryption = _create_key(directory) if scenario.encrypted else ()
@@ -182,7 +182,7 @@ class Testbed(CommandRunner):
 
     def run_baseline(self, function: Callable[..., float], *arguments: Any, plus_s: float = 0) -> float | None:
         """Return the seconds of a function of `baseline` plus *plus_s*, or None if the scenario has none."""
-        if self.store.bucket is None or not self.scenario.with_baseline:
+        if not self.scenario.with_baseline:
             return None
         with self.measure("baseline", None):
             return self.run_client(function, self.store.bucket, *arguments) + plus_s

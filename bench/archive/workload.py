@@ -55,8 +55,6 @@ class Payload(Enum):
     """64 incompressible records in 64 KiB."""
     TEXT = "text"
     """64 JSON records in 64 KiB."""
-    SINGLE = "single"
-    """One record in 256 bytes."""
     SMALL_EVENTS = "200 B"
     """70 JSON records in 16 KiB, the default batch size of the Java producer."""
     LARGE_EVENTS = "10 KiB"
@@ -122,7 +120,7 @@ def _encode_templates(payload: Payload) -> list[bytes]:
     rng = random.Random(1)
     if payload in EVENT_BATCHES:
         return [encode_batch(make_events(rng, *EVENT_BATCHES[payload])) for _ in range(_DISTINCT_BATCHES)]
-    count, value_bytes = (1, 174) if payload is Payload.SINGLE else (64, 1002)
+    count, value_bytes = 64, 1002
 
     def make_value() -> bytes:
         return _make_text(rng, value_bytes) if payload is Payload.TEXT else rng.randbytes(value_bytes)

@@ -7,8 +7,8 @@ from contextlib import contextmanager
 from dataclasses import replace
 
 from bench.archive import baseline, consumer
-from bench.archive.results import MEMORY_TARGET_MIB, Measurement, Result, format_requests
-from bench.archive.scale_rows import FACTOR, SETTLE_S
+from bench.archive.results import MEMORY_TARGET_MIB, Measurement, Result
+from bench.archive.scale_rows import FACTOR, observe_idle, report_idle
 from bench.archive.testbed import Testbed
 from bench.archive.topics import check_equal
 from bench.archive.watch_row import suspended
@@ -80,14 +80,10 @@ def measure_idle(testbed: Testbed, address: str, topic: Topic) -> Iterator[Resul
         for name, count in zip(names, counts, strict=True):
             source.fill(address, name, count, batches)
         with _serve_mirror(testbed, address, names) as daemon:
-            time.sleep(min(SETTLE_S, testbed.options.idle_s))
-            with testbed.measure("idle", daemon.pid) as measurement:
-                time.sleep(testbed.options.idle_s)
+            measurement = observe_idle(testbed, "idle", daemon)
             _check_uploaded(daemon, topic)
     testbed.case = f"{total} partitions"
-    details = f"{format_requests(measurement.traffic) or 'no requests'} in {measurement.seconds:.0f} s"
-    yield testbed.figure("idle", "% of a core", 100 * measurement.cpu_s / measurement.seconds, 5, details)
-    yield testbed.figure("idle", "peak MiB", measurement.peak_mib, MEMORY_TARGET_MIB)
+    yield from report_idle(testbed, "idle", measurement, 5)
 
 
 @contextmanager

@@ -19,11 +19,9 @@ from bench.reading.topic import Topic
 from tierd.storage.format.compression import Codec
 
 ROWS: Mapping[str, tuple[Callable[[ServedArchive], Iterator[Figure]], tuple[str, ...]]] = {
-    "select": (request_rows.measure_select, ("2x4999x4KiB", "2x49999x4KiB")),  # 999 entries: the largest head
-    "key": (request_rows.measure_key, ("2x4999x16KiB", "2x1GiB")),
-    "small-scan": (request_rows.measure_small_scan, ("2x4999x16KiB",)),
+    "select": (request_rows.measure_select, ("2x49999x4KiB",)),  # 999 entries: the largest head
+    "key": (request_rows.measure_key, ("2x4999x16KiB",)),
     "cpu": (decoding_rows.measure_cpu, ("2x4x32MiB",)),
-    "cpu-python": (partial(decoding_rows.measure_cpu, compiled=False), ("2x16MiB",)),
     "kcat": (decoding_rows.measure_kcat, ("2x4x32MiB",)),
     "memory": (decoding_rows.measure_memory, ("2x2x24MiB",)),
 }

@@ -1,4 +1,4 @@
-"""The rows that read every record of a topic: cpu, cpu-python, kcat and memory."""
+"""The rows that read every record of a topic: cpu, kcat and memory."""
 
 import json
 import shutil
@@ -25,7 +25,6 @@ from bench.archive.topics import check_equal
 from bench.archive.workload import TOPIC, Shape
 from bench.reading.served_archive import ServedArchive, serve_archive
 from bench.reading.topic import RARE_KEY, Topic
-from tierd.native import DISABLING_VARIABLE
 from tierd.storage.format.batch_header import HEADER_BYTES
 from tierd.storage.format.compression import Codec, decompress
 
@@ -72,17 +71,15 @@ _COMMANDS: Mapping[str, Callable[[ServedArchive, str], Measurement]] = {
 }
 
 
-def measure_cpu(archive: ServedArchive, *, compiled: bool = True) -> Iterator[Figure]:
+def measure_cpu(archive: ServedArchive) -> Iterator[Figure]:
     """Compare the CPU time of each command with that of decompressing the same batches.
 
     A command's launch is its lowest CPU time on a topic with one batch per partition, and is subtracted.
     """
-    row, topic = "cpu" if compiled else "cpu-python", archive.topic
+    row, topic = "cpu", archive.topic
     baseline_s = _measure_decompression(archive)
     yield archive.figure(row, "decompression, ns per record", 1e9 * baseline_s / topic.total_records, None)
     with serve_archive(replace(topic, shape=Shape(topic.shape.partitions, 1, 1024)), archive.setup) as tiny:
-        for runner in (archive, tiny):
-            runner.environment[DISABLING_VARIABLE] = str(int(not compiled))
         for name, target in _CPU_TARGETS.items():
             launch_s = min(_COMMANDS[name](tiny, f"{row}-launch").cpu_s for _ in range(_REPEATS))
             used = _COMMANDS[name](archive, row)
@@ -91,7 +88,7 @@ def measure_cpu(archive: ServedArchive, *, compiled: bool = True) -> Iterator[Fi
                 f"{1e9 * net_s / topic.total_records:.0f} ns per record; {used.cpu_s / baseline_s:.2f} with the launch "
                 f"of {launch_s:.2f} CPU s; {topic.total_records / used.seconds:,.0f} records/s"
             )
-            has_target = compiled and topic.codec != Codec.NONE
+            has_target = topic.codec != Codec.NONE
             yield archive.figure(row, f"{name}, CPU ratio", net_s / baseline_s, target if has_target else None, details)
 
 
@@ -134,8 +131,11 @@ def measure_kcat(archive: ServedArchive) -> Iterator[Figure]:
         _time_lines([*kcat, *_KCAT_LARGE_QUEUE, "-f", "\\n"], records)
         default_s, tuned_s = (_time_lines([*kcat, "-J", *options], records) for options in ((), _KCAT_LARGE_QUEUE))
     seconds = _cat_json(archive, "kcat").seconds
-    details = f"{seconds:.2f} s; kcat {default_s:.2f} s, or {tuned_s:.2f} s with a large queue; {records:,} records"
     ratio = seconds / min(default_s, tuned_s)
+    details = (
+        f"{1 / ratio:.1f} times as fast: {seconds:.2f} s; kcat {default_s:.2f} s, or {tuned_s:.2f} s with a large "
+        f"queue; {records:,} records"
+    )
     yield archive.figure("kcat", "cat --json, time ratio", ratio, _KCAT_TIME_RATIO, details)
 
 

@@ -1,8 +1,9 @@
-"""The rows that count what a question costs in requests and bytes: select, key and small-scan."""
+"""The rows that count what a question costs in requests and bytes: select and key."""
 
 import json
 from bisect import bisect_left
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
+from typing import NamedTuple
 
 from bench.archive.results import Figure, Measurement, format_requests
 from bench.archive.topics import check_equal
@@ -17,14 +18,25 @@ _INDEX_BYTES_PER_KEY = 4
 _LAST_RECORDS = 10
 
 
+class _Selection(NamedTuple):
+    """One command, the number of records that it selected, and the number of segments that hold them."""
+
+    name: str
+    used: Measurement
+    records: int
+    segments: int
+
+
 def measure_select(archive: ServedArchive) -> Iterator[Figure]:
-    """List the archive, and read single hours and the last records."""
+    """List the archive, and read single hours and the last records. The highest cost of each kind is reported."""
     topic, (partitions, segments) = archive.topic, (archive.topic.shape.partitions, archive.topic.shape.segments)
+    listings, reads = [], []
     for words in (("ls",), ("ls", TOPIC)):
         used, output = archive.run("select", *words, "--json")
         listed = json.loads(output)["topics"][0]["partitions"]
         check_equal("listed offsets", sum(part["stop"] - part["start"] for part in listed), topic.total_records)
-        yield from _report_selection(archive, " ".join(words), used, records=0, segments=0)
+        listings.append(_Selection(" ".join(words), used, records=0, segments=0))
+    yield from _report_highest(archive, "ls", listings)
     batches = range(segments * topic.segment_batches)
     page_boundary = round(segments / 2 / MAX_PAGE_ENTRIES) * MAX_PAGE_ENTRIES or segments // 2
     for name, hour in (("oldest", 0), ("middle", page_boundary - 0.5), ("newest", segments - 1)):
@@ -33,22 +45,21 @@ def measure_select(archive: ServedArchive) -> Iterator[Figure]:
         bounds = ("--since", str(topic.timestamp_ms(first)), "--until", str(topic.timestamp_ms(stop)))
         records = partitions * (stop - first) * topic.batch_records
         touched = partitions * len({batch // topic.segment_batches for batch in (first, stop - 1)})
-        yield from _report_selection(
-            archive, f"{name} hour", _cat(archive, "select", records, *bounds), records, touched
-        )
+        reads.append(_Selection(f"{name} hour", _cat(archive, "select", records, *bounds), records, touched))
     records = min(_LAST_RECORDS, topic.total_records)
     used = _cat(archive, "select", records, "--last", str(records))
-    yield from _report_selection(archive, f"--last {records}", used, records, partitions)
+    reads.append(_Selection(f"--last {records}", used, records, partitions))
+    yield from _report_highest(archive, "any hour or --last", reads)
 
 
-def _report_selection(
-    archive: ServedArchive, name: str, used: Measurement, records: int, segments: int
-) -> Iterator[Figure]:
-    """The selected *records* are allowed their stored size, and one GET for each of their *segments*."""
-    requests = sum(used.traffic.requests.values()) - segments
-    other_mb = (used.traffic.downloaded_bytes - records * archive.topic.stored_record_bytes) / 1e6
-    yield archive.figure("select", f"{name}, requests", requests, _SELECT_REQUESTS, format_requests(used.traffic))
-    yield archive.figure("select", f"{name}, MB", other_mb, _SELECT_MB, _describe(used))
+def _report_highest(archive: ServedArchive, kind: str, selections: Sequence[_Selection]) -> Iterator[Figure]:
+    """The selected records are allowed their stored size, and one GET for each of their segments."""
+    record_bytes = archive.topic.stored_record_bytes
+    requests = {item.name: sum(item.used.traffic.requests.values()) - item.segments for item in selections}
+    mb = {item.name: (item.used.traffic.downloaded_bytes - item.records * record_bytes) / 1e6 for item in selections}
+    for unit, values, target in (("requests", requests, _SELECT_REQUESTS), ("MB", mb, _SELECT_MB)):
+        details = ", ".join(f"{name} {value:.3g}" for name, value in values.items())
+        yield archive.figure("select", f"{kind}, {unit}", max(values.values()), target, details)
 
 
 def measure_key(archive: ServedArchive) -> Iterator[Figure]:
@@ -67,14 +78,6 @@ def measure_key(archive: ServedArchive) -> Iterator[Figure]:
     requests, percent = sum(used.traffic.requests.values()), 100 * used.traffic.downloaded_bytes / topic_bytes
     yield archive.figure("key", "--key, requests", requests, _KEY_REQUESTS, format_requests(used.traffic))
     yield archive.figure("key", "--key, % of the topic", percent, _KEY_PERCENT, _describe(used))
-
-
-def measure_small_scan(archive: ServedArchive) -> Iterator[Figure]:
-    """Look for a key without an index. The average is the latency of all requests, divided by the command's time."""
-    used = _cat(archive, "small-scan", len(archive.topic.rare_batches), "--key", RARE_KEY)
-    average = sum(used.traffic.requests.values()) * archive.network.latency_ms / 1000 / used.seconds
-    details = f"peak {used.traffic.peak_concurrency}, {_describe(used)}, {format_requests(used.traffic)}"
-    yield archive.figure("small-scan", "average requests in flight", average, None, details)
 
 
 def _cat(archive: ServedArchive, row: str, records: int, *selection: str) -> Measurement:

@@ -4,7 +4,7 @@ import tempfile
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass
-from functools import cache, partial
+from functools import partial
 from pathlib import Path
 
 import click
@@ -17,8 +17,7 @@ from bench.archive.testbed import RunOptions
 from bench.archive.workload import Shape
 from bench.reading.served_archive import ServedArchive, Setup, serve_archive
 from bench.reading.topic import Topic
-from bench.replay import baseline
-from bench.replay.rows import FILTER, Target, measure_against_previous, measure_batches, measure_memory
+from bench.replay.rows import Target, measure_batches, measure_memory
 from kit.servers.kafka import Kafka
 
 
@@ -27,21 +26,18 @@ class _Row:
     measure: Callable[[ServedArchive, Target], Iterator[Figure]]
     partitions: int
     records: int
-    batch_records: int = 100
 
     def size_topic(self, scale: float) -> Topic:
         """Return a topic with *scale* times the records, and with fewer partitions if they would be nearly empty."""
         records = self.records * scale
         partitions = max(1, min(self.partitions, int(records // 1000)))
-        sample = Topic(Shape.parse("1x1MiB"), max_batch_records=self.batch_records)
+        sample = Topic(Shape.parse("1x1MiB"))
         segment_kib = max(1, round(records / partitions * sample.stored_record_bytes / 1024))
-        return Topic(Shape(partitions, 1, segment_kib * 1024), max_batch_records=self.batch_records)
+        return Topic(Shape(partitions, 1, segment_kib * 1024))
 
 
 _ROWS = {
     "batches": _Row(measure_batches, 12, 1_200_000),
-    "single-record": _Row(partial(measure_against_previous, "single-record", ()), 12, 200_000, batch_records=1),
-    "filter": _Row(partial(measure_against_previous, "filter", FILTER), 12, 1_200_000),
     "memory": _Row(measure_memory, 1000, 6_000_000),
 }
 
@@ -50,7 +46,6 @@ _ROWS = {
 @click.argument("rows", metavar="[ROW]...", nargs=-1, type=click.Choice(list(_ROWS)))
 @click.option("--scale", default=1.0, type=click.FloatRange(0, min_open=True), help="Multiplies the records of a row.")
 @click.option("--runs", default=3, type=click.IntRange(1), help="Runs behind each median, after the warm-up.")
-@click.option("--previous", default="73d4a143", metavar="COMMIT", help="What single-record and filter must beat.")
 @click.option(
     "--keep", type=click.Path(file_okay=False, path_type=Path), help="Keep the generated archives here, and reuse them."
 )
@@ -61,7 +56,6 @@ def main(
     shapes: Sequence[Shape],
     scale: float,
     runs: int,
-    previous: str,
     keep: Path | None,
     network: Network,
     options: RunOptions,
@@ -79,11 +73,11 @@ def main(
         kafka = Kafka(home / "kafka", flags=servers.KAFKA_JVM)
         stack.callback(kafka.kill)  # a clean shutdown would flush a thousand partitions
         server = servers.Server(servers.KAFKA, kafka.start().address, {"kafka": kafka.pid}, data=kafka.data)
-        target = Target(server, runs, previous, cache(partial(baseline.build_commit, previous, home / "previous")))
+        target = Target(server, runs)
         setup, jobs = Setup(options, network, keep or home / "archives"), []
         for name in rows or _ROWS:
             row = _ROWS[name]
-            topics = [Topic(shape, max_batch_records=row.batch_records) for shape in shapes] or [row.size_topic(scale)]
+            topics = [Topic(shape) for shape in shapes] or [row.size_topic(scale)]
             jobs += [(f"{name} failed for {topic}", partial(_measure, row, topic, setup, target)) for topic in topics]
         run_jobs(jobs, network, rounds, json_file)
 

@@ -1,16 +1,11 @@
-"""The two things that `tierd replay` is compared with: a loop that sends batches from memory, and an earlier commit."""
+"""The requests of the loop that `tierd replay` is compared with, which sends batches from memory."""
 
 import struct
-import subprocess
-import sysconfig
 from collections.abc import Sequence
 from itertools import zip_longest
-from pathlib import Path
 
 from bench import raw_client
 from bench.raw_client import compact, uvarint
-
-_REPOSITORY = Path(__file__).parents[2]
 
 
 def encode_frames(topic: str, batches: Sequence[Sequence[bytes]]) -> list[bytes]:
@@ -25,14 +20,3 @@ def encode_frames(topic: str, batches: Sequence[Sequence[bytes]]) -> list[bytes]
         topics = uvarint(2) + compact(topic) + uvarint(len(entries) + 1) + b"".join(entries) + b"\0"
         frames.append(raw_client.frame(raw_client.PRODUCE, 9, b"\0" + struct.pack(">hi", -1, 30_000) + topics + b"\0"))
     return frames
-
-
-def build_commit(commit: str, directory: Path) -> Path:
-    """Extract *commit* into the new *directory*, compile its C module, and return *directory*."""
-    directory.mkdir()
-    archive = subprocess.run(["git", "-C", _REPOSITORY, "archive", commit], stdout=subprocess.PIPE, check=True)
-    subprocess.run(["tar", "-xC", directory], input=archive.stdout, check=True)
-    native = directory / "tierd" / "native"
-    flags = ["-O2", "-fwrapv", "-fvisibility=hidden", "-shared", "-fPIC", f"-I{sysconfig.get_path('include')}"]
-    subprocess.run(["cc", *flags, *native.glob("*.c"), "-o", native / "_compiled.so"], check=True)
-    return directory

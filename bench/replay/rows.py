@@ -5,10 +5,8 @@ import os
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from itertools import count
-from pathlib import Path
 from statistics import median
 from typing import Any
-from unittest import mock
 
 import click
 from confluent_kafka import TopicPartition
@@ -27,8 +25,7 @@ from bench.replay import baseline
 from bench.servers import Server
 
 _SIZE_TARGET = 1.05
-FILTER = ("--grep", '"state":"paid"')
-"""Selects a sixth of the records."""
+_WARM_UPS = 3
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,23 +44,15 @@ class Target:
 
     kafka: Server
     runs: int
-    previous_commit: str
-    previous_source: Callable[[], Path]
-    """Builds that commit on first use."""
     _numbers: Iterator[int] = field(default_factory=count)
 
-    def replay(self, archive: ServedArchive, row: str, *options: str) -> Run:
+    def replay(self, archive: ServedArchive, row: str) -> Run:
         name = self._create_topic(archive)
-        words = "replay", TOPIC, "--bootstrap", self.kafka.address, "--to-topic", name, "--json", *options
+        words = "replay", TOPIC, "--bootstrap", self.kafka.address, "--to-topic", name, "--json"
         before_s = cpu_seconds(self.kafka.pids["kafka"])
         used, output = archive.run(row, *words)
         broker_cpu_s = cpu_seconds(self.kafka.pids["kafka"]) - before_s
         return self._check(archive, name, used, broker_cpu_s, json.loads(output)["records"])
-
-    def replay_previous(self, archive: ServedArchive, row: str, *options: str) -> Run:
-        path = os.pathsep.join([str(self.previous_source()), archive.environment["PYTHONPATH"]])
-        with mock.patch.dict(archive.environment, PYTHONPATH=path):
-            return self.replay(archive, f"{row}-previous", *options)
 
     def send_from_memory(self, archive: ServedArchive, batches: Sequence[Sequence[bytes]]) -> Run:
         name = self._create_topic(archive)
@@ -78,14 +67,14 @@ class Target:
         used = Measurement(seconds=sample.wall_s)
         return self._check(archive, name, used, sample.cpu_s["kafka"], archive.topic.total_records)
 
-    def interleave(self, warm_ups: int, *kinds: Callable[[], Run]) -> list[list[Run]]:
-        """Run A B A B ..., and return the runs of each kind after the first *warm_ups*."""
+    def interleave(self, *kinds: Callable[[], Run]) -> list[list[Run]]:
+        """Run A B A B ..., and return the runs of each kind after the warm-up."""
         rounds = []
-        for number in range(-warm_ups, self.runs):
+        for number in range(-_WARM_UPS, self.runs):
             rounds.append([run() for run in kinds])
             seconds = " and ".join(f"{run.client.seconds:.2f} s" for run in rounds[-1])
             click.echo(f"{'warm-up' if number < 0 else f'run {number + 1} of {self.runs}'}: {seconds}", err=True)
-        return [list(runs) for runs in zip(*rounds[warm_ups:], strict=True)]
+        return [list(runs) for runs in zip(*rounds[_WARM_UPS:], strict=True)]
 
     def _admin(self) -> AdminClient:
         return AdminClient({"bootstrap.servers": self.kafka.address, "log_level": 3, "socket.timeout.ms": 300_000})
@@ -124,7 +113,7 @@ def measure_batches(archive: ServedArchive, target: Target) -> Iterator[Figure]:
     row, records = "batches", archive.topic.total_records
     batches = [list(archive.read_batches(number)) for number in range(archive.topic.shape.partitions)]
     replays, loops = target.interleave(
-        3, lambda: target.replay(archive, row), lambda: target.send_from_memory(archive, batches)
+        lambda: target.replay(archive, row), lambda: target.send_from_memory(archive, batches)
     )
     check_equal("complete replays", sum(run.records == records for run in replays), len(replays))
     launches = [Measurement() for _ in range(target.runs)]
@@ -145,23 +134,6 @@ def measure_batches(archive: ServedArchive, target: Target) -> Iterator[Figure]:
     stored, archived = median(run.stored_bytes for run in replays), sum(sum(map(len, log)) for log in batches)
     details = f"{stored / 1e6:.1f} MB; archive {archived / 1e6:.1f} MB"
     yield archive.figure(row, "size ratio to the archive", stored / archived, _SIZE_TARGET, details)
-
-
-def measure_against_previous(
-    row: str, options: Sequence[str], archive: ServedArchive, target: Target
-) -> Iterator[Figure]:
-    """Compare a replay with the same command of the earlier commit."""
-    current, previous = target.interleave(
-        1, lambda: target.replay(archive, row, *options), lambda: target.replay_previous(archive, row, *options)
-    )
-    for run in (*current, *previous):
-        check_equal("replayed records", run.records, previous[0].records if options else archive.topic.total_records)
-    details = (
-        f"{_seconds(current):.2f} s and {_cpu_s(current):.2f} CPU s for {current[0].records:,} records; "
-        f"before, {_seconds(previous):.2f} s and {_cpu_s(previous):.2f} CPU s"
-    )
-    ratio = _seconds(current) / _seconds(previous)
-    yield archive.figure(row, f"time ratio to {target.previous_commit}", ratio, 1, details)
 
 
 def measure_memory(archive: ServedArchive, target: Target) -> Iterator[Figure]:

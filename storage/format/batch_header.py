@@ -54,7 +54,7 @@ DELETE_HORIZON = 0x40
 @dataclass(slots=True)
 class BatchHeader:
     """A batch header as stored, with -1 for absent values. Treat it as immutable; it is not frozen because one is built
-    for every incoming batch, and a frozen dataclass costs three times as much."""
+    for every incoming batch, and a frozen dataclass is slower to build."""
 
     base_offset: int
     size_bytes: int

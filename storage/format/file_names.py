@@ -78,7 +78,7 @@ class MarkedDirectory:
 
 _SUFFIXES = {str(suffix): suffix for suffix in Suffix}
 _MARKS = {str(mark): mark for mark in Mark}
-"""Startup parses every file name, and a dict lookup is ten times as fast as an enum lookup by value."""
+"""Startup parses every file name, and a dict lookup is much faster than an enum lookup by value."""
 
 
 def segment_file(offset: int, suffix: Suffix, mark: Mark = Mark.NONE) -> str:

@@ -1,6 +1,8 @@
 """`python -m bench` runs, and its tables contain the measured values."""
 
+import importlib
 import json
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -9,7 +11,7 @@ import pytest
 from click.testing import CliRunner
 
 from bench import __main__ as bench_command
-from bench import connections
+from bench import connections, sections
 from bench.measure import GIB, MIB, Sample, interleaved, timed
 from bench.produce_fetch import RunOptions, ThroughputResult, batch_of
 from bench.report import as_json, markdown, summarize_startup, summarize_throughput
@@ -39,10 +41,8 @@ def test_produce_and_fetch_benchmarks_run(tmp_path: Path) -> None:
     assert written["machine"] in done.stdout
     assert [(line["row"], line["server"]) for line in written["rows"]] == [
         ("produce, 64 KiB batches", "bare loop"),
-        ("produce, 64 KiB batches", "bare loop, checked"),
         ("produce, 64 KiB batches", "tierd"),
         ("local fetch, 1 MiB", "bare loop"),
-        ("local fetch, 1 MiB", "bare event loop"),
         ("local fetch, 1 MiB", "tierd"),
     ]
     assert all(line["mb_per_s"][1] > 0 and line["cpu_s_per_gib"][1] > 0 for line in written["rows"])
@@ -72,16 +72,35 @@ def test_startup_and_compaction_benchmarks_run(tmp_path: Path) -> None:
     assert many["read_mib"] - single["read_mib"] < 1
 
 
-@pytest.mark.kafka
-@pytest.mark.full
-def test_watch_mode_benchmark_measures_every_process() -> None:
-    command = [sys.executable, "-m", "bench.watch_mode", "idle", "--partitions", "2", "--seconds", "1"]
-    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stderr
-    memory = done.stdout.strip().splitlines()[-1].split("|")[3]
-    private_mib = dict(entry.strip().rsplit(" ", 1) for entry in memory.split(","))
-    assert list(private_mib) == ["kafka", "broker", "tierer", "offset reader"]
-    assert all(int(mib) > 0 for mib in private_mib.values())
+def test_sections_are_those_of_the_manual_and_have_valid_commands():
+    page = (ROOT / "docs" / "performance.md").read_text()
+    headings, names = re.findall(r"^## (.*)", page, re.MULTILINE), re.findall(r"`SECTIONS=(\w+)`", page)
+    assert headings == [*(heading for heading, _ in sections.SECTIONS.values()), "Method"]
+    assert names == list(sections.SECTIONS)
+    for _, commands in sections.SECTIONS.values():
+        for name, *arguments in map(str.split, commands):
+            module = importlib.import_module(name)
+            main = (module if hasattr(module, "main") else importlib.import_module(f"{name}.__main__")).main
+            if arguments:
+                main.make_context(name, arguments)
+
+
+def test_a_failed_benchmark_does_not_stop_the_others(monkeypatch):
+    monkeypatch.setattr(sections, "_list_missing_programs", list)
+    monkeypatch.setattr(sections, "SECTIONS", {"a": ("A", ["no_such_module", "platform"]), "b": ("B", ["platform"])})
+    done = CliRunner().invoke(sections.main)
+    assert done.exit_code == 1
+    assert re.findall(r"^(FAILED|Took)", done.output, re.MULTILINE) == ["FAILED", "Took", "Took"]
+    assert done.output.endswith("these benchmarks failed:\npython -m no_such_module\n")
+
+
+def test_missing_programs_are_reported_before_the_first_benchmark(monkeypatch):
+    monkeypatch.setenv("PATH", "")
+    monkeypatch.setattr(sections, "SECTIONS", {"a": ("A", ["platform"])})
+    done = CliRunner().invoke(sections.main)
+    assert done.exit_code == 1
+    assert "Go, kcat, Java 17 and Maven" in done.output
+    assert "## A" not in done.output
 
 
 def test_a_failed_row_keeps_the_other_results(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -161,14 +180,11 @@ def test_batches_have_the_requested_size(size: int) -> None:
 @pytest.mark.parametrize(("kind", "tls"), [("produce", False), ("fetch", True)])
 def test_many_connections_are_measured(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kind: str, tls: bool) -> None:
     monkeypatch.setattr(connections, "CONNECTIONS", (1, 20))
-    monkeypatch.setattr(connections, "WARM_SECONDS", 0.2)
-    monkeypatch.setattr(connections._Workload.send_requests, "__kwdefaults__", {"kind": None, "seconds": 0.2})
+    monkeypatch.setattr(connections, "SECONDS", 0.2)
     run = RunOptions(tmp_path, MIB, 1, lambda text: None, with_kafka=False)
     found = connections.measure_connections(run, kind, tls=tls)
     shown = [line for row in found for line in connections.summarize(row)]
-    assert [(line["connections"], line["server"]) for line in shown] == [
-        (count, server) for count in (1, 20) for server in (connections.BARE, "tierd")
-    ]
+    assert [(line["connections"], line["server"]) for line in shown] == [(1, "tierd"), (20, "tierd")]
     assert all(0 < line["p50_ms"] <= line["p99_ms"] <= line["p99.9_ms"] and line["cpu_us"] > 0 for line in shown)
-    assert "CPU us/answer" in markdown(found)
-    assert len(json.loads(as_json(found, "m"))["rows"]) == 4
+    assert "CPU us/request" in markdown(found)
+    assert len(json.loads(as_json(found, "m"))["rows"]) == 2

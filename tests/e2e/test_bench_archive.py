@@ -57,6 +57,7 @@ def test_lifecycle_rows_run(tmp_path: Path) -> None:
 
 @needs_servers
 @pytest.mark.s3
+@pytest.mark.kafka
 @pytest.mark.full
 def test_other_rows_run(tmp_path: Path) -> None:
     rows = ["import", *FIGURE_ROWS]
@@ -69,8 +70,10 @@ def test_other_rows_run(tmp_path: Path) -> None:
 @pytest.mark.full
 @pytest.mark.parametrize("variant", VARIANTS)
 def test_variants_run(tmp_path: Path, variant: str) -> None:
-    results = run_benchmark(tmp_path, "copy", "replay", "verify", "--variant", variant, "--shape", "1x128KiB")
-    assert [(result["case"], result["target"]) for result in results] == [(f"1x128KiB, {variant}", None)] * 3
+    results = run_benchmark(
+        tmp_path, "copy", "replay", "verify", "restore", "--variant", variant, "--shape", "1x128KiB"
+    )
+    assert [(result["case"], result["target"]) for result in results] == [(f"1x128KiB, {variant}", None)] * 4
 
 
 @pytest.fixture(scope="module")
@@ -151,15 +154,10 @@ def test_small_batches_are_just_larger_than_the_index_interval() -> None:
     assert 4096 < Workload(Shape.parse("1x1MiB"), Payload.SMALL_BATCHES).batch_bytes < 4400
 
 
-def test_single_record_variant_has_200_000_batches() -> None:
-    (job,) = plan_jobs(["copy"], (), ["single-record"], lambda shape: Scenario(shape=shape))
-    assert Workload(job.scenario.shape, job.scenario.payload).partition_batches == 200_000
-
-
-def test_default_run_has_every_row_and_variant() -> None:
+def test_default_run_has_every_row() -> None:
     jobs = plan_jobs((), (), (), lambda shape: Scenario(shape=shape))
     assert {row for job in jobs for row in job.rows} == set(ROWS)
-    assert {job.scenario.variant for job in jobs} == {None, *VARIANTS}
+    assert {job.scenario.variant for job in jobs} == {None}
 
 
 def test_monitor_counts_a_process_that_another_thread_started() -> None:

@@ -17,8 +17,8 @@ ROOT = Path(__file__).resolve().parents[2]
 @pytest.mark.skipif(not shutil.which("go"), reason="needs Go")
 def test_all_rows_run(tmp_path):
     figures = tmp_path / "figures.json"
-    options = ["--scale", "0.005", "--runs", "1", "--previous", "HEAD", "--json", figures]
+    options = ["--scale", "0.005", "--runs", "1", "--json", figures]
     done = subprocess.run([sys.executable, "-m", "bench.replay", *options], cwd=ROOT, capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
     rows = [result["row"] for result in json.loads(figures.read_text())["results"]]
-    assert rows == ["batches", "batches", "batches", "single-record", "filter", "memory"]
+    assert rows == ["batches", "batches", "batches", "memory"]

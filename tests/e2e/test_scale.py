@@ -16,11 +16,10 @@ GROWTH_MIB = 12
 
 
 def memory_mib(place: Path, segments: int) -> int:
-    """Return the peak memory before heads are published, since those fill the in-memory bucket."""
+    """Return the peak memory after the last step."""
     args = [
         f"--segments={segments}",
         f"--partitions={segments // SEGMENTS_PER_PARTITION}",
-        "--idle-s=0",
         f"--place={place}",
     ]
     done = subprocess.run(

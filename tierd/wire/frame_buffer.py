@@ -15,7 +15,7 @@ INITIAL_CAPACITY_BYTES: Final = 4 * 1024
 """The capacity of a new or idle connection. It is small so that thousands of idle connections are cheap."""
 STEADY_CAPACITY_BYTES: Final = 256 * 1024
 """A connection that fills its buffer grows to this size, even for small frames. That saves receive calls and lets one
-send answer several 64 KiB batches, which measured a fifth less CPU than a 64 KiB buffer."""
+send answer several 64 KiB batches, which saves CPU time."""
 _SHRINK_AFTER_FRAMES: Final = 32
 """A larger buffer is released after this many consecutive frames that fit in STEADY_CAPACITY_BYTES."""
 

@@ -38,7 +38,7 @@ class PollSchedule:
 
 @dataclass(slots=True)
 class ConfigRotation:
-    """Spreads the reading of many topics' settings over several polls, because each costs half a millisecond of CPU."""
+    """Spreads the reading of many topics' settings over several polls, because each topic costs CPU time."""
 
     _last_turn: dict[str, int] = field(default_factory=dict)
     _turn: int = 0

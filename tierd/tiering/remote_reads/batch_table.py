@@ -16,7 +16,7 @@ from tierd.storage.format.batch_stream import BatchStream
 
 _FRONT = struct.Struct(">qi4xbI2xi")
 """The batch header from base offset to last offset delta (storage/FORMAT.md). Unpacking dominates a scan of small
-batches, and `parse_header` would be five times slower."""
+batches, and `parse_header` would be much slower."""
 
 
 class BatchRange(NamedTuple):

@@ -19,7 +19,7 @@ from tierd.watch.cluster.deletion_evidence import TopicLookup
 from tierd.watch.model.replicas import ClusterTopic, EndOffsets, Placement
 
 TOPIC_DETAILS_TTL_MS: Final = 5 * 60_000
-"""How long topic ids and settings are cached. Refreshing them costs about half a millisecond per topic."""
+"""How long topic ids and settings are cached. Refreshing them costs CPU time for every topic."""
 _DENIED_TTL_MS: Final = 60_000
 """How soon a granted DescribeConfigs permission is noticed."""
 _PIN_MS: Final = 5_000

@@ -1,0 +1,77 @@
+"""`make bench [SECTIONS=...]`: runs the benchmarks behind each section of docs/performance.md, in that page's order."""
+
+import shutil
+import subprocess
+import sys
+import time
+from collections.abc import Sequence
+
+import click
+
+from bench import servers
+from kit.servers import minio
+
+SECTIONS = {
+    "local": ("Produce and local fetch", ["bench produce-64k produce-1m fetch-1m fetch-8m --rounds 5"]),
+    "connections": ("Small requests and many connections", ["bench crowd-produce crowd-fetch crowd-produce-tls"]),
+    "startup": (
+        "Startup, recovery and compaction",
+        ["bench start --rounds 1", "bench recovery compaction-100 compaction-1k"],
+    ),
+    "transfers": (
+        "Transfers at cloud latency",
+        [
+            "bench.archive copy replay verify restore --rounds 3",
+            "bench.archive import watch",
+            "bench.archive restore --shape 48x16MiB --variant https --variant zstd-encrypted",
+            "bench.archive busy",
+        ],
+    ),
+    "replay": ("Replay", ["bench.replay batches"]),
+    "mirror": ("Mirror mode", ["bench.mirror catch-up delay"]),
+    "reading": (
+        "Reading without a broker",
+        [
+            "bench.reading select key cpu kcat",
+            "bench.reading cpu --codec lz4 --shape 2x32MiB",
+        ],
+    ),
+    "timestamps": ("Timestamp scan", ["bench.timestamp_scan"]),
+    "status": ("Status page", ["bench.status_page"]),
+    "sizing": ("Sizing", ["bench.archive idle watch-idle", "bench.mirror idle", "bench.catalog_scale"]),
+}
+"""Each section's heading, and its commands as arguments of `python -m`."""
+
+
+@click.command(epilog=f"Sections: {', '.join(SECTIONS)}.")
+@click.argument("names", metavar="[SECTION]...", nargs=-1, type=click.Choice(list(SECTIONS)))
+def main(names: Sequence[str]) -> None:
+    """Run the given sections, or all of them. Tables go to stdout, and progress to stderr.
+
+    Exits with 1 if a benchmark failed. The others still run.
+    """
+    if missing := _list_missing_programs():
+        raise click.ClickException(f"the benchmarks need {', '.join(missing)}; see bench/README.md")
+    failed = []
+    for name in names or SECTIONS:
+        heading, commands = SECTIONS[name]
+        click.echo(f"## {heading}\n")
+        for command in commands:
+            click.echo(f"$ python -m {command}")
+            started_s = time.monotonic()
+            code = subprocess.run([sys.executable, "-m", *command.split()], check=False).returncode
+            click.echo(f"{'FAILED after' if code else 'Took'} {time.monotonic() - started_s:.0f} s.\n")
+            if code:
+                failed.append(f"python -m {command}")
+    if failed:
+        raise click.ClickException("these benchmarks failed:\n" + "\n".join(failed))
+
+
+def _list_missing_programs() -> list[str]:
+    """Without these, a benchmark would fail late or leave out a comparison."""
+    found = {"MinIO": minio.command(), "Go": shutil.which("go"), "kcat": shutil.which("kcat")}
+    return [name for name, is_found in {**found, "Java 17 and Maven": servers.has_kafka()}.items() if not is_found]
+
+
+if __name__ == "__main__":
+    main()

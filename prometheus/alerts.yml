@@ -137,7 +137,7 @@ groups:
           runbook: docs/troubleshooting.md#tierdpinspacelow
 
       - alert: TierdS3Slow
-        expr: histogram_quantile(0.9, rate(tierd_s3_request_duration_seconds_bucket{operation=~"GetObject|HeadObject|ListObjectsV2"}[10m])) > 2
+        expr: histogram_quantile(0.9, rate(tierd_s3_request_duration_seconds_bucket{operation=~"GetObject|HeadObject|ListObjectsV2|GetBlob|GetBlobProperties|ListBlobs"}[10m])) > 2
         for: 15m
         labels: {severity: warning}
         annotations:

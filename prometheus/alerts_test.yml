@@ -184,6 +184,9 @@ tests:
       - {series: 'tierd_s3_request_duration_seconds_bucket{operation="GetObject",le="1.0",instance="bad"}', values: 0+5x210}
       - {series: 'tierd_s3_request_duration_seconds_bucket{operation="GetObject",le="10.0",instance="bad"}', values: 0+10x210}
       - {series: 'tierd_s3_request_duration_seconds_bucket{operation="GetObject",le="+Inf",instance="bad"}', values: 0+10x210}
+      - {series: 'tierd_s3_request_duration_seconds_bucket{operation="GetBlob",le="1.0",instance="azure"}', values: 0+5x210}
+      - {series: 'tierd_s3_request_duration_seconds_bucket{operation="GetBlob",le="10.0",instance="azure"}', values: 0+10x210}
+      - {series: 'tierd_s3_request_duration_seconds_bucket{operation="GetBlob",le="+Inf",instance="azure"}', values: 0+10x210}
       - {series: 'tierd_s3_request_duration_seconds_bucket{operation="GetObject",le="1.0",instance="good"}', values: 0+10x210}
       - {series: 'tierd_s3_request_duration_seconds_bucket{operation="GetObject",le="10.0",instance="good"}', values: 0+10x210}
       - {series: 'tierd_s3_request_duration_seconds_bucket{operation="GetObject",le="+Inf",instance="good"}', values: 0+10x210}
@@ -193,7 +196,7 @@ tests:
     promql_expr_test:
       - expr: count by (instance) (count_over_time(ALERTS{alertname="TierdS3Slow",alertstate="firing"}[3h]))
         eval_time: 2h30m
-        exp_samples: [{labels: '{instance="bad"}', value: 1}]
+        exp_samples: [{labels: '{instance="bad"}', value: 1}, {labels: '{instance="azure"}', value: 1}]
 
   - name: TierdVerifyOverdue
     interval: 1m

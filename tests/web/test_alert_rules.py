@@ -21,7 +21,8 @@ VALUES = {
     "tierd_claim": set(ClaimState),
     "tierd_problems": set(ProblemKind),
     "tierd_archiving_failures": set(Operation),
-    "tierd_s3_request_duration_seconds_bucket": {"GetObject", "HeadObject", "ListObjectsV2"},
+    "tierd_s3_request_duration_seconds_bucket": {"GetObject", "HeadObject", "ListObjectsV2"}
+    | {"GetBlob", "GetBlobProperties", "ListBlobs"},
 }
 
 

@@ -102,8 +102,8 @@ METRICS: tuple[MetricRule, ...] = (
     MetricRule(
         "tierd_s3_request_duration_seconds",
         MetricType.HISTOGRAM,
-        "Duration of each attempt of an S3 request, failed ones included. A download counts until its headers arrive. "
-        "Absent for a `file:` bucket.",
+        "Duration of each attempt of an S3 or Azure request, failed ones included. A download counts until its headers "
+        "arrive. Absent for a `file:` bucket.",
         ("operation",),
     ),
     MetricRule("tierd_upload_failures", _COUNTER, "Failed attempts to upload a segment. Each is retried."),

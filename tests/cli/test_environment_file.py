@@ -29,6 +29,9 @@ def test_only_variables_for_tierd_apply_and_credentials_are_not_mixed():
     file = dict.fromkeys(["AWS_SESSION_TOKEN", "AWS_REGION", "https_proxy", "LD_PRELOAD", "TIERD_CONFIG"], "x")
     assert set(select_variables(file, {"https_proxy": "y"})) == {"AWS_SESSION_TOKEN", "AWS_REGION"}
     assert set(select_variables(file, {"AWS_ACCESS_KEY_ID": "y"})) == {"AWS_REGION", "https_proxy"}
+    azure = dict.fromkeys(["AZURE_STORAGE_SAS_TOKEN", "REQUESTS_CA_BUNDLE"], "x")
+    assert select_variables(azure, {}) == azure
+    assert set(select_variables(azure, {"AZURE_STORAGE_CONNECTION_STRING": "y"})) == {"REQUESTS_CA_BUNDLE"}
 
 
 @pytest.mark.parametrize("name", ["AWS_DEFAULT_PROFILE", "AWS_WEB_IDENTITY_TOKEN_FILE"])

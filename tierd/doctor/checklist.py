@@ -43,7 +43,7 @@ from tierd.watch.pins.usable_log_dirs import read_cluster_id
 
 _DISK_REMEDY = "check the file system and its disk"
 _SERVE_OPTIONS = "pass the same -c FILE or options as to `tierd serve`"
-_UNIT_VARIABLE = re.compile(r"(AWS|AZURE)_\w+|TIERD_\w+|(?i:(https?|no)_proxy)")
+_UNIT_VARIABLE = re.compile(r"(AWS|AZURE)_\w+|REQUESTS_CA_BUNDLE|TIERD_\w+|(?i:(https?|no)_proxy)")
 _AWS_CREDENTIALS = frozenset({"AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN", "AWS_PROFILE"})
 _SECRET_VARIABLES = ("AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN", "AWS_CONTAINER_AUTHORIZATION_TOKEN")
 

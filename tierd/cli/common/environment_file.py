@@ -18,7 +18,7 @@ _ASSIGNMENT = re.compile(
 )
 _EXPORT = re.compile(r"[ \t]*export[ \t]+(\w{1,100})=", re.ASCII)
 _MAX_REPORTED_LINES = 10
-_APPLIED = re.compile(r"(AWS|AZURE)_\w+|TIERD_(?!CONFIG$)\w+|(?i:(https?|no)_proxy)")
+_APPLIED = re.compile(r"(AWS|AZURE)_\w+|REQUESTS_CA_BUNDLE|TIERD_(?!CONFIG$)\w+|(?i:(https?|no)_proxy)")
 _AWS_CREDENTIALS = frozenset(
     {"AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN"}
     | {"AWS_PROFILE", "AWS_DEFAULT_PROFILE", "AWS_WEB_IDENTITY_TOKEN_FILE"}

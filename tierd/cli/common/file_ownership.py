@@ -26,7 +26,7 @@ from tierd.storage.format.file_names import RECOVERY_POINT_CHECKPOINT
 _SHARED_WRITE = stat.S_IWGRP | stat.S_IWOTH
 _MODULES = (Path(os.__file__), Path(__file__))
 """Representatives of the modules that are imported later. A container may lack the capability to read any file."""
-_FILE_VARIABLE = re.compile(r"AWS_\w+_(FILE|BUNDLE)|AZURE_\w+_(FILE|PATH)")
+_FILE_VARIABLE = re.compile(r"AWS_\w+_(FILE|BUNDLE)|AZURE_\w+_(FILE|PATH)|REQUESTS_CA_BUNDLE")
 
 
 def act_as_service_user(

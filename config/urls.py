@@ -21,6 +21,8 @@ _ACCESS_POINT: Final = re.compile(r"arn:(?:[^:/]*:){4}(?:outpost[:/][^:/]+[:/])?
 _HOST_LABEL: Final = re.compile(r"(?!-)[a-z0-9-]{1,63}(?<!-)")
 _AWS_HOST: Final = re.compile(r"(?:(?P<bucket>.+)\.)?s3(?:[.-][a-z0-9-]+){0,3}\.amazonaws\.com(?:\.cn)?")
 _CONTAINER_NAME: Final = re.compile(r"(?!.*--)[a-z0-9][a-z0-9-]{1,61}[a-z0-9]")
+_ALTERED_BLOB_NAME: Final = re.compile(r"\\|\.(/|\Z)")
+"""Azure takes a backslash for a slash and drops trailing periods, so such a path would name another blob."""
 _AZURE_URL: Final = re.compile(
     r"(?i)\s*(?:(?:abfs|wasb)s?://(?P<container>[\w-]*)@?|https?://(?=[^/]*\.(?:blob|dfs)\.core\.))"
     r"(?P<host>[\w.-]*)(?P<path>[^?#]*)"
@@ -155,7 +157,7 @@ def _parse_azure(rest: str) -> BucketLocation:
             "write az://CONTAINER/PREFIX/; a container name has 3 to 63 lowercase letters, digits and single hyphens,"
             " and the account belongs in remote.azure.account.url"
         )
-    if re.search(r"[\\#]|\./|//", f"/{prefix}"):  # Azure or an HTTP library would change the name
+    if _ALTERED_BLOB_NAME.search(f"{prefix}key") or re.search("#|//", f"/{prefix}"):
         raise ValueError("the prefix must not contain a backslash, #, an empty name, or a name that ends with a period")
     return BucketLocation("az", container, prefix)
 

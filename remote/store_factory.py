@@ -44,9 +44,10 @@ def parse_location(url: str) -> BucketLocation:
     """Parse a bucket URL. The directory of a `file:` URL has already been made absolute. Raise UsageError."""
     try:
         return parse_bucket_url(url)
-    except ValueError:
-        shown, advice = without_credentials(url), "use s3://BUCKET/PREFIX/, az://CONTAINER/PREFIX/ or file:DIR"
-        raise UsageError(f"{shown!r} is not a bucket URL: {_advise_on_azure_url(url) or advice}") from None
+    except ValueError as error:
+        is_azure = url.startswith("az:") or _advise_on_azure_url(url)
+        advice = error if is_azure else "use s3://BUCKET/PREFIX/, az://CONTAINER/PREFIX/ or file:DIR"
+        raise UsageError(f"{without_credentials(url)!r} is not a bucket URL: {advice}") from None
 
 
 def advise_on_empty_location(url: str) -> str:

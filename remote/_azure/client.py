@@ -17,22 +17,22 @@ import urllib3
 from requests.adapters import HTTPAdapter
 
 from tierd.base.clock import Clock
+from tierd.config.urls import _ALTERED_BLOB_NAME
 from tierd.remote._azure.credentials import Account
 from tierd.remote._azure.error_mapping import describe_safely, map_error, redact
+from tierd.remote._azure.responses import API_VERSION
 from tierd.remote._http.connections import WatchdogMixin
 from tierd.remote._http.endpoint_notice import EndpointNotice
 from tierd.remote._http.request_body import S3Body, body_size
 from tierd.remote._http.response_body import stream_body
 from tierd.remote._http.server_clock import ServerClock
 from tierd.remote._http.watchdog import Watchdog, extend_deadline
-from tierd.remote.errors import RemoteUnavailable, RequestTimedOut
+from tierd.remote.errors import RemoteUnavailable, RequestRefused, RequestTimedOut
 from tierd.remote.transfer.adaptive_limit import MAX_CONCURRENCY
 from tierd.remote.transfer.concurrency import ConcurrencyLimiter
 from tierd.remote.wrappers.metering import UsageMeter
 from tierd.remote.wrappers.rate_limits import RateLimits
 
-_API_VERSION = "2026-02-06"
-"""The first version in which a listing can start at a name."""
 _MAX_DOCUMENT_BYTES = 16 * 1024 * 1024
 """A page of a listing has about 1 MiB."""
 _TIMEOUTS = (requests.Timeout, urllib3.exceptions.ReadTimeoutError, TimeoutError)
@@ -102,6 +102,8 @@ class BlobClient:
 
         *operation* and *key* label it for the meter and in errors.
         """
+        if _ALTERED_BLOB_NAME.search(path):
+            raise RequestRefused(key, "InvalidBlobName", "it has a backslash, or a name that ends with a period")
         self._limits.request()
         if isinstance(body, bytearray):
             self._limits.upload(len(body))
@@ -150,7 +152,7 @@ class BlobClient:
         self, method: str, path: str, query: Mapping[str, str], headers: Mapping[str, str], body: Any
     ) -> requests.PreparedRequest:
         url = f"{self._account.url}/{quote(path)}?{urlencode(query, quote_via=quote)}".removesuffix("?")
-        fields = {**headers, "x-ms-version": _API_VERSION, "x-ms-date": formatdate(usegmt=True)}
+        fields = {**headers, "x-ms-version": API_VERSION, "x-ms-date": formatdate(usegmt=True)}
         if body is not None:
             fields["Content-Length"] = str(body_size(body))
         prepared = requests.Request(method, *self._account.authorize(method, url, fields)).prepare()

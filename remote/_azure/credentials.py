@@ -11,6 +11,7 @@ from urllib.parse import parse_qsl, quote
 from tierd.base.errors import UsageError
 from tierd.config._azure import CONNECTION_STRING, SAS_TOKEN, AccountUrl, read_account_url
 from tierd.remote._azure.error_mapping import describe_safely
+from tierd.remote._azure.responses import API_VERSION
 from tierd.remote._http.retry import CredentialsUnavailable
 
 _SCOPE = "https://storage.azure.com/.default"
@@ -79,9 +80,9 @@ def _parse_connection_string(text: str) -> Account:
 
 
 def _parse_sas_token(text: str, variable: str) -> str:
-    """Return the token as a query string. A plus sign in it is literal, because a signature has no spaces."""
-    fields = dict(parse_qsl(text.removeprefix("?").replace("+", "%2B")))
-    if "sig" not in fields or not all(map(str.isalnum, fields)):
+    """Return a query string in which `api-version` overrides the token's own version. A plus sign is literal."""
+    fields = dict(parse_qsl(text.removeprefix("?").replace("+", "%2B"))) | {"api-version": API_VERSION}
+    if "sig" not in fields or not all(map(str.isalnum, fields.keys() - {"api-version"})):
         raise UsageError(f"{variable} has no usable key or SAS token: copy it again, and quote it in a shell")
     return "&".join(f"{name}={quote(value, safe='')}" for name, value in fields.items())
 

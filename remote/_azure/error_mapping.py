@@ -1,4 +1,4 @@
-"""Maps Azure's error responses to tierd's error classes, and keeps SAS tokens out of messages.
+"""Maps Azure's error responses to tierd's error classes, and keeps secrets out of messages.
 
 Callers take NotFound and RequestRefused as facts about a blob, and may skip records because of them. An error that can
 come from a proxy, or that concerns the whole container, therefore becomes RemoteUnavailable.
@@ -21,17 +21,16 @@ from tierd.remote.errors import (
 )
 from tierd.remote.status.failures import printable
 
-_SIGNATURE = re.compile(r"(?i)(sig(?:=|%3D))[\w%+/=-]+")
-_MESSAGE = re.compile(r"<Message>\s*([^<\r\n]*)")
-"""Later lines and elements have the request id, and can repeat the request."""
-_DENIED = frozenset(
-    {
-        "AuthorizationPermissionMismatch",
-        "AuthorizationResourceTypeMismatch",
-        "AuthorizationServiceMismatch",
-        "InsufficientAccountPermissions",
-        "UnauthorizedBlobOverwrite",
-    }
+_SECRET = re.compile(r"(?i)(sig(?:=|%3D))[\w%+/=-]+|(?<!\S)\S+(?=@)")
+"""The signature of a SAS token, or the credentials in the URL of a proxy."""
+_MESSAGE = re.compile(r"<(?:Message|HeaderName|QueryParameterName)>\s*([^<\r\n]*)")
+"""Other lines and elements have the request id, and can repeat the request."""
+_DENIED = (
+    "AuthorizationPermissionMismatch",
+    "AuthorizationResourceTypeMismatch",
+    "AuthorizationServiceMismatch",
+    "InsufficientAccountPermissions",
+    "UnauthorizedBlobOverwrite",
 )
 _ABOUT_BLOB = ("Blob", "Block", "InvalidBlob", "InvalidRange", "Lease", "Metadata", "RequestBodyTooLarge", "Snapshots")
 """The beginnings of the codes that refuse a request because of the blob or its state."""
@@ -42,7 +41,7 @@ class UnexplainedRefusal(RemoteUnavailable):
 
 
 def redact(text: str) -> str:
-    return _SIGNATURE.sub(r"\1(secret)", text)
+    return _SECRET.sub(r"\1(secret)", text)
 
 
 def describe_safely(cause: object) -> str:
@@ -52,8 +51,8 @@ def describe_safely(cause: object) -> str:
 
 def map_error(key: str, status: int, code: str, body: bytes) -> TierdError:
     """*code* is the `x-ms-error-code` header, which a response from a proxy lacks."""
-    found = _MESSAGE.search(body.decode(errors="replace"))
-    code, message = describe_safely(code or status), describe_safely(found[1] if found else f"HTTP {status}")
+    found = " ".join(_MESSAGE.findall(body.decode(errors="replace")))
+    code, message = describe_safely(code or status), describe_safely(found or f"HTTP {status}")
     if code in ("BlobNotFound", "InvalidBlockList"):  # the blocks of an aborted upload no longer exist
         return NotFound(key, f"{code}: {message}")
     if code in ("BlobAlreadyExists", "ConditionNotMet"):

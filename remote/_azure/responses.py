@@ -10,6 +10,8 @@ from xml.etree.ElementTree import Element, ParseError, fromstring
 from tierd.remote.errors import RemoteUnavailable, RequestRefused
 from tierd.remote.store import ObjectInfo
 
+API_VERSION = "2026-02-06"
+"""The first service version in which a listing can start at a name."""
 _METADATA = "x-ms-meta-"
 
 

@@ -54,11 +54,7 @@ _PAGE_ENTRIES = 1000
 _PARTIAL_CONTENT = 206
 _NOT_REPORTED = (AccessRefused, UnexplainedRefusal)
 """The errors of a request for properties that leave them unknown."""
-_IMMUTABILITY = (
-    "x-ms-has-immutability-policy",
-    "x-ms-has-legal-hold",
-    "x-ms-immutable-storage-with-versioning-enabled",
-)
+_IMMUTABILITY = ("has-immutability-policy", "has-legal-hold", "immutable-storage-with-versioning-enabled")
 
 
 class AzureStore:
@@ -166,14 +162,14 @@ class AzureStore:
                 days = int(service.findtext("DeleteRetentionPolicy/Days", "")) if is_enabled else 0
         with suppress(*_NOT_REPORTED):
             headers = self._read_properties("GetContainerProperties", {"restype": "container"})
-            immutability = any(headers.get(name) == "true" for name in _IMMUTABILITY)
+            immutability = any(headers.get(f"x-ms-{name}") == "true" for name in _IMMUTABILITY)
         with suppress(*_NOT_REPORTED):
             if blobs := next(self._list_pages(prefix, {"include": "versions"})).findall("Blobs/Blob"):
                 versioning = any(blob.findtext("VersionId") for blob in blobs)
         return Protection(soft_delete_days=days, versioning=versioning, immutability=immutability)
 
     def list_retained(self, prefix: str) -> Iterator[str]:
-        for entry in self._list_entries(prefix, "Blob", {"include": "deleted,versions"}):
+        for entry in self._list_entries(prefix, "Blob", {"include": "deleted,snapshots,versions"}):
             is_previous = entry.findtext("VersionId") and entry.findtext("IsCurrentVersion") != "true"
             if is_previous or entry.findtext("Deleted") == "true":
                 yield responses.name_of(entry)
@@ -286,11 +282,11 @@ class AzureStore:
         self._require_flat_namespace()
         query = {"restype": "container", "comp": "list", "maxresults": str(_PAGE_ENTRIES), **query}
         query |= {"prefix": prefix} if prefix else {}
+        label = prefix or self._container
         while True:
-            label = prefix or self._container
             raw = self._request("ListBlobs", label, "GET", self._container, query)[1]
             page = responses.parse_document(label, raw, "EnumerationResults")
-            if page.find("Blobs/Blob/Properties[ResourceType='directory']") is not None:
+            if page.find("Blobs/*/Properties[ResourceType='directory']") is not None:
                 self._is_hierarchical = True
                 self._require_flat_namespace()
             yield page

@@ -35,7 +35,7 @@ class ProtectedStore(Protocol):
         """Versioning is inferred from the first objects under *prefix*. Raise RemoteUnavailable."""
 
     def list_retained(self, prefix: str) -> Iterator[str]:
-        """Yield the key of each soft-deleted object and each previous version."""
+        """Yield the key of each soft-deleted object or snapshot, and of each previous version."""
 
 
 def as_protected_store(store: ObjectStore) -> ProtectedStore | None:

@@ -18,6 +18,7 @@ from kit.servers.archive_daemon import serving
 from kit.servers.daemon import Daemon, StartupFailed
 from kit.servers.mirror_daemon import MirrorDaemon
 from kit.servers.watch_daemon import WatchDaemon
+from tierd.base.ids import Uuid
 from tierd.remote.crc import crc32c
 
 pytestmark = [pytest.mark.e2e, pytest.mark.azure]
@@ -88,6 +89,8 @@ def test_life_cycle(azurite_server, container, url, store, start, command, tmp_p
     (log_key,) = (info.key for info in store.list("logs/t-") if info.key.endswith(".log"))
     with azurite_server.client() as client:
         assert len(client.get_blob_client(container, log_key).get_block_list()[0]) == 2
+    marker = f"{log_key.rpartition('/')[0]}/{0:020}-{Uuid(bytes(range(16)))}.log"
+    store.put(marker, b"", crc32c=0, metadata={"tierd-aborted": "true"})  # as after a crash during an abort
     assert command("verify", "--deep", "--remote", url)["verdict"] == "OK"
     command("restore", "--remote", url, "--to", tmp_path / "restored")
     (restored,) = (tmp_path / "restored").glob("t-0/00000000000000000000.log")
@@ -100,7 +103,8 @@ def test_life_cycle(azurite_server, container, url, store, start, command, tmp_p
     abandoned = log_key.replace("/00000000000000000000-", "/00000000000000000001-")
     store.begin_upload(abandoned).put_part(1, b"x", crc32c=crc32c(b"x"))
     swept = command("sweep", *successor.location_args)
-    assert ([row["keys"] for row in swept["leftovers"]], swept["deleted"]) == ([[abandoned]], 0), "it is too new"
+    assert [row["keys"] for row in swept["leftovers"]] == [[marker], [abandoned]]
+    assert swept["deleted"] == 0, "they are too new"
     assert remaining(command("erase", "t", "--yes", *successor.location_args)) == []
     assert (list(store.list("logs/t-")), list(store.list_uploads(""))) == ([], [])
     assert doctor(capsys, *successor.location_args).problems == {"lifecycle": "unchecked"}

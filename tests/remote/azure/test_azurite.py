@@ -59,6 +59,21 @@ def test_abort_never_deletes_a_committed_blob(store):
     assert (store.get("k", if_match=info.etag), store.get("empty"), upload.complete()) == (b"data", b"", info)
 
 
+def test_abort_keeps_a_blob_that_is_committed_between_its_requests(azurite_server, store, use_sas):
+    def commit_after_head(exchange, reply):
+        if exchange.method == "HEAD":
+            staged(store, "k", b"new").complete()
+
+    aborted = staged(store, "k", b"old")
+    with pytest.MonkeyPatch.context() as patch, azurite.proxy_to(azurite_server, commit_after_head) as url:
+        patch.delenv("AZURE_STORAGE_CONNECTION_STRING")
+        with use_sas(url=url) as sweeper:
+            sweeper.abort_upload("k", "uncommitted")
+    with pytest.raises(NotFound):
+        aborted.complete()
+    assert store.get("k") == b"new"
+
+
 def test_upload_fails_after_another_has_committed_the_key(store):
     first, second = staged(store, "k", b"first"), staged(store, "k", b"other")
     first.complete()

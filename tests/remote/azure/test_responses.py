@@ -118,6 +118,13 @@ def test_error_classes(status, code, expected):
     assert getattr(mapped, "denied", False) == (code == "AuthorizationPermissionMismatch")
 
 
+def test_error_names_the_rejected_header():
+    body = (
+        "\ufeff<Error><Message>Not in the correct format.\nRequestId:1</Message><HeaderName>x-ms-version</HeaderName>"
+    )
+    assert "format. x-ms-version;" in str(map_error("k", 400, "InvalidHeaderValue", body.encode()))
+
+
 def test_listing_continues_after_empty_pages_and_retries_a_throttled_one(server, store):
     encoded = blob("p/c%EF%BF%BF").replace("<Name>", '<Name Encoded="true">')
     server.script = [page(marker="1"), error(503, "ServerBusy"), page(blob("p/a"), blob("p/b"), marker="2")]
@@ -150,12 +157,11 @@ def test_invalid_listing_is_an_outage(server, store, respond):
         list(store.list(""))
 
 
-@pytest.mark.parametrize("may_ask", [True, False])
-def test_hierarchical_namespace_is_refused(server, may_ask):
-    directory = blob("p", properties="<ResourceType>directory</ResourceType>")
-    server.script = (
-        [ok(x_ms_is_hns_enabled="true")] if may_ask else [error(403, "AuthorizationFailure"), page(directory)]
-    )
+@pytest.mark.parametrize("tag", [None, "Blob", "BlobPrefix"])
+def test_hierarchical_namespace_is_refused(server, tag):
+    """If the credentials may not ask, the directory in a listing has this *tag*."""
+    directory = f"<{tag}><Name>p</Name><Properties><ResourceType>directory</ResourceType></Properties></{tag}>"
+    server.script = [error(403, "AuthorizationFailure"), page(directory)] if tag else [ok(x_ms_is_hns_enabled="true")]
     with closing(open_container("box")) as store:
         for request in (lambda: list(store.list("")), lambda: put(store, "k", b"")):
             with pytest.raises(StartRefused, match="hierarchical namespace"):
@@ -289,8 +295,8 @@ def test_response_that_trickles_is_aborted(server):
         store.get("k")
 
 
-@pytest.mark.parametrize("fault", ["refused", "reset", "echoed", "bad header"])
-def test_sas_token_reaches_no_error_and_no_log(server, fault, caplog, monkeypatch):
+@pytest.mark.parametrize("fault", ["refused", "reset", "echoed", "bad header", "bad proxy"])
+def test_secret_reaches_no_error_and_no_log(server, fault, caplog, monkeypatch):
     caplog.set_level(logging.DEBUG)
     server.default = {
         "echoed": error(403, "AuthenticationFailed"),
@@ -298,6 +304,10 @@ def test_sas_token_reaches_no_error_and_no_log(server, fault, caplog, monkeypatc
     }.get(fault, lambda exchange: exchange.hang_up())
     if fault == "refused":
         monkeypatch.setenv("AZURE_STORAGE_SERVICE_ENDPOINT", "http://127.0.0.1:1/account")
+    if fault == "bad proxy":
+        monkeypatch.setenv("http_proxy", f"http://user:{SIGNATURE}@127.0.0.1:99999")
+        monkeypatch.setenv("no_proxy", "")
+        monkeypatch.delenv("NO_PROXY", raising=False)
     with closing(open_container("box")) as store, pytest.raises(errors.RemoteUnavailable) as caught:
         store.get("k")
     assert SIGNATURE not in "".join(traceback.format_exception(caught.value)) + caplog.text

@@ -366,6 +366,27 @@ def test_replaced_leader_does_not_prove_a_truncation(source, start):
     assert mirror.row().state is FetchState.WAITING
 
 
+def test_metadata_with_an_earlier_leader_epoch_is_ignored(source, start):
+    log = fill(source.create("t")[0], 1)
+    outdated = source.describe()
+    log.elect(2)
+    mirror = start()
+    source.stale[1] = outdated
+    mirror.advance(30)
+    fill(log, 1)
+    mirror.advance()
+    assert (mirror.row().state, mirror.row().position) == (FetchState.FETCHING, 2)
+
+
+def test_leader_epoch_may_fall_without_topic_ids(source, start):
+    source.has_ids = False
+    source.create("t")[0].elect(2)
+    mirror = start()
+    fill(source.create("t")[0], 1)
+    mirror.advance(30)
+    assert mirror.values() == {0: b"old0"}
+
+
 def test_restart_needs_no_bucket(source, start):
     log = fill(source.create("t")[0], 5)
     mirror = start()

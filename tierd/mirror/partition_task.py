@@ -59,7 +59,14 @@ class PartitionTask:
             fetcher.end(assignment, NotFetchable(reason))
 
     def update(self, key: SourcePartition, metadata: PartitionMetadata) -> None:
+        """Ignore an earlier leader epoch: a broker that is cut off from the controller may still act as the leader.
+
+        Without topic ids, a re-created topic cannot be distinguished from that, so any epoch is accepted.
+        """
         partition, before = self.partition, self._get_leadership()
+        epoch, known = metadata.leader_epoch, partition.metadata.leader_epoch
+        if key == partition.key and key.topic_id != NO_ID and epoch is not None and known is not None and epoch < known:
+            return
         partition.key, partition.metadata = key, metadata
         if self._get_leadership() != before:
             self.interrupt("the partition's leader has changed")

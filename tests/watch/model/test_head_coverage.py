@@ -5,12 +5,15 @@ from dataclasses import replace
 import pytest
 
 from kit.harnesses.inventory import summarize
+from tierd.archive.catalog.segment_loader import rows_from_head
 from tierd.base.ids import Uuid
 from tierd.remote.metadata.head_pages import HeadEntry
 from tierd.remote.metadata.heads import Gap, Head
+from tierd.remote.object_keys import Keys
 from tierd.remote.segment.manifest import EpochStart
 from tierd.watch.model.head_coverage import (
     divergence_start,
+    has_other_history,
     is_divergent,
     missing_ranges,
     with_entries,
@@ -68,3 +71,28 @@ def test_remote_segments_discarded_by_a_later_election_are_detected() -> None:
     assert divergence_start(head, [EpochStart(3, 0), EpochStart(4, 45)]) == 40
     assert divergence_start(head, [EpochStart(3, 0), EpochStart(4, 50)]) is None
     assert divergence_start(head, [EpochStart(2, 0)]) is None  # here the replica is out of date, not the head
+
+
+@pytest.mark.parametrize(
+    ("archived", "epochs", "stop", "expected"),
+    [
+        ((3, 4), {3: 0}, 40, False),  # the replica was removed before a clean election
+        ((3, 4), {3: 0}, 60, True),
+        ((3, 3), {3: 0, 4: 50}, 60, False),
+        ((3, 3), {3: 0, 4: 45}, 60, True),
+        ((3, 3), {3: 0, 4: 30}, 30, False),  # only the records before the election are uploaded
+        ((3, 3), {3: 0, 4: 30}, 40, True),
+        ((3, 5), {3: 0, 4: 30}, 40, False),
+        ((4, 4), {3: 0, 4: 15}, 40, False),  # a follower of a compacted log has dated the epoch late
+        ((1, 3), {1: 0, 2: 15}, 40, False),  # the head's writer has seen this election
+        ((3, 4), {}, 60, False),
+    ],
+)
+def test_elections_after_the_head_separate_histories(archived, epochs, stop, expected) -> None:
+    entries = (
+        replace(item, index_sizes=(0, 0, 0, 0), epochs=(EpochStart(epoch, item.base),))
+        for item, epoch in zip(HEAD.entries, archived, strict=True)
+    )
+    rows = rows_from_head(Keys(""), replace(HEAD, entries=tuple(entries)), except_for=())
+    local = [EpochStart(*entry) for entry in epochs.items()]
+    assert has_other_history(HEAD, [row.remote for row in rows], local, stop) is expected

@@ -9,12 +9,14 @@ from dataclasses import replace
 
 from tierd.archive.catalog.epoch_history import epoch_at
 from tierd.archive.catalog.gap_records import subtract_committed
+from tierd.archive.catalog.remote_segment import RemoteSegment
 from tierd.archive.inventory.head_summary import HeadSummary
 from tierd.base.offset_ranges import Span, merge_spans, uncovered
 from tierd.remote.metadata.head_pages import HeadEntry
 from tierd.remote.metadata.heads import ALL_OFFSETS, Gap, Head
 from tierd.remote.segment.manifest import EpochStart
 from tierd.tiering.metadata.head_writer import merge_gaps
+from tierd.tiering.startup.log_divergence import first_divergent_offset, since_last_shared_epoch
 
 
 def find_skipped(head: Head | HeadSummary, first_start: int) -> Span:
@@ -56,6 +58,19 @@ def unrecorded_gaps(head: Head | HeadSummary, dropped: Iterable[Gap]) -> tuple[G
 def is_divergent(history: Sequence[EpochStart], offset: int, epoch: int) -> bool:
     """Return whether an unclean election discarded the record: *history* has another leader epoch at *offset*."""
     return epoch_at(history, offset) not in (None, epoch) and epoch <= history[-1].epoch
+
+
+def has_other_history(head: Head, archived: Sequence[RemoteSegment], epochs: Sequence[EpochStart], stop: int) -> bool:
+    """Return whether an unclean election separates the *archived* segments from a replica's records below *stop*.
+
+    *epochs* are the replica's. Only elections after the head's epoch count, because its writer has resolved the others.
+    """
+    local = since_last_shared_epoch([entry for entry in epochs if entry.start < stop], archived)
+    remote = [entry for segment in archived for entry in segment.epochs]
+    if not local or max(entry.epoch for entry in (*local, *remote)) <= head.epoch:
+        return False
+    later = [entry for entry in remote if entry.start >= stop and entry.epoch > local[-1].epoch]
+    return first_divergent_offset([*local, *later], archived, ALL_OFFSETS) is not None
 
 
 def divergence_start(head: HeadSummary, epochs: Sequence[EpochStart]) -> int | None:

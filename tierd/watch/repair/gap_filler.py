@@ -16,8 +16,9 @@ from functools import partial
 from pathlib import Path
 
 from tierd.archive.catalog.catalog import IN_MEMORY, Catalog
+from tierd.archive.catalog.overlap_resolution import OverlapCriteria, select_segments
 from tierd.archive.catalog.remote_segment import RemoteSegment
-from tierd.archive.catalog.segment_loader import row_from_head, to_head_entry
+from tierd.archive.catalog.segment_loader import list_segments, load_row, row_from_head, rows_from_head, to_head_entry
 from tierd.archive.inventory.bucket_inventory import BucketInventory
 from tierd.archive.inventory.head_summary import HeadSummary
 from tierd.base.errors import TierdError
@@ -43,8 +44,10 @@ from tierd.tiering.upload.segment_uploader import SegmentUploader, UploadResourc
 from tierd.watch.broker_state import BrokerState
 from tierd.watch.bucket_owner_check import require_unclaimed
 from tierd.watch.leader.due_uploads import build_view, segment_spanning
+from tierd.watch.log_dirs.kafka_checkpoints import read_epochs
 from tierd.watch.model.change_feed import Subscription
 from tierd.watch.model.head_coverage import (
+    has_other_history,
     is_divergent,
     missing_ranges,
     unrecorded_gaps,
@@ -105,7 +108,16 @@ class GapFiller:
                 header = file.read_header(file.find_position(span[0]))
             span = span[0] if header is None else min(span[0], header.base_offset), span[1]
         entries: list[HeadEntry] = []
+        archived = self._list_archived(head, span[0])
         for piece in self._trimmed_segments(pinned, span):
+            if self._is_divergent(pinned.directory, piece, head, archived):
+                if entries:
+                    break  # list these first, or every retry would upload them again
+                raise TierdError(
+                    f"{self.name}: the pinned records from offset {piece.base} on are not uploaded, because an unclean "
+                    "leader election separates them from the archived ones. If Kafka has deleted the topic, stop tierd "
+                    f"and move {pinned.directory} out of the pin directory"
+                )
             entries.append(self._upload(pinned.directory, piece, head, entries))
             self.on_copied(entries[-1].size_bytes)
             if len(entries) == _MAX_BATCH_SEGMENTS or sum(entry.size_bytes for entry in entries) >= _MAX_BATCH_BYTES:
@@ -134,7 +146,6 @@ class GapFiller:
         *added* are committed, but not in the head yet.
         """
         context, piece = self.context, PinnedSegments(directory, (segment,))
-        self._require_not_divergent(directory, segment, head)
         ends = EndOffsets(high_watermark=segment.next_base, last_stable=segment.next_base, leader_epoch=head.epoch)
         settings = context.options.topics.resolve(self.name.topic, adopted=True)
         view = build_view(self.name, self.part, piece, ends, settings, head.log_start, self.kafka_log)
@@ -156,15 +167,26 @@ class GapFiller:
         name = SegmentName(self.name.topic, self.part.topic_id, self.part.partition, entry.base, entry.segment_id)
         return row_from_head(self.context.bucket.keys, name, entry).remote
 
-    def _require_not_divergent(self, directory: Path, segment: SegmentView, head: Head) -> None:
+    def _list_archived(self, head: Head, gap_start: int) -> list[RemoteSegment]:
+        """Return the authoritative segments. From the gap on, they include those that the head does not list."""
+        store, keys, part = self.context.bucket.store, self.context.bucket.keys, self.part
+        folder = keys.partition_folder(self.name.topic, part.topic_id, part.partition)
+        start = max((entry.next_base for entry in head.entries if entry.next_base <= gap_start), default=0)
+        listed, named = list_segments(store, keys, folder, f"{folder}{start:020}"), {e.segment_id for e in head.entries}
+        unlisted = (load_row(store, keys, found, {}) for found in listed if found.name.segment_id not in named)
+        rows = [*rows_from_head(keys, head, except_for=()), *filter(None, unlisted)]
+        return [row.remote for row in select_segments(rows, OverlapCriteria.of(head, ())).authoritative]
+
+    def _is_divergent(
+        self, directory: Path, segment: SegmentView, head: Head, archived: Sequence[RemoteSegment]
+    ) -> bool:
         with open_log(directory, locate_data(segment)[0]) as file:
             last = file.find_boundary(segment.next_base)
-        if (
-            last is not None
-            and last.leader_epoch >= 0
-            and is_divergent(head.lineage, last.offset - 1, last.leader_epoch)
-        ):
-            raise TierdError(f"{file.where} has records that an unclean leader election discarded")
+        if last is None or last.leader_epoch < 0:
+            return False
+        return is_divergent(head.lineage, last.offset - 1, last.leader_epoch) or has_other_history(
+            head, archived, read_epochs(directory), segment.next_base
+        )
 
     def _first_head(self, start: int) -> Head:
         """Create the head of a partition that no leader has written. Its epoch is below every leader epoch."""

@@ -13,6 +13,7 @@ from tierd.remote.object_keys import Keys
 from tierd.remote.segment.manifest import EpochStart
 from tierd.watch.model.head_coverage import (
     divergence_start,
+    find_reused_start,
     has_other_history,
     is_divergent,
     missing_ranges,
@@ -96,3 +97,21 @@ def test_elections_after_the_head_separate_histories(archived, epochs, stop, exp
     rows = rows_from_head(Keys(""), replace(HEAD, entries=tuple(entries)), except_for=())
     local = [EpochStart(*entry) for entry in epochs.items()]
     assert has_other_history(HEAD, [row.remote for row in rows], local, stop) is expected
+
+
+@pytest.mark.parametrize(
+    ("epochs", "changes", "expected"),
+    [
+        ({3: 0, 4: 4, 5: 7}, {}, 4),
+        ({4: 0}, {}, 0),
+        ({3: 0, 4: 10}, {}, None),
+        ({2: 0, 3: 4}, {}, None),
+        ({4: 0}, {"lineage": ()}, None),
+        ({4: 0}, {"erased_to": 6}, 6),
+        ({4: 0}, {"erased_to": 10}, None),
+        ({4: 0}, {"erased_all": True}, None),
+    ],
+)
+def test_log_start_offset_falls_to_a_later_election_but_not_below_an_erasure(epochs, changes, expected) -> None:
+    head = replace(HEAD, **{"lineage": (EpochStart(3, 10),), **changes})
+    assert find_reused_start(head, [EpochStart(*entry) for entry in epochs.items()]) == expected

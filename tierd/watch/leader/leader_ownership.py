@@ -16,6 +16,7 @@ from tierd.remote.segment.manifest import EpochStart
 from tierd.storage.view import PartitionView
 from tierd.tiering.core.context import TiererContext
 from tierd.tiering.core.ownership import Ownership
+from tierd.watch.model.head_coverage import find_reused_start
 
 log = logging.getLogger(__name__)
 
@@ -71,7 +72,10 @@ class LeaderOwnership(Ownership):
             raise ClaimLost("another tierd has written the partition's head")
         # The old head's epoch history is not merged in: leaders in between may have written no head, so their epochs
         # would be missing.
-        return replace(new, lineage=term.epoch_history, begun_at=old.begun_at if old else new.log_start)
+        new = replace(new, lineage=term.epoch_history, begun_at=old.begun_at if old else new.log_start)
+        if old is None or (start := find_reused_start(old, term.epoch_history)) is None:
+            return new
+        return replace(new, log_start=start, begun_at=old.begun_at and min(old.begun_at, start))
 
     def mark_fenced(self, part: PartitionId, detail: str) -> None:
         """Release the partition. It is acquired again if the broker still leads it."""

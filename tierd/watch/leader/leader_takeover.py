@@ -23,6 +23,7 @@ from tierd.remote.segment.manifest import EpochStart
 from tierd.remote.store_factory import Bucket
 from tierd.tiering.startup.log_divergence import first_divergent_offset, since_last_shared_epoch
 from tierd.watch.bucket_owner_check import SharedUnclaimedCheck
+from tierd.watch.model.head_coverage import find_reused_start
 
 log = logging.getLogger(__name__)
 
@@ -147,19 +148,26 @@ class LeaderTakeover:
     ) -> DivergedSegment | None:
         bucket, catalog = self.bucket, self.catalog
         loader = PartitionLoader(bucket, catalog, self.now_ms, read_epoch_checkpoint)
+        reused_start = None if head is None else find_reused_start(head, epochs)
+        if head is not None and reused_start is not None:
+            head = replace(head, log_start=reused_start)
         found = loader.load(part, listed, head, is_head_corrupt=is_head_corrupt)
         catalog.ensure_partition(part, name.topic)
         rows, remote = found.authoritative, [row.remote for row in found.authoritative]
-        diverges_at = first_divergent_offset(since_last_shared_epoch(epochs, remote), remote, _END)
+        diverges_at = reused_start
+        if diverges_at is None:
+            diverges_at = first_divergent_offset(since_last_shared_epoch(epochs, remote), remote, _END)
         divergent = [] if diverges_at is None else [row for row in rows if row.remote.next_base > diverges_at]
         if found.superseded or divergent:
             catalog.mark_delete_started(*found.superseded, *divergent, due_ms=self.now_ms() + self.keep_ms)
         if diverges_at is None:
             return None
-        first = divergent[0].remote
         log.warning(
             "an unclean leader election discarded records that are already in the bucket",
             extra={"partition": str(name), "from": diverges_at, "segments": len(divergent)},
         )
-        catalog.rewind(part, min(first.base, diverges_at))
-        return DivergedSegment(first, diverges_at) if first.base < diverges_at else None
+        if reused_start is None and (first := divergent[0].remote).base < diverges_at:
+            catalog.rewind(part, first.base)
+            return DivergedSegment(first, diverges_at)
+        catalog.rewind(part, diverges_at)
+        return None

@@ -76,12 +76,23 @@ def has_other_history(head: Head, archived: Sequence[RemoteSegment], epochs: Seq
 def divergence_start(head: HeadSummary, epochs: Sequence[EpochStart]) -> int | None:
     """Return the offset from which the next leader's tierd will discard remote segments, or None. *epochs* come from a
     local replica, and matter only if it has seen an election since the head was written. Blocking."""
-    start = None
+    if (start := find_reused_start(head, epochs)) is not None:
+        return start
     for entry in head.read_newest_first() if epochs and epochs[-1].epoch > head.epoch else ():
         if entry.epochs and not is_divergent(epochs, entry.next_base - 1, entry.epochs[-1].epoch):
             break
         start = entry.base
     return start
+
+
+def find_reused_start(head: Head | HeadSummary, epochs: Sequence[EpochStart]) -> int | None:
+    """Return the offset to which the log start offset must fall, or None if it need not.
+
+    It must if an unclean election since the head was written has truncated the log with these *epochs* below it.
+    """
+    later = (entry.start for entry in epochs if head.lineage and entry.epoch > head.lineage[-1].epoch)
+    start = max(next(later, head.log_start), head.erased_end)
+    return start if start < head.log_start else None
 
 
 def find_reused_erased(head: Head, epochs: Sequence[EpochStart]) -> Span | None:

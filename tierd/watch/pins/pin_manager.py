@@ -293,9 +293,9 @@ class PinManager:
         """Return the offset ranges that are erased, or in the bucket with the same history as the replica."""
         (head, spans), replica = self.durable_ranges(part), self.broker.replicas.get(part)
         end = None if head is None or replica is None else divergence_start(head, read_epochs(replica.directory))
-        spans = spans if end is None else [(start, min(stop, end)) for start, stop in spans if start < end]
         if head is not None and (first_start := self.pins.first_starts.of(part)):
             spans = merge_spans([find_skipped(head, first_start), *spans])
+        spans = spans if end is None else [(start, min(stop, end)) for start, stop in spans if start < end]
         # The catalog knows of an erasure before the first bucket scan does.
         return merge_spans([(0, erased_to), *spans]) if (erased_to := self.context.catalog.erased.of(part)) else spans
 

@@ -17,6 +17,7 @@ import kio.schema
 import tierd
 from simulation.bucket import REQUEST_TIMEOUT_MS, Client
 from simulation.kernel import Process, Violation, kernel
+from tierd.archive.records import batch_decoder
 from tierd.broker.network.acceptor import Acceptor
 from tierd.cli.main import run
 from tierd.remote import store_factory
@@ -37,6 +38,14 @@ def install():
     store_factory.FileStore = Client
     Acceptor.open = _listen
     asyncio.create_subprocess_exec = _start_child
+    batch_decoder._THREADS = 2  # a run must not depend on the machine
+    batch_decoder._pool = _once_per_process(batch_decoder._pool.__wrapped__)
+
+
+def _once_per_process(create):
+    """Replace `functools.cache` for an object with threads, which end with the process that has started them."""
+    create_for = cache(lambda _: create())
+    return lambda: create_for(kernel.task.process)
 
 
 def _listen(acceptor, host, port):

@@ -63,12 +63,17 @@ def describe_replica(
     *pinned* extends the replica with segments that Kafka may have deleted.
     """
     has_assigned_id = replica.kafka_topic_id != replica.id.topic_id
+    start = replica.bases[0]
+    if pinned is not None:
+        start = contiguous_start(
+            [segment for segment in pinned.closed if segment.base >= pinned.contiguous_from], start
+        )
     return FollowedPartition(
         name=replica.name,
         id=replica.id,
         topic_partitions=topic_partitions,
         directories=(replica.directory,) if pinned is None else (replica.directory, pinned.directory),
-        start=replica.bases[0] if pinned is None else contiguous_start(pinned.closed, replica.bases[0]),
+        start=start,
         log_start=first_start,
         active_base=replica.bases[-1],
         high_watermark=ends.high_watermark,

@@ -14,6 +14,7 @@ from tierd.storage.format.batch import iter_batches
 from tierd.storage.format.file_names import index_file, log_file, snapshot_file, txn_index_file
 from tierd.storage.format.metadata_files import encode_partition_metadata
 from tierd.storage.fs.posix_disk import PosixDisk
+from tierd.watch.partition_updates import describe_replica
 from tierd.watch.pins.pin_directory import DescriptorHolder, HardLinkHolder, PinHolder
 from tierd.watch.pins.pin_store import oldest
 
@@ -228,6 +229,31 @@ def test_last_pin_of_a_discarded_log_never_becomes_stable(watched: WatchedLogDir
     assert pins.unconfirmed_ends == {}
     pins.unpin(PART, [(bases[3], bases[-1])])
     assert bases_of(pins) == list(bases[:3])
+
+
+@pytest.mark.parametrize("is_prefix_confirmed", [False, True])
+@pytest.mark.parametrize("is_successor_deleted", [False, True])
+def test_deleted_segment_before_an_election_needs_a_confirmed_record(
+    watched, is_prefix_confirmed, is_successor_deleted
+):
+    """Without one, a truncation may have removed it, and retention the segment that took its place."""
+    bases = watched.scan().bases
+    for base in bases[2:]:
+        path = watched.directory / log_file(base)
+        raw = bytearray(path.read_bytes())
+        for position, _ in list(iter_batches(bytes(raw))):
+            raw[position + 12 : position + 16] = (99).to_bytes(4)  # the leader epoch, which no checksum covers
+        path.write_bytes(raw)
+    batches = [header for _, header in iter_batches((watched.directory / log_file(bases[1])).read_bytes())]
+    pins = watched.pins()
+    pins.pin(watched.scan(), ends=stable_to(batches[is_prefix_confirmed].base_offset))
+    watched.delete(*bases[: 2 + is_successor_deleted])
+    pins.pin(replica := watched.scan(), ends=stable_to(bases[-1]))
+    stranded = [(item.start, item.stop) for item in pins.stranded()]
+    assert stranded == ([] if is_prefix_confirmed else [bases[1:3]])
+    assert pinned_segments(pins).unconfirmed == {start for start, _ in stranded}
+    served = describe_replica(replica, pinned_segments(pins), stable_to(bases[-1]), 1)
+    assert served.start == (0 if is_prefix_confirmed else bases[2])
 
 
 def test_empty_initial_segment_of_a_new_replica_is_not_pinned(watched: WatchedLogDir) -> None:

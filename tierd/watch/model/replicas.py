@@ -9,7 +9,8 @@ from pathlib import Path
 
 from tierd.base.ids import ID_BYTES, PartitionId, TopicPartition, Uuid
 from tierd.base.offset_ranges import Span
-from tierd.storage.format.file_names import Mark
+from tierd.storage.format.file_names import PARTITION_METADATA, Mark
+from tierd.storage.format.metadata_files import parse_partition_metadata
 from tierd.storage.fs.directory_identity import DirectoryIdentity, identify_directory
 from tierd.storage.view import SegmentView
 from tierd.tiering.upload.segment_slice import ConfirmedPrefix
@@ -63,6 +64,15 @@ class Replica:
     def is_same_directory(self) -> bool:
         """Whether its path still leads to the directory that was scanned. Blocking; raises OSError."""
         return self.identity is None or identify_directory(self.directory) == self.identity
+
+    def is_same_topic(self) -> bool:
+        """Whether its path still belongs to this topic, which may have been deleted and created again.
+
+        Blocking; raises CorruptFile, OSError.
+        """
+        if not self.has_topic_id:
+            return self.is_same_directory()
+        return parse_partition_metadata((self.directory / PARTITION_METADATA).read_bytes()) == self.kafka_topic_id
 
     def list_paths(self, name: str) -> list[Path]:
         """The paths under which the file *name* may exist now, in the order in which Kafka renames it."""

@@ -93,6 +93,8 @@ class _PartitionPins:
     active: ActivePin | None = None
     prefixes: Mapping[int, LogBoundary] = field(default_factory=dict)
     """The end of each confirmed prefix, by the base offset of its segment."""
+    contiguous_from: int = 0
+    """A lower bound of `PinnedSegments.contiguous_from`, which the offsets of the pins alone do not show."""
 
     @property
     def log_bases(self) -> set[int]:
@@ -139,7 +141,7 @@ class _PartitionPins:
         closed = tuple(pin.view for _, pin in sorted(self.pins.items()))
         unconfirmed = frozenset(base for base, pin in self.pins.items() if not pin.stable)
         lost = tuple(pin.lost for _, pin in sorted(self.pins.items()) if pin.lost is not None)
-        start = contiguous_start(closed, self.bases[0]) if self.bases else 0
+        start = max(contiguous_start(closed, self.bases[0]), self.contiguous_from) if self.bases else 0
         return PinnedSegments(self.folder, closed, unconfirmed, start, lost)
 
     @cached_property
@@ -259,8 +261,11 @@ class PinStore:
         pinner = ReplicaPinner(
             self.disk, self.holder, replica, before.folder, dict(before.pins), before.active, dict(before.prefixes)
         )
+        pinner.contiguous_from = before.contiguous_from
         failure = pinner.run(durable, ends)
-        after = _PartitionPins(before.folder, pinner.pins, replica.bases, pinner.active, pinner.prefixes)
+        after = _PartitionPins(
+            before.folder, pinner.pins, replica.bases, pinner.active, pinner.prefixes, pinner.contiguous_from
+        )
         if after.log_bases and after.stable != before.stable:
             write_stable(self.disk, after.folder, after.stable)
         if pinner.has_unused_files:

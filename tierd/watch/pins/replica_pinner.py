@@ -9,17 +9,18 @@ a prefix is confirmed.
 import logging
 import os
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from itertools import filterfalse, pairwise
 from pathlib import Path
 
+from tierd.archive.catalog.epoch_history import epoch_at
 from tierd.base.disk import Disk
 from tierd.base.errors import CorruptFile, DiskFull
 from tierd.base.offset_ranges import Span, covers, merge_spans
 from tierd.remote.segment.manifest import EpochStart
 from tierd.storage.format import file_names
 from tierd.storage.format.file_names import Mark, Suffix
-from tierd.storage.format.metadata_files import parse_partition_metadata
 from tierd.storage.recovery.directory_inspection import SegmentFiles, measure_segment
 from tierd.storage.view import SegmentView
 from tierd.tiering.upload.log_boundaries import open_log
@@ -119,6 +120,8 @@ class ReplicaPinner:
     """The end of each confirmed prefix, by the base offset of its segment."""
     has_unused_files: bool = False
     """Whether the folder has files that belong to none of `pins` and not to `active`."""
+    contiguous_from: int = 0
+    """See `PinnedSegments`."""
     _added: list[int] = field(default_factory=list)
 
     def run(self, durable: Sequence[Span], ends: EndOffsets | None) -> DiskFull | OSError | None:
@@ -139,6 +142,7 @@ class ReplicaPinner:
                 create_partition_folder(self.disk, self.folder)
             for base, next_base in missing:
                 self._pin_segment(base, next_base)
+            self.contiguous_from = self._find_contiguous_start()
             self._confirm(0 if ends is None else ends.last_stable)
             if self.active is not None or ends is not None or self.replica.removed:
                 self._pin_active(durable)
@@ -225,11 +229,10 @@ class ReplicaPinner:
         """Drop the prefixes that their files no longer have, and extend the one that reaches the last stable offset."""
         unconfirmed = [base for base, pin in self.pins.items() if not pin.stable]
         unconfirmed += [] if self.active is None else [self.active.base]
-        start = self._find_contiguous_start()
         prefixes = {}
         for base in sorted(unconfirmed):
             end = self.prefixes.get(base)
-            is_confirmable = ends is not None and start <= base < ends.last_stable
+            is_confirmable = ends is not None and self.contiguous_from <= base < ends.last_stable
             if end is None and not is_confirmable:
                 continue
             with open_log(self.folder, base, self.replica.directory) as file:
@@ -242,7 +245,26 @@ class ReplicaPinner:
         self.prefixes = prefixes
 
     def _find_contiguous_start(self) -> int:
-        return contiguous_start([pin.view for _, pin in sorted(self.pins.items())], self.replica.bases[0])
+        """Return the offset from which the pins are known to be a part of the replica's history.
+
+        A truncation deletes whole segments too, and retention may since have deleted those that replaced them. So a
+        deleted segment without a confirmed record counts only if its successor continues its leader epoch.
+        """
+        first = self.replica.bases[0]
+        start = contiguous_start([pin.view for _, pin in sorted(self.pins.items())], first)
+        for base, pin in sorted(self.pins.items()):
+            is_doubtful = start <= base < first and not pin.stable and base not in self.prefixes
+            if is_doubtful and pin.last is not None and pin.last[1] != self._read_first_epoch(pin.view.next_base):
+                start = min(pin.view.next_base, first)
+        return start
+
+    def _read_first_epoch(self, base: int) -> int | None:
+        """Return the leader epoch in which the segment at *base* begins, or None if that is unknown."""
+        directory = self.replica.directory
+        with suppress(FileNotFoundError), open_log(self.folder if base in self.pins else directory, base) as file:
+            if (header := file.read_header(0)) is not None:
+                return header.leader_epoch
+        return epoch_at(read_epochs(directory), base)
 
     def _forget(self, bases: list[int]) -> None:
         self.has_unused_files |= bool(bases)
@@ -307,10 +329,9 @@ class ReplicaPinner:
     def _confirm(self, stable_to: int) -> None:
         """Mark pins as stable, except those before a gap: a lagging replica discards its log, acknowledged or not."""
         following = dict(pairwise(self.replica.bases))
-        start = self._find_contiguous_start()
         for base, pin in self.pins.items():
             end = following.get(base, pin.view.next_base)
-            if not pin.stable and base >= start and end <= stable_to and self._reaches(pin.view, end):
+            if not pin.stable and base >= self.contiguous_from and end <= stable_to and self._reaches(pin.view, end):
                 is_next_missing = any(pin.records_end <= other < end for other in self.replica.vanished)
                 self.pins[base] = replace(pin.confirmed(end), indexed_to=end if is_next_missing else pin.indexed_to)
 
@@ -365,14 +386,10 @@ class ReplicaPinner:
         return file is not None and is_deleted_index and self._get_log_path(file.offset).exists()
 
     def _is_same_topic(self) -> bool:
-        """Return whether the directory still belongs to this topic, which may have been deleted and created again."""
-        directory = self.replica.directory
+        """Return False if the directory belongs to another topic now. One that is gone does not."""
         try:
-            if not self.replica.has_topic_id:
-                return self.replica.is_same_directory()
-            found = parse_partition_metadata((directory / file_names.PARTITION_METADATA).read_bytes())
+            return self.replica.is_same_topic()
         except FileNotFoundError:
-            return not directory.exists()
+            return not self.replica.directory.exists()
         except CorruptFile:
             return False
-        return found == self.replica.kafka_topic_id

@@ -9,9 +9,10 @@ from pathlib import Path
 import pytest
 
 from kit.golden import golden
-from tierd.base.ids import TopicPartition
+from tierd.base.ids import TopicPartition, Uuid
 from tierd.storage.format import file_names
 from tierd.storage.format.checkpoint_files import encode_checkpoint
+from tierd.storage.format.metadata_files import encode_partition_metadata
 from tierd.watch.log_dirs.kafka_checkpoints import applicable_ends, ends_from_checkpoints
 from tierd.watch.log_dirs.log_dir_scanner import ScanResult, scan_log_dirs
 from tierd.watch.model.replicas import EndOffsets, Replica
@@ -84,3 +85,14 @@ def test_new_leaders_offsets_do_not_apply_to_a_replica_in_an_older_epoch(hanging
     assert applicable_ends(replicas, {HANGING: further})
     assert applicable_ends(replicas, {HANGING: replace(own, leader_epoch=own.leader_epoch + 1)})
     assert not applicable_ends(replicas, {HANGING: replace(further, leader_epoch=own.leader_epoch + 1)})
+
+
+@pytest.mark.parametrize("is_created_again", [False, True])
+def test_offsets_do_not_apply_to_a_deleted_topic_of_the_same_name(hanging: Path, is_created_again: bool) -> None:
+    replicas, empty = _replicas(hanging), replace(_ends(hanging)[HANGING], high_watermark=0, last_stable=0)
+    assert applicable_ends(replicas, {HANGING: empty})
+    if is_created_again:
+        (hanging / str(HANGING) / file_names.PARTITION_METADATA).write_bytes(encode_partition_metadata(Uuid(b"n" * 16)))
+    else:
+        shutil.rmtree(hanging / str(HANGING))
+    assert not applicable_ends(replicas, {HANGING: empty})

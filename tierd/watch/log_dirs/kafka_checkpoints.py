@@ -7,6 +7,7 @@ offset comes from the producer snapshots, each of which lists the transactions o
 import logging
 import os
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from functools import cache
 from pathlib import Path
 
@@ -28,13 +29,16 @@ def applicable_ends(
     """Return the end offsets that leaders *reported*, for the replicas that have the leader's records below them.
 
     A replica that has not yet seen the new leader may have different records until it truncates its log (KIP-101).
+    Offsets are requested by name, so after the deletion of the replica's topic they may be those of a new one.
     """
     replicated = cache(lambda log_dir: _read(log_dir / file_names.REPLICATION_CHECKPOINT))
 
     def fits(replica: Replica, ends: EndOffsets) -> bool:
-        if any(last.epoch == ends.leader_epoch for last in read_epochs(replica.directory)[-1:]):
-            return True
-        return ends.high_watermark <= replicated(replica.directory.parent).get(replica.name, 0)
+        is_in_epoch = any(last.epoch == ends.leader_epoch for last in read_epochs(replica.directory)[-1:])
+        if is_in_epoch or ends.high_watermark <= replicated(replica.directory.parent).get(replica.name, 0):
+            with suppress(CorruptFile, OSError):
+                return replica.is_same_topic()
+        return False
 
     return {replica.id: ends for replica in replicas if (ends := reported.get(replica.name)) and fits(replica, ends)}
 

@@ -1,5 +1,6 @@
 """The bucket: an in-memory store behind a network whose delays and faults the seed decides."""
 
+from collections import Counter
 from dataclasses import dataclass
 from itertools import islice
 
@@ -65,7 +66,9 @@ class Bucket:
         """The names of the hosts whose requests all fail."""
         self.before_send = lambda process, operation, key, weight: None
         """Called in the sender's task. It may freeze the sender, which holds the request back, or schedule a crash."""
-        self.requests = self.in_flight = 0
+        self.requests = Counter()
+        """By host."""
+        self.in_flight = 0
         self.is_snapshot = False
         BUCKETS[str(root / name)] = self
 
@@ -94,7 +97,7 @@ class Bucket:
         process, weight = kernel.task.process, self.faults.weight(operation, key)
         self.before_send(process, operation, key, weight)
         kernel.sleep(0)
-        self.requests += 1
+        self.requests[process.name.partition("/")[0]] += 1
         fault, arrival_s, response_s = self._choose_fate(process, weight)
         outcome = []
 

@@ -13,10 +13,10 @@ _MAX_FINAL_REQUESTS = 3_000
 class ClusterHosts(Hosts):
     """A subclass sets `ledger` and `workload`."""
 
-    def __init__(self, rng, root):
+    def __init__(self, rng, root, brokers=None):
         super().__init__(rng, root)
         self.root = root
-        brokers, delete_delay_ms = rng.choice([2, 2, 2, 3]), rng.choice([1_000, 5_000, 5_000, 60_000])
+        brokers, delete_delay_ms = brokers or rng.choice([2, 2, 2, 3]), rng.choice([1_000, 5_000, 5_000, 60_000])
         self.cluster = Cluster(rng, lambda: kernel.now_ms, root, brokers=brokers, delete_delay_ms=delete_delay_ms)
         self._slow_kafka_rate = 0
 
@@ -33,8 +33,11 @@ class ClusterHosts(Hosts):
         kernel.sleep(self.rng.uniform(0, 3 if self.rng.random() < self._slow_kafka_rate else 0.005))
 
     def _keep_checkpointing(self):
-        limit = self.bucket.requests + _MAX_FINAL_REQUESTS
-        while self.bucket.requests < limit:
+        def count_requests():
+            return sum(self.bucket.requests[node.name] for node in self.nodes)
+
+        limit = count_requests() + _MAX_FINAL_REQUESTS
+        while count_requests() < limit:
             self.workload.checkpoint_if_due()
             kernel.sleep(1)
         raise Violation(f"3: the nodes do not come to rest within {_MAX_FINAL_REQUESTS} requests after the faults")

@@ -54,6 +54,16 @@ class Hosts(ABC):
 
         return kernel.spawn(act)
 
+    def before(self, node, operation, part, action):
+        """Call *action* in place of the next such request of *node*, which is sent when it returns."""
+
+        def intercept(process, name, key, _):
+            if process in node.processes and name == operation and part in key:
+                self.bucket.before_send = lambda *_: None
+                action()
+
+        self.bucket.before_send = intercept
+
     def _interrupt(self, process, operation, key, weight):
         """Hold back a request while its host is replaced, freeze the host before it, or crash the host after it."""
         rng, node = self.rng, next((node for node in self.nodes if process in node.processes), None)

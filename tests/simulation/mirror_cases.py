@@ -98,6 +98,27 @@ def mirror_misses_a_compacted_marker(rng, root):
     assert case.wait_for_mirror()["topic_id"] == topic_id, "no refetch was needed"
 
 
+def mirror_waits_for_a_transaction_that_hides_a_commit(rng, root):
+    """The recovery point must stay before the second record."""
+    case = Case(rng, root)
+    case.produce("a", Transaction(100, 0))
+    case.produce("b")
+    case.wait_for_mirror()
+    case.copy(case.mirror)
+    case.check_archive()
+
+
+def mirror_has_records_of_a_deleted_topic(rng, root):
+    case = Case(rng, root)
+    case.mirror.command("pause")
+    case.produce("a")
+    assert case.wait_for_mirror()["log_end"] == 1
+    case.cluster.delete_topic(case.partition.topic)
+    kernel.sleep(15)
+    case.mirror.command("resume")
+    case.converge()
+
+
 def _lose_the_disk_with_a_marker(rng, root, *, commit):
     """The bucket has a transaction without its marker. The source compacts, and its producer has the other outcome."""
     case, first, second = Case(rng, root, is_compacted=True), Transaction(100, 0), Transaction(100, 0)
@@ -122,6 +143,8 @@ CASES = {
     "mirror_misses_an_unclean_election": mirror_misses_an_unclean_election,
     "mirror_has_an_open_transaction_before_a_gap": mirror_has_an_open_transaction_before_a_gap,
     "mirror_misses_a_compacted_marker": mirror_misses_a_compacted_marker,
+    "mirror_waits_for_a_transaction_that_hides_a_commit": mirror_waits_for_a_transaction_that_hides_a_commit,
+    "mirror_has_records_of_a_deleted_topic": mirror_has_records_of_a_deleted_topic,
     "mirror_loses_an_abort_marker": lambda rng, root: _lose_the_disk_with_a_marker(rng, root, commit=False),
     "mirror_loses_a_commit_marker": lambda rng, root: _lose_the_disk_with_a_marker(rng, root, commit=True),
 }

@@ -1,4 +1,4 @@
-"""Scripted runs of own mode, each for a fault that a seed has found. Unlike a seed, they outlast code changes."""
+"""Scripted runs of own mode, for faults that seeds have found and for safety rules. They outlast code changes."""
 
 import json
 
@@ -34,16 +34,6 @@ class Case(Scenario):
         assert node.command("evict")[0] == 0
         node.observe()
 
-    def before(self, node, operation, part, action):
-        """Call *action* in place of the next such request of *node*, which is sent when it returns."""
-
-        def intercept(process, name, key, _):
-            if process in node.processes and name == operation and part in key:
-                self.bucket.before_send = lambda *_: None
-                action()
-
-        self.bucket.before_send = intercept
-
     def claims(self):
         """Return whether each claim lists topics."""
         keys = [key for key in self.bucket.keys(".json") if key.startswith("tierd/owner/")]
@@ -61,6 +51,16 @@ def owner_evicts_during_takeover(case):
     case.checker.check_snapshot()
     case.finish(case.b)
     assert case.claims()[:3] == [False, False, True]
+
+
+def idle_owner_is_replaced(case):
+    """It has no work before which it would check its claim."""
+    case.a.settings = {**case.a.settings, "log.retention.check.interval.ms": 3_600_000}
+    case.start(case.a)
+    kernel.sleep(5)
+    case.start(case.b, "--recover", "--take-over")
+    kernel.sleep(11)
+    assert case.a.observe()["claim"] == "lost"
 
 
 def takeover_crashes_between_its_claims(case):

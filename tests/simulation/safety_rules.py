@@ -184,9 +184,7 @@ RULES = {
     ),
     "watch-divergence": decision("tierd.watch.leader.leader_takeover", "first_divergent_offset", otherwise=None),
     "watch-divergent-pins": decision("tierd.watch.pins.pin_manager", "divergence_start", otherwise=None),
-    "watch-divergent-gap": refusal(
-        "tierd.watch.repair.gap_filler:GapFiller", "_require_not_divergent", "tierd.base.errors:TierdError"
-    ),
+    "watch-divergent-gap": decision("tierd.watch.repair.gap_filler:GapFiller", "_is_divergent", otherwise=False),
     "watch-replica-epoch": decision(
         "tierd.watch.cluster.cluster_poller", "applicable_ends", otherwise=_trust_any_leader
     ),

@@ -10,25 +10,26 @@ import pytest
 from kit.paths import REPOSITORY, TESTS
 
 NEEDED_RULES = {
-    "overlap-unlisted": "watch:58",
-    "overlap-ranking": "watch:12",
-    "head-if-match": "watch:49",
-    "note-archive-end": "own:3",
-    "own-fence": "own:11",
-    "own-divergence": "own:8",
-    "own-periodic": "own:48",
-    "own-pending-claim": "case:pending_claim_that_skips_epochs_is_delayed",
-    "own-lower-end-offset": "case:interrupted_takeover_has_listed_a_late_manifest",
-    "watch-before-manifest": "watch:31",
-    "watch-divergence": "watch:58",
-    "mirror-truncation": "case:mirror_misses_an_unclean_election",
-    "mirror-gap": "mirror:44",
-    "mirror-aborted-list": "mirror:33",
-    "mirror-removed-markers": "case:mirror_misses_a_compacted_marker",
-    "mirror-before-retiring": "mirror:11",
-    "mirror-high-watermark": "mirror:30",
+    "overlap-unlisted": "manifest_of_discarded_records_arrives_late",
+    "overlap-ranking": "late_manifest_overlaps_a_longer_segment",
+    "head-if-match": "head_of_a_replaced_leader_arrives_late",
+    "note-archive-end": "archive_ends_before_the_last_record",
+    "own-fence": "owner_evicts_during_takeover",
+    "own-divergence": "diverged_segment_ends_after_the_bucket",
+    "own-periodic": "idle_owner_is_replaced",
+    "own-pending-claim": "pending_claim_that_skips_epochs_is_delayed",
+    "own-lower-end-offset": "interrupted_takeover_has_listed_a_late_manifest",
+    "watch-before-manifest": "partition_is_released_during_an_upload",
+    "watch-divergence": "archived_records_are_discarded_by_an_election",
+    "watch-divergent-gap": "deleted_topic_has_the_new_history",
+    "mirror-truncation": "mirror_misses_an_unclean_election",
+    "mirror-gap": "mirror_has_an_open_transaction_before_a_gap",
+    "mirror-aborted-list": "mirror_misses_a_compacted_marker",
+    "mirror-removed-markers": "mirror_misses_a_compacted_marker",
+    "mirror-before-retiring": "mirror_has_records_of_a_deleted_topic",
+    "mirror-high-watermark": "mirror_waits_for_a_transaction_that_hides_a_commit",
 }
-"""Rules of `safety_rules.py`, each with a run that fails without it. If a seed passes, later ones are tried."""
+"""Rules of `safety_rules.py`, each with a scripted case that fails without it."""
 
 
 def simulate(*words):
@@ -74,10 +75,8 @@ def test_checker_notices_the_loss_in_a_takeover_without_a_fence():
 
 
 @pytest.mark.full
-@pytest.mark.parametrize(("rule", "seed"), NEEDED_RULES.items())
-def test_a_seed_fails_without_the_rule(rule, seed):
-    scenario, _, first = seed.partition(":")
-    seeds = seed if scenario == "case" else f"{seed}-{int(first) + 500}"
-    last = simulate(seeds, "--disable", rule, "--first")[-1]
-    assert last["failure"]
-    assert_passed(simulate(last["seed"]))
+@pytest.mark.parametrize(("rule", "case"), NEEDED_RULES.items())
+def test_a_case_fails_without_the_rule(rule, case):
+    """`test_scripted_cases` shows that it passes with the rule."""
+    (result,) = simulate(f"case:{case}", "--disable", rule)
+    assert result["failure"]

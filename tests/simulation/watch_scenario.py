@@ -37,11 +37,21 @@ class Watcher(Node):
             pin = Path(found[1])
             if any(path.samefile(pin) for path in self.data.glob(f"*/{pin.name}*")):
                 return True
-            self.stop()
-            pin.unlink()
-            self.start()
-            self.wait_until_ready()
+            self.remove_pins(pin.unlink)
         return False
+
+    def handle_other_history(self, topics):
+        """Follow the last command if it has found that the archive has the other side of an unclean election."""
+        if found := re.search(r"move (\S+/(\S+)-(\d+)) out of the pin directory", self.last_output):
+            topic = next(topic for topic in topics if topic.id == found[2])
+            if topic.is_deleted and topic.partitions[int(found[3])].is_rewound:
+                self.remove_pins(lambda: shutil.rmtree(found[1]))
+
+    def remove_pins(self, remove):
+        self.stop()
+        remove()
+        self.start()
+        self.wait_until_ready()
 
     def read_stable_pins(self):
         """Return the values in the pins that the cluster has confirmed."""
@@ -55,8 +65,8 @@ class Watcher(Node):
 
 
 class Scenario(ClusterHosts):
-    def __init__(self, rng, root):
-        super().__init__(rng, root)
+    def __init__(self, rng, root, brokers=None):
+        super().__init__(rng, root, brokers)
         self.ledger = WatchLedger(self.cluster, self.bucket)
         self.checker = Checker(self.ledger, self.bucket, qualify)
         settings = {
@@ -70,16 +80,20 @@ class Scenario(ClusterHosts):
             "defaults.tierd.archive.max.age.ms": rng.choice([3_000, 3_600_000]),
             "defaults.tierd.delete.delay.ms": rng.choice([0, 5_000, 3_600_000]),
         }
-        for name in rng.choice([["events"], ["table"]] * 2 + [["events", "table"]]):
-            self.cluster.create_topic(name, rng.choice([1, 1, 1, 2]), is_compacted=name == "table")
-            if rng.random() < 0.15:
-                settings[f"topics.{name}.retention.ms"] = retention_ms = rng.choice([15_000, 60_000])
-                self.ledger.retain(name, retention_ms)
+        self.create_topics(settings)
         self.workload = Workload(self.cluster, rng, lambda text: kernel.record("kafka", text), self._pause_kafka)
         self.nodes = [Watcher(broker, root, self.bucket, settings) for broker in self.cluster.brokers.values()]
         self._stopped_ms = None
         self._slow_kafka_rate = rng.choice([0, 0.02])
         kafka_hosts.connect(self.cluster, self._delay_kafka_request, has_inotify=rng.random() < 0.8)
+
+    def create_topics(self, settings):
+        rng = self.rng
+        for name in rng.choice([["events"], ["table"]] * 2 + [["events", "table"]]):
+            self.cluster.create_topic(name, rng.choice([1, 1, 1, 2]), is_compacted=name == "table")
+            if rng.random() < 0.15:
+                settings[f"topics.{name}.retention.ms"] = retention_ms = rng.choice([15_000, 60_000])
+                self.ledger.retain(name, retention_ms)
 
     def run(self):
         rng = self.rng
@@ -226,6 +240,8 @@ class Scenario(ClusterHosts):
         for _ in range(8):
             before = self.bucket.keys(".log")
             results = {node: self.copy(node) for node in self.nodes}
+            for node in self.nodes:
+                node.handle_other_history(self.cluster.topics)
             failures = [
                 (node.name, result)
                 for node, (code, result) in results.items()

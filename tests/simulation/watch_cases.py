@@ -1,0 +1,240 @@
+"""Scripted runs of watch mode, for faults that few seeds reach. Unlike a seed, they outlast code changes."""
+
+import json
+import shutil
+from functools import partial
+
+from simulation import readers
+from simulation.bucket import MAX_DELAY_S
+from simulation.kafka.cluster import Transaction
+from simulation.kernel import kernel
+from simulation.watch_scenario import Scenario
+from tierd.base.ids import Uuid
+
+_SETTINGS = {
+    "watch.pin": "links",
+    "watch.rescan.interval.ms": 5_000,
+    "remote.head.interval.ms": 1_000,
+    "log.retention.check.interval.ms": 5_000,
+    "remote.refresh.interval.ms": 4_000,
+    "defaults.tierd.archive.max.age.ms": 3_600_000,
+}
+
+
+class Case(Scenario):
+    """Two brokers without random faults. The one of `old` leads topic `t`, and its first records are archived.
+
+    By default, each of Kafka's segments has one batch.
+    """
+
+    def __init__(self, rng, root, *, is_compacted=False):
+        self._is_compacted = is_compacted
+        super().__init__(rng, root, brokers=2)
+        self._slow_kafka_rate = 0
+        self.old, self.new = sorted(self.nodes, key=lambda node: node.broker.id != self.partition.state.leader)
+        for node in self.nodes:
+            node.settings |= _SETTINGS
+            self.start(node)
+        self.produce(2)
+        self.archive(self.old)
+
+    def create_topics(self, _):
+        (self.partition,) = self.cluster.create_topic("t", 1, is_compacted=self._is_compacted).partitions
+
+    def start(self, node):
+        node.start()
+        assert node.wait_until_ready(), node.daemon.err
+
+    def produce(self, count, transaction=None, roll_bytes=1):
+        for _ in range(count):
+            self.cluster.produce(self.partition, [b"k"], transaction, roll_bytes=roll_bytes)
+            for follower in [*self.partition.state.in_sync] * 2:
+                self.cluster.fetch(self.partition, follower, roll_bytes=roll_bytes)
+        self.ledger.follow_cluster()
+
+    def archive(self, node):
+        assert self.copy(node)[0] == 0, node.last_output
+        self.ledger.follow_heads()
+
+    def stall_follower(self):
+        """Make the next election unclean."""
+        self.cluster.shrink_in_sync(self.partition, self.new.broker.id)
+
+    def elect(self):
+        self.cluster.elect(self.partition, self.new.broker.id)
+        self.ledger.follow_cluster()
+
+    def finish(self):
+        self._settle(())
+        self._converge()
+
+
+def deleted_topic_has_two_histories(rng, root, *, first, counts, is_listed=True):
+    """No head records the election. The old and the new leader append *counts* records. *first* uploads first."""
+    case = Case(rng, root)
+    first = getattr(case, first)
+    case.bucket.unreachable = {node.name for node in case.nodes}
+    case.stall_follower()
+    case.produce(counts[0])
+    kernel.sleep(6)
+    case.cluster.stop(case.old.broker, is_clean=True)
+    case.elect()
+    case.produce(counts[1])
+    kernel.sleep(6)
+    case.cluster.delete_topic(case.partition.topic)
+    case.cluster.create_topic("u", 1)
+    kernel.sleep(6)
+    (key,), objects = case.bucket.keys("/0.json"), case.bucket.store._objects
+    head = objects[key]
+    case.bucket.unreachable.remove(first.name)
+    kernel.sleep(30)
+    first.stop()
+    objects[key] = objects[key] if is_listed else head
+    case.bucket.unreachable.clear()
+    kernel.sleep(30)
+    epoch_of = {item.record.value: item.leader_epoch for item in case.partition.written}
+    epochs = [epoch_of[value] for value in readers.cat(case.bucket, ["t"]).records.values()]
+    assert epochs == [0, 0, *([0] * counts[0] if first is case.old else [1] * counts[1])], epochs
+    case.finish()
+
+
+def archived_records_are_discarded_by_an_election(rng, root):
+    case = Case(rng, root)
+    case.stall_follower()
+    case.produce(2)
+    case.archive(case.old)
+    case.elect()
+    case.produce(1)
+    case.finish()
+
+
+def manifest_of_discarded_records_arrives_late(rng, root):
+    case = Case(rng, root)
+
+    def take_over():
+        case.old.freeze(20)
+        case.elect()
+        kernel.sleep(10)
+
+    case.stall_follower()
+    case.before(case.old, "put", ".rsm-manifest", take_over)
+    case.produce(2)
+    kernel.sleep(30)
+    case.finish()
+
+
+def head_of_a_replaced_leader_arrives_late(rng, root):
+    case = Case(rng, root)
+
+    def take_over():
+        case.elect()
+        case.produce(1)
+        case.archive(case.new)
+        case.new.stop()
+
+    case.stall_follower()
+    case.before(case.old, "put", "partitions/", take_over)
+    case.produce(2)
+    kernel.sleep(30)
+    case.ledger.is_settled = True
+    case.ledger.follow_cluster()
+    case.checker.check_snapshot()
+
+
+def archive_ends_before_the_last_record(rng, root):
+    case = Case(rng, root)
+    kernel.sleep(5)
+    case.produce(1)
+    kernel.sleep(5)
+    case.checker.check_snapshot()
+
+
+def partition_is_released_during_an_upload(rng, root):
+    """The archive has an aborted record that Kafka has compacted away. The empty catalog no longer shows that."""
+    case, first, second = Case(rng, root, is_compacted=True), Transaction(100, 0), Transaction(101, 0)
+    cluster, old = case.cluster, case.old
+    cluster.delete_retention_ms = 86_400_000
+    case.produce(1, first)
+    case.produce(1, second)
+    cluster.end_transaction(first, commit=False)
+    case.produce(1)
+    case.copy(old)
+    for node in case.nodes:
+        node.stop()
+    shutil.rmtree(old.pins)
+    case.produce(1, third := Transaction(100, 0))
+    for transaction in (second, third):
+        cluster.end_transaction(transaction, commit=True)
+    case.produce(2)
+    for _ in range(3):
+        cluster.clean(case.partition, old.broker.id, segment_bytes=2**20)
+
+    def replace_leader():
+        case.elect()
+        kernel.sleep(12)
+
+    case.before(old, "put", ".log", replace_leader)
+    case.start(old)
+    kernel.sleep(30)
+    case.checker.check_snapshot()
+
+
+def late_manifest_overlaps_a_longer_segment(rng, root):
+    """It is repeated until the late segment has the lower id, which would otherwise win."""
+    case = Case(rng, root)
+
+    def delay_and_crash():
+        case.bucket.faults.arrive_late = 1
+        kernel.call_later(1e-3, lambda: setattr(case.bucket.faults, "arrive_late", 0))
+        kernel.call_later(1e-3, case.old.crash)
+
+    def upload():
+        """Return the id of the new segment."""
+        before = set(case.bucket.keys(".log"))
+        case.produce(1, roll_bytes=2**20)
+        case.copy(case.old)
+        (key,) = set(case.bucket.keys(".log")) - before
+        return Uuid.parse(key.removesuffix(".log")[-22:])
+
+    while True:
+        case.before(case.old, "put", ".rsm-manifest", delay_and_crash)
+        late_id = upload()
+        case.start(case.old)
+        if late_id < upload():
+            break
+    case.old.crash()
+    kernel.sleep(MAX_DELAY_S)
+    case.checker.check_snapshot()
+
+
+def election_reuses_expired_offsets(rng, root):
+    """An empty replica becomes the leader, so its records are below the archive's log start offset."""
+    case = Case(rng, root)
+    case.old.settings = {**case.old.settings, "topics.t.retention.ms": 60_000}
+    case.start(case.old)
+    case.pass_day()
+    kernel.sleep(12)
+    assert json.loads(case.bucket.store.get(*case.bucket.keys("/0.json")))["log_start"] == 2
+    archive, _ = case.start_archive()
+    case.cluster.replace_replica(case.partition, case.new.broker)
+    case.elect()
+    case.produce(4)
+    case.archive(case.new)
+    case.finish()
+    assert len(readers.fetch(archive, {"t": 1}).records) == 4
+
+
+CASES = {
+    "partition_is_released_during_an_upload": partition_is_released_during_an_upload,
+    "election_reuses_expired_offsets": election_reuses_expired_offsets,
+    "late_manifest_overlaps_a_longer_segment": late_manifest_overlaps_a_longer_segment,
+    "archive_ends_before_the_last_record": archive_ends_before_the_last_record,
+    "deleted_topic_has_the_old_history": partial(deleted_topic_has_two_histories, first="old", counts=(2, 4)),
+    "deleted_topic_has_the_new_history": partial(deleted_topic_has_two_histories, first="new", counts=(4, 2)),
+    "deleted_topic_has_an_unlisted_history": partial(
+        deleted_topic_has_two_histories, first="old", counts=(4, 2), is_listed=False
+    ),
+    "archived_records_are_discarded_by_an_election": archived_records_are_discarded_by_an_election,
+    "manifest_of_discarded_records_arrives_late": manifest_of_discarded_records_arrives_late,
+    "head_of_a_replaced_leader_arrives_late": head_of_a_replaced_leader_arrives_late,
+}

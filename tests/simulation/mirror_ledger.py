@@ -130,8 +130,11 @@ class MirrorLedger(WatchLedger):
         uploaded = {entry for entries in self._uploaded.values() for entry in entries}
         for point in self.list_recovery_points():
             history = self.add_history(point["topic"], point["topic_id"])
+            # The manual's limit: a mirror believes a replaced leader until it learns of the new one.
+            partitions = self.sources[history].partitions
+            numbers = [number for number in point["partitions"] if partitions[number].misled_ms < point["time_ms"]]
             for entry, item in self._items.items():
-                is_covered = entry.topic == history and entry.partition in point["partitions"]
+                is_covered = entry.topic == history and entry.partition in numbers
                 if (
                     is_covered
                     and entry.acknowledged_ms < point["time_ms"]

@@ -75,6 +75,7 @@ class SourceClient:
         self._cluster, self._network, self._rng = cluster, network, rng
         self._sessions = {}
         self._fetching = set()
+        self._latest_epochs = {}
         self.rack = "" if network.preferred_replica is None else "near"
 
     def close(self):
@@ -199,6 +200,9 @@ class SourceClient:
         if broker_id not in partition.replicas:
             raise _Rejected(_NOT_LEADER)
         state = partition.known[broker_id]
+        latest = self._latest_epochs[partition] = max(self._latest_epochs.get(partition, 0), current_epoch or 0)
+        if latest == state.epoch < partition.state.epoch:
+            partition.misled_ms = kernel.now_ms
         if current_epoch not in (None, state.epoch):
             raise _Rejected(_FENCED_LEADER_EPOCH if current_epoch < state.epoch else _UNKNOWN_LEADER_EPOCH)
         if needs_leader and state.leader != broker_id:

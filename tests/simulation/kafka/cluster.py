@@ -79,6 +79,8 @@ class Partition:
     written: list[Written] = field(default_factory=list)
     is_rewound: bool = False
     """Whether there has been an unclean election."""
+    misled_ms: int = 0
+    """When a broker last answered in an outdated leader epoch, to a client that had never used a later one."""
 
     def __str__(self) -> str:
         return f"{self.topic.name}-{self.number}"

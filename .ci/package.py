@@ -1,67 +1,135 @@
-"""Builds the sdist and, out of it, the wheel; installs that in a venv of its own and uses it far from the source."""
+"""Checks the sdist, the wheel, and installations with and without a compiler and from a git URL, outside the checkout.
 
-import json
+The installations replace each other in one virtual environment, which has no extras.
+"""
+
 import os
+import shutil
 import subprocess
 import sys
+import sysconfig
+import tarfile
 import tempfile
 import venv
 import zipfile
+from collections.abc import Iterable
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
-SOURCES = (".py", ".css")
-ROOMS = ("storage", "remote", "config")
-"""Folders beside tierd/ that are installed inside it."""
+LINKED = ("storage", "remote", "config")
+"""Top-level directories that are installed inside `tierd`."""
+NOT_IN_SDIST = (".", "bench/", "tests/", "Makefile", "Dockerfile")
+DATA_FILES = ("share/tierd/alerts.yml", "lib/systemd/system/tierd.service", "lib/systemd/system/tierd-watch.service")
+BUCKET = ("--remote", "file:demo/bucket")
+NEED_AN_EXTRA = {
+    "parquet": ("export", "demo", *BUCKET, "--format", "parquet", "--to", "exported"),
+    "schemas": ("cat", "demo", *BUCKET, "--decode"),
+}
 
 
 def main() -> None:
     with tempfile.TemporaryDirectory(prefix="tierd-package-") as directory:
         work = Path(directory)
-        wheel = build(work / "dist")
-        compare_modules(wheel)
-        use(wheel, work)
-    print("the package is whole and works")
+        os.chdir(work)
+        os.environ.pop("PYTHONPATH", None)  # it may lead to the checkout
+        files = copy_checkout(work / "source")
+        run(sys.executable, "-m", "build", "--outdir", "dist", "source")  # builds the wheel from the sdist
+        (sdist,), (wheel,) = work.glob("dist/*.tar.gz"), work.glob("dist/*.whl")
+        check_sdist(sdist, files)
+        check_wheel(wheel, files)
+
+        venv.create("venv")
+        install(str(wheel), has_c_module=True)
+        run("venv/bin/tierd", "demo", "--mib", "16", "--dir", "demo")
+        records = read_demo()
+        require(bool(records), "the demo has archived nothing")
+        check_missing_extras()
+
+        install(str(sdist), has_c_module=False)
+        require(read_demo() == records, "the Python code reads other records than the C module")
+        run("venv/bin/tierd", "demo", "--mib", "16")
+
+        install(f"git+file://{work / 'source'}", has_c_module=True)
+        require(read_demo() == records, "the installation from git reads other records than the wheel")
+        check_second_build(work / "source")
+    print("all checks have passed")
 
 
-def build(dist: Path) -> Path:
-    run(sys.executable, "-m", "build", "--outdir", str(dist), str(ROOT))
-    (wheel,) = dist.glob("*.whl")
-    return wheel
+def copy_checkout(target: Path) -> set[str]:
+    """Commit the working copy of each tracked file to a new repository. Return their paths, with LINKED in `tierd`."""
+    names = run("git", "-C", str(ROOT), "ls-files").splitlines()
+    for name in names:
+        (target / name).parent.mkdir(parents=True, exist_ok=True)
+        shutil.copy(ROOT / name, target / name, follow_symlinks=False)
+    git = ("git", "-C", str(target), "-c", "user.name=test", "-c", "user.email=test@example.org")
+    for arguments in (("init", "-q"), ("add", "."), ("commit", "-q", "--no-gpg-sign", "-m", "sources")):
+        run(*git, *arguments)
+    files = (name for name in names if not (ROOT / name).is_symlink())
+    return {f"tierd/{name}" if name.split("/")[0] in LINKED else name for name in files}
 
 
-def compare_modules(wheel: Path) -> None:
-    """The wheel has each module and style sheet of the tree and no other."""
-    listed = run("git", "-C", str(ROOT), "ls-files", "--", "tierd", *ROOMS).splitlines()
-    tree = {name if name.startswith("tierd/") else f"tierd/{name}" for name in listed if name.endswith(SOURCES)}
-    packed = {name for name in zipfile.ZipFile(wheel).namelist() if name.endswith(SOURCES)}
-    if tree != packed:
-        sys.exit(f"only in the tree: {sorted(tree - packed)}; only in the wheel: {sorted(packed - tree)}")
+def check_sdist(sdist: Path, files: set[str]) -> None:
+    with tarfile.open(sdist) as archive:
+        packed = {member.name.partition("/")[2] for member in archive if member.isfile()}
+    generated = ("PKG-INFO", "setup.cfg", "tierd.egg-info/")
+    compare(sdist, omit(packed, generated), omit(files, NOT_IN_SDIST))
 
 
-def use(wheel: Path, work: Path) -> None:
-    place = work / "venv"
-    venv.create(place)
-    elsewhere = work / "elsewhere"
-    elsewhere.mkdir()
-    there = str(place / "bin" / "python")
-    run(sys.executable, "-m", "pip", "--python", there, "install", "-q", "--no-compile", str(wheel), cwd=elsewhere)
-    run(there, "-c", "import tierd.native._compiled", cwd=elsewhere)  # so the sdist had all C sources
-    tierd = str(place / "bin" / "tierd")
-    print(run(tierd, "--version", cwd=elsewhere).strip())
-    report = json.loads(run(tierd, "demo", "--mib", "32", "--json", cwd=elsewhere))
-    print(f"demo: {report['from_bucket']['records']} of {report['records']} records came from the bucket")
-    if not report["from_bucket"]["records"]:
-        sys.exit("the demo read nothing from the bucket")
-    if not (place / "lib" / "systemd" / "system" / "tierd.service").exists():
-        sys.exit("the wheel has no systemd unit")
-    if not (place / "share" / "tierd" / "alerts.yml").exists():
-        sys.exit("the wheel has no alert rules")
+def check_wheel(wheel: Path, files: set[str]) -> None:
+    with zipfile.ZipFile(wheel) as archive:
+        packed = {name for name in omit(archive.namelist(), ("tierd-",)) if not name.endswith(".so")}
+    compare(wheel, packed, {name for name in files if name.startswith("tierd/")})
 
 
-def run(*command: str, cwd: Path | None = None) -> str:
-    env = {name: value for name, value in os.environ.items() if name != "PYTHONPATH"}  # it would lead to the source
-    return subprocess.run(command, check=True, stdout=subprocess.PIPE, text=True, cwd=cwd, env=env).stdout  # noqa: S603
+def omit(names: Iterable[str], prefixes: tuple[str, ...]) -> set[str]:
+    return {name for name in names if not name.startswith(prefixes)}
+
+
+def compare(archive: Path, packed: set[str], expected: set[str]) -> None:
+    missing, stray = sorted(expected - packed), sorted(packed - expected)
+    require(not missing and not stray, f"{archive.name} lacks {missing}, and should not have {stray}")
+
+
+def install(source: str, *, has_c_module: bool) -> None:
+    pip = (sys.executable, "-m", "pip", "--python", "venv/bin/python", "-qq")
+    run(*pip, "uninstall", "-y", "tierd")
+    compiler = {} if has_c_module else {"CC": "/no/such/compiler"}
+    run(*pip, "install", "--no-compile", "-c", str(ROOT / "constraints.txt"), source, env=os.environ | compiler)
+    reason = run("venv/bin/python", "-c", "from tierd import native; print(native.unavailable_reason or '', end='')")
+    print(f"{source}: {run('venv/bin/tierd', '--version').strip()}, C module: {reason or 'in use'}", flush=True)
+    require(has_c_module == (not reason), f"the C module should be {'in use' if has_c_module else 'absent'}")
+    for name in DATA_FILES:
+        require(Path("venv", name).exists(), f"{source} does not install {name}")
+
+
+def read_demo() -> str:
+    return run("venv/bin/tierd", "cat", "demo", *BUCKET, "--json")
+
+
+def check_second_build(checkout: Path) -> None:
+    """An upgrade in a checkout must not install the modules that the build of the previous release has left."""
+    built = checkout / "build" / f"lib.{sysconfig.get_platform()}-{sys.implementation.cache_tag}" / "tierd"
+    built.mkdir(parents=True)
+    (built / "removed.py").touch()
+    install(str(checkout), has_c_module=False)
+    require((built / "api.py").exists(), f"setuptools no longer builds in {built}")
+    require(not list(Path("venv").glob("lib/*/site-packages/tierd/removed.py")), "a removed module was installed")
+
+
+def check_missing_extras() -> None:
+    for extra, arguments in NEED_AN_EXTRA.items():
+        done = subprocess.run(["venv/bin/tierd", *arguments], capture_output=True, text=True, check=False)  # noqa: S603, S607
+        is_clear = done.returncode == 2 and "pip install" in done.stderr and extra in done.stderr
+        require(is_clear, f"without the extra {extra}, {arguments[0]} exits with {done.returncode}: {done.stderr}")
+
+
+def require(condition: bool, failure: str) -> None:
+    if not condition:
+        sys.exit(failure)
+
+
+def run(*command: str, env: dict[str, str] | None = None) -> str:
+    return subprocess.run(command, check=True, stdout=subprocess.PIPE, text=True, env=env).stdout  # noqa: S603
 
 
 if __name__ == "__main__":

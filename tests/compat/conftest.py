@@ -6,6 +6,16 @@ import pytest
 from compat.installation import RELEASES
 
 
+def pytest_collection_modifyitems(items):
+    """Leave out the tests of a `mode` for which their release has no fixture."""
+
+    def has_fixture(item):
+        params = item.callspec.params if item.path.parent == RELEASES.parent and hasattr(item, "callspec") else {}
+        return "mode" not in params or (RELEASES / params["release"] / f"{params['mode']}.tar.xz").exists()
+
+    items[:] = filter(has_fixture, items)
+
+
 @pytest.fixture(scope="session", params=sorted(path.name for path in RELEASES.iterdir()))
 def release(request):
     return request.param

@@ -1,8 +1,12 @@
 """An installation of tierd in one directory, as `write_release.py` writes it and the tests open it.
 
-tierd.toml  keys/  bucket/  state/    both modes
-data/                                 own mode
-kafka/data/  kafka/data.tierd-pins/   watch mode
+Each fixture of a release is one installation:
+
+tierd.toml  keys/  bucket/  state/    all
+data/                                 all but watch
+kafka/data/  kafka/data.tierd-pins/   watch
+source/                               mirror: the directories of a second tierd, which is its source
+progress/                             tools: what interrupted and repeatable commands left, in an own mode installation
 """
 
 import json
@@ -25,6 +29,7 @@ from kit.harnesses.daemon_ops import http, until
 from kit.ports import free_ports
 from kit.servers.archive_daemon import ArchiveDaemon
 from kit.servers.daemon import Daemon
+from kit.servers.mirror_daemon import MirrorDaemon
 from kit.servers.watch_daemon import WatchDaemon
 from tierd.base.ids import Uuid
 from tierd.daemon.claim_identity import new_identity
@@ -40,6 +45,14 @@ LOGIN = {
     "sasl.username": USER,
     "sasl.password": PASSWORD,
 }
+INDEX = "index keyed REMOTE"
+EXPORT_JSONL = "export keyed --format jsonl --to ROOT/progress/jsonl REMOTE"
+EXPORT_PARQUET = "export keyed --format parquet --text --by-date --to file:ROOT/progress/parquet REMOTE"
+REPLAY = "replay keyed --to-topic copy --groups --restart BOOTSTRAP REMOTE"
+RESTORE = "restore --topic keyed --offsets ROOT/progress/ends.json --to ROOT/progress/restored REMOTE"
+VERIFY = "verify --deep --resume ROOT/progress/verify.json REMOTE"
+IMPORT = "import --from ROOT/progress/logs --remote file:ROOT/progress/imported --state ROOT/progress/import-state"
+"""The commands that a release begins in its `tools` fixture, and that later releases continue."""
 
 
 @dataclass
@@ -76,6 +89,24 @@ class Installation:
         assert ended.code == code, (words, ended)
         return json.loads(ended.out)
 
+    def run_line(self, command, address=None):
+        """Run a command line with --json, after replacing its placeholders. BOOTSTRAP stands for *address*."""
+        written_s = (self.root / "tierd.toml").stat().st_mtime
+        places = {
+            "BOOTSTRAP": ["--bootstrap", address],
+            "CONFIG": self.config,
+            "MONTH": [time.strftime("%Y-%m", time.gmtime(written_s))],
+            "REMOTE": ["--remote", self.url, *self.key_options],
+        }
+        words = command.replace("ROOT", str(self.root)).split()
+        return self.run(*(item for word in words for item in places.get(word, [word])), "--json")
+
+    def run_checked(self, command, address=None, code=0):
+        """Like `run_line`, but check the exit code and return the JSON output."""
+        ended = self.run_line(command, address)
+        assert ended.code == code, (command, ended)
+        return json.loads(ended.out)
+
     def serve(self, *sets):
         extra = [*self.config, *_set(f"listeners.SASL.address={self.sasl_address}", *sets)]
         return _running(Daemon(self.root / "data", self.url, self.root / "state", extra, self.env))
@@ -86,6 +117,14 @@ class Installation:
             self.root / "watch", self.url, self.root / "state", extra, self.env, kafka_config=properties
         )
         return _running(watcher)
+
+    def source(self):
+        source = self.root / "source"
+        return _running(Daemon(source / "data", None, source / "state", _SOURCE_OPTIONS, self.env))
+
+    def mirror(self, bootstrap, *extra):
+        data, state, extra = self.root / "data", self.root / "state", [*self.config, *extra]
+        return _running(MirrorDaemon(data, self.url, state, extra, self.env, bootstrap=bootstrap))
 
     def archive(self):
         state = self.root / "archive-state"
@@ -106,6 +145,15 @@ def _set(*settings):
     return [f"--set={setting}" for setting in settings]
 
 
+_SOURCE_OPTIONS = _set(
+    "offsets.topic.num.partitions=1",
+    "offsets.retention.minutes=100000000",
+    "transaction.state.log.num.partitions=1",
+    "tierd.disk.reserve.bytes=0",
+    "retention.ms=-1",
+)
+
+
 @contextmanager
 def _running(daemon):
     try:
@@ -113,6 +161,17 @@ def _running(daemon):
         assert daemon.stop() == 0
     finally:
         daemon.kill()
+
+
+@contextmanager
+def corrupted(paths):
+    """Replace the content of these files with zeros for a while."""
+    contents = {path: path.read_bytes() for path in paths}
+    for path, content in contents.items():
+        path.write_bytes(bytes(len(content)))
+    yield
+    for path, content in contents.items():
+        path.write_bytes(content)
 
 
 def check_out(release, root):
@@ -136,15 +195,13 @@ def unpack(release, mode, root, capsys=None, checkout=None):
         archive.extraction_filter = getattr(tarfile, "tar_filter", None)
         archive.extractall(root)
     root.chmod(0o700)
-    with closing(sqlite3.connect(root / "state" / "registry.sqlite")) as registry, registry:
-        registry.execute("UPDATE meta SET value = replace(value, ?, ?)", (str(WRITTEN_AT / mode), str(root)))
-    for path in (root / "bucket" / "tierd" / "owner").glob("*.json"):
-        claim = json.loads(path.read_bytes())
-        holder = new_identity(Uuid.parse(claim["holder"]["directory_id"]), (root / "data").stat().st_ino).holder
-        claim["holder"] |= {"inode": holder.inode, "machine_id": holder.machine_id}
-        written = path.stat()
-        path.write_text(json.dumps(claim))
-        os.utime(path, ns=(written.st_atime_ns, written.st_mtime_ns))
+    for path in root.glob("**/registry.sqlite"):
+        with closing(sqlite3.connect(path)) as registry, registry:
+            registry.execute("UPDATE meta SET value = replace(value, ?, ?)", (str(WRITTEN_AT / mode), str(root)))
+    for path in (*root.glob("progress/verify.json"), *root.glob("progress/*/restore.json")):
+        path.write_text(path.read_text().replace(str(WRITTEN_AT / mode), str(root)))
+    _move_claims(root / "bucket", root / "data")
+    _move_claims(root / "progress" / "imported", root / "progress" / "import-state")
     for properties in root.glob("kafka/server.properties"):
         text = properties.read_text().replace(str(WRITTEN_AT / mode), str(root))
         for old, new in zip(sorted(set(re.findall(r"127.0.0.1:\d+", text))), free_ports(2), strict=True):
@@ -153,11 +210,25 @@ def unpack(release, mode, root, capsys=None, checkout=None):
     return Installation(root, checkout, capsys)
 
 
+def _move_claims(bucket, owner):
+    for path in bucket.glob("tierd/owner/*.json"):
+        claim = json.loads(path.read_bytes())
+        holder = new_identity(Uuid.parse(claim["holder"]["directory_id"]), owner.stat().st_ino).holder
+        claim["holder"] |= {"inode": holder.inode, "machine_id": holder.machine_id}
+        written = path.stat()
+        path.write_text(json.dumps(claim))
+        os.utime(path, ns=(written.st_atime_ns, written.st_mtime_ns))
+
+
 def read_records(address, topics):
     """Map each topic to the [offset, value] pairs that a read_committed consumer gets."""
     return {
         topic: [[offset, value.decode()] for _, offset, value in transactions.read(address, topic)] for topic in topics
     }
+
+
+def stopped_topics(mirror):
+    return {row["topic"] for row in mirror.status()["partitions"] if (row["source"] or {}).get("state") == "stopped"}
 
 
 def key_paths(document, prefix=""):
@@ -171,19 +242,12 @@ def key_paths(document, prefix=""):
             yield from key_paths(value, f"{prefix}[]")
 
 
-def observe_commands(installation, commands):
+def observe_commands(installation, commands, address=None):
     """Run each command with --json. Return its exit code and key paths, by command line."""
-    places = {
-        "CONFIG": installation.config,
-        "REMOTE": ["--remote", installation.url, *installation.key_options],
-    }
-    written_s = (installation.root / "tierd.toml").stat().st_mtime
-    places["MONTH"] = [time.strftime("%Y-%m", time.gmtime(written_s))]
     observed = {}
     for command in commands:
-        words = command.replace("ROOT", str(installation.root)).split()
-        ended = installation.run(*(item for word in words for item in places.get(word, [word])), "--json")
-        documents = ended.out.splitlines() if words[0] == "dump" else [ended.out]
+        ended = installation.run_line(command, address)
+        documents = ended.out.splitlines() if command.split()[0] in ("cat", "dump") else [ended.out]
         keys = {path for document in documents for path in key_paths(json.loads(document))}
         observed[command] = {"exit": ended.code, "keys": sorted(keys)}
     return observed
@@ -258,3 +322,53 @@ def observe_watch(installation):
         until("its topics are served", lambda: daemon.status()["partitions"] or None)
         observed = observe_commands(installation, ("status CONFIG", "gaps list CONFIG")) | observe_http(daemon)
     return observed | observe_commands(installation, ("verify --deep REMOTE",))
+
+
+def observe_mirror(installation):
+    """Run the commands on an unpacked mirror and its source."""
+    with installation.source() as source, installation.mirror(source.address) as daemon:
+        until("the truncation is found", lambda: stopped_topics(daemon) == {"truncated"})
+        observed = observe_commands(installation, ("refetch truncated CONFIG", "copy --wait --roll CONFIG"))
+        while_running = (
+            "status CONFIG",
+            "status REMOTE",
+            "why plain CONFIG",
+            "gaps list CONFIG",
+            "restore --consistent --to ROOT/restored REMOTE",
+            "replay plain --to-topic copy --consistent --groups --dry-run BOOTSTRAP REMOTE",
+        )
+        return observed | observe_commands(installation, while_running, source.address) | observe_http(daemon)
+
+
+def observe_tools(installation):
+    """Run the commands that `observe_own` lacks on an unpacked `tools` fixture."""
+    with installation.serve() as daemon:
+        while_running = (
+            REPLAY,
+            "replay --all --topic-prefix new. --dry-run BOOTSTRAP REMOTE",
+            "topics create new CONFIG",
+            "topics describe new CONFIG",
+            "topics alter new --retention 1d --yes CONFIG",
+            "topics list CONFIG",
+            "topics delete new --yes CONFIG",
+            "erase keyed --dry-run CONFIG",
+        )
+        observed = observe_commands(installation, while_running, daemon.address)
+    while_stopped = (
+        INDEX,
+        EXPORT_JSONL,
+        RESTORE,
+        "export --all --format jsonl --to ROOT/exported REMOTE",
+        "ls REMOTE",
+        "ls keyed REMOTE",
+        "cat keyed REMOTE",
+        "groups REMOTE",
+        f"groups {GROUP} REMOTE",
+        "assign-ids --dry-run --data ROOT/progress/logs --remote file:ROOT/progress/imported",
+        "init --dry-run --dir ROOT/new --remote file:ROOT/new-bucket",
+        "version",
+    )
+    return observed | observe_commands(installation, while_stopped)
+
+
+OBSERVERS = {"own": observe_own, "watch": observe_watch, "mirror": observe_mirror, "tools": observe_tools}

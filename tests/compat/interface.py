@@ -1,6 +1,6 @@
 """Describes the public interface of the importable tierd: commands, flags, settings, metrics and Python names.
 
-`write_release.py` runs this file against a release. It must therefore use only names that every release has.
+`write_release.py` runs this file against a release, and `test_interface.py` against the code under test.
 """
 
 import ast
@@ -18,13 +18,15 @@ from tierd.config.topic_definitions import RULES
 from tierd.web.metrics import METRICS
 
 PUBLIC_PACKAGES = ("tierd.base", "tierd.config", "tierd.remote", "tierd.storage", "tierd.wire")
+EXPORTING_MODULES = ("tierd.api", "tierd.testing")
+"""Only the names in their `__all__` are public."""
 
 
 def commands(command=group, path="tierd"):
     yield f"command {path}"
     for parameter in command.params:
         if isinstance(parameter, click.Option):
-            yield from (f"flag {path} {name}" for name in parameter.opts)
+            yield from (f"flag {path} {name}" for name in (*parameter.opts, *parameter.secondary_opts))
     if isinstance(command, click.Group):
         context = click.Context(command)
         for name in command.list_commands(context):
@@ -41,9 +43,14 @@ def metrics():
 
 
 def python_names():
-    """Yield (module, name) for each public name that a module of the public packages defines."""
+    """Yield (module, name) for each public name that a module of the public packages defines, or that is exported."""
+    yield "tierd", "open_archive"
+    for module in EXPORTING_MODULES:
+        yield from ((module, name) for name in importlib.import_module(module).__all__)
     for package in map(importlib.import_module, PUBLIC_PACKAGES):
         for found in pkgutil.walk_packages(package.__path__, f"{package.__name__}."):
+            if "._" in found.name:
+                continue
             source = Path(importlib.import_module(found.name).__file__).read_text()
             for name in _defined_names(ast.parse(source)):
                 if not name.startswith("_") and name != "log":

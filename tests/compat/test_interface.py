@@ -5,7 +5,7 @@ import importlib
 import pytest
 
 from compat import interface
-from compat.installation import observe_own, observe_watch, unpack
+from compat.installation import OBSERVERS, unpack
 
 
 def test_commands_flags_settings_and_metrics_still_exist(expected):
@@ -62,9 +62,9 @@ def test_signature_comparison(new, compatible):
 
 
 @pytest.mark.e2e
-@pytest.mark.parametrize(("mode", "observe"), [("own", observe_own), ("watch", observe_watch)], ids=["own", "watch"])
-def test_exit_codes_json_keys_and_metric_series_are_kept(release, expected, mode, observe, tmp_path, capsys):
-    current = observe(unpack(release, mode, tmp_path, capsys))
+@pytest.mark.parametrize("mode", OBSERVERS)
+def test_exit_codes_json_keys_and_metric_series_are_kept(release, expected, mode, tmp_path, capsys):
+    current = OBSERVERS[mode](unpack(release, mode, tmp_path, capsys))
     differences = {
         command: (current[command]["exit"], sorted(missing))
         for command, old in expected[mode]["output"].items()

@@ -7,9 +7,9 @@ import pytest
 from confluent_kafka import admin
 
 import tierd
-from compat.installation import GROUP, LOGIN, read_records, unpack
+from compat.installation import GROUP, LOGIN, read_records, stopped_topics, unpack
 from kit.clients import transactions
-from kit.harnesses.daemon_ops import until
+from kit.harnesses.daemon_ops import topics, until
 from kit.servers import kafka
 from kit.servers.daemon import running
 from tierd.archive.inventory.scan_depth import ScanDepth
@@ -28,6 +28,19 @@ def assert_accepted_gap(installation):
     assert (gap["topic"], gap["start"], gap["stop"], gap["accepted"], gap["who"]) == ("gap", 10, 20, True, "test")
 
 
+def assert_topic_setting(daemon):
+    topic = admin.ConfigResource("topic", "plain")
+    client = admin.AdminClient({"bootstrap.servers": daemon.address})
+    assert client.describe_configs([topic])[topic].result(30)["max.message.bytes"].value == "2000000"
+
+
+def assert_only_the_gap_is_missing(installation):
+    report = installation.json("verify", "--deep")
+    ranges = [(row["topic"], one) for row in report["partitions"] for one in row["ranges"] if one["verdict"] != "OK"]
+    assert [(topic, one["start"], one["stop"]) for topic, one in ranges] == [("gap", 10, 20)]
+    assert (report["problems"], report["warnings"]) == ([], [])
+
+
 def test_own_mode_upgrade_keeps_everything_and_continues(release, expected, tmp_path, capsys):
     installation, records = unpack(release, "own", tmp_path, capsys), expected["own"]["records"]
     objects = installation.segment_objects()
@@ -36,19 +49,14 @@ def test_own_mode_upgrade_keeps_everything_and_continues(release, expected, tmp_
         assert transactions.committed_offset(daemon.address, "plain", GROUP) == 25
         assert_user_and_acl(installation)
         assert_accepted_gap(installation)
-        topic = admin.ConfigResource("topic", "plain")
-        client = admin.AdminClient({"bootstrap.servers": daemon.address})
-        assert client.describe_configs([topic])[topic].result(30)["max.message.bytes"].value == "2000000"
+        assert_topic_setting(daemon)
 
         transactions.write(transactions.producer(daemon.address, "writer"), "plain", [b"new"], commit=True)
         for command in (("copy", "--wait", "--roll"), ("evict",), ("sweep",)):
             installation.json(*command)
         continued = records | {"plain": [*records["plain"], [len(records["plain"]), "new"]]}
         assert read_records(daemon.address, records) == continued
-    report = installation.json("verify", "--deep")
-    ranges = [(row["topic"], one) for row in report["partitions"] for one in row["ranges"] if one["verdict"] != "OK"]
-    assert [(topic, one["start"], one["stop"]) for topic, one in ranges] == [("gap", 10, 20)]
-    assert (report["problems"], report["warnings"]) == ([], [])
+    assert_only_the_gap_is_missing(installation)
     assert len(objects) > 30
     assert objects.items() <= installation.segment_objects().items()
     assert not list((tmp_path / "state").glob("set-aside/*"))
@@ -73,7 +81,7 @@ def test_own_mode_bucket_recovers_without_local_state(release, expected, tmp_pat
     assert objects.items() <= installation.segment_objects().items()
 
 
-@pytest.mark.parametrize("mode", ["own", "watch"])
+@pytest.mark.parametrize("mode", ["own", "watch", pytest.param("mirror", marks=pytest.mark.full)])
 def test_bucket_is_served_by_archive_and_restored(release, expected, mode, tmp_path, capsys):
     installation, archived = unpack(release, mode, tmp_path, capsys), expected[mode]["archived"]
     with installation.archive() as daemon:
@@ -88,7 +96,7 @@ def test_bucket_is_served_by_archive_and_restored(release, expected, mode, tmp_p
             assert transactions.committed_offset(daemon.address, "plain", GROUP) == expected[mode]["group_offset"]
 
 
-@pytest.mark.parametrize("mode", ["own", "watch"])
+@pytest.mark.parametrize("mode", ["own", "watch", "mirror"])
 def test_bucket_is_read_without_a_broker(release, expected, mode, tmp_path, capsys):
     installation, archived = unpack(release, mode, tmp_path, capsys), expected[mode]["archived"]
     missing = []
@@ -99,7 +107,7 @@ def test_bucket_is_read_without_a_broker(release, expected, mode, tmp_path, caps
     assert [(item.topic, item.cause) for item in missing] == [("gap", "gap")]
 
 
-@pytest.mark.parametrize("mode", ["own", "watch"])
+@pytest.mark.parametrize("mode", ["own", "watch", pytest.param("mirror", marks=pytest.mark.full)])
 def test_selective_reads_from_the_head_return_parts_of_a_complete_read(release, expected, mode, tmp_path, capsys):
     config = unpack(release, mode, tmp_path, capsys).root / "tierd.toml"
     with tierd.open_archive(config=config) as complete, tierd.open_archive(config=config) as lazy:
@@ -135,3 +143,37 @@ def test_watch_mode_upgrade_uploads_what_only_the_pins_hold(release, expected, t
     finally:
         broker.kill()
     assert objects.items() <= installation.segment_objects().items()
+
+
+@pytest.mark.parametrize("mode", ["mirror"])
+def test_mirror_upgrade_keeps_all_histories_and_continues(release, expected, mode, tmp_path, capsys):
+    installation, stored = unpack(release, mode, tmp_path, capsys), expected[mode]
+    objects, records = installation.segment_objects(), stored["records"]
+    with installation.source() as source, installation.mirror(source.address) as daemon:
+        until("the truncation is found again", lambda: stopped_topics(daemon) == {"truncated"})
+        until("the deleted topic is retired", lambda: "deleted" not in topics(daemon))
+        assert_accepted_gap(installation)
+        installation.json("refetch", "truncated")
+        transactions.write(transactions.producer(source.address, "writer"), "plain", [b"new"], commit=True)
+        for command in (("copy", "--wait", "--roll"), ("evict",), ("sweep",)):
+            installation.json(*command)
+        continued = records | {"plain": [*records["plain"], [len(records["plain"]), "new"]]}
+        assert read_records(daemon.address, records) == continued
+    with tierd.open_archive(config=tmp_path / "tierd.toml") as archive:
+        names = {topic.name for topic in archive.topics()} - set(records)
+        ended = [(name.split(".")[0], [[r.offset, r.value.decode()] for r in archive.read(name)]) for name in names]
+    histories = stored["histories"] | {"truncated": stored["archived"]["truncated"], "deleted": [[0, "committed"]]}
+    assert sorted(ended) == sorted(histories.items())
+    assert_only_the_gap_is_missing(installation)
+    assert objects.items() <= installation.segment_objects().items()
+
+
+@pytest.mark.parametrize("mode", ["mirror"])
+def test_mirror_is_promoted_without_local_state(release, expected, mode, tmp_path, capsys):
+    installation, archived = unpack(release, mode, tmp_path, capsys), expected[mode]["archived"]
+    shutil.rmtree(tmp_path / "data")
+    shutil.rmtree(tmp_path / "state")
+    with installation.mirror("127.0.0.1:1", "--promote", "--recover", "--take-over") as daemon:
+        assert read_records(daemon.address, archived) == archived
+        assert transactions.committed_offset(daemon.address, "plain", GROUP) == expected[mode]["group_offset"]
+        assert_topic_setting(daemon)

@@ -8,6 +8,7 @@ import copy
 import json
 import lzma
 import os
+import re
 import shutil
 import struct
 import subprocess
@@ -23,15 +24,23 @@ from confluent_kafka import admin
 from kio.schema.produce.v9 import request as produce
 
 from compat.installation import (
+    EXPORT_JSONL,
+    EXPORT_PARQUET,
     GROUP,
+    IMPORT,
+    INDEX,
+    OBSERVERS,
     PASSWORD,
     RELEASES,
+    REPLAY,
+    RESTORE,
     USER,
+    VERIFY,
     WRITTEN_AT,
     Installation,
-    observe_own,
-    observe_watch,
+    corrupted,
     read_records,
+    stopped_topics,
     unpack,
 )
 from kit.checkers.kafka_responses import KafkaConnection
@@ -72,6 +81,17 @@ mode = "watch"
 watch.kafka.config = "kafka/server.properties"
 watch.rescan.interval.ms = "200ms"
 """
+MIRROR = f"""{COMMON}\
+mode = "mirror"
+data = "data"
+mirror.bootstrap = "127.0.0.1:1"
+"""
+LOWERED_LIMITS = {
+    "remote/metadata/head_pages.py": {"MAX_PAGE_ENTRIES": 2},
+    "tierd/tools/replay/progress.py": {"_HEADER_ENTRIES": 0},
+    "tierd/tools/replay/topic_writer.py": {"_MAX_STORED_ENTRIES": 1, "_MIN_PARTITION_ENTRIES": 1},
+}
+"""Constants that are changed in the release, so that small fixtures have head pages and a summary of a replay."""
 TRANSFORMED = ("remote.compression=zstd", "remote.encryption.key.active=key1")
 READ_PLAIN = admin.AclBinding(
     admin.ResourceType.TOPIC,
@@ -89,7 +109,7 @@ class Workload:
 
     def __init__(self, address, records=None):
         self.address = address
-        self.admin = admin.AdminClient({"bootstrap.servers": address})
+        self.admin = admin.AdminClient({"bootstrap.servers": address, "log_level": 0})  # it outlives the broker
         self.records = records or {}
 
     def create(self, topic, config):
@@ -97,7 +117,7 @@ class Workload:
         self.records[topic] = []
 
     def write(self, topic, count, *, commit=None):
-        """Write one batch, in a transaction unless *commit* is None."""
+        """Write one batch, in a transaction unless *commit* is None. A record's key is the first word of its value."""
         if commit is None:
             producer = confluent_kafka.Producer({"bootstrap.servers": self.address, "enable.idempotence": True})
         else:
@@ -106,11 +126,12 @@ class Workload:
         delivered = []
         for _ in range(count):
             value = f"{os.urandom(4).hex()} {'text ' * 8}"
-            producer.produce(topic, value, partition=0, on_delivery=lambda _, message: delivered.append(message))
+            producer.produce(topic, value, value[:8], 0, on_delivery=lambda _, message: delivered.append(message))
         assert producer.flush(60) == 0
         assert [message.error() for message in delivered] == [None] * count
         if commit is not None:
             (producer.commit_transaction if commit else producer.abort_transaction)(60)
+        producer.close()
         if commit is not False:
             self.records[topic] += [[message.offset(), message.value().decode()] for message in delivered]
 
@@ -265,6 +286,126 @@ def write_watch(checkout):
     return {"records": workload.records, "archived": archived, "pinned_to": pinned_to, "group_offset": 25}
 
 
+def _leave_transactions_undecided(workload, topic):
+    """Commit one transaction and abort one. A third stays open, so that a mirror cannot fetch their markers."""
+    producers = {name: transactions.producer(workload.address, name) for name in ("committed", "aborted", "open")}
+    for name, producer in producers.items():
+        producer.begin_transaction()
+        producer.produce(topic, name)
+        assert producer.flush(60) == 0
+    producers["committed"].commit_transaction(60)
+    producers["aborted"].abort_transaction(60)
+
+
+def write_mirror(checkout):
+    """Plain and transformed segments, a gap, group offsets, topic settings and the earlier histories of two topics.
+
+    The mirror also has records on its disk only, a stopped partition, and transactions whose topic the source deletes
+    before their markers are fetched.
+    """
+    installation = _install("mirror", checkout, MIRROR)
+    source_files, earlier_files = installation.root / "source", WRITTEN_AT / "earlier-source"
+    source_files.mkdir()
+    transformed, truncated = [f"--set={setting}" for setting in TRANSFORMED], ("refetched", "truncated")
+    with installation.source() as source:
+        workload = Workload(source.address)
+        for topic in ("plain", "transactions", "gap", "recreated", "deleted", *truncated):
+            workload.create(topic, {"max.message.bytes": "2000000"})
+        workload.create("table", {"cleanup.policy": "compact"})
+        with installation.mirror(source.address):
+            _write_round(workload, ("plain", "gap", "table", "recreated", *truncated))
+            installation.json("copy", "--wait", "--roll")
+        histories = {"recreated": workload.records["recreated"]}
+        _wait(workload.admin.delete_topics(["recreated"]))
+        workload.create("recreated", {})
+        workload.write("gap", 10)
+        _wait(workload.admin.delete_records([confluent_kafka.TopicPartition("gap", 0, 20)]))
+        workload.commit("plain", 25)
+        with installation.mirror(source.address, *transformed):
+            for _ in range(2):
+                _write_round(workload, ("plain", "gap", "recreated"))
+                installation.json("copy", "--wait", "--roll")
+            _accept_gap(installation, workload)
+            installation.json("evict")
+
+    shutil.copytree(source_files, earlier_files)
+    with installation.source() as source, installation.mirror(source.address):
+        lost = Workload(source.address, copy.deepcopy(workload.records))
+        for topic in truncated:
+            lost.write(topic, 5)
+        installation.json("copy", "--wait", "--roll")
+    shutil.rmtree(source_files)
+    earlier_files.rename(source_files)
+
+    with installation.source() as source:
+        workload = Workload(source.address, workload.records)
+        for topic in truncated:
+            workload.write(topic, 10)
+        with installation.mirror(source.address) as mirror:
+            until("both truncations are found", lambda: stopped_topics(mirror) == set(truncated))
+            installation.json("refetch", "refetched")
+            installation.json("copy", "--wait", "--roll", code=3)  # it reports the other stopped partition
+            histories["refetched"] = lost.records["refetched"]
+            archived = copy.deepcopy(workload.records) | {"truncated": lost.records["truncated"]}
+            workload.write("plain", 10)
+            _leave_transactions_undecided(workload, "deleted")
+            ends = {"plain": len(workload.records["plain"]), "deleted": 2}
+            until("all is fetched", lambda: all(mirror.partition(t)["log_end"] == end for t, end in ends.items()))
+        _wait(workload.admin.delete_topics(["deleted"]))
+        _wait(workload.admin.delete_records([confluent_kafka.TopicPartition("plain", 0, ends["plain"])]))
+    del workload.records["deleted"], archived["deleted"]
+    return {"records": workload.records, "archived": archived, "histories": histories, "group_offset": 25}
+
+
+def write_tools(checkout):
+    """What commands store in order to be continued. The last ten records are archived after their last run."""
+    installation = _install("tools", checkout, OWN)
+    progress, run = installation.root / "progress", installation.run_checked
+    (progress / "parquet").mkdir(parents=True)
+    (progress / "ends.json").write_text('{"partitions": [{"topic": "keyed", "partition": 0, "offset": 40}]}')
+
+    def archive(workload):
+        workload.write("keyed", 10)
+        workload.commit("keyed", len(workload.records["keyed"]) - 5)
+        installation.json("copy", "--wait", "--roll")
+
+    with installation.serve() as daemon:
+        workload = Workload(daemon.address)
+        for topic in ("keyed", "copy"):
+            workload.create(topic, {})
+        for _ in range(2):
+            archive(workload)
+            run(REPLAY, daemon.address)
+    with installation.serve(*TRANSFORMED) as daemon:
+        workload = Workload(daemon.address, workload.records)
+        for _ in range(3):  # the second one writes a summary
+            archive(workload)
+            run(REPLAY, daemon.address)
+        for command in (INDEX, EXPORT_JSONL, EXPORT_PARQUET):
+            run(command)
+        archive(workload)
+    run(f"{VERIFY} --budget-requests 20")
+    (segment,) = (installation.root / "bucket").glob(f"keyed-*/0/{10:020}-*.log")
+    with corrupted([segment]):
+        run(RESTORE, code=1)
+    shutil.copytree(installation.root / "data" / "keyed-0", progress / "logs" / "keyed-0")
+    (progress / "logs" / "keyed-0" / "partition.metadata").unlink()
+    run(IMPORT)
+    return {"records": workload.records["keyed"]}
+
+
+WRITERS = {"own": write_own, "watch": write_watch, "mirror": write_mirror, "tools": write_tools}
+
+
+def _lower_limits(checkout):
+    for name, limits in LOWERED_LIMITS.items():
+        source = (checkout / name).read_text()
+        for constant, value in limits.items():
+            source, count = re.subn(rf"(?m)^{constant} = .*", f"{constant} = {value}", source)
+            assert count == 1, f"{name} does not define {constant}"
+        (checkout / name).write_text(source)
+
+
 def _pack(mode, target):
     def anonymize(member):
         member.uid = member.gid = 0
@@ -285,11 +426,12 @@ def main(commit):
             checkout = Path(name) / "source"
             subprocess.run(["git", "archive", "--prefix=source/", "-o", f"{name}/source.tar", commit], check=True)
             subprocess.run(["tar", "-xf", "source.tar"], cwd=name, check=True)
-            expected = {"own": write_own(checkout), "watch": write_watch(checkout)}
-            for mode in expected:
+            _lower_limits(checkout)
+            expected = {}
+            for mode, write in WRITERS.items():
+                expected[mode] = write(checkout)
                 _pack(mode, target)
-            for mode, observe in (("own", observe_own), ("watch", observe_watch)):
-                expected[mode]["output"] = observe(unpack(commit, mode, Path(name) / mode, checkout=checkout))
+                expected[mode]["output"] = OBSERVERS[mode](unpack(commit, mode, Path(name) / mode, checkout=checkout))
             describe = [sys.executable, Path(__file__).with_name("interface.py")]
             env = os.environ | Installation(checkout, checkout).env
             expected["interface"] = json.loads(subprocess.check_output(describe, env=env))

@@ -25,7 +25,7 @@ import pytest
 
 from kit.clients import transactions
 from kit.harnesses import cli
-from kit.harnesses.daemon_ops import http, until
+from kit.harnesses.daemon_ops import http, topics, until
 from kit.ports import free_ports
 from kit.servers.archive_daemon import ArchiveDaemon
 from kit.servers.daemon import Daemon
@@ -220,10 +220,10 @@ def _move_claims(bucket, owner):
         os.utime(path, ns=(written.st_atime_ns, written.st_mtime_ns))
 
 
-def read_records(address, topics):
+def read_records(address, names):
     """Map each topic to the [offset, value] pairs that a read_committed consumer gets."""
     return {
-        topic: [[offset, value.decode()] for _, offset, value in transactions.read(address, topic)] for topic in topics
+        topic: [[offset, value.decode()] for _, offset, value in transactions.read(address, topic)] for topic in names
     }
 
 
@@ -328,6 +328,7 @@ def observe_mirror(installation):
     """Run the commands on an unpacked mirror and its source."""
     with installation.source() as source, installation.mirror(source.address) as daemon:
         until("the truncation is found", lambda: stopped_topics(daemon) == {"truncated"})
+        until("the deleted topic is retired", lambda: "deleted" not in topics(daemon))
         observed = observe_commands(installation, ("refetch truncated CONFIG", "copy --wait --roll CONFIG"))
         while_running = (
             "status CONFIG",
@@ -366,6 +367,7 @@ def observe_tools(installation):
         f"groups {GROUP} REMOTE",
         "assign-ids --dry-run --data ROOT/progress/logs --remote file:ROOT/progress/imported",
         "init --dry-run --dir ROOT/new --remote file:ROOT/new-bucket",
+        "demo --mib 16",
         "version",
     )
     return observed | observe_commands(installation, while_stopped)

@@ -4,11 +4,12 @@ import json
 import math
 import re
 import shutil
+from bisect import bisect_right
 from collections import defaultdict
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import datetime
-from itertools import pairwise
+from itertools import groupby, pairwise
 
 from simulation import kafka_client
 from simulation.kafka.formats import decode_aborted, decode_batches
@@ -93,12 +94,20 @@ def restore(bucket, topic_of=lambda name, topic_id: name):
         ]
         if dropped:
             reading.open_from[topic, row["partition"]] = min(one["first_offset"] for one in dropped)
-        aborted = [entry[:2] for path in directory.glob("*.txnindex") for entry in decode_aborted(path.read_bytes())]
-        for record in kafka_client.committed_records(read_log(directory), aborted):
+        for record in _read_committed(directory):
             if record.offset >= row["log_start"]:
                 reading.add(topic, row["partition"], record.offset, record.value)
     shutil.rmtree(target, ignore_errors=True)
     return reading
+
+
+def _read_committed(directory):
+    """A broker answers a Fetch from one segment, and lists the aborted transactions that end in it or later."""
+    entries = [entry for path in directory.glob("*.txnindex") for entry in decode_aborted(path.read_bytes())]
+    bases = sorted(int(path.stem) for path in directory.glob("*.log"))
+    for count, batches in groupby(read_log(directory), key=lambda batch: bisect_right(bases, batch.base)):
+        aborted = [entry[:2] for entry in entries if entry.marker_offset >= bases[count - 1]]
+        yield from kafka_client.committed_records(batches, aborted)
 
 
 def read_log(directory):

@@ -231,29 +231,54 @@ def test_last_pin_of_a_discarded_log_never_becomes_stable(watched: WatchedLogDir
     assert bases_of(pins) == list(bases[:3])
 
 
-@pytest.mark.parametrize("is_prefix_confirmed", [False, True])
+@pytest.mark.parametrize("evidence", [None, "confirmed record", "pinned successor", "same epoch"])
 @pytest.mark.parametrize("is_successor_deleted", [False, True])
-def test_deleted_segment_before_an_election_needs_a_confirmed_record(
-    watched, is_prefix_confirmed, is_successor_deleted
-):
-    """Without one, a truncation may have removed it, and retention the segment that took its place."""
-    bases = watched.scan().bases
-    for base in bases[2:]:
+def test_deleted_segment_is_stranded_unless_the_log_has_continued_it(watched, evidence, is_successor_deleted):
+    """A truncation may have removed it, and retention the segment that took its place."""
+    replica = watched.scan()
+    bases = replica.bases
+    for base in bases[2:] if evidence != "same epoch" else ():
         path = watched.directory / log_file(base)
         raw = bytearray(path.read_bytes())
         for position, _ in list(iter_batches(bytes(raw))):
             raw[position + 12 : position + 16] = (99).to_bytes(4)  # the leader epoch, which no checksum covers
         path.write_bytes(raw)
     batches = [header for _, header in iter_batches((watched.directory / log_file(bases[1])).read_bytes())]
+    earlier = replica if evidence == "pinned successor" else replace(replica, bases=bases[:2])
+    watched.pins().pin(earlier, ends=stable_to(batches[evidence == "confirmed record"].base_offset))
+    for deleted in (2, 2 + is_successor_deleted):  # the decision outlasts a restart
+        watched.delete(*bases[:deleted])
+        pins = watched.pins()
+        pins.pin(replica := watched.scan(), ends=stable_to(bases[-1]))
+        assert [(item.start, item.stop) for item in pins.stranded()] == ([] if evidence else [bases[1:3]])
+        assert pinned_segments(pins).unconfirmed == (set() if evidence else {bases[1]})
+        served = describe_replica(replica, pinned_segments(pins), stable_to(bases[-1]), 1)
+        assert served.start == (0 if evidence else bases[2])
+
+
+def test_deleted_segment_that_later_segments_overlap_is_unpinned(watched: WatchedLogDir) -> None:
+    """The replica has truncated it, and has written those offsets again in other segments."""
+    bases, raw = watched.scan().bases, (watched.directory / log_file(0)).read_bytes()
+    watched.pins().pin(watched.scan())
+    (start, header), (stop, _) = list(iter_batches(raw))[1:3]
+    folder = pinned_segments(watched.pins()).directory
+    (folder / log_file(header.base_offset)).write_bytes(raw[start:stop])
+    watched.delete(*bases[:2])
     pins = watched.pins()
-    pins.pin(watched.scan(), ends=stable_to(batches[is_prefix_confirmed].base_offset))
-    watched.delete(*bases[: 2 + is_successor_deleted])
-    pins.pin(replica := watched.scan(), ends=stable_to(bases[-1]))
-    stranded = [(item.start, item.stop) for item in pins.stranded()]
-    assert stranded == ([] if is_prefix_confirmed else [bases[1:3]])
-    assert pinned_segments(pins).unconfirmed == {start for start, _ in stranded}
-    served = describe_replica(replica, pinned_segments(pins), stable_to(bases[-1]), 1)
-    assert served.start == (0 if is_prefix_confirmed else bases[2])
+    pins.pin(watched.scan(), ends=stable_to(bases[-1]))
+    assert bases_of(pins) == list(bases[:-1])
+    assert not pinned_segments(pins).unconfirmed
+
+
+def test_stable_pin_that_is_truncated_just_before_its_log_is_removed_is_stranded(watched: WatchedLogDir) -> None:
+    pins, replica = watched.pins(), watched.scan()
+    pins.pin(replica, ends=stable_to(replica.bases[2]))
+    path = watched.directory / log_file(replica.bases[1])
+    os.truncate(path, list(iter_batches(path.read_bytes()))[1][0])
+    shutil.rmtree(watched.directory)
+    pins.mark_log_removed(PART)
+    assert [item.base for item in pinned_segments(pins).stable.closed] == [0]
+    assert pins.stranded()[0].start == replica.bases[1]
 
 
 def test_empty_initial_segment_of_a_new_replica_is_not_pinned(watched: WatchedLogDir) -> None:

@@ -23,6 +23,7 @@ from tierd.storage.view import SegmentView
 from tierd.watch.model.replicas import Replica
 
 FIRST_START = "first-start"
+_DETACHED = "detached"
 _PROBE_NAME = "link-try"
 _TOPIC_FOLDERS = threading.Lock()
 """Prevents the removal of an empty topic folder while a partition folder is being created in it."""
@@ -217,6 +218,16 @@ def write_stable(disk: Disk, folder: Path, segments: Iterable[SegmentView]) -> N
     write_atomically(disk, folder / _STABLE, b"".join(lines))
 
 
+def read_detached(folder: Path) -> set[int]:
+    """Return the base offsets of the pins that are marked `Pin.is_detached`."""
+    raw = (folder / _DETACHED).read_bytes() if (folder / _DETACHED).exists() else b""
+    return set(map(int, re.findall(rb"(?m)^\d{1,19}$", raw)))
+
+
+def write_detached(disk: Disk, folder: Path, bases: Iterable[int]) -> None:
+    write_atomically(disk, folder / _DETACHED, b"".join(b"%d\n" % base for base in sorted(bases)))
+
+
 def transfer_segments(
     disk: Disk, source: Path, target: Path, bases: Collection[int], ends: Collection[int], *, link: bool
 ) -> None:
@@ -282,7 +293,7 @@ def remove_if_empty(disk: Disk, topic: Path) -> None:
 def _belongs(name: str, bases: Collection[int], ends: Collection[int]) -> bool:
     file = file_names.parse_segment_file(name)
     if file is None:
-        return name in (file_names.LEADER_EPOCH_CHECKPOINT, _STABLE, CONFIRMED, FIRST_START) and bool(bases)
+        return name in (file_names.LEADER_EPOCH_CHECKPOINT, _STABLE, CONFIRMED, FIRST_START, _DETACHED) and bool(bases)
     return file.offset in bases or (file.suffix is Suffix.SNAPSHOT and file.offset in ends)
 
 

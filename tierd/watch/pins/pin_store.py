@@ -28,7 +28,6 @@ from tierd.watch.model.replicas import (
     PinnedSegments,
     PinnedTail,
     Replica,
-    contiguous_start,
 )
 from tierd.watch.pins.active_pin import ActivePin, keep_valid_prefixes, read_prefixes, write_prefixes
 from tierd.watch.pins.first_start_offsets import FirstStartOffsets
@@ -40,9 +39,17 @@ from tierd.watch.pins.pin_directory import (
     remove_if_empty,
     remove_unused_files,
     transfer_segments,
+    write_detached,
     write_stable,
 )
-from tierd.watch.pins.replica_pinner import Pin, ReplicaPinner, close_pin, load_pins
+from tierd.watch.pins.replica_pinner import (
+    Pin,
+    ReplicaPinner,
+    close_pin,
+    find_contiguous_start,
+    load_pins,
+    remeasure_resized,
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,8 +100,6 @@ class _PartitionPins:
     active: ActivePin | None = None
     prefixes: Mapping[int, LogBoundary] = field(default_factory=dict)
     """The end of each confirmed prefix, by the base offset of its segment."""
-    contiguous_from: int = 0
-    """A lower bound of `PinnedSegments.contiguous_from`, which the offsets of the pins alone do not show."""
 
     @property
     def log_bases(self) -> set[int]:
@@ -122,7 +127,9 @@ class _PartitionPins:
         """Return the state once the broker no longer has the log, which closes the active segment. Raises OSError."""
         last = {} if self.active is None else {self.active.base: close_pin(self.folder, self.active)}
         prefixes = keep_valid_prefixes(self.folder, self.prefixes)
-        return replace(self, pins={**self.pins, **last}, bases=(), active=None, prefixes=prefixes)
+        return replace(
+            self, pins=remeasure_resized(self.folder, self.pins) | last, bases=(), active=None, prefixes=prefixes
+        )
 
     def confirmed_to(self, base: int) -> int:
         """Return the offset at which the confirmed records of a closed pin end."""
@@ -141,7 +148,7 @@ class _PartitionPins:
         closed = tuple(pin.view for _, pin in sorted(self.pins.items()))
         unconfirmed = frozenset(base for base, pin in self.pins.items() if not pin.stable)
         lost = tuple(pin.lost for _, pin in sorted(self.pins.items()) if pin.lost is not None)
-        start = max(contiguous_start(closed, self.bases[0]), self.contiguous_from) if self.bases else 0
+        start = find_contiguous_start(self.pins, self.bases[0]) if self.bases else 0
         return PinnedSegments(self.folder, closed, unconfirmed, start, lost)
 
     @cached_property
@@ -153,6 +160,10 @@ class _PartitionPins:
     @property
     def stable(self) -> tuple[SegmentView, ...]:
         return self.segments.stable.closed
+
+    @property
+    def detached(self) -> set[int]:
+        return {base for base, pin in self.pins.items() if pin.is_detached}
 
     @property
     def ends(self) -> set[int]:
@@ -261,11 +272,10 @@ class PinStore:
         pinner = ReplicaPinner(
             self.disk, self.holder, replica, before.folder, dict(before.pins), before.active, dict(before.prefixes)
         )
-        pinner.contiguous_from = before.contiguous_from
         failure = pinner.run(durable, ends)
-        after = _PartitionPins(
-            before.folder, pinner.pins, replica.bases, pinner.active, pinner.prefixes, pinner.contiguous_from
-        )
+        after = _PartitionPins(before.folder, pinner.pins, replica.bases, pinner.active, pinner.prefixes)
+        if after.log_bases and after.detached != before.detached:
+            write_detached(self.disk, after.folder, after.detached)
         if after.log_bases and after.stable != before.stable:
             write_stable(self.disk, after.folder, after.stable)
         if pinner.has_unused_files:

@@ -36,6 +36,7 @@ from tierd.watch.pins.pin_directory import (
     describe_segment,
     get_last_record,
     log_bases,
+    read_detached,
     read_stable,
 )
 
@@ -59,6 +60,13 @@ class Pin:
     """The offset after the last one that Kafka's index files mention."""
     stable: bool = False
     """Whether it was seen in the replica's log below the last stable offset."""
+    is_detached: bool = False
+    """Whether a truncation may have removed it, although its offsets lead up to the next segment."""
+
+    def is_resized(self, folder: Path) -> bool:
+        """Return whether the replica has truncated the file, which the hard link shares. Raises OSError."""
+        file_bytes = os.stat(folder / file_names.log_file(self.view.base)).st_size
+        return file_bytes not in (self.view.size_bytes, self.file_bytes)
 
     def is_divergent(self, epochs: Sequence[EpochStart]) -> bool:
         """Return whether an election has discarded its last record."""
@@ -85,7 +93,21 @@ def load_pins(folder: Path, prefixes: Mapping[int, LogBoundary]) -> tuple[dict[i
     for base, pin in pins.items():
         if (next_base := stable.get((base, pin.view.size_bytes))) is not None:
             pins[base] = pin.confirmed(next_base)
+    for base in read_detached(folder) & pins.keys():
+        pins[base] = replace(pins[base], is_detached=True)
     return pins, active
+
+
+def find_contiguous_start(pins: Mapping[int, Pin], log_start: int) -> int:
+    """Return the offset from which *pins* lead up to the replica's log, which begins at *log_start*."""
+    return contiguous_start(
+        [pin.view for _, pin in sorted(pins.items()) if pin.stable or not pin.is_detached], log_start
+    )
+
+
+def remeasure_resized(folder: Path, pins: Mapping[int, Pin]) -> dict[int, Pin]:
+    """Return *pins* with those that the replica has truncated measured again, and unconfirmed. Raises OSError."""
+    return {base: _pin_of(folder, base) if pin.is_resized(folder) else pin for base, pin in pins.items()}
 
 
 def close_pin(folder: Path, active: ActivePin) -> Pin:
@@ -120,8 +142,6 @@ class ReplicaPinner:
     """The end of each confirmed prefix, by the base offset of its segment."""
     has_unused_files: bool = False
     """Whether the folder has files that belong to none of `pins` and not to `active`."""
-    contiguous_from: int = 0
-    """See `PinnedSegments`."""
     _added: list[int] = field(default_factory=list)
 
     def run(self, durable: Sequence[Span], ends: EndOffsets | None) -> DiskFull | OSError | None:
@@ -130,7 +150,8 @@ class ReplicaPinner:
         *durable* has the ranges that need no pin. Return the error that stopped the update early, if any. See
         `PinStore.pin`.
         """
-        failure = None
+        failure, known = None, {base: pin.file_version[0] for base, pin in self.pins.items()}
+        known |= {} if self.active is None else {self.active.base: self.active.inode}
         try:
             self._keep_confirmed(durable)
             self._follow_active()
@@ -142,7 +163,7 @@ class ReplicaPinner:
                 create_partition_folder(self.disk, self.folder)
             for base, next_base in missing:
                 self._pin_segment(base, next_base)
-            self.contiguous_from = self._find_contiguous_start()
+            self._check_deleted(known)
             self._confirm(0 if ends is None else ends.last_stable)
             if self.active is not None or ends is not None or self.replica.removed:
                 self._pin_active(durable)
@@ -229,10 +250,11 @@ class ReplicaPinner:
         """Drop the prefixes that their files no longer have, and extend the one that reaches the last stable offset."""
         unconfirmed = [base for base, pin in self.pins.items() if not pin.stable]
         unconfirmed += [] if self.active is None else [self.active.base]
+        start = self._find_contiguous_start()
         prefixes = {}
         for base in sorted(unconfirmed):
             end = self.prefixes.get(base)
-            is_confirmable = ends is not None and self.contiguous_from <= base < ends.last_stable
+            is_confirmable = ends is not None and start <= base < ends.last_stable
             if end is None and not is_confirmable:
                 continue
             with open_log(self.folder, base, self.replica.directory) as file:
@@ -245,26 +267,36 @@ class ReplicaPinner:
         self.prefixes = prefixes
 
     def _find_contiguous_start(self) -> int:
-        """Return the offset from which the pins are known to be a part of the replica's history.
+        return find_contiguous_start(self.pins, self.replica.bases[0])
 
-        A truncation deletes whole segments too, and retention may since have deleted those that replaced them. So a
-        deleted segment without a confirmed record counts only if its successor continues its leader epoch.
+    def _check_deleted(self, known: Mapping[int, int]) -> None:
+        """Detach or unpin the deleted segments without a confirmed record that may not be in the replica's history.
+
+        A truncation deletes whole segments too, and retention may since have deleted those that replaced them. *known*
+        has the inodes of the earlier pins.
         """
-        first = self.replica.bases[0]
-        start = contiguous_start([pin.view for _, pin in sorted(self.pins.items())], first)
-        for base, pin in sorted(self.pins.items()):
-            is_doubtful = start <= base < first and not pin.stable and base not in self.prefixes
-            if is_doubtful and pin.last is not None and pin.last[1] != self._read_first_epoch(pin.view.next_base):
-                start = min(pin.view.next_base, first)
-        return start
+        start, unlinked = self.replica.bases[0], []
+        for base in sorted((base for base in self.pins if base < start), reverse=True):
+            pin = self.pins[base]
+            is_doubtful, is_adjacent = not pin.stable and base not in self.prefixes, pin.view.next_base == start
+            if is_doubtful and is_adjacent and not self._is_continued(pin, known):
+                pin = self.pins[base] = replace(pin, is_detached=True)
+            if is_adjacent and (pin.stable or not pin.is_detached):
+                start = base
+            elif is_doubtful:
+                unlinked.append(base)
+        if (replaced := [base for base in unlinked if base > start]) and self._is_same_topic():
+            self._forget(replaced)
 
-    def _read_first_epoch(self, base: int) -> int | None:
-        """Return the leader epoch in which the segment at *base* begins, or None if that is unknown."""
-        directory = self.replica.directory
+    def _is_continued(self, pin: Pin, known: Mapping[int, int]) -> bool:
+        """Return whether the next segment was pinned together with *pin* before, or begins in its last leader epoch."""
+        base, directory, header = pin.view.next_base, self.replica.directory, None
         with suppress(FileNotFoundError), open_log(self.folder if base in self.pins else directory, base) as file:
-            if (header := file.read_header(0)) is not None:
-                return header.leader_epoch
-        return epoch_at(read_epochs(directory), base)
+            if (known.get(pin.view.base), known.get(base)) == (pin.file_version[0], os.fstat(file.fd).st_ino):
+                return True
+            header = file.read_header(0)
+        epoch = epoch_at(read_epochs(directory), base) if header is None else header.leader_epoch
+        return pin.last is None or pin.last[1] == epoch
 
     def _forget(self, bases: list[int]) -> None:
         self.has_unused_files |= bool(bases)
@@ -294,9 +326,8 @@ class ReplicaPinner:
         closed = set(self.replica.bases[:-1])
 
         def is_invalid(base: int, pin: Pin) -> bool:
-            if pin.stable:  # truncation by the replica also affects the hard link
-                file_bytes = os.stat(self.folder / file_names.log_file(base)).st_size
-                return file_bytes not in (pin.view.size_bytes, pin.file_bytes) or pin.is_divergent(epochs)
+            if pin.stable:
+                return pin.is_resized(self.folder) or pin.is_divergent(epochs)
             if base < self.replica.bases[0]:  # an empty one may be the initial segment of a new replica
                 return not pin.view.size_bytes
             return base not in closed or self._is_rewritten(pin)
@@ -329,9 +360,10 @@ class ReplicaPinner:
     def _confirm(self, stable_to: int) -> None:
         """Mark pins as stable, except those before a gap: a lagging replica discards its log, acknowledged or not."""
         following = dict(pairwise(self.replica.bases))
+        start = self._find_contiguous_start()
         for base, pin in self.pins.items():
             end = following.get(base, pin.view.next_base)
-            if not pin.stable and base >= self.contiguous_from and end <= stable_to and self._reaches(pin.view, end):
+            if not pin.stable and base >= start and end <= stable_to and self._reaches(pin.view, end):
                 is_next_missing = any(pin.records_end <= other < end for other in self.replica.vanished)
                 self.pins[base] = replace(pin.confirmed(end), indexed_to=end if is_next_missing else pin.indexed_to)
 

@@ -90,6 +90,8 @@ class Task:
         self.process = process
         self.id = next(kernel.ids)
         self.loop = None
+        self.asyncgen_hooks = (None, None)
+        """With another task's hooks, the end of that task's loop would close this one's asynchronous generators."""
         self.waits = 0
         """Identifies the current wait, so that the end of an earlier one does not wake the task."""
         self.is_done = False
@@ -172,7 +174,7 @@ class Kernel:
             self.call_later(max(timeout_s, 1e-6), self.waker())
         if readable is not None:
             self._readers[task] = readable, self.waker()
-        task.loop = asyncio._get_running_loop()
+        task.loop, task.asyncgen_hooks = asyncio._get_running_loop(), sys.get_asyncgen_hooks()
         self.main.switch()
         self._readers.pop(task, None)
 
@@ -201,6 +203,7 @@ class Kernel:
         elif process.is_alive:
             self.task, sys.stdout, sys.stderr = task, process.stdout, process.stderr
             asyncio._set_running_loop(task.loop)
+            sys.set_asyncgen_hooks(*task.asyncgen_hooks)
             task.greenlet.switch()
             self.task = None
 

@@ -144,6 +144,15 @@ def test_gap_before_a_segment_that_the_head_lacks_is_a_warning() -> None:
     assert verdicts(check) == [(WARNING, 10, 20)]
 
 
+def test_gap_before_an_unlisted_segment_is_a_failure_in_watch_mode() -> None:
+    """A leader uploads past the offsets that it lacks, and may never write the head again."""
+    first, new = segment(1, 0, 10), segment(2, 20, 30)
+    watched = replace(head(first, copied_to=10), node=1)
+    assert verdicts(check_partition(listing(listed(first), listed(new, named=False), head=watched))) == [
+        (FAILURE, 10, 20)
+    ]
+
+
 def test_without_a_head_the_log_starts_at_the_first_segment() -> None:
     check = check_partition(listing(listed(segment(1, 5, 10), named=False), listed(segment(2, 12, 20), named=False)))
     assert verdicts(check) == [(FAILURE, 10, 12)]

@@ -134,7 +134,7 @@ def check_partition(listing: PartitionToVerify, committed: Span | None = None) -
     discarded = [] if criteria.has_owner else [by_id[row.remote.segment_id] for row in selection.superseded]
     findings = (
         *_check_objects(segments, start or 0),
-        *_check_gaps(segments, start, copied_to, has_head=head is not None),
+        *_check_gaps(segments, start, copied_to, may_be_empty=head is not None and head.node is None),
         *_lost_after(head, copied_to or start or 0),
         *_check_epochs_within((*segments, *discarded)),
         *_check_epochs_between(segments),
@@ -154,16 +154,17 @@ def _check_objects(segments: Sequence[SegmentToVerify], start: int) -> Iterator[
 
 
 def _check_gaps(
-    segments: Sequence[SegmentToVerify], start: int | None, stop: int | None, *, has_head: bool
+    segments: Sequence[SegmentToVerify], start: int | None, stop: int | None, *, may_be_empty: bool
 ) -> Iterator[Finding]:
     """Report offsets that no segment covers. Only the head records empty ranges. If it does not list the following
-    segment yet, the range may still turn out to be empty, so it is only a warning."""
+    segment yet, the range may still turn out to be empty, so it is only a warning. Not so in watch mode, where
+    uploads skip the offsets that a broker lacks."""
     if start is None or stop is None:
         return
     at = start
     ranges = [(segment.base, segment.next_base, segment.entry is not None) for segment in segments]
     for base, next_base, is_in_head in [*ranges, (stop, stop, True)]:
-        if base > at and (is_in_head or not has_head):
+        if base > at and (is_in_head or not may_be_empty):
             yield Finding(Verdict.FAILURE, at, base, "no segment has these offsets")
         elif base > at:
             reason = "no segment has these offsets; they may be an empty range that the head does not record yet"

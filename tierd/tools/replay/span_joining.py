@@ -47,6 +47,7 @@ def summarize_progress(progress: Progress, cuts: Cuts, recent_spans: int, part_e
 
     All but the last *recent_spans* are joined across transactions. A joined span has their markers as holes in the
     target, so a later run translates an offset inside it too low by their number.
+    A summary has about 60 bytes for each 64 MiB of a source with transactions or compaction.
     """
     spans, old = list[Span](), max(0, len(progress.spans) - recent_spans)
     joiner = SpanJoiner(spans, cuts, _MAX_OLD_SPARSE_BYTES)

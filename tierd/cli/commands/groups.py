@@ -40,7 +40,7 @@ def groups(archive: Archive, group: str | None, as_json: bool) -> int:
     """List the archived offsets of all consumer groups, or of GROUP, and the age of their snapshot.
 
     These are the offsets with which `tierd restore` and `tierd replay` start. OFFSET is the next offset that the group
-    reads. SINCE is the time of the commit or, because Kafka does not report that, when watch mode first saw the offset.
+    reads. SINCE is the time of the commit or, because Kafka does not report that, when tierd first saw the offset.
     A snapshot is written only when offsets change, and that of an import has the time of its latest commit.
 
     Exits with 1 if the newest snapshot is corrupt. The newest intact one is then listed, if there is one.

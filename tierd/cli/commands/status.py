@@ -40,8 +40,8 @@ def status(
     values are shown as - (null in JSON). --topic shows the partitions of the selected topics. Without it, --json has
     every partition.
 
-    With --remote, show only the watch mode nodes of that bucket and their archive lag. This works on any machine with
-    read access to the bucket.
+    With --remote, show only the mirror or the watch mode nodes of that bucket, and their archive lag. This works on any
+    machine with read access to the bucket.
     """
     if options.remote is not None:
         if topics or show_partitions or show_internal:

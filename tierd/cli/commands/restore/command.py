@@ -145,8 +145,8 @@ def restore(
     With --until, a partition ends before the first batch that has a record of that time or later, unless that
     record was appended earlier. With --offsets, it ends at the given offset. Either end is lowered if it would split a
     transaction in any partition. With --consistent, all partitions end at the same time, at or shortly before the
-    earliest recovery point that watch mode has published for them, and each transaction is committed in all of its
-    partitions or in none.
+    earliest recovery point that mirror or watch mode has published for them, and each transaction is committed in all
+    of its partitions or in none.
 
     Consumer group offsets are restored too, limited to the restored logs, and so are topic settings. Kafka's retention
     and the settings that need several brokers are only printed. Transactions without a marker are aborted and listed.

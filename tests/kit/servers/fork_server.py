@@ -59,6 +59,8 @@ _HIGH = 100
 _STARTUP_VARIABLES = ("PYTHON", "LANG", "LC_", "TZ", "CLOCK_SKEW_S", "TIERD_NO_EXTENSIONS")
 """Prefixes of the environment variables that are read before the fork."""
 _CHILD_MODULES = ("tierd.tierer", "tierd.worker")
+_ADOPTION = threading.Lock()
+"""One for all servers, because the subreaper flag belongs to the whole process."""
 
 is_enabled = False
 """Whether `can_start` may return True. tests/conftest.py sets it for each test."""
@@ -76,7 +78,6 @@ class ForkServer:
     def __init__(self, sock: socket.socket, pid: int) -> None:
         self.pid = pid
         self._sock = sock
-        self._lock = threading.Lock()
 
     def spawn(self, program: Sequence[str], env: Mapping[str, str], fds: Mapping[int, int]) -> int:
         """Run *program*, a module and its arguments, like `python -m`, and return its pid.
@@ -87,7 +88,7 @@ class ForkServer:
         umask = int(Path("/proc/self/status").read_text().partition("Umask:")[2].split()[0], 8)
         inherited = os.getcwd(), umask, resource.getrlimit(resource.RLIMIT_NOFILE)
         request = json.dumps([list(program), dict(env), list(fds), inherited]).encode()
-        with self._lock, _adopting():
+        with _ADOPTION, _adopting():
             socket.send_fds(self._sock, [request], list(fds.values()))
             return int(self._sock.recv(20))
 

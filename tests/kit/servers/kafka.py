@@ -21,6 +21,7 @@ from pathlib import Path
 from queue import Empty, Queue
 
 import pytest
+from kio.schema.metadata.v1.request import MetadataRequest
 
 from kit.checkers.kafka_responses import LATEST, KafkaConnection
 from kit.harnesses.daemon_ops import until
@@ -284,6 +285,20 @@ class ZooKeeperKafka(Kafka):
     def format(self) -> None:
         """Write the configuration. The broker creates its data directory itself."""
         self.configure()
+
+    def start(self) -> Kafka:
+        """Also wait for the controller's first metadata update, which can arrive after the broker logs "started".
+
+        Until then it lists no brokers. After one such response, librdkafka's admin client waits until it times out.
+        """
+        Kafka.start(self)
+        until("the broker knows the controller", self._knows_controller, timeout_s=START_S)
+        return self
+
+    def _knows_controller(self) -> bool:
+        with KafkaConnection(self.address, START_S) as connection:
+            metadata = connection.call(MetadataRequest(topics=()))
+        return metadata.controller_id >= 0 and any(broker.port == self.port for broker in metadata.brokers)
 
     def _configured(self) -> dict[str, str]:
         internal = ("offsets.topic", "transaction.state.log")

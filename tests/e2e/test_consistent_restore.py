@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass
 from itertools import count
-from threading import Event
+from threading import Event, Lock
 
 import pytest
 from confluent_kafka import KafkaException, TopicPartition
@@ -64,6 +64,8 @@ class Cluster:
         self.outputs = defaultdict(list)
         """By input offset."""
         self.restores = count()
+        self.ordering = Lock()
+        """Holding it pauses the orders of `traffic`."""
         self.plain, self.transactional = new_producer(self.address), new_producer(self.address, "shop")
         self.transactional.init_transactions(WAIT_S)
         until("the group coordinator has loaded", self.is_coordinator_loaded, timeout_s=WAIT_S)
@@ -108,8 +110,12 @@ class Cluster:
             while not stopping.wait(0.1):
                 step()
 
+        def order():
+            with self.ordering:
+                self.order()
+
         with ThreadPoolExecutor(3) as threads:
-            steps = [lambda: self.send(source, {"input": 0}), *([self.order] if orders else [])]
+            steps = [lambda: self.send(source, {"input": 0}), *([order] if orders else [])]
             futures = [threads.submit(self.process, stopping), *(threads.submit(repeat, step) for step in steps)]
             try:
                 before = len(self.outputs)
@@ -119,6 +125,20 @@ class Cluster:
                 stopping.set()
             for future in futures:
                 future.result()
+
+    def wait_for_group_snapshot(self):
+        """Wait until the bucket has a group offset that was committed after this call, and return a lower bound of it.
+
+        Recovery points do not imply such a snapshot, because the offsets are archived independently of the logs.
+        """
+        progress, bucket = len(self.outputs), self.bucket.bucket
+
+        def is_archived():
+            file = read_kafka_group_offsets(bucket.store, bucket.keys)
+            return file is not None and any(group.offsets[0].offset > progress for group in file.groups)
+
+        until("the group's offset is archived", is_archived, timeout_s=WAIT_S)
+        return progress
 
     def wait_until_archived(self, time_ms):
         def is_archived():
@@ -182,7 +202,9 @@ def test_restore_under_traffic_skips_no_input_and_keeps_no_effect_without_its_ca
     restores = []
     with cluster.traffic():
         for _ in range(rounds):
-            progress = len(cluster.outputs)
+            with cluster.ordering:  # a restore skips a snapshot that was taken during a commit
+                progress = cluster.wait_for_group_snapshot()
+                cluster.order()  # the cut moves back no further than the last commit that it keeps
             cluster.wait_until_archived(now_ms() + 3_000)
             restores.append((progress, restored := cluster.restore(capsys)))
             restores.append((1, cluster.restore(capsys, "--until", restored.document["consistent"]["time_ms"] - 700)))
@@ -209,7 +231,7 @@ def test_group_offsets_from_before_a_distant_cut_are_not_pruned(cluster, capsys)
         return list_snapshots(cluster.bucket.bucket.store, cluster.bucket.bucket.keys, KafkaSeries.GROUPS)[-1].sequence
 
     with cluster.traffic(orders=False):
-        progress = len(cluster.outputs)
+        progress = cluster.wait_for_group_snapshot()
         cluster.wait_until_archived(now_ms() + 3_000)
         cluster.transactional.begin_transaction()
         cluster.send(cluster.transactional, {"orders": 0})

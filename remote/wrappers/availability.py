@@ -18,6 +18,7 @@ from tierd.remote.errors import (
     Throttled,
 )
 from tierd.remote.store import PART_BYTES, DeleteOutcome, ObjectInfo, ObjectStore, Upload, UploadData, UploadInfo
+from tierd.remote.upload_data import size_of
 
 Item = TypeVar("Item")
 
@@ -59,15 +60,17 @@ class AvailabilityTracker:
         self._numbers = count()
         self._in_flight: dict[int, int] = {}
         self._since_ms: int | None = None
+        self._has_failed = False
+        """Whether a call has failed since the last usable response."""
         self.refusal: str | None = None
         """The last call's error if the server responded but refused it (access, missing bucket, quota or
         throttling)."""
 
     def went_on(self, _: int) -> None:
-        """Record that this thread's call is waiting for a rate limit, so the time does not count as unavailability."""
+        """Record that this thread's call is waiting for a rate limit, which is no outage unless a call has failed."""
         report_queued()
         with self._lock:
-            if self._since_ms is not None:
+            if self._since_ms is not None and not self._has_failed:
                 self._since_ms = self._clock.monotonic_ms()
 
     def restart_call(self, number: int) -> None:
@@ -77,26 +80,28 @@ class AvailabilityTracker:
                 self._in_flight[number] = self._clock.monotonic_ms()
 
     @contextmanager
-    def one(self, *, _is_listing: bool = False) -> Iterator[None]:
-        """Track one call. Any result other than RemoteUnavailable, even NotFound, shows that the bucket is
-        available."""
+    def one(self, *, _is_listing: bool = False, _may_be_local: bool = False) -> Iterator[None]:
+        """Track one call. A success, NotFound or PreconditionFailed shows that the bucket is available.
+
+        With *_may_be_local*, some backend can finish the call without a request, so only its failure is evidence.
+        """
         number, begun_ms = next(self._numbers), self._clock.monotonic_ms()
         outer_call, _THREAD.call = _THREAD.call, (self, number)
         with self._lock:
             self._in_flight[number] = begun_ms
             if self._since_ms is None:
                 self._since_ms = begun_ms
-        answered, refusal, is_usable = True, None, False
+        has_failed, refusal, is_usable = False, None, False
         try:
             yield
-            is_usable = True
+            is_usable = not _may_be_local
         except (NotFound, PreconditionFailed):
-            is_usable = True
+            is_usable = not _may_be_local
             raise
         except SourceChanged:
             raise  # a local failure, which must not report an outage
         except RemoteUnavailable as error:
-            answered = False
+            has_failed = True
             refusal = str(error) if isinstance(error, _REFUSALS) else None
             if (observer := self._observer) is not None:
                 observer.failed(error, begun_ms, is_listing=_is_listing)
@@ -105,9 +110,13 @@ class AvailabilityTracker:
             _THREAD.call = outer_call
             with self._lock:
                 del self._in_flight[number]
-                self.refusal = refusal
-                if answered:
+                if has_failed or is_usable:
+                    self._has_failed, self.refusal = has_failed, refusal
+                if is_usable:
                     self._since_ms = self._clock.monotonic_ms() if self._in_flight else None
+                elif not self._has_failed:  # only the calls in flight are unanswered
+                    oldest_ms = min(self._in_flight.values(), default=None)
+                    self._since_ms = None if oldest_ms is None else max(oldest_ms, self._since_ms or 0)
             if is_usable and (observer := self._observer) is not None:
                 observer.succeeded(is_listing=_is_listing)
 
@@ -131,14 +140,17 @@ class MonitoredUpload:
     def __init__(self, upload: Upload, calls: AvailabilityTracker) -> None:
         self._upload = upload
         self._calls = calls
+        self._is_complete = False
 
     def put_part(self, number: int, data: UploadData, *, crc32c: int) -> None:
-        with self._calls.one():
+        with self._calls.one(_may_be_local=not size_of(data)):
             self._upload.put_part(number, data, crc32c=crc32c)
 
     def complete(self) -> ObjectInfo:
-        with self._calls.one():
-            return self._upload.complete()
+        with self._calls.one(_may_be_local=self._is_complete):
+            info = self._upload.complete()
+        self._is_complete = True
+        return info
 
     def abort(self) -> None:
         with self._calls.one():
@@ -162,7 +174,7 @@ class MonitoredStore:
         if_none_match: bool = False,
         if_match: str | None = None,
     ) -> ObjectInfo:
-        with self.calls.one():
+        with self.calls.one(_may_be_local=if_match == ""):
             return self.plain.put(
                 key, data, crc32c=crc32c, metadata=metadata, if_none_match=if_none_match, if_match=if_match
             )
@@ -170,7 +182,7 @@ class MonitoredStore:
     def begin_upload(
         self, key: str, metadata: Mapping[str, str] | None = None, *, part_bytes: int = PART_BYTES
     ) -> MonitoredUpload:
-        with self.calls.one():
+        with self.calls.one(_may_be_local=True):
             return MonitoredUpload(self.plain.begin_upload(key, metadata, part_bytes=part_bytes), self.calls)
 
     def get(self, key: str, start: int | None = None, stop: int | None = None, *, if_match: str | None = None) -> bytes:
@@ -203,11 +215,11 @@ class MonitoredStore:
             item = next(items, None)
         while item is not None:
             yield item
-            with self.calls.one():
+            with self.calls.one(_may_be_local=True):  # most items are from a page that has already arrived
                 item = next(items, None)
 
     def delete(self, keys: Sequence[str]) -> tuple[DeleteOutcome, ...]:
-        with self.calls.one():
+        with self.calls.one(_may_be_local=not keys):
             return self.plain.delete(keys)
 
     def list_uploads(self, prefix: str) -> Iterator[UploadInfo]:

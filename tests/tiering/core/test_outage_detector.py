@@ -10,7 +10,7 @@ from kit.fakes.clock import FakeClock
 from tierd.base._outage_log_filter import OutageLogFilter
 from tierd.base.errors import RemoteUnavailable
 from tierd.remote._http.endpoint_notice import EndpointNotice, describe_endpoint
-from tierd.remote.errors import AccessRefused, NotFound, SourceChanged
+from tierd.remote.errors import AccessRefused, NotFound, RequestRefused, SourceChanged
 from tierd.remote.memory_store import MemoryStore
 from tierd.remote.s3.error_mapping import map_error
 from tierd.remote.wrappers.availability import MonitoredStore
@@ -45,6 +45,31 @@ class Bucket:
         with suppress(RemoteUnavailable, NotFound):
             list(self.store.list("p/")) if listing else self.store.head(KEY)
         return self.detector.current(self.store.calls.silent_ms)
+
+
+def test_call_that_needs_no_request_does_not_end_an_outage():
+    bucket = Bucket()
+    store, empty, done = bucket.store, bucket.store.begin_upload("p/a"), bucket.store.begin_upload("p/b")
+    done.put_part(1, b"", crc32c=0)
+    done.complete()
+    store.put("p/c", b"", crc32c=0)
+    next(listing := store.list("p/"))
+    bucket.clock.advance(5_000)
+    assert store.calls.silent_ms == 0
+    outage = bucket.call(connection_error())
+    bucket.plain.before = lambda *_: None
+    store.begin_upload("p/d")
+    empty.put_part(1, b"", crc32c=0)
+    done.complete()
+    store.delete([])
+    assert len(list(listing)) == 1
+    store.calls.went_on(0)
+    for error in (SourceChanged("local"), RequestRefused(KEY, "InvalidBlobName", "not sent")):
+        with suppress(type(error)), store.calls.one():
+            raise error
+    assert (store.calls.silent_ms, bucket.detector.current()) == (1_000, outage)
+    assert outage is not None
+    assert bucket.call() is None
 
 
 def test_start_and_end_are_logged_once(caplog):

@@ -104,12 +104,16 @@ def test_sweep_reports_refusals_and_retries_them_on_request(tmp_path: Path) -> N
             (("p/tierd/probe-1",), "AccessDenied: locked", UNTIL_MS)
         ]
         assert {refused.where for refused in swept.refused} == {"codec-none-0", "the sweep"}
+        store.locked = (".log",)
+        again = await harness.tierer.sweeper.run(dry=False, retry=True)
+        assert (again.outcome, again.gone, [row.where for row in again.refused]) == (
+            Outcome.FAILED,
+            1,
+            ["codec-none-0"],
+        )
         store.locked = ()
         latest = await harness.tierer.sweeper.run(dry=False, retry=True)
-        assert (latest.outcome, latest.gone) == (Outcome.DONE, 1)
-        assert latest.refused == (), "the refused segments are due now"
-        await harness.tierer.retention.deleter.tick()
-        assert harness.objects() == set()
+        assert (latest.outcome, latest.refused, harness.objects()) == (Outcome.DONE, (), set())
         await harness.close()
 
     asyncio.run(work())

@@ -99,11 +99,9 @@ class RefusedDeletes:
                     found.append(_failure(refused, refused.where.rpartition("-")[0], part.partition))
             return found
 
-    def retry(self) -> None:
-        """Make all refused segments due now."""
+    def list_segments(self) -> list[CatalogSegment]:
         with self._lock:
-            for part in map(_parse_partition_id, self._parts):
-                self._catalog.mark_delete_started(*self._refused_rows(part))
+            return [row for part in map(_parse_partition_id, self._parts) for row in self._refused_rows(part)]
 
     def _summarize(self, part: PartitionId) -> RefusedDelete | None:
         record, rows = self._parts[str(part)], self._refused_rows(part)

@@ -98,7 +98,7 @@ class BaseTierer:
         self.commands = CopyAndEvictCommands(self.context, self.scheduler, self.retention, self.publisher)
         self.rotation = KeyRotation(self.context)
         self.gaps = GapManager(self.context, self.scheduler, self.publisher)
-        self.sweeper = Sweeper(self.context, self.retention.blocking_reason)
+        self.sweeper = Sweeper(self.context, self.retention.blocking_reason, self.retention.deleter.retry_refused)
         self.verifier = ScheduledVerifier(self.context, self._disk, self.recheck_range)
         self._tasks: set[asyncio.Task[None]] = set()
         self._pause_lock = asyncio.Lock()

@@ -81,6 +81,13 @@ class RemoteDeleter:
         finally:
             self._record_results(errors)
 
+    async def retry_refused(self) -> int:
+        """Repeat the refused deletes now, and return how many segments remain. Raises the bucket's errors."""
+        context = self._context
+        rows = without_kept(context.catalog, context.refusals.list_segments())
+        await context.bucket.transfers.for_each(_chunks(rows, BATCH), partial(self._delete, now_ms=context.now_ms()))
+        return len(without_kept(context.catalog, context.refusals.list_segments()))
+
     def due_partitions(self, now_ms: int) -> list[PartitionId]:
         """Return the partitions that have `deletable` segments."""
         return self._context.catalog.partitions_due_for_deletion(now_ms, DAY_MS)

@@ -2,7 +2,7 @@
 
 import asyncio
 import logging
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from itertools import chain, groupby
@@ -12,6 +12,7 @@ from tierd.archive.catalog.segment_lifecycle import CopyState
 from tierd.archive.catalog.segment_memory import reserve_for_segments
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import PartitionId, Uuid
+from tierd.base.text import counted
 from tierd.remote.errors import ClaimLost
 from tierd.remote.features.versioning import VersionedStore
 from tierd.remote.metadata.heads import load_head_as, read_head
@@ -56,9 +57,15 @@ class Sweeper:
     Runs on the event loop. The bucket is listed once, page by page; heads are read and batches deleted in parallel.
     """
 
-    def __init__(self, context: TiererContext, blocking_reason: Callable[[], str | None]) -> None:
+    def __init__(
+        self,
+        context: TiererContext,
+        blocking_reason: Callable[[], str | None],
+        retry_refused: Callable[[], Awaitable[int]],
+    ) -> None:
         self._context = context
         self._blocking_reason = blocking_reason
+        self._retry_refused = retry_refused
         self._lock = asyncio.Lock()
 
     async def tick(self) -> None:
@@ -72,19 +79,18 @@ class Sweeper:
             log.info("the scheduled sweep did not complete: %s", result.detail)
 
     async def run(self, *, dry: bool, purge: bool = False, retry: bool = False) -> SweepResult:
-        """Sweep now. *purge* also deletes noncurrent versions, and *retry* makes refused deletes due at once."""
+        """Sweep now. *purge* also deletes noncurrent versions, and *retry* repeats the refused deletes of segments."""
         if not await self._context.ownership.verify():
             return self._not_owned(SweepTally().result())
         if (reason := self._blocking_reason()) is not None:
             return SweepResult(outcome=Outcome.FAILED, detail=reason)
         async with self._lock:
-            if retry and not dry:
-                await asyncio.to_thread(self._context.refusals.retry)
-            return await self._run(dry=dry, purge=purge)
+            return await self._run(dry=dry, purge=purge, retry=retry and not dry)
 
-    async def _run(self, *, dry: bool, purge: bool) -> SweepResult:
+    async def _run(self, *, dry: bool, purge: bool, retry: bool) -> SweepResult:
         context, views, tally = self._context, dict(self._context.views), SweepTally()
         try:
+            refused = await self._retry_refused() if retry else 0
             await self._sweep_leftovers(views, tally, dry=dry)
             versions, version_bytes = await self._sweep_versions(views, tally, dry=dry, purge=purge)
         except ClaimLost:
@@ -96,6 +102,8 @@ class Sweeper:
         result = replace(tally.result(), versions=versions, version_bytes=version_bytes)
         if not dry:
             self._record_sweep(result, tally)
+        if refused and result.outcome is Outcome.DONE:
+            result = replace(result, outcome=Outcome.FAILED, detail=f"cannot delete {counted(refused, 'segment')}")
         return replace(result, refused=tuple(context.refusals.current()))
 
     async def _sweep_leftovers(self, views: Views, tally: SweepTally, *, dry: bool) -> None:

@@ -50,10 +50,16 @@ class Azure(Section):
     ] = None
 
 
+def read_variable(environ: Mapping[str, str], name: str) -> str:
+    """Return the value without surrounding quotes, which `docker --env-file` passes on."""
+    return environ.get(name, "").strip().strip("\"'")
+
+
 def read_account_url(environ: Mapping[str, str]) -> str | None:
-    """Return the account URL from the variables that the Azure CLI reads, if any. Raise ValueError."""
-    if url := environ.get("AZURE_STORAGE_SERVICE_ENDPOINT"):
+    """Return the account URL from the variables that the Azure CLI reads, or from a SAS URL. Raise ValueError."""
+    if url := read_variable(environ, "AZURE_STORAGE_SERVICE_ENDPOINT"):
         return AccountUrl().read(url)
-    if (name := environ.get("AZURE_STORAGE_ACCOUNT", "").strip()) and not re.fullmatch("[a-z0-9]{3,24}", name):
+    if (name := read_variable(environ, "AZURE_STORAGE_ACCOUNT")) and not re.fullmatch("[a-z0-9]{3,24}", name):
         raise ValueError("an account name has 3 to 24 lowercase letters and digits")
-    return f"https://{name}.blob.core.windows.net" if name else None
+    sas_url = re.match(r"https://\w+\.blob\.core\.[\w.]+", read_variable(environ, SAS_TOKEN))
+    return f"https://{name}.blob.core.windows.net" if name else sas_url[0] if sas_url else None

@@ -167,6 +167,8 @@ def _advise_on_azure_url(text: str) -> str | None:
     token = "a SAS token belongs in AZURE_STORAGE_SAS_TOKEN"  # noqa: S105
     if re.match(r"(?is)\s*az:.*\?", text):
         return f"an az:// URL takes no parameters; {token}"
+    if re.match(r"(?i)\s*https?://([\w-]+\.)*portal\.azure\.", text):
+        return "this is a page of the Azure portal: write az://CONTAINER/PREFIX/ and set remote.azure.account.url"
     if (url := _AZURE_URL.match(text)) is None:
         return None
     path = f"{url['container'] or ''}/{url['path'].strip('/')}".strip("/") or "CONTAINER/PREFIX"

@@ -16,10 +16,11 @@ import requests
 import urllib3
 from requests.adapters import HTTPAdapter
 
-from tierd.base.clock import Clock
+from tierd.base.clock import Clock, format_utc
+from tierd.base.errors import TierdError
 from tierd.config.urls import _ALTERED_BLOB_NAME
 from tierd.remote._azure.credentials import Account
-from tierd.remote._azure.error_mapping import describe_safely, map_error, redact
+from tierd.remote._azure.error_mapping import UnexplainedRefusal, describe_safely, map_error, redact
 from tierd.remote._azure.responses import API_VERSION
 from tierd.remote._http.connections import WatchdogMixin
 from tierd.remote._http.endpoint_notice import EndpointNotice
@@ -27,7 +28,7 @@ from tierd.remote._http.request_body import S3Body, body_size
 from tierd.remote._http.response_body import stream_body
 from tierd.remote._http.server_clock import ServerClock
 from tierd.remote._http.watchdog import Watchdog, extend_deadline
-from tierd.remote.errors import RemoteUnavailable, RequestRefused, RequestTimedOut
+from tierd.remote.errors import AccessRefused, NotFound, RemoteUnavailable, RequestRefused, RequestTimedOut
 from tierd.remote.transfer.adaptive_limit import MAX_CONCURRENCY
 from tierd.remote.transfer.concurrency import ConcurrencyLimiter
 from tierd.remote.wrappers.metering import UsageMeter
@@ -121,8 +122,7 @@ class BlobClient:
             self._notice.cancel()
             self.server_clock.saw(response.headers.get("Date"))
             if response.status_code >= 300:
-                code = response.headers.get("x-ms-error-code", "")
-                raise map_error(key, response.status_code, code, self.read_document(key, response))
+                raise self._explain(key, response, is_for_blob="restype" not in query)
             if "x-ms-request-id" not in response.headers:
                 raise RemoteUnavailable(f"{key}: the response is not Azure's; check the account URL and any proxy")
             if sent_bytes:
@@ -147,6 +147,16 @@ class BlobClient:
         self._watchdog.close()
         self._notice.cancel()
         self._adapter.close()
+
+    def _explain(self, key: str, response: requests.Response, *, is_for_blob: bool) -> TierdError:
+        code, expiry_ms = response.headers.get("x-ms-error-code", ""), self._account.expiry_ms
+        error = map_error(key, response.status_code, code, self.read_document(key, response))
+        if isinstance(error, AccessRefused) and expiry_ms and expiry_ms <= (self.server_clock.now_ms() or 0):
+            expired = f"the SAS token expired at {format_utc(expiry_ms)}"
+            return AccessRefused(f"{key}: {expired}: put a new one in {self._account.source}, and restart tierd")
+        if isinstance(error, NotFound) and not is_for_blob:
+            return UnexplainedRefusal(f"{key}: {self._account.url} is not an account URL: remove the container from it")
+        return error
 
     def _prepare(
         self, method: str, path: str, query: Mapping[str, str], headers: Mapping[str, str], body: Any

@@ -5,11 +5,12 @@ import threading
 from collections.abc import Mapping
 from concurrent.futures import Future, wait
 from dataclasses import dataclass, field
+from datetime import UTC, datetime
 from typing import Any
 from urllib.parse import parse_qsl, quote
 
 from tierd.base.errors import UsageError
-from tierd.config._azure import CONNECTION_STRING, SAS_TOKEN, AccountUrl, read_account_url
+from tierd.config._azure import CONNECTION_STRING, SAS_TOKEN, AccountUrl, read_account_url, read_variable
 from tierd.remote._azure.error_mapping import describe_safely
 from tierd.remote._azure.responses import API_VERSION
 from tierd.remote._http.retry import CredentialsUnavailable
@@ -28,6 +29,15 @@ class Account:
     policy: Any = field(default=None, repr=False)
     """The SDK's pipeline policy that adds the Authorization header, unless there is a SAS token."""
 
+    @property
+    def expiry_ms(self) -> int | None:
+        """The time at which the SAS token expires. None if there is no token, or a stored access policy has it."""
+        try:
+            expiry = datetime.fromisoformat(dict(parse_qsl(self.sas_query)).get("se", ""))
+        except ValueError:
+            return None
+        return int(expiry.replace(tzinfo=expiry.tzinfo or UTC).timestamp() * 1000)
+
     def authorize(self, method: str, url: str, headers: dict[str, str]) -> tuple[str, Mapping[str, str]]:
         """Return the URL and the headers with credentials. Raise CredentialsUnavailable."""
         if self.policy is None:
@@ -42,7 +52,7 @@ class Account:
 
 def find_account(configured_url: str | None, environ: Mapping[str, str], timeout_ms: int) -> Account:
     """Select the credentials without sending a request. Raise UsageError, or ImportError without the SDK."""
-    if text := environ.get(CONNECTION_STRING, "").strip():
+    if text := read_variable(environ, CONNECTION_STRING):
         account = _parse_connection_string(text)
         if configured_url not in (None, account.url):
             raise UsageError(
@@ -55,7 +65,7 @@ def find_account(configured_url: str | None, environ: Mapping[str, str], timeout
         raise UsageError(f"invalid AZURE_STORAGE_SERVICE_ENDPOINT or AZURE_STORAGE_ACCOUNT: {error}") from None
     if url is None:
         raise UsageError(f"az:// needs a storage account: set remote.azure.account.url or {CONNECTION_STRING}")
-    if token := environ.get(SAS_TOKEN, "").strip():
+    if token := read_variable(environ, SAS_TOKEN):
         return Account(url, SAS_TOKEN, _parse_sas_token(token, SAS_TOKEN))
     if not url.startswith("https:"):
         raise UsageError(f"cannot send an access token to {url} without TLS: use https, or set {SAS_TOKEN}")
@@ -72,16 +82,26 @@ def _parse_connection_string(text: str) -> Account:
         with BlobServiceClient.from_connection_string(text) as client:
             url, _, query = client.url.partition("?")
             token = "" if client.credential else _parse_sas_token(query, CONNECTION_STRING)
-            account = Account(AccountUrl().read(url), CONNECTION_STRING, token, client.credential)
+            account = Account(_read_endpoint(url), CONNECTION_STRING, token, client.credential)
         account.authorize("GET", account.url, {})  # fails if the key is not base64
     except (AzureError, ValueError):  # their messages can quote the string
         raise UsageError(f"{CONNECTION_STRING} is malformed: copy it again, and quote it in a shell") from None
     return account
 
 
+def _read_endpoint(url: str) -> str:
+    try:
+        return AccountUrl().read(url)
+    except ValueError as error:
+        raise UsageError(f"invalid BlobEndpoint in {CONNECTION_STRING}: {error}") from None
+
+
 def _parse_sas_token(text: str, variable: str) -> str:
-    """Return a query string in which `api-version` overrides the token's own version. A plus sign is literal."""
-    fields = dict(parse_qsl(text.removeprefix("?").replace("+", "%2B"))) | {"api-version": API_VERSION}
+    """Return a query string in which `api-version` overrides the token's own version.
+
+    *text* is a token or a URL with one. A plus sign is literal.
+    """
+    fields = dict(parse_qsl(text.rpartition("?")[2].replace("+", "%2B"))) | {"api-version": API_VERSION}
     if "sig" not in fields or not all(map(str.isalnum, fields.keys() - {"api-version"})):
         raise UsageError(f"{variable} has no usable key or SAS token: copy it again, and quote it in a shell")
     return "&".join(f"{name}={quote(value, safe='')}" for name, value in fields.items())

@@ -25,6 +25,8 @@ _SECRET = re.compile(r"(?i)(sig(?:=|%3D))[\w%+/=-]+|(?<!\S)\S+(?=@)")
 """The signature of a SAS token, or the credentials in the URL of a proxy."""
 _MESSAGE = re.compile(r"<(?:Message|HeaderName|QueryParameterName)>\s*([^<\r\n]*)")
 """Other lines and elements have the request id, and can repeat the request."""
+_CONNECTION = re.compile(r"<?\w+\(host='([^']*)', port=(\d+)\)(?: at \w+>)?")
+"""How urllib3 prints a connection."""
 _DENIED = (
     "AuthorizationPermissionMismatch",
     "AuthorizationResourceTypeMismatch",
@@ -34,6 +36,8 @@ _DENIED = (
 )
 _ABOUT_BLOB = ("Blob", "Block", "InvalidBlob", "InvalidRange", "Lease", "Metadata", "RequestBodyTooLarge", "Snapshots")
 """The beginnings of the codes that refuse a request because of the blob or its state."""
+
+_REMEDIES = {"LeaseIdMissing": "; break the blob's lease", "SnapshotsPresent": "; delete the blob's snapshots"}
 
 
 class UnexplainedRefusal(RemoteUnavailable):
@@ -46,12 +50,12 @@ def redact(text: str) -> str:
 
 def describe_safely(cause: object) -> str:
     """Return one line for an exception or a server's message, which may quote a URL with a SAS token."""
-    return printable(" ".join(redact(str(cause)).split()))
+    return printable(" ".join(_CONNECTION.sub(r"\1:\2", redact(str(cause))).split()))
 
 
 def map_error(key: str, status: int, code: str, body: bytes) -> TierdError:
     """*code* is the `x-ms-error-code` header, which a response from a proxy lacks."""
-    found = " ".join(_MESSAGE.findall(body.decode(errors="replace")))
+    found = " ".join(_MESSAGE.findall(body.decode(errors="replace"))).rstrip(". ")
     code, message = describe_safely(code or status), describe_safely(found or f"HTTP {status}")
     if code in ("BlobNotFound", "InvalidBlockList"):  # the blocks of an aborted upload no longer exist
         return NotFound(key, f"{code}: {message}")
@@ -60,7 +64,7 @@ def map_error(key: str, status: int, code: str, body: bytes) -> TierdError:
     if code in ("BlobArchived", "BlobBeingRehydrated"):
         return ObjectArchived(key, code, f"{message}; move it to an online tier with `az storage blob set-tier`")
     if code.startswith(_ABOUT_BLOB):
-        return RequestRefused(key, code, message)
+        return RequestRefused(key, code, message + _REMEDIES.get(code, ""))
     return _map_outage(f"{key}: {code}: {message}", status, code)
 
 

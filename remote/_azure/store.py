@@ -73,6 +73,7 @@ class AzureStore:
         timeout_ms, limiter = settings.request_timeout_ms, transfers.concurrency
         account = find_account(settings.azure.account_url, os.environ, timeout_ms)
         self.credential_source, self._endpoint_url = account.source, account.url
+        self.token_expiry_ms = account.expiry_ms
         self._container, self._clock, self._limits, self._transfers = container, clock, limits, transfers
         self._client = BlobClient(account, timeout_ms, clock, meter, limits, limiter)
         self._retrier = Retrier(RetryPolicy(limit_ms=RETRY_WINDOW_TIMEOUTS * timeout_ms), clock, limiter=limiter)

@@ -6,6 +6,7 @@ import pytest
 
 from kit.harnesses.cli import tierd
 from tierd.cli.common.environment_file import select_variables
+from tierd.config._azure import read_account_url
 from tierd.config.model import RemoteSettings
 from tierd.daemon.remote_binding import StoredRemote
 
@@ -23,6 +24,7 @@ LOCAL = "http://127.0.0.1:1/acct"
         (f"remote.url=https://acct.blob.core.windows.net/box/logs?{SAS}", f"{ADVICE}; a SAS token belongs in"),
         (f"remote.url=az://box/logs/?{SAS}", "belongs in AZURE_STORAGE_SAS_TOKEN"),
         ("remote.url=az://acct.blob.core.windows.net/box/", "the account belongs in remote.azure.account.url"),
+        ("remote.url=https://portal.azure.com/#view/x", "Azure portal: write az://"),
         ("remote.url=az://box/../other/", "ends with a period"),
         ("remote.url=AccountName=acct;AccountKey=hunter2==", "not a bucket URL"),
         (f"remote.azure.account.url=https://acct.blob.core.windows.net/?{SAS}", "belongs in AZURE_STORAGE_SAS_TOKEN"),
@@ -44,7 +46,7 @@ def test_wrong_location_gets_the_remedy_without_its_secret(setting, expected, ca
         ({"SERVICE_ENDPOINT": f"{LOCAL}?{SAS}"}, "belongs in AZURE_STORAGE_SAS_TOKEN"),
         ({"SERVICE_ENDPOINT": LOCAL}, "without TLS"),
         ({"SERVICE_ENDPOINT": LOCAL, "SAS_TOKEN": "sv=hunter2"}, "quote it in a shell"),
-        ({"SERVICE_ENDPOINT": LOCAL, "SAS_TOKEN": f"{LOCAL}?{SAS}"}, "no usable key or SAS token"),
+        ({"SERVICE_ENDPOINT": LOCAL, "SAS_TOKEN": f"{LOCAL}/hunter2"}, "no usable key or SAS token"),
     ],
 )
 def test_unusable_environment_is_a_usage_error(variables, expected, capsys, monkeypatch):
@@ -53,6 +55,11 @@ def test_unusable_environment_is_a_usage_error(variables, expected, capsys, monk
         monkeypatch.setenv(f"AZURE_STORAGE_{name}", value)
     ended = tierd(capsys, "ls", "--remote", "az://box/")
     assert (ended.code, expected in ended.err, "hunter2" in ended.err) == (2, True, False), ended
+
+
+def test_sas_url_names_the_account():
+    account = "https://acct.blob.core.windows.net"
+    assert read_account_url({"AZURE_STORAGE_SAS_TOKEN": f'"{account}/box?{SAS}"'}) == account
 
 
 def test_missing_extra_is_named(capsys, monkeypatch):

@@ -8,8 +8,8 @@ import pytest
 from tierd.base.errors import RemoteUnavailable
 from tierd.cli.commands.doctor import format_result
 from tierd.config.load import CommandLineOptions, load
-from tierd.config.topic_settings import GIB, MIB
-from tierd.doctor import bucket, disks, limits
+from tierd.config.topic_settings import DAY_MS, GIB, MIB
+from tierd.doctor import azure_checklist, bucket, disks, limits
 from tierd.doctor.directories import Directory, Role
 from tierd.doctor.kafka import KafkaProbes, judge_access
 from tierd.doctor.results import failed, passed
@@ -221,3 +221,7 @@ def test_terminal_lines_are_wrapped_but_commands_are_not():
     assert all(line.index(line.strip()) == 21 for line in others)
     assert [len(line) <= 80 for line in others] == [True, True, False]
     assert others[-1].strip() == f"-> {command}"
+
+
+def test_sas_token_warns_in_its_last_week():
+    assert [azure_checklist.judge_expiry(days * DAY_MS, 0).status for days in (6, 7)] == ["warn", "pass"]

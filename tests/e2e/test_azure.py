@@ -144,7 +144,8 @@ def test_sas_token_on_an_account_with_soft_delete(
         assert ([info.key for info in store.list("logs/t-")], list(store.list_uploads(""))) == (keys, [])
 
         diagnosis = doctor(capsys, *daemon.location_args)  # it finds the account in the state directory
-        assert diagnosis.problems == dict.fromkeys(("lifecycle", "soft delete", "immutability"), "unchecked")
+        unchecked = dict.fromkeys(("lifecycle", "soft delete", "immutability"), "unchecked")
+        assert diagnosis.problems == unchecked | {"sas token": "warn"}
         retained, unknown = remaining(command("erase", "t", "--yes", *daemon.location_args, code=1))
         assert retained[:2] == ("backups", True)
         assert retained[2].startswith("4 deleted objects can still be restored")
@@ -195,6 +196,7 @@ def test_doctor_reports_protection_and_missing_permissions(
         monkeypatch.setenv("AZURE_STORAGE_SAS_TOKEN", azurite_server.sas_token(container, permissions, hours=hours))
         diagnosis = doctor(capsys, *words)
         assert [name for name, status in diagnosis.problems.items() if status == "fail"] == [check], permissions
+        assert "immutability" not in diagnosis.text(check).partition("rwdl")[0]
         assert "s3" not in diagnosis.text(check).replace(url, "").lower()
     with azurite_server.client() as client:
         assert list(client.get_container_client(container).list_blob_names()) == []

@@ -6,7 +6,9 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING
 
+from tierd.base.clock import format_utc
 from tierd.config._modes import mode_of
+from tierd.config.topic_settings import DAY_MS
 from tierd.doctor.bucket import Remedies
 from tierd.doctor.results import NEEDS_WRITES, Result, blocked_by, failed, not_checked, passed, warned
 from tierd.doctor.server_checklist import ServerChecklist
@@ -32,6 +34,11 @@ _PROTECTION_REMEDIES = {
 }
 
 
+def judge_expiry(expiry_ms: int, now_ms: int) -> Result:
+    found = f"the SAS token expires at {format_utc(expiry_ms)}"
+    return warned(found, "restart tierd with a new one") if expiry_ms - now_ms < 7 * DAY_MS else passed(found)
+
+
 class AzureChecklist(ServerChecklist["AzureStore"]):
     _REMEDIES = Remedies(
         connection="check remote.url, remote.azure.account.url, and the network and proxy to the account",
@@ -48,6 +55,8 @@ class AzureChecklist(ServerChecklist["AzureStore"]):
 
     def _later_checks(self, check_owner: Callable[[Bucket], Result]) -> dict[str, Callable[[], Result]]:
         checks: dict[str, Callable[[], Result]] = {"lifecycle": lambda: _LIFECYCLE, "read": self._check_read}
+        if self._is_open and (expiry_ms := self._store.token_expiry_ms) is not None:
+            checks["sas token"] = lambda: judge_expiry(expiry_ms, self._clock.now_ms())
         if mode_of(self._settings).writes_bucket:
             checks["write"] = self._check_write
             checks |= {name: partial(self._check_protection, name) for name in _PROTECTION_REMEDIES}
@@ -81,7 +90,7 @@ class AzureChecklist(ServerChecklist["AzureStore"]):
             finally:
                 refusal = store.delete([key])[0].refused
         if refusal is not None:
-            return failed(f"cannot delete {key}: {refusal}", f"remove any immutability policy, and {_WRITER}")
+            return failed(f"cannot write and delete {key}: {refusal}", f"{_WRITER}; remove any immutability policy")
         return passed("writing and deleting blobs is allowed")
 
     def _check_protection(self, name: str) -> Result:

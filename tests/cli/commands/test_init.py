@@ -69,6 +69,13 @@ def test_watch_mode_asks_for_a_pin_limit_unless_one_is_given(init, tmp_path, bro
     assert (tmp_path / "other" / "tierd.toml").read_text().count('[topics."*"]') == 1
 
 
+def test_azure_asks_for_the_account_unless_one_is_given(init):
+    words = ("--dry-run", "--remote", "az://box/")
+    assert "Set remote.azure.account.url" in init(*words).out
+    given = init(*words, "--set=remote.azure.account.url=http://127.0.0.1:1/a")
+    assert (given.code, "Set remote.azure.account.url" in given.out) == (0, False)
+
+
 def test_options_are_written_with_absolute_paths(init, tmp_path):
     sets = [
         "retention.ms=30d",

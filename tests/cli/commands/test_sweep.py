@@ -95,3 +95,4 @@ def test_noncurrent_versions_and_refused_deletes_are_reported(
         output = tierd(capsys, "sweep", "--state", tmp_path / "p", "--purge-versions")
     assert requests[0]["purge"] is True
     assert "is not versioned" in output.out
+    assert "s3:" not in output.out

@@ -117,7 +117,7 @@ def test_sas_token_that_is_limited_or_expired(use_sas):
     with use_sas("rwl") as store:
         put(store, "k", b"data")
         assert "AuthorizationPermissionMismatch" in store.delete(["k"])[0].refused
-    with use_sas(hours=-1) as store, pytest.raises(AccessRefused, match="expiry") as caught:
+    with use_sas(hours=-1) as store, pytest.raises(AccessRefused, match="token expired at") as caught:
         store.delete(["k"])
     assert not caught.value.denied
 

@@ -38,11 +38,11 @@ def ok(body=b"", status=200, **headers):
     return respond
 
 
-def error(status, code):
+def error(status, code, **headers):
     def respond(exchange):
         exchange.read_body()
         body = f"<Error><Code>{code}</Code><Message>for {exchange.target}\nRequestId:1</Message></Error>"
-        exchange.respond(status, body.encode(), x_ms_error_code=code)
+        exchange.respond(status, body.encode(), x_ms_error_code=code, **headers)
 
     return respond
 
@@ -123,6 +123,49 @@ def test_error_names_the_rejected_header():
         "\ufeff<Error><Message>Not in the correct format.\nRequestId:1</Message><HeaderName>x-ms-version</HeaderName>"
     )
     assert "format. x-ms-version;" in str(map_error("k", 400, "InvalidHeaderValue", body.encode()))
+
+
+@pytest.mark.parametrize(
+    ("code", "remedy"), [("SnapshotsPresent", "delete the blob's"), ("LeaseIdMissing", "break"), ("Other", "check")]
+)
+def test_remedy_follows_the_message(code, remedy):
+    assert f"Refused; {remedy}" in str(map_error("k", 409, code, b"<Message>Refused.\nRequestId:1</Message>"))
+
+
+@pytest.mark.parametrize(
+    ("expiry", "is_expired"),
+    [("1994-11-06T08%3A49%3A00Z", True), ("1994-11-06", True), ("1995-01-01", False), ("x", False)],
+)
+def test_expired_token_is_named(server, monkeypatch, expiry, is_expired):
+    monkeypatch.setenv("AZURE_STORAGE_SAS_TOKEN", f"se={expiry}&sig=a")
+    server.default = error(403, "AuthorizationFailure", Date=DATE)
+    with closing(open_container("box")) as store, pytest.raises(errors.AccessRefused) as caught:
+        store.head("k")
+    assert [text in str(caught.value) for text in ("expired at 1994-11-06 0", "restart tierd")] == [is_expired] * 2
+
+
+@pytest.mark.parametrize(
+    ("variable", "text"),
+    [
+        ("SAS_TOKEN", '"sp=rl&sig=a"'),
+        ("SAS_TOKEN", "'{}/box?sp=rl&sig=a'"),
+        ("CONNECTION_STRING", '"BlobEndpoint={};SharedAccessSignature=sp=rl&sig=a"'),
+    ],
+)
+def test_quoted_credentials_and_sas_url_are_accepted(server, monkeypatch, variable, text):
+    if variable == "CONNECTION_STRING":
+        pytest.importorskip("azure.storage.blob", reason="needs the extra `azure`")
+    monkeypatch.setenv(f"AZURE_STORAGE_{variable}", text.format(f"{server.endpoint}/account"))
+    server.default = ok()
+    with closing(open_container("box")) as store:
+        store.head("k")
+    assert query_of(server.exchanges[0]).items() > {("sp", "rl"), ("sig", "a")}
+
+
+def test_account_url_with_a_container_is_named(server, store):
+    server.default = error(404, "BlobNotFound")
+    with pytest.raises(errors.RemoteUnavailable, match="/account is not an account URL"):
+        list(store.list(""))
 
 
 def test_listing_continues_after_empty_pages_and_retries_a_throttled_one(server, store):
@@ -311,6 +354,7 @@ def test_secret_reaches_no_error_and_no_log(server, fault, caplog, monkeypatch):
     with closing(open_container("box")) as store, pytest.raises(errors.RemoteUnavailable) as caught:
         store.get("k")
     assert SIGNATURE not in "".join(traceback.format_exception(caught.value)) + caplog.text
+    assert "Connection(" not in str(caught.value)
 
 
 def test_process_loads_nothing_of_aws(server):

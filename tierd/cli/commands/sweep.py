@@ -52,7 +52,7 @@ def _print_report(result: Mapping[str, Any], *, dry_run: bool, purge: bool) -> N
         summary = f"{counted(result['versions'], 'noncurrent version')}, {size(result['version_bytes'])}"
         click.echo(f"the bucket holds {summary}: delete them with --purge-versions")
     if purge and result["versions"] is None:
-        click.echo("the bucket is not versioned, is not in S3, or denies s3:GetBucketVersioning: no version was purged")
+        click.echo("no version was purged: the bucket is not in S3, is not versioned, or denies reading that setting")
     for refusal in result["delete_refused"]:
         click.echo(format_refused_delete(refusal), err=True)
     if result["detail"]:

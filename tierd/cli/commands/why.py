@@ -23,7 +23,7 @@ _MESSAGES = {
     "remote": ("are still in the bucket", "nothing is in the bucket"),
 }
 """For each question: the state of the affected offsets, and the message if there are none."""
-_OUTAGE_REMEDY = "check the server, the network and the credentials; tierd continues by itself once the bucket is back"
+_OUTAGE_REMEDY = "check the server, the network and the credentials; tierd resumes unless the reason asks for a restart"
 
 
 @click.command("why", epilog="Example: tierd why orders-0 --data data --local")

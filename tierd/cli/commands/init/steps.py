@@ -37,6 +37,8 @@ def remaining_steps(plan: Plan) -> list[Step]:
     steps = [step(f"Give user {unit.user} its directories and files.", *_prepare_files(plan))]
     if url.startswith(("s3:", "az:")):
         steps.append(step(f"Create the bucket of {url}, and put its credentials in {plan.environment_file.path}."))
+    if url.startswith("az:") and plan.settings.remote.azure.account_url is None:
+        steps.append(step(f"Set remote.azure.account.url in {unit.config}, unless you use a connection string."))
     if plan.settings.is_watch and "pin_max_bytes" not in plan.settings.watch.model_fields_set:
         choice = "without a limit, pins can fill Kafka's disk during a bucket outage; with one, records can be lost"
         steps.append(step(f"Choose watch.pin.max.bytes in {unit.config}: {choice}."))

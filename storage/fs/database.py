@@ -1,15 +1,17 @@
 """Opens and migrates tierd's SQLite databases, and translates SQLite errors."""
 
 import errno
+import mmap
 import os
 import sqlite3
 from collections.abc import Iterator, Sequence
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import NamedTuple
 
 from tierd.base.errors import DiskFull, StartRefused, TierdError
 from tierd.config.file_access import advise_on_denied_access, stat_nearest
+from tierd.config.state_files import CACHE
 from tierd.storage.fs import ballast
 
 _CORRUPT_CODES = frozenset({sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB})
@@ -39,8 +41,15 @@ def open_database(
     """Open or create *path* in WAL mode with durable commits. Any thread may use it under the caller's lock.
 
     Each of *steps* migrates the schema by one version. Raises DatabaseDamaged, DiskFull, OSError, and StartRefused if
-    the schema is newer, another process has locked the file, or access is denied.
+    the schema is newer, another process has locked the file, or access is denied. On a full disk, it first deletes the
+    ballast and the read cache next to *path*.
     """
+    if path.name != ":memory:" and ballast.is_full(path.parent):
+        ballast.release(path.parent)
+        for cached in path.parent.glob(f"{CACHE}/*"):
+            with suppress(OSError):
+                cached.unlink()
+        _require_mappable(path)
     with translate_errors(path, opening=True):
         db = sqlite3.connect(path, timeout=BUSY_TIMEOUT_S, isolation_level=None, check_same_thread=False)
         try:
@@ -57,15 +66,27 @@ def open_database(
 def open_read_only(path: Path) -> Iterator[sqlite3.Connection]:
     """Open an existing database for a few short queries, without migrating it or creating a file.
 
-    Raises DatabaseDamaged, OSError, and StartRefused if access is denied.
+    Raises DatabaseDamaged, DiskFull, OSError, and StartRefused if access is denied.
     """
     # A read-only connection would create missing WAL files and leave them behind. Without them, there is no writer.
     mode = "mode=ro" if path.with_name(f"{path.name}-wal").exists() else "immutable=1"
+    if mode == "mode=ro":
+        _require_mappable(path)
     try:
         with closing(sqlite3.connect(f"{path.absolute().as_uri()}?{mode}", timeout=BUSY_TIMEOUT_S, uri=True)) as db:
             yield db
     except sqlite3.Error as error:
         raise _translate(path, error, opening=True) or error from error
+
+
+def _require_mappable(path: Path) -> None:
+    """Raise DiskFull where SQLite would die of SIGBUS: it allocates only one block per page of its mapped file."""
+    if os.statvfs(path.parent).f_frsize < mmap.PAGESIZE and ballast.is_full(path.parent):
+        raise _disk_full(path, os.strerror(errno.ENOSPC))
+
+
+def _disk_full(path: Path, cause: object) -> DiskFull:
+    return DiskFull(f"cannot write {path} ({cause}); free space on this file system")
 
 
 def read_schema_version(db: sqlite3.Connection, path: Path, steps: Sequence[str], what: str) -> int:
@@ -132,7 +153,7 @@ def translate_errors(path: Path, *, opening: bool = False) -> Iterator[None]:
 def _translate(path: Path, error: sqlite3.Error, opening: bool) -> TierdError | OSError | None:
     code = getattr(error, "sqlite_errorcode", sqlite3.SQLITE_OK) & 0xFF  # the primary result code
     if code == sqlite3.SQLITE_FULL or (code in _DISK_CODES and ballast.is_full(path.parent)):
-        return DiskFull(f"cannot write {path} ({error}); free space on this file system")
+        return _disk_full(path, error)
     if code in _CORRUPT_CODES or (opening and code == sqlite3.SQLITE_ERROR):  # the tables belong to another program
         return DatabaseDamaged(f"{path} cannot be read ({error})")
     if code in _LOCKED_CODES:

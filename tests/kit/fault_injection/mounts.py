@@ -59,13 +59,13 @@ class Ext4:
 
 
 @contextmanager
-def ext4(path: Path, size_bytes: int = 48 << 20) -> Iterator[Ext4]:
+def ext4(path: Path, size_bytes: int = 48 << 20, *mkfs_options: str) -> Iterator[Ext4]:
     """Mount a new file system at *path*. Its image file is next to *path*."""
     image = path.with_name(path.name + ".ext4")
     image.parent.mkdir(parents=True, exist_ok=True)
     with image.open("wb") as file:
         file.truncate(size_bytes)
-    _run("mkfs.ext4", "-q", "-m", "0", image)
+    _run("mkfs.ext4", "-q", "-m", "0", *mkfs_options, image)
     disk = Ext4(image, path)
     disk.mount()
     try:

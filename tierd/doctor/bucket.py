@@ -166,8 +166,9 @@ def _require_own_claim(bucket: Bucket, state: StoredState, found: Archive | None
         require_no_mirror(bucket, made)
     if newest is not None:
         holder = select_holder(state.holder, _read_directory_ids(state.settings.data_dirs))
-        if holder is None or claims.is_foreign(newest, new_identity(*holder).holder):
-            raise foreign_claim_error(bucket, newest, has_partitions=has_partitions)
+        own = None if holder is None else new_identity(*holder).holder
+        if own is None or claims.is_foreign(newest, own):
+            raise foreign_claim_error(bucket, newest, own, has_partitions=has_partitions)
     if state.archive_id is None and not has_partitions:
         require_no_archive(bucket, found)
 

@@ -147,6 +147,23 @@ def test_pending_claim_is_lost_if_another_run_claims_first(tmp_path: Path) -> No
     asyncio.run(run())
 
 
+@pytest.mark.parametrize(
+    ("inode", "text"), [(1, "host has changed: .* host-a.* keep that host's name .*--take-over"), (2, "another data")]
+)
+def test_refusal_distinguishes_a_changed_host_from_a_copy(tmp_path: Path, inode: int, text: str) -> None:
+    async def run() -> None:
+        clock, identity = FakeClock(), run_identity()
+        store = MemoryStore(clock)
+        first, _ = await copied(tmp_path, store, clock)
+        await first.close()
+        moved = TiererHarness(tmp_path, store, clock)
+        with pytest.raises(StartRefused, match=text):
+            await moved.open(replace(identity, holder=replace(identity.holder, machine_id="new", inode=inode)))
+        await moved.close()
+
+    asyncio.run(run())
+
+
 def test_fenced_owner_writes_no_head(tmp_path: Path) -> None:
     async def run() -> None:
         clock = FakeClock()

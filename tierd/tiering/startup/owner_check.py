@@ -8,7 +8,7 @@ from tierd.archive.listing.folders import list_topics
 from tierd.base.errors import StartRefused
 from tierd.remote.metadata import claims
 from tierd.remote.metadata.archive_id import ARCHIVE, Archive
-from tierd.remote.metadata.claims import OwnerClaim
+from tierd.remote.metadata.claims import ClaimHolder, OwnerClaim
 from tierd.remote.status.failures import printable
 from tierd.remote.store_factory import Bucket
 from tierd.tiering.model.options import OpenRequest
@@ -93,14 +93,22 @@ def check_owner(bucket: Bucket, newest: OwnerClaim | None, request: OpenRequest,
     if request.is_import:
         raise StartRefused(f"{bucket.url} is claimed by another owner: {newest.describe()}; {_IMPORT_HINT}")
     if not request.recover:
-        raise foreign_claim_error(bucket, newest, has_partitions=bool(request.views))
+        raise foreign_claim_error(bucket, newest, request.identity.holder, has_partitions=bool(request.views))
     if request.only_if_owner_idle:
         _refuse_if_alive(bucket, newest, server_ms)
     log.warning("taking over the archive", extra={"url": bucket.url, "previous_owner": newest.describe()})
 
 
-def foreign_claim_error(bucket: Bucket, newest: OwnerClaim, *, has_partitions: bool) -> StartRefused:
-    """Return the error of a normal startup that finds the claim of another data directory."""
+def foreign_claim_error(
+    bucket: Bucket, newest: OwnerClaim, holder: ClaimHolder | None, *, has_partitions: bool
+) -> StartRefused:
+    """Return the error of a normal startup as *holder* that finds the claim of another data directory or host."""
+    if holder is not None and replace(holder, machine_id=newest.holder.machine_id) == newest.holder:
+        return StartRefused(
+            f"{bucket.url} is claimed by this data directory, but its host has changed: {newest.describe()}; keep "
+            "that host's name (or its /etc/machine-id, if it had one), or stop the tierd there and run "
+            "`tierd serve --take-over` once"
+        )
     return StartRefused(
         f"{bucket.url} is claimed by another data directory: {newest.describe()}; start that one, or"
         f" {_TAKEOVER_HINT if has_partitions else _RECOVERY_HINT}"

@@ -13,6 +13,7 @@ from kit.fault_injection import mounts
 from kit.fault_injection.tcp_proxy import TcpProxy
 from kit.harnesses.bucket import META, BucketFixture
 from kit.harnesses.daemon_ops import until
+from tierd.archive.segments.segment_objects import IndexKind
 from tierd.config.topic_settings import MIB
 
 pytestmark = pytest.mark.e2e
@@ -38,6 +39,18 @@ def test_low_space_evicts_uploaded_segments_early(tmp_path: Path, remote_bucket:
         assert read_all(client, "t", 0, end) == list(range(end))
         (note,) = [note for note in daemon.status()["bucket"]["notes"] if str(disk) in note]
         assert "evicting uploaded segments early" in note
+
+
+@pytest.mark.parametrize("data", ["disk/data", "elsewhere"])
+def test_read_cache_shrinks_for_the_thresholds_of_its_file_system(tmp_path: Path, data: str) -> None:
+    options = sets(tierd_disk_reserve_bytes="1MiB", tierd_disk_evict_bytes="64MiB")
+    options += ["--remote", f"file:{tmp_path}/bucket"]
+    (tmp_path / "bucket").mkdir()
+    with mounts.small_disk(tmp_path / "disk", 64 * MIB) as disk:
+        (cached := disk / "state" / "cache" / f"a.{IndexKind.OFFSET}").parent.mkdir(parents=True)
+        cached.write_bytes(bytes(40 * MIB))
+        with tierd(tmp_path / data, state=disk / "state", extra=options):
+            assert cached.exists() == (data == "elsewhere")
 
 
 def breakable(

@@ -9,6 +9,7 @@
 """
 
 import asyncio
+from collections import deque
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
@@ -186,4 +187,13 @@ def _open_reader(
         bucket.store, catalog, cache, process.clock, read_options, bucket.ring, is_skippable_gap, bucket.transfers
     )
     process.cleanup.push_async_callback(reader.close)
+    process.spawn(_fit_cache_periodically(process, options, reader))
     return reader
+
+
+async def _fit_cache_periodically(process: TiererProcess, options: TiererOptions, reader: RemoteReader) -> None:
+    latest = deque([options], maxlen=1)
+    process.reconfigure_hooks.append(latest.append)
+    while True:
+        await reader.fit_cache(lambda: process.disk.free_bytes(options.state_dir) - latest[0].cache_headroom_bytes)
+        await asyncio.sleep(options.disk_space_poll_ms / 1000)

@@ -7,8 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from kit.builders.remote_log import run
+from kit.builders.remote_log import SMALL, read_all, reader_of, run, synthetic
 from tierd.base.errors import DiskFull
+from tierd.tiering.remote_reads import disk_cache
 from tierd.tiering.remote_reads.disk_cache import CacheFile, DiskCache
 
 
@@ -97,3 +98,28 @@ def test_files_of_an_earlier_run_are_listed_oldest_first(tmp_path: Path) -> None
     (tmp_path / "half.tmp").write_bytes(b"")
     assert list(cache.existing_files()) == [("c", 3), ("a", 3), ("b", 3)]
     assert not (tmp_path / "half.tmp").exists()
+
+
+def test_cache_gives_way_to_a_full_disk_and_reads_continue(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(disk_cache, "MIN_BYTES", 2000)
+    log = synthetic(4, 20)
+
+    def cached_bytes() -> int:
+        return sum(file.stat().st_size for file in tmp_path.iterdir())
+
+    async def work() -> None:
+        async with reader_of(log, tmp_path) as reader:
+            expected = await read_all(reader, 0, 3000)
+            full_bytes = cached_bytes()
+            for _ in range(2):
+                await reader.fit_cache(lambda: full_bytes // 2 - cached_bytes())
+            assert full_bytes // 3 < cached_bytes() <= full_bytes // 2
+            await reader.fit_cache(lambda: -full_bytes)
+            for data in await asyncio.gather(*(read_all(reader, offset, 3000) for offset in range(0, log.end, 30))):
+                assert data
+                assert expected.endswith(data)
+            assert reader._cache.used_bytes <= 2000
+            await reader.fit_cache(lambda: 1 << 40)
+            assert reader._cache.budget_bytes == SMALL.cache_bytes
+
+    run(work)

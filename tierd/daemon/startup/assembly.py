@@ -22,6 +22,7 @@ from tierd.broker.topics.archive_mode import ArchivedTopics, remote_only_log_fac
 from tierd.broker.topics.watch_mode import WatchedTopics
 from tierd.broker.transactions.producer_ids import skip_earlier_ids
 from tierd.config._modes import mode_of
+from tierd.config.file_access import stat_nearest
 from tierd.config.model import Settings
 from tierd.config.state_files import CATALOG, REGISTRY, SET_ASIDE
 from tierd.daemon import registry_state, remote_binding
@@ -386,10 +387,19 @@ def tierer_options(settings: Settings, running: TiererOptions | None = None) -> 
         delete_interval_ms=settings.retention_check_ms,
         disk_evict_bytes=settings.disk_evict_bytes,
         disk_drop_bytes=settings.disk_drop_bytes,
+        cache_headroom_bytes=_cache_headroom_bytes(settings),
         topics=settings.topic_defaults,
         watch=watch or (watch_options(settings.watch) if mode.reads_broker_files else None),
         mirror=mirror or (mirror_options(settings.mirror) if mode.mirrors_cluster else None),
     )
+
+
+def _cache_headroom_bytes(settings: Settings) -> int:
+    """Return twice the highest threshold on the read cache's file system, so that the cache triggers none of them."""
+    limits: list[int | None] = [settings.disk_reserve_bytes]
+    if stat_nearest(settings.state_dir)[1].st_dev in {stat_nearest(path)[1].st_dev for path in settings.data_dirs}:
+        limits += [settings.disk_evict_bytes, settings.disk_slow_bytes, settings.disk_drop_bytes]
+    return 2 * max(limit or 0 for limit in limits)
 
 
 def _build_broker(storage: LocalStorage, partitions: PartitionManager, tierer: TiererClient | None) -> Broker:

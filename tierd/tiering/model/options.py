@@ -54,6 +54,8 @@ class TiererOptions:
     """Below this much free space, uploaded segments are evicted without waiting for local retention."""
     disk_drop_bytes: int | None = None
     """Below this much free space, even segments that were never uploaded are deleted and recorded as gaps."""
+    cache_headroom_bytes: int = 0
+    """The read cache shrinks to leave this much space free."""
     disk_space_poll_ms: int = 5_000
     topics: TopicDefaults = field(default_factory=lambda: TopicDefaults(tiering=True))
     """Topic settings in watch mode. In own mode the broker sends them with each partition."""

@@ -22,6 +22,8 @@ from tierd.base.errors import DiskFull
 
 log = logging.getLogger(__name__)
 
+MIN_BYTES = 32 << 20
+"""A lack of disk space does not shrink the cache below this size."""
 _TMP = ".tmp"
 _DISK_FULL_ERRNOS = frozenset({errno.ENOSPC, errno.EDQUOT})
 
@@ -75,7 +77,7 @@ class DiskCache:
     def __init__(self, directory: Path, budget_bytes: int, max_open: int) -> None:
         self.directory = directory
         self._folder = str(directory)
-        self._budget_bytes = budget_bytes
+        self._max_bytes = self.budget_bytes = budget_bytes
         self._max_open = max_open
         self._files: dict[str, CacheFile] = {}
         self._idle: OrderedDict[CacheFile, None] = OrderedDict()
@@ -94,6 +96,11 @@ class DiskCache:
                 os.unlink(entry.path)
             else:
                 yield entry.name, stat.st_size
+
+    def resize(self, spare_bytes: int) -> None:
+        """Limit the cache to its current size plus *spare_bytes*, which is negative if it must free disk space."""
+        self.budget_bytes = min(self._max_bytes, max(MIN_BYTES, self.used_bytes + spare_bytes))
+        self._evict_for(0)
 
     def path(self, name: str) -> Path:
         return self.directory / name
@@ -190,11 +197,14 @@ class DiskCache:
         """Reserve *size_bytes* for a download. Call `unreserve` just before `add`.
 
         If files in use leave too little space, wait for a release, or return False if *wait* is false. A file larger
-        than the whole cache is admitted when the cache is empty.
+        than the whole cache is admitted when the cache is empty. Only the configured size makes a caller wait: in a
+        shrunken cache, waiters would keep evicting each other's downloads before they are read.
         """
         while not self._evict_for(size_bytes) and self.used_bytes:
             if not wait:
                 return False
+            if self.used_bytes + size_bytes <= self._max_bytes:
+                break
             await self._wait_for_release()
         self.used_bytes += size_bytes
         return True
@@ -231,7 +241,7 @@ class DiskCache:
         return f"{self._folder}/{next(self._numbers)}{_TMP}"
 
     def _evict_for(self, size_bytes: int, spare: CacheFile | None = None) -> bool:
-        while self.used_bytes + size_bytes > self._budget_bytes:
+        while self.used_bytes + size_bytes > self.budget_bytes:
             oldest = next(iter(self._idle), None)
             if oldest is None or oldest is spare:
                 return False

@@ -173,6 +173,14 @@ class RemoteReader:
             self.forget(segment_id)
         await self._cache.wait_for_unlinks()
 
+    async def fit_cache(self, measure_spare_bytes: Callable[[], int]) -> None:
+        """Resize the cache to the free disk space that it may use. See `DiskCache.resize`."""
+        await self._cache.wait_for_unlinks()
+        try:
+            self._cache.resize(measure_spare_bytes())
+        except OSError as error:
+            log.warning("cannot determine free disk space: %s", error, extra={"directory": str(self._cache.directory)})
+
     def invalidate_partition(self, part: PartitionId) -> None:
         """Invalidate cached metadata after the partition's segments changed other than by appending."""
         self._txn_segments.forget(part)
@@ -354,7 +362,7 @@ class RemoteReader:
     def _read_ahead(self, stream: ReadStream, stop: int, *, load_indexes: bool = True) -> None:
         options = self._options
         active = self._streams.count_active(self._clock.monotonic_ms())
-        share_bytes = window_bytes(options.read_ahead * options.range_bytes, options.cache_bytes, active)
+        share_bytes = window_bytes(options.read_ahead * options.range_bytes, self._cache.budget_bytes, active)
         size = size_read_ahead(stream.history, share_bytes, options.range_bytes, active)
         chain = islice(self._chain(stream.segment, stop), MAX_PLANNED_SEGMENTS)
         try:

@@ -3,6 +3,7 @@ apiVersion: v1
 kind: Service
 metadata:
   name: tierd
+  labels: {app: tierd}
 spec:
   clusterIP: None
   selector: {app: tierd}

@@ -34,6 +34,7 @@ def test_probes_reach_the_http_port_and_records_are_not_exposed():
     probed = {ports[CONTAINER[kind]["httpGet"]["port"]] for kind in ("startupProbe", "livenessProbe")}
     assert probed == {port["port"] for port in SERVICE["spec"]["ports"]} == {settings.http.address.port}
     assert STATEFUL_SET["spec"]["serviceName"] == SERVICE["metadata"]["name"]
+    assert SERVICE["metadata"]["labels"] == SERVICE["spec"]["selector"]
 
 
 def test_variables_of_the_manual_open_the_listener():

@@ -43,7 +43,10 @@ def test_nodes_are_upgraded_one_at_a_time(tmp_path):
             sent.extend(traffic.stream("t", len(sent), len(sent) + RECORDS, 1000))
             traffic.produce_confluent(kafka.bootstrap, "t", sent[-RECORDS:], **{"batch.size": 8000})
             until("it is copied", lambda: tierds[node].run_command("copy", "--wait", expect=None).returncode == 0)
+            # A change of the end offsets adds a snapshot, and its writer may prune all but the newest ten.
+            newest = archived.backdate()[-8:]
             tierds[node].run_command("sweep")
+            assert set(newest) <= set(archived.files())
 
         def commit_and_wait(offset):
             commit(kafka.bootstrap, "g", {"t": offset})
@@ -59,10 +62,8 @@ def test_nodes_are_upgraded_one_at_a_time(tmp_path):
                 tierds[node].env = {}
                 tierds[node].start()
                 commit_and_wait(node)
-                files = archived.backdate()
                 archive_on(node)
                 archive_on(1)
-                assert archived.files() == files
                 tierds[1].run_command("verify", "--deep")
             for node, broker in kafka.nodes.items():  # one of them is the group's coordinator
                 broker.kill()
@@ -70,9 +71,9 @@ def test_nodes_are_upgraded_one_at_a_time(tmp_path):
                 broker.start()
                 until("it is in sync", lambda: kafka.is_fully_replicated("t"), timeout_s=180)
             listed = list_snapshots(archived.bucket.store, archived.bucket.keys, KafkaSeries.GROUPS)
-            assert all(
-                file.offsets.groups for file in read_snapshots(archived.bucket.store, listed, parse_kafka_groups)
-            )
+            files = read_snapshots(archived.bucket.store, listed, parse_kafka_groups)
+            has_group = [bool(file.offsets.groups) for file in files]
+            assert has_group == sorted(has_group, reverse=True)  # only those before the first commit lack it
             for node in (1, 2):
                 tierds[node].kill()
                 commit_and_wait(10 + node)

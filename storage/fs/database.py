@@ -5,13 +5,12 @@ import mmap
 import os
 import sqlite3
 from collections.abc import Iterator, Sequence
-from contextlib import closing, contextmanager, suppress
+from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import NamedTuple
 
 from tierd.base.errors import DiskFull, StartRefused, TierdError
 from tierd.config.file_access import advise_on_denied_access, stat_nearest
-from tierd.config.state_files import CACHE
 from tierd.storage.fs import ballast
 
 _CORRUPT_CODES = frozenset({sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB})
@@ -41,14 +40,11 @@ def open_database(
     """Open or create *path* in WAL mode with durable commits. Any thread may use it under the caller's lock.
 
     Each of *steps* migrates the schema by one version. Raises DatabaseDamaged, DiskFull, OSError, and StartRefused if
-    the schema is newer, another process has locked the file, or access is denied. On a full disk, it first deletes the
-    ballast and the read cache next to *path*.
+    the schema is newer, another process has locked the file, or access is denied. On a full disk, it first releases
+    the ballast next to *path*.
     """
     if path.name != ":memory:" and ballast.is_full(path.parent):
         ballast.release(path.parent)
-        for cached in path.parent.glob(f"{CACHE}/*"):
-            with suppress(OSError):
-                cached.unlink()
         _require_mappable(path)
     with translate_errors(path, opening=True):
         db = sqlite3.connect(path, timeout=BUSY_TIMEOUT_S, isolation_level=None, check_same_thread=False)

@@ -11,7 +11,7 @@ from kit.fault_injection import mounts
 from tierd.archive.catalog.catalog import Catalog
 from tierd.base.errors import DiskFull, StartRefused
 from tierd.broker.partitions.registry import Registry
-from tierd.config.state_files import BALLAST, CACHE
+from tierd.config.state_files import BALLAST
 from tierd.config.topic_settings import MIB
 from tierd.storage.fs import ballast, database
 from tierd.storage.fs.database import DatabaseDamaged, open_database, open_read_only, quarantine_database, transaction
@@ -64,7 +64,7 @@ def test_full_disk_raises_disk_full_and_releases_the_ballast(disk: Path) -> None
     again.close()
 
 
-def test_full_disk_with_small_blocks_frees_the_read_cache_or_raises_disk_full(tmp_path: Path) -> None:
+def test_full_disk_with_small_blocks_releases_the_ballast_or_raises_disk_full(tmp_path: Path) -> None:
     """Without the check, SQLite dies of SIGBUS when it maps the shared memory file that a killed process left."""
     with mounts.ext4(tmp_path / "disk", 8 * MIB, "-b", "1024") as disk:
         path, db = disk.path / NAME, open_database(tmp_path / NAME, STEPS, "test")
@@ -73,13 +73,12 @@ def test_full_disk_with_small_blocks_frees_the_read_cache_or_raises_disk_full(tm
             shutil.copy(file, disk.path)
         db.close()
         path.with_name(f"{NAME}-shm").write_bytes(bytes(16 << 10))  # too small for the 32 KiB that SQLite maps
-        (disk.path / CACHE).mkdir()
         filler = mounts.fill(disk.path)
         with pytest.raises(DiskFull, match=r"cannot write .*; free space on this file system"):
             open_database(path, STEPS, "test")
         with pytest.raises(DiskFull), open_read_only(path):
             pass
-        filler.rename(disk.path / CACHE / "extent")
+        filler.rename(disk.path / BALLAST)
         db = open_database(path, STEPS, "test")
         assert rows(db) == [1]
         db.close()

@@ -104,6 +104,25 @@ async def _wait_until_idle(reader: RemoteReader) -> None:
         await asyncio.gather(*in_flight, return_exceptions=True)
 
 
+@pytest.mark.parametrize("cache_bytes", [1, 2500])
+def test_readers_of_a_full_cache_do_not_evict_each_others_downloads(tmp_path: Path, cache_bytes: int) -> None:
+    log = synthetic(8, 4)
+
+    async def read(reader: RemoteReader, offset: int) -> None:
+        found = await reader.read(PART, offset, max_bytes=1, stop=FAR, committed=False)
+        assert content(found) == log.expected(offset, 1)
+
+    async def work() -> None:
+        async with reader_of(log, tmp_path, replace(SMALL, cache_bytes=cache_bytes)) as reader:
+            abandoned = asyncio.create_task(read(reader, 0))
+            await asyncio.sleep(0)
+            abandoned.cancel()
+            await asyncio.gather(*(read(reader, segment.base) for segment in log.rows.segments[1:]))
+
+    run(work)
+    assert sorted(log.gets) == sorted(segment.log_key for segment in log.rows.segments)
+
+
 def test_corrupt_batches_are_never_returned(tmp_path: Path) -> None:
     log, rng = synthetic(2, 40), random.Random(7)
     for segment in log.rows.segments:

@@ -101,6 +101,7 @@ class DiskCache:
         """Limit the cache to its current size plus *spare_bytes*, which is negative if it must free disk space."""
         self.budget_bytes = min(self._max_bytes, max(MIN_BYTES, self.used_bytes + spare_bytes))
         self._evict_for(0)
+        self._wake()
 
     def path(self, name: str) -> Path:
         return self.directory / name
@@ -146,6 +147,16 @@ class DiskCache:
         self.used_bytes += size_bytes
         self._evict_for(0, spare=file)
         return file
+
+    def protect(self, file: CacheFile) -> None:
+        """Exempt *file* from eviction until `unprotect` or the release of its last reference."""
+        self._idle.pop(file, None)
+
+    def unprotect(self, file: CacheFile) -> None:
+        """Allow the eviction of *file*. It stays cached until the caller's next await."""
+        if not file.references and not file.dropped:
+            self._idle[file] = None
+            self._wake()
 
     def get(self, name: str) -> CacheFile | None:
         return self._files.get(name)
@@ -197,14 +208,11 @@ class DiskCache:
         """Reserve *size_bytes* for a download. Call `unreserve` just before `add`.
 
         If files in use leave too little space, wait for a release, or return False if *wait* is false. A file larger
-        than the whole cache is admitted when the cache is empty. Only the configured size makes a caller wait: in a
-        shrunken cache, waiters would keep evicting each other's downloads before they are read.
+        than the whole cache is admitted when the cache is empty.
         """
         while not self._evict_for(size_bytes) and self.used_bytes:
             if not wait:
                 return False
-            if self.used_bytes + size_bytes <= self._max_bytes:
-                break
             await self._wait_for_release()
         self.used_bytes += size_bytes
         return True

@@ -181,7 +181,13 @@ class ExtentPool:
         if slot.loading is not None:
             if slot.download is not None:
                 self._downloads.promote(slot.download)
-            await asyncio.shield(slot.loading)
+            slot.waiters += 1
+            try:
+                await asyncio.shield(slot.loading)
+            finally:
+                slot.waiters -= 1
+                if slot.file is not None:
+                    self._cache.unprotect(slot.file)
         if slot.table is not None:
             self._tables.move_to_end(slot)
         return slot.table
@@ -226,6 +232,8 @@ class ExtentPool:
     def _complete(self, slots: SegmentSlots, slot: Slot, name: ExtentName, table: ExtentBatchTable | None) -> None:
         file = self._cache.add(str(name), name.stop - name.start, lambda: self._remove(slots, slot))
         slots.complete(slot, file, name)
+        if slot.waiters:  # a download that waits for cache space runs before them, and would evict the file
+            self._cache.protect(file)
         if table is not None:
             self._keep_table(slot, table)
 

@@ -53,6 +53,8 @@ class Slot:
     start: int
     loading: asyncio.Task[None] | None = None
     download: Download[Any] | None = None
+    waiters: int = 0
+    """The number of readers that wait for `loading`."""
     file: CacheFile | None = None
     table: ExtentBatchTable | None = None
     """None for a cached extent if the table was discarded or the file is from an earlier run. It is then rebuilt."""

@@ -36,6 +36,8 @@ from tierd.storage.format.record_columns import RecordColumns
 
 _DELETED = "they were deleted after an earlier run had stopped there; --include-deleted reads what still exists"
 _AT_THE_END = (NotCoveredKind.ARCHIVE_END, NotCoveredKind.ARCHIVING_STOPPED, NotCoveredKind.OPEN_TRANSACTION)
+_MAX_JOINED_OFFSETS = 10_000
+"""Missing ranges that are further apart are not joined, so that a read reports an error soon after it occurs."""
 _NOTABLE_BYTES = 256 * 1024 * 1024
 _PLANS_IN_FLIGHT = 16
 
@@ -306,16 +308,19 @@ def _unknown_bounds(log: PartitionLog, selection: Selection) -> Iterator[Missing
 
 
 def _merge_missing(events: Iterator[Event | None]) -> Iterator[Event | None]:
-    """Join consecutive missing ranges that have the same cause. The result has the detail of the first."""
+    """Join consecutive missing ranges that have the same cause. The result has the detail of the first.
+
+    The result does not depend on where empty blocks end.
+    """
     pending: MissingRecords | None = None
     empty: RecordBlock | None = None
     for event in events:
         if pending is not None and event is not None:
-            if isinstance(event, RecordBlock) and not event.records:
-                if empty is None or empty.next_offset == pending.stop:
+            if isinstance(event, RecordBlock):
+                if not event.records and _may_continue_at(pending, event.next_offset):
                     empty = event
                     continue
-            elif isinstance(event, MissingRecords) and continues(pending, event):
+            elif continues(pending, event) and _may_continue_at(pending, event.start):
                 pending, empty = replace(pending, stop=event.stop), None
                 continue
             yield from filter(None, (pending, empty))
@@ -325,6 +330,11 @@ def _merge_missing(events: Iterator[Event | None]) -> Iterator[Event | None]:
         else:
             yield event
     yield from filter(None, (pending, empty))
+
+
+def _may_continue_at(missing: MissingRecords, offset: int) -> bool:
+    distance = 0 if missing.cause is MissingCause.GAP else _MAX_JOINED_OFFSETS
+    return missing.stop is not None and offset <= missing.stop + distance
 
 
 def _describe_bounds(plan: ReadPlan, selection: Selection, resume_at: int) -> Iterator[NotCovered]:

@@ -1,8 +1,11 @@
 """Shared by all tests: the AWS environment, the split into unit and integration tests, and the S3 servers."""
 
 import asyncio
+import functools
 import gc
+import json
 import logging
+import marshal
 import os
 import threading
 from collections.abc import Callable, Generator, Iterator
@@ -11,6 +14,7 @@ from typing import TYPE_CHECKING
 
 import hypothesis
 import pytest
+from botocore.loaders import JSONFileLoader
 
 from kit.servers import fork_server
 
@@ -40,8 +44,19 @@ hypothesis.settings.load_profile("seeded")
 # Its check for calls from the wrong thread does not use these two, and stays enabled.
 asyncio.BaseEventLoop.get_debug = lambda _: False
 asyncio.constants.DEBUG_STACK_DEPTH = 0
+gc.set_threshold(10_000)  # with the default of 700, collections take about 5% of the time
 NEED_PROGRAMS = {"kafka", "s3", "azure", "e2e", "programs"}
 INTEGRATION = {*NEED_PROGRAMS, "extra", "slow"}
+_load_botocore_file = JSONFileLoader().load_file
+
+
+@functools.cache
+def _serialize_botocore_file(path: str) -> bytes:
+    return marshal.dumps(json.loads(json.dumps(_load_botocore_file(path))))  # marshal needs plain dictionaries
+
+
+# Parsing botocore's models for each S3 client takes longer than a typical test. Callers get copies, which they change.
+JSONFileLoader.load_file = lambda _, path: marshal.loads(_serialize_botocore_file(path))
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -66,9 +81,8 @@ def pytest_collection() -> Generator[None, object, object]:
 @pytest.fixture(scope="module", autouse=True)
 def _freeze_heap() -> None:
     """Keep each full garbage collection from visiting all test modules and items, which takes about a second."""
-    if not gc.get_freeze_count():  # rendering a status page unfreezes them
-        gc.collect()
-        gc.freeze()
+    gc.collect()
+    gc.freeze()
 
 
 @pytest.hookimpl(tryfirst=True)

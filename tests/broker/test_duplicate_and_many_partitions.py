@@ -85,6 +85,7 @@ def test_fetch_with_too_many_partitions_closes_the_connection(client: Client) ->
     assert client.closed()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_large", [False, True])
 def test_remote_reads_per_request_are_limited(tmp_path: Path, monkeypatch, is_large) -> None:
     """Small partitions reserve only their size, so the byte budget of a few partitions admits all of them."""

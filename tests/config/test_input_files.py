@@ -66,6 +66,7 @@ def run_capped(directory: Path, commands: list[str]) -> list[tuple[str, str]]:
     return list(zip(lines[1::2], lines[::2], strict=True))
 
 
+@pytest.mark.slow
 def test_unusable_files_are_refused_in_one_line_under_a_memory_cap(tmp_path):
     (tmp_path / "huge").touch()
     os.truncate(tmp_path / "huge", 3 * 1024**3)
@@ -83,6 +84,7 @@ def test_unusable_files_are_refused_in_one_line_under_a_memory_cap(tmp_path):
         assert (code, file in line, reasons[file] in line) == ("2", True, True), (command, line)
 
 
+@pytest.mark.slow
 def test_nested_files_are_refused_in_one_line_under_a_memory_cap(tmp_path):
     for number, text in enumerate(DEEP.values()):
         (tmp_path / f"{number}.toml").write_text(text)

@@ -3,8 +3,12 @@
 import subprocess
 import sys
 
+import pytest
+
 PROGRAM = """
 import gc
+import pytest
+
 from tierd.daemon.status_page import _defer_garbage_collection
 
 gc.collect()
@@ -19,6 +23,7 @@ print(gc.get_stats()[2]["collections"] - before, gc.get_freeze_count())
 """
 
 
+@pytest.mark.slow
 def test_retained_snapshots_cause_no_full_collection():
     result = subprocess.run([sys.executable, "-c", PROGRAM], capture_output=True, text=True, check=True)
     assert result.stdout.split() == ["0", "0"]

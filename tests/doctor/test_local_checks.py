@@ -142,6 +142,7 @@ def test_full_disk_fails(capsys, home):
         assert doctor(capsys, *own_mode(disk)).problems["free space"] == "fail"
 
 
+@pytest.mark.slow
 def test_hung_daemon_is_identified_without_a_response(capsys, home, monkeypatch):
     monkeypatch.setattr("tierd.doctor.runner.Runner", partial(Runner, timeout_s=5))
     (home / "data.tierd").mkdir()

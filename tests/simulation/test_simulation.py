@@ -47,6 +47,7 @@ def assert_passed(results):
     assert not failed, "\n\n".join(failed)
 
 
+@pytest.mark.slow
 def test_misspelled_case_is_an_error():
     with pytest.raises(AssertionError, match="case:nope names no seed"):
         simulate("case:nope")

@@ -91,6 +91,7 @@ def test_all_text_is_escaped_and_masked(mode, view):
     assert {link for link in links if not link.startswith("?")} == {"data:,", "health", "metrics"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("topics", [1, 5_000])
 def test_page_is_bounded_at_5000_partitions_and_starts_with_the_problems(topics):
     gaps = [[offset, offset + 1] for offset in range(0, 40, 2)]

@@ -217,6 +217,7 @@ def test_heads_topic_files_and_tombstones_are_applied(harness: InventoryHarness)
     assert PLAIN not in found.topics
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 def test_incremental_scans_match_a_fresh_scan(harness: InventoryHarness, tmp_path: Path, seed: int) -> None:
     """Objects disappear and return in random order. The result must not depend on earlier scans."""

@@ -124,6 +124,7 @@ def scan(inventory: BucketInventory, part: PartitionId, depth: ScanDepth | None 
     return topic.partitions, inventory.durable_ranges(part)[1], readable
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("seed", "depth"), [(0, None), (1, None), (2, None), (3, REFRESH), (4, REFRESH)])
 def test_incremental_scan_equals_complete_scan(
     uploaded: MemoryStore, seed: int, depth: ScanDepth | None, monkeypatch: pytest.MonkeyPatch

@@ -72,6 +72,7 @@ def damage(random, store, key, *, has_checksums):
     put(store, key, raw)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["aiven", "plain", "zstd", "encrypted", "zstd encrypted"])
 @pytest.mark.parametrize("seed", [1, pytest.param(2, marks=pytest.mark.full)])
 def test_random_damage_is_reported_in_a_bounded_number_of_requests(tmp_path, kind, seed):

@@ -110,6 +110,7 @@ def check_random_reads(archive, random, end):
         assert read(archive, last=count, by_time=True, **filters)[0] == model_merge(expected), filters
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 def test_random_reads_match_the_models(tmp_path, seed):
     random, parts = Random(seed), []

@@ -66,6 +66,7 @@ def resident_bytes() -> int:
     return int(Path("/proc/self/statm").read_text().split()[1]) * 4096
 
 
+@pytest.mark.slow
 def test_oversized_member_is_rejected_without_retaining_memory(broker: RunningBroker) -> None:
     large = b"x" * (40 * MIB)
     before = resident_bytes()
@@ -158,6 +159,7 @@ def test_groups_share_one_memory_limit(tmp_path: Path) -> None:
         assert join(client, "g0", b"x" * 10_000).error_code == ErrorCode.NONE
 
 
+@pytest.mark.slow
 def test_idle_groups_are_deleted_to_free_memory(tmp_path: Path) -> None:
     with started(tmp_path, memory_bytes=MIB) as broker, Client(broker.address) as client:
         client.create("t")

@@ -124,6 +124,7 @@ def assert_others_are_served(other: Client, first: Client) -> None:
     assert slowest < (time.monotonic() - started) / 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("config", "t0", "error"), CASES, ids=["future", "full", "compacted"])
 def test_other_clients_are_served_during_a_long_validation(
     tmp_path: Path, many: dict[int, bytes], config: dict[str, str], t0: int, error: ErrorCode
@@ -141,6 +142,7 @@ def test_other_clients_are_served_during_a_long_validation(
         assert link.starts == 1
 
 
+@pytest.mark.slow
 def test_other_clients_are_served_during_a_long_timestamp_lookup(
     tmp_path: Path, many: dict[int, bytes], monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -105,6 +105,7 @@ def test_producer_over_quota_is_throttled(broker: RunningBroker, version: int) -
             assert ms(other.call(ApiKey.METADATA, 9, topics=()).throttle_time) == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("acks", [0, -1])
 def test_producer_cannot_evade_throttling_by_reconnecting(broker: RunningBroker, acks: int) -> None:
     with Client(broker.address) as client, Client(broker.address) as other:
@@ -158,6 +159,7 @@ def test_producer_with_acks_0_is_throttled(broker: RunningBroker) -> None:
         assert time.monotonic() - started >= 0.5
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("version", [4, 11, 12])
 def test_consumer_over_quota_is_throttled_and_fetch_size_capped(broker: RunningBroker, version: int) -> None:
     with Client(broker.address) as client:

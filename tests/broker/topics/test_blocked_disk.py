@@ -65,6 +65,7 @@ def block_disk(disk: BlockingDisk, thread_prefix: str = "topics") -> None:
     disk.gate.clear()
 
 
+@pytest.mark.slow
 def test_others_are_served_while_1000_partitions_are_created_and_deleted(
     broker: RunningBroker, disk: BlockingDisk
 ) -> None:

@@ -55,6 +55,7 @@ def flip_bit(directory):
     (directory / MIDDLE).write_bytes(raw)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("damage", "lost"),
     [

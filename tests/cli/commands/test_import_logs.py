@@ -193,6 +193,7 @@ def test_diverging_records_need_another_prefix(importer: ImportCommand) -> None:
     assert tree(importer.bucket) == existing
 
 
+@pytest.mark.slow
 def test_killed_import_resumes(importer: ImportCommand) -> None:
     """A rate limit lets the test kill the import halfway. Uploaded segments are not uploaded again."""
     importer.add("codec-none-0", "idempotent-0")

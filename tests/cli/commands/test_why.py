@@ -2,11 +2,14 @@
 
 import json
 
+import pytest
+
 from kit.harnesses import daemon_ops
 from kit.harnesses.cli import tierd
 from kit.servers.daemon import running
 
 
+@pytest.mark.slow
 def test_topic_stands_for_all_its_partitions(capsys, tmp_path):
     def why(*words):
         return tierd(capsys, "why", *words, "--data", tmp_path / "data")

@@ -357,6 +357,7 @@ def test_secret_reaches_no_error_and_no_log(server, fault, caplog, monkeypatch):
     assert "Connection(" not in str(caught.value)
 
 
+@pytest.mark.slow
 def test_process_loads_nothing_of_aws(server):
     script = """
 import sys

@@ -26,7 +26,8 @@ def find_reasons(tree: ast.AST) -> Iterator[str]:
 
 
 def test_every_reason_has_a_remedy() -> None:
-    reasons = {reason for path in SOURCES for reason in find_reasons(ast.parse(path.read_text()))} | set(WaitReason)
+    texts = [text for text in map(Path.read_text, SOURCES) if any(name in text for name in REASON_ARGUMENTS)]
+    reasons = {reason for text in texts for reason in find_reasons(ast.parse(text))} | set(WaitReason)
     assert reasons >= {"pinned", "retrying", "untiered", "kept", "due"}, "the search finds known reasons"
     assert reasons <= NEXT_STEPS.keys()
     assert NEXT_STEPS.keys() <= reasons | {"offline"}, "every remedy is used"

@@ -63,6 +63,7 @@ def server():
         server.shutdown()
 
 
+@pytest.mark.slow
 def test_concurrency_backs_off_under_slow_down_and_recovers(server):
     transfers = TransferScheduler()
     options = seaweedfs.options(f"http://127.0.0.1:{server.server_port}")

@@ -83,6 +83,7 @@ def test_parsers_agree_on_mutated_input(tmp_path, magic, codec, count):
                 raise
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("codec", [GZIP, SNAPPY, LZ4])
 def test_decompression_bomb_takes_bounded_memory(codec):
     """One inner message of zeros that is larger than the limit. Streams of each codec may be concatenated."""

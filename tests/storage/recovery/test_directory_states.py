@@ -124,6 +124,7 @@ def pinned(log_dir, pin_dir):
     return found
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.full) for seed in range(2, 20))])
 def test_all_readers_find_the_same_records(seed, tmp_path, capsys):
     rng, place = random.Random(seed), ImportHarness(capsys, tmp_path)

@@ -273,6 +273,7 @@ def test_txn_index_is_rebuilt_in_the_background(tmp_path: Path) -> None:
     assert len(whole) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("power", [False, True])
 def test_crash_at_any_repair_step_loses_and_duplicates_nothing(power: bool, tmp_path: Path) -> None:
     template = Damaged(tmp_path / "template")

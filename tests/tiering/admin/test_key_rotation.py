@@ -195,6 +195,7 @@ class Killed(Exception):
     """Simulates the death of the process: nothing after it runs."""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("after", [False, True])
 def test_rotation_resumes_after_a_kill_at_any_write(installation: Installation, after: bool) -> None:
     """Rotate back and forth: each run is killed before or after a manifest write, and the next one completes it."""

@@ -133,6 +133,7 @@ SEEDS = pytest.mark.parametrize(
 )
 
 
+@pytest.mark.slow
 @SEEDS
 def test_any_sequence_of_runs_is_exact_or_says_that_it_is_not(capsys, tmp_path, seeds):
     modes = ["plain", "standby", "consistent"]
@@ -140,6 +141,7 @@ def test_any_sequence_of_runs_is_exact_or_says_that_it_is_not(capsys, tmp_path, 
     assert outcomes - {"refused"} == {"plain", "consistent", "warned"}
 
 
+@pytest.mark.slow
 @SEEDS
 def test_standby_runs_always_continue_and_the_last_run_equals_a_restore(capsys, tmp_path, seeds):
     for seed in seeds:
@@ -147,6 +149,7 @@ def test_standby_runs_always_continue_and_the_last_run_equals_a_restore(capsys, 
         assert ("refused" in outcomes, outcomes[-1]) == (False, "consistent"), seed
 
 
+@pytest.mark.slow
 @SEEDS
 def test_transactions_that_do_not_overlap_need_no_standby(capsys, tmp_path, seeds):
     for seed in seeds[::2]:

@@ -121,6 +121,7 @@ def key_of(name):
     return ReplayKey("archive", "source", name, Selection())
 
 
+@pytest.mark.slow
 @both_clients
 @pytest.mark.parametrize("at_least_once", [False, True])
 def test_interleaved_partitions_are_joined_into_spans(target, properties, at_least_once, monkeypatch):

@@ -29,6 +29,7 @@ def work(restoring: RestoreHarness, disk: Disk, plan: RestorePlan) -> None:
     restoring.run(plan, {GROUPS: end})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("power", [True, False])
 @pytest.mark.parametrize("stride", [5, pytest.param(1, marks=pytest.mark.full)], ids=["some", "all"])
 def test_restore_resumes_after_a_crash_at_any_step(tmp_path: Path, power: bool, stride: int) -> None:

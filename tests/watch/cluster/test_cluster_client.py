@@ -112,6 +112,7 @@ def test_unclean_election_gives_a_new_epoch_and_a_lower_end(kafka: Cluster, clie
     until("1 is back", lambda: kafka.is_fully_replicated("forgetful"), timeout_s=START_S)
 
 
+@pytest.mark.slow
 def test_unreachable_cluster_error_includes_the_cause() -> None:
     (port,) = free_ports(1)
     unreachable = asking.ClusterClient({"bootstrap.servers": f"127.0.0.1:{port}"}, FakeClock(), timeout_s=1)

@@ -235,6 +235,7 @@ async def test_uploads_continue_after_a_batch_that_spans_the_end_of_the_archive(
     assert watched.spans == [(0, 4), (6, 8)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(6, in_ci=3))
 @with_watched_replica()
 async def test_random_history_is_archived_within_the_age_limit(watched, seed):

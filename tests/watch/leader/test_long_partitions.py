@@ -110,6 +110,7 @@ def test_new_segment_costs_no_work_for_the_older_ones(tmp_path: Path, monkeypatc
     asyncio.run(run())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(2))
 def test_incremental_heads_and_scans_equal_complete_ones(tmp_path: Path, seed: int) -> None:
     async def run() -> None:

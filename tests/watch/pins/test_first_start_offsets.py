@@ -37,6 +37,7 @@ async def archive(*nodes):
     return head.log_start, spans[0][0] if spans else None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("offset", "first"), [(1, 0), (3, 3), (5, 3), (9, 9), (13, 12), (15, None)])
 def test_no_replica_archives_what_was_deleted_before_it_started(tmp_path, offset, first):
     async def run():

@@ -121,6 +121,7 @@ def close_under_order(cluster: Cluster, ends: list[int]) -> list[int]:
         ends = lowered
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "seeds", [range(30), pytest.param(range(30, 600), marks=pytest.mark.full)], ids=["some", "many"]
 )

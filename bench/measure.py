@@ -31,16 +31,25 @@ def child_pids(pid: int) -> list[int]:
     return children
 
 
+def tree_cpu_seconds(pid: int) -> float:
+    """Return the CPU time of a process and of its descendants, both running and reaped."""
+    with suppress(FileNotFoundError, ProcessLookupError):
+        ticks = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[11:15]
+        return sum(map(int, ticks)) / os.sysconf("SC_CLK_TCK") + sum(map(tree_cpu_seconds, child_pids(pid)))
+    return 0.0
+
+
 class BackgroundLoad:
-    """The CPU share of unrelated processes since construction. Call `percent` after all children have exited."""
+    """The CPU share of unrelated processes since construction."""
 
     def __init__(self) -> None:
         self._started_s = time.perf_counter()
-        self._busy, self._own = _busy_s(), _own_s()
+        self._busy, self._own = _busy_s(), tree_cpu_seconds(os.getpid())
 
     def percent(self) -> float:
         took = (time.perf_counter() - self._started_s) * len(os.sched_getaffinity(0))
-        return max(0.0, 100 * (_busy_s() - self._busy - (_own_s() - self._own)) / took)
+        own_s = tree_cpu_seconds(os.getpid()) - self._own
+        return max(0.0, 100 * (_busy_s() - self._busy - own_s) / took)
 
 
 def _busy_s() -> float:
@@ -49,11 +58,6 @@ def _busy_s() -> float:
         int, Path("/proc/stat").read_text().split("\n")[0].split()[1:]
     )
     return (user + nice + system + irq + softirq + steal) / os.sysconf("SC_CLK_TCK")
-
-
-def _own_s() -> float:
-    times = os.times()
-    return times.user + times.system + times.children_user + times.children_system
 
 
 def private_mib(pid: int) -> float:

@@ -2,6 +2,7 @@
 
 import importlib
 import json
+import os
 import re
 import subprocess
 import sys
@@ -12,7 +13,7 @@ from click.testing import CliRunner
 
 from bench import __main__ as bench_command
 from bench import connections, sections
-from bench.measure import GIB, MIB, Sample, interleaved, timed
+from bench.measure import GIB, MIB, Sample, interleaved, timed, tree_cpu_seconds
 from bench.produce_fetch import RunOptions, ThroughputResult, batch_of
 from bench.report import as_json, markdown, summarize_startup, summarize_throughput
 from bench.servers import KAFKA
@@ -188,3 +189,12 @@ def test_many_connections_are_measured(tmp_path: Path, monkeypatch: pytest.Monke
     assert all(0 < line["p50_ms"] <= line["p99_ms"] <= line["p99.9_ms"] and line["cpu_us"] > 0 for line in shown)
     assert "CPU us/request" in markdown(found)
     assert len(json.loads(as_json(found, "m"))["rows"]) == 2
+
+
+def test_cpu_time_of_a_running_server_is_not_background_load() -> None:
+    program = "import time\nwhile time.process_time() < 0.2: pass\nprint(flush=True)\ninput()"
+    with subprocess.Popen([sys.executable, "-c", program], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as server:
+        server.stdout.readline()
+        running_s = tree_cpu_seconds(os.getpid()) - sum(os.times()[:4])
+        server.communicate(b"\n")
+    assert running_s > 0.15

@@ -29,13 +29,7 @@ SECTIONS = {
     ),
     "replay": ("Replay", ["bench.replay batches"]),
     "mirror": ("Mirror mode", ["bench.mirror catch-up delay"]),
-    "reading": (
-        "Reading without a broker",
-        [
-            "bench.reading select key cpu kcat",
-            "bench.reading cpu --codec lz4 --shape 2x32MiB",
-        ],
-    ),
+    "reading": ("Reading without a broker", ["bench.reading select key cpu kcat", "bench.reading cpu --codec lz4"]),
     "timestamps": ("Timestamp scan", ["bench.timestamp_scan"]),
     "status": ("Status page", ["bench.status_page"]),
     "sizing": ("Sizing", ["bench.archive idle watch-idle", "bench.mirror idle", "bench.catalog_scale"]),

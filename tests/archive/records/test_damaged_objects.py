@@ -13,7 +13,8 @@ from kit.builders.plugin_bucket import PartitionBuilder, bucket_of
 from kit.builders.small_partitions import RequestLog
 from kit.harnesses.own_tierer import REMOTE
 from kit.harnesses.records import T0_MS, fill_randomly, open_reader, read_all, upload_with_tierer
-from tierd.archive.records import downloads, segment_indexes, segment_reader
+from tierd.archive.records import downloads, reader, segment_indexes, segment_reader
+from tierd.archive.records.events import MissingCause, MissingRecords
 from tierd.archive.records.selection import Selection
 from tierd.remote.crc import crc32c
 from tierd.remote.metadata.heads import Gap
@@ -125,6 +126,12 @@ def test_many_corrupt_batches_cost_few_requests_and_lose_no_others(tmp_path):
         records, _ = read_all(archive, "t")
     assert [record.offset for record in records] == sorted(set(range(400)) - corrupt)
     assert requests.gets[key] <= 5 * len(raw) // RANGE_BYTES
+
+
+@pytest.mark.parametrize(("distance", "expected"), [(10_000, [(0, 10_002)]), (10_001, [(0, 1), (10_002, 10_003)])])
+def test_ranges_of_one_error_are_joined_unless_they_are_far_apart(distance, expected):
+    ranges = (MissingRecords("t", 0, start, start + 1, MissingCause.CORRUPT, "error") for start in (0, 1 + distance))
+    assert [(missing.start, missing.stop) for missing in reader._merge_missing(ranges)] == expected
 
 
 def test_batch_after_a_corrupt_one_must_match_the_index(tmp_path):

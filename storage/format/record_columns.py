@@ -11,7 +11,7 @@ from typing import Any
 from typing_extensions import Buffer
 
 from tierd.base.errors import CorruptFile
-from tierd.storage.format import varint
+from tierd.storage.format import _int64, varint
 from tierd.storage.format.batch_header import HEADER_BYTES, BatchHeader
 from tierd.storage.format.compression import Codec, decompress_chunks
 from tierd.storage.format.records import Record, iter_records
@@ -93,8 +93,7 @@ def decode_batch(data: bytes, position: int, header: BatchHeader, out: RecordCol
         data, start, stop = plain, 0, len(plain)
     try:
         if _decode_records(data, start, header, out) == stop:
-            if header.log_append_time:
-                out.timestamps[count_before:] = [header.max_timestamp_ms] * header.count
+            out.timestamps[count_before:] = _resolve_timestamps(header, out.timestamps[count_before:])
             return stop - start + header.count * _RECORD_OVERHEAD_BYTES
     except (IndexError, ValueError):
         pass
@@ -117,6 +116,15 @@ def iter_large_batch(batch: Buffer, header: BatchHeader, part_bytes: int) -> Ite
             part, size_bytes = RecordColumns(), 0
     if part:
         yield part
+
+
+def _resolve_timestamps(header: BatchHeader, sums_ms: list[int]) -> list[int]:
+    """Return the timestamps of a batch's records, given the sum of its base timestamp and each delta."""
+    if header.log_append_time:
+        return [header.max_timestamp_ms] * header.count
+    if sums_ms and not _int64.MIN <= min(sums_ms) <= max(sums_ms) <= _int64.MAX:
+        return [_int64.wrap(sum_ms) for sum_ms in sums_ms]
+    return sums_ms
 
 
 def _decompress(codec: int, payload: memoryview) -> bytes | None:

@@ -131,6 +131,28 @@ def test_delete_horizon_preserves_record_timestamps(writer: Writer) -> None:
     assert records(writer.log.directory)[:3] == before
 
 
+def test_largest_delete_retention_keeps_tombstones_and_markers(tmp_path: Path) -> None:
+    writer = Writer(tmp_path, delete_retention_ms=2**63 - 1)
+    writer.put(("a", "1"), ("a", None))
+    writer.end(8, 0, ControlType.COMMIT)
+    tombstone = records(writer.log.directory)[1]
+    for _ in range(2):
+        assert writer.clean(after_ms=1000 * DAY_MS)
+    assert records(writer.log.directory)[0] == tombstone
+    assert markers(writer.log.directory) == [2]
+    writer.directory.close(clean=True)
+
+
+@pytest.mark.parametrize("value", [b"1", None])
+def test_rewritten_batch_keeps_timestamps_whose_delta_wraps_around(writer: Writer, value: bytes | None) -> None:
+    kept = [Record(1, 1 - 2**63, b"b", value), Record(2, T0, b"a", b"2")]
+    raw = encode_batch([Record(0, T0, b"a", b"1"), *kept])
+    writer.log.append(memoryview(bytearray(raw)), now_ms=T0, internal=True)
+    assert writer.clean()
+    assert records(writer.log.directory)[:2] == kept
+    assert next(batches(writer.log.directory))[0].max_timestamp_ms == T0
+
+
 @pytest.mark.parametrize("codec", list(Codec))
 def test_rewritten_batch_keeps_its_codec(codec: Codec, writer: Writer) -> None:
     writer.put(("a", "1" * 500), ("b", "1" * 500), codec=codec)

@@ -2,6 +2,7 @@
 
 import struct
 from contextlib import suppress
+from dataclasses import replace
 from random import Random
 
 import pytest
@@ -58,6 +59,16 @@ def test_valid_batches_take_the_fast_path_and_agree(codec):
         header = parse_header(batch)
         assert decode_batch(batch, 0, header, RecordColumns()) is not None
         assert by_column(batch, header) == list(iter_records(batch, header)), seed
+
+
+@pytest.mark.parametrize(
+    ("base_ms", "delta_ms", "expected_ms"),
+    [(2**63 - 1, 1, -(2**63)), (5, 2**63 - 1, 4 - 2**63), (-(2**63), -1, 2**63 - 1)],
+)
+def test_timestamps_wrap_around_at_64_bits(base_ms, delta_ms, expected_ms):
+    batch = encode_batch([Record(0, 0), Record(1, delta_ms)])
+    header = replace(parse_header(batch), base_timestamp_ms=base_ms)
+    assert by_column(batch, header) == by_record(batch, header) == [Record(0, base_ms), Record(1, expected_ms)]
 
 
 def mutate(random, batch):

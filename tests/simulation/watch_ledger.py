@@ -1,6 +1,7 @@
 """The ledger of watch mode, which follows the history of the Kafka model. It imports nothing of tierd."""
 
 import json
+from collections import Counter
 
 from simulation.kafka.cluster import Removal
 from simulation.kafka.formats import decode_batches
@@ -16,7 +17,7 @@ def qualify(name, topic_id):
 
 
 class WatchLedger(Ledger):
-    """Has only acknowledged records, so a reader that returns another one fails the check.
+    """Has only acknowledged records, except under the manual's limits, so a reader that returns another one fails.
 
     A record counts as archived once a head lists it, because every node then drops its pin, or once a command says so.
     """
@@ -38,6 +39,15 @@ class WatchLedger(Ledger):
     def is_removable(self, entry):
         return super().is_removable(entry) or entry.topic.partition(".")[0] in self.erasing
 
+    def list_written(self):
+        """The manual's limit: until its head or the topic file is written, readers do not know of a partition."""
+        counts, store = Counter(), self._bucket.store
+        for info in (*store.list("tierd/partitions/"), *store.list("tierd/topics/")):
+            file = json.loads(store.get(info.key))
+            name = qualify(file["topic"], file["topic_id"])
+            counts[name] = max(counts[name], file.get("partitions") or file["partition"] + 1)
+        return [entry for entry in super().list_written() if self.is_settled or entry.partition < counts[entry.topic]]
+
     def follow_cluster(self):
         for topic in self._cluster.topics:
             name = qualify(topic.name, topic.id)
@@ -45,25 +55,29 @@ class WatchLedger(Ledger):
             if topic.name in self._archived_retention_ms:
                 self.retention_ms[name] = self._archived_retention_ms[topic.name]
             for partition in topic.partitions:
-                if partition.is_rewound:
-                    self._follow_lost_epochs(name, partition)
+                self._follow_lost_epochs(name, partition)
                 for item in partition.written:
                     if item.is_acknowledged and item.record.value is not None:
                         self._follow_record(name, partition, item)
 
     def _follow_lost_epochs(self, name, partition):
-        """The manual's limit: retention has passed an unclean election before any later record was archived."""
+        """The manual's limit: retention has passed an election before any later record was archived."""
         lineage = partition.lineages[partition.state.leader]
         start = max(
             (one.log_start for n, one in partition.replicas.items() if partition.lineages[n] == lineage), default=0
         )
         for epoch, elected_at in lineage:
-            is_unclean = any(
-                item.leader_epoch < epoch and item.record.offset >= elected_at for item in partition.written
-            )
+            truncated = [
+                item for item in partition.written if item.leader_epoch < epoch and item.record.offset >= elected_at
+            ]
             later = (self.entries.get(item.record.value) for item in partition.written if item.leader_epoch >= epoch)
-            if is_unclean and elected_at < start and not any(entry and entry.archived_by for entry in later):
-                self.spliced_at[name, partition.number] = start
+            if truncated and elected_at < start and not any(entry and entry.archived_by for entry in later):
+                if partition.is_rewound:
+                    self.spliced_at[name, partition.number] = start
+                for item in truncated:
+                    if not item.is_acknowledged and item.record.value is not None and item.record.offset < start:
+                        self._follow_record(name, partition, item)
+                        self.entries[item.record.value].removed_by = Removal.ELECTION.value
 
     def _follow_record(self, name, partition, item):
         offset, timestamp_ms, key, value = item.record

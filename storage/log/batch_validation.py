@@ -11,6 +11,7 @@ from tierd.storage.errors import (
     InvalidRecord,
     UnsupportedCodec,
 )
+from tierd.storage.format import _int64
 from tierd.storage.format.batch import HEADER_BYTES, BatchHeader, check_crc, parse_header
 from tierd.storage.format.batch_header import (
     ATTRIBUTES_AT,
@@ -28,7 +29,6 @@ _LENGTH = struct.Struct(">8xi4xb")  # length, magic
 _I64 = struct.Struct(">q")
 _U32 = struct.Struct(">I")
 _MAX_CODEC = max(Codec)
-_MAX_I64 = 2**63 - 1
 _MIN_RECORD_BYTES = 7
 """One byte each for the length, attributes, timestamp delta, offset delta, key, value and header count."""
 
@@ -72,7 +72,7 @@ def _required_checks(
     if settings.message_timestamp_type == "CreateTime":
         max_ms = now_ms + settings.message_timestamp_after_max_ms
         before_ms = settings.message_timestamp_before_max_ms
-        min_ms = now_ms - (_MAX_I64 if before_ms is None else before_ms)
+        min_ms = now_ms - (_int64.MAX if before_ms is None else before_ms)
         # A missing or impossible max timestamp (Sarama up to 1.45.0 sends -1) fails this test too.
         if not (
             min_ms <= header.base_timestamp_ms <= header.max_timestamp_ms <= max_ms and header.max_timestamp_ms >= 0

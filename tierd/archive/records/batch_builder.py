@@ -231,8 +231,7 @@ class _StoredBatches:
 
 def _encode_batch(records: RecordColumns, summary: Summary, codec: int, level: int | None) -> bytes:
     payload, count = compress(codec, encode_payload(records, summary.first_ms), level=level), len(records)
-    # The sum of a stored base timestamp and delta can exceed 64 bits. Java wraps it.
-    first_ms, max_ms = ((time_ms + 2**63) % 2**64 - 2**63 for time_ms in (summary.first_ms, summary.largest_ms))
+    first_ms, max_ms = summary.first_ms, summary.largest_ms
     header = BatchHeader(
         0, HEADER_BYTES + len(payload), -1, MAGIC, 0, codec, count - 1, first_ms, max_ms, -1, -1, -1, count
     )

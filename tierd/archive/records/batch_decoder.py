@@ -19,10 +19,10 @@ from tierd.archive.records.selection import Selection
 from tierd.archive.records.value_pattern import ValuePattern
 from tierd.base.errors import CorruptFile, TierdError
 from tierd.config.topic_settings import MIB
+from tierd.storage.format import _int64
 from tierd.storage.format.batch_header import BatchHeader
 from tierd.storage.format.record_columns import RecordColumns, decode_batch, iter_large_batch
 
-MAX_INT64 = 2**63 - 1
 _ENTRY = struct.Struct("15q")
 """`BatchRow` in tierd/native/batches.h: the fields of BatchHeader, the next offset, and the position in the data."""
 _entry_fields = attrgetter(*BatchHeader.__dataclass_fields__, "next_offset")
@@ -40,7 +40,7 @@ os.register_at_fork(after_in_child=_pool.cache_clear)
 
 
 def to_int64(number: int | None, default: int) -> int:
-    return default if number is None else max(-MAX_INT64 - 1, min(number, MAX_INT64))
+    return default if number is None else max(_int64.MIN, min(number, _int64.MAX))
 
 
 @dataclass(slots=True)
@@ -145,7 +145,7 @@ class BatchDecoder:
         native.load_codecs()
         selection, substring = self._selection, self._pattern and self._pattern.substring
         last_ms = None if selection.until_ms is None else selection.until_ms - 1
-        times = to_int64(selection.since_ms, -MAX_INT64 - 1), to_int64(last_ms, MAX_INT64)
+        times = to_int64(selection.since_ms, _int64.MIN), to_int64(last_ms, _int64.MAX)
         rules = run.start, run.stop, *times, selection.key, substring, tuple(chain(*selection.headers))
         packed, index = compiled.decode_batches(run.data, entries, index, 2 * self._block_bytes, rules)
         records: RecordColumns = PackedRecords(compiled, *packed)

@@ -7,7 +7,7 @@ from itertools import chain
 
 from tierd import native
 from tierd.archive.records.batch_builder import BatchRules
-from tierd.archive.records.batch_decoder import MAX_INT64, BatchDecoder, BatchRun, to_int64
+from tierd.archive.records.batch_decoder import BatchDecoder, BatchRun, to_int64
 from tierd.archive.records.batch_splitter import BatchSplitter
 from tierd.archive.records.downloads import ReadAhead
 from tierd.archive.records.events import UNREADABLE, Formatter, MissingCause, MissingRecords, explain
@@ -23,6 +23,7 @@ from tierd.base.errors import CorruptFile, TierdError
 from tierd.base.offset_ranges import merge_spans
 from tierd.config.topic_settings import MIB
 from tierd.remote.store_factory import Bucket
+from tierd.storage.format import _int64
 from tierd.storage.format.batch_header import BatchHeader
 
 _Step = BatchRun | MissingRecords
@@ -62,7 +63,7 @@ class SegmentReader:
         self._offset = read.start
         """The first offset that is neither in a run nor reported."""
         self._run = BatchRun(read.start, read.start)
-        self._decided: tuple[int, bytes] | None = None if selection.read_committed else (MAX_INT64, b"")
+        self._decided: tuple[int, bytes] | None = None if selection.read_committed else (_int64.MAX, b"")
         """What `_tabulate` returns, once the outcomes of transactions are loaded."""
         self._seek: Seek | None = None
         """Set until a batch has confirmed it."""
@@ -179,10 +180,10 @@ class SegmentReader:
         lost = [start for start, stop in self._log.lost if stop > self._offset]
         rules = (
             min(self._read.stop, self._segment.next_base),
-            0 if self._read.row.has_all_records else min(self._log.compacted_below, *lost, MAX_INT64),
-            to_int64(selection.since_ms, -MAX_INT64 - 1),
-            to_int64(selection.horizon_ms, MAX_INT64),
-            to_int64(latest_ms, MAX_INT64),
+            0 if self._read.row.has_all_records else min(self._log.compacted_below, *lost, _int64.MAX),
+            to_int64(selection.since_ms, _int64.MIN),
+            to_int64(selection.horizon_ms, _int64.MAX),
+            to_int64(latest_ms, _int64.MAX),
             *(self._decided or (0, b"")),
         )
         entries, size_bytes, self._offset = native.compiled.find_batches(run.data, at, max_bytes, self._offset, rules)
@@ -245,6 +246,6 @@ def _tabulate(outcomes: SegmentOutcomes) -> tuple[int, bytes]:
     """Return the offset below which every outcome is known, and the aborted transactions as `Abort` in reader.c."""
     entries = list(chain(*outcomes.aborted.values()))
     unknown = [entry.first_offset for entry in entries if outcome_of(entry) is Outcome.UNKNOWN]
-    decided_below = 0 if outcomes.error else min([MAX_INT64, *unknown, *outcomes.unknown_from.values()])
+    decided_below = 0 if outcomes.error else min([_int64.MAX, *unknown, *outcomes.unknown_from.values()])
     aborts = sorted((entry.producer_id, entry.marker_offset, entry.first_offset) for entry in entries)
     return decided_below, array("q", chain(*aborts)).tobytes()

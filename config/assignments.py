@@ -3,15 +3,15 @@
 from dataclasses import dataclass
 from pathlib import Path
 
-from tierd.config._allowed_values import with_allowed
-from tierd.config._topic_patterns import find_table_name_error
+from tierd.config.allowed_values import with_allowed
 from tierd.config.cautions import find_retention_in_seconds
 from tierd.config.location_types import BucketUrl, FilePath, FilePaths
 from tierd.config.problems import SettingsDraft, without_credentials
 from tierd.config.setting_names import DATA_DIRS, describes_installation, find_field
 from tierd.config.topic_definitions import BY_NAME
+from tierd.config.topic_patterns import find_table_name_error
 from tierd.config.unknown_names import UNKNOWN, describe_unknown, describe_unknown_topic_setting
-from tierd.config.urls import _advise_on_azure_url
+from tierd.config.urls import advise_on_azure_url
 from tierd.config.watch import Properties
 
 _CREDENTIALS_IN_URL = (
@@ -44,7 +44,7 @@ class DraftWriter:
             return
         draft.sources[path] = self.source
         if path == "remote.url" and without_credentials(str(value)) != str(value):
-            draft.wrong(path, value, _advise_on_azure_url(str(value)) or _CREDENTIALS_IN_URL)
+            draft.wrong(path, value, advise_on_azure_url(str(value)) or _CREDENTIALS_IN_URL)
         elif path == "remote.s3.endpoint" and isinstance(value, str):
             draft.daemon[path] = without_credentials(value)  # botocore ignores them, and messages show the endpoint
         elif isinstance(field.setting.kind, Properties):

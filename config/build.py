@@ -5,7 +5,7 @@ from typing import Any
 
 from pydantic import ValidationError
 
-from tierd.config._allowed_values import with_allowed
+from tierd.config.allowed_values import with_allowed
 from tierd.config.location_types import FilePaths, Secret
 from tierd.config.model import Settings
 from tierd.config.problems import SettingsDraft

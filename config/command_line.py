@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from tierd.config.assignments import DraftWriter
-from tierd.config.mode_defaults import _find_source_table
+from tierd.config.mode_defaults import find_source_table
 from tierd.config.problems import SettingsDraft
 from tierd.config.setting_names import find_field, holds_secret
 from tierd.config.topic_definitions import BY_NAME
@@ -46,7 +46,7 @@ def read_command_line(draft: SettingsDraft, options: CommandLineOptions, cwd: Pa
         _read_set(DraftWriter(draft, SET, cwd), assignment)
     if options.mode is not None:
         DraftWriter(draft, "--mode", cwd).set_daemon_value("mode", options.mode)
-    source = _find_source_table(draft)
+    source = find_source_table(draft)
     given: list[tuple[str, str, object]] = [
         ("--data", "data", list(map(str, options.data)) or None),
         ("--state", "state", str(options.state) if options.state else None),

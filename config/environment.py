@@ -10,7 +10,7 @@ from pathlib import Path
 from tierd.config.assignments import DraftWriter
 from tierd.config.kafka_names import find_kafka_advice
 from tierd.config.problems import ENVIRONMENT, SettingsDraft
-from tierd.config.setting_names import _CLIENT_TABLES, FIELDS, LISTENER_FIELDS, LISTENER_NAME
+from tierd.config.setting_names import CLIENT_TABLES, FIELDS, LISTENER_FIELDS, LISTENER_NAME
 from tierd.config.topic_definitions import BY_NAME
 from tierd.config.unknown_names import find_intended, find_typing_error
 
@@ -68,7 +68,7 @@ def list_setting_variables(variables: Mapping[str, str]) -> list[str]:
 def _find_path(name: str) -> str | None:
     if name in _PATHS:
         return _PATHS[name]
-    for table in _CLIENT_TABLES:
+    for table in CLIENT_TABLES:
         if (key := name.removeprefix(f"{variable_name(table)}_")) != name:
             return f"{table}." + "_".join(part.replace("_", ".") for part in key.lower().split("__"))
     if (rest := name.removeprefix(f"{PREFIX}LISTENERS_")) != name:

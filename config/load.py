@@ -11,7 +11,6 @@ from pathlib import Path
 
 from tierd.base.errors import UsageError
 from tierd.base.text import printable
-from tierd.config._mode_scope import find_ignored_settings
 from tierd.config.build import build_settings, check_counts
 from tierd.config.cautions import find_unexpanded_references
 from tierd.config.command_line import CommandLineOptions as CommandLineOptions
@@ -21,6 +20,7 @@ from tierd.config.environment import CONFIG_VARIABLE, read_environment
 from tierd.config.file_access import advise_on_denied_access
 from tierd.config.location_types import absolute
 from tierd.config.mode_defaults import apply_mode_defaults
+from tierd.config.mode_scope import find_ignored_settings
 from tierd.config.model import Settings
 from tierd.config.problems import SettingProblem, SettingsDraft
 from tierd.config.setting_names import LISTENER_NAME as LISTENER_NAME

@@ -5,7 +5,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from tierd.config.broker_ports import avoid_broker_addresses
-from tierd.config.model import _MODE_NAMES, ARCHIVE, MIRROR, OWN, WATCH
+from tierd.config.model import ARCHIVE, MIRROR, MODE_NAMES, OWN, WATCH
 from tierd.config.problems import SettingsDraft
 from tierd.config.server_properties import KafkaConfig, parse_kafka_config, read_broker_id, read_properties_text
 from tierd.config.spelling import parse_choice
@@ -15,11 +15,11 @@ from tierd.config.topic_settings import GIB
 
 def _read_mode(draft: SettingsDraft) -> str:
     with suppress(ValueError):  # reported when `mode` is validated
-        return parse_choice(str(draft.daemon.get("mode")), _MODE_NAMES)
+        return parse_choice(str(draft.daemon.get("mode")), MODE_NAMES)
     return OWN
 
 
-def _find_source_table(draft: SettingsDraft) -> str:
+def find_source_table(draft: SettingsDraft) -> str:
     """Return the table of settings that --bootstrap and --client-config belong to."""
     return MIRROR if _read_mode(draft) == MIRROR else WATCH
 

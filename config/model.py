@@ -11,13 +11,13 @@ from typing import Annotated
 
 from pydantic.fields import FieldInfo
 
-from tierd.config._azure import Azure
-from tierd.config._mirror import Mirror
 from tierd.config.authorization import AccessSettings
+from tierd.config.azure import Azure
 from tierd.config.coordinators import GroupSettings, TransactionSettings
 from tierd.config.encryption import Encryption
 from tierd.config.listeners import Endpoint, Listener
 from tierd.config.location_types import Address, BucketUrl, FilePath, FilePaths, HostPort, Secret
+from tierd.config.mirror import Mirror
 from tierd.config.prices import Prices
 from tierd.config.s3 import S3 as S3
 from tierd.config.section import Section, Setting
@@ -29,7 +29,7 @@ from tierd.config.verify_schedule import VerifySchedule
 from tierd.config.watch import Patterns, Watch
 
 OWN, ARCHIVE, WATCH, MIRROR = "own", "archive", "watch", "mirror"
-_MODE_NAMES = (OWN, ARCHIVE, WATCH, MIRROR)
+MODE_NAMES = (OWN, ARCHIVE, WATCH, MIRROR)
 
 
 class HttpSettings(Section):
@@ -267,7 +267,7 @@ class Settings(Section):
         str,
         Setting(
             "mode",
-            Choice(_MODE_NAMES),
+            Choice(MODE_NAMES),
             "own: store logs locally and upload them. archive: serve a bucket read-only (tierd archive). watch: "
             "upload the partitions that the local Kafka broker leads, and serve them read-only. mirror: fetch a Kafka "
             "cluster's topics over the network, upload them, and serve them read-only.",

@@ -7,7 +7,7 @@ from typing import Final
 
 from tierd.config.spelling import is_array, parse_list
 
-_URL: Final = re.compile(r"[a-z][a-z0-9+.-]{0,30}://|file:|s3:", re.IGNORECASE)
+URL_SCHEME: Final = re.compile(r"[a-z][a-z0-9+.-]{0,30}://|file:|s3:", re.IGNORECASE)
 
 
 def absolute(path: Path, base: Path) -> Path:
@@ -23,7 +23,7 @@ def parse_path(text: str, base: Path) -> Path:
         raise ValueError("the path contains a NUL character")
     expanded = os.path.expanduser(text)
     if not os.path.lexists(base / text):
-        if scheme := _URL.match(text):  # it would be a valid relative path, such as `s3:/bucket`
+        if scheme := URL_SCHEME.match(text):  # it would be a valid relative path, such as `s3:/bucket`
             remedy = "omit the prefix" if scheme[0].lower().startswith("file:") else "only the bucket is given as a URL"
             raise ValueError(f"it takes a local path, not a URL ({scheme[0]}...); {remedy}")
         if expanded.startswith("~"):

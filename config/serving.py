@@ -3,9 +3,9 @@
 from collections.abc import Iterator
 from dataclasses import replace
 
-from tierd.config._modes import mode_of
 from tierd.config.load import CommandLineOptions, SettingsReport, load_report
 from tierd.config.model import ARCHIVE, Settings
+from tierd.config.modes import mode_of
 from tierd.config.problems import SettingProblem, with_variable
 from tierd.config.summary import find_warnings
 

@@ -12,7 +12,7 @@ LISTENER_NAME = re.compile("[A-Z][A-Z0-9_-]*")
 DATA_DIRS = "data.dirs"
 """The name under which `config show --json` prints `data` as an array. Like every name there, it can be set."""
 FIELDS: Mapping[str, SettingField] = {field.setting.path: field for field in daemon_settings()}
-_CLIENT_TABLES = tuple(path for path, field in FIELDS.items() if isinstance(field.setting.kind, Properties))
+CLIENT_TABLES = tuple(path for path, field in FIELDS.items() if isinstance(field.setting.kind, Properties))
 _ENDPOINT = {field.setting for field in daemon_settings(Endpoint)}
 LISTENER_FIELDS: Mapping[str, SettingField] = {
     path: field for path, field in FIELDS.items() if field.setting in _ENDPOINT
@@ -22,7 +22,7 @@ LISTENER_FIELDS: Mapping[str, SettingField] = {
 
 def find_field(path: str) -> SettingField | None:
     """Return the field for *path*. `listeners.NAME.x` has the same definition as `listener.x`."""
-    for table in _CLIENT_TABLES:
+    for table in CLIENT_TABLES:
         if path.startswith(f"{table}."):
             return FIELDS.get(path, FIELDS[table])
     section, _, rest = path.partition(".")

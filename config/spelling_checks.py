@@ -7,10 +7,10 @@ import re
 from collections.abc import Iterator
 from contextlib import suppress
 
-from tierd.config._modes import log_dirs_of
 from tierd.config.listeners import PROTOCOLS
 from tierd.config.location_types import HostPort
 from tierd.config.model import RemoteSettings, Settings
+from tierd.config.modes import log_dirs_of
 from tierd.config.problems import SettingProblem, quote_value
 from tierd.config.s3 import AWS_STORAGE_CLASSES, S3
 from tierd.config.spelling import parse_choice

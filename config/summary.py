@@ -4,11 +4,11 @@ import re
 from collections.abc import Iterator
 
 from tierd.base.session import ANONYMOUS
-from tierd.config._modes import KafkaSource, mode_of
 from tierd.config.cautions import find_missing_units
 from tierd.config.model import Settings
+from tierd.config.modes import KafkaSource, mode_of
 from tierd.config.spelling_checks import find_spelling_warnings
-from tierd.config.topic_names import _SCHEMAS_TOPIC
+from tierd.config.topic_names import SCHEMAS_TOPIC
 from tierd.config.topic_precedence import is_internal
 from tierd.config.topic_settings import TopicSettings
 from tierd.config.units import show_bytes, show_ms
@@ -45,10 +45,10 @@ def _describe_watch_mode(settings: Settings) -> Iterator[str]:
     yield f"watch: node {settings.node_id} of the Kafka cluster at {','.join(map(str, watch.bootstrap))}"
     yield f"Kafka log directories (read-only): {', '.join(map(str, watch.log_dirs))}; state: {settings.state_dir}"
     yield f"bucket: {settings.remote.url}; {_describe_selection(watch)}; {excluded} topics are skipped"
-    schemas = layers.resolve_watched(_SCHEMAS_TOPIC)
-    if watch.wants(_SCHEMAS_TOPIC) and schemas.remote_storage_enable and not schemas.remote_log_copy_disable:
+    schemas = layers.resolve_watched(SCHEMAS_TOPIC)
+    if watch.wants(SCHEMAS_TOPIC) and schemas.remote_storage_enable and not schemas.remote_log_copy_disable:
         kept = "" if schemas.lets_go else ", with unlimited retention"
-        yield f"{_SCHEMAS_TOPIC}: archived if it exists, even if it is compacted{kept}"
+        yield f"{SCHEMAS_TOPIC}: archived if it exists, even if it is compacted{kept}"
     if (age_ms := layers.resolve_watched("").tierd_archive_max_age_ms) is None:
         yield "active segments: uploaded only when Kafka closes them (tierd.archive.max.age.ms=-1)"
     else:

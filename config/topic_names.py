@@ -7,7 +7,7 @@ from fnmatch import fnmatchcase
 MAX_CHARS = 249
 KRAFT_LOG = "__cluster_metadata"
 """The KRaft controller's metadata log. It is stored in the log directories but is not a topic."""
-_SCHEMAS_TOPIC = "_schemas"
+SCHEMAS_TOPIC = "_schemas"
 """The default topic in which Confluent Schema Registry, Karapace and Redpanda store their schemas."""
 _LEGAL = re.compile(r"[a-zA-Z0-9._-]+")
 
@@ -35,7 +35,7 @@ def collision_key(name: str) -> str:
     return name.replace(".", "_")
 
 
-def _is_pattern(text: str) -> bool:
+def is_pattern(text: str) -> bool:
     """Whether *text* has a wildcard, so that it can match more than one name."""
     return any(char in text for char in "*?[")
 

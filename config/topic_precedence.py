@@ -13,7 +13,6 @@ from functools import cached_property
 from types import MappingProxyType
 from typing import Any
 
-from tierd.config._topic_patterns import sort_patterns
 from tierd.config.topic_definitions import (
     BY_NAME,
     RULES,
@@ -23,7 +22,8 @@ from tierd.config.topic_definitions import (
     to_fields,
     to_texts,
 )
-from tierd.config.topic_names import _SCHEMAS_TOPIC
+from tierd.config.topic_names import SCHEMAS_TOPIC
+from tierd.config.topic_patterns import sort_patterns
 from tierd.config.topic_settings import HOUR_MS, MIB, TopicSettings
 from tierd.config.value_types import LONG_MAX
 
@@ -52,7 +52,7 @@ _MIRROR_DEFAULTS: Mapping[str, str] = MappingProxyType(
     }
 )
 """A mirror keeps only a short tail of each partition on its disk."""
-_MIRROR_FORCED: Mapping[str, str] = MappingProxyType({"cleanup.policy": "delete", "remote.storage.enable": "true"})
+MIRROR_FORCED: Mapping[str, str] = MappingProxyType({"cleanup.policy": "delete", "remote.storage.enable": "true"})
 
 _NO_OVERRIDES: Mapping[str, str] = MappingProxyType({})
 _SCHEMAS_MAX_AGE_MS = 10_000
@@ -195,7 +195,7 @@ class TopicDefaults:
 
         A schema must reach the archive no later than the records that use it, and stay as long as they do.
         """
-        if topic != _SCHEMAS_TOPIC:
+        if topic != SCHEMAS_TOPIC:
             return _NO_OVERRIDES
         age_ms = replace(self, mirrored=False).resolve(topic).tierd_archive_max_age_ms
         values = {"retention.ms": "-1", "retention.bytes": "-1"}
@@ -215,10 +215,10 @@ class TopicDefaults:
             (Source.FILE_DEFAULT, _NO_OVERRIDES if is_internal(topic) else self.defaults),
             (Source.SET, _NO_OVERRIDES if is_internal(topic) else self.set_overrides),
             (Source.ADOPTED, ADOPTED if adopted and not is_internal(topic) else _NO_OVERRIDES),
-            *((Source.FILE_TOPIC, self.topics[table]) for table in reversed(self._find_tables(topic))),
+            *((Source.FILE_TOPIC, self.topics[table]) for table in reversed(self.find_tables(topic))),
             (Source.BUILT_IN, self._find_watch_defaults(topic) if is_mirrored else _NO_OVERRIDES),
             (Source.TOPIC, created_overrides),
-            (Source.FORCED, _MIRROR_FORCED if is_mirrored else _NO_OVERRIDES),
+            (Source.FORCED, MIRROR_FORCED if is_mirrored else _NO_OVERRIDES),
             (Source.FORCED, self._forced_values(topic)),
         ]
         return {name: (text, source) for source, layer in layers for name, text in layer.items() if name in BY_NAME}
@@ -227,7 +227,7 @@ class TopicDefaults:
     def _patterns(self) -> tuple[str, ...]:
         return sort_patterns(self.topics)
 
-    def _find_tables(self, topic: str) -> list[str]:
+    def find_tables(self, topic: str) -> list[str]:
         """Return the names of the `[topics]` tables that apply to *topic*, from the highest precedence."""
         patterns = () if topic in LOCAL_ONLY_TOPICS else self._patterns
         return [topic] * (topic in self.topics) + [pattern for pattern in patterns if fnmatchcase(topic, pattern)]

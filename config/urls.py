@@ -21,7 +21,7 @@ _ACCESS_POINT: Final = re.compile(r"arn:(?:[^:/]*:){4}(?:outpost[:/][^:/]+[:/])?
 _HOST_LABEL: Final = re.compile(r"(?!-)[a-z0-9-]{1,63}(?<!-)")
 _AWS_HOST: Final = re.compile(r"(?:(?P<bucket>.+)\.)?s3(?:[.-][a-z0-9-]+){0,3}\.amazonaws\.com(?:\.cn)?")
 _CONTAINER_NAME: Final = re.compile(r"(?!.*--)[a-z0-9][a-z0-9-]{1,61}[a-z0-9]")
-_ALTERED_BLOB_NAME: Final = re.compile(r"\\|\.(/|\Z)")
+ALTERED_BLOB_NAME: Final = re.compile(r"\\|\.(/|\Z)")
 """Azure takes a backslash for a slash and drops trailing periods, so such a path would name another blob."""
 _AZURE_URL: Final = re.compile(
     r"(?i)\s*(?:(?:abfs|wasb)s?://(?P<container>[\w-]*)@?|https?://(?=[^/]*\.(?:blob|dfs)\.core\.))"
@@ -65,7 +65,7 @@ def parse_bucket_url(text: str) -> BucketLocation:
 
 
 def _parse_by_scheme(text: str, scheme: str, rest: str) -> BucketLocation:
-    if (advice := _advise_on_azure_url(text)) is not None:
+    if (advice := advise_on_azure_url(text)) is not None:
         raise ValueError(advice)
     if scheme == "az":
         return _parse_azure(rest)
@@ -157,12 +157,12 @@ def _parse_azure(rest: str) -> BucketLocation:
             "write az://CONTAINER/PREFIX/; a container name has 3 to 63 lowercase letters, digits and single hyphens,"
             " and the account belongs in remote.azure.account.url"
         )
-    if _ALTERED_BLOB_NAME.search(f"{prefix}key") or re.search("#|//", f"/{prefix}"):
+    if ALTERED_BLOB_NAME.search(f"{prefix}key") or re.search("#|//", f"/{prefix}"):
         raise ValueError("the prefix must not contain a backslash, #, an empty name, or a name that ends with a period")
     return BucketLocation("az", container, prefix)
 
 
-def _advise_on_azure_url(text: str) -> str | None:
+def advise_on_azure_url(text: str) -> str | None:
     """Return the remedy for an `az://` URL with a query, or for another spelling of a location in Azure."""
     token = "a SAS token belongs in AZURE_STORAGE_SAS_TOKEN"  # noqa: S105
     if re.match(r"(?is)\s*az:.*\?", text):

@@ -7,11 +7,11 @@ from dataclasses import replace
 from pathlib import Path
 from urllib.parse import urlsplit
 
-from tierd.config._modes import mode_of
 from tierd.config.encryption import Encryption
 from tierd.config.listeners import Endpoint, Tls
 from tierd.config.location_types import HostPort
 from tierd.config.model import Settings
+from tierd.config.modes import mode_of
 from tierd.config.principal_rules import parse_rules
 from tierd.config.problems import SettingProblem, quote_value
 from tierd.config.s3 import CUSTOMER, FROZEN, KMS, S3

@@ -8,7 +8,7 @@ from typing import Annotated, Final
 from tierd.config.location_types import Addresses, FilePath, FilePaths, HostPort
 from tierd.config.section import Section, Setting
 from tierd.config.spelling import parse_list
-from tierd.config.topic_names import _SCHEMAS_TOPIC, matches_any
+from tierd.config.topic_names import SCHEMAS_TOPIC, matches_any
 from tierd.config.topic_precedence import LOCAL_ONLY_TOPICS
 from tierd.config.topic_settings import HOUR_MS
 from tierd.config.value_types import BYTES, MILLIS, Boolean, Choice, Number
@@ -184,7 +184,7 @@ class Watch(Section):
 
     def wants(self, topic: str) -> bool:
         """Return whether the include and exclude patterns select *topic* for archiving."""
-        return _is_archived_by_name(topic, self.include, self.exclude)
+        return is_archived_by_name(topic, self.include, self.exclude)
 
     def client_properties(self) -> dict[str, str]:
         """Return the configuration for librdkafka clients."""
@@ -196,6 +196,6 @@ def is_topic_selected(topic: str, include: Iterable[str], exclude: Iterable[str]
     return topic not in LOCAL_ONLY_TOPICS and matches_any(topic, include) and not matches_any(topic, exclude)
 
 
-def _is_archived_by_name(topic: str, include: Iterable[str], exclude: Iterable[str]) -> bool:
+def is_archived_by_name(topic: str, include: Iterable[str], exclude: Iterable[str]) -> bool:
     """Like `is_topic_selected`, but the schemas need no include pattern, because other topics depend on them."""
-    return is_topic_selected(topic, (*include, _SCHEMAS_TOPIC), exclude)
+    return is_topic_selected(topic, (*include, SCHEMAS_TOPIC), exclude)

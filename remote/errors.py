@@ -32,7 +32,7 @@ class RequestRefused(TierdError):
     bucket are RemoteUnavailable.
     """
 
-    _is_server_wide = False
+    is_server_wide = False
     """True for the one exception, a server that ignores Range headers. That says nothing about the object."""
 
     def __init__(self, key: str, code: str, message: str) -> None:

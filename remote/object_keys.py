@@ -75,7 +75,7 @@ class PageKey:
 
 
 @dataclass(frozen=True, slots=True)
-class _IndexKey:
+class IndexKey:
     """The key of one object of a partition's key index, for offsets *first* to *last*, both inclusive."""
 
     topic: str
@@ -153,7 +153,7 @@ Key = (
     | TopicIdsKey
     | HeadKey
     | PageKey
-    | _IndexKey
+    | IndexKey
     | ArchiveKey
     | _CoverageKey
     | OwnerKey
@@ -239,16 +239,16 @@ class Keys:
         return f"{folder}{first:0{OFFSET_DIGITS}d}-{last:0{OFFSET_DIGITS}d}-{page_id}.zst"
 
     @property
-    def _index_folder(self) -> str:
+    def index_folder(self) -> str:
         return f"{self.own_folder}index/"
 
-    def _index_prefix(self, topic: str, topic_id: Uuid, partition: int | None = None) -> str:
+    def index_prefix(self, topic: str, topic_id: Uuid, partition: int | None = None) -> str:
         """Return the folder of the key index of a topic, or of one partition."""
-        return f"{self._index_folder}{topic}-{topic_id}/" + ("" if partition is None else f"{partition}/")
+        return f"{self.index_folder}{topic}-{topic_id}/" + ("" if partition is None else f"{partition}/")
 
-    def _index_object(self, key: _IndexKey) -> str:
+    def index_object(self, key: IndexKey) -> str:
         name = f"{key.first:020d}-{key.last:020d}-{key.generation:010d}-{key.header_bytes:010d}-{key.object_id}.keys"
-        return self._index_prefix(key.topic, key.topic_id, key.partition) + name
+        return self.index_prefix(key.topic, key.topic_id, key.partition) + name
 
     @property
     def owner_folder(self) -> str:
@@ -376,11 +376,11 @@ def _parse_numbered(series: Series, name: str) -> NumberedKey | None:
     return NumberedKey(series, epoch, sequence)
 
 
-def _parse_index(folder: str, raw_partition: str, name: str) -> _IndexKey | None:
+def _parse_index(folder: str, raw_partition: str, name: str) -> IndexKey | None:
     topic, partition, match = _parse_topic(folder), _parse_number(raw_partition), _INDEX_NAME.fullmatch(name)
     if topic is None or partition is None or match is None or (object_id := _parse_id(match[5])) is None:
         return None
-    return _IndexKey(*topic, partition, int(match[1]), int(match[2]), int(match[3]), int(match[4]), object_id)
+    return IndexKey(*topic, partition, int(match[1]), int(match[2]), int(match[3]), int(match[4]), object_id)
 
 
 def _parse_page(folder: str, raw_partition: str, name: str) -> PageKey | None:

@@ -12,7 +12,7 @@ from tierd.base.errors import UsageError
 from tierd.config.model import RemoteSettings
 from tierd.config.problems import without_credentials
 from tierd.config.urls import BucketLocation as BucketLocation
-from tierd.config.urls import _advise_on_azure_url, parse_bucket_url
+from tierd.config.urls import advise_on_azure_url, parse_bucket_url
 from tierd.remote.file.store import FileStore
 from tierd.remote.object_keys import Keys
 from tierd.remote.segment.keyring import NO_KEYS, KeyRing
@@ -45,7 +45,7 @@ def parse_location(url: str) -> BucketLocation:
     try:
         return parse_bucket_url(url)
     except ValueError as error:
-        is_azure = url.startswith("az:") or _advise_on_azure_url(url)
+        is_azure = url.startswith("az:") or advise_on_azure_url(url)
         advice = error if is_azure else "use s3://BUCKET/PREFIX/, az://CONTAINER/PREFIX/ or file:DIR"
         raise UsageError(f"{without_credentials(url)!r} is not a bucket URL: {advice}") from None
 
@@ -96,7 +96,7 @@ def open_store(
     elif location.scheme == "az":
         try:
             with _garbage_collection_paused():
-                from tierd.remote._azure.store import AzureStore
+                from tierd.remote.azure.store import AzureStore
 
                 store = AzureStore(location.bucket, settings, clock, meter or UsageMeter(), limits, transfers)
         except ImportError as error:

@@ -90,21 +90,21 @@ remote.reasons remote.status.remedies
 remote.renewal remote.s3.credential_reloader QUIET_S=DEBOUNCE_S AGAIN_MS=MIN_RELOAD_INTERVAL_MS
 remote.renewal files_of=find_credential_files Renewal=CredentialReloader
 remote.reread remote.metadata.corrupt_read_retry reread=retry_if_corrupt
-remote.retry remote._http.retry
+remote.retry remote.http.retry
 remote.s3 T=remote.s3.store.T NOTHING=remote.s3.store.NO_PARAMS S3Features=remote.s3.store.S3Features
 remote.s3 S3Store=remote.s3.store.S3Store S3Options=remote.s3.client.S3Options
-remote.s3.connections CompleteHeadersResponse=remote._http.connections.CompleteHeadersResponse
-remote.s3.request_body remote._http.request_body
-remote.s3.responses is_same_etag=remote._http.conditional_put.is_same_etag
-remote.s3.retry remote._http.retry
-remote.s3.server_clock remote._http.server_clock
-remote.s3.watchdog remote._http.watchdog
+remote.s3.connections CompleteHeadersResponse=remote.http.connections.CompleteHeadersResponse
+remote.s3.request_body remote.http.request_body
+remote.s3.responses is_same_etag=remote.http.conditional_put.is_same_etag
+remote.s3.retry remote.http.retry
+remote.s3.server_clock remote.http.server_clock
+remote.s3.watchdog remote.http.watchdog
 remote.s3_asked remote.s3.request_defaults Asked=RequestDefaults kind_of=object_kind
-remote.s3_body remote._http.request_body body_of=create_body size_of=body_size
+remote.s3_body remote.http.request_body body_of=create_body size_of=body_size
 remote.s3_checksums remote.s3.checksums
 remote.s3_client remote.s3.client http_headers=remote.s3.responses.http_headers
 remote.s3_connections remote.s3.connections use_ours=install_connection_classes
-remote.s3_connections WholeResponse=remote._http.connections.CompleteHeadersResponse
+remote.s3_connections WholeResponse=remote.http.connections.CompleteHeadersResponse
 remote.s3_delete remote.s3.store Target=remote.s3.responses.DeleteTarget
 remote.s3_errors remote.s3.error_mapping MAPPED=BODY_READ_ERRORS mapped=map_error
 remote.s3_facts remote.s3.store
@@ -114,13 +114,13 @@ remote.s3_put remote.s3.store
 remote.s3_responses remote.s3.responses
 remote.s3_upload remote.s3.store
 remote.s3_versions remote.s3.store MOST=MAX_VERSIONS_PER_KEY
-remote.server_clock remote._http.server_clock
+remote.server_clock remote.http.server_clock
 remote.topic_ids remote.metadata.topic_ids
 remote.topics remote.metadata.topic_files
 remote.transform remote.segment.transform SEAL_BYTES=ENCRYPTION_OVERHEAD_BYTES Secret=SegmentCipher
 remote.versions remote.features.versioning Version=ObjectVersion versioned=as_versioned_store
 remote.view remote.status.views
-remote.watchdog remote._http.watchdog LEAST_BYTES=MIN_PROGRESS_BYTES QUIET=STALL_TIMEOUTS LONGEST=MAX_ATTEMPT_TIMEOUTS
+remote.watchdog remote.http.watchdog LEAST_BYTES=MIN_PROGRESS_BYTES QUIET=STALL_TIMEOUTS LONGEST=MAX_ATTEMPT_TIMEOUTS
 remote.watchdog AGAIN_WITHIN=RETRY_WINDOW_TIMEOUTS Watched=WatchedRequest why_hung=find_stall_reason
 remote.watchdog waited=extend_deadline note=register_socket
 remote.watched remote.wrappers.availability Calls=AvailabilityTracker WatchedUpload=MonitoredUpload

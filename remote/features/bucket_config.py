@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import Protocol, runtime_checkable
 
 from tierd.config.s3 import FROZEN
-from tierd.remote._backends import backend_of
+from tierd.remote.backends import backend_of
 from tierd.remote.store import ObjectStore
 
 

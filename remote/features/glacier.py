@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import Protocol, runtime_checkable
 
-from tierd.remote._backends import backend_of
+from tierd.remote.backends import backend_of
 from tierd.remote.store import ObjectStore
 
 

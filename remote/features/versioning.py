@@ -4,7 +4,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Protocol, runtime_checkable
 
-from tierd.remote._backends import backend_of
+from tierd.remote.backends import backend_of
 from tierd.remote.store import DeleteOutcome, ObjectStore
 
 

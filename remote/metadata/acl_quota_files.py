@@ -12,7 +12,7 @@ import zstandard
 from tierd.base.errors import CorruptFile
 from tierd.base.text import counted
 from tierd.remote.metadata.json_document import VERSION, check_version
-from tierd.remote.metadata.json_lines import MAX_ROWS_PER_LINE, _describe_parse_error, read_lines, write_lines
+from tierd.remote.metadata.json_lines import MAX_ROWS_PER_LINE, describe_parse_error, read_lines, write_lines
 
 AclRow = tuple[int, int, str, str, str, int, int]
 """Resource type, pattern type, name, principal, host, operation and permission, with Kafka's numeric codes."""
@@ -74,7 +74,7 @@ def parse_access(raw: bytes, where: str) -> AccessFile:
             acls += [_parse_acl(*row) for row in line.get("acls", ())]
             quotas += [(str(entity), str(key), float(value)) for entity, key, value in line.get("quotas", ())]
     except (ValueError, OverflowError, KeyError, TypeError, StopIteration, zstandard.ZstdError) as error:
-        raise CorruptFile(where, 0, f"not an access file: {_describe_parse_error(error)}") from error
+        raise CorruptFile(where, 0, f"not an access file: {describe_parse_error(error)}") from error
     raise CorruptFile(where, 0, "the file is truncated: its last line is missing")
 
 

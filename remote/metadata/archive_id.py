@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 
 from tierd.base.ids import Uuid
-from tierd.remote._backends import describe_backend
+from tierd.remote.backends import describe_backend
 from tierd.remote.errors import NotFound, PreconditionFailed, WrongBucket
 from tierd.remote.metadata.json_document import DocumentCodec, Id
 from tierd.remote.object_keys import Keys

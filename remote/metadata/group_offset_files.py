@@ -14,7 +14,7 @@ from tierd.base.errors import CorruptFile
 from tierd.base.ids import Uuid
 from tierd.base.text import counted
 from tierd.remote.metadata.json_document import VERSION, check_version
-from tierd.remote.metadata.json_lines import MAX_ROWS_PER_LINE, _describe_parse_error, read_lines, write_lines
+from tierd.remote.metadata.json_lines import MAX_ROWS_PER_LINE, describe_parse_error, read_lines, write_lines
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,7 +95,7 @@ def parse_groups(raw: bytes, where: str) -> GroupFile:
             groups.append(GroupOffsets(str(line["group"]), tuple(_parse_row(*row) for row in rows)))
             count += len(groups[-1].offsets)
     except (ValueError, OverflowError, KeyError, TypeError, StopIteration, zstandard.ZstdError) as error:
-        raise CorruptFile(where, 0, f"not a group file: {_describe_parse_error(error)}") from error
+        raise CorruptFile(where, 0, f"not a group file: {describe_parse_error(error)}") from error
     raise CorruptFile(where, 0, "the file is truncated: its last line is missing")
 
 

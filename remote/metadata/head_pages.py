@@ -16,9 +16,9 @@ import zstandard
 from tierd.base.bounded_input import check_json_limits
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import Uuid
-from tierd.remote.metadata._page_totals import PageTotals
 from tierd.remote.metadata.json_document import DocumentCodec, Id
 from tierd.remote.metadata.json_lines import check_decompressed_size
+from tierd.remote.metadata.page_totals import PageTotals
 from tierd.remote.object_limits import MAX_DOCUMENT_BYTES
 from tierd.remote.segment.manifest import EpochStart
 

@@ -68,7 +68,7 @@ def _check_plain_size(plain_bytes: int, max_bytes: int, where: str) -> None:
         raise LimitExceeded(where, f"{describe_excess(max_bytes)} without compression")
 
 
-def _describe_parse_error(error: Exception) -> str:
+def describe_parse_error(error: Exception) -> str:
     """Describe an error from `read_lines`, or from reading the fields of its objects."""
     if isinstance(error, StopIteration):
         return "it is empty"

@@ -13,7 +13,7 @@ from tierd.base.errors import CorruptFile
 from tierd.base.ids import Uuid
 from tierd.base.text import counted
 from tierd.remote.metadata.json_document import VERSION, DocumentCodec, Id, check_version
-from tierd.remote.metadata.json_lines import _describe_parse_error, read_lines, write_lines
+from tierd.remote.metadata.json_lines import describe_parse_error, read_lines, write_lines
 from tierd.remote.metadata.kafka_snapshots import list_snapshots, read_snapshots
 from tierd.remote.object_keys import KafkaSeries, Keys
 from tierd.remote.store import ObjectStore
@@ -76,7 +76,7 @@ def parse_kafka_topics(raw: bytes, where: str) -> KafkaTopicFile:
                 return KafkaTopicFile(taken_ms, tuple(topics))
             topics.append(_CODEC.validate(line, where))
     except (ValueError, OverflowError, KeyError, TypeError, StopIteration, zstandard.ZstdError) as error:
-        raise CorruptFile(where, 0, f"not a file of topic settings: {_describe_parse_error(error)}") from error
+        raise CorruptFile(where, 0, f"not a file of topic settings: {describe_parse_error(error)}") from error
     raise CorruptFile(where, 0, "the file is truncated: its last line is missing")
 
 

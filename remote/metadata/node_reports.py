@@ -7,7 +7,6 @@ from dataclasses import dataclass
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import PartitionId
 from tierd.remote.errors import NotFound
-from tierd.remote.metadata._stopped_topic import StoppedTopic
 from tierd.remote.metadata.json_document import DocumentCodec, Id
 from tierd.remote.object_keys import Keys, NodeKey
 from tierd.remote.store import ObjectStore
@@ -18,6 +17,16 @@ STALE_AFTER_MS = 180_000
 """A running instance rewrites its report at least once a minute."""
 MAX_CLOCK_SKEW_MS = 500
 """The difference between the brokers' clocks that a consistent restore allows for."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class StoppedTopic:
+    """A topic that has records in the bucket, and that still existed at *seen_ms* without being uploaded."""
+
+    topic: str
+    topic_id: Id
+    reason: str
+    seen_ms: int
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

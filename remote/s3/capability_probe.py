@@ -24,7 +24,7 @@ from tierd.remote.errors import NotFound, PreconditionFailed, RequestRefused, Tr
 from tierd.remote.object_keys import PROBE_PREFIX
 from tierd.remote.s3.capabilities import S3Features, Support
 from tierd.remote.s3.checksums import content_md5
-from tierd.remote.s3.error_mapping import _UnexplainedRefusal
+from tierd.remote.s3.error_mapping import UnexplainedRefusal
 from tierd.remote.s3.store import PutRequest, S3Store, S3Upload
 from tierd.remote.store import ObjectInfo, ObjectStore, Upload
 from tierd.remote.transfer.priority import Priority
@@ -400,7 +400,7 @@ def _check_reads(trial: _Trial) -> dict[str, bool]:
     etag = trial.put(key, _BODY).etag or store.head(key).etag
     try:
         ranges = any(store.get(key, 6, 10) == _BODY[6:10] for _ in range(_RANGE_ATTEMPTS))
-    except (RequestRefused, _UnexplainedRefusal):
+    except (RequestRefused, UnexplainedRefusal):
         store.get(key)  # raises if the range was not the cause
         ranges = False
     stop = 4 if ranges else None

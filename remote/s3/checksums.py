@@ -7,7 +7,7 @@ from typing import Any
 from typing_extensions import Buffer
 
 from tierd.remote import crc
-from tierd.remote._http.request_body import verified_md5
+from tierd.remote.http.request_body import verified_md5
 from tierd.remote.store import UploadData
 
 

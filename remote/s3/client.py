@@ -23,10 +23,10 @@ from tierd.config.input_files import MAX_CREDENTIAL_BYTES, read_input_file
 from tierd.config.model import RemoteSettings
 from tierd.config.s3 import CUSTOMER, NONE
 from tierd.config.validation import is_cleartext
-from tierd.remote.s3._credential_cache import CredentialCache
-from tierd.remote.s3._credential_sources import CredentialChain
 from tierd.remote.s3.checksums import replace_checksum_with_md5
 from tierd.remote.s3.connections import install_connection_classes
+from tierd.remote.s3.credential_cache import CredentialCache
+from tierd.remote.s3.credential_sources import CredentialChain
 from tierd.remote.s3.request_defaults import RequestDefaults
 from tierd.remote.s3.responses import reject_html_page
 from tierd.remote.transfer.adaptive_limit import MAX_CONCURRENCY

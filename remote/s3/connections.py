@@ -8,7 +8,7 @@ from weakref import WeakKeyDictionary
 
 from botocore.awsrequest import AWSHTTPConnection, AWSHTTPConnectionPool, AWSHTTPSConnection, AWSHTTPSConnectionPool
 
-from tierd.remote._http.connections import WatchdogMixin
+from tierd.remote.http.connections import WatchdogMixin
 
 _LOADED_BUNDLES: WeakKeyDictionary[Any, str] = WeakKeyDictionary()
 """The CA bundle that has been loaded into each TLS context."""

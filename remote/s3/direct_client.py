@@ -20,10 +20,10 @@ from botocore.parsers import RestXMLParser
 from botocore.response import StreamingBody
 
 from tierd.base.clock import Clock
-from tierd.remote._http.request_body import S3Body, body_size
-from tierd.remote._http.watchdog import register_socket
-from tierd.remote.s3._credential_cache import CredentialCache
+from tierd.remote.http.request_body import S3Body, body_size
+from tierd.remote.http.watchdog import register_socket
 from tierd.remote.s3.client import CONNECT_TIMEOUT_S, S3Options, make_client
+from tierd.remote.s3.credential_cache import CredentialCache
 from tierd.remote.s3.hedge_policy import HedgePolicy
 from tierd.remote.s3.hedged_get import HedgedGet
 from tierd.remote.s3.http_connection import Connection, ConnectionPool, ResponseHead, poll_ready

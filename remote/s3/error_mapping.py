@@ -86,7 +86,7 @@ _NO_CREDENTIALS = (
 )
 
 
-class _UnexplainedRefusal(RemoteUnavailable):
+class UnexplainedRefusal(RemoteUnavailable):
     """A request was rejected, but nothing shows that its object is the cause. An optional header may be."""
 
     def __init__(self, key: str, code: str, message: str) -> None:
@@ -179,7 +179,7 @@ def _by_status(key: str, code: str, message: str, status: int, operation: str) -
         return Throttled(text)
     if (status >= 500 and status != 501) or status in _TRANSIENT_STATUSES:
         return RemoteUnavailable(text)
-    error_class = RequestRefused if _is_about_request(code, message, status, operation) else _UnexplainedRefusal
+    error_class = RequestRefused if _is_about_request(code, message, status, operation) else UnexplainedRefusal
     return error_class(key, code, message)
 
 

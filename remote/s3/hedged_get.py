@@ -7,7 +7,7 @@ from contextlib import suppress
 
 from typing_extensions import Buffer
 
-from tierd.remote._http.watchdog import register_socket
+from tierd.remote.http.watchdog import register_socket
 from tierd.remote.s3.http_connection import Connection, ConnectionPool, ResponseHead, poll_ready
 
 SendHedge = Callable[[str | None], Connection | None]

@@ -22,13 +22,6 @@ from tierd.base.clock import Clock
 from tierd.base.errors import TierdError
 from tierd.config.s3 import CUSTOMER, FROZEN
 from tierd.remote import crc
-from tierd.remote._http.conditional_put import ConditionalPut, is_same_etag, read_current, retry_put
-from tierd.remote._http.endpoint_notice import EndpointNotice
-from tierd.remote._http.request_body import S3Body, body_size, create_upload_body
-from tierd.remote._http.response_body import range_ignored_error, stream_body
-from tierd.remote._http.retry import CredentialsUnavailable, Retrier, RetryPolicy
-from tierd.remote._http.server_clock import ServerClock
-from tierd.remote._http.watchdog import RETRY_WINDOW_TIMEOUTS, Watchdog, extend_deadline
 from tierd.remote.byte_range import http_range
 from tierd.remote.errors import (
     AccessRefused,
@@ -43,14 +36,21 @@ from tierd.remote.errors import (
 from tierd.remote.features.bucket_config import BucketConfig
 from tierd.remote.features.glacier import ColdObject, GlacierState, GlacierStatus
 from tierd.remote.features.versioning import ObjectVersion
+from tierd.remote.http.conditional_put import ConditionalPut, is_same_etag, read_current, retry_put
+from tierd.remote.http.endpoint_notice import EndpointNotice
+from tierd.remote.http.request_body import S3Body, body_size, create_upload_body
+from tierd.remote.http.response_body import range_ignored_error, stream_body
+from tierd.remote.http.retry import CredentialsUnavailable, Retrier, RetryPolicy
+from tierd.remote.http.server_clock import ServerClock
+from tierd.remote.http.watchdog import RETRY_WINDOW_TIMEOUTS, Watchdog, extend_deadline
 from tierd.remote.object_limits import check_object_size
-from tierd.remote.s3._credential_cache import CredentialCache
 from tierd.remote.s3.capabilities import S3Features, Support
 from tierd.remote.s3.checksums import checksum_params
 from tierd.remote.s3.client import S3Options
+from tierd.remote.s3.credential_cache import CredentialCache
 from tierd.remote.s3.credential_reloader import CredentialReloader, find_credential_files
 from tierd.remote.s3.direct_client import DirectClient
-from tierd.remote.s3.error_mapping import BODY_READ_ERRORS, NOT_CONFIGURED, _UnexplainedRefusal, map_error
+from tierd.remote.s3.error_mapping import BODY_READ_ERRORS, NOT_CONFIGURED, UnexplainedRefusal, map_error
 from tierd.remote.s3.hedge_policy import HedgePolicy
 from tierd.remote.s3.responses import (
     DeleteTarget,
@@ -156,8 +156,8 @@ class S3Store:
         self.retrier = Retrier(policy, clock, limiter=self._limiter)
         self._watchdog = Watchdog(clock, options.timeout_ms)
         self._requests_lock = threading.Lock()
-        self._endpoint_url = self.client.meta.endpoint_url
-        self._notice = EndpointNotice(self._endpoint_url)
+        self.endpoint_url = self.client.meta.endpoint_url
+        self._notice = EndpointNotice(self.endpoint_url)
         self._credentials = CredentialReloader(find_credential_files(options, os.environ), self.renew, clock=clock)
         self._credentials.start()
 
@@ -326,7 +326,7 @@ class S3Store:
         if self._conditional_reads is not False:
             try:
                 response = self._send_read(key, self.client.get_object, params)
-            except (PreconditionFailed, RequestRefused, _UnexplainedRefusal):
+            except (PreconditionFailed, RequestRefused, UnexplainedRefusal):
                 if self._conditional_reads:
                     raise
             else:
@@ -345,7 +345,7 @@ class S3Store:
         if self._checksum_mode:
             try:
                 return self.call(key, method, Key=key, ChecksumMode="ENABLED", **params)
-            except (RequestRefused, _UnexplainedRefusal) as error:
+            except (RequestRefused, UnexplainedRefusal) as error:
                 if "checksum" not in error.message.lower():
                     raise
             self._checksum_mode = False
@@ -380,7 +380,7 @@ class S3Store:
                 response: Mapping[str, Any] = self._send_read(key, self.client.head_object, {})
             except CredentialsUnavailable:
                 raise
-            except (NotFound, AccessRefused, RequestRefused, _UnexplainedRefusal) as error:
+            except (NotFound, AccessRefused, RequestRefused, UnexplainedRefusal) as error:
                 try:
                     self._send_read(key, self.client.get_object, {"Range": "bytes=0-0"})["Body"].close()
                 except RequestRefused:  # an empty or archived object, or the same refusal
@@ -422,7 +422,7 @@ class S3Store:
             if not error.denied:
                 raise
             return dict.fromkeys(targets, str(error))
-        except (RequestRefused, _UnexplainedRefusal):  # servers without DeleteObjects refuse it with various codes
+        except (RequestRefused, UnexplainedRefusal):  # servers without DeleteObjects refuse it with various codes
             return {target: text for target in targets if (text := self._delete_object(target)) is not None}
 
     def _delete_object(self, target: DeleteTarget) -> str | None:

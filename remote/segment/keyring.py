@@ -62,7 +62,7 @@ class KeyRing:
         aad = base64.b64encode(secret.aad).decode("ascii")
         return secret, ManifestEncryption(self._wrap(secret.key, self.active), aad)
 
-    def _derive(self, key_id: str, purpose: bytes) -> bytes:
+    def derive(self, key_id: str, purpose: bytes) -> bytes:
         """Return 32 bytes that only a holder of the private key can compute. Raise KeyMissing."""
         if (key := self._keys.get(key_id)) is None:
             raise KeyMissing(f"the encryption key {key_id!r} is needed; add it to remote.encryption.key.files")

@@ -8,7 +8,7 @@ from tierd.storage.compaction.offset_map import OffsetMap
 from tierd.storage.compaction.raw_records import RawRecord, decompress_payload, parse_raw_records, records_at
 from tierd.storage.compaction.retained_records import RetainedRecords, locate_retained_records
 from tierd.storage.compaction.transaction_tracker import TransactionTracker
-from tierd.storage.format import _int64
+from tierd.storage.format import int64
 from tierd.storage.format.batch_header import (
     CODEC_MASK,
     CRC_AT,
@@ -130,7 +130,7 @@ class BatchCleaner:
 
     @property
     def _horizon_ms(self) -> int:
-        return min(self._rules.now_ms + self._rules.delete_retention_ms, _int64.MAX)
+        return min(self._rules.now_ms + self._rules.delete_retention_ms, int64.MAX)
 
     def _empty_or_remove(self, header: BatchHeader) -> bytes | None:
         if not (self._is_last_of_producer(header) or header.next_offset == self._rules.round_stop):
@@ -162,7 +162,7 @@ class BatchCleaner:
             base_ms = latest_ms if horizon_ms is None else horizon_ms
             records = kept.copy(payload, delta_ms=latest_ms - base_ms)
         else:
-            times = [_int64.wrap(header.base_timestamp_ms + delta_ms) for delta_ms in kept.times]
+            times = [int64.wrap(header.base_timestamp_ms + delta_ms) for delta_ms in kept.times]
             latest_ms, base_ms = max(times), times[0] if horizon_ms is None else horizon_ms
             records = kept.copy(payload, shift_ms=header.base_timestamp_ms - base_ms)
         packed = compress(header.codec, records)

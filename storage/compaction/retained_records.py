@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from tierd.storage.compaction.raw_records import RawRecord, records_at
-from tierd.storage.format import _int64, varint
+from tierd.storage.format import int64, varint
 
 _MAX_CACHED: Final = 10_000
 
@@ -54,7 +54,7 @@ class _VarintCache(dict[int, bytes]):
 
     def __missing__(self, number: int) -> bytes:
         out = bytearray(self._prefix)
-        varint.encode(_int64.wrap(number), out)
+        varint.encode(int64.wrap(number), out)
         encoded = bytes(out)
         if len(self) < _MAX_CACHED:
             self[number] = encoded

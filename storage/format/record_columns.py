@@ -11,7 +11,7 @@ from typing import Any
 from typing_extensions import Buffer
 
 from tierd.base.errors import CorruptFile
-from tierd.storage.format import _int64, varint
+from tierd.storage.format import int64, varint
 from tierd.storage.format.batch_header import HEADER_BYTES, BatchHeader
 from tierd.storage.format.compression import Codec, decompress_chunks
 from tierd.storage.format.records import Record, iter_records
@@ -122,8 +122,8 @@ def _resolve_timestamps(header: BatchHeader, sums_ms: list[int]) -> list[int]:
     """Return the timestamps of a batch's records, given the sum of its base timestamp and each delta."""
     if header.log_append_time:
         return [header.max_timestamp_ms] * header.count
-    if sums_ms and not _int64.MIN <= min(sums_ms) <= max(sums_ms) <= _int64.MAX:
-        return [_int64.wrap(sum_ms) for sum_ms in sums_ms]
+    if sums_ms and not int64.MIN <= min(sums_ms) <= max(sums_ms) <= int64.MAX:
+        return [int64.wrap(sum_ms) for sum_ms in sums_ms]
     return sums_ms
 
 

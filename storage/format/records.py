@@ -8,7 +8,7 @@ from typing_extensions import Buffer
 
 from tierd.base.errors import CorruptFile
 from tierd.base.text import counted
-from tierd.storage.format import _int64, varint
+from tierd.storage.format import int64, varint
 from tierd.storage.format.batch_header import HEADER_BYTES, BatchHeader
 from tierd.storage.format.compression import LIMIT_BYTES, Codec, decompress_chunks
 from tierd.storage.format.legacy_messages import iter_messages
@@ -112,7 +112,7 @@ def _parse(buf: memoryview | bytearray, position: int, stop: int, header: BatchH
     if at != stop:
         raise ValueError(f"its length differs from that of its fields by {stop - at} bytes")
     timestamp_ms = header.max_timestamp_ms if header.log_append_time else header.base_timestamp_ms + time_delta
-    return Record(header.base_offset + offset_delta, _int64.wrap(timestamp_ms), key, value, headers)
+    return Record(header.base_offset + offset_delta, int64.wrap(timestamp_ms), key, value, headers)
 
 
 def _headers(
@@ -145,7 +145,7 @@ def encode_records(records: Iterable[Record], base_offset: int, base_timestamp_m
     out = bytearray()
     for record in records:
         body = bytearray(1)
-        varint.encode(_int64.wrap(record.timestamp_ms - base_timestamp_ms), body)
+        varint.encode(int64.wrap(record.timestamp_ms - base_timestamp_ms), body)
         varint.encode(record.offset - base_offset, body)
         _write_field(record.key, body)
         _write_field(record.value, body)

@@ -8,7 +8,6 @@ from typing_extensions import Buffer
 from tierd import native
 from tierd.base.errors import CorruptFile
 from tierd.storage.errors import UnknownFormat
-from tierd.storage.format._batch_walk import walk_headers
 from tierd.storage.format.batch_header import (
     HEADER_BYTES,
     MAX_DECODED_BATCH_BYTES,
@@ -18,6 +17,7 @@ from tierd.storage.format.batch_header import (
     refuse_unknown_format,
 )
 from tierd.storage.format.batch_stream import IncrementalBatchCheck
+from tierd.storage.format.batch_walk import walk_headers
 from tierd.storage.format.legacy_messages import resolve_wrapper
 from tierd.storage.format.offset_index import MAX_RELATIVE
 

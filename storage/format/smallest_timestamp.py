@@ -10,8 +10,8 @@ from typing_extensions import Buffer
 
 from tierd.base.errors import CorruptFile
 from tierd.storage.format import varint
-from tierd.storage.format._batch_walk import BatchSummary, summarize_batches, summarize_records
 from tierd.storage.format.batch_header import HEADER_BYTES, NO_TIMESTAMP, BatchHeader
+from tierd.storage.format.batch_walk import BatchSummary, summarize_batches, summarize_records
 from tierd.storage.format.compression import decompress_chunks
 from tierd.storage.format.records import iter_records
 

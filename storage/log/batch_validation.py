@@ -11,7 +11,7 @@ from tierd.storage.errors import (
     InvalidRecord,
     UnsupportedCodec,
 )
-from tierd.storage.format import _int64
+from tierd.storage.format import int64
 from tierd.storage.format.batch import HEADER_BYTES, BatchHeader, check_crc, parse_header
 from tierd.storage.format.batch_header import (
     ATTRIBUTES_AT,
@@ -72,7 +72,7 @@ def _required_checks(
     if settings.message_timestamp_type == "CreateTime":
         max_ms = now_ms + settings.message_timestamp_after_max_ms
         before_ms = settings.message_timestamp_before_max_ms
-        min_ms = now_ms - (_int64.MAX if before_ms is None else before_ms)
+        min_ms = now_ms - (int64.MAX if before_ms is None else before_ms)
         # A missing or impossible max timestamp (Sarama up to 1.45.0 sends -1) fails this test too.
         if not (
             min_ms <= header.base_timestamp_ms <= header.max_timestamp_ms <= max_ms and header.max_timestamp_ms >= 0

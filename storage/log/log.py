@@ -38,7 +38,7 @@ from tierd.storage.retention import active_has_expired
 from tierd.storage.segment.log_reader import LogReader, SegmentsChanged
 from tierd.storage.segment.segment import Segment
 from tierd.storage.segment.segment_list import SegmentList
-from tierd.storage.state._fetched_outcomes import FetchedOutcomes, end_mirroring, is_mirrored
+from tierd.storage.state.fetched_outcomes import FetchedOutcomes, end_mirroring, is_mirrored
 from tierd.storage.state.log_context import LogContext
 from tierd.storage.state.offset_gaps import Gap, GapTracker
 from tierd.storage.state.producer_state import aborted_entry, apply_batch
@@ -405,7 +405,7 @@ class Log:
             extra={"partition": self._where, "end": self.log_end, "to": offset},
         )
         self._checkpoint_log_start()
-        self._end_mirroring()  # the stored outcomes do not cover the seed's transactions
+        self.end_mirroring()  # the stored outcomes do not cover the seed's transactions
         if over:  # Keep the diverged epochs until no segment is left, so that a restart detects the divergence.
             quarantine_segments(self._context, self.name, self._segments, self._snapshots, newest_first=True)
             self.high_watermark = self.last_stable = self.log_start
@@ -474,7 +474,7 @@ class Log:
             assign_offset_and_epoch(batches, position, header.base_offset, self.leader_epoch)
             position += header.size_bytes
         self._write(active, batches)
-        active._note_all(headers, now_ms, self._settings.index_interval_bytes)
+        active.note_all(headers, now_ms, self._settings.index_interval_bytes)
         if any(header.attributes & TRANSACTIONAL for header in headers):
             position = 0
             for header in headers:
@@ -722,7 +722,7 @@ class Log:
             self._outcomes = FetchedOutcomes(self.directory, self._context.disk, self.log_end, still_open)
         return self._outcomes
 
-    def _end_mirroring(self) -> None:
+    def end_mirroring(self) -> None:
         """Turn a mirrored log into an ordinary one. Its transactions must be durably ended. Raises OSError."""
         self._outcomes = None
         end_mirroring(self.directory, self._context.disk)

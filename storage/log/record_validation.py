@@ -8,8 +8,8 @@ from typing import Final, Protocol
 from tierd import native
 from tierd.base.errors import CorruptFile, TierdError
 from tierd.storage.errors import InvalidRecord, InvalidTimestamp, RecordError
-from tierd.storage.format._batch_walk import summarize_records
 from tierd.storage.format.batch_header import LOG_APPEND_TIME, BatchHeader, parse_header
+from tierd.storage.format.batch_walk import summarize_records
 from tierd.storage.format.compression import LIMIT_BYTES, Codec
 from tierd.storage.format.records import iter_records
 

@@ -24,7 +24,7 @@ from tierd.storage.format.file_names import (
 )
 from tierd.storage.fs.disk_failure import DirectoryHealth
 from tierd.storage.fs.posix_disk import make_directory
-from tierd.storage.state._fetched_outcomes import OUTCOMES_FILE
+from tierd.storage.state.fetched_outcomes import OUTCOMES_FILE
 
 _CHUNK_BYTES = 1024 * 1024
 _MTIME_GRANULARITY_NS = 1_000_000_000

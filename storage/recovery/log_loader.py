@@ -30,14 +30,14 @@ from tierd.storage.recovery.leftover_files import (
 )
 from tierd.storage.recovery.producer_history import load_recent_batches
 from tierd.storage.recovery.segment_recovery import SegmentRecovery, Truncation
-from tierd.storage.segment._first_append import estimate_first_append_ms
+from tierd.storage.segment.first_append import estimate_first_append_ms
 from tierd.storage.segment.index_rebuild import rebuild_indexes, walk_segment
 from tierd.storage.segment.load_progress import LoadProgressMeter
 from tierd.storage.segment.log_reader import is_last_time_entry_valid, iter_batch_positions
 from tierd.storage.segment.segment import Segment, is_sealed, read_aborted, read_indexes, remove_files
 from tierd.storage.segment.segment_list import SegmentList
 from tierd.storage.segment.sparse_index import IndexBuilder
-from tierd.storage.state._fetched_outcomes import is_mirrored
+from tierd.storage.state.fetched_outcomes import is_mirrored
 from tierd.storage.state.leader_epoch_cache import LeaderEpochCache
 from tierd.storage.state.log_context import LogContext
 from tierd.storage.state.offset_gaps import Gap

@@ -162,7 +162,7 @@ class Segment:
         if self.first_append_ms is None:
             self.first_append_ms = now_ms
 
-    def _note_all(self, headers: Sequence[BatchHeader], now_ms: int, interval_bytes: int) -> None:
+    def note_all(self, headers: Sequence[BatchHeader], now_ms: int, interval_bytes: int) -> None:
         """Like `note`, for batches whose timestamps have not been validated."""
         assert self.builder is not None
         note, position = self.builder.note, self.size_bytes

@@ -3,11 +3,9 @@
 `write_release.py` runs this file against a release, and `test_interface.py` against the code under test.
 """
 
-import ast
 import enum
 import importlib
 import inspect
-import pkgutil
 from pathlib import Path
 
 import click
@@ -17,9 +15,7 @@ from tierd.config.model import daemon_settings
 from tierd.config.topic_definitions import RULES
 from tierd.web.metrics import METRICS
 
-PUBLIC_PACKAGES = ("tierd.base", "tierd.config", "tierd.remote", "tierd.storage", "tierd.wire")
-EXPORTING_MODULES = ("tierd.api", "tierd.testing")
-"""Only the names in their `__all__` are public."""
+PUBLIC_NAMES = Path(__file__).with_name("public_names.txt")
 
 
 def commands(command=group, path="tierd"):
@@ -43,27 +39,22 @@ def metrics():
 
 
 def python_names():
-    """Yield (module, name) for each public name that a module of the public packages defines, or that is exported."""
-    yield "tierd", "open_archive"
-    for module in EXPORTING_MODULES:
-        yield from ((module, name) for name in importlib.import_module(module).__all__)
-    for package in map(importlib.import_module, PUBLIC_PACKAGES):
-        for found in pkgutil.walk_packages(package.__path__, f"{package.__name__}."):
-            if "._" in found.name:
-                continue
-            source = Path(importlib.import_module(found.name).__file__).read_text()
-            for name in _defined_names(ast.parse(source)):
-                if not name.startswith("_") and name != "log":
-                    yield found.name, name
+    """Map each "module:name" of `public_names.txt` to its public members."""
+    rows = (line.split() for line in PUBLIC_NAMES.read_text().splitlines() if not line.startswith("#"))
+    return {path: members for path, *members in rows}
 
 
-def _defined_names(module):
-    for node in module.body:
-        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef):
-            yield node.name
-        elif isinstance(node, ast.Assign | ast.AnnAssign):
-            for target in node.targets if isinstance(node, ast.Assign) else [node.target]:
-                yield from (name.id for name in ast.walk(target) if isinstance(name, ast.Name))
+def resolve(path):
+    module, name = path.split(":")
+    return getattr(importlib.import_module(module), name)
+
+
+def describe_python_names():
+    described = {}
+    for path, members in python_names().items():
+        found = describe(resolve(path))
+        described[path] = {member: found[member] for member in ("", *members)}
+    return described
 
 
 def describe(value):
@@ -101,7 +92,5 @@ def _arguments(value):
 if __name__ == "__main__":
     import json
 
-    python = {
-        f"{module}:{name}": describe(getattr(importlib.import_module(module), name)) for module, name in python_names()
-    }
+    python = describe_python_names()
     print(json.dumps({"items": sorted({*commands(), *settings(), *metrics()}), "python": python}))

@@ -27,6 +27,12 @@ def test_public_python_names_still_accept_the_same_calls(expected):
     assert broken == []
 
 
+def test_every_listed_python_name_exists_and_the_list_has_all_exported_names():
+    described = interface.describe_python_names()
+    for module in ("tierd.api", "tierd.testing"):
+        assert {f"{module}:{name}" for name in importlib.import_module(module).__all__} <= set(described)
+
+
 def is_compatible(old, new):
     """Compare two results of `interface.describe` for one member."""
     if not isinstance(old, list):

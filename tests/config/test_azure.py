@@ -6,7 +6,7 @@ import pytest
 
 from kit.harnesses.cli import tierd
 from tierd.cli.common.environment_file import select_variables
-from tierd.config._azure import read_account_url
+from tierd.config.azure import read_account_url
 from tierd.config.model import RemoteSettings
 from tierd.daemon.remote_binding import StoredRemote
 

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from tierd.config._modes import describe_mode
+from tierd.config.modes import describe_mode
 
 ROOT = Path(__file__).parents[2]
 TESTS_A_NAME = re.compile(

@@ -54,7 +54,7 @@ def store(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.Mo
     elif request.param == "azurite":
         server = request.getfixturevalue("azurite_server")
         monkeypatch.setenv("AZURE_STORAGE_CONNECTION_STRING", server.connection_string)
-        monkeypatch.setattr("tierd.remote._azure.store._PAGE_ENTRIES", 50)
+        monkeypatch.setattr("tierd.remote.azure.store._PAGE_ENTRIES", 50)
         backend = azurite.open_container(server.create_container())
     else:
         server = request.getfixturevalue("moto_endpoint" if request.param == "moto" else f"{request.param}_server")

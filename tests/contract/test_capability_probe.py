@@ -9,8 +9,8 @@ import pytest
 from kit.servers import seaweedfs
 from tierd.base.clock import SystemClock
 from tierd.remote import crc
-from tierd.remote._http.retry import RetryPolicy
 from tierd.remote.errors import AccessRefused, RemoteUnavailable
+from tierd.remote.http.retry import RetryPolicy
 from tierd.remote.s3.capability_probe import ProbeReport, probe
 from tierd.remote.s3.store import S3Options, S3Store
 from tierd.remote.store import ObjectStore

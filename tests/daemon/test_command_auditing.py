@@ -11,7 +11,7 @@ from kit.fakes.clock import FakeClock
 from tierd.base.errors import UsageError
 from tierd.broker.common.audit_log import Auditor
 from tierd.daemon.commands.auditing import with_auditing
-from tierd.daemon.commands.status_copy_evict import ControlCommands
+from tierd.daemon.commands.table import create_handlers
 from tierd.web.control_socket import Response
 
 
@@ -39,6 +39,6 @@ def test_pause_is_recorded_with_its_reason_and_outcome(result, outcome):
 
 
 def test_every_command_is_audited_unless_it_only_reads_or_audits_itself():
-    names = {*ControlCommands(Mock(settings=Mock(mode="own")), None, Mock(), Mock()).handlers(), "reload"}
+    names = {*create_handlers(Mock(settings=Mock(mode="own")), None, Mock(), Mock()), "reload"}
     unaudited = {name for name in names if not run_audited(name, Response(None)) and "topic" not in name}
     assert unaudited == {"status", "why", "cost", "retention", "keys", "gaps", "users", "change users", "erase"}

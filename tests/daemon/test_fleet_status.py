@@ -7,7 +7,7 @@ from unittest.mock import AsyncMock, Mock
 
 from kit.fakes.clock import FakeClock
 from tierd.base.errors import RemoteUnavailable
-from tierd.daemon.commands.fleet_status import build_fleet_status
+from tierd.daemon.status.fleet import build_fleet_status
 from tierd.remote.metadata.node_reports import NodeReport
 from tierd.tierer.messages import Fleet
 

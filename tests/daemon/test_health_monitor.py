@@ -18,7 +18,7 @@ from tierd.base.clock import SystemClock
 from tierd.base.errors import CorruptFile, RemoteUnavailable
 from tierd.config.listeners import Endpoint, Tls
 from tierd.config.location_types import HostPort
-from tierd.daemon.health_monitor import HealthMonitor
+from tierd.daemon.status.health_monitor import HealthMonitor
 from tierd.remote.status.views import Claim, ClaimState
 from tierd.status.outage import Outage
 from tierd.storage.fs.posix_disk import PosixDisk
@@ -205,7 +205,7 @@ def test_outage_replaces_the_reasons_that_it_explains(broker):
 
 
 def test_changes_are_logged_without_a_request(broker, client, caplog, monkeypatch):
-    monkeypatch.setattr("tierd.daemon.health_monitor._CHECK_INTERVAL_S", 0.01)
+    monkeypatch.setattr("tierd.daemon.status.health_monitor._CHECK_INTERVAL_S", 0.01)
     caplog.set_level("INFO", "tierd.daemon")
     client.create("t")
     task = broker.call(lambda: asyncio.ensure_future(HealthMonitor(broker.broker, None).log_changes()))

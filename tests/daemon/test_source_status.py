@@ -13,10 +13,11 @@ from tierd.broker.monitoring.problems import gap_problems
 from tierd.broker.monitoring.source import SourceMonitor
 from tierd.broker.partitions.data_dirs import DataDir
 from tierd.cli.commands.status_text import Layout, format_overview
-from tierd.daemon.commands.why_cost_retention import QueryCommands
-from tierd.daemon.health_monitor import HealthMonitor
+from tierd.daemon.commands.context import CommandContext
+from tierd.daemon.commands.why import WhyHandler
 from tierd.daemon.mirroring import Mirroring
-from tierd.daemon.status_page import SnapshotSource
+from tierd.daemon.status.health_monitor import HealthMonitor
+from tierd.daemon.status.page import SnapshotSource
 from tierd.status.mirror_progress import FetchState, MirrorProgress, PartitionProgress
 from tierd.status.source_expiry import SourceRetention
 from tierd.tierer.mirror_reporter import describe_source
@@ -187,7 +188,7 @@ def test_copy_warns_of_expired_offsets(mirror, monkeypatch):
 def test_denied_topic_without_a_log_is_a_problem_that_why_explains(mirror):
     mirror.progress = replace(mirror.progress, topic_errors={"secret": "Read is denied"})
     assert mirror.health() == ("degraded", ["secret: not fetched: Read is denied"])
-    why = QueryCommands(mirror.broker.broker, None, AsyncMock()).handlers()["why"]
+    why = WhyHandler(CommandContext(mirror.broker.broker, None)).handle
     answer = mirror.broker.run(why({"topic": "secret", "partition": 0}, print)).result["copy"]
     assert (answer["reason"], answer["detail"]) == ("source", "Read is denied")
 

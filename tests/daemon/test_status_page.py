@@ -12,7 +12,7 @@ from broker.running import RunningBroker, settings
 from kit.fakes.clock import FakeClock
 from tierd.base.errors import RemoteUnavailable
 from tierd.broker.monitoring import status
-from tierd.daemon.status_page import SnapshotSource
+from tierd.daemon.status.page import SnapshotSource
 from tierd.remote.status.views import Claim, ClaimState
 from tierd.tierer import messages as m
 from tierd.tierer.heartbeat import Heartbeat, HeartbeatTimeouts

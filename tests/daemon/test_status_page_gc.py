@@ -9,7 +9,7 @@ PROGRAM = """
 import gc
 import pytest
 
-from tierd.daemon.status_page import _defer_garbage_collection
+from tierd.daemon.status.page import _defer_garbage_collection
 
 gc.collect()
 before = gc.get_stats()[2]["collections"]

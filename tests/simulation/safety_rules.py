@@ -190,8 +190,8 @@ RULES = {
     ),
     "mirror-truncation": wrapping("tierd.mirror.continuity:ContinuityCheck", "find_position", _stop_after_truncation),
     "mirror-gap": correction("tierd.storage.state.offset_gaps:GapTracker", "_lose", lambda gaps, _: gaps._current),
-    "mirror-aborted-list": wrapping("tierd.storage.log._mirror_appender", "_classify", _classify_by_aborted_list),
-    "mirror-removed-markers": decision("tierd.storage.log._missing_markers", "_find_doubtful", otherwise=lambda *_: []),
+    "mirror-aborted-list": wrapping("tierd.storage.log.mirror_appender", "_classify", _classify_by_aborted_list),
+    "mirror-removed-markers": decision("tierd.storage.log.missing_markers", "_find_doubtful", otherwise=lambda *_: []),
     "mirror-before-retiring": wrapping(
         "tierd.broker.topics.mirror_mode:MirroredLogs", "_close_for_upload", _upload_before_retiring
     ),

@@ -84,7 +84,7 @@ def test_bucket_problems_are_reported_and_a_stuck_request_kills_the_tierer() -> 
         for _ in range(4):
             await heartbeat._beat()
             seen.append(heartbeat.problem)
-            paused.append(heartbeat.paused)
+            paused.append(heartbeat.health.pause is not None)
         assert killed == [1]
         assert paused == [False, True, False, False]
 

@@ -23,10 +23,9 @@ from tierd.config.topic_settings import TopicSettings
 from tierd.ipc.channel import MAX_FDS, Channel, ChannelClosed, socket_pair
 from tierd.ipc.codec import BadMessage, decode, encode
 from tierd.ipc.rpc import CallFailed, ErrorReply, Notification, Request, RpcPeer, pack, response_types, unpack
-from tierd.remote.metadata._stopped_topic import StoppedTopic
 from tierd.remote.metadata.claims import ClaimHolder
 from tierd.remote.metadata.kafka_topic_settings import KafkaTopicFile, KafkaTopicSettings
-from tierd.remote.metadata.node_reports import NodeReport
+from tierd.remote.metadata.node_reports import NodeReport, StoppedTopic
 from tierd.remote.object_keys import KafkaSeries, Series
 from tierd.remote.segment.manifest import EpochStart
 from tierd.remote.status.failures import Failure, Operation

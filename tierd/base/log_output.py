@@ -11,7 +11,7 @@ import threading
 from collections.abc import Hashable
 from datetime import UTC, datetime
 
-from tierd.base._outage_log_filter import OUTAGE_LOG_FILTER
+from tierd.base.outage_log_filter import OUTAGE_LOG_FILTER
 
 log = logging.getLogger(__name__)
 

@@ -42,8 +42,8 @@ from tierd.broker.transactions.coordinator import TransactionCoordinator, Transa
 from tierd.broker.transactions.marker_writer import MarkerWriter
 from tierd.broker.transactions.ports import STATE_TOPIC
 from tierd.broker.transactions.producer_ids import ProducerIdManager
-from tierd.config._modes import mode_of
 from tierd.config.model import Settings
+from tierd.config.modes import mode_of
 
 
 class MetadataBackupTier(OffsetBackupStore, AccessBackupStore, Protocol):

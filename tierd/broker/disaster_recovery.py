@@ -21,7 +21,7 @@ from tierd.broker.transactions.coordinator import TransactionCoordinator
 from tierd.broker.transactions.ports import Marker, MarkerChannel
 from tierd.config.topic_definitions import TopicConfigError
 from tierd.remote.metadata.group_offset_files import GroupFile, GroupOffset
-from tierd.storage.state._fetched_outcomes import is_mirrored
+from tierd.storage.state.fetched_outcomes import is_mirrored
 
 log = logging.getLogger(__name__)
 
@@ -152,7 +152,7 @@ async def abort_inherited_transactions(
     for partition in mirrored:
         if partition.id not in partitions.waiting and partition.log.first_open is None:
             await _flush(partition)
-            await asyncio.to_thread(partition.log._end_mirroring)
+            await asyncio.to_thread(partition.log.end_mirroring)
     if is_restored:
         partitions.registry.put(INHERITED, "")
 

@@ -41,7 +41,7 @@ from tierd.broker.security.topic_checks import TopicChecks
 from tierd.broker.security.transaction_checks import TransactionChecks
 from tierd.broker.topics.replication import ReplicaPolicy
 from tierd.broker.transactions.handlers import TransactionHandlers
-from tierd.config._modes import mode_of
+from tierd.config.modes import mode_of
 from tierd.wire.api_versions import ApiKey
 from tierd.wire.header import RequestHeader
 

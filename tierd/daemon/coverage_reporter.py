@@ -12,8 +12,8 @@ from tierd.base.errors import TierdError
 from tierd.base.ids import PartitionId, Uuid
 from tierd.broker.broker import Broker
 from tierd.broker.partitions.partition import Partition
-from tierd.daemon.excluded_topics import find_excluded_topics
-from tierd.remote.metadata._stopped_topic import StoppedTopic
+from tierd.daemon.status.excluded_topics import find_excluded_topics
+from tierd.remote.metadata.node_reports import StoppedTopic
 from tierd.tierer import messages as m
 from tierd.tierer.client import TiererClient
 

@@ -10,7 +10,6 @@ from tierd.broker.broker import Broker
 from tierd.broker.monitoring.problems import ProblemKind, list_problems
 from tierd.config.model import Settings
 from tierd.daemon import registry_state
-from tierd.daemon.commands.sweep_gaps_pause import call_tierer
 from tierd.daemon.source_retention import create_source_monitor
 from tierd.daemon.startup.settings_check import check_source_client
 from tierd.kafka_client.client_properties import load_source_properties
@@ -58,7 +57,7 @@ class Mirroring:
         if (known_id := registry_state.source_cluster_id(registry)) is not None:
             require_source_cluster(str(self._broker.settings.state_dir), known_id, cluster_id)
         else:
-            await call_tierer(self._tierer, m.BindSourceCluster(cluster_id))
+            await self._tierer.call_while_responsive(m.BindSourceCluster(cluster_id))
             await asyncio.to_thread(registry_state.record_source_cluster_id, registry, cluster_id)
 
     async def copy(

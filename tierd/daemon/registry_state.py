@@ -7,8 +7,8 @@ from pathlib import Path
 from tierd.base.errors import StartRefused
 from tierd.base.ids import Uuid
 from tierd.broker.partitions.registry import Registry
-from tierd.config._modes import describe_mode
 from tierd.config.model import MIRROR, OWN
+from tierd.config.modes import describe_mode
 from tierd.storage.logdir.log_directory import LogDirectory
 
 _REMOTE, _NO_REMOTE = "remote.url", ""

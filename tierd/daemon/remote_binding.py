@@ -16,9 +16,9 @@ from typing import Any
 from tierd.archive.catalog.catalog import ARCHIVE_ID, HELD_EPOCH
 from tierd.base.errors import StartRefused
 from tierd.broker.partitions.registry import Registry
-from tierd.config._azure import CONNECTION_STRING, read_account_url
-from tierd.config._modes import mode_of
+from tierd.config.azure import CONNECTION_STRING, read_account_url
 from tierd.config.model import RemoteSettings, Settings
+from tierd.config.modes import mode_of
 from tierd.config.problems import without_credentials
 from tierd.config.state_files import CATALOG, REGISTRY
 from tierd.daemon import registry_state

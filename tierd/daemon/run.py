@@ -8,20 +8,18 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from tierd.base import fd_limits
-from tierd.base._outage_log_filter import OUTAGE_LOG_FILTER
 from tierd.base.errors import TierdError
 from tierd.base.exit_codes import Exit
+from tierd.base.outage_log_filter import OUTAGE_LOG_FILTER
 from tierd.broker.broker import Broker
-from tierd.config._modes import mode_of
 from tierd.config.model import Settings
+from tierd.config.modes import mode_of
 from tierd.config.summary import explain_adopted
 from tierd.daemon.commands.auditing import with_auditing
-from tierd.daemon.commands.status_copy_evict import ControlCommands
+from tierd.daemon.commands.table import create_handlers
 from tierd.daemon.config_reload import ConfigReloader, SettingsLoader
 from tierd.daemon.coverage_reporter import CoverageReporter
 from tierd.daemon.erase.command import EraseCommand
-from tierd.daemon.excluded_topics import find_excluded_topics
-from tierd.daemon.health_monitor import HealthMonitor
 from tierd.daemon.mirroring import Mirroring, create_source_client
 from tierd.daemon.remote_binding import record_remote
 from tierd.daemon.split_group_warning import warn_of_split_groups
@@ -29,7 +27,9 @@ from tierd.daemon.stall_detector import EventLoopStallDetector
 from tierd.daemon.startup.assembly import LocalStorage, assemble_own_mode, assemble_read_only
 from tierd.daemon.startup.data_directories import with_adopted_node_id
 from tierd.daemon.startup.progress import StartupProgress
-from tierd.daemon.status_page import SnapshotSource
+from tierd.daemon.status.excluded_topics import find_excluded_topics
+from tierd.daemon.status.health_monitor import HealthMonitor
+from tierd.daemon.status.page import SnapshotSource
 from tierd.remote.status.views import ClaimState
 from tierd.storage.fs import ballast
 from tierd.storage.segment.load_progress import LoadCancelled
@@ -152,7 +152,7 @@ class _Daemon:
         OUTAGE_LOG_FILTER.is_outage = lambda: monitor.outage is not None
         reloader = ConfigReloader(broker, tierer, self._load_settings)
         erase = EraseCommand(broker, tierer, self._storage.disk)
-        commands = ControlCommands(broker, tierer, self._settings.state_dir, erase, self._mirroring).handlers()
+        commands = create_handlers(broker, tierer, self._settings.state_dir, erase, self._mirroring)
         commands = with_auditing({**commands, "reload": reloader.handle_request}, broker.components.audit)
         control = ControlServer(self._settings.control_socket, commands)
         http = self._http_server(monitor, SnapshotSource(broker, tierer, erase.list_warnings))

@@ -7,19 +7,19 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from tierd.base.clock import format_utc
-from tierd.config._modes import mode_of
+from tierd.config.modes import mode_of
 from tierd.config.topic_settings import DAY_MS
 from tierd.doctor.bucket import Remedies
 from tierd.doctor.results import NEEDS_WRITES, Result, blocked_by, failed, not_checked, passed, warned
 from tierd.doctor.server_checklist import ServerChecklist
 from tierd.remote.crc import crc32c
 from tierd.remote.errors import AccessRefused, NotFound, RequestRefused
-from tierd.remote.features._protection import Protection
+from tierd.remote.features.protection import Protection
 from tierd.remote.object_keys import PROBE_PREFIX
 from tierd.remote.store_factory import Bucket
 
 if TYPE_CHECKING:
-    from tierd.remote._azure.store import AzureStore  # noqa: F401
+    from tierd.remote.azure.store import AzureStore  # noqa: F401
 
 _BODY = b"tierd doctor\n"
 _READER = "assign the role Storage Blob Data Reader, or use a SAS token with the permissions rl"

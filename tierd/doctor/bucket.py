@@ -9,9 +9,9 @@ from pathlib import Path
 from tierd.archive.listing.folders import list_topics
 from tierd.base.errors import CorruptFile, StartRefused, TierdError
 from tierd.base.ids import Uuid
-from tierd.config._azure import CONNECTION_STRING, SAS_TOKEN
-from tierd.config._modes import mode_of
+from tierd.config.azure import CONNECTION_STRING, SAS_TOKEN
 from tierd.config.model import Settings
+from tierd.config.modes import mode_of
 from tierd.daemon.claim_identity import new_identity
 from tierd.daemon.registry_state import select_holder
 from tierd.doctor.results import Result, blocked_by, failed, not_checked, passed, warned

@@ -15,13 +15,13 @@ from pydantic import SecretStr
 from tierd.base.clock import Clock
 from tierd.base.disk import Disk
 from tierd.base.errors import StartRefused, TierdError
-from tierd.config import _azure
-from tierd.config._modes import describe_mode, log_dirs_of, mode_of, source_of
+from tierd.config import azure
 from tierd.config.command_line import CommandLineOptions
 from tierd.config.default_location import DEFAULT_CONFIG
 from tierd.config.file_access import advise_on_denied_access
 from tierd.config.load import load
 from tierd.config.model import Settings, daemon_settings, get_value
+from tierd.config.modes import describe_mode, log_dirs_of, mode_of, source_of
 from tierd.config.state_files import REGISTRY
 from tierd.config.watch import LINKS, is_secret
 from tierd.daemon.startup.settings_check import NOT_COMPARED, check_settings, list_addresses
@@ -95,7 +95,7 @@ def run_checks(request: DoctorRequest, runner: Runner, disk: Disk, clock: Clock)
 @contextmanager
 def _environment(variables: Mapping[str, str]) -> Iterator[None]:
     """Set *variables* in the process environment, where the SDKs read them. Two sets of credentials are not mixed."""
-    credentials = _AWS_CREDENTIALS, _azure.CREDENTIAL_VARIABLES
+    credentials = _AWS_CREDENTIALS, azure.CREDENTIAL_VARIABLES
     replaced = set(variables).union(*(names for names in credentials if not names.isdisjoint(variables)))
     before = {name: os.environ.pop(name) for name in replaced if name in os.environ}
     os.environ.update(variables)
@@ -159,7 +159,7 @@ def _list_secrets(settings: Settings) -> Iterator[str]:
     values = (get_value(field, settings) for field in daemon_settings())
     yield from (value.get_secret_value() for value in values if isinstance(value, SecretStr))
     yield from (value for name, value in source_of(settings).client.values.items() if is_secret(name))
-    yield from (os.environ.get(name, "") for name in (*_SECRET_VARIABLES, *_azure.SECRET_VARIABLES))
+    yield from (os.environ.get(name, "") for name in (*_SECRET_VARIABLES, *azure.SECRET_VARIABLES))
 
 
 def _find_server_checklist(url: str) -> type[ServerChecklist[Any]] | None:

@@ -13,9 +13,9 @@ from pathlib import Path
 
 from tierd.base.disk import Disk
 from tierd.config import state_files
-from tierd.config._modes import mode_of
 from tierd.config.file_access import stat_nearest, user_name
 from tierd.config.model import Settings, daemon_settings, get_value
+from tierd.config.modes import mode_of
 from tierd.doctor.results import NEEDS_WRITES, Result, failed, list_names, not_checked, passed
 from tierd.doctor.service import User
 from tierd.doctor.systemd_unit import Unit

@@ -4,8 +4,8 @@ from collections.abc import Callable, Collection, Mapping
 from functools import cached_property
 
 from tierd.base.text import counted
-from tierd.config._modes import KafkaSource
-from tierd.config.topic_names import _SCHEMAS_TOPIC
+from tierd.config.modes import KafkaSource
+from tierd.config.topic_names import SCHEMAS_TOPIC
 from tierd.config.watch import is_topic_selected
 from tierd.doctor.results import Result, Status, failed, list_names, not_checked, passed, warned
 from tierd.doctor.runner import REQUEST_TIMEOUT_S
@@ -86,14 +86,14 @@ class KafkaProbes:
         return judge_access("DescribeConfigs", "topic", responses, "their settings are not archived", self.table)
 
     def check_schemas(self) -> Result:
-        risk = f"{_SCHEMAS_TOPIC} is not archived, so its schemas would be lost with the cluster"
-        if _SCHEMAS_TOPIC not in {*(self._local_topics or ()), *self.listing.topics}:
-            return passed(f"found no topic {_SCHEMAS_TOPIC}")
-        if not self._source.wants(_SCHEMAS_TOPIC):
+        risk = f"{SCHEMAS_TOPIC} is not archived, so its schemas would be lost with the cluster"
+        if SCHEMAS_TOPIC not in {*(self._local_topics or ()), *self.listing.topics}:
+            return passed(f"found no topic {SCHEMAS_TOPIC}")
+        if not self._source.wants(SCHEMAS_TOPIC):
             return warned(risk, f"remove the pattern that matches it from {self.table}.topics.exclude")
-        if _SCHEMAS_TOPIC not in self.listing.topics:
+        if SCHEMAS_TOPIC not in self.listing.topics:
             return warned(risk, f"grant Describe on it to the user in {self.table}.client")
-        return passed(f"{_SCHEMAS_TOPIC} is selected for archiving")
+        return passed(f"{SCHEMAS_TOPIC} is selected for archiving")
 
     def check_groups(self) -> Result:
         responses = self._client.fetch_offsets(sorted(self.listing.groups)[:MAX_GROUPS])

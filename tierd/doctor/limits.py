@@ -7,8 +7,8 @@ from pathlib import Path
 from tierd.base import fd_limits
 from tierd.base.ids import TopicPartition
 from tierd.base.text import counted
-from tierd.config._modes import mode_of
 from tierd.config.model import Settings
+from tierd.config.modes import mode_of
 from tierd.config.watch import DESCRIPTORS
 from tierd.doctor.results import Result, failed, passed, warned
 from tierd.storage.recovery.directory_inspection import list_log_directory

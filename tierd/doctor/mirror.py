@@ -3,7 +3,7 @@
 from collections.abc import Callable, Mapping
 
 from tierd.base.text import counted
-from tierd.config.topic_names import _is_pattern
+from tierd.config.topic_names import is_pattern
 from tierd.config.topic_settings import HOUR_MS
 from tierd.config.units import show_bytes, show_ms
 from tierd.doctor.kafka import KafkaProbes, judge_access
@@ -28,7 +28,7 @@ class MirrorProbes(KafkaProbes):
 
     def check_topics(self) -> Result:
         """Kafka does not list denied topics, but reports the denial for a name that an include pattern spells out."""
-        named = (name for name in self._source.include if not _is_pattern(name) and self._source.wants(name))
+        named = (name for name in self._source.include if not is_pattern(name) and self._source.wants(name))
         names = {*self._topics(), *named}
         responses = self._client.describe_topics(names) if names else {}
         result = judge_access("Describe", "topic", responses, "they are not archived", self.table, is_required=True)

@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from functools import partial
 
-from tierd.config._modes import mode_of
+from tierd.config.modes import mode_of
 from tierd.doctor import bucket as judgments
 from tierd.doctor.results import Result, blocked_by
 from tierd.doctor.s3_probes import GET, LIST, S3Probes, needed_actions

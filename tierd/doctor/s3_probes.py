@@ -13,8 +13,8 @@ from itertools import islice
 from botocore.exceptions import ClientError
 
 from tierd.base.clock import Clock
-from tierd.config._modes import mode_of
 from tierd.config.model import Settings
+from tierd.config.modes import mode_of
 from tierd.config.s3 import KMS
 from tierd.doctor.results import NEEDS_WRITES, Result, blocked_by, failed, not_checked, passed, warned
 from tierd.remote.crc import crc32c

@@ -15,7 +15,7 @@ from tierd.remote.errors import AccessRefused, RemoteUnavailable
 from tierd.remote.store_factory import Bucket
 
 if TYPE_CHECKING:
-    from tierd.remote._azure.store import AzureStore
+    from tierd.remote.azure.store import AzureStore
     from tierd.remote.s3.store import S3Store
 
 Store = TypeVar("Store", bound="AzureStore | S3Store")
@@ -79,7 +79,7 @@ class ServerChecklist(ABC, Generic[Store]):
             self._first_error = None
         except TierdError as error:
             self._first_error = error
-        endpoint, has_responded = self._store._endpoint_url, self._store.now_ms() is not None
+        endpoint, has_responded = self._store.endpoint_url, self._store.now_ms() is not None
         return judgments.judge_connection(
             bucket.url, endpoint, self._first_error, self._REMEDIES, has_responded=has_responded
         )

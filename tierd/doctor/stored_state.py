@@ -7,8 +7,8 @@ from pathlib import Path
 from tierd.archive.catalog.catalog import ARCHIVE_ID
 from tierd.base.ids import Uuid
 from tierd.broker.partitions.registry import Registry
-from tierd.config._modes import mode_of
 from tierd.config.model import Settings
+from tierd.config.modes import mode_of
 from tierd.config.state_files import REGISTRY
 from tierd.daemon import registry_state
 from tierd.daemon.remote_binding import apply_stored_remote, read_catalog_value

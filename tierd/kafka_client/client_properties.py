@@ -10,8 +10,8 @@ from pathlib import Path
 
 from tierd.base.errors import UsageError
 from tierd.base.java_properties import parse_properties
-from tierd.config._modes import KafkaSource
 from tierd.config.input_files import MAX_PROPERTIES_BYTES, decode_text, read_input_file
+from tierd.config.modes import KafkaSource
 from tierd.kafka_client.java_login import convert_login
 
 log = logging.getLogger(__name__)

@@ -59,7 +59,7 @@ class IamSigner:
         from botocore.credentials import AssumeRoleCredentialFetcher, DeferredRefreshableCredentials
         from botocore.session import Session
 
-        from tierd.remote.s3._credential_sources import CredentialChain
+        from tierd.remote.s3.credential_sources import CredentialChain
 
         options, profile = self._options, self._options.get("awsProfileName")
         self._region = self._region or Session(profile=profile).get_config_variable("region")

@@ -9,7 +9,7 @@ from itertools import islice
 
 from tierd.base.ids import NO_ID, Uuid
 from tierd.kafka_client.source_cluster import TopicMetadata
-from tierd.remote.metadata._topic_histories import hash_id, next_history_id
+from tierd.remote.metadata.topic_histories import hash_id, next_history_id
 from tierd.wire.errors import ErrorCode
 
 _MAX_HISTORIES = 1000

@@ -5,7 +5,7 @@ from enum import StrEnum
 from itertools import pairwise
 from typing import Any, NamedTuple
 
-from tierd.config._modes import describe_mode
+from tierd.config.modes import describe_mode
 
 
 class Location(StrEnum):

@@ -13,7 +13,7 @@ from typing import Any
 
 from tierd.base.clock import format_timestamp
 from tierd.base.text import counted
-from tierd.config._modes import describe_mode
+from tierd.config.modes import describe_mode
 from tierd.config.topic_precedence import LOCAL_ONLY_TOPICS
 from tierd.remote.status.views import WaitReason
 from tierd.status.offset_ranges import Location, find_offset_ranges

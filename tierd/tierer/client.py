@@ -23,6 +23,7 @@ from tierd.tierer import messages as m
 from tierd.tierer.counters import TiererCounters
 from tierd.tierer.heartbeat import Heartbeat, HeartbeatTimeouts
 from tierd.tierer.local_state_cache import LocalStateCache
+from tierd.tierer.waiting import abort_on_error
 from tierd.tiering.model.command_results import CommandProgress, ProgressCallback
 from tierd.tiering.model.options import TiererOptions
 
@@ -31,6 +32,9 @@ log = logging.getLogger(__name__)
 COMMAND = (sys.executable, "-P", "-m", "tierd.tierer")
 ARCHIVE_COMMAND = (*COMMAND, "--archive")
 WATCH_COMMAND = (*COMMAND, "--watch")
+
+QUERY_TIMEOUT_S = 5.0
+"""How long a report waits for the tierer. Status and metrics matter most when the tierer hangs."""
 
 Opened_co = TypeVar("Opened_co", covariant=True)
 
@@ -197,6 +201,21 @@ class TiererClient:
         if self.ready and self.heartbeat.unresponsive_reason is not None:
             raise RemoteUnavailable(self.heartbeat.unresponsive_reason)
         return await self.call(request)
+
+    async def call_while_responsive(self, request: Request[Reply]) -> Reply:
+        """Like `call`, but raise WaitAborted if the tierer stops answering heartbeats meanwhile."""
+        return await abort_on_error(self.call(request), lambda: self.heartbeat.unresponsive_reason)
+
+    async def query(self, request: Request[Reply], timeout_s: float = QUERY_TIMEOUT_S) -> Reply | None:
+        """Return the reply to a read-only *request*, or None if the tierer fails or does not respond in time.
+
+        For reports that must stay available without the tierer. The health says separately why it does not respond.
+        """
+        try:
+            async with asyncio.timeout(timeout_s):
+                return await self.call_if_responsive(request)
+        except (TierdError, TimeoutError):
+            return None
 
     async def run_command(self, request: StreamingRequest[Reply, CommandProgress], report: ProgressCallback) -> Reply:
         """Like `call`, but pass the command's progress to *report*."""

@@ -10,11 +10,8 @@ from contextlib import suppress
 from dataclasses import dataclass
 
 from tierd.base.errors import TierdError
-from tierd.status.outage import Outage
 from tierd.tierer.messages import Health
 from tierd.tiering.core.outage_detector import SILENCE_MS
-from tierd.tiering.core.upload_pause import Pause
-from tierd.watch.model.pin_space import PinSpace
 
 log = logging.getLogger(__name__)
 
@@ -43,7 +40,7 @@ class HeartbeatTimeouts:
 class Heartbeat:
     """Pings the tierer process periodically, records its health, and kills it if it hangs.
 
-    *ping* sends one Ping and *kill* kills the tierer. The properties return fields of the latest `Health`.
+    *ping* sends one Ping and *kill* kills the tierer.
     """
 
     def __init__(
@@ -52,48 +49,17 @@ class Heartbeat:
         self._ping = ping
         self._kill = kill
         self._timeouts = timeouts
-        self._health = Health()
+        self.health = Health()
+        """The latest reply."""
         self.unresponsive_ms = 0
         """Time without a reply. It counts timer ticks, so that a stall of the broker is not blamed on the tierer."""
-
-    @property
-    def bucket_unresponsive_ms(self) -> int:
-        return self._health.bucket_unresponsive_ms
-
-    @property
-    def paused(self) -> bool:
-        return self.pause is not None
-
-    @property
-    def pause(self) -> Pause | None:
-        return self._health.pause
-
-    @property
-    def outage(self) -> Outage | None:
-        return self._health.outage
-
-    @property
-    def pinned_bytes(self) -> int:
-        return self._health.pinned_bytes
-
-    @property
-    def pin_space(self) -> tuple[PinSpace, ...]:
-        return self._health.pin_space
-
-    @property
-    def blocking_conditions(self) -> tuple[str, ...]:
-        return self._health.blocking_conditions
-
-    @property
-    def failures(self) -> tuple[str, ...]:
-        return self._health.failures
 
     async def refresh(self) -> None:
         """Query the tierer between two heartbeats. Keeps the last response unless it replies promptly."""
         if not self.unresponsive_ms:
             with suppress(TierdError, TimeoutError):
                 async with asyncio.timeout(_REFRESH_TIMEOUT_S):
-                    self._health = await self._ping()
+                    self.health = await self._ping()
 
     @property
     def unresponsive_reason(self) -> str | None:
@@ -108,10 +74,13 @@ class Heartbeat:
         """A description of the current problem with the tierer or the bucket, or None."""
         if self.unresponsive_reason is not None:
             return self.unresponsive_reason
-        if self.outage is not None and self.bucket_unresponsive_ms >= self._timeouts.bucket_report_after_ms:
-            return str(self.outage)
-        if self._health.oldest_call_ms >= 2 * self._timeouts.bucket_report_after_ms:
-            return f"a bucket request has been in flight for {self._health.oldest_call_ms // 1000} s"
+        if (
+            self.health.outage is not None
+            and self.health.bucket_unresponsive_ms >= self._timeouts.bucket_report_after_ms
+        ):
+            return str(self.health.outage)
+        if self.health.oldest_call_ms >= 2 * self._timeouts.bucket_report_after_ms:
+            return f"a bucket request has been in flight for {self.health.oldest_call_ms // 1000} s"
         return None
 
     async def run(self) -> None:
@@ -135,13 +104,13 @@ class Heartbeat:
         self._record_reply(ping)
 
     def _record_reply(self, ping: "asyncio.Future[Health]") -> None:
-        self._health = Health()
+        self.health = Health()
         if ping.cancelled() or isinstance(ping.exception(), TierdError):
             return  # the tierer is not running; the client restarts it
-        self._health = ping.result()
-        if self._health.oldest_call_ms >= self._timeouts.bucket_kill_after_ms:
+        self.health = ping.result()
+        if self.health.oldest_call_ms >= self._timeouts.bucket_kill_after_ms:
             log.error(
                 "a bucket request is stuck; the broker is restarting the tierer process",
-                extra={"since_ms": self._health.oldest_call_ms},
+                extra={"since_ms": self.health.oldest_call_ms},
             )
             self._kill()

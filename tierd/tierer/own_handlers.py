@@ -59,7 +59,7 @@ class OwnModeHandlers:
             m.PartitionChanged.handled_by(self._on_partition_changed),
             m.TopicChanged.handled_by(self._on_topic_changed),
             m.Copy.handled_by(self._copy),
-            m.PlanCopy.handled_by(lambda request, _: tierer.commands.plan_copy(roll=request.roll)),
+            m.PlanCopy.handled_by(lambda request, _: tierer.copy_command.plan_copy(roll=request.roll)),
             m.Evict.handled_by(self._evict),
             m.GetProducerState.handled_by(lambda request, _: tierer.seed(request.part)),
             m.PublishHead.handled_by(lambda request, _: tierer.publish_head(request.part)),
@@ -79,14 +79,14 @@ class OwnModeHandlers:
         return report
 
     async def _copy(self, request: m.Copy, call: Call) -> CommandResult:
-        commands = self._tierer.commands
-        return await commands.copy(
+        command = self._tierer.copy_command
+        return await command.copy(
             wait=request.wait, roll=request.roll, timeout_ms=request.timeout_ms, report=call.send_progress
         )
 
     async def _evict(self, request: m.Evict, call: Call) -> CommandResult:
-        commands = self._tierer.commands
-        return await (commands.plan_evict() if request.dry else commands.evict(call.send_progress))
+        command = self._tierer.evict_command
+        return await (command.plan_evict() if request.dry else command.evict(call.send_progress))
 
     async def _bind_source_cluster(self, request: m.BindSourceCluster, _: Call) -> None:
         context = self._tierer.context

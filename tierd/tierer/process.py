@@ -13,9 +13,9 @@ from contextlib import AsyncExitStack
 from dataclasses import replace
 from typing import Any
 
-from tierd.base._outage_log_filter import OUTAGE_LOG_FILTER
 from tierd.base.clock import Clock, SystemClock
 from tierd.base.disk import Disk
+from tierd.base.outage_log_filter import OUTAGE_LOG_FILTER
 from tierd.ipc.child_main import Fatal, run_child
 from tierd.ipc.rpc import Call, RpcPeer
 from tierd.remote.segment.keyring import KeyRing

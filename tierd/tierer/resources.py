@@ -13,7 +13,7 @@ from tierd.base.disk import Disk
 from tierd.base.errors import StartRefused
 from tierd.config.state_files import CATALOG, TIERER_LOCK, USAGE
 from tierd.config.units import show_ms
-from tierd.remote._http.endpoint_notice import describe_endpoint
+from tierd.remote.http.endpoint_notice import describe_endpoint
 from tierd.remote.segment.keyring import KeyRing
 from tierd.remote.store_factory import Bucket, create_limits, open_store
 from tierd.remote.wrappers.availability import MonitoredStore
@@ -54,7 +54,7 @@ async def open_resources(
     limits = create_limits(remote, clock)
     plain = open_store(remote.url, remote, disk=disk, clock=clock, meter=usage.meter, limits=limits)
     catalog.use_prefix(plain.keys)
-    endpoint = getattr(plain.store, "_endpoint_url", None)  # importing the classes that have one is slow
+    endpoint = getattr(plain.store, "endpoint_url", None)  # importing the classes that have one is slow
     outages = OutageDetector(remote.url if endpoint is None else describe_endpoint(endpoint), clock)
     store = MonitoredStore(ReadOnlyStore(plain.store) if read_only else plain.store, clock, outages)
     limits.told.append(store.calls.went_on)

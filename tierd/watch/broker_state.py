@@ -4,7 +4,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 
 from tierd.base.ids import NO_ID, PartitionId, Uuid
-from tierd.config.topic_names import _SCHEMAS_TOPIC
+from tierd.config.topic_names import SCHEMAS_TOPIC
 from tierd.tiering.upload.kafka_log import KafkaLog
 from tierd.watch.log_dirs.log_dir_scanner import ScanResult
 from tierd.watch.model.change_feed import ChangeFeed
@@ -98,7 +98,7 @@ class BrokerState:
 
     def skips_as_compacted(self, name: str, topic: ClusterTopic | None) -> bool:
         """Return whether the topic is left out because of its cleanup policy. The schemas never are."""
-        return topic is not None and topic.compacted and not self.include_compacted and name != _SCHEMAS_TOPIC
+        return topic is not None and topic.compacted and not self.include_compacted and name != SCHEMAS_TOPIC
 
     def skips_as_unlisted(self, name: str) -> bool:
         """Return whether the cluster does not list a topic that no include pattern asks for, which is no failure.

@@ -16,7 +16,7 @@ from tierd.base.clock import Clock
 from tierd.base.disk import Disk
 from tierd.base.errors import StartRefused
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
-from tierd.remote._backends import describe_backend
+from tierd.remote.backends import describe_backend
 from tierd.remote.status.views import Claim, ClaimState, RemotePartition, RemoteStatus, WaitReason
 from tierd.remote.store_factory import Bucket
 from tierd.storage.view import PartitionView, SegmentView

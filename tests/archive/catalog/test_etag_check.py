@@ -207,7 +207,7 @@ def test_eviction_keeps_the_local_copy_of_a_replaced_object(tmp_path):
         original = harness.store.get(replaced.log_key)
         upload_again(harness.store, intact.log_key)
         upload_again(harness.store, replaced.log_key, with_other_records(original))
-        await harness.tierer.commands.evict(no_report)
+        await harness.tierer.evict_command.evict(no_report)
         assert harness.local.views[view.id].local_start == replaced.base
         assert harness.catalog.covering(view.id, intact.base).log_etag == harness.store.head(intact.log_key).etag
         await harness.local.until(lambda: not harness.local.remotes[view.id].lost)

@@ -14,9 +14,9 @@ from tierd.archive.records.selection import Selection
 from tierd.archive.records.time_range import TimeRange, find_time_range
 from tierd.remote.crc import crc32c
 from tierd.remote.errors import AccessRefused, ObjectArchived
-from tierd.remote.metadata._page_totals import PageTotals
 from tierd.remote.metadata.heads import Gap
 from tierd.remote.metadata.kafka_topic_settings import KafkaTopicFile, KafkaTopicSettings, encode_kafka_topics
+from tierd.remote.metadata.page_totals import PageTotals
 from tierd.remote.object_keys import KafkaSeries
 
 

@@ -14,9 +14,8 @@ from tierd.archive.inventory.temporary_inventory import open_inventory
 from tierd.config.load import CommandLineOptions, load
 from tierd.config.model import WATCH
 from tierd.daemon.offline.retention_preview import preview_bucket
-from tierd.remote.metadata._stopped_topic import StoppedTopic
-from tierd.remote.metadata._topic_histories import next_history_id
-from tierd.remote.metadata.node_reports import put_node, read_node
+from tierd.remote.metadata.node_reports import StoppedTopic, put_node, read_node
+from tierd.remote.metadata.topic_histories import next_history_id
 from tierd.storage.format.batch import encode_batch
 from tierd.storage.format.records import Record
 

@@ -27,7 +27,7 @@ def run_index(bucket, directory, **options):
 
 
 def index_keys(bucket):
-    return [info.key for info in bucket.store.list(bucket.keys._index_folder)]
+    return [info.key for info in bucket.store.list(bucket.keys.index_folder)]
 
 
 def store(bucket, key, raw):

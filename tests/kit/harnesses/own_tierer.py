@@ -98,7 +98,7 @@ class TiererHarness:
         )
 
     async def copy(self) -> CommandResult:
-        return await self.tierer.commands.copy(wait=True, timeout_ms=None, report=no_report)
+        return await self.tierer.copy_command.copy(wait=True, timeout_ms=None, report=no_report)
 
     async def copy_only(self) -> None:
         """Upload the segments, without writing heads or topic files."""

@@ -32,7 +32,7 @@ from tierd.config.listeners import Listener
 from tierd.config.location_types import HostPort
 from tierd.config.model import RemoteSettings, Settings
 from tierd.config.state_files import CACHE, CATALOG, ERASURES, SET_ASIDE
-from tierd.daemon.commands.status_copy_evict import ControlCommands
+from tierd.daemon.commands.table import create_handlers
 from tierd.daemon.erase.command import EraseCommand
 from tierd.daemon.startup.assembly import LocalStorage, assemble_own_mode
 from tierd.storage.log.log import Log
@@ -251,7 +251,7 @@ class MachineRun:
     def run_command(self, name: str, **request: Any) -> None:
         """Run a command such as `tierd copy`, which must succeed."""
         assert self.broker is not None
-        handler = ControlCommands(self.broker, self.tierer, self.machine.state, self.erase).handlers()[name]
+        handler = create_handlers(self.broker, self.tierer, self.machine.state, self.erase)[name]
         answer = self.run(handler({"do": name, **request}, lambda _: None))
         if answer.exit != Exit.DONE and self.is_off:
             raise PowerCut(f"during {name}")

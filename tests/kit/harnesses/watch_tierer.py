@@ -80,7 +80,7 @@ class WatchTiererHarness:
         tierer = self.tierer
         await tierer.pipeline.run_once()
         await tierer.leadership.wait_for_slices()
-        copied = await tierer.commands.copy(wait=True, timeout_ms=None, report=lambda _: None)
+        copied = await tierer.copy_command.copy(wait=True, timeout_ms=None, report=lambda _: None)
         assert copied.outcome in (Outcome.DONE, Outcome.PINNED), copied
         await asyncio.to_thread(self.inventory.scan, incremental=True)
         await tierer.pipeline.gap_filler.run_once()

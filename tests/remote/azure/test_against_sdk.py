@@ -15,10 +15,10 @@ import pytest
 from kit.fakes.scripted_http import scripted_server
 from kit.servers.azurite import ACCOUNT, KEY, open_container
 from tierd.base.errors import UsageError
-from tierd.remote._azure.responses import API_VERSION
+from tierd.remote.azure.responses import API_VERSION
 from tierd.remote.crc import crc32c
 from tierd.remote.errors import NotFound, RequestRefused
-from tierd.remote.features._protection import Protection
+from tierd.remote.features.protection import Protection
 from tierd.remote.store_factory import parse_location
 
 sdk = pytest.importorskip("azure.storage.blob", reason="needs the extra `azure`")

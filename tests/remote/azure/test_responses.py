@@ -17,10 +17,10 @@ from tierd.base.clock import SystemClock
 from tierd.base.errors import StartRefused
 from tierd.config.model import RemoteSettings
 from tierd.remote import errors
-from tierd.remote._azure.error_mapping import UnexplainedRefusal, map_error
-from tierd.remote._http.retry import RetryPolicy
+from tierd.remote.azure.error_mapping import UnexplainedRefusal, map_error
 from tierd.remote.crc import crc32c
-from tierd.remote.features._protection import Protection
+from tierd.remote.features.protection import Protection
+from tierd.remote.http.retry import RetryPolicy
 from tierd.remote.store_factory import open_store
 from tierd.remote.wrappers.metering import RequestUsage, UsageMeter
 from tierd.remote.wrappers.rate_limits import RateLimits
@@ -364,7 +364,7 @@ import sys
 import tierd.daemon.run, tierd.doctor.checklist, tierd.tierer.modes, tierd.tools.export.export_bucket
 from tierd.cli.main import run
 run(["ls", "--remote", "az://box/"])
-assert "tierd.remote._azure.store" in sys.modules and "botocore" not in sys.modules
+assert "tierd.remote.azure.store" in sys.modules and "botocore" not in sys.modules
 """
     server.default = error(404, "ContainerNotFound")
     ended = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=False)

@@ -15,8 +15,8 @@ from tierd.base.errors import Archived, RemoteUnavailable, UsageError
 from tierd.config.model import RemoteSettings
 from tierd.ipc.rpc import ErrorReply
 from tierd.remote import crc
-from tierd.remote._http.retry import RetryPolicy
 from tierd.remote.errors import ObjectArchived
+from tierd.remote.http.retry import RetryPolicy
 from tierd.remote.object_keys import Keys
 from tierd.remote.s3.store import S3Options, S3Store
 from tierd.remote.store_factory import Bucket, open_store

@@ -9,7 +9,7 @@ import pytest
 from kit.builders.certificates import CertificateAuthority
 from kit.fakes.scripted_http import scripted_server
 from tierd.base.clock import SystemClock
-from tierd.remote._http.retry import RetryPolicy
+from tierd.remote.http.retry import RetryPolicy
 from tierd.remote.s3.store import S3Features, S3Options, S3Store
 
 

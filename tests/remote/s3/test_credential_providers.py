@@ -9,8 +9,8 @@ from kit.fakes import aws_credentials
 from kit.fakes.aws_credentials import BODY, FakeCredentialServer
 from kit.fakes.clock import FakeClock
 from tierd.base.clock import Clock
-from tierd.remote._http.retry import RetryPolicy
 from tierd.remote.errors import AccessRefused
+from tierd.remote.http.retry import RetryPolicy
 from tierd.remote.s3.credential_reloader import MIN_RELOAD_INTERVAL_MS
 from tierd.remote.s3.store import S3Options, S3Store
 

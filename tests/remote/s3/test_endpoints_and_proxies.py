@@ -13,8 +13,8 @@ import pytest
 from kit.builders.certificates import CertificateAuthority
 from tierd.base.clock import SystemClock
 from tierd.config.model import S3
-from tierd.remote._http.retry import RetryPolicy
 from tierd.remote.errors import RemoteUnavailable
+from tierd.remote.http.retry import RetryPolicy
 from tierd.remote.s3.store import S3Options, S3Store
 
 QUICK = RetryPolicy(tries=1)

@@ -17,8 +17,8 @@ from tierd.base.errors import UsageError
 from tierd.config.model import RemoteSettings
 from tierd.config.s3 import S3
 from tierd.config.urls import parse_bucket_url
-from tierd.remote._http.retry import RetryPolicy
 from tierd.remote.errors import AccessRefused, RemoteUnavailable, RequestRefused
+from tierd.remote.http.retry import RetryPolicy
 from tierd.remote.s3.client import make_client
 from tierd.remote.s3.route import RouteResolver
 from tierd.remote.s3.store import S3Options, S3Store

@@ -5,7 +5,7 @@ import io
 import pytest
 from botocore.utils import determine_content_length
 
-from tierd.remote._http.request_body import PIECE_BYTES, SMALL_BYTES, S3Body, create_body
+from tierd.remote.http.request_body import PIECE_BYTES, SMALL_BYTES, S3Body, create_body
 
 DATA = bytes(range(256)) * (PIECE_BYTES // 128 + 3)
 

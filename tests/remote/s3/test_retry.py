@@ -6,9 +6,9 @@ from collections.abc import Callable
 import pytest
 
 from kit.fakes.clock import FakeClock
-from tierd.remote._http.retry import Retrier, RetryPolicy
-from tierd.remote._http.server_clock import ServerClock
 from tierd.remote.errors import AccessRefused, BucketMissing, NotFound, RemoteUnavailable, Throttled, TransferCorrupted
+from tierd.remote.http.retry import Retrier, RetryPolicy
+from tierd.remote.http.server_clock import ServerClock
 
 
 class Waits(threading.Event):

@@ -25,7 +25,6 @@ from kit.servers import seaweedfs
 from tierd.base.clock import SystemClock
 from tierd.base.errors import StartRefused, UsageError
 from tierd.config.model import S3, RemoteSettings
-from tierd.remote._http.retry import RetryPolicy
 from tierd.remote.crc import crc32c
 from tierd.remote.errors import (
     AccessRefused,
@@ -37,6 +36,7 @@ from tierd.remote.errors import (
     Throttled,
 )
 from tierd.remote.features.bucket_config import bucket_warnings
+from tierd.remote.http.retry import RetryPolicy
 from tierd.remote.s3.capability_probe import MULTIPART_RETRY_MS, Prober
 from tierd.remote.s3.client import make_client
 from tierd.remote.s3.store import S3Store

@@ -14,16 +14,16 @@ from kit.servers.seaweedfs import SeaweedServer
 from tierd.base.clock import SystemClock
 from tierd.base.errors import RemoteUnavailable
 from tierd.remote import crc
-from tierd.remote._http import watchdog
-from tierd.remote._http.retry import RetryPolicy
-from tierd.remote._http.watchdog import (
+from tierd.remote.errors import AccessRefused
+from tierd.remote.http import watchdog
+from tierd.remote.http.retry import RetryPolicy
+from tierd.remote.http.watchdog import (
     MAX_ATTEMPT_TIMEOUTS,
     MIN_PROGRESS_BYTES,
     STALL_TIMEOUTS,
     WatchedRequest,
     find_stall_reason,
 )
-from tierd.remote.errors import AccessRefused
 from tierd.remote.s3.capability_probe import probe
 from tierd.remote.s3.store import S3Store
 from tierd.remote.store import PIECE_BYTES

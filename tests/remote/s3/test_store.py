@@ -17,7 +17,6 @@ from tierd.base.clock import SystemClock
 from tierd.base.errors import TierdError, UsageError
 from tierd.config.model import S3, RemoteSettings
 from tierd.remote import crc
-from tierd.remote._http.retry import Retrier, RetryPolicy
 from tierd.remote.errors import (
     AccessRefused,
     BucketMissing,
@@ -29,6 +28,7 @@ from tierd.remote.errors import (
     Throttled,
     TransferCorrupted,
 )
+from tierd.remote.http.retry import Retrier, RetryPolicy
 from tierd.remote.s3.capability_probe import Prober
 from tierd.remote.s3.client import make_client
 from tierd.remote.s3.error_mapping import BODY_READ_ERRORS, map_error

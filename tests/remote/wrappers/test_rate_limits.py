@@ -14,8 +14,8 @@ from kit.servers.seaweedfs import ACCESS_KEY, SECRET_KEY, SeaweedServer
 from tierd.base.clock import SystemClock
 from tierd.base.errors import RemoteUnavailable
 from tierd.config.model import S3, RemoteSettings
-from tierd.remote._http.watchdog import _THREAD, Watchdog, extend_deadline
 from tierd.remote.crc import crc32c
+from tierd.remote.http.watchdog import _THREAD, Watchdog, extend_deadline
 from tierd.remote.store import ObjectStore
 from tierd.remote.store_factory import open_store
 from tierd.remote.wrappers.availability import AvailabilityTracker

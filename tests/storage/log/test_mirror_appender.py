@@ -12,8 +12,8 @@ from tierd import native
 from tierd.base.errors import DiskFull
 from tierd.storage.errors import CorruptBatch, UnsupportedBatch
 from tierd.storage.format.batch import parse_header
-from tierd.storage.log._mirror_appender import MirrorAppender
-from tierd.storage.state._fetched_outcomes import OUTCOMES_FILE, is_mirrored
+from tierd.storage.log.mirror_appender import MirrorAppender
+from tierd.storage.state.fetched_outcomes import OUTCOMES_FILE, is_mirrored
 
 EPOCH = 3
 FAR = 2**31 + 10

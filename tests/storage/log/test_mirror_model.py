@@ -20,7 +20,7 @@ from tierd.base.offset_ranges import merge_spans
 from tierd.remote.memory_store import MemoryStore
 from tierd.remote.store_factory import Bucket
 from tierd.storage.format.batch import iter_batches
-from tierd.storage.log._mirror_appender import MirrorAppender
+from tierd.storage.log.mirror_appender import MirrorAppender
 
 SETTINGS = replace(SMALL, internal_segment_bytes=1500, remote_storage_enable=True, local_retention_ms=None)
 

@@ -60,14 +60,14 @@ def test_copy_dry_run_lists_the_eligible_segments(tmp_path: Path) -> None:
     async def work(harness: TiererHarness) -> None:
         view = harness.adopt("codec-none-0")
         harness.local.views[view.id] = replace(view, last_stable=160)
-        assert (await harness.tierer.commands.plan_copy()).outcome is Outcome.UNAVAILABLE
+        assert (await harness.tierer.copy_command.plan_copy()).outcome is Outcome.UNAVAILABLE
         await harness.open(run_identity())
-        plan = await harness.tierer.commands.plan_copy()  # the event loop has not run yet, so no upload has started
+        plan = await harness.tierer.copy_command.plan_copy()  # the event loop has not run yet, so no upload has started
         (row,) = plan.planned
         assert (row.start, row.stop) == (0, 150)
         assert plan.bytes == row.bytes == sum(segment.size_bytes for segment in view.closed if segment.next_base <= 150)
         await harness.copy()
-        assert (await harness.tierer.commands.plan_copy()).planned == ()
+        assert (await harness.tierer.copy_command.plan_copy()).planned == ()
 
     run_with_tierer(tmp_path, work)
 
@@ -79,11 +79,11 @@ def test_evict_dry_run_lists_verified_segments_and_deletes_nothing(tmp_path: Pat
         await harness.copy()
         lost = harness.catalog.segments(view.id)[2].remote
         harness.store.delete([lost.indexes_key])
-        plan = await harness.tierer.commands.plan_evict()
+        plan = await harness.tierer.evict_command.plan_evict()
         (row,) = plan.planned
         assert (row.start, row.stop, row.segments) == (0, lost.base, 2)
         assert harness.local.views[view.id].closed == view.closed
-        evicted = await harness.tierer.commands.evict(no_report)
+        evicted = await harness.tierer.evict_command.evict(no_report)
         assert (evicted.segments, evicted.bytes) == (plan.segments, plan.bytes)
 
     run_with_tierer(tmp_path, work)
@@ -117,10 +117,10 @@ def test_copy_dry_run_with_roll_includes_the_active_segment_even_during_an_outag
         view = harness.adopt("codec-none-0")
         await harness.open(run_identity())
         await harness.copy()
-        (row,) = (await harness.tierer.commands.plan_copy(roll=True)).planned
+        (row,) = (await harness.tierer.copy_command.plan_copy(roll=True)).planned
         assert (row.start, row.stop, row.bytes) == (view.active_base, view.log_end, view.active_bytes)
         harness.store.before = _fail_request
-        plan = await harness.tierer.commands.plan_copy(roll=True)
+        plan = await harness.tierer.copy_command.plan_copy(roll=True)
         assert (plan.outcome, plan.planned) == (Outcome.UNAVAILABLE, (row,))
         harness.store.before = lambda operation, key: None
 
@@ -134,10 +134,10 @@ def test_repeated_copy_reports_an_unavailable_bucket_each_time(tmp_path: Path) -
         harness.tierer.context.options = replace(harness.options, retry_ms=600_000)  # one attempt per command
         harness.store.before = _fail_request
         for _ in range(2):
-            result = await harness.tierer.commands.copy(wait=True, timeout_ms=300, report=no_report)
+            result = await harness.tierer.copy_command.copy(wait=True, timeout_ms=300, report=no_report)
             assert result.outcome is Outcome.UNAVAILABLE
             assert "503" in result.detail
-        result = await harness.tierer.commands.copy(wait=True, timeout_ms=None, report=no_report)
+        result = await harness.tierer.copy_command.copy(wait=True, timeout_ms=None, report=no_report)
         assert result.outcome is Outcome.UNAVAILABLE, (
             "the third consecutive failure ends the command, even if earlier commands saw the others"
         )
@@ -156,11 +156,11 @@ def test_segment_deleted_by_retention_during_its_upload_does_not_block_copy(tmp_
         await harness.open(run_identity())
         gone, *left = view.closed
         (view.directory / f"{gone.base:020d}.log").unlink()
-        result = await harness.tierer.commands.copy(wait=True, timeout_ms=300, report=no_report)
+        result = await harness.tierer.copy_command.copy(wait=True, timeout_ms=300, report=no_report)
         assert result.outcome is Outcome.TIMEOUT, "a broken disk is not tried again at once"
         harness.local.set(view.id, closed=tuple(left), log_start=left[0].base, local_start=left[0].base)
         assert not harness.tierer.scheduler.error(view.id)
-        result = await harness.tierer.commands.copy(wait=True, timeout_ms=60_000, report=no_report)
+        result = await harness.tierer.copy_command.copy(wait=True, timeout_ms=60_000, report=no_report)
         assert result.outcome is Outcome.DONE
 
     run_with_tierer(tmp_path, work)
@@ -179,7 +179,7 @@ def test_uploads_continue_if_the_deletion_of_a_segment_is_reported_before_its_up
 
         harness.tierer.scheduler.runner.stage = send_after_deletion
         await harness.open(run_identity())
-        result = await harness.tierer.commands.copy(wait=True, timeout_ms=20_000, report=no_report)
+        result = await harness.tierer.copy_command.copy(wait=True, timeout_ms=20_000, report=no_report)
         assert result.outcome is Outcome.DONE
         committed = harness.catalog.committed(view.id, 0, view.active_base)
         assert [row.remote.base for row in committed] == [segment.base for segment in left]
@@ -191,11 +191,11 @@ def test_evict_during_an_upload_succeeds_and_lists_the_remaining_segments(tmp_pa
     async def work(harness: TiererHarness) -> None:
         harness.adopt("codec-none-0")
         await harness.open(run_identity())
-        during_upload = await harness.tierer.commands.evict(no_report)
+        during_upload = await harness.tierer.evict_command.evict(no_report)
         assert during_upload.outcome is Outcome.DONE
         assert [row.waiting.reason for row in during_upload.left] == ["copying"]
         await harness.copy()
-        assert (await harness.tierer.commands.evict(no_report)).outcome is Outcome.DONE
+        assert (await harness.tierer.evict_command.evict(no_report)).outcome is Outcome.DONE
 
     run_with_tierer(tmp_path, work)
 
@@ -205,7 +205,7 @@ def test_copy_times_out_and_a_later_copy_completes(tmp_path: Path) -> None:
         view = harness.adopt("codec-none-0")
         harness.local.views[view.id] = replace(view, recovery_point=80)
         await harness.open(run_identity())
-        result = await harness.tierer.commands.copy(wait=True, timeout_ms=300, report=no_report)
+        result = await harness.tierer.copy_command.copy(wait=True, timeout_ms=300, report=no_report)
         assert (result.outcome, result.segments) == (Outcome.TIMEOUT, 1)
         assert [row.waiting.reason for row in result.left] == ["unflushed"]
         harness.local.set(view.id, recovery_point=view.active_base)
@@ -276,7 +276,7 @@ def test_copy_does_not_wait_for_segments_closed_after_it_started(tmp_path: Path)
 
         harness.store.before = close_more
         await harness.open(run_identity())
-        result = await harness.tierer.commands.copy(wait=True, timeout_ms=10_000, report=no_report)
+        result = await harness.tierer.copy_command.copy(wait=True, timeout_ms=10_000, report=no_report)
         assert result.outcome is Outcome.DONE
         assert [(row.copied_to, row.waiting.reason) for row in result.left] == [(later, "unflushed")]
 
@@ -300,7 +300,7 @@ def test_copy_reports_segments_that_wait_for_compaction(tmp_path: Path) -> None:
 def test_copy_with_roll_ends_the_wait_for_compaction_of_the_segments_closed_so_far(tmp_path: Path) -> None:
     async def work(harness: TiererHarness) -> None:
         view = harness.adopt("codec-none-0", replace(SETTINGS, cleanup_policy=frozenset({"compact"})))
-        later, loop, commands = view.closed[-1].base, asyncio.get_running_loop(), harness.tierer.commands
+        later, loop, commands = view.closed[-1].base, asyncio.get_running_loop(), harness.tierer.copy_command
         harness.local.views[view.id] = replace(
             view, cleaned_to=0, closed=view.closed[:-1], active_base=later, active_bytes=0
         )
@@ -327,7 +327,7 @@ def test_copy_waits_while_a_partition_is_being_compacted(tmp_path: Path) -> None
         view = harness.adopt("codec-none-0")
         harness.local.views[view.id] = replace(view, cleaning=True)
         await harness.open(run_identity())
-        result = await harness.tierer.commands.copy(wait=True, timeout_ms=300, report=no_report)
+        result = await harness.tierer.copy_command.copy(wait=True, timeout_ms=300, report=no_report)
         assert result.outcome is Outcome.TIMEOUT
         harness.local.set(view.id, cleaning=False)
         result = await harness.copy()

@@ -29,11 +29,11 @@ def test_small_partitions_share_one_listing_and_one_ownership_check(tmp_path: Pa
         views = await upload_partitions(harness, 11)
         damaged = harness.catalog.segments(views[10].id)[0].remote
         harness.store.delete([damaged.log_key])
-        planned = await harness.tierer.commands.plan_evict()
+        planned = await harness.tierer.evict_command.plan_evict()
         assert [row.part for row in planned.planned] == [view.id for view in views[:10]]
         await harness.tierer.pause(Pause(since_ms=0, why="no repair"), dry=False)
         requests = record_requests(harness)
-        result = await harness.tierer.commands.evict(no_report)
+        result = await harness.tierer.evict_command.evict(no_report)
         assert requests == [
             ("list", KEYS.owner_folder),
             ("list", KEYS.topic_folder("codec-none", damaged.part.topic_id)),
@@ -50,7 +50,7 @@ def test_large_partitions_are_listed_once_each_in_parallel(tmp_path: Path) -> No
     async def work(harness: TiererHarness) -> None:
         await upload_partitions(harness, 4)
         requests = record_requests(harness, require_overlap(4, lambda _, key: "codec-none-" in key))
-        assert (await harness.tierer.commands.evict(no_report)).outcome is Outcome.DONE
+        assert (await harness.tierer.evict_command.evict(no_report)).outcome is Outcome.DONE
         assert len(segment_listings(requests)) == 4
         assert with_local_segments(harness) == []
 
@@ -62,7 +62,7 @@ def test_pages_of_one_partition_are_listed_in_parallel(tmp_path: Path, monkeypat
         (view,) = await upload_partitions(harness, 1)
         monkeypatch.setattr(known_segments, "PAGE_SEGMENTS", 1)
         record_requests(harness, require_overlap(len(view.closed), lambda _, key: "codec-none-" in key))
-        assert (await harness.tierer.commands.evict(no_report)).segments == len(view.closed)
+        assert (await harness.tierer.evict_command.evict(no_report)).segments == len(view.closed)
 
     run_with_tierer(tmp_path, work)
 
@@ -74,7 +74,7 @@ def test_truncated_shared_listing_proves_no_loss(tmp_path: Path, monkeypatch: py
         for number in range(50):
             key = f"{KEYS.partition_folder('codec-none', views[0].id.topic_id, 0)}foreign-{number}"
             harness.store.put(key, b"", crc32c=crc32c(b""))
-        assert (await harness.tierer.commands.evict(no_report)).outcome is Outcome.DONE
+        assert (await harness.tierer.evict_command.evict(no_report)).outcome is Outcome.DONE
         assert with_local_segments(harness) == []
 
     run_with_tierer(tmp_path, work)
@@ -91,7 +91,7 @@ def test_failing_partition_does_not_stop_the_others(tmp_path: Path, monkeypatch:
                 raise RemoteUnavailable("internal error")
 
         harness.store.before = fail
-        result = await harness.tierer.commands.evict(no_report)
+        result = await harness.tierer.evict_command.evict(no_report)
         assert (result.outcome, result.segments) == (Outcome.UNAVAILABLE, 3 * len(views[0].closed))
         assert with_local_segments(harness) == [0]
 
@@ -109,7 +109,7 @@ def test_outage_ends_the_command_after_one_probe(tmp_path: Path, monkeypatch: py
                 raise RemoteUnavailable("timed out")
 
         requests = record_requests(harness, fail)
-        result = await harness.tierer.commands.evict(no_report)
+        result = await harness.tierer.evict_command.evict(no_report)
         assert (result.outcome, result.detail) == (Outcome.UNAVAILABLE, "timed out")
         assert len(requests) == 3  # the ownership check, one partition and the probe
         assert with_local_segments(harness) == [0, 1, 2, 3]
@@ -130,7 +130,7 @@ def test_takeover_during_the_listing_prevents_the_eviction(tmp_path: Path) -> No
 
         harness.tierer.retention.evict_now = take_over_first  # type: ignore[method-assign, assignment]
         try:
-            assert (await harness.tierer.commands.evict(no_report)).outcome is Outcome.LOST
+            assert (await harness.tierer.evict_command.evict(no_report)).outcome is Outcome.LOST
             assert with_local_segments(harness) == [0]
         finally:
             await other.close()

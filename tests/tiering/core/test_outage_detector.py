@@ -7,10 +7,10 @@ import botocore.exceptions as boto
 import pytest
 
 from kit.fakes.clock import FakeClock
-from tierd.base._outage_log_filter import OutageLogFilter
 from tierd.base.errors import RemoteUnavailable
-from tierd.remote._http.endpoint_notice import EndpointNotice, describe_endpoint
+from tierd.base.outage_log_filter import OutageLogFilter
 from tierd.remote.errors import AccessRefused, NotFound, RequestRefused, SourceChanged
+from tierd.remote.http.endpoint_notice import EndpointNotice, describe_endpoint
 from tierd.remote.memory_store import MemoryStore
 from tierd.remote.s3.error_mapping import map_error
 from tierd.remote.wrappers.availability import MonitoredStore
@@ -150,7 +150,7 @@ def test_retries_are_not_logged_during_an_outage(caplog, is_outage, level, lines
 
 @pytest.mark.parametrize("responds", [False, True])
 def test_silent_endpoint_is_named_without_its_password(caplog, monkeypatch, responds):
-    monkeypatch.setattr("tierd.remote._http.endpoint_notice._NOTICE_AFTER_S", 60 if responds else 0)
+    monkeypatch.setattr("tierd.remote.http.endpoint_notice._NOTICE_AFTER_S", 60 if responds else 0)
     notice = EndpointNotice("http://ada:hunter2@127.0.0.1:21100/path?x=1")
     notice.start()
     notice.start()

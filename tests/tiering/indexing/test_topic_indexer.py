@@ -22,7 +22,7 @@ from tierd.base.errors import RemoteUnavailable
 from tierd.base.ids import PartitionId, Uuid
 from tierd.remote.crc import crc32c
 from tierd.remote.features.versioning import ObjectVersion
-from tierd.remote.object_keys import _IndexKey
+from tierd.remote.object_keys import IndexKey
 from tierd.remote.segment.keyring import KeyRing
 from tierd.remote.store import DeleteOutcome
 from tierd.tiering.erase.topic_objects import TopicObjects
@@ -108,7 +108,7 @@ def test_an_unusable_object_that_starts_with_expired_segments_is_replaced(tmp_pa
     run_index(other, tmp_path)
     (key,) = index_keys(other)
     name = replace(other.keys.parse(key), topic_id=log.topic_id)
-    store(archive.bucket, archive.bucket.keys._index_object(name), other.store.get(key))
+    store(archive.bucket, archive.bucket.keys.index_object(name), other.store.get(key))
     offsets, reads, (notice,) = lookup(archive.bucket, tmp_path, b"k15")
     assert (offsets, reads, "another topic" in notice) == ([15], 2, True)
     run_index(archive.bucket, tmp_path)
@@ -284,7 +284,7 @@ def test_the_sweep_deletes_expired_and_superseded_objects(tmp_path, monkeypatch,
         monkeypatch.setattr(type(harness.tierer.context.ownership), "owns", lambda *_: is_owner)
         offsets = [(0, start - 1), (start, start + 1), (start - 1, start + 5)]
         place = view.name.topic, view.id.topic_id, 0
-        keys = [KEYS._index_object(_IndexKey(*place, *span, n, 1, Uuid(bytes(16)))) for n, span in enumerate(offsets)]
+        keys = [KEYS.index_object(IndexKey(*place, *span, n, 1, Uuid(bytes(16)))) for n, span in enumerate(offsets)]
         for key in keys:
             store(harness.tierer.context.bucket, key, b"x")
         result = await harness.tierer.sweeper.run(dry=False)

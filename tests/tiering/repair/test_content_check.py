@@ -33,7 +33,7 @@ def with_copy(
         await harness.open(run_identity())
         await harness.copy()
         if evict:
-            await harness.tierer.commands.evict(no_report)
+            await harness.tierer.evict_command.evict(no_report)
         await harness.tierer.retention.tick()
         await work(harness, harness.local.views[view.id], harness.catalog.segments(view.id)[2])
 
@@ -59,7 +59,7 @@ def test_corrupt_object_is_uploaded_again_from_local_disk(
         old = harness.catalog.segment(view.id, row.remote.base, row.remote.segment_id)
         assert old is not None
         assert old.state is CopyState.DELETE_STARTED
-        assert (await harness.tierer.commands.evict(no_report)).outcome is Outcome.DONE
+        assert (await harness.tierer.evict_command.evict(no_report)).outcome is Outcome.DONE
 
     with_copy(tmp_path, work)
 

@@ -68,10 +68,10 @@ def with_lost(tmp_path: Path, work: Callable[[TiererHarness, PartitionView, Remo
         await harness.open(run_identity())
         await harness.copy()
         await harness.tierer.publish_head(view.id)
-        await harness.tierer.commands.evict(no_report)
+        await harness.tierer.evict_command.evict(no_report)
         lost = harness.catalog.segments(view.id)[2].remote
         harness.store.delete([lost.log_key])
-        assert (await harness.tierer.commands.evict(no_report)).outcome is Outcome.PINNED
+        assert (await harness.tierer.evict_command.evict(no_report)).outcome is Outcome.PINNED
         await work(harness, harness.local.views[view.id], lost)
 
     run_with_tierer(tmp_path, run)
@@ -111,7 +111,7 @@ def test_accepted_gap_records_operator_and_reason_and_unblocks_eviction(tmp_path
         (row,) = await gaps.list_gaps()
         assert (row.accepted, row.who, row.why, row.accepted_ms) == (True, "ada@h", "burnt", harness.clock.now_ms())
         assert harness.local.remotes[view.id].lost == ()
-        assert (await harness.tierer.commands.evict(no_report)).outcome is Outcome.DONE
+        assert (await harness.tierer.evict_command.evict(no_report)).outcome is Outcome.DONE
         assert harness.catalog.covering(view.id, lost.base) is None
         assert harness.store.head(lost.indexes_key).size, "the remaining objects are kept"
         warned = [(Verdict.WARNING, lost.base, lost.next_base)]
@@ -223,7 +223,7 @@ def crash_after(folder: Path, writes: int) -> bool:
             accepted.append(row.accepted)
             if not row.accepted:
                 await again.tierer.gaps.accept(view.name.topic, 0, None, None, who="a", why="w", dry=False)
-            assert (await again.tierer.commands.evict(no_report)).outcome is Outcome.DONE
+            assert (await again.tierer.evict_command.evict(no_report)).outcome is Outcome.DONE
             assert again.catalog.is_known_gap(view.id, lost.base, lost.next_base)
             assert again.tierer.context.losses.of(view.id) == []
             again.clock.advance(2 * DAY_MS)
@@ -245,7 +245,7 @@ def test_accepting_is_idempotent_and_does_not_cover_later_losses(tmp_path: Path)
             assert len(await gaps.list_gaps()) == 1
         other = harness.catalog.segments(view.id, CopyState.COPY_FINISHED)[0].remote
         harness.store.delete([other.indexes_key])
-        await harness.tierer.commands.evict(no_report)
+        await harness.tierer.evict_command.evict(no_report)
         assert [row.accepted for row in await gaps.list_gaps()] == [True, False]
         assert verified(harness).verdict is Verdict.FAILURE
 
@@ -260,7 +260,7 @@ def test_repairable_range_cannot_be_accepted(tmp_path: Path) -> None:
         lost = harness.catalog.segments(view.id)[2].remote
         harness.store.delete([lost.log_key])
         harness.tierer.scheduler.wake = lambda part: None  # type: ignore[method-assign]
-        await harness.tierer.commands.evict(no_report)
+        await harness.tierer.evict_command.evict(no_report)
         with pytest.raises(UsageError, match="uploaded again"):
             await harness.tierer.gaps.accept(view.name.topic, 0, None, None, who="a", why="w", dry=False)
 
@@ -307,7 +307,7 @@ def test_accepting_again_keeps_earlier_acceptances(tmp_path):
         assert await accept("repeated") == (first,)
         following = harness.catalog.covering(view.id, lost.next_base)
         harness.store.delete([following.log_key])
-        await harness.tierer.commands.evict(no_report)
+        await harness.tierer.evict_command.evict(no_report)
         (second,) = await accept("second")
         assert (second.start, second.stop, second.why) == (following.base, following.next_base, "second")
         assert await gaps.list_gaps() == (first, second)

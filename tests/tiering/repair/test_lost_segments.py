@@ -41,7 +41,7 @@ def test_lost_segment_is_reported_and_uploaded_again(
         view, lost = await _copied(harness)
         key = lost.stem + kind
         _truncate(harness, key) if how == "truncated" else harness.store.delete([key])
-        result = await harness.tierer.commands.evict(no_report)
+        result = await harness.tierer.evict_command.evict(no_report)
         assert result.outcome is Outcome.PINNED
         assert key in result.detail
         assert [row.waiting.reason for row in result.left] == ["lost"]
@@ -49,7 +49,7 @@ def test_lost_segment_is_reported_and_uploaded_again(
         assert key in caplog.text
         assert harness.local.remotes[view.id].lost == ((lost.base, lost.next_base),)
         await harness.local.until(lambda: not harness.local.remotes[view.id].lost)
-        assert (await harness.tierer.commands.evict(no_report)).outcome is Outcome.DONE
+        assert (await harness.tierer.evict_command.evict(no_report)).outcome is Outcome.DONE
         assert harness.local.views[view.id].local_start == view.active_base
         (again,) = [
             row.remote
@@ -98,7 +98,7 @@ def test_truncated_local_segment_does_not_replace_a_lost_copy(tmp_path: Path) ->
         torn = replace(view, closed=tuple(closed))
         harness.local.views[view.id] = torn
         harness.tierer.partition_changed(torn)
-        result = await harness.tierer.commands.evict(no_report)
+        result = await harness.tierer.evict_command.evict(no_report)
         assert result.outcome is Outcome.PINNED
         await harness.copy()
         await harness.tierer.retention.deleter.tick()
@@ -111,7 +111,7 @@ def test_truncated_local_segment_does_not_replace_a_lost_copy(tmp_path: Path) ->
 def test_unrepairable_loss_is_reported_until_it_expires(tmp_path: Path) -> None:
     async def work(harness: TiererHarness) -> None:
         view, lost = await _copied(harness)
-        await harness.tierer.commands.evict(no_report)
+        await harness.tierer.evict_command.evict(no_report)
         harness.store.delete([lost.log_key])
         await harness.tierer.retention.tick()
         assert harness.local.remotes[view.id].lost == ((lost.base, lost.next_base),)
@@ -161,7 +161,7 @@ def test_interrupted_repair_is_resolved_without_another_upload(tmp_path: Path) -
             raise RemoteUnavailable("committed, and not known here")
 
         harness.catalog.mark_copy_finished = crash  # type: ignore[method-assign, assignment]
-        await harness.tierer.commands.evict(no_report)
+        await harness.tierer.evict_command.evict(no_report)
         await harness.local.until(lambda: not harness.local.remotes[view.id].lost)
         assert len(harness.catalog.segments(view.id, CopyState.COPY_FINISHED)) == len(view.closed), (
             "no third copy is uploaded"

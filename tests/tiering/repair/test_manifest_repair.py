@@ -22,7 +22,7 @@ async def _lose_manifest(harness: TiererHarness) -> tuple[PartitionView, Catalog
     view = harness.adopt("txn-0")
     await harness.open(run_identity())
     await harness.copy()
-    await harness.tierer.commands.evict(no_report)
+    await harness.tierer.evict_command.evict(no_report)
     await harness.tierer.publisher.tick()
     row = harness.catalog.segments(view.id)[1]
     raw = harness.store.get(row.remote.manifest_key)
@@ -117,7 +117,7 @@ def test_truncated_local_segment_is_evicted_after_the_rewrite(tmp_path: Path) ->
             replace(segment, size_bytes=1) if segment.base == row.remote.base else segment for segment in view.closed
         ]
         harness.local.set(view.id, closed=tuple(torn))
-        assert (await harness.tierer.commands.evict(no_report)).outcome is Outcome.DONE
+        assert (await harness.tierer.evict_command.evict(no_report)).outcome is Outcome.DONE
         assert harness.local.views[view.id].local_start == view.active_base
 
     run_with_tierer(tmp_path, work)

@@ -97,11 +97,11 @@ def test_nothing_is_deleted_after_a_clock_jump(tmp_path: Path) -> None:
         harness.clock.step_wall(30 * DAY_MS)
         await harness.tierer.retention.tick()
         assert harness.local.views[view.id].closed == view.closed
-        result = await harness.tierer.commands.evict(no_report)
+        result = await harness.tierer.evict_command.evict(no_report)
         assert result.outcome is Outcome.FAILED
         assert "jumped" in result.detail
         harness.clock.step_wall(-30 * DAY_MS)
-        assert (await harness.tierer.commands.evict(no_report)).outcome is Outcome.DONE
+        assert (await harness.tierer.evict_command.evict(no_report)).outcome is Outcome.DONE
         assert harness.local.views[view.id].closed == ()
 
     run_with_tierer(tmp_path, work)

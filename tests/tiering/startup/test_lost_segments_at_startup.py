@@ -39,7 +39,7 @@ def _restart_after_loss(
         await first.open(holder)
         await first.copy()
         if evict:
-            await first.tierer.commands.evict(no_report)
+            await first.tierer.evict_command.evict(no_report)
         await first.tierer.publisher.tick()
         lost = first.catalog.segments(view.id)[0].remote
         await first.close()
@@ -75,7 +75,7 @@ def test_lost_segment_is_uploaded_again_from_local_disk(tmp_path: Path) -> None:
         (again,) = [row for row in harness.catalog.segments(view.id, CopyState.COPY_FINISHED) if not row.remote.base]
         assert again.remote.segment_id != lost.segment_id
         assert harness.local.remotes[view.id].lost == ()
-        assert (await harness.tierer.commands.evict(no_report)).outcome is Outcome.DONE
+        assert (await harness.tierer.evict_command.evict(no_report)).outcome is Outcome.DONE
 
     for number, lose in enumerate((_delete, _truncate, _delete_all)):
         (folder := tmp_path / str(number)).mkdir()
@@ -91,9 +91,9 @@ def test_loss_is_reported_until_the_object_is_restored(tmp_path: Path) -> None:
 
     async def check(harness: TiererHarness, view: PartitionView, lost: RemoteSegment) -> None:
         assert (await harness.copy()).outcome is Outcome.PINNED
-        assert (await harness.tierer.commands.evict(no_report)).outcome is Outcome.PINNED
+        assert (await harness.tierer.evict_command.evict(no_report)).outcome is Outcome.PINNED
         harness.store.put(lost.log_key, saved[0], crc32c=crc32c(saved[0]))
-        assert (await harness.tierer.commands.evict(no_report)).outcome is Outcome.DONE
+        assert (await harness.tierer.evict_command.evict(no_report)).outcome is Outcome.DONE
         assert harness.local.remotes[view.id].lost == ()
         await harness.tierer.retention.deleter.tick()
         assert lost.log_key in harness.objects()

@@ -26,7 +26,7 @@ async def test_copy_with_roll_uploads_the_active_segment(watched):
     watched.replica.append(5)
     watched.report_ends()
     assert ((await watched.copy(roll=False)).segments, watched.spans) == (0, [])
-    planned = await watched.tierer.commands.plan_copy(roll=True)
+    planned = await watched.tierer.copy_command.plan_copy(roll=True)
     assert [(row.start, row.stop, row.bytes) for row in planned.planned] == [(0, 5, len(watched.replica.log))]
     result = await watched.copy(roll=True)
     assert (result.outcome, result.segments, result.bytes) == (Outcome.DONE, 1, len(watched.replica.log))

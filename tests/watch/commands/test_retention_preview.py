@@ -34,7 +34,7 @@ def test_previews_agree_with_retention(tmp_path, assignment, log_start):
         cluster.lead(NAME, 8)
         await tierer.join_archive()
         await tierer.pipeline.run_once()
-        await tierer.commands.copy(wait=True, timeout_ms=None, report=lambda _: None)
+        await tierer.copy_command.copy(wait=True, timeout_ms=None, report=lambda _: None)
         (part,) = tierer.pipeline.broker.replicas
         topics = list(node.inventory.scan().values())
         context.options = replace(context.options, topics=settings.topic_defaults)

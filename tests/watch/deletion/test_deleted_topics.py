@@ -77,7 +77,7 @@ class Archive(WatchTiererHarness):
         """The pins are kept, as on a node that has not seen the uploads yet."""
         await self.tierer.join_archive()
         await self.pipeline.run_once()
-        await self.tierer.commands.copy(wait=True, timeout_ms=None, report=lambda _: None)
+        await self.tierer.copy_command.copy(wait=True, timeout_ms=None, report=lambda _: None)
         (self.part,) = self.pipeline.broker.replicas
         shutil.rmtree(self.root / "data" / str(NAME))
         await self.pipeline.run_once()

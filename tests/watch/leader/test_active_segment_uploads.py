@@ -180,7 +180,7 @@ async def test_slice_with_an_unknown_outcome_is_not_overlapped_by_its_closed_seg
     watched.report_ends()
     await watched.tierer.pipeline.run_once()
     watched.tierer._on_uploaded = watched.tierer.scheduler._on_copied = lambda _: None  # the view stays out of date
-    await watched.tierer.commands.copy(wait=True, timeout_ms=None, report=lambda _: None)
+    await watched.tierer.copy_command.copy(wait=True, timeout_ms=None, report=lambda _: None)
     await watched.cycle()
     manifests = [info.key for info in watched.store.list("") if info.key.endswith("manifest")]
     assert (watched.spans, len(manifests)) == ([(0, 5), (5, 7)], 2)
@@ -287,7 +287,7 @@ async def test_tailing_consumer_does_not_corrupt_the_age(watched):
     async def upload():
         await pipeline.run_once()
         await watched.tierer.leadership.wait_for_slices()
-        await watched.tierer.commands.copy(wait=True, timeout_ms=None, report=lambda _: None)
+        await watched.tierer.copy_command.copy(wait=True, timeout_ms=None, report=lambda _: None)
 
     watched.replica.append(1)
     await watched.commit()

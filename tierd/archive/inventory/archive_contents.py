@@ -27,9 +27,9 @@ from tierd.base.clock import SystemClock
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import PartitionId, Uuid
 from tierd.base.offset_ranges import Span
-from tierd.remote.metadata._topic_histories import next_history_id
 from tierd.remote.metadata.heads import ALL_OFFSETS
 from tierd.remote.metadata.topic_files import TopicFile
+from tierd.remote.metadata.topic_histories import next_history_id
 from tierd.remote.object_keys import HeadKey
 from tierd.remote.segment.manifest import EpochStart
 from tierd.remote.status.views import ArchivedPartition, ArchivedTopic

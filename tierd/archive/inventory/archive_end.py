@@ -4,7 +4,7 @@ from collections.abc import Collection
 
 from tierd.archive.inventory.bucket_inventory import BucketInventory
 from tierd.base.ids import PartitionId
-from tierd.remote.metadata._stopped_topic import StoppedTopic
+from tierd.remote.metadata.node_reports import StoppedTopic
 from tierd.remote.status.views import ArchivedTopic
 
 

@@ -8,9 +8,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 from tierd.base.ids import PartitionId, Uuid
-from tierd.remote.metadata._stopped_topic import StoppedTopic
 from tierd.remote.metadata.json_document import DocumentCodec
-from tierd.remote.metadata.node_reports import RecoveryPoint
+from tierd.remote.metadata.node_reports import RecoveryPoint, StoppedTopic
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -10,9 +10,9 @@ from pydantic import TypeAdapter
 
 from tierd.archive.inventory.spill_file import Spilled, SpillFile
 from tierd.base.offset_ranges import Span, merge_spans
-from tierd.remote.metadata._page_totals import PageTotals
 from tierd.remote.metadata.head_pages import HeadEntry, Page
 from tierd.remote.metadata.heads import Head, HeadFields, load_head_as, read_page
+from tierd.remote.metadata.page_totals import PageTotals
 from tierd.remote.store_factory import Bucket
 
 _ENTRY = TypeAdapter(HeadEntry)

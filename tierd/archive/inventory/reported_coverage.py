@@ -10,8 +10,7 @@ from tierd.archive.inventory.coverage_report import COVERAGE, CoverageReport
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import PartitionId, Uuid
 from tierd.remote.errors import AccessRefused, NotFound, RequestRefused
-from tierd.remote.metadata._stopped_topic import StoppedTopic
-from tierd.remote.metadata.node_reports import NODE, NodeReport, find_latest_times
+from tierd.remote.metadata.node_reports import NODE, NodeReport, StoppedTopic, find_latest_times
 from tierd.remote.object_keys import NodeKey
 from tierd.remote.store_factory import Bucket
 from tierd.remote.transfer.task_group import TaskGroup

@@ -19,9 +19,9 @@ from tierd.archive.listing.request_plan import PAGE_SEGMENTS
 from tierd.archive.segments.append_time import END_OF_TIME_MS
 from tierd.base.errors import CorruptFile
 from tierd.base.offset_ranges import Span, covers, uncovered
-from tierd.remote.metadata._segment_tag import segment_tag
 from tierd.remote.metadata.head_pages import HeadEntry
 from tierd.remote.metadata.heads import ALL_OFFSETS, Head
+from tierd.remote.metadata.segment_tag import segment_tag
 from tierd.remote.object_keys import Keys
 
 KEPT_SEGMENTS = 128

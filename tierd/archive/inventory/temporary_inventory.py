@@ -10,7 +10,7 @@ from tierd.archive.inventory.bucket_inventory import BucketInventory
 from tierd.base.clock import SystemClock
 from tierd.config.model import Settings
 from tierd.config.state_files import CATALOG
-from tierd.remote._open_bucket import open_bucket
+from tierd.remote.open_bucket import open_bucket
 from tierd.storage.fs.posix_disk import PosixDisk
 
 

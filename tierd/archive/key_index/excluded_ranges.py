@@ -9,7 +9,7 @@ from itertools import accumulate
 from tierd.archive.catalog.remote_segment import RemoteSegment
 from tierd.archive.key_index.format import IndexedRange
 from tierd.remote.byte_range import ByteRange
-from tierd.remote.metadata._segment_tag import TAG_MODULUS, segment_tag
+from tierd.remote.metadata.segment_tag import TAG_MODULUS, segment_tag
 
 _SEEK_BYTES = 8 * 1024 * 1024
 """If a selection starts inside a longer run of batches, the segment's own indexes are used to find its start."""

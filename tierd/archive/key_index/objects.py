@@ -14,7 +14,7 @@ from tierd.base.ids import Uuid
 from tierd.base.offset_ranges import Span, covers, merge_spans
 from tierd.remote.errors import KeyMissing
 from tierd.remote.metadata.corrupt_read_retry import retry_if_corrupt
-from tierd.remote.object_keys import Keys, _IndexKey
+from tierd.remote.object_keys import IndexKey, Keys
 from tierd.remote.segment.keyring import KeyRing
 from tierd.remote.store import ObjectInfo
 from tierd.remote.store_factory import Bucket
@@ -36,7 +36,7 @@ class HashSecret:
     def derive(ring: KeyRing, key_id: str | None, topic_id: Uuid) -> "HashSecret":
         """Raises KeyMissing."""
         purpose = b"tierd key index" + topic_id.raw
-        derived = hashlib.sha256(purpose).digest() if key_id is None else ring._derive(key_id, purpose)
+        derived = hashlib.sha256(purpose).digest() if key_id is None else ring.derive(key_id, purpose)
         return HashSecret(key_id, derived[:_SECRET_BYTES], derived[-8:])
 
     def __repr__(self) -> str:
@@ -47,7 +47,7 @@ class HashSecret:
 class IndexObject:
     """One listed object. Its methods raise CorruptFile and the store's errors."""
 
-    name: _IndexKey
+    name: IndexKey
     key: str
     size_bytes: int
 
@@ -113,7 +113,7 @@ def group_index_objects(keys: Keys, listed: Iterable[ObjectInfo]) -> defaultdict
     """Return the index objects in the listing of one topic, by partition."""
     found: defaultdict[int, list[IndexObject]] = defaultdict(list)
     for info in listed:
-        if isinstance(name := keys.parse(info.key), _IndexKey):
+        if isinstance(name := keys.parse(info.key), IndexKey):
             found[name.partition].append(IndexObject(name, info.key, info.size))
     return found
 

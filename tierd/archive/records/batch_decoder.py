@@ -19,7 +19,7 @@ from tierd.archive.records.selection import Selection
 from tierd.archive.records.value_pattern import ValuePattern
 from tierd.base.errors import CorruptFile, TierdError
 from tierd.config.topic_settings import MIB
-from tierd.storage.format import _int64
+from tierd.storage.format import int64
 from tierd.storage.format.batch_header import BatchHeader
 from tierd.storage.format.record_columns import RecordColumns, decode_batch, iter_large_batch
 
@@ -40,7 +40,7 @@ os.register_at_fork(after_in_child=_pool.cache_clear)
 
 
 def to_int64(number: int | None, default: int) -> int:
-    return default if number is None else max(_int64.MIN, min(number, _int64.MAX))
+    return default if number is None else max(int64.MIN, min(number, int64.MAX))
 
 
 @dataclass(slots=True)
@@ -145,7 +145,7 @@ class BatchDecoder:
         native.load_codecs()
         selection, substring = self._selection, self._pattern and self._pattern.substring
         last_ms = None if selection.until_ms is None else selection.until_ms - 1
-        times = to_int64(selection.since_ms, _int64.MIN), to_int64(last_ms, _int64.MAX)
+        times = to_int64(selection.since_ms, int64.MIN), to_int64(last_ms, int64.MAX)
         rules = run.start, run.stop, *times, selection.key, substring, tuple(chain(*selection.headers))
         packed, index = compiled.decode_batches(run.data, entries, index, 2 * self._block_bytes, rules)
         records: RecordColumns = PackedRecords(compiled, *packed)

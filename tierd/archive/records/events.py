@@ -95,7 +95,7 @@ def explain(error: TierdError) -> tuple[MissingCause, str]:
 
     Raises *error* if it concerns the server and not the segment.
     """
-    if isinstance(error, RequestRefused) and error._is_server_wide:
+    if isinstance(error, RequestRefused) and error.is_server_wide:
         raise error
     if isinstance(error, KeyMissing):
         return MissingCause.KEY_MISSING, str(error)

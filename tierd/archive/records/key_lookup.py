@@ -39,7 +39,7 @@ def look_up_key(
     """Return the logs with their excluded ranges, and notes for the user. An error only makes the read scan more."""
     if selection.key is None or selection.limit == 0 or not logs:
         return logs, []
-    prefix = bucket.keys._index_prefix(
+    prefix = bucket.keys.index_prefix(
         topic.original_name, topic.topic_id, logs[0].partition if len(logs) == 1 else None
     )
     try:

@@ -15,9 +15,9 @@ from tierd.archive.records.time_range import find_time_range
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import PartitionId, Uuid
 from tierd.base.offset_ranges import Span, merge_spans, uncovered
-from tierd.remote.metadata._page_totals import PageTotals
 from tierd.remote.metadata.heads import ALL_OFFSETS
 from tierd.remote.metadata.kafka_topic_settings import KafkaTopicFile
+from tierd.remote.metadata.page_totals import PageTotals
 from tierd.remote.object_keys import HeadKey, Keys, ObjectKind, TopicFileKey
 from tierd.remote.status.views import ArchivedTopic
 from tierd.remote.transfer.task_group import TaskGroup

@@ -23,7 +23,7 @@ from tierd.base.errors import CorruptFile, TierdError
 from tierd.base.offset_ranges import merge_spans
 from tierd.config.topic_settings import MIB
 from tierd.remote.store_factory import Bucket
-from tierd.storage.format import _int64
+from tierd.storage.format import int64
 from tierd.storage.format.batch_header import BatchHeader
 
 _Step = BatchRun | MissingRecords
@@ -63,7 +63,7 @@ class SegmentReader:
         self._offset = read.start
         """The first offset that is neither in a run nor reported."""
         self._run = BatchRun(read.start, read.start)
-        self._decided: tuple[int, bytes] | None = None if selection.read_committed else (_int64.MAX, b"")
+        self._decided: tuple[int, bytes] | None = None if selection.read_committed else (int64.MAX, b"")
         """What `_tabulate` returns, once the outcomes of transactions are loaded."""
         self._seek: Seek | None = None
         """Set until a batch has confirmed it."""
@@ -180,10 +180,10 @@ class SegmentReader:
         lost = [start for start, stop in self._log.lost if stop > self._offset]
         rules = (
             min(self._read.stop, self._segment.next_base),
-            0 if self._read.row.has_all_records else min(self._log.compacted_below, *lost, _int64.MAX),
-            to_int64(selection.since_ms, _int64.MIN),
-            to_int64(selection.horizon_ms, _int64.MAX),
-            to_int64(latest_ms, _int64.MAX),
+            0 if self._read.row.has_all_records else min(self._log.compacted_below, *lost, int64.MAX),
+            to_int64(selection.since_ms, int64.MIN),
+            to_int64(selection.horizon_ms, int64.MAX),
+            to_int64(latest_ms, int64.MAX),
             *(self._decided or (0, b"")),
         )
         entries, size_bytes, self._offset = native.compiled.find_batches(run.data, at, max_bytes, self._offset, rules)
@@ -246,6 +246,6 @@ def _tabulate(outcomes: SegmentOutcomes) -> tuple[int, bytes]:
     """Return the offset below which every outcome is known, and the aborted transactions as `Abort` in reader.c."""
     entries = list(chain(*outcomes.aborted.values()))
     unknown = [entry.first_offset for entry in entries if outcome_of(entry) is Outcome.UNKNOWN]
-    decided_below = 0 if outcomes.error else min([_int64.MAX, *unknown, *outcomes.unknown_from.values()])
+    decided_below = 0 if outcomes.error else min([int64.MAX, *unknown, *outcomes.unknown_from.values()])
     aborts = sorted((entry.producer_id, entry.marker_offset, entry.first_offset) for entry in entries)
     return decided_below, array("q", chain(*aborts)).tobytes()

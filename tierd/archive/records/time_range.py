@@ -5,7 +5,7 @@ from dataclasses import dataclass
 
 from tierd.archive.catalog.remote_segment import RemoteSegment
 from tierd.archive.records.events import UNREADABLE
-from tierd.remote.metadata._page_totals import PageTotals
+from tierd.remote.metadata.page_totals import PageTotals
 from tierd.remote.store_factory import Bucket
 from tierd.storage.format.batch_header import HEADER_BYTES, parse_header
 

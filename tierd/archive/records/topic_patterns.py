@@ -5,7 +5,7 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 from tierd.archive.inventory.archive_contents import ArchiveContents
 from tierd.archive.records.archive_reader import ArchiveReader
 from tierd.base.errors import StartRefused, UsageError
-from tierd.config.topic_names import _SCHEMAS_TOPIC, _is_pattern, find_unmatched, matches_any
+from tierd.config.topic_names import SCHEMAS_TOPIC, find_unmatched, is_pattern, matches_any
 from tierd.config.topic_precedence import is_internal
 from tierd.remote.metadata.kafka_topic_settings import read_kafka_topic_settings
 from tierd.remote.status.views import ArchivedTopic
@@ -24,8 +24,8 @@ def match_topics(
     each matching topic that is not returned, unless it is *excluded*. Raises UsageError if a name or wanted pattern
     matches nothing, StartRefused if the archive has no topics, and RemoteUnavailable.
     """
-    names = [text for text in wanted if not _is_pattern(text)]
-    patterns = [text for text in wanted if _is_pattern(text)] if wanted else ["*"]
+    names = [text for text in wanted if not is_pattern(text)]
+    patterns = [text for text in wanted if is_pattern(text)] if wanted else ["*"]
     scanned = None if patterns or excluded else names
     contents, bucket = archive.contents(scanned), archive.inventory.bucket
     chosen = {topic.name: topic for topic in map(archive.topic, names)}
@@ -48,14 +48,14 @@ def match_topics(
     _check_excluded(excluded, {*contents.readable, *omitted}, warn)
     if not (kept := [topic for name, topic in chosen.items() if not matches_any(name, excluded)]):
         raise UsageError("--exclude-topic leaves no topic")
-    return sorted(kept, key=lambda topic: (topic.name != _SCHEMAS_TOPIC, topic.name))
+    return sorted(kept, key=lambda topic: (topic.name != SCHEMAS_TOPIC, topic.name))
 
 
 def _check_excluded(excluded: Sequence[str], known: Collection[str], warn: Callable[[str], None]) -> None:
     """A name without a match is probably misspelled. A pattern without one must not stop a scheduled command."""
     for text in find_unmatched(excluded, known):
         message = f"--exclude-topic: the archive has no topic that matches {text!r}"
-        if not _is_pattern(text):
+        if not is_pattern(text):
             raise UsageError(f"{message}; `tierd ls` lists its topics")
         warn(message)
 

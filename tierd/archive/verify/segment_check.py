@@ -164,7 +164,7 @@ def _check_bytes(
     except (KeyMissing, ObjectArchived) as error:
         return [_warning(segment, f"{NOT_CHECKED}: {error}")], None
     except (NotFound, RequestRefused, CorruptFile) as error:
-        if isinstance(error, RequestRefused) and error._is_server_wide:
+        if isinstance(error, RequestRefused) and error.is_server_wide:
             raise
         return [*findings, _failure(segment, str(error))], None
     objects.check_crc(ObjectKind.LOG, stream.crc if stream.ended else None, fail)

@@ -12,7 +12,7 @@ from tierd.broker.partitions.partition import Partition
 from tierd.broker.topics.manager import TopicError, TopicManager
 from tierd.storage.errors import StorageFailed
 from tierd.storage.format.batch_header import BatchHeader
-from tierd.storage.log._mirror_appender import MirrorAppender
+from tierd.storage.log.mirror_appender import MirrorAppender
 from tierd.wire.errors import ErrorCode
 
 log = logging.getLogger(__name__)

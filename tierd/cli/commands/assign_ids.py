@@ -13,16 +13,16 @@ from tierd.broker.partitions.registry import Registry
 from tierd.cli.common.file_ownership import act_as_service_user
 from tierd.cli.common.options import dry_run_option, json_option, location_options, set_option, topic_option
 from tierd.cli.common.output import print_json
-from tierd.config._modes import mode_of
 from tierd.config.load import CommandLineOptions, load
 from tierd.config.model import Settings
+from tierd.config.modes import mode_of
 from tierd.config.state_files import REGISTRY
 from tierd.config.topic_names import matches_any
 from tierd.daemon.offline.assign_ids import Assignment, IdOrigin, assign_topic_ids
 from tierd.daemon.offline.state_reader import read_registry, require_directories
 from tierd.daemon.registry_state import stored_remote
 from tierd.daemon.remote_binding import is_bound, with_stored_remote
-from tierd.remote._open_bucket import open_bucket
+from tierd.remote.open_bucket import open_bucket
 from tierd.remote.status.failures import printable
 from tierd.storage.fs.directory_lock import DirectoryLock
 from tierd.storage.fs.posix_disk import PosixDisk

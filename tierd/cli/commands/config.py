@@ -157,7 +157,7 @@ def _topic_rows(
         if setting.source is Source.ENVIRONMENT:
             source = sources.get(f"defaults.{setting.name}", source)
         elif setting.source is Source.FILE_TOPIC:
-            origin = next(name for name in defaults._find_tables(topic) if setting.name in defaults.topics[name])
+            origin = next(name for name in defaults.find_tables(topic) if setting.name in defaults.topics[name])
             source = SET if sources.get(f'topics."{origin}".{setting.name}') == SET else source
         if effective or setting.source is not Source.BUILT_IN:
             yield _topic_row(path, setting.name, setting.text, source)

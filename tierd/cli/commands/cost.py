@@ -14,9 +14,9 @@ from tierd.cli.common.control_client import NotRunning, send_request
 from tierd.cli.common.options import json_option, location_options
 from tierd.cli.common.output import money, plain_table, print_document, size
 from tierd.cli.common.parameter_types import MonthType
-from tierd.config._modes import mode_of
 from tierd.config.load import CommandLineOptions, load
 from tierd.config.model import Settings
+from tierd.config.modes import mode_of
 from tierd.config.state_files import CATALOG, USAGE
 from tierd.status.text import describe_prices
 from tierd.storage.fs.database import DatabaseDamaged

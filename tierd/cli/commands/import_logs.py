@@ -37,7 +37,7 @@ from tierd.config.state_files import CATALOG, REGISTRY
 from tierd.daemon.claim_identity import new_identity
 from tierd.daemon.offline.source_offsets import read_source_offsets
 from tierd.daemon.offline.state_reader import require_directories
-from tierd.remote._open_bucket import open_bucket
+from tierd.remote.open_bucket import open_bucket
 from tierd.remote.segment.keyring import load_key_ring
 from tierd.remote.status.failures import printable
 from tierd.remote.store_factory import Bucket, open_store, parse_location

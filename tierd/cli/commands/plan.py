@@ -15,9 +15,9 @@ from tierd.base.text import counted
 from tierd.cli.common.options import READABLE_PATH, config_option, json_option, pass_options, set_option
 from tierd.cli.common.output import money, print_json, size
 from tierd.cli.common.parameter_types import ByteRateType, IntegerType, PathListType, flatten
-from tierd.config._modes import mode_of
 from tierd.config.load import CommandLineOptions, load
 from tierd.config.model import Settings
+from tierd.config.modes import mode_of
 from tierd.config.state_files import REGISTRY
 from tierd.config.topic_precedence import LOCAL_ONLY_TOPICS
 from tierd.config.topic_settings import MIB, TopicSettings

@@ -64,7 +64,7 @@ def _rebuild_catalog(
 ) -> dict[str, Any]:
     """Rebuild the catalog and return the --json document."""
     from tierd.daemon.remote_binding import with_stored_remote
-    from tierd.remote._open_bucket import open_bucket
+    from tierd.remote.open_bucket import open_bucket
     from tierd.storage.fs.posix_disk import PosixDisk
     from tierd.tiering.startup.catalog_rebuild import install_catalog, rebuild_catalog
 

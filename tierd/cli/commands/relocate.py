@@ -21,7 +21,7 @@ from tierd.config.model import Settings
 from tierd.config.state_files import ARCHIVE_DATA, CATALOG, COPIES, REGISTRY
 from tierd.daemon import remote_binding
 from tierd.daemon.registry_state import archive_id, stored_remote
-from tierd.remote._open_bucket import open_bucket
+from tierd.remote.open_bucket import open_bucket
 from tierd.remote.status.failures import printable
 from tierd.storage.fs.posix_disk import PosixDisk
 from tierd.tiering.admin.relocation_check import check_copy

@@ -15,9 +15,9 @@ from tierd.cli.common.control_client import NotRunning, RequestFailed, send_requ
 from tierd.cli.common.options import has_files, json_option, location_options, require_bucket_url
 from tierd.cli.common.output import format_offsets, print_document, size
 from tierd.cli.common.parameter_types import DurationType
-from tierd.config._modes import describe_mode, find_stored_mode
 from tierd.config.load import CommandLineOptions, load
 from tierd.config.model import Settings
+from tierd.config.modes import describe_mode, find_stored_mode
 from tierd.config.state_files import REGISTRY
 from tierd.config.topic_settings import DAY_MS
 from tierd.config.units import show_ms

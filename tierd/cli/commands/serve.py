@@ -11,9 +11,9 @@ from tierd.base.errors import TierdError
 from tierd.cli.common.file_ownership import act_as_daemon_user
 from tierd.cli.common.options import PATH, daemon_options
 from tierd.cli.common.parameter_types import PathListType, flatten
-from tierd.config._modes import describe_mode, mode_of
 from tierd.config.load import CommandLineOptions, SettingsReport, load_report
 from tierd.config.model import OWN, Settings
+from tierd.config.modes import describe_mode, mode_of
 from tierd.config.problems import list_variables
 from tierd.config.serving import load_for_serving
 from tierd.config.summary import explain

@@ -15,9 +15,9 @@ from tierd.base.text import counted
 from tierd.cli.common.fleet_output import format_fleet
 from tierd.cli.common.options import require_bucket_url
 from tierd.config.load import CommandLineOptions, load
-from tierd.remote._open_bucket import open_bucket
 from tierd.remote.metadata.archive_id import read_archive
 from tierd.remote.metadata.node_reports import read_nodes
+from tierd.remote.open_bucket import open_bucket
 from tierd.remote.status.failures import printable
 from tierd.remote.store_factory import advise_on_empty_location
 from tierd.storage.fs.posix_disk import PosixDisk

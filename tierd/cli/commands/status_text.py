@@ -9,7 +9,7 @@ from itertools import chain, zip_longest
 from tierd.base.text import counted
 from tierd.cli.common.fleet_output import format_fleet
 from tierd.cli.common.output import plain_table
-from tierd.config._modes import describe_mode
+from tierd.config.modes import describe_mode
 from tierd.remote.status.views import ClaimState, WaitReason
 from tierd.status.summary import Cause, Row, Summary, TopicSummary, Totals, describe_deleted_topic, omit_repeated
 from tierd.status.text import abbreviate_names, cut_middle, format_lag, format_wait, sanitize, shorten, size

@@ -38,12 +38,12 @@ from tierd.cli.common.options import READABLE_PATH, json_option, location_option
 from tierd.cli.common.output import format_offsets, print_json, progress_bar, size
 from tierd.cli.common.parameter_types import IntegerType, PercentType, SizeType
 from tierd.cli.common.stored_remote import add_stored_remote
-from tierd.config._modes import mode_of
 from tierd.config.default_location import selects_installation
 from tierd.config.load import CommandLineOptions, load
 from tierd.config.model import Settings
+from tierd.config.modes import mode_of
 from tierd.config.state_files import CATALOG, VERIFY
-from tierd.remote._open_bucket import open_bucket
+from tierd.remote.open_bucket import open_bucket
 from tierd.storage.fs.posix_disk import PosixDisk
 from tierd.tiering.model.options import TiererOptions
 from tierd.watch.repair.transaction_repair import TransactionRepair

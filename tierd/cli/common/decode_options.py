@@ -14,7 +14,7 @@ from tierd.api import Archive
 from tierd.archive.records.selection import Selection
 from tierd.base.errors import UsageError
 from tierd.cli.common.read_notes import print_message
-from tierd.config.topic_names import _SCHEMAS_TOPIC
+from tierd.config.topic_names import SCHEMAS_TOPIC
 from tierd.config.urls import parse_http_url
 from tierd.tools.schemas.archived_schemas import ArchivedSchemas
 from tierd.tools.schemas.decoder import RecordDecoder
@@ -55,7 +55,7 @@ def decode_options(command: Callable[..., int]) -> Callable[..., int]:
     @click.option(
         "--schemas-topic",
         metavar="NAME",
-        help=f"Decode with the schemas in this archived topic. Default: {_SCHEMAS_TOPIC}.",
+        help=f"Decode with the schemas in this archived topic. Default: {SCHEMAS_TOPIC}.",
     )
     @wraps(command)
     def wrapper(
@@ -72,7 +72,7 @@ def decode_options(command: Callable[..., int]) -> Callable[..., int]:
         registry = None if schema_registry is None else _parse_registry(schema_registry)
         selection = values.get("selection") or Selection()
         is_filtered = selection.key is not None or selection.grep is not None
-        return command(*arguments, decoding=Decoding(registry, schemas_topic or _SCHEMAS_TOPIC, is_filtered), **values)
+        return command(*arguments, decoding=Decoding(registry, schemas_topic or SCHEMAS_TOPIC, is_filtered), **values)
 
     return wrapper
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import click
 
 from tierd.base.bounded_input import LimitExceeded, read_file
-from tierd.config import _azure
+from tierd.config import azure
 from tierd.config.file_access import user_name
 
 MAX_BYTES = 1024 * 1024
@@ -53,7 +53,7 @@ def parse_environment_file(text: str) -> dict[str, str]:
 def select_variables(variables: Mapping[str, str], environ: Mapping[str, str]) -> dict[str, str]:
     """Return the variables to add to *environ*. Its own take precedence, and two sets of credentials are not mixed."""
     kept = set(environ).union(
-        *(names for names in (_AWS_CREDENTIALS, _azure.CREDENTIAL_VARIABLES) if any(map(environ.get, names)))
+        *(names for names in (_AWS_CREDENTIALS, azure.CREDENTIAL_VARIABLES) if any(map(environ.get, names)))
     )
     return {
         name: value

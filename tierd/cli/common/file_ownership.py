@@ -15,10 +15,10 @@ from pathlib import Path
 
 import click
 
-from tierd.config._modes import mode_of
 from tierd.config.file_access import stat_nearest, user_name
 from tierd.config.location_types import FilePath, FilePaths
 from tierd.config.model import Settings, daemon_settings, get_value
+from tierd.config.modes import mode_of
 from tierd.config.state_files import REGISTRY
 from tierd.config.watch import LINKS
 from tierd.storage.format.file_names import RECOVERY_POINT_CHECKPOINT

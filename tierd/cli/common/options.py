@@ -15,7 +15,7 @@ from tierd.cli.common.environment_file import apply_environment_file, find_envir
 from tierd.cli.common.parameter_types import ChoiceType, IntegerType, ListType, LocalPathType, PathListType, flatten
 from tierd.config.default_location import with_environment
 from tierd.config.load import CommandLineOptions
-from tierd.config.model import _MODE_NAMES, Settings
+from tierd.config.model import MODE_NAMES, Settings
 from tierd.config.state_files import REGISTRY
 from tierd.remote.errors import AccessRefused
 
@@ -99,7 +99,7 @@ def daemon_options(command: Callable[..., int]) -> Callable[..., int]:
     @remote_option
     @click.option(
         "--mode",
-        type=ChoiceType(_MODE_NAMES),
+        type=ChoiceType(MODE_NAMES),
         help="own (default): be the broker. archive: as `tierd archive`. watch: upload the Kafka logs in --data. "
         "mirror: fetch and upload the topics of the cluster at --bootstrap.",
     )

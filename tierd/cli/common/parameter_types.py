@@ -15,7 +15,7 @@ import click
 
 from tierd.base.clock import SystemClock
 from tierd.config.location_types import Addresses, HostPort
-from tierd.config.paths import _URL, parse_path, split_paths
+from tierd.config.paths import URL_SCHEME, parse_path, split_paths
 from tierd.config.problems import quote_value
 from tierd.config.spelling import normalize, parse_choice, parse_list
 from tierd.config.times import parse_time_ms
@@ -63,7 +63,7 @@ class PathOrBucketType(LocalPathType):
         super().__init__(path_type=Path, readable=False)
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
-        if not _URL.match(value) or os.path.lexists(value):
+        if not URL_SCHEME.match(value) or os.path.lexists(value):
             return super().convert(value, param, ctx)
         try:
             location = parse_bucket_url(value)

@@ -9,7 +9,7 @@ import click
 
 from tierd.base.errors import UsageError
 from tierd.cli.common.parameter_types import ListType, flatten
-from tierd.config.topic_names import _is_pattern
+from tierd.config.topic_names import is_pattern
 
 
 @dataclass(frozen=True, slots=True)
@@ -21,7 +21,7 @@ class TopicArguments:
     @property
     def single(self) -> str | None:
         """The name, if the command has the form for one topic. That does not depend on what the archive holds."""
-        is_single = len(self.wanted) == 1 and not self.excluded and not _is_pattern(self.wanted[0])
+        is_single = len(self.wanted) == 1 and not self.excluded and not is_pattern(self.wanted[0])
         return self.wanted[0] if is_single else None
 
 

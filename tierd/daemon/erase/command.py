@@ -16,16 +16,16 @@ from tierd.base.errors import TierdError, UsageError
 from tierd.base.exit_codes import Exit, exit_code_for
 from tierd.broker.broker import Broker
 from tierd.broker.common.tasks import BackgroundTasks
-from tierd.config._modes import mode_of
+from tierd.config.modes import mode_of
 from tierd.config.state_files import ERASURES
 from tierd.config.topic_precedence import is_internal
-from tierd.daemon.commands.sweep_gaps_pause import abort_on_error, call_tierer
 from tierd.daemon.erase.journal import EraseJournal
 from tierd.daemon.erase.local_logs import LocalLogs, plan_without_bucket, with_local_bytes
 from tierd.remote.status.failures import printable
 from tierd.storage.format.file_names import is_topic
 from tierd.tierer import messages as m
 from tierd.tierer.client import TiererClient
+from tierd.tierer.waiting import abort_on_error
 from tierd.tiering.model.command_results import ProgressCallback
 from tierd.tiering.model.erasure import (
     ErasePlan,
@@ -91,7 +91,10 @@ class EraseCommand:
             return with_id
         if with_id is None or await self._has_files(literal):
             return literal
-        if self._tierer is not None and (await call_tierer(self._tierer, m.PlanErasure(literal, None, ()))).topics:
+        if (
+            self._tierer is not None
+            and (await self._tierer.call_while_responsive(m.PlanErasure(literal, None, ()))).topics
+        ):
             return literal
         return with_id
 
@@ -135,7 +138,7 @@ class EraseCommand:
         if self._tierer is None:
             plan = plan_without_bucket(target.topic, before_ms, local)
         else:
-            plan = await call_tierer(self._tierer, m.PlanErasure(target, before_ms, local))
+            plan = await self._tierer.call_while_responsive(m.PlanErasure(target, before_ms, local))
         if not plan.partitions and not await self._has_files(target):
             raise UsageError(f"tierd has no data of a topic named {target}; check the name with `tierd ls`")
         return plan if self._local is None else self._local.with_live_topic(with_local_bytes(plan, local), target.topic)
@@ -144,7 +147,7 @@ class EraseCommand:
         """Run all steps of a journaled erasure, and return what remains. Raises TierdError, OSError."""
         tierer, result = self._tierer, EraseResult()
         if tierer is not None:
-            await call_tierer(tierer, m.RecordErasure(erasure))
+            await tierer.call_while_responsive(m.RecordErasure(erasure))
         self._unrecorded.discard(erasure)
         self._update_hold(erasure.topic)
         local = [] if self._local is None else await self._local.erase(erasure)

@@ -11,8 +11,8 @@ from tierd.archive.inventory.archive_end import find_stop
 from tierd.archive.inventory.bucket_inventory import BucketInventory
 from tierd.base.errors import StartRefused, UsageError
 from tierd.broker.maintenance.untiered_retention import expired_segments
-from tierd.config._modes import mode_of
 from tierd.config.model import Settings
+from tierd.config.modes import mode_of
 from tierd.daemon.offline.state_reader import ASSUMED_DEFAULTS, StoredState, open_catalog
 from tierd.daemon.topics.description import UnknownTopic
 from tierd.remote.metadata.kafka_topic_settings import read_kafka_topic_settings

@@ -14,8 +14,8 @@ from tierd.archive.catalog.catalog import Catalog
 from tierd.base.errors import CorruptFile, TierdError, UsageError
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.broker.partitions.registry import Registry, TopicRow
-from tierd.config._modes import find_stored_mode
 from tierd.config.model import Settings
+from tierd.config.modes import find_stored_mode
 from tierd.config.state_files import ARCHIVE_DATA, CATALOG, REGISTRY
 from tierd.config.topic_settings import TopicSettings
 from tierd.daemon.registry_state import stored_remote
@@ -26,7 +26,7 @@ from tierd.storage.format.time_index import TimeIndex
 from tierd.storage.fs.database import DatabaseDamaged
 from tierd.storage.fs.node_and_topic_ids import read_topic_id
 from tierd.storage.recovery.directory_inspection import SegmentFiles, list_log_directory, measure_segment, resolve_files
-from tierd.storage.segment._first_append import estimate_first_append_ms
+from tierd.storage.segment.first_append import estimate_first_append_ms
 from tierd.storage.view import PartitionView, SegmentView
 from tierd.tiering.retention.preview import remote_only_view
 

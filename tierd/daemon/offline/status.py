@@ -19,8 +19,8 @@ from tierd.broker.monitoring.problems import Problem, ProblemKind, describe_lost
 from tierd.broker.monitoring.source import describe_fetch_state
 from tierd.broker.monitoring.status import PartitionStatus, untiered
 from tierd.broker.partitions.registry import Registry, TopicRow
-from tierd.config._modes import find_stored_mode
 from tierd.config.model import Settings
+from tierd.config.modes import find_stored_mode
 from tierd.config.state_files import ARCHIVE_DATA, PAUSED, REGISTRY, SET_ASIDE
 from tierd.config.topic_precedence import TopicDefaults, is_internal
 from tierd.daemon.offline.state_reader import STOPPED, StoredPartition, StoredState, open_catalog

@@ -10,8 +10,8 @@ from typing import Any
 from tierd.archive.inventory.temporary_inventory import open_inventory
 from tierd.base.errors import UsageError
 from tierd.broker.partitions.registry import Registry, TopicRow
-from tierd.config._modes import describe_mode
 from tierd.config.model import Settings
+from tierd.config.modes import describe_mode
 from tierd.config.state_files import REGISTRY
 from tierd.config.topic_definitions import TopicConfigError
 from tierd.config.topic_precedence import TopicDefaults

@@ -7,8 +7,8 @@ from tierd.archive.catalog.lost_segments import LostSegments
 from tierd.base.errors import UsageError
 from tierd.base.ids import TopicPartition
 from tierd.broker.monitoring.status import untiered
-from tierd.config._modes import find_stored_mode
 from tierd.config.model import Settings
+from tierd.config.modes import find_stored_mode
 from tierd.daemon.offline.state_reader import STOPPED, StoredState, open_catalog
 from tierd.tiering.admin.why import explain_local_segment, explain_remote_segment, explain_upload, explanation_document
 from tierd.tiering.core.upload_policy import uncopied

@@ -21,9 +21,9 @@ from tierd.broker.partitions.registry import Registry, settings_for, topic_id_fo
 from tierd.broker.topics.archive_mode import ArchivedTopics, remote_only_log_factory
 from tierd.broker.topics.watch_mode import WatchedTopics
 from tierd.broker.transactions.producer_ids import skip_earlier_ids
-from tierd.config._modes import mode_of
 from tierd.config.file_access import stat_nearest
 from tierd.config.model import Settings
+from tierd.config.modes import mode_of
 from tierd.config.state_files import CATALOG, REGISTRY, SET_ASIDE
 from tierd.daemon import registry_state, remote_binding
 from tierd.daemon.claim_identity import new_identity

@@ -5,9 +5,9 @@ from pathlib import Path
 
 from tierd.base.disk import Disk, write_atomically
 from tierd.base.errors import StartRefused
-from tierd.config._modes import mode_of
 from tierd.config.model import Settings
-from tierd.config.state_files import _MIRROR_MARKER
+from tierd.config.modes import mode_of
+from tierd.config.state_files import MIRROR_MARKER
 from tierd.storage.format.file_names import parse_partition_directory
 
 
@@ -15,7 +15,7 @@ def check_markers(settings: Settings, paths: Iterable[Path]) -> None:
     """Raise StartRefused if one of the data directories *paths* has logs that the mode must not continue."""
     is_mirror = mode_of(settings).mirrors_cluster
     for path in filter(Path.is_dir, paths):
-        is_marked = (path / _MIRROR_MARKER).exists()
+        is_marked = (path / MIRROR_MARKER).exists()
         if is_marked and not is_mirror:
             raise StartRefused(
                 f"{path} is the data directory of a mirror: start it with its own --state, and with --mode mirror "
@@ -30,12 +30,12 @@ def check_markers(settings: Settings, paths: Iterable[Path]) -> None:
 
 def write_markers(disk: Disk, paths: Iterable[Path]) -> None:
     for path in paths:
-        if not (path / _MIRROR_MARKER).exists():
-            write_atomically(disk, path / _MIRROR_MARKER, b"")
+        if not (path / MIRROR_MARKER).exists():
+            write_atomically(disk, path / MIRROR_MARKER, b"")
 
 
 def remove_markers(disk: Disk, paths: Iterable[Path]) -> None:
     for path in paths:
-        if (path / _MIRROR_MARKER).exists():
-            disk.unlink(path / _MIRROR_MARKER)
+        if (path / MIRROR_MARKER).exists():
+            disk.unlink(path / MIRROR_MARKER)
             disk.fsync_dir(path)

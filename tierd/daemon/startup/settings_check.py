@@ -17,11 +17,11 @@ from tierd.base.errors import StartRefused, TierdError
 from tierd.broker.network.sasl.listener_config import load_token_validator
 from tierd.broker.network.tls.certificates import TlsListenerConfig
 from tierd.broker.partitions.registry import Registry
-from tierd.config._modes import mode_of, source_of
 from tierd.config.file_access import advise_on_denied_access
 from tierd.config.load import CommandLineOptions, SettingsReport
 from tierd.config.location_types import HostPort
 from tierd.config.model import Settings
+from tierd.config.modes import mode_of, source_of
 from tierd.config.problems import SettingProblem, with_variable
 from tierd.config.serving import load_for_serving
 from tierd.config.setting_names import FIELDS

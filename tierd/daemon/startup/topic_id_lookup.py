@@ -16,10 +16,10 @@ from tierd.base.disk import Disk
 from tierd.base.errors import TierdError
 from tierd.base.ids import TopicPartition, Uuid
 from tierd.config.model import RemoteSettings
-from tierd.remote._open_bucket import open_bucket
 from tierd.remote.metadata.topic_files import read_topic
 from tierd.remote.metadata.topic_ids import read_topic_ids
 from tierd.remote.object_keys import TopicFileKey
+from tierd.remote.open_bucket import open_bucket
 from tierd.remote.store_factory import Bucket
 from tierd.storage.format.file_names import parse_partition_directory
 from tierd.storage.fs.node_and_topic_ids import placeholder_topic_id, read_topic_id

@@ -19,12 +19,11 @@ from tierd.broker.partitions.manager import Topic
 from tierd.broker.partitions.registry import TopicRow
 from tierd.broker.topics.manager import TopicError
 from tierd.broker.topics.replication import ReplicaPolicy
-from tierd.config._modes import describe_mode
+from tierd.config.modes import describe_mode
 from tierd.config.topic_changes import find_risks, shortens_local_retention, shortens_retention
 from tierd.config.topic_definitions import BY_NAME
 from tierd.config.topic_precedence import is_internal
 from tierd.config.topic_settings import TopicSettings
-from tierd.daemon.commands.sweep_gaps_pause import call_tierer
 from tierd.daemon.topics.description import (
     UnknownTopic,
     describe_kafka_topic,
@@ -83,7 +82,7 @@ class TopicCommands:
         ):
             try:
                 async with asyncio.timeout(_BUCKET_TIMEOUT_S):
-                    file = await call_tierer(self._tierer, m.GetKafkaTopic(topic.id))
+                    file = await self._tierer.call_while_responsive(m.GetKafkaTopic(topic.id))
                 document["kafka"] = describe_kafka_topic(topic.row, file)
             except (TierdError, TimeoutError) as error:
                 notes.append(f"cannot read Kafka's settings from the bucket: {str(error) or 'timed out'}")

@@ -6,8 +6,8 @@ from typing import Any
 from tierd.base.errors import UsageError
 from tierd.base.ids import NO_ID
 from tierd.broker.partitions.registry import TopicRow
-from tierd.config._mode_scope import WATCH_TOPIC_SETTINGS
-from tierd.config._modes import describe_mode
+from tierd.config.mode_scope import WATCH_TOPIC_SETTINGS
+from tierd.config.modes import describe_mode
 from tierd.config.topic_definitions import BY_NAME, SAME_AS_TOTAL, json_value
 from tierd.config.topic_precedence import EffectiveSetting, TopicDefaults, is_internal
 from tierd.config.topic_settings import TopicSettings

@@ -7,7 +7,6 @@ from dataclasses import dataclass, field, replace
 from tierd.base.errors import TierdError
 from tierd.broker.partitions.manager import Topic
 from tierd.config.topic_settings import TopicSettings
-from tierd.daemon.commands.sweep_gaps_pause import call_tierer
 from tierd.tierer import messages as m
 from tierd.tierer.client import TiererClient
 from tierd.tiering.retention.change_preview import ChangedLog, ChangePreview, RemovedRange, preview_change
@@ -44,7 +43,7 @@ async def find_impact(
             previews = [preview_change(log, (), now_ms=now_ms, delete_all=delete_all) for log in logs]
         else:
             try:
-                previews = await call_tierer(tierer, m.PreviewChange(tuple(logs), delete_all))
+                previews = await tierer.call_while_responsive(m.PreviewChange(tuple(logs), delete_all))
             except TierdError as error:
                 impact.unknown.append(str(error))
                 break

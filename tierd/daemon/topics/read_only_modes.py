@@ -1,7 +1,7 @@
 """Refuses topic changes in watch and mirror mode, where Kafka owns the topics, and in the read-only archive mode."""
 
 from tierd.base.errors import UsageError
-from tierd.config._modes import describe_mode
+from tierd.config.modes import describe_mode
 
 
 def require_own_mode(mode: str) -> None:

@@ -8,7 +8,7 @@ from tierd.archive.catalog.status_queries import list_accepted_gaps
 from tierd.base.ids import PartitionId
 from tierd.config.topic_settings import MAX_PARTITIONS
 from tierd.remote.status.views import RemoteStatus, Waiting, WaitReason
-from tierd.storage.segment._first_append import estimate_first_append_ms
+from tierd.storage.segment.first_append import estimate_first_append_ms
 from tierd.storage.view import SegmentView
 from tierd.tiering.core.context import TiererContext
 from tierd.tiering.retention.emergency_drop import describe_all_dropped

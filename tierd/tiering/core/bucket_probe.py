@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 from tierd.base.backoff import Backoff
 from tierd.base.clock import SystemClock
 from tierd.base.errors import RemoteUnavailable, TierdError
-from tierd.remote._backends import backend_of
+from tierd.remote.backends import backend_of
 from tierd.remote.features.bucket_config import bucket_warnings, read_bucket_config
 from tierd.remote.store_factory import Bucket
 from tierd.tiering.core.context import TiererContext

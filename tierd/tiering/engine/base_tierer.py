@@ -16,14 +16,15 @@ from tierd.base.disk import Disk
 from tierd.base.errors import DiskFull
 from tierd.base.ids import PartitionId, Uuid
 from tierd.config.state_files import PAUSED, SET_ASIDE
-from tierd.remote._backends import describe_backend
+from tierd.remote.backends import describe_backend
 from tierd.remote.status.failures import BUCKET_ERRORS, Failure, Operation, printable
 from tierd.remote.status.views import RemoteStatus
 from tierd.remote.store_factory import Bucket
 from tierd.status.text import age
 from tierd.storage.fs.posix_disk import PosixDisk
 from tierd.storage.state.quarantine import Quarantine
-from tierd.tiering.admin.copy_and_evict import CopyAndEvictCommands
+from tierd.tiering.admin.copy_command import CopyCommand
+from tierd.tiering.admin.evict_command import EvictCommand
 from tierd.tiering.admin.key_rotation import KeyRotation
 from tierd.tiering.admin.status import partition_statuses, status_notes
 from tierd.tiering.admin.why import Explanation
@@ -95,7 +96,8 @@ class BaseTierer:
         self.retention = RetentionManager(self.context, self.publisher, self.integrity, self.disk_space.is_low)
         self.reclaimer = SpaceReclaimer(self.context, self.retention, self.publisher)
         self.dropper = EmergencyDropper(self.context, self.scheduler, self.retention, self._disk)
-        self.commands = CopyAndEvictCommands(self.context, self.scheduler, self.retention, self.publisher)
+        self.copy_command = CopyCommand(self.context, self.scheduler, self.publisher)
+        self.evict_command = EvictCommand(self.context, self.scheduler, self.retention)
         self.rotation = KeyRotation(self.context)
         self.gaps = GapManager(self.context, self.scheduler, self.publisher)
         self.sweeper = Sweeper(self.context, self.retention.blocking_reason, self.retention.deleter.retry_refused)

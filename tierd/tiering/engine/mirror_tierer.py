@@ -13,7 +13,7 @@ from tierd.archive.catalog.topic_state import TopicState
 from tierd.archive.inventory.coverage_report import CoverageReport
 from tierd.base.errors import RemoteUnavailable
 from tierd.base.ids import Uuid
-from tierd.config.topic_names import _SCHEMAS_TOPIC
+from tierd.config.topic_names import SCHEMAS_TOPIC
 from tierd.remote.metadata.kafka_topic_settings import KafkaTopicSettings
 from tierd.remote.metadata.topic_files import TopicFile
 from tierd.remote.metadata.topic_ids import TopicHistory
@@ -88,7 +88,7 @@ class MirrorTierer(OwnTierer):
             return replace(result, outcome=Outcome.PINNED if required else result.outcome, detail=detail)
         result = await self.kafka_metadata.complete_copy(result, timeout_ms, required=required)
         if result.outcome in (Outcome.DONE, Outcome.PINNED):
-            outcome, detail = await self.commands.publish() or (result.outcome, result.detail)
+            outcome, detail = await self.copy_command.publish() or (result.outcome, result.detail)
             return replace(result, outcome=outcome, detail=detail)
         return result
 
@@ -162,4 +162,4 @@ class MirrorTierer(OwnTierer):
 
 def _is_compacted(topic: KafkaTopicSettings) -> bool:
     """A schema registry refuses to start unless its topic is compacted, so that policy can be assumed."""
-    return "compact" in topic.effective.get("cleanup.policy", "compact" if topic.topic == _SCHEMAS_TOPIC else "")
+    return "compact" in topic.effective.get("cleanup.policy", "compact" if topic.topic == SCHEMAS_TOPIC else "")

@@ -12,7 +12,7 @@ from tierd.archive.inventory.coverage_report import COVERAGE, CoverageReport
 from tierd.archive.inventory.producer_state import build_seed, load_seed
 from tierd.base.errors import CorruptFile, RemoteUnavailable, StartRefused
 from tierd.base.ids import PartitionId, Uuid
-from tierd.remote._backends import describe_backend
+from tierd.remote.backends import describe_backend
 from tierd.remote.errors import ObjectArchived, RequestRefused
 from tierd.remote.object_keys import KafkaSeries, Series
 from tierd.remote.status.failures import BUCKET_ERRORS, Failure, Operation

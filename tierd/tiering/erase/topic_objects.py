@@ -11,13 +11,13 @@ from tierd.base.errors import CorruptFile
 from tierd.base.ids import PartitionId, Uuid
 from tierd.base.text import counted
 from tierd.config.topic_settings import MAX_PARTITIONS
-from tierd.remote._backends import backend_of
+from tierd.remote.backends import backend_of
 from tierd.remote.errors import AccessRefused, RequestRefused
-from tierd.remote.features._protection import as_protected_store
+from tierd.remote.features.protection import as_protected_store
 from tierd.remote.features.versioning import VersionedStore, as_versioned_store
 from tierd.remote.file.store import FileStore
 from tierd.remote.metadata.topic_files import read_topic
-from tierd.remote.object_keys import HeadKey, ObjectKind, SegmentName, SegmentObject, TopicFileKey, _IndexKey
+from tierd.remote.object_keys import HeadKey, IndexKey, ObjectKind, SegmentName, SegmentObject, TopicFileKey
 from tierd.remote.status.failures import printable
 from tierd.remote.store import DeleteOutcome, UploadInfo
 from tierd.remote.store_factory import Bucket
@@ -60,11 +60,11 @@ def find_partitions(bucket: Bucket, topic: str) -> set[PartitionId]:
     store, keys = bucket.store, bucket.keys
     found: set[PartitionId] = set()
     prefixes = (
-        keys.name_prefix(folder, topic) for folder in (keys.topics_folder, keys.partitions_folder, keys._index_folder)
+        keys.name_prefix(folder, topic) for folder in (keys.topics_folder, keys.partitions_folder, keys.index_folder)
     )
     listed = chain.from_iterable(map(store.list, prefixes))
     for key in (keys.parse(info.key) for info in listed):
-        if isinstance(key, HeadKey | _IndexKey) and key.topic == topic:
+        if isinstance(key, HeadKey | IndexKey) and key.topic == topic:
             found.add(PartitionId(key.topic_id, key.partition))
         elif isinstance(key, TopicFileKey) and key.topic == topic:
             found.update(PartitionId(key.topic_id, number) for number in range(_count_partitions(bucket, key)))
@@ -191,10 +191,10 @@ class TopicObjects:
     def _erase_index(self, part: PartitionId, stop: int | None) -> list[Remainder]:
         """Delete the objects of the key index that start below *stop*, or all. Call it after deleting the segments."""
         store, keys = self._bucket.store, self._bucket.keys
-        folder = keys._index_prefix(self._topic, part.topic_id, part.partition)
+        folder = keys.index_prefix(self._topic, part.topic_id, part.partition)
 
         def is_selected(key: str) -> bool:
-            return isinstance(name := keys.parse(key), _IndexKey) and (stop is None or name.first < stop)
+            return isinstance(name := keys.parse(key), IndexKey) and (stop is None or name.first < stop)
 
         outcomes = store.delete([info.key for info in store.list(folder) if is_selected(info.key)])
         refused = {outcome.key: outcome for outcome in outcomes if outcome.refused is not None}

@@ -19,8 +19,8 @@ from tierd.remote.byte_range import ByteRange
 from tierd.remote.crc import crc32c
 from tierd.remote.errors import AccessRefused, KeyMissing, NotFound, ObjectArchived, RequestRefused
 from tierd.remote.features.versioning import as_versioned_store
-from tierd.remote.metadata._segment_tag import segment_tag
-from tierd.remote.object_keys import _IndexKey
+from tierd.remote.metadata.segment_tag import segment_tag
+from tierd.remote.object_keys import IndexKey
 from tierd.remote.status.views import ArchivedTopic
 from tierd.remote.store_factory import Bucket
 from tierd.tiering.indexing.report import IndexReport
@@ -154,8 +154,8 @@ class PartitionIndex:
         self._generation += 1
         place = self._topic.original_name, self._topic.topic_id, self._log.partition
         last = max(item.stop for item in ranges) - 1
-        name = _IndexKey(*place, oldest.start, last, self._generation, header_bytes, Uuid(os.urandom(16)))
-        written = IndexObject(name, self._bucket.keys._index_object(name), len(data))
+        name = IndexKey(*place, oldest.start, last, self._generation, header_bytes, Uuid(os.urandom(16)))
+        written = IndexObject(name, self._bucket.keys.index_object(name), len(data))
         self._bucket.store.put(written.key, data, crc32c=crc32c(data))
         self._withdraw_if_erased(written, self._log_keys[oldest.tag])
         self._listed.append(written)

@@ -9,7 +9,7 @@ from tierd.archive.records.batch_splitter import BatchSplitter
 from tierd.archive.records.downloads import ReadAhead
 from tierd.archive.records.plan import SegmentRead
 from tierd.base.errors import CorruptFile
-from tierd.remote.metadata._segment_tag import segment_tag
+from tierd.remote.metadata.segment_tag import segment_tag
 from tierd.storage.format.batch_header import HEADER_BYTES, BatchHeader
 from tierd.storage.format.compression import decompress
 from tierd.storage.format.record_columns import iter_large_batch

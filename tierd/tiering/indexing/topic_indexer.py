@@ -51,7 +51,7 @@ def index_topic(
     """Index what *archive* finds of a topic, and write to *bucket*. Raises UsageError and the store's errors."""
     topic, report = archive.topic(name), IndexReport()
     logs = [plan.log for plan in archive.read(name, Selection(partitions=partitions)).plans]
-    folder = bucket.keys._index_prefix(topic.original_name, topic.topic_id)
+    folder = bucket.keys.index_prefix(topic.original_name, topic.topic_id)
     listed = group_index_objects(bucket.keys, bucket.store.list(folder))
     while logs:
         log = logs.pop(0)  # which frees its segments afterwards

@@ -4,8 +4,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 from tierd.base.ids import Uuid
-from tierd.config._mirror import Mirror
-from tierd.config.watch import _is_archived_by_name
+from tierd.config.mirror import Mirror
+from tierd.config.watch import is_archived_by_name
 from tierd.kafka_client.client_properties import load_source_properties
 
 
@@ -17,7 +17,7 @@ class MirrorOptions:
     """The properties for connecting to the source."""
 
     def is_selected(self, topic: str) -> bool:
-        return _is_archived_by_name(topic, self.include, self.exclude)
+        return is_archived_by_name(topic, self.include, self.exclude)
 
 
 def mirror_options(mirror: Mirror) -> MirrorOptions:

@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
-from tierd.config.watch import LINKS, Watch, _is_archived_by_name, is_topic_selected
+from tierd.config.watch import LINKS, Watch, is_archived_by_name, is_topic_selected
 from tierd.kafka_client.client_properties import load_source_properties
 
 
@@ -27,7 +27,7 @@ class WatchOptions:
 
     def is_selected(self, topic: str) -> bool:
         """Return whether the topic's name passes the include and exclude patterns."""
-        return _is_archived_by_name(topic, self.include, self.exclude)
+        return is_archived_by_name(topic, self.include, self.exclude)
 
     def is_included(self, topic: str) -> bool:
         """Return whether an include pattern matches. `_schemas` can be selected without one."""

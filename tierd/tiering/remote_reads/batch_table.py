@@ -10,9 +10,9 @@ from typing import NamedTuple
 from crc32c import crc32c
 
 from tierd import native
-from tierd.storage.format._batch_walk import walk_bounds
 from tierd.storage.format.batch_header import CRC_START, HEADER_BYTES, LENGTH_END, MAGIC, BatchHeader
 from tierd.storage.format.batch_stream import BatchStream
+from tierd.storage.format.batch_walk import walk_bounds
 
 _FRONT = struct.Struct(">qi4xbI2xi")
 """The batch header from base offset to last offset delta (storage/FORMAT.md). Unpacking dominates a scan of small

@@ -6,8 +6,7 @@ from collections.abc import Iterator, Mapping
 from tierd import __version__
 from tierd.base.errors import RemoteUnavailable
 from tierd.base.ids import PartitionId
-from tierd.remote.metadata._stopped_topic import StoppedTopic
-from tierd.remote.metadata.node_reports import NodeReport, find_latest_times
+from tierd.remote.metadata.node_reports import NodeReport, StoppedTopic, find_latest_times
 from tierd.tiering.core.context import TiererContext
 from tierd.tiering.core.high_watermark_history import HighWatermarkHistory
 from tierd.tiering.model.mirror_options import SourceState

@@ -117,7 +117,7 @@ def foreign_claim_error(
 
 def _refuse_if_alive(bucket: Bucket, newest: OwnerClaim, server_ms: Callable[[], int]) -> None:
     """Raise StartRefused if the owner wrote metadata so recently that it may still be running."""
-    listed, index = bucket.store.list(bucket.keys.own_folder), bucket.keys._index_folder  # any host can write the index
+    listed, index = bucket.store.list(bucket.keys.own_folder), bucket.keys.index_folder  # any host can write the index
     written_ms = max((info.modified_ms for info in listed if not info.key.startswith(index)), default=0)
     ago_ms = server_ms() - written_ms
     if ago_ms < ALIVE_MS:

@@ -13,12 +13,12 @@ from tierd.base.ids import PartitionId, Uuid
 from tierd.remote.object_keys import (
     PROBE_PREFIX,
     HeadKey,
+    IndexKey,
     Keys,
     ObjectKind,
     PageKey,
     SegmentName,
     SegmentObject,
-    _IndexKey,
 )
 from tierd.remote.store import ObjectInfo, UploadInfo
 
@@ -89,7 +89,7 @@ class KnownPartition:
 KnownPartitions = Mapping[PartitionId, KnownPartition]
 
 
-def look_up(partitions: KnownPartitions, key: SegmentName | HeadKey | PageKey | _IndexKey) -> KnownPartition:
+def look_up(partitions: KnownPartitions, key: SegmentName | HeadKey | PageKey | IndexKey) -> KnownPartition:
     return partitions.get(PartitionId(key.topic_id, key.partition)) or KnownPartition(live=False)
 
 
@@ -115,7 +115,7 @@ def find_leftovers(
         key = keys.parse(info.key)
         if isinstance(key, SegmentObject):
             segments.setdefault(key.name, {})[key.kind] = info
-        elif isinstance(key, _IndexKey):
+        elif isinstance(key, IndexKey):
             indexes.setdefault((key.topic_id, key.partition), []).append(IndexObject(key, info.key, info.size))
         elif is_probe(keys, info.key):
             found.append(_leftover([info], LeftoverKind.ORPHAN, "left by the startup capability probe", guard))

@@ -16,7 +16,7 @@ from tierd.base.text import counted
 from tierd.remote.errors import ClaimLost
 from tierd.remote.features.versioning import VersionedStore
 from tierd.remote.metadata.heads import load_head_as, read_head
-from tierd.remote.object_keys import HeadKey, ObjectKind, PageKey, SegmentName, SegmentObject, _IndexKey
+from tierd.remote.object_keys import HeadKey, IndexKey, ObjectKind, PageKey, SegmentName, SegmentObject
 from tierd.remote.status.failures import BUCKET_ERRORS, Operation, printable
 from tierd.remote.status.views import ClaimState
 from tierd.remote.store import DeleteOutcome, ObjectInfo
@@ -183,13 +183,13 @@ class Sweeper:
     def _classify(self, folder: Sequence[ObjectInfo], views: Views) -> list[Leftover]:
         keys = self._context.bucket.keys
         partitions = dict(self._load_partitions((info.key for info in folder), views))
-        if folder and isinstance(name := keys.parse(folder[0].key), _IndexKey):
+        if folder and isinstance(name := keys.parse(folder[0].key), IndexKey):
             part = PartitionId(name.topic_id, name.partition)
             if not self._context.ownership.owns(part):
                 partitions[part] = self._describe_from_head(name)
         return find_leftovers(keys, folder, partitions, self._guard())
 
-    def _describe_from_head(self, name: _IndexKey) -> KnownPartition:
+    def _describe_from_head(self, name: IndexKey) -> KnownPartition:
         """Any instance may sweep a key index, because a topic that Kafka has deleted has no leader."""
         bucket = self._context.bucket
         key = bucket.keys.head(name.topic, name.topic_id, name.partition)
@@ -221,7 +221,7 @@ class Sweeper:
                 topics[part] = key.name.topic
                 if read_heads:
                     segments.setdefault(part, set()).add(key.name.segment_id)
-            elif isinstance(key, HeadKey | PageKey | _IndexKey):
+            elif isinstance(key, HeadKey | PageKey | IndexKey):
                 part = PartitionId(key.topic_id, key.partition)
                 topics[part] = key.topic
                 if read_heads and isinstance(key, PageKey):

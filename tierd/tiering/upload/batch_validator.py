@@ -17,7 +17,6 @@ from crc32c import crc32c
 from tierd import native
 from tierd.base.errors import CorruptFile
 from tierd.remote.segment.manifest import EpochStart
-from tierd.storage.format._batch_walk import summarize_batches, walk_headers
 from tierd.storage.format.batch_header import (
     CONTROL,
     CRC_START,
@@ -30,6 +29,7 @@ from tierd.storage.format.batch_header import (
     parse_header,
 )
 from tierd.storage.format.batch_stream import BatchStream
+from tierd.storage.format.batch_walk import summarize_batches, walk_headers
 from tierd.storage.format.smallest_timestamp import MAX_BATCH_BYTES, SmallestTimestampScan
 from tierd.storage.view import SegmentView
 from tierd.tiering.upload.log_boundaries import LogFile

@@ -14,7 +14,7 @@ from pathlib import Path
 from tierd.base.errors import CorruptFile
 from tierd.storage.format import file_names
 from tierd.storage.format.batch_header import HEADER_BYTES, BatchHeader, parse_header
-from tierd.storage.segment._first_append import find_earliest_ms
+from tierd.storage.segment.first_append import find_earliest_ms
 from tierd.tiering.upload.segment_slice import LogBoundary
 
 _INDEX_ENTRY = struct.Struct(">ii")

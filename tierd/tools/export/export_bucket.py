@@ -20,11 +20,11 @@ from tierd.base.errors import DiskFull, RemoteUnavailable, StartRefused, TierdEr
 from tierd.config.model import RemoteSettings
 from tierd.config.s3 import StorageClass
 from tierd.config.urls import BucketLocation
-from tierd.remote._open_bucket import open_bucket
 from tierd.remote.crc import crc32c
 from tierd.remote.errors import NotFound, PreconditionFailed
 from tierd.remote.object_keys import PROBE_PREFIX
 from tierd.remote.object_limits import MAX_DOCUMENT_BYTES
+from tierd.remote.open_bucket import open_bucket
 from tierd.remote.store import FileRange, ObjectInfo
 from tierd.remote.store_factory import Bucket
 from tierd.remote.transfer.priority import Priority
@@ -34,7 +34,7 @@ from tierd.tools.export.file_names import PROGRESS
 from tierd.tools.export.progress import Commit, ExportJob
 
 if TYPE_CHECKING:
-    from tierd.remote._azure.store import AzureStore
+    from tierd.remote.azure.store import AzureStore
     from tierd.remote.s3.store import S3Store
 
 _MAX_UPLOADS = 16

@@ -14,7 +14,7 @@ from tierd.archive.records.events import MissingRecords
 from tierd.archive.records.selection import Selection
 from tierd.base.errors import UsageError
 from tierd.base.text import counted
-from tierd.config.topic_names import _SCHEMAS_TOPIC
+from tierd.config.topic_names import SCHEMAS_TOPIC
 from tierd.tools.schemas.model import Schema, SchemaId, strip_context
 
 _MAX_LEADING_INVALID = 1000
@@ -38,7 +38,7 @@ class ArchivedSchemas:
         try:
             found = reader.topic(topic)
         except UsageError as error:
-            advice = "; pass --schema-registry URL or --schemas-topic NAME" if topic == _SCHEMAS_TOPIC else ""
+            advice = "; pass --schema-registry URL or --schemas-topic NAME" if topic == SCHEMAS_TOPIC else ""
             raise UsageError(f"cannot read the schemas: {error}{advice}") from None
         for item in (found, *(reader.namesakes(topic) if topic == found.original_name else ())):
             self._load(reader, f"{item.original_name}.{item.topic_id}", note)

@@ -30,7 +30,7 @@ class WatchCopy:
         tierer = self.tierer
         await tierer.pipeline.run_once()
         await tierer.leadership.wait_for_slices()
-        result = await tierer.commands.plan_copy(roll=roll)
+        result = await tierer.copy_command.plan_copy(roll=roll)
         left = {row.part: row for row in result.left}
         for part, view in tierer.context.views.items() if roll else ():
             waiting = tierer.scheduler.waiting(part) if view.active_bytes else None
@@ -48,7 +48,7 @@ class WatchCopy:
         await (pipeline.catch_up() if wait else pipeline.run_once())
         committed = await self._flush(wait=wait) if roll else {}
         if not wait:
-            return await tierer.commands.copy(wait=False, timeout_ms=timeout_ms, report=report)
+            return await tierer.copy_command.copy(wait=False, timeout_ms=timeout_ms, report=report)
         await pipeline.gap_filler.fill_now()
         deadline_ms = None if timeout_ms is None else started_ms + timeout_ms
         targets = self._find_closed_ends() | committed
@@ -123,7 +123,7 @@ class WatchCopy:
             except TimeoutError:
                 return CommandResult(outcome=Outcome.TIMEOUT, detail="timed out while reading segments for upload")
             left_ms = self._time_left_ms(deadline_ms)
-            result = await self.tierer.commands.copy(wait=True, timeout_ms=left_ms, report=report)
+            result = await self.tierer.copy_command.copy(wait=True, timeout_ms=left_ms, report=report)
             before, behind = behind, self._find_behind(targets)
             if result.outcome not in (Outcome.DONE, Outcome.PINNED) or not behind or behind == before:
                 return result

@@ -19,7 +19,7 @@ from tierd.base.ids import PartitionId, Uuid
 from tierd.base.log_output import FailureLogThrottle
 from tierd.base.offset_ranges import Span
 from tierd.config.state_files import CUTS
-from tierd.config.topic_names import _SCHEMAS_TOPIC
+from tierd.config.topic_names import SCHEMAS_TOPIC
 from tierd.remote.errors import ClaimLost
 from tierd.remote.segment.manifest import EpochStart
 from tierd.storage.format import file_names
@@ -372,7 +372,7 @@ class LeadershipManager:
             return
         topic, known = self.broker.topics[first.name.topic], self.context.catalog.topic(part.topic_id)
         # A schema registry refuses to start unless its topic is compacted, so that policy can be assumed.
-        is_compacted = topic.may_be_compacted if first.name.topic == _SCHEMAS_TOPIC else topic.compacted
+        is_compacted = topic.may_be_compacted if first.name.topic == SCHEMAS_TOPIC else topic.compacted
         config = {"cleanup.policy": "compact"} if is_compacted else {}
         current = TopicState(
             topic=first.name.topic,

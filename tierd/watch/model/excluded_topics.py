@@ -7,7 +7,7 @@ from fnmatch import fnmatchcase
 
 from tierd.config.topic_precedence import LOCAL_ONLY_TOPICS
 from tierd.config.topic_settings import TopicSettings
-from tierd.config.watch import _is_archived_by_name
+from tierd.config.watch import is_archived_by_name
 from tierd.remote.status.failures import printable
 
 log = logging.getLogger(__name__)
@@ -41,7 +41,7 @@ def check_patterns(topic: str, include: Iterable[str], exclude: Sequence[str], t
         return internal
     if (pattern := next((text for text in exclude if fnmatchcase(topic, text)), None)) is not None:
         return ExcludedTopic(topic, "excluded", f"excluded by the pattern {pattern}", f"change {table}.topics.exclude")
-    if not _is_archived_by_name(topic, include, exclude):
+    if not is_archived_by_name(topic, include, exclude):
         return ExcludedTopic(topic, "not included", "no include pattern matches", f"extend {table}.topics.include")
     return None
 

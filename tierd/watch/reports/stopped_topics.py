@@ -4,8 +4,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 
 from tierd.base.ids import Uuid
-from tierd.remote.metadata._stopped_topic import StoppedTopic
-from tierd.remote.metadata.node_reports import RecoveryPoint
+from tierd.remote.metadata.node_reports import RecoveryPoint, StoppedTopic
 from tierd.watch.pipeline import WatchPipeline
 from tierd.watch.reports.topic_exclusions import TopicExclusions
 

@@ -6,7 +6,7 @@ replica on this broker; the instances on the other brokers report the rest.
 
 from dataclasses import dataclass, field
 
-from tierd.config.topic_names import _SCHEMAS_TOPIC
+from tierd.config.topic_names import SCHEMAS_TOPIC
 from tierd.tiering.core.context import TiererContext
 from tierd.watch.cluster.cluster_poller import ClusterPoller
 from tierd.watch.model.excluded_topics import ExcludedTopic, ExclusionLog, check_patterns, check_settings
@@ -24,7 +24,7 @@ class TopicExclusions:
         """Return the excluded topics by name, and log new ones. Does no work unless metadata or settings changed."""
         led_by, topics = self.poller.cluster.led_by, self.poller.broker.topics
         on_disk = () if self.poller.needs_metadata else self.poller.broker.last_scan.replicas.by_topic
-        schemas = {_SCHEMAS_TOPIC} if _SCHEMAS_TOPIC in on_disk else set()
+        schemas = {SCHEMAS_TOPIC} if SCHEMAS_TOPIC in on_disk else set()
         if (inputs := (led_by, topics, schemas, self.context.options.topics)) != self._inputs:
             names = {name.topic for led in led_by.values() for name in led} | topics.keys() | schemas
             self._inputs, self._excluded = inputs, tuple(filter(None, map(self._check, sorted(names))))

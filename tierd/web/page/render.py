@@ -8,7 +8,7 @@ from importlib.resources import files
 from itertools import islice
 
 from tierd.base.text import counted
-from tierd.config._modes import describe_mode
+from tierd.config.modes import describe_mode
 from tierd.status.summary import Cause, Row, Summary, Totals, Verdict, describe_deleted_topic, omit_repeated
 from tierd.status.text import age, describe_prices, format_lag, format_time, money, shorten, size
 from tierd.web.page.bars import PATTERNS, render_usage

@@ -24,12 +24,12 @@ from tierd.cli.commands.init.unit import (
 )
 from tierd.cli.common.environment_file import environment_file_of
 from tierd.cli.common.file_ownership import named_files, written_directories
-from tierd.config._modes import mode_of, source_of
 from tierd.config.default_location import DEFAULT_CONFIG
 from tierd.config.file_access import group_name, user_name
 from tierd.config.load import CommandLineOptions, load
 from tierd.config.location_types import FilePath, FilePaths
 from tierd.config.model import OWN, Settings, get_value
+from tierd.config.modes import mode_of, source_of
 from tierd.config.serving import load_for_serving
 from tierd.config.setting_names import find_field
 

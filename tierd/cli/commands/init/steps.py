@@ -8,8 +8,8 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from tierd.cli.commands.init.plan import UNIT_DIRECTORY, Plan, find_user
-from tierd.config._modes import mode_of
 from tierd.config.default_location import DEFAULT_CONFIG
+from tierd.config.modes import mode_of
 
 
 @dataclass(frozen=True, slots=True)

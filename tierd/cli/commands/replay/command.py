@@ -29,7 +29,7 @@ from tierd.cli.common.read_notes import print_message
 from tierd.cli.common.record_options import archive_options, selection_options
 from tierd.cli.common.topic_arguments import TopicArguments, topic_arguments
 from tierd.config.times import parse_time_ms
-from tierd.config.topic_names import _is_pattern, find_name_error
+from tierd.config.topic_names import find_name_error, is_pattern
 from tierd.config.topic_precedence import is_internal
 from tierd.kafka_client.client_properties import load_properties
 from tierd.tools.replay.replayer import Replayer
@@ -193,7 +193,7 @@ def _choose_topics(
     sources = match_topics(
         reader, topics.wanted, topics.excluded, warn, lambda name: is_internal(name) or name in progress_topics
     )
-    given = {reader.topic(name).name: name for name in topics.wanted if not _is_pattern(name)}
+    given = {reader.topic(name).name: name for name in topics.wanted if not is_pattern(name)}
     results = []
     for source in sources:
         name = default_target(source) if source.name in given else source.name

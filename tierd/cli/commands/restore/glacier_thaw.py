@@ -10,7 +10,7 @@ from tierd.base.text import counted
 from tierd.cli.common.options import require_bucket_url
 from tierd.cli.common.output import print_json, size
 from tierd.config.model import Settings
-from tierd.remote._open_bucket import open_bucket
+from tierd.remote.open_bucket import open_bucket
 from tierd.storage.fs.posix_disk import PosixDisk
 from tierd.tools.restore.glacier_thaw import ThawSummary, thaw
 

@@ -14,9 +14,9 @@ from tierd.cli.common.control_client import DaemonExited, NoStateDirectory, NotR
 from tierd.cli.common.options import dry_run_option, json_option, location_options, require_registry, yes_option
 from tierd.cli.common.output import print_json
 from tierd.cli.common.parameter_types import IntegerType
-from tierd.config._modes import mode_of
 from tierd.config.load import CommandLineOptions, load
 from tierd.config.model import Settings
+from tierd.config.modes import mode_of
 from tierd.config.topic_names import MAX_CHARS
 from tierd.config.topic_settings import MAX_PARTITIONS
 from tierd.daemon.topics.read_only_modes import require_own_mode

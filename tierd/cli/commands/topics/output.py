@@ -6,7 +6,7 @@ from typing import Any
 from tierd.base.clock import format_timestamp
 from tierd.base.text import counted
 from tierd.cli.common.output import format_offsets, plain_table, size
-from tierd.config._modes import describe_mode
+from tierd.config.modes import describe_mode
 from tierd.config.topic_definitions import BY_NAME
 from tierd.config.topic_precedence import Source
 from tierd.config.units import show_bytes, show_ms

@@ -7,7 +7,7 @@ from typing import Any
 import click
 
 from tierd.base.errors import UsageError
-from tierd.config._allowed_values import with_allowed
+from tierd.config.allowed_values import with_allowed
 from tierd.config.cautions import lacks_unit
 from tierd.config.topic_definitions import BY_NAME
 from tierd.config.unknown_names import describe_unknown_topic_setting

@@ -1,0 +1,328 @@
+"""The Azure Blob Storage implementation of `ObjectStore`, with block blobs.
+
+The server verifies the Content-MD5 of each write, which is computed from bytes that match the caller's CRC-32C. It
+stores an MD5 only for a blob that was written in one request, and no CRC-32C. An ETag changes with every write.
+"""
+
+import base64
+import hashlib
+import os
+import tempfile
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from types import MappingProxyType
+from typing import TypeVar
+from xml.etree.ElementTree import Element
+
+from tierd.base.clock import Clock
+from tierd.base.errors import DiskFull, StartRefused
+from tierd.config.model import RemoteSettings
+from tierd.remote import crc
+from tierd.remote.azure import responses
+from tierd.remote.azure.block_upload import BlockUpload, discard_blocks
+from tierd.remote.azure.client import BlobClient
+from tierd.remote.azure.credentials import find_account
+from tierd.remote.azure.error_mapping import UnexplainedRefusal
+from tierd.remote.byte_range import http_range
+from tierd.remote.errors import (
+    AccessRefused,
+    NotFound,
+    PreconditionFailed,
+    RemoteUnavailable,
+    RequestRefused,
+    TransferCorrupted,
+)
+from tierd.remote.features.protection import Protection
+from tierd.remote.http.conditional_put import ConditionalPut, retry_put
+from tierd.remote.http.request_body import create_upload_body, verified_md5
+from tierd.remote.http.response_body import range_ignored_error
+from tierd.remote.http.retry import CredentialsUnavailable, Retrier, RetryPolicy
+from tierd.remote.http.watchdog import RETRY_WINDOW_TIMEOUTS
+from tierd.remote.object_limits import check_object_size
+from tierd.remote.store import PART_BYTES, DeleteOutcome, FileRange, ObjectInfo, UploadData, UploadInfo
+from tierd.remote.transfer.scheduler import TransferScheduler
+from tierd.remote.upload_data import size_of
+from tierd.remote.wrappers.metering import UsageMeter
+from tierd.remote.wrappers.rate_limits import RateLimits
+
+T = TypeVar("T")
+Fields = Mapping[str, str]
+
+_NONE: Fields = MappingProxyType({})
+_PAGE_ENTRIES = 1000
+"""As on S3, which request budgets and cost forecasts assume."""
+_PARTIAL_CONTENT = 206
+_NOT_REPORTED = (AccessRefused, UnexplainedRefusal)
+"""The errors of a request for properties that leave them unknown."""
+_IMMUTABILITY = ("has-immutability-policy", "has-legal-hold", "immutable-storage-with-versioning-enabled")
+
+
+class AzureStore:
+    """One container. Implements `ObjectStore` and `ProtectedStore`."""
+
+    def __init__(
+        self,
+        container: str,
+        settings: RemoteSettings,
+        clock: Clock,
+        meter: UsageMeter,
+        limits: RateLimits,
+        transfers: TransferScheduler,
+    ) -> None:
+        """Raise UsageError if the environment has no usable account, or ImportError without the SDK."""
+        timeout_ms, limiter = settings.request_timeout_ms, transfers.concurrency
+        account = find_account(settings.azure.account_url, os.environ, timeout_ms)
+        self.credential_source, self.endpoint_url = account.source, account.url
+        self.token_expiry_ms = account.expiry_ms
+        self._container, self._clock, self._limits, self._transfers = container, clock, limits, transfers
+        self._client = BlobClient(account, timeout_ms, clock, meter, limits, limiter)
+        self._retrier = Retrier(RetryPolicy(limit_ms=RETRY_WINDOW_TIMEOUTS * timeout_ms), clock, limiter=limiter)
+        self._is_hierarchical: bool | None = None
+
+    def put(
+        self,
+        key: str,
+        data: UploadData,
+        *,
+        crc32c: int,
+        metadata: Mapping[str, str] | None = None,
+        if_none_match: bool = False,
+        if_match: str | None = None,
+    ) -> ObjectInfo:
+        if if_match == "":
+            raise PreconditionFailed(key, "the object's ETag is unknown; read the object again")
+        request = ConditionalPut(key, data, crc32c, metadata or {}, if_none_match, if_match)
+        headers = {"x-ms-blob-type": "BlockBlob", **responses.to_metadata_headers(key, request.metadata)}
+        headers |= {"If-None-Match": "*"} if if_none_match else {}
+        headers |= {"If-Match": if_match} if if_match else {}
+        attempt = self._prepare_write("PutBlob", key, _NONE, data, crc32c, headers)
+
+        def send() -> ObjectInfo:
+            return responses.parse_written(key, attempt(), size_of(data), request.metadata)
+
+        return retry_put(self, self._retrier, request, send, confirm_conflict=True)
+
+    def begin_upload(
+        self, key: str, metadata: Mapping[str, str] | None = None, *, part_bytes: int = PART_BYTES
+    ) -> BlockUpload:
+        return BlockUpload(self, key, metadata or {})
+
+    def list_uploads(self, prefix: str) -> Iterator[UploadInfo]:
+        """Only a listing of all blobs shows uncommitted ones, and only a read tells them from empty blobs."""
+        for entry in self._list_entries(prefix, "Blob", {"include": "uncommittedblobs"}):
+            if entry.findtext("Properties/Content-Length", "0") == "0":
+                key = responses.name_of(entry)
+                try:
+                    self.head(key)
+                except NotFound:
+                    date = entry.findtext("Properties/Last-Modified") or entry.findtext("Properties/Creation-Time")
+                    with responses.parsing(key):
+                        started_ms = responses.to_ms(date) if date else self._clock.now_ms()
+                    yield UploadInfo(key, "uncommitted", started_ms)
+
+    def abort_upload(self, key: str, upload_id: str) -> None:
+        discard_blocks(self, key)
+
+    def get(self, key: str, start: int | None = None, stop: int | None = None, *, if_match: str | None = None) -> bytes:
+        return self._download(key, http_range(start, stop), if_match, _join)[1]
+
+    def pieces(
+        self, key: str, start: int, stop: int, use: Callable[[Iterator[bytes]], T], *, if_match: str | None = None
+    ) -> T:
+        return self._download(key, http_range(start, stop), if_match, lambda info, pieces: use(pieces))
+
+    def get_with_info(self, key: str) -> tuple[ObjectInfo, bytes]:
+        return self._download(key, None, None, _join)
+
+    def head(self, key: str) -> ObjectInfo:
+        return responses.parse_headers(key, self.call("GetBlobProperties", key, "HEAD"))
+
+    def list(self, prefix: str, start_after: str | None = None) -> Iterator[ObjectInfo]:
+        """`startFrom` includes its own name, and some servers ignore it."""
+        query = {"startFrom": start_after} if start_after and start_after.startswith(prefix) else {}
+        listed = map(responses.parse_entry, self._list_entries(prefix, "Blob", query))
+        return (info for info in listed if start_after is None or info.key > start_after)
+
+    def list_folders(self, prefix: str) -> Iterator[str]:
+        return map(responses.name_of, self._list_entries(prefix, "BlobPrefix", {"delimiter": "/"}))
+
+    def delete(self, keys: Sequence[str]) -> tuple[DeleteOutcome, ...]:
+        """Deletes are free, so each key has its own request. A blob with snapshots is refused, and keeps them."""
+        with self._transfers.group() as group:
+            return tuple(group.imap(self._delete, keys))
+
+    def read_protection(self, prefix: str) -> Protection:
+        """The blob service does not report whether versioning is on, but then gives each new blob a version id."""
+        days = versioning = immutability = None
+        with suppress(*_NOT_REPORTED):
+            query = {"restype": "service", "comp": "properties"}
+            raw = self._request("GetBlobServiceProperties", "the account", "GET", "", query)[1]
+            service = responses.parse_document("the account", raw, "StorageServiceProperties")
+            is_enabled = service.findtext("DeleteRetentionPolicy/Enabled") == "true"
+            with responses.parsing("the account"):
+                days = int(service.findtext("DeleteRetentionPolicy/Days", "")) if is_enabled else 0
+        with suppress(*_NOT_REPORTED):
+            headers = self._read_properties("GetContainerProperties", {"restype": "container"})
+            immutability = any(headers.get(f"x-ms-{name}") == "true" for name in _IMMUTABILITY)
+        with suppress(*_NOT_REPORTED):
+            if blobs := next(self._list_pages(prefix, {"include": "versions"})).findall("Blobs/Blob"):
+                versioning = any(blob.findtext("VersionId") for blob in blobs)
+        return Protection(soft_delete_days=days, versioning=versioning, immutability=immutability)
+
+    def list_retained(self, prefix: str) -> Iterator[str]:
+        for entry in self._list_entries(prefix, "Blob", {"include": "deleted,snapshots,versions"}):
+            is_previous = entry.findtext("VersionId") and entry.findtext("IsCurrentVersion") != "true"
+            if is_previous or entry.findtext("Deleted") == "true":
+                yield responses.name_of(entry)
+
+    def now_ms(self) -> int | None:
+        return self._client.server_clock.now_ms()
+
+    def close(self) -> None:
+        self._limits.close()
+        self._retrier.close()
+        self._client.close()
+
+    def call(self, operation: str, key: str, method: str, headers: Fields = _NONE) -> Fields:
+        """Send a request without a body for a blob, with retries, and return the headers of its response."""
+        return self._request(operation, key, method, f"{self._container}/{key}", _NONE, headers)[0]
+
+    def write(
+        self, operation: str, key: str, query: Fields, data: UploadData, crc32c: int, headers: Fields = _NONE
+    ) -> Fields:
+        """Like `call`, for a PUT that is safe to repeat."""
+        attempt = self._prepare_write(operation, key, query, data, crc32c, headers)
+        return self._retrier.run(lambda failures: attempt())
+
+    def _copy(self, source: str, key: str) -> None:
+        """Copy a blob through a temporary file, because Copy Blob shows an incomplete blob while it is pending."""
+
+        def spool(info: ObjectInfo, pieces: Iterator[bytes]) -> tuple[FileRange, int]:
+            checksum = 0
+            file.seek(0)
+            for piece in pieces:
+                file.write(piece)
+                checksum = crc.crc32c(piece, checksum)
+            file.flush()
+            return FileRange(file.fileno(), 0, info.size), checksum
+
+        try:
+            with tempfile.TemporaryFile() as file:
+                data, checksum = self._download(source, None, None, spool)
+                self.put(key, data, crc32c=checksum)
+        except OSError as error:
+            raise DiskFull(f"{tempfile.gettempdir()}: {error.strerror}; set TMPDIR or free space") from error
+
+    def _request(
+        self, operation: str, key: str, method: str, path: str, query: Fields, headers: Fields = _NONE
+    ) -> tuple[Fields, bytes]:
+        def attempt(failures: int) -> tuple[Fields, bytes]:
+            with self._client.request(operation, key, method, path, query, headers) as response:
+                return response.headers, self._client.read_document(key, response)
+
+        return self._retrier.run(attempt)
+
+    def _read_properties(self, operation: str, query: Fields) -> Fields:
+        return self._request(operation, self._container, "GET", self._container, query)[0]
+
+    def _prepare_write(
+        self, operation: str, key: str, query: Fields, data: UploadData, crc32c: int, headers: Fields
+    ) -> Callable[[], Fields]:
+        """Return a function that makes one attempt. Raise SourceChanged."""
+        self._require_flat_namespace()
+        path, headers = f"{self._container}/{key}", {**headers, "Content-MD5": verified_md5(key, data, crc32c)}
+
+        def attempt() -> Fields:
+            body = create_upload_body(key, data, crc32c, self._limits)
+            with self._client.request(operation, key, "PUT", path, query, headers, body) as response:
+                self._client.read_document(key, response)
+                return response.headers
+
+        return attempt
+
+    def _download(
+        self, key: str, byte_range: str | None, etag: str | None, use: Callable[[ObjectInfo, Iterator[bytes]], T]
+    ) -> T:
+        """Pass the body to *use*, with a description whose size is that of the body."""
+        headers = {name: value for name, value in (("x-ms-range", byte_range), ("If-Match", etag)) if value}
+
+        def attempt(failures: int) -> T:
+            with self._client.request("GetBlob", key, "GET", f"{self._container}/{key}", _NONE, headers) as response:
+                info = responses.parse_headers(key, response.headers)
+                pieces = self._client.stream_blob(key, response, info.size)
+                if byte_range is None:
+                    return use(info, _check_md5(key, pieces, response.headers.get("Content-MD5")))
+                if not info.size:  # Azurite does not refuse a range that starts at the end
+                    raise RequestRefused(key, "InvalidRange", "the range starts at the end of the blob")
+                if response.status_code != _PARTIAL_CONTENT:
+                    raise range_ignored_error(key)
+                return use(info, pieces)
+
+        try:
+            return self._retrier.run(attempt)
+        except PreconditionFailed:
+            self.head(key)  # If-Match also fails for a missing blob, which must raise NotFound
+            raise
+
+    def _delete(self, key: str) -> DeleteOutcome:
+        try:
+            with suppress(NotFound):
+                self.call("DeleteBlob", key, "DELETE")
+        except (AccessRefused, RequestRefused) as error:
+            if isinstance(error, AccessRefused) and not error.denied:
+                raise
+            return DeleteOutcome(key, str(error).removeprefix(f"{key}: "))
+        return DeleteOutcome(key, None)
+
+    def _list_entries(self, prefix: str, tag: str, query: Fields) -> Iterator[Element]:
+        for page in self._list_pages(prefix, query):
+            yield from page.iterfind(f"Blobs/{tag}")
+
+    def _list_pages(self, prefix: str, query: Fields) -> Iterator[Element]:
+        """A page can be short or empty although more follow. Only an empty marker ends the listing."""
+        self._require_flat_namespace()
+        query = {"restype": "container", "comp": "list", "maxresults": str(_PAGE_ENTRIES), **query}
+        query |= {"prefix": prefix} if prefix else {}
+        label = prefix or self._container
+        while True:
+            raw = self._request("ListBlobs", label, "GET", self._container, query)[1]
+            page = responses.parse_document(label, raw, "EnumerationResults")
+            if page.find("Blobs/*/Properties[ResourceType='directory']") is not None:
+                self._is_hierarchical = True
+                self._require_flat_namespace()
+            yield page
+            if not (marker := page.findtext("NextMarker")):
+                return
+            if marker == query.get("marker"):
+                raise RemoteUnavailable(f"{label}: the listing does not advance; check the account URL and any proxy")
+            query["marker"] = marker
+
+    def _require_flat_namespace(self) -> None:
+        """Ask once. If the credentials may not ask, only a directory in a listing reveals a hierarchical namespace."""
+        if self._is_hierarchical is None:
+            try:
+                headers = self._read_properties("GetAccountInformation", {"restype": "account", "comp": "properties"})
+            except CredentialsUnavailable:
+                raise
+            except _NOT_REPORTED:
+                headers = _NONE
+            self._is_hierarchical = self._is_hierarchical or headers.get("x-ms-is-hns-enabled") == "true"
+        if self._is_hierarchical:
+            raise StartRefused(
+                f"{self.endpoint_url} has a hierarchical namespace (Data Lake Storage), which lists blobs in another"
+                " order and keeps empty directories: use a storage account without it"
+            )
+
+
+def _join(info: ObjectInfo, pieces: Iterator[bytes]) -> tuple[ObjectInfo, bytes]:
+    check_object_size(info.key, info.size)
+    return info, b"".join(pieces)
+
+
+def _check_md5(key: str, pieces: Iterator[bytes], expected: str | None) -> Iterator[bytes]:
+    digest = hashlib.md5(usedforsecurity=False)
+    for piece in pieces:
+        digest.update(piece)
+        yield piece
+    if expected and base64.b64encode(digest.digest()).decode() != expected:
+        raise TransferCorrupted(f"{key}: the downloaded data does not match the stored MD5")

@@ -1,0 +1,266 @@
+"""Appends the batches of a source's Fetch responses at their own offsets (ENGINE.md, "Mirroring")."""
+
+import logging
+from bisect import bisect_left, bisect_right
+from collections.abc import Collection, Sequence
+from itertools import accumulate
+from operator import attrgetter
+
+from tierd.base.errors import CorruptFile
+from tierd.storage.errors import CorruptBatch, UnsupportedBatch
+from tierd.storage.format.batch import ControlType, batch_size_at, encode_control_batch, parse_control
+from tierd.storage.format.batch_header import (
+    HEADER_BYTES,
+    MAGIC,
+    MAGIC_AT,
+    TRANSACTIONAL,
+    BatchHeader,
+    check_crc,
+    parse_header,
+)
+from tierd.storage.format.batch_walk import walk_headers
+from tierd.storage.format.offset_index import MAX_RELATIVE
+from tierd.storage.format.records import iter_records
+from tierd.storage.log.log import Log
+from tierd.storage.log.missing_markers import FetchedBatch, Marker, MarkerPlan, settle_outcomes
+from tierd.storage.state.fetched_outcomes import Outcome, Transaction, is_mirrored
+
+log = logging.getLogger(__name__)
+
+_MAX_OFFSET = 2**63 - 1
+_MIN_PRUNED_ENTRIES = 1024
+_NEXT_OFFSET = attrgetter("next_offset")
+
+
+class MirrorAppender:
+    """The only writer of one mirrored log. Event loop thread only."""
+
+    __slots__ = ("_lacks_offsets", "_log", "_prune_at", "_wanted_bytes", "in_source")
+
+    def __init__(self, target: Log) -> None:
+        self._log = target
+        self._lacks_offsets = False
+        self._prune_at = _MIN_PRUNED_ENTRIES
+        self._wanted_bytes = 1
+        self.in_source: Collection[Transaction] = ()
+        """Those of `list_unknown` of which the source has just been seen to have a batch."""
+
+    def list_unknown(self) -> dict[Transaction, int]:
+        """Return the open transactions without a stored outcome, with their last offsets. Raises DiskFull, OSError."""
+        if self._log.first_open is None:
+            return {}
+        last_offsets = {producer.producer_id: producer.last_offset or 0 for producer in self._log.producers}
+        unknown = (key for key, outcome in self._list_open().items() if outcome is Outcome.UNKNOWN)
+        return {key: max(key[1], last_offsets[key[0]]) for key in unknown}
+
+    @property
+    def has_space(self) -> bool:
+        """Whether the disk has space above its reserve, and enough for an append that it has refused."""
+        return self._log._context.reserve._has_space(self._wanted_bytes)
+
+    def append(
+        self, records: memoryview, aborted: Sequence[Transaction], *, fetch_offset: int, high_watermark: int
+    ) -> int:
+        """Append the complete batches of a read_committed response, and return their size. *records* may be changed.
+
+        A *fetch_offset* above the log end means that the offsets in between have expired. Raises CorruptBatch and
+        UnsupportedBatch after appending the batches before the bad one. After DiskFull, StorageFailed or OSError, some
+        batches may be appended too.
+        """
+        target = self._log
+        headers, problem = _read_headers(records)
+        self._wanted_bytes = max(records.nbytes, 1)
+        target._check_appendable(records.nbytes, internal=False)
+        self._wanted_bytes = 1
+        skipped = bisect_right(headers, max(fetch_offset, target.log_end), key=_NEXT_OFFSET)
+        start = min(fetch_offset, headers[skipped].base_offset) if skipped < len(headers) else fetch_offset
+        # Only a batch or the end of the source's log shows that no batch spans the fetch offset.
+        if start > target.log_end and (skipped < len(headers) or fetch_offset >= high_watermark):
+            self._skip_to(start)
+        size_bytes = 0
+        if start <= target.log_end:
+            target._load_outcomes()
+            if skipped < len(headers):
+                size_bytes = self._append(
+                    memoryview(bytearray(records)) if records.readonly else records, headers, skipped, aborted
+                )
+        if problem is not None:
+            raise problem
+        return size_bytes
+
+    def end_transactions(self) -> None:
+        """End the open transactions with their stored outcomes, in a log that will get no more batches.
+
+        Raises DiskFull, StorageFailed, OSError.
+        """
+        target = self._log
+        for (producer_id, _), outcome in self._list_open().items() if target.first_open is not None else ():
+            target._check_appendable(HEADER_BYTES, internal=True)
+            self._write_marker(Marker(target.log_end, producer_id, outcome))
+
+    def _append(
+        self, records: memoryview, headers: list[BatchHeader], skipped: int, listed: Sequence[Transaction]
+    ) -> int:
+        target, first = self._log, headers[skipped]
+        if first.base_offset < target.log_end:
+            raise UnsupportedBatch(
+                f"the source's batch with offsets {first.base_offset} to {first.last_offset} overlaps the fetched "
+                f"records, which end at offset {target.log_end - 1}; run `tierd refetch {target.name.topic}`"
+            )
+        positions = [0, *accumulate(header.size_bytes for header in headers)]
+        markers, aborted = list[Marker](), dict[Transaction, Outcome]()
+        if target.first_open is not None or any(header.attributes & TRANSACTIONAL for header in headers):
+            markers, aborted = self._plan(_classify(records, headers, positions, listed)[skipped:], listed)
+        self._store_outcomes(aborted)
+        at = skipped
+        for marker in markers:
+            stop = bisect_left(headers, marker.offset + 1, key=_NEXT_OFFSET)
+            self._write(records, headers, positions, at, stop)
+            self._write_marker(marker)
+            at = stop + (headers[stop].base_offset <= marker.offset)
+        self._write(records, headers, positions, at, len(headers))
+        return positions[-1] - positions[skipped]
+
+    def _plan(
+        self, batches: Sequence[FetchedBatch], listed: Sequence[Transaction]
+    ) -> tuple[list[Marker], dict[Transaction, Outcome]]:
+        """Return the markers to write, and the outcomes to store before that."""
+        stored, log_end, topic = self._list_open(), self._log.log_end, self._log.name.topic
+        settled = settle_outcomes(stored, batches, listed, log_end, self.in_source)
+        for key, outcome in settled.items() - stored.items():
+            self._log_outcome(key, outcome)
+        by_producer = {producer_id: outcome for (producer_id, _), outcome in settled.items()}
+        plan = MarkerPlan(by_producer, batches, listed, log_end, topic=topic, lacks_offsets=self._lacks_offsets)
+        self._lacks_offsets = plan.lacks_offsets
+        return plan.markers, dict(settled.items() - stored.items()) | plan.aborted
+
+    def _log_outcome(self, transaction: Transaction, outcome: Outcome) -> None:
+        fields = {"partition": str(self._log.name), "producer": transaction[0], "first": transaction[1]}
+        log.warning("a transaction whose outcome was lost is taken as %s", outcome.name.lower(), extra=fields)
+
+    def _list_open(self) -> dict[Transaction, Outcome]:
+        """Return the open transactions, oldest first, with their stored outcomes."""
+        entries = self._log._load_outcomes().entries
+        return {key: entries.get(key, Outcome.COMMITTED) for key in self._log._producers._open.items()}
+
+    def _store_outcomes(self, new: dict[Transaction, Outcome]) -> None:
+        """Durably add *new*. A long file first loses the transactions that no power failure can open again."""
+        target, outcomes = self._log, self._log._load_outcomes()
+        if len(outcomes.entries) >= self._prune_at and (needed := self._list_revocable()) is not None:
+            kept = {key: outcome for key, outcome in outcomes.entries.items() if key in needed}
+            outcomes.replace(target.directory, target._context.disk, kept)
+            self._prune_at = 2 * len(kept) + _MIN_PRUNED_ENTRIES
+        outcomes.add(target.directory, target._context.disk, new)
+
+    def _list_revocable(self) -> set[Transaction] | None:
+        """Return the open transactions and those with an unflushed ABORT marker, or None until a flush has finished."""
+        target = self._log
+        active = target._segments.active
+        if target.recovery_point < active.base or active.aborted is None:
+            return None
+        unflushed = active.aborted.since(target.recovery_point)
+        return {*target._producers._open.items(), *((entry.producer_id, entry.first_offset) for entry in unflushed)}
+
+    def _skip_to(self, offset: int) -> None:
+        """Start a new log at *offset*. In any other, record a gap, and end the open transactions in it."""
+        target = self._log
+        if not target.log_end and not is_mirrored(target.directory):
+            target._start_at(offset)
+            return
+        start, still_open = target.log_end, sorted(self._list_open().items(), key=lambda item: item[1])
+        self._store_outcomes({})
+        target._gaps._lose((start, offset))
+        for at, ((producer_id, _), outcome) in zip(range(start, offset), still_open, strict=False):
+            self._write_marker(Marker(at, producer_id, outcome))
+        self._lacks_offsets = target.first_open is not None
+        target._segments.active.handle.writer().fsync()  # recovery cannot tell that a marker in a gap is lost
+        if target.log_end < offset:
+            target.roll()  # an empty segment has no objects, so the bucket shows the gap before a head records it
+            target._continue_at(offset)
+        fields = {"partition": str(target.name), "start": start, "stop": offset}
+        log.error("the source deleted offsets before they were fetched", extra=fields)
+
+    def _write_marker(self, marker: Marker) -> None:
+        target = self._log
+        producer = target._producers._producers[marker.producer_id]
+        raw = encode_control_batch(
+            marker.offset,
+            ControlType.COMMIT if marker.outcome is Outcome.COMMITTED else ControlType.ABORT,
+            producer_id=marker.producer_id,
+            producer_epoch=producer.epoch,
+            # A consistent restore takes a marker's time for a broker's, so it must not follow a client into the future.
+            timestamp_ms=min(producer.timestamp_ms, target._context.clock.now_ms()),
+            coordinator_epoch=producer.coordinator_epoch or 0,
+        )
+        if marker.outcome is Outcome.UNKNOWN:
+            self._log_outcome((marker.producer_id, producer.txn_first_offset or 0), Outcome.ABORTED)
+        self._write(memoryview(bytearray(raw)), [parse_header(raw)], [0, len(raw)], 0, 1)
+
+    def _write(self, records: memoryview, headers: list[BatchHeader], positions: list[int], at: int, stop: int) -> None:
+        """Append the batches with indexes [at, stop), with one write per segment."""
+        target, settings = self._log, self._log.settings
+        while at < stop:
+            active, first = target._segments.active, headers[at]
+            assert active.builder is not None
+            space_bytes = 0 if active.builder.full(settings.segment_index_bytes) else settings.roll_bytes
+            by_size = bisect_right(positions, positions[at] + space_bytes - active.size_bytes, hi=stop + 1) - 1
+            by_offset = bisect_right(headers, active.base + MAX_RELATIVE + 1, at, stop, key=_NEXT_OFFSET)
+            end = min(by_offset, max(by_size, at + (not active.size_bytes)))
+            if end > at:
+                target._append_fetched(records[positions[at] : positions[end]], headers[at:end])
+                at = end
+            elif first.last_offset - target.log_end > MAX_RELATIVE:
+                target._continue_at(first.base_offset)
+            else:  # Recovery relies on a segment that ends where the next one begins.
+                target._roll_to(target.log_end)
+
+
+def _read_headers(records: memoryview) -> tuple[list[BatchHeader], CorruptBatch | UnsupportedBatch | None]:
+    """Return the headers of the leading valid batches, and what is wrong with the next one unless it is partial."""
+    headers = list(walk_headers(records, 0, _MAX_OFFSET))
+    at = sum(header.size_bytes for header in headers)
+    while at + MAGIC_AT < records.nbytes:
+        offset, size_bytes = int.from_bytes(records[at : at + 8], signed=True), batch_size_at(records, at)
+        if at + size_bytes > records.nbytes:
+            break
+        if (magic := records[at + MAGIC_AT]) < MAGIC and check_crc(records, at, size_bytes):
+            return headers, UnsupportedBatch(
+                f"the source has message format v{magic} at offset {offset}, and a mirror needs v2; archive this topic "
+                "in watch mode, or exclude it until these messages have expired"
+            )
+        if magic != MAGIC or size_bytes < HEADER_BYTES or not check_crc(records, at, size_bytes):
+            return headers, CorruptBatch(f"the source's batch at offset {offset} is corrupt or has an unknown format")
+        header = parse_header(records, at)
+        if not (headers[-1].next_offset if headers else 0) <= offset <= header.last_offset < _MAX_OFFSET:
+            return headers, CorruptBatch(f"the source's batch at offset {offset} is out of order")
+        headers.append(header)
+        at += size_bytes
+    return headers, None
+
+
+def _classify(
+    records: memoryview, headers: Sequence[BatchHeader], positions: Sequence[int], listed: Sequence[Transaction]
+) -> list[FetchedBatch]:
+    """Add each batch's outcome, as a read_committed consumer derives it from the aborted list."""
+    waiting, aborting = sorted(listed, key=lambda transaction: -transaction[1]), set[int]()
+    batches: list[FetchedBatch] = []
+    for header, position in zip(headers, positions, strict=False):
+        outcome = None
+        if header.transactional and header.has_producer:
+            while waiting and waiting[-1][1] <= header.last_offset:
+                aborting.add(waiting.pop()[0])
+            if not header.control:
+                outcome = Outcome.ABORTED if header.producer_id in aborting else Outcome.COMMITTED
+            elif (outcome := _read_marker(header, records[position : position + header.size_bytes])) is not None:
+                aborting.discard(header.producer_id)
+        batches.append((header, outcome))
+    return batches
+
+
+def _read_marker(header: BatchHeader, batch: memoryview) -> Outcome | None:
+    """Return None for a control batch of another type."""
+    try:
+        kind, _ = parse_control(next(iter_records(batch, header)))
+    except (CorruptFile, StopIteration):
+        return Outcome.UNKNOWN
+    return Outcome(kind) if kind in (ControlType.ABORT, ControlType.COMMIT) else None

@@ -1,0 +1,87 @@
+"""The control socket handler of `tierd copy`."""
+
+import asyncio
+from collections.abc import Coroutine
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+from tierd.broker.monitoring.unarchived_partitions import unarchived_partitions
+from tierd.daemon.commands.context import CommandContext
+from tierd.daemon.commands.results import report_progress, respond, to_response
+from tierd.daemon.coverage_reporter import CoverageReporter
+from tierd.daemon.mirroring import Mirroring
+from tierd.daemon.status.archiving_failures import all_failures, export_failures
+from tierd.remote.status.failures import printable
+from tierd.status.summary import TIERER_UNRESPONSIVE
+from tierd.tierer import messages as m
+from tierd.tiering.model.command_results import CommandResult, Outcome, outcome_of, with_failures
+from tierd.web.control_socket import Progress, Request, Response
+
+_GRACE_S = 2.0
+
+
+class CopyHandler:
+    """Closes segments, waits for a mirror and the uploads, and backs up the metadata. Event loop thread only."""
+
+    def __init__(self, context: CommandContext, mirroring: Mirroring | None) -> None:
+        self._context = context
+        self._broker = context.broker
+        self._tierer = context.tierer
+        self._mirroring = mirroring
+
+    async def handle(self, request: Request, progress: Progress) -> Response:
+        tierer = self._context.require_tierer()
+        roll = bool(request.get("roll"))
+        if request.get("dry_run"):
+            await self._broker.housekeeping.catch_up()
+            if roll and self._context.mode.owns_logs:
+                self._broker.housekeeping.report_active_segments()
+            return await respond(tierer, tierer.call(m.PlanCopy(roll)), lambda: tierer.heartbeat.unresponsive_reason)
+        timeout_ms, wait = request.get("timeout_ms"), bool(request.get("wait"))
+        if wait and self._mirroring is not None:
+            upload = partial(self._upload_mirrored, roll, progress)
+            work = self._mirroring.copy(upload, roll, timeout_ms, progress)
+        else:
+            await self._close_segments(roll)
+            work = self._upload(wait, roll, progress, timeout_ms)
+        try:
+            # The tierer enforces the timeout. This one ends the command if the tierer hangs.
+            async with asyncio.timeout(None if timeout_ms is None else timeout_ms / 1000 + _GRACE_S):
+                return await respond(tierer, work, lambda: tierer.heartbeat.unresponsive_reason)
+        except TimeoutError:
+            detail = TIERER_UNRESPONSIVE if self._mirroring is None else "repeat the command with a longer --timeout"
+            return await to_response(None, CommandResult(outcome=Outcome.TIMEOUT, detail=detail))
+
+    async def _close_segments(self, roll: bool) -> None:
+        if roll and self._context.mode.owns_logs:
+            await self._broker.housekeeping.roll()
+        await self._broker.housekeeping.catch_up()  # include segments that were closed a moment ago
+
+    async def _upload(self, wait: bool, roll: bool, progress: Progress, timeout_ms: int | None) -> CommandResult:
+        work = self._context.require_tierer().run_command(m.Copy(wait, timeout_ms, roll), report_progress(progress))
+        return await (self._complete_copy(work) if wait else work)
+
+    async def _upload_mirrored(self, roll: bool, progress: Progress, timeout_ms: int | None) -> CommandResult:
+        await self._close_segments(roll)
+        return await self._upload(True, roll, progress, timeout_ms)
+
+    async def _complete_copy(self, copying: Coroutine[Any, Any, CommandResult]) -> CommandResult:
+        """Wait for the tierer's result of `tierd copy`, then complete it with the broker's share of the work.
+
+        If the outcome is DONE or PINNED, back up consumer group offsets and ACLs. Always add the partitions that the
+        broker cannot pass to the tierer (offline, or without a topic id) as failures.
+        """
+        result = await copying
+        if result.outcome in (Outcome.DONE, Outcome.PINNED):
+            errors = [await export.step() for export in self._broker.components.exports]
+            error = next(filter(None, (*errors, *export_failures(self._broker))), None)
+            if error is not None:
+                detail = f"consumer group offsets or ACLs are not in the bucket: {printable(str(error))}"
+                outcome = outcome_of(error) if isinstance(error, Exception) else Outcome.FAILED
+                result = replace(result, outcome=outcome, detail=detail)
+            if self._context.mode.accepts_writes:
+                await CoverageReporter(self._broker, self._context.require_tierer()).write()
+            failures, _ = await all_failures(self._broker, self._tierer)
+            return with_failures(replace(result, failures=()), failures)
+        return with_failures(result, list(unarchived_partitions(self._broker.partitions)))

@@ -1,0 +1,34 @@
+"""The control socket handler of `tierd sweep`."""
+
+from dataclasses import asdict
+
+from tierd.daemon.commands.context import CommandContext
+from tierd.daemon.commands.results import EXIT_CODES
+from tierd.tierer import messages as m
+from tierd.tiering.sweep.sweep_result import SweptRow
+from tierd.web.control_socket import Progress, Request, Response
+
+
+async def sweep(context: CommandContext, request: Request, progress: Progress) -> Response:
+    dry_run, purge = bool(request.get("dry_run")), bool(request.get("purge"))
+    result = await context.call_tierer(m.SweepBucket(dry_run, purge))
+    return Response(
+        {
+            "outcome": str(result.outcome),
+            "detail": result.detail,
+            "found": result.found,
+            "deleted": result.gone,
+            "bytes": result.bytes,
+            "unexplained": result.unexplained,
+            "leftovers": [_leftover_row(row) for row in result.rows],
+            "versions": result.versions,
+            "version_bytes": result.version_bytes,
+            "delete_refused": [asdict(refusal) for refusal in result.refused],
+        },
+        EXIT_CODES[result.outcome],
+    )
+
+
+def _leftover_row(row: SweptRow) -> dict[str, object]:
+    fields = {"kind": row.kind, "keys": list(row.keys), "bytes": row.bytes, "why": row.why}
+    return {**fields, "deleted": row.gone, "refused": row.refused, "until_ms": row.until_ms}

@@ -1,0 +1,1 @@
+"""The status document, health, metrics and status page of a running daemon."""

@@ -1,0 +1,300 @@
+"""Computes /health, /metrics and the systemd status line on demand from the daemon's current state."""
+
+import asyncio
+import logging
+from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence
+
+from tierd import __version__
+from tierd.archive.verify.last_failure import read_failure
+from tierd.archive.verify.last_success import read_last_success_ms
+from tierd.base.text import counted
+from tierd.broker.broker import Broker
+from tierd.broker.monitoring.problems import Problem, ProblemKind, list_problems, scan_problems
+from tierd.broker.monitoring.status import build_status
+from tierd.broker.partitions.data_dirs import DataDir
+from tierd.config.modes import mode_of
+from tierd.daemon.status.archiving_failures import all_failures, export_failures
+from tierd.remote.status.failures import Failure, Operation
+from tierd.remote.status.views import ClaimState
+from tierd.remote.wrappers.latency import BOUNDS_MS
+from tierd.status.outage import Outage
+from tierd.status.text import sanitize
+from tierd.tierer import messages as m
+from tierd.tierer.client import TiererClient
+from tierd.tiering.core.bucket_usage import UsageRow
+from tierd.watch.model.pin_space import PinSpace
+from tierd.web.http_server import Health, HealthState
+from tierd.web.metrics import Distribution, Sample, broker_samples, partition_samples
+from tierd.wire.api_versions import ApiKey
+
+log = logging.getLogger(__name__)
+
+_CHECK_INTERVAL_S = 5.0
+_PARTITIONS_PER_CHECK = 100
+"""With more partitions, they are scanned less often, so that the idle cost does not grow with their number."""
+_MAX_LISTED = 5
+"""How many problems of each kind /health lists. `tierd status` lists all."""
+
+
+class HealthMonitor:
+    """The source of /health, /metrics and the systemd status line, computed from broker and tierer state.
+
+    Event loop thread only. All methods are fast and read-only.
+    """
+
+    def __init__(self, broker: Broker, tierer: TiererClient | None) -> None:
+        self._broker = broker
+        self._tierer = tierer
+        self._problems: Sequence[Problem] = ()
+        """The partitions' problems at the last call of `health`."""
+        self._logged = HealthState.OK
+
+    @property
+    def outage(self) -> Outage | None:
+        return None if self._tierer is None else self._tierer.heartbeat.health.outage
+
+    async def log_changes(self) -> None:
+        """Log each change of the health's state, until cancelled."""
+        unscanned = 0
+        while True:
+            await asyncio.sleep(_CHECK_INTERVAL_S)
+            if (unscanned := unscanned - _PARTITIONS_PER_CHECK) <= 0:
+                self._problems, unscanned = await scan_problems(self._broker.partitions), self._partition_count
+            if self.health(self._problems).state is not self._logged:
+                await self.refresh()  # the last heartbeat may not have the cause yet
+                self._log_change(self.health(self._problems))
+
+    def _log_change(self, health: Health) -> None:
+        if health.state is self._logged:
+            return
+        before, self._logged = self._logged, health.state
+        first, *others = health.reasons or ("",)
+        more = f" (and {counted(len(others), 'more reason')}; see `tierd status`)" if others else ""
+        level = {HealthState.OK: logging.INFO, HealthState.DEGRADED: logging.WARNING}.get(health.state, logging.ERROR)
+        log.log(level, "health changed from %s to %s%s%s", before, health.state, first and f": {sanitize(first)}", more)
+
+    def summary(self) -> str:
+        """Return the status line for systemd."""
+        claim = "no bucket" if self._tierer is None else f"claim {self._tierer.claim.state}"
+        if not mode_of(self._broker.settings).writes_bucket:
+            claim = "archive mode (read-only)"
+        elif mode_of(self._broker.settings).reads_broker_files:
+            claim = f"watch mode for Kafka node {self._broker.settings.node_id}"
+        elif self._tierer is not None and self._tierer.heartbeat.health.pause is not None:
+            claim += ", uploads are paused (tierd resume)"
+        if self._broker.source is not None:
+            claim += ", mirror mode" if self._broker.source.error is None else ", the source cluster is unavailable"
+        if self._throttled_directories():
+            claim += ", low on disk space: producers are throttled"
+        connections = counted(self._broker.server.connections, "connection")
+        return f"{counted(self._partition_count, 'partition')}, {connections}, {claim}"
+
+    def _throttled_directories(self) -> list[DataDir]:
+        return self._broker.components.disk_throttle.throttled_dirs()
+
+    @property
+    def _partition_count(self) -> int:
+        return len(self._broker.partitions) + len(self._broker.partitions.read_only)
+
+    async def refresh(self) -> None:
+        """Update the state of the tierer and of a mirror's source that `health` reports."""
+        if self._broker.source is not None:
+            self._broker.source.refresh()
+        if self._tierer is not None:
+            await self._tierer.heartbeat.refresh()
+
+    def health(self, problems: Sequence[Problem] | None = None) -> Health:
+        """*problems* are the partitions' current problems, if the caller has listed them already."""
+        failing, degraded = self.list_conditions()
+        if self._tierer is not None:
+            degraded += [*self._tierer.heartbeat.health.failures, *map(str, export_failures(self._broker))]
+        self._problems = list_problems(self._broker.partitions) if problems is None else problems
+        degraded += _summarize([*self._problems, *self._list_source_problems()])
+        state = HealthState.FAILING if failing else HealthState.DEGRADED if degraded else HealthState.OK
+        claim = None if self._tierer is None else str(self._tierer.claim.state)
+        details = {"version": __version__, "epoch": self._broker.partitions.epoch, "claim": claim}
+        return Health(state, (*failing, *degraded), details)
+
+    def _list_source_problems(self) -> Iterable[Problem]:
+        return () if self._broker.source is None else self._broker.source.list_problems()
+
+    def list_conditions(self) -> tuple[list[str], list[str]]:
+        """Return the reasons for FAILING and for DEGRADED, except the problems and archiving failures."""
+        reserve = self._broker.settings.disk_reserve_bytes
+        directories = list(self._broker.partitions.data_dirs)
+        full = [
+            directory.path
+            for directory in directories
+            if (space := directory.space()) is not None and space[1] < reserve
+        ]
+        failing, degraded = list[str](), list[str]()
+        if (source := self._broker.source) is None:
+            failing += [f"{path} is full: Produce requests are rejected" for path in full]
+        else:  # A restart by a liveness probe would only delay the uploads that free the space.
+            degraded += filter(None, (source.error, *(f"{path} is full: fetching is paused" for path in full)))
+        degraded += [
+            f"{directory.path} is offline: {directory.reason}" for directory in directories if not directory.online
+        ]
+        degraded += [
+            f"{directory.path} is low on space: producers are throttled" for directory in self._throttled_directories()
+        ]
+        degraded += [
+            f"the certificate of listener {name} has expired"
+            for name, expires_ms in self._broker.listeners.expiries_ms.items()
+            if expires_ms < self._broker.partitions.clock.now_ms()
+        ]
+        if self._tierer is not None:
+            claim = self._tierer.claim
+            if claim.state is ClaimState.LOST:
+                failing.append(f"the bucket has another owner: {claim.detail}")
+            pending = f"uploads are suspended: {claim.detail}" if claim.state is ClaimState.PENDING else None
+            reasons = [reason for reason in (pending, self._tierer.problem) if reason is not None]
+            if (outage := self.outage) is not None:
+                reasons = [
+                    str(outage),
+                    *(text for text in reasons if text != str(outage) and not outage.explains(text)),
+                ]
+            degraded += reasons
+            degraded += [
+                space.detail for space in self._tierer.heartbeat.health.pin_space if space.is_low and space.detail
+            ]
+            degraded += self._tierer.heartbeat.health.blocking_conditions
+        settings = self._broker.settings
+        if settings.remote.url and (failure := read_failure(settings.state_dir, settings.remote.url)):
+            degraded.append(str(failure))
+        return failing, degraded
+
+    async def samples(self) -> Iterable[Sample]:
+        document, (failures, failure_problems) = await asyncio.gather(
+            build_status(self._broker.partitions, self._tierer, self._broker.source),
+            all_failures(self._broker, self._tierer),
+        )
+        rows = document["partitions"]
+        assert isinstance(rows, list)
+        per_partition = (sample for row in rows for sample in partition_samples(row))
+        return [
+            *self._process_samples(),
+            *self._problem_samples([*failure_problems, *self._list_source_problems()]),
+            *self._failure_samples(failures),
+            *await self._bucket_samples(),
+            *await self._archiving_samples(),
+            *per_partition,
+        ]
+
+    async def _bucket_samples(self) -> list[Sample]:
+        """Return the tierer's bucket request counters, or nothing while it is unresponsive."""
+        if self._tierer is None:
+            return []
+        rows = await self._tierer.query(m.GetUsage(since_start=True)) or ()
+        return [sample for row in rows for sample in _usage_samples(row)]
+
+    async def _archiving_samples(self) -> list[Sample]:
+        """Return the metrics that stay available while the tierer is down."""
+        settings = self._broker.settings
+        if self._tierer is None or settings.remote.url is None:
+            return []
+        await self.refresh()
+        verified_ms = await asyncio.to_thread(read_last_success_ms, settings.state_dir, settings.remote.url)
+        counters, bounds_s = self._tierer.counters, [bound_ms / 1000 for bound_ms in BOUNDS_MS]
+        durations = {
+            row.operation: Distribution(bounds_s, row.counts, row.total_ms / 1000) for row in counters.latencies
+        }
+        return [
+            Sample("tierd_upload_failures", counters.failed_uploads),
+            Sample("tierd_last_verify_success_timestamp_seconds", None if verified_ms is None else verified_ms / 1000),
+            *(Sample("tierd_s3_request_duration_seconds", value, (name,)) for name, value in durations.items()),
+        ]
+
+    def _process_samples(self) -> list[Sample]:
+        broker, counters = self._broker, self._broker.counters
+        return [
+            Sample("tierd_up", 1),
+            Sample("tierd_build_info", 1, (__version__,)),
+            Sample("tierd_owner_epoch", broker.partitions.epoch),
+            Sample("tierd_partitions", self._partition_count),
+            Sample("tierd_connections", broker.server.connections),
+            *broker_samples(counters, lambda key: ApiKey(key).name),
+            *(
+                Sample("tierd_tls_certificate_expiry_timestamp_seconds", expires_ms / 1000, (name,))
+                for name, expires_ms in broker.listeners.expiries_ms.items()
+            ),
+            *self._session_samples(),
+            *self._directory_samples(),
+            *self._tier_samples(),
+            *self._source_samples(),
+        ]
+
+    def _source_samples(self) -> Iterator[Sample]:
+        if (source := self._broker.source) is not None:
+            yield Sample("tierd_source_up", int(source.error is None))
+            yield Sample("tierd_source_fetched_bytes", source.progress.fetched_bytes)
+            yield Sample("tierd_source_throttle_seconds", source.progress.throttled_ms / 1000)
+
+    def _session_samples(self) -> Iterator[Sample]:
+        sessions = self._broker.components.fetch_sessions
+        yield Sample("tierd_fetch_sessions", len(sessions))
+        yield Sample("tierd_fetch_session_partitions", sessions.partitions)
+        yield Sample("tierd_fetch_session_evictions", sessions.evicted)
+
+    def _directory_samples(self) -> Iterator[Sample]:
+        for directory in self._broker.partitions.data_dirs:
+            label, space = (str(directory.path),), directory.space()
+            yield Sample("tierd_directory_offline", int(not directory.online), label)
+            yield Sample("tierd_disk_free_bytes", None if space is None else space[1], label)
+            if (throttle := self._broker.components.disk_throttle).enabled:
+                yield Sample("tierd_disk_pause_seconds", throttle.delay_for(directory) / 1000, label)
+                yield Sample("tierd_disk_pause_milliseconds", throttle.delay_for(directory), label)
+        yield Sample("tierd_moves", len(list(self._broker.moves)))
+
+    def _failure_samples(self, failures: Sequence[Failure]) -> Iterator[Sample]:
+        if self._tierer is not None:
+            counts = Counter(failure.operation for failure in failures)
+            yield from (Sample("tierd_archiving_failures", counts[name], (name.value,)) for name in Operation)
+
+    def _problem_samples(self, others: Sequence[Problem]) -> Iterator[Sample]:
+        counts = Counter(problem.kind for problem in (*list_problems(self._broker.partitions), *others))
+        for kind in ProblemKind:
+            yield Sample("tierd_problems", counts[kind], (str(kind),))
+
+    def _tier_samples(self) -> list[Sample]:
+        if self._tierer is None:
+            return []
+        return [
+            *(Sample("tierd_claim", int(self._tierer.claim.state is state), (str(state),)) for state in ClaimState),
+            Sample("tierd_tierer_up", int(self._tierer.ready and self._tierer.heartbeat.unresponsive_reason is None)),
+            Sample("tierd_tierer_silent_seconds", self._tierer.heartbeat.unresponsive_ms / 1000),
+            Sample("tierd_tierer_silent_milliseconds", self._tierer.heartbeat.unresponsive_ms),
+            Sample("tierd_bucket_silent_seconds", self._tierer.heartbeat.health.bucket_unresponsive_ms / 1000),
+            Sample("tierd_bucket_silent_milliseconds", self._tierer.heartbeat.health.bucket_unresponsive_ms),
+            Sample("tierd_tierer_starts", 1 + self._tierer.restarts),
+            Sample("tierd_copies_paused", int(self._tierer.heartbeat.health.pause is not None)),
+            Sample("tierd_pinned_bytes", self._tierer.heartbeat.health.pinned_bytes),
+            *(sample for space in self._tierer.heartbeat.health.pin_space for sample in _pin_space_samples(space)),
+        ]
+
+
+def _pin_space_samples(space: PinSpace) -> Iterator[Sample]:
+    label, time_left_ms = (space.directory,), space.time_left_ms
+    yield Sample("tierd_pin_space_low", int(space.is_low), label)
+    yield Sample("tierd_pin_time_left_seconds", None if time_left_ms is None else time_left_ms / 1000, label)
+
+
+def _usage_samples(row: UsageRow) -> Iterator[Sample]:
+    labels = (row.topic, row.operation)
+    yield Sample("tierd_bucket_requests", row.requests, labels)
+    if row.sent_bytes:
+        yield Sample("tierd_bucket_sent_bytes", row.sent_bytes, labels)
+    if row.received_bytes:
+        yield Sample("tierd_bucket_received_bytes", row.received_bytes, labels)
+
+
+def _summarize(all_problems: Sequence[Problem]) -> Iterator[str]:
+    """List the first few problems of each kind and count the rest, because one failed disk can cause thousands."""
+    by_kind: dict[ProblemKind, list[Problem]] = {}
+    for problem in all_problems:
+        by_kind.setdefault(problem.kind, []).append(problem)
+    for kind, of_kind in by_kind.items():
+        yield from map(str, of_kind[:_MAX_LISTED])
+        if len(of_kind) > _MAX_LISTED:
+            yield f"{counted(len(of_kind) - _MAX_LISTED, 'more problem')} of kind '{kind}'"

@@ -97,7 +97,7 @@ def test_checkpoint_round_trips_through_a_file(tmp_path: Path) -> None:
         file = tmp_path / "verify.json"
         assert load_checkpoint(file) is None
         save_checkpoint(PosixDisk(), file, verify.checkpoint)
-        assert load_checkpoint(file) == verify.checkpoint
+        assert load_checkpoint(file) == replace(verify.checkpoint, has_kinds=True)
         file.write_bytes(b"{")
         with pytest.raises(CorruptFile):
             load_checkpoint(file)

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from kit.harnesses.own_tierer import SETTINGS, TiererHarness, no_report, run_identity, run_with_tierer
-from tierd.archive.catalog.lost_segments import LostSegments
+from tierd.archive.catalog.lost_segments import Fault, FaultKind, LostSegments
 from tierd.archive.catalog.remote_segment import RemoteSegment
 from tierd.archive.catalog.segment_lifecycle import CopyState
 from tierd.base.errors import RemoteUnavailable
@@ -74,7 +74,7 @@ def test_loss_ends_when_its_segment_leaves_the_catalog(tmp_path: Path) -> None:
     async def work(harness: TiererHarness) -> None:
         view, _ = await _copied(harness)
         row, losses = harness.catalog.segments(view.id)[2], harness.tierer.context.losses
-        losses.record_listing(view.id, "t-0", [row], {row.remote.segment_id: "missing"})
+        losses.record_listing(view.id, "t-0", [row], {row.remote.segment_id: Fault(FaultKind.DAMAGED, "missing")})
         harness.catalog.mark_delete_started(row)
         harness.catalog.mark_delete_finished(row)
         await harness.tierer.retention.apply(view.id)

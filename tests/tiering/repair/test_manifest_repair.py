@@ -1,12 +1,15 @@
 """A missing manifest is rewritten from the catalog if the segment cannot be uploaded again."""
 
 import asyncio
+import json
 from dataclasses import replace
 from pathlib import Path
 
+import pytest
+
 from kit.fakes.clock import FakeClock
 from kit.harnesses.own_tierer import KEYS, TiererHarness, no_report, run_identity, run_with_tierer
-from tierd.archive.catalog.lost_segments import describe_missing
+from tierd.archive.catalog.lost_segments import Fault, FaultKind, LostSegments
 from tierd.archive.catalog.schema import CatalogSegment
 from tierd.remote.memory_store import MemoryStore
 from tierd.remote.metadata.claims import CLAIM, OwnerClaim
@@ -15,6 +18,8 @@ from tierd.remote.status.views import ClaimState
 from tierd.storage.view import PartitionView
 from tierd.tiering.model.command_results import Outcome
 from tierd.tiering.repair.checker import lacks_only_manifest
+
+MISSING_MANIFEST = Fault(FaultKind.MISSING_MANIFEST, "any text")
 
 
 async def _lose_manifest(harness: TiererHarness) -> tuple[PartitionView, CatalogSegment, bytes]:
@@ -80,14 +85,36 @@ def test_rewrite_requires_a_plain_segment_without_a_local_copy(tmp_path: Path) -
         await harness.open(run_identity())
         await harness.copy()
         row = harness.catalog.segments(view.id)[1]
-        why, evicted = describe_missing(row.remote.manifest_key), replace(view, closed=())
+        why, evicted = MISSING_MANIFEST, replace(view, closed=())
         assert lacks_only_manifest(row, why, evicted)
         assert not lacks_only_manifest(row, why, view)
-        assert not lacks_only_manifest(row, describe_missing(row.remote.log_key), evicted)
-        assert lacks_only_manifest(row, f"{row.remote.manifest_key} is not there any more", evicted), "stored by 0.1.0"
+        assert not lacks_only_manifest(row, Fault(FaultKind.DAMAGED, "the log is missing"), evicted)
         assert not lacks_only_manifest(replace(row, released_ms=1), why, evicted)
         for changed in (replace(row.remote, stored_bytes=5), replace(row.remote, key_id="k")):
             assert not lacks_only_manifest(replace(row, remote=changed), why, evicted)
+
+    run_with_tierer(tmp_path, work)
+
+
+@pytest.mark.parametrize(
+    ("text", "kind"),
+    [
+        ("{0.manifest_key} is not there any more", FaultKind.MISSING_MANIFEST),
+        ("{0.manifest_key} is missing from the bucket", FaultKind.MISSING_MANIFEST),
+        ("{0.log_key} is missing from the bucket", FaultKind.DAMAGED),
+    ],
+)
+def test_fault_that_an_earlier_release_stored_as_text_gets_its_kind(tmp_path: Path, text, kind) -> None:
+    async def work(harness: TiererHarness) -> None:
+        view = harness.adopt("txn-0")
+        await harness.open(run_identity())
+        await harness.copy()
+        row = harness.catalog.segments(view.id)[1]
+        harness.catalog.put("lost", json.dumps({str(row.remote.segment_id): text.format(row.remote)}))
+        losses = LostSegments(harness.catalog)
+        assert [loss.fault.kind for loss in losses.of(view.id)] == [kind]
+        losses.record_listing(view.id, "txn-0", [row], {row.remote.segment_id: MISSING_MANIFEST})
+        assert [loss.fault for loss in LostSegments(harness.catalog).of(view.id)] == [MISSING_MANIFEST]
 
     run_with_tierer(tmp_path, work)
 
@@ -99,7 +126,7 @@ def test_fenced_owner_does_not_rewrite(tmp_path: Path) -> None:
         later = OwnerClaim(epoch=99, incarnation=other.incarnation, holder=other.holder, host="b", claimed_ms=1)
         harness.store.keep(KEYS.owner(99), CLAIM.encode(later), None)
         harness.tierer.context.ownership.check.passed_ms = None
-        assert not await harness.tierer.integrity.repair_manifest(view, row, describe_missing(row.remote.manifest_key))
+        assert not await harness.tierer.integrity.repair_manifest(view, row, MISSING_MANIFEST)
         assert harness.tierer.context.claim.state is ClaimState.LOST
         assert row.remote.manifest_key not in harness.objects()
 

@@ -9,6 +9,7 @@ from pathlib import Path
 from kit.builders.remote_log import bare_segment
 from kit.fakes.clock import FakeClock
 from kit.harnesses.own_tierer import TiererHarness, no_report, run_identity
+from tierd.archive.catalog.lost_segments import Fault, FaultKind
 from tierd.archive.catalog.overlap_resolution import OverlapCriteria, select_segments
 from tierd.archive.catalog.remote_segment import RemoteSegment
 from tierd.archive.catalog.schema import CatalogSegment
@@ -126,7 +127,7 @@ def test_repair_interrupted_before_removing_the_lost_copy_is_kept(tmp_path: Path
         lost = replace(whole, remote=replace(whole.remote, segment_id=Uuid(bytes(16)), stem="p/lost"))
         first.catalog.mark_copy_finished(lost)
         first.tierer.context.losses.record_listing(
-            view.id, "t-0", [lost], {lost.remote.segment_id: "p/lost.log is not there"}
+            view.id, "t-0", [lost], {lost.remote.segment_id: Fault(FaultKind.DAMAGED, "p/lost.log is not there")}
         )
         await first.close()
         again = TiererHarness(tmp_path, store, clock)

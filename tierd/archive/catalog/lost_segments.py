@@ -8,6 +8,7 @@ import json
 import logging
 from collections.abc import Container, Iterable, Mapping
 from dataclasses import dataclass
+from enum import StrEnum
 
 from tierd.archive.catalog.catalog import Catalog
 from tierd.archive.catalog.schema import CatalogSegment
@@ -19,7 +20,28 @@ from tierd.remote.store import ObjectInfo
 
 log = logging.getLogger(__name__)
 
-_KEY, _DAMAGED = "lost", "damaged"
+_KEY = "lost"
+_DAMAGED = "damaged"
+_KINDS = "lost kinds"
+
+
+class FaultKind(StrEnum):
+    """What a repair has to replace. The values are stored in the catalog."""
+
+    MISSING_MANIFEST = "missing manifest"
+    """The data objects are intact, so the manifest alone may be written again."""
+    DAMAGED = "damaged"
+
+
+@dataclass(frozen=True, slots=True)
+class Fault:
+    """Why a segment cannot be read from the bucket."""
+
+    kind: FaultKind
+    why: str
+
+    def __str__(self) -> str:
+        return self.why
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,7 +50,7 @@ class LostSegment:
     base: int
     next_base: int
     size_bytes: int
-    why: str
+    fault: Fault
 
 
 class LostSegments:
@@ -36,14 +58,18 @@ class LostSegments:
         self._catalog = catalog
         self._lost: dict[PartitionId, dict[Uuid, LostSegment]] = {}
         self._log_throttle = FailureLogThrottle()
-        self._corrupt: dict[Uuid, str] = {
-            Uuid.parse(segment_id): why for segment_id, why in json.loads(catalog.get(_DAMAGED) or "{}").items()
+        self._corrupt: dict[Uuid, Fault] = {
+            Uuid.parse(segment_id): Fault(FaultKind.DAMAGED, why)
+            for segment_id, why in json.loads(catalog.get(_DAMAGED) or "{}").items()
         }
         """Segments whose content failed a check. A listing with correct sizes does not clear them."""
         stored = json.loads(catalog.get(_KEY) or "{}")
+        kinds = json.loads(catalog.get(_KINDS) or "{}")
         for row in catalog.in_state(CopyState.COPY_FINISHED) if stored else ():
-            if (why := stored.get(str(row.remote.segment_id))) is not None:
-                self._add(row, why)
+            segment_id = str(row.remote.segment_id)
+            if (why := stored.get(segment_id)) is not None:
+                kind = FaultKind(kinds[segment_id]) if segment_id in kinds else _infer_old_kind(row, why)
+                self._add(row, Fault(kind, why))
 
     def of(self, part: PartitionId) -> list[LostSegment]:
         """Return the partition's lost segments in offset order."""
@@ -56,7 +82,7 @@ class LostSegments:
         return tuple((loss.base, loss.next_base) for loss in self.of(part))
 
     def record_listing(
-        self, part: PartitionId, name: str, checked: Iterable[CatalogSegment], faults: Mapping[Uuid, str]
+        self, part: PartitionId, name: str, checked: Iterable[CatalogSegment], faults: Mapping[Uuid, Fault]
     ) -> bool:
         """Record the *faults* that a listing found among the *checked* segments. Return whether anything changed.
 
@@ -64,14 +90,14 @@ class LostSegments:
         """
         before = self.of(part)
         for row in checked:
-            why = faults.get(row.remote.segment_id) or self._corrupt.get(row.remote.segment_id)
-            if why is None:
+            fault = faults.get(row.remote.segment_id) or self._corrupt.get(row.remote.segment_id)
+            if fault is None:
                 self._drop(part, row.remote.segment_id)
                 continue
-            self._add(row, why)
+            self._add(row, fault)
             if (times := self._log_throttle.failed(row.remote.segment_id)) is not None:
                 fields = {"partition": name, "base": row.remote.base, "next_base": row.remote.next_base, "times": times}
-                log.error("a remote segment is missing or corrupt: %s", why, extra=fields)
+                log.error("a remote segment is missing or corrupt: %s", fault, extra=fields)
         return self._save_if_changed(part, before)
 
     def record_content_check(self, part: PartitionId, name: str, row: CatalogSegment, why: str | None) -> bool:
@@ -79,7 +105,7 @@ class LostSegments:
         if why is None:
             self._corrupt.pop(row.remote.segment_id, None)
         else:
-            self._corrupt[row.remote.segment_id] = why
+            self._corrupt[row.remote.segment_id] = Fault(FaultKind.DAMAGED, why)
         return self.record_listing(part, name, [row], {})
 
     def is_corrupt(self, segment_id: Uuid) -> bool:
@@ -99,9 +125,9 @@ class LostSegments:
             self._drop(part, loss.segment_id)
         return self._save_if_changed(part, before)
 
-    def _add(self, row: CatalogSegment, why: str) -> None:
+    def _add(self, row: CatalogSegment, fault: Fault) -> None:
         remote = row.remote
-        loss = LostSegment(remote.segment_id, remote.base, remote.next_base, remote.size_bytes, why)
+        loss = LostSegment(remote.segment_id, remote.base, remote.next_base, remote.size_bytes, fault)
         self._lost.setdefault(remote.part, {})[remote.segment_id] = loss
 
     def _drop(self, part: PartitionId, segment_id: Uuid) -> None:
@@ -112,9 +138,10 @@ class LostSegments:
     def _save_if_changed(self, part: PartitionId, before: list[LostSegment]) -> bool:
         if before == self.of(part):
             return False
-        losses = (loss for by_id in self._lost.values() for loss in by_id.values())
-        self._catalog.put(_DAMAGED, json.dumps({str(segment_id): why for segment_id, why in self._corrupt.items()}))
-        self._catalog.put(_KEY, json.dumps({str(loss.segment_id): loss.why for loss in losses}))
+        faults = {str(loss.segment_id): loss.fault for by_id in self._lost.values() for loss in by_id.values()}
+        self._catalog.put(_DAMAGED, json.dumps({str(key): fault.why for key, fault in self._corrupt.items()}))
+        self._catalog.put(_KINDS, json.dumps({key: fault.kind for key, fault in faults.items()}))
+        self._catalog.put(_KEY, json.dumps({key: fault.why for key, fault in faults.items()}))
         return True
 
 
@@ -123,22 +150,20 @@ def read_lost_ids(catalog: Catalog) -> set[Uuid]:
     return set(map(Uuid.parse, json.loads(catalog.get(_KEY) or "{}")))
 
 
-def find_faults(rows: Iterable[CatalogSegment], listed: Iterable[ObjectInfo]) -> dict[Uuid, str]:
+def _infer_old_kind(row: CatalogSegment, why: str) -> FaultKind:
+    """Convert a fault that release 0.2.0 or earlier stored as text only."""
+    key = row.remote.manifest_key
+    lacks_manifest = why in (f"{key} is missing from the bucket", f"{key} is not there any more")
+    return FaultKind.MISSING_MANIFEST if lacks_manifest else FaultKind.DAMAGED
+
+
+def find_faults(rows: Iterable[CatalogSegment], listed: Iterable[ObjectInfo]) -> dict[Uuid, Fault]:
     sizes = {info.key: info.size for info in listed}
-    found = {row.remote.segment_id: describe_fault(row, sizes) for row in rows if row.remote.size_bytes}
-    return {segment_id: why for segment_id, why in found.items() if why is not None}
+    found = {row.remote.segment_id: find_fault(row, sizes) for row in rows if row.remote.size_bytes}
+    return {segment_id: fault for segment_id, fault in found.items() if fault is not None}
 
 
-def describe_missing(key: str) -> str:
-    return f"{key} is missing from the bucket"
-
-
-def means_missing(why: str, key: str) -> bool:
-    """Return whether the fault *why* is that *key* is missing. Catalogs of version 0.1.0 store the second text."""
-    return why in (describe_missing(key), f"{key} is not there any more")
-
-
-def describe_fault(row: CatalogSegment, sizes: Mapping[str, int]) -> str | None:
+def find_fault(row: CatalogSegment, sizes: Mapping[str, int]) -> Fault | None:
     """Compare the segment's objects with the listed *sizes*. Return None if they match."""
     wanted = {
         ObjectKind.LOG: row.remote.log_bytes,
@@ -148,7 +173,8 @@ def describe_fault(row: CatalogSegment, sizes: Mapping[str, int]) -> str | None:
     for kind, size in wanted.items():
         key = row.remote.stem + kind
         if key not in sizes:
-            return describe_missing(key)
+            fault_kind = FaultKind.MISSING_MANIFEST if kind is ObjectKind.MANIFEST else FaultKind.DAMAGED
+            return Fault(fault_kind, f"{key} is missing from the bucket")
         if sizes[key] != size and (size or kind is not ObjectKind.MANIFEST):
-            return f"{key} has {sizes[key]} bytes, but {size} were uploaded"
+            return Fault(FaultKind.DAMAGED, f"{key} has {sizes[key]} bytes, but {size} were uploaded")
     return None

@@ -5,7 +5,7 @@ from dataclasses import dataclass, replace
 from itertools import pairwise
 
 from tierd.archive.catalog.catalog import Catalog
-from tierd.archive.catalog.lost_segments import find_faults
+from tierd.archive.catalog.lost_segments import Fault, find_faults
 from tierd.archive.catalog.overlap_resolution import (
     OverlapCriteria,
     RunStart,
@@ -32,7 +32,7 @@ class FaultySegment:
     """An authoritative segment with a missing or corrupt object. No other segment has its offsets."""
 
     row: CatalogSegment
-    why: str
+    fault: Fault
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,7 +63,7 @@ class PartitionLoader:
         head: Head | None,
         runs: Sequence[RunStart] = (),
         *,
-        faults: Mapping[Uuid, str] | None = None,
+        faults: Mapping[Uuid, Fault] | None = None,
         is_head_corrupt: bool = False,
     ) -> LoadedPartition:
         """Add the partition's new segments to the catalog and resolve overlaps.

@@ -8,7 +8,7 @@ from functools import partial
 
 from tierd.archive.catalog.catalog import Catalog
 from tierd.archive.catalog.epoch_history import epochs_from_manifests, last_epoch, missing_ranges, newest_segment
-from tierd.archive.catalog.lost_segments import describe_fault
+from tierd.archive.catalog.lost_segments import find_fault
 from tierd.archive.catalog.overlap_resolution import (
     OverlapCriteria,
     RunStart,
@@ -159,7 +159,7 @@ class PartitionScanner:
             row = known.get(segment_id)
             # If the head no longer lists a segment, read its manifest to learn which claim epoch uploaded it.
             left_out = head is not None and row is not None and row.owner_epoch is None and segment_id not in named
-            if row is None or left_out or describe_fault(row, sizes) is not None or self._is_rewritten(row, found):
+            if row is None or left_out or find_fault(row, sizes) is not None or self._is_rewritten(row, found):
                 if segment_id in named:
                     row = load(found)
                 else:

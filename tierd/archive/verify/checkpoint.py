@@ -3,7 +3,7 @@
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from tierd.archive.verify.findings import Finding, RangeVerdict, Verdict, worst_verdict
+from tierd.archive.verify.findings import Finding, FindingKind, RangeVerdict, Verdict, worst_verdict
 from tierd.base.disk import Disk, write_atomically
 from tierd.remote.metadata.json_document import DocumentCodec, Id
 from tierd.remote.object_limits import MAX_PROGRESS_BYTES
@@ -56,21 +56,47 @@ class VerifyCheckpoint:
     reports: tuple[PartitionReport, ...] = ()
     cursor: Cursor | None = None
     """Where the next run resumes. None if the pass is complete or has not started."""
+    has_kinds: bool = False
+    """False in a file of release 0.2.0 or earlier, whose findings have only their text."""
 
 
 CHECKPOINT = DocumentCodec(VerifyCheckpoint, MAX_PROGRESS_BYTES)
+_OLD_TEXTS = {
+    "not checked: ": FindingKind.NOT_CHECKED,
+    "their loss was recorded when": FindingKind.RECORDED_LOSS,
+    "no transaction index lists it": FindingKind.UNINDEXED_TRANSACTION,
+}
 
 
 def load_checkpoint(path: Path) -> VerifyCheckpoint | None:
     """Return None if there is no checkpoint. Raises CorruptFile."""
     try:
-        return CHECKPOINT.load(path)
+        checkpoint = CHECKPOINT.load(path)
     except FileNotFoundError:
         return None
+    return checkpoint if checkpoint.has_kinds else _add_kinds(checkpoint)
+
+
+def _add_kinds(old: VerifyCheckpoint) -> VerifyCheckpoint:
+    def convert(report: PartitionReport) -> PartitionReport:
+        ranges = (
+            replace(item, kinds=tuple(dict.fromkeys(map(_infer_old_kind, item.reasons)))) for item in report.ranges
+        )
+        return replace(report, ranges=tuple(ranges))
+
+    cursor = old.cursor
+    if cursor is not None:
+        findings = (replace(finding, kind=_infer_old_kind(finding.reason)) for finding in cursor.findings)
+        cursor = replace(cursor, findings=tuple(findings))
+    return replace(old, reports=tuple(map(convert, old.reports)), cursor=cursor)
+
+
+def _infer_old_kind(reason: str) -> FindingKind:
+    return next((kind for text, kind in _OLD_TEXTS.items() if text in reason), FindingKind.OTHER)
 
 
 def save_checkpoint(disk: Disk, path: Path, checkpoint: VerifyCheckpoint) -> None:
-    write_atomically(disk, path, CHECKPOINT.encode_within_limits(checkpoint, str(path)))
+    write_atomically(disk, path, CHECKPOINT.encode_within_limits(replace(checkpoint, has_kinds=True), str(path)))
 
 
 def starting_checkpoint(

@@ -2,7 +2,7 @@
 
 from collections import deque
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from itertools import pairwise
 
@@ -24,8 +24,17 @@ class Verdict(StrEnum):
 
 _ORDER = tuple(Verdict)
 
-NOT_CHECKED = "not checked"
-"""Begins the reason of a finding for a segment that cannot be read now: its key is missing, or it is in Glacier."""
+
+class FindingKind(StrEnum):
+    """The findings that a caller acts on. The values are stored in checkpoints and appear in JSON."""
+
+    NOT_CHECKED = "not checked"
+    """The segment cannot be read now: its key is missing, or it is in an archive storage class."""
+    RECORDED_LOSS = "recorded loss"
+    """The loss was recorded when the partition was archived, so no repair is possible."""
+    UNINDEXED_TRANSACTION = "unindexed transaction"
+    """No transaction index lists a transaction that was or may have been aborted. `--heal` adds the entry."""
+    OTHER = "other"
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,6 +45,7 @@ class Finding:
     reason: str
     segment_id: Id | None = None
     """The segment whose check made the finding. None for a finding from the partition's metadata."""
+    kind: FindingKind = FindingKind.OTHER
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,6 +54,7 @@ class RangeVerdict:
     start: int
     stop: int
     reasons: tuple[str, ...] = ()
+    kinds: tuple[FindingKind, ...] = field(default=(), compare=False)
 
 
 def worst_verdict(verdicts: Iterable[Verdict]) -> Verdict:
@@ -78,14 +89,18 @@ def _range_verdict(start: int, stop: int, findings: Sequence[Finding], gaps: Seq
     verdict = worst_verdict(finding.verdict for finding in findings)
     accepted = next((gap for gap in gaps if gap.start <= start < gap.stop), None)
     if accepted is not None and verdict is Verdict.FAILURE:
-        return RangeVerdict(Verdict.WARNING, start, stop, (f"accepted as lost: {accepted.reason}",))
-    return RangeVerdict(verdict, start, stop, tuple(dict.fromkeys(finding.reason for finding in findings)))
+        return RangeVerdict(
+            Verdict.WARNING, start, stop, (f"accepted as lost: {accepted.reason}",), (FindingKind.OTHER,)
+        )
+    reasons = tuple(dict.fromkeys(finding.reason for finding in findings))
+    kinds = tuple(dict.fromkeys(finding.kind for finding in findings))
+    return RangeVerdict(verdict, start, stop, reasons, kinds)
 
 
 def _add(result: list[RangeVerdict], new: RangeVerdict) -> None:
     last = result[-1] if result else None
     if last is not None and (last.stop, last.verdict, last.reasons) == (new.start, new.verdict, new.reasons):
-        result[-1] = RangeVerdict(new.verdict, last.start, new.stop, new.reasons)
+        result[-1] = replace(new, start=last.start)
     else:
         result.append(new)
 

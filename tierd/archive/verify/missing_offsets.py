@@ -6,9 +6,9 @@ legitimately, so a missing offset is a FAILURE only with proof of a loss, and a 
 
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
-from tierd.archive.verify.findings import Finding, Verdict
+from tierd.archive.verify.findings import Finding, FindingKind, Verdict
 from tierd.base.ids import Uuid
 from tierd.base.offset_ranges import Span, merge_spans, uncovered
 from tierd.base.text import counted
@@ -108,7 +108,7 @@ def check_coverage(coverage: Coverage, evidence: LossEvidence, segment_id: Uuid)
     recorded = merge_spans([*recorded, *without_data])
     in_index = [hole for hole in holes if bisect_right(indexed, hole[1] - 1) > bisect_right(indexed, hole[0] - 1)]
     holes = sorted(set(holes) - set(in_index))
-    findings = list(_findings(Verdict.FAILURE, recorded, RECORDED_LOSS, segment_id))
+    findings = _report_recorded_loss(recorded, segment_id)
     findings += _findings(Verdict.FAILURE, in_index, _INDEXED, segment_id)
     compacted_below = ALL_OFFSETS if coverage.has_compacted_batch else evidence.compacted_below
     if compacted_below is None:
@@ -129,7 +129,7 @@ def check_record_count(
     start = max(base, evidence.log_start)
     if records is not None and records >= stop - base:
         return []
-    findings = list(_findings(Verdict.FAILURE, _clip(evidence.lost, start, stop), RECORDED_LOSS, segment_id))
+    findings = _report_recorded_loss(_clip(evidence.lost, start, stop), segment_id)
     if records is None or records >= _count_offsets(evidence, base, stop):
         return findings
     missing = stop - base - records
@@ -167,6 +167,11 @@ def _compacted(start: int, stop: int, segment_id: Uuid) -> Finding:
 
 def _clip(spans: Iterable[Span], start: int, stop: int) -> list[Span]:
     return [(max(begin, start), min(end, stop)) for begin, end in spans if max(begin, start) < min(end, stop)]
+
+
+def _report_recorded_loss(spans: list[Span], segment_id: Uuid) -> list[Finding]:
+    findings = _findings(Verdict.FAILURE, spans, RECORDED_LOSS, segment_id)
+    return [replace(finding, kind=FindingKind.RECORDED_LOSS) for finding in findings]
 
 
 def _findings(verdict: Verdict, spans: Sequence[Span], reason: str, segment_id: Uuid) -> Iterator[Finding]:

@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 from itertools import pairwise
 
 from tierd.archive.catalog.epoch_history import last_epoch
-from tierd.archive.catalog.lost_segments import describe_fault
+from tierd.archive.catalog.lost_segments import find_fault
 from tierd.archive.catalog.overlap_resolution import (
     OverlapCriteria,
     RunStart,
@@ -64,7 +64,7 @@ class SegmentToVerify:
     def is_faulty(self) -> bool:
         """Whether an object is missing or has the wrong size."""
         sizes = {info.key: info.size for info in self.objects.values()}
-        return not self.empty and describe_fault(self.row, sizes) is not None
+        return not self.empty and find_fault(self.row, sizes) is not None
 
     def missing_object_reason(self) -> str | None:
         absent = [kind for kind in ObjectKind if kind not in self.objects]

@@ -7,7 +7,7 @@ from tierd.archive.segments.log_stream import RANGE_BYTES, open_whole_log
 from tierd.archive.segments.segment_cache import CachedSegment, read_manifest
 from tierd.archive.segments.segment_objects import IndexKind, SegmentObjects, index_range, is_read_twice
 from tierd.archive.verify.content_check import ExpectedSegment, check_content
-from tierd.archive.verify.findings import NOT_CHECKED, Finding, Verdict
+from tierd.archive.verify.findings import Finding, FindingKind, Verdict
 from tierd.archive.verify.missing_offsets import Coverage, LossEvidence, check_coverage, check_record_count
 from tierd.archive.verify.partition_check import SegmentToVerify
 from tierd.archive.verify.request_budget import Cost
@@ -51,7 +51,7 @@ def check_segment(
     try:
         manifest, extras = segment.manifest or read_manifest(bucket, segment.stem)
     except ObjectArchived as error:
-        return [_warning(segment, f"{NOT_CHECKED}: {error}"), *check_count(segment, evidence)]
+        return [_not_checked(segment, error), *check_count(segment, evidence)]
     except (NotFound, CorruptFile) as error:
         return [_failure(segment, str(error))]
     findings = compare_with_manifest(segment, manifest)
@@ -162,7 +162,7 @@ def _check_bytes(
                 fail(str(error))
             findings += check_content(expected_segment(segment.stem, manifest), stream.pieces(), files, coverage)
     except (KeyMissing, ObjectArchived) as error:
-        return [_warning(segment, f"{NOT_CHECKED}: {error}")], None
+        return [_not_checked(segment, error)], None
     except (NotFound, RequestRefused, CorruptFile) as error:
         if isinstance(error, RequestRefused) and error.is_server_wide:
             raise
@@ -186,6 +186,10 @@ def expected_segment(stem: str, manifest: Manifest) -> ExpectedSegment:
 
 def _failure(segment: SegmentToVerify, reason: str) -> Finding:
     return Finding(Verdict.FAILURE, segment.base, segment.next_base, reason, segment.name.segment_id)
+
+
+def _not_checked(segment: SegmentToVerify, error: Exception) -> Finding:
+    return replace(_warning(segment, f"not checked: {error}"), kind=FindingKind.NOT_CHECKED)
 
 
 def _warning(segment: SegmentToVerify, reason: str) -> Finding:

@@ -20,7 +20,7 @@ from tierd.archive.segments.transaction_history import (
     list_open,
     outcome_of,
 )
-from tierd.archive.verify.findings import Finding, Verdict
+from tierd.archive.verify.findings import Finding, FindingKind, Verdict
 from tierd.archive.verify.missing_offsets import LossEvidence
 from tierd.archive.verify.partition_check import PartitionCheck
 from tierd.archive.verify.request_budget import Cost
@@ -30,7 +30,7 @@ from tierd.remote.errors import KeyMissing, NotFound, RequestRefused
 from tierd.remote.store_factory import Bucket
 from tierd.storage.format.snapshot_file import HEAD_BYTES
 
-UNINDEXED = "no transaction index lists it, so readers take its records as committed; run `tierd verify --deep --heal`"
+_UNINDEXED = "no transaction index lists it, so readers take its records as committed; run `tierd verify --deep --heal`"
 UNKNOWN = "Kafka's cleaner may have removed its marker before that was archived"
 _IN_GAP = "its marker may be in the missing offsets that follow"
 
@@ -112,7 +112,9 @@ class TransactionCheck:
                 )
                 verdict = Verdict.WARNING if is_accepted else Verdict.FAILURE
                 reason = f"a transaction of producer {producer_id} {_describe(decision)}"
-                findings.append(Finding(verdict, start, last + 1, reason, segment.segment_id))
+                is_unindexed = decision is not None and not decision.is_indexed
+                kind = FindingKind.UNINDEXED_TRANSACTION if is_unindexed else FindingKind.OTHER
+                findings.append(Finding(verdict, start, last + 1, reason, segment.segment_id, kind))
         return findings
 
 
@@ -121,4 +123,4 @@ def _describe(decision: Decision | None) -> str:
         return f"has an unknown outcome: {_IN_GAP}"
     if decision.is_indexed:
         return f"has an unknown outcome: {UNKNOWN}; `tierd gaps accept --offsets` accepts the loss"
-    return f"{'was aborted' if decision.outcome is Outcome.ABORTED else 'may have been aborted'}, but {UNINDEXED}"
+    return f"{'was aborted' if decision.outcome is Outcome.ABORTED else 'may have been aborted'}, but {_UNINDEXED}"

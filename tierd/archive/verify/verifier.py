@@ -12,7 +12,7 @@ from tierd.archive.listing.folders import PartitionKey
 from tierd.archive.listing.request_plan import MAX_LISTED_SEGMENTS
 from tierd.archive.segments.stoppable_group import stoppable_group
 from tierd.archive.verify.checkpoint import Cursor, PartitionReport, VerifyCheckpoint
-from tierd.archive.verify.findings import NOT_CHECKED, Finding, Verdict, is_in_sample, range_verdicts, worst_verdict
+from tierd.archive.verify.findings import Finding, FindingKind, Verdict, is_in_sample, range_verdicts, worst_verdict
 from tierd.archive.verify.listing import BucketListing, list_bucket, read_partition
 from tierd.archive.verify.local_state import LocalState
 from tierd.archive.verify.missing_offsets import LossEvidence
@@ -349,7 +349,7 @@ class Verifier:
         if isinstance(step.result, Future):
             findings = step.result.result()
             self._running, self._reserved = self._running - 1, self._reserved.plus(step.cost.times(-1))
-            progress.looked_into += not any(finding.reason.startswith(NOT_CHECKED) for finding in findings)
+            progress.looked_into += not any(finding.kind is FindingKind.NOT_CHECKED for finding in findings)
         else:
             findings = step.result
         progress.findings += findings

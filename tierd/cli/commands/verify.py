@@ -18,12 +18,10 @@ from tierd.archive.verify.checkpoint import (
     save_checkpoint,
     starting_checkpoint,
 )
-from tierd.archive.verify.findings import RangeVerdict, Verdict
+from tierd.archive.verify.findings import FindingKind, RangeVerdict, Verdict
 from tierd.archive.verify.last_failure import record_verification
 from tierd.archive.verify.local_state import LocalState, read_local_state
-from tierd.archive.verify.missing_offsets import RECORDED_LOSS
 from tierd.archive.verify.request_budget import Budget
-from tierd.archive.verify.transaction_check import UNINDEXED
 from tierd.archive.verify.verifier import Verifier, VerifyProgress, VerifyReport
 from tierd.base.clock import SystemClock
 from tierd.base.errors import TierdError, UsageError
@@ -153,7 +151,7 @@ def _suggest_heal(report: VerifyReport, *, is_possible: bool) -> None:
     failed = [partition for partition in report.checkpoint.reports if partition.verdict is Verdict.FAILURE]
     ranges = [item for partition in failed for item in partition.ranges if item.verdict is Verdict.FAILURE]
     if is_possible and failed:
-        is_recorded = ranges and all(RECORDED_LOSS in item.reasons for item in ranges)
+        is_recorded = ranges and all(FindingKind.RECORDED_LOSS in item.kinds for item in ranges)
         click.echo(_ACCEPT_HINT if is_recorded else _HEAL_HINT, err=True)
 
 
@@ -163,7 +161,7 @@ def _repair_transactions(report: VerifyReport, settings: Settings) -> None:
     options = TiererOptions(remote=settings.remote, state_dir=settings.state_dir)
     for partition in report.checkpoint.reports:
         spans = [
-            (item.start, item.stop) for item in partition.ranges if any(UNINDEXED in text for text in item.reasons)
+            (item.start, item.stop) for item in partition.ranges if FindingKind.UNINDEXED_TRANSACTION in item.kinds
         ]
         if not spans:
             continue

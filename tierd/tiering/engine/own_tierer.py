@@ -196,7 +196,7 @@ class OwnTierer(BaseTierer):
     async def _repair_manifests(self, reconciliation: Reconciliation) -> None:
         for segment in reconciliation.faulty:
             view = self.context.views.get(segment.row.remote.part)
-            if view is not None and await self.integrity.repair_manifest(view, segment.row, segment.why):
+            if view is not None and await self.integrity.repair_manifest(view, segment.row, segment.fault):
                 self.context.losses.clear(view.id, [segment.row])
 
     def _record_losses(self, reconciliation: Reconciliation) -> None:
@@ -207,7 +207,9 @@ class OwnTierer(BaseTierer):
         for segment in reconciliation.faulty:
             part, segment_id = segment.row.remote.part, segment.row.remote.segment_id
             if part in self.context.views:
-                losses.record_listing(part, self.context.views.name_of(part), [segment.row], {segment_id: segment.why})
+                losses.record_listing(
+                    part, self.context.views.name_of(part), [segment.row], {segment_id: segment.fault}
+                )
 
     def _apply_topic_tombstones(self) -> None:
         """Delete the broker's topics that have a tombstone in the bucket. They exist if the registry is out of date."""

@@ -8,7 +8,7 @@ import logging
 from collections.abc import Callable
 from dataclasses import replace
 
-from tierd.archive.catalog.lost_segments import find_faults, means_missing
+from tierd.archive.catalog.lost_segments import Fault, FaultKind, find_faults
 from tierd.archive.catalog.schema import CatalogSegment
 from tierd.archive.catalog.segment_lifecycle import CopyState
 from tierd.base.errors import TierdError
@@ -101,13 +101,13 @@ class IntegrityChecker:
         if is_changed or context.losses.ids(view.id):
             self.on_attention(view.id)
 
-    def find_faults(self, part: PartitionId, listing: Listing) -> dict[Uuid, str]:
+    def find_faults(self, part: PartitionId, listing: Listing) -> dict[Uuid, Fault]:
         """Return the fault of each missing or corrupt segment. For dry runs: nothing is recorded or repaired."""
         losses = self._context.losses
-        corrupt = {loss.segment_id: loss.why for loss in losses.of(part) if losses.is_corrupt(loss.segment_id)}
+        corrupt = {loss.segment_id: loss.fault for loss in losses.of(part) if losses.is_corrupt(loss.segment_id)}
         return corrupt | find_faults(listing.rows, listing.objects)
 
-    async def repair_manifest(self, view: PartitionView, row: CatalogSegment, fault: str) -> bool:
+    async def repair_manifest(self, view: PartitionView, row: CatalogSegment, fault: Fault) -> bool:
         """Rewrite the segment's manifest if nothing else is wrong with it. Return whether it is intact now."""
         context = self._context
         is_corrupt = context.losses.is_corrupt(row.remote.segment_id)
@@ -135,15 +135,15 @@ class IntegrityChecker:
         self._schedule_upload(part)
 
 
-def lacks_only_manifest(row: CatalogSegment, why: str, view: PartitionView) -> bool:
-    """Return whether *why*, the fault that a listing found, can and should be repaired by rewriting the manifest.
+def lacks_only_manifest(row: CatalogSegment, fault: Fault, view: PartitionView) -> bool:
+    """Return whether *fault*, which a listing found, can and should be repaired by rewriting the manifest.
 
     The segment must be neither compressed nor encrypted, because only the manifest had the chunk index and the wrapped
     key. If the local segment is intact, it is uploaded again instead.
     """
     remote = row.remote
     plain = remote.size_bytes and remote.stored_bytes is None and remote.key_id is None
-    if not plain or not means_missing(why, remote.manifest_key) or row.released_ms is not None:
+    if not plain or fault.kind is not FaultKind.MISSING_MANIFEST or row.released_ms is not None:
         return False
     local_sizes = {(segment.base, segment.next_base): segment.size_bytes for segment in view.closed}
     return local_sizes.get((remote.base, remote.next_base), 0) < remote.size_bytes

@@ -194,7 +194,7 @@ class GapManager:
         view = context.views.get(row.part)
         starts = [start for start in (row.log_start, view.log_start if view else None) if start is not None]
         log_start = max(starts or [min((first for first, _ in ranges), default=0)])
-        lost = [MissingRange(loss.base, loss.next_base, loss.why) for loss in context.losses.of(row.part)]
+        lost = [MissingRange(loss.base, loss.next_base, loss.fault.why) for loss in context.losses.of(row.part)]
         end, expired = row.copied_to or 0, list[Span]()
         if context.options.mirror is not None:
             recorded = merge_spans([*self._not_fetched.get(row.part, ()), *(view.lost if view else ())])

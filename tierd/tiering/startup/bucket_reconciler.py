@@ -406,7 +406,7 @@ class BucketReconciler:
         by_part = self._list_segments(places, is_new)
 
         def load(part: PartitionId) -> LoadedPartition:
-            faults = {loss.segment_id: loss.why for loss in lost.of(part)}
+            faults = {loss.segment_id: loss.fault for loss in lost.of(part)}
             return self._loader.load(part, by_part.get(part, ()), None, list_run_starts(claims, part), faults=faults)
 
         return self._map_parallel(

@@ -213,7 +213,7 @@ class UploadScheduler:
             outcome = "there is no intact local segment to upload, so these offsets cannot be read from the bucket"
         else:
             outcome = "the local segment will be uploaded again" + (f"; {inputs.retrying}" if inputs.retrying else "")
-        return Waiting(WaitReason.LOST, f"offsets {first.base} to {first.next_base - 1}: {first.why}; {outcome}")
+        return Waiting(WaitReason.LOST, f"offsets {first.base} to {first.next_base - 1}: {first.fault}; {outcome}")
 
     def _next_segment(self, part: PartitionId, attempt: PartitionUploadState) -> SegmentView | None:
         """Return the next segment to upload. Repairs come first, except for one that has just failed."""

@@ -18,6 +18,7 @@ from tierd.remote.errors import (
     NotFound,
     PreconditionFailed,
     RequestRefused,
+    SourceChanged,
 )
 
 BUCKET_ERRORS = (RemoteUnavailable, RequestRefused, NotFound, PreconditionFailed, CorruptFile)
@@ -84,12 +85,12 @@ class Failure:
     partition: int | None = None
     attempts: int | None = None
     """Consecutive failed attempts; None for a condition that is not the result of an attempt."""
+    awaits_bucket: bool = False
+    """Whether the bucket's unavailability caused it. An outage is then reported in its place."""
 
     @property
     def where(self) -> str:
-        if self.topic is None:
-            return "bucket"
-        return self.topic if self.partition is None else f"{self.topic}-{self.partition}"
+        return describe_place(self.topic, self.partition)
 
     @property
     def detail(self) -> str:
@@ -114,6 +115,17 @@ class Failure:
 
     def __str__(self) -> str:
         return f"{self.where}: {self.detail}"
+
+
+def describe_place(topic: str | None, partition: int | None) -> str:
+    if topic is None:
+        return "bucket"
+    return topic if partition is None else f"{topic}-{partition}"
+
+
+def is_unavailability(error: BaseException | None) -> bool:
+    """Whether *error*, from a call to the bucket, ends with an outage. Others concern one object or a local file."""
+    return isinstance(error, RemoteUnavailable) and not isinstance(error, BucketFull | KeyMissing | SourceChanged)
 
 
 def is_permanent(error: BaseException) -> bool:

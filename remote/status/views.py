@@ -4,7 +4,7 @@ The tierer, the child process that accesses the bucket, reports these read-only 
 """
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import StrEnum
 
 from tierd.base.ids import ID_CHARS, PartitionId, Uuid
@@ -31,6 +31,8 @@ class Claim:
     epoch: int
     detail: str = ""
     """Why the claim is pending or lost."""
+    awaits_bucket: bool = field(default=False, compare=False)
+    """Whether it is pending because the bucket is unavailable."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -91,6 +93,8 @@ class Waiting:
 
     reason: WaitReason
     detail: str
+    awaits_bucket: bool = field(default=False, compare=False)
+    """Whether an outage of the bucket, if there is one, is the cause."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -12,9 +12,7 @@ TESTS_A_NAME = re.compile(
     r"\.is_(watch|archive)\b|mode\"?\]? (==|!=|in|not in) \(?(OWN|WATCH|ARCHIVE|\"(own|watch|archive)\")"
 )
 DEFINE_A_MODE = (
-    "config/_mode",
-    "config/mode_defaults.py",
-    "config/model.py",
+    "config/mode",
     "config/serving.py",
     "tierd/cli/commands/init/",
 )

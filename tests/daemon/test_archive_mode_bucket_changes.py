@@ -20,6 +20,7 @@ from tierd.base.errors import StartRefused
 from tierd.base.ids import Uuid
 from tierd.broker.broker import Broker
 from tierd.config.load import CommandLineOptions, SettingsError, load
+from tierd.daemon.offline.status import offline_status
 from tierd.daemon.startup.assembly import LocalStorage
 from tierd.remote import crc
 from tierd.remote.metadata.archive_id import Archive, create_archive
@@ -163,6 +164,8 @@ def test_gap_is_skipped_and_reported(tmp_path: Path) -> None:
         (problem,) = archive.status()["problems"]
         assert (problem["where"], problem["kind"]) == ("txn-0", "lost in bucket")
         assert client.list_offsets("txn", -3).error_code == 0
+    stopped = offline_status(load(CommandLineOptions(state=tmp_path / "state")))
+    assert (stopped["problems"], stopped["partitions"][0]["gaps"]) == ([problem], [[72, 144]])
 
 
 def test_tierer_is_restarted_after_it_exits(tmp_path: Path) -> None:

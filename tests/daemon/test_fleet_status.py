@@ -20,6 +20,7 @@ OWN = NodeReport(
 
 def fleet_status(stored: Fleet | Exception) -> dict[str, Any]:
     tierer = Mock(call=AsyncMock(side_effect=[Fleet((OWN,), {"t-0": 1}), stored]))
+    tierer.heartbeat.health.outage = None
     return asyncio.run(build_fleet_status(tierer, CLOCK, has_own_report=True))
 
 

@@ -1,6 +1,7 @@
 """status, /health and /metrics report the same problems."""
 
 import asyncio
+import errno
 from collections.abc import Iterator
 from pathlib import Path
 from unittest.mock import AsyncMock, Mock
@@ -16,6 +17,7 @@ from kit.harnesses.daemon_ops import until
 from tierd.archive.verify.last_failure import VerifyFailure, record_failure
 from tierd.base.clock import SystemClock
 from tierd.base.errors import CorruptFile, RemoteUnavailable
+from tierd.broker.monitoring.status import build_status
 from tierd.config.listeners import Endpoint, Tls
 from tierd.config.location_types import HostPort
 from tierd.daemon.status.health_monitor import HealthMonitor
@@ -97,7 +99,12 @@ def test_health_degrades_hours_before_pins_fill_the_disk(broker: RunningBroker, 
     heartbeat = Heartbeat(AsyncMock(return_value=messages.Health(pin_space=(space,))), Mock(), HeartbeatTimeouts())
     unavailable = AsyncMock(side_effect=RemoteUnavailable("down"))
     tierer = Mock(
-        heartbeat=heartbeat, problem=None, restarts=0, counters=TiererCounters(), status=unavailable, call=unavailable
+        heartbeat=heartbeat,
+        problem=None,
+        restarts=0,
+        counters=TiererCounters(),
+        status=unavailable,
+        query=AsyncMock(return_value=None),
     )
     monitor = HealthMonitor(broker.broker, tierer)
     broker.run(monitor.refresh())
@@ -193,15 +200,23 @@ def test_expired_certificate_is_reported(tmp_path: Path) -> None:
         broker.stop()
 
 
-def test_outage_replaces_the_reasons_that_it_explains(broker):
-    outage = Outage(endpoint="http://s3:9000", since_ms=0, cause="refused", symptoms=frozenset({"request failed: "}))
+@pytest.mark.parametrize("awaits_bucket", [True, False])
+def test_outage_replaces_only_a_pending_claim_that_it_causes(broker, awaits_bucket):
+    outage = Outage(endpoint="http://s3:9000", since_ms=0, cause="refused")
     heartbeat = Heartbeat(AsyncMock(return_value=messages.Health(outage=outage)), Mock(), HeartbeatTimeouts())
-    claim = Claim(state=ClaimState.PENDING, epoch=0, detail="cannot claim s3://b/: a/key: request failed: refused")
-    monitor = HealthMonitor(
-        broker.broker, Mock(heartbeat=heartbeat, claim=claim, problem=f"cannot scan: {claim.detail}")
-    )
+    claim = Claim(state=ClaimState.PENDING, epoch=0, detail="cannot claim: refused", awaits_bucket=awaits_bucket)
+    monitor = HealthMonitor(broker.broker, Mock(heartbeat=heartbeat, claim=claim, problem=str(outage)))
     broker.run(monitor.refresh())
-    assert broker.call(monitor.health).reasons == (str(outage),)
+    others = () if awaits_bucket else ("uploads are suspended: cannot claim: refused",)
+    assert broker.call(monitor.health).reasons == (str(outage), *others)
+
+
+def test_outage_does_not_hide_a_local_disk_error_with_the_same_text(broker, client):
+    client.create("t")
+    broker.log("t").failed = OSError(errno.EIO, "Input/output error")
+    outage = Outage(endpoint="file:/bucket", since_ms=0, cause="Input/output error")
+    (problem,) = broker.run(build_status(broker.broker.partitions, None, outage=outage))["problems"]
+    assert problem["detail"] == "rejects writes: [Errno 5] Input/output error; restart tierd to recover the log"
 
 
 def test_changes_are_logged_without_a_request(broker, client, caplog, monkeypatch):

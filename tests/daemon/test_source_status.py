@@ -9,7 +9,7 @@ from broker.client import Client, batch
 from broker.file_tier import FileTier
 from broker.running import RunningBroker, settings
 from kit.fakes.clock import FakeClock
-from tierd.broker.monitoring.problems import gap_problems
+from tierd.broker.monitoring.problems import collect_stored_offsets
 from tierd.broker.monitoring.source import SourceMonitor
 from tierd.broker.partitions.data_dirs import DataDir
 from tierd.cli.commands.status_text import Layout, format_overview
@@ -20,6 +20,7 @@ from tierd.daemon.status.health_monitor import HealthMonitor
 from tierd.daemon.status.page import SnapshotSource
 from tierd.status.mirror_progress import FetchState, MirrorProgress, PartitionProgress
 from tierd.status.source_expiry import SourceRetention
+from tierd.status.stored_problems import find_stored_problems
 from tierd.tierer.mirror_reporter import describe_source
 from tierd.tiering.model.command_results import CommandResult, Outcome
 from tierd.web.page.render import render_page
@@ -195,8 +196,9 @@ def test_denied_topic_without_a_log_is_a_problem_that_why_explains(mirror):
 
 @pytest.mark.parametrize(("accepted", "count"), [((), 1), (((3, 5),), 1), (((3, 7),), 0)])
 def test_expired_offsets_are_a_problem_until_their_loss_is_accepted(accepted, count):
-    partition = Mock(log=Mock(gaps=((3, 7),), found_gaps=()), remote=Mock(accepted=accepted))
-    assert len(list(gap_problems(partition))) == count
+    remote = Mock(accepted=accepted, lost=(), rotten_head=None)
+    partition = Mock(log=Mock(gaps=((3, 7),), found_gaps=()), remote=remote)
+    assert len(list(find_stored_problems(collect_stored_offsets(partition)))) == count
 
 
 def test_full_disk_does_not_fail_the_health_check(mirror, monkeypatch):

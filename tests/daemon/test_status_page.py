@@ -3,6 +3,7 @@
 import asyncio
 import gc
 from collections import Counter
+from functools import partial
 from unittest.mock import AsyncMock, Mock
 
 import pytest
@@ -15,6 +16,7 @@ from tierd.broker.monitoring import status
 from tierd.daemon.status.page import SnapshotSource
 from tierd.remote.status.views import Claim, ClaimState
 from tierd.tierer import messages as m
+from tierd.tierer.client import TiererClient
 from tierd.tierer.heartbeat import Heartbeat, HeartbeatTimeouts
 from tierd.web.page.render import render_page
 from tierd.web.page.view import View
@@ -32,7 +34,10 @@ def make_tierer(reply):
     heartbeat = Heartbeat(AsyncMock(return_value=m.Health()), Mock(), HeartbeatTimeouts())
     call, claim = AsyncMock(side_effect=reply), Claim(state=ClaimState.HELD, epoch=1)
     status = AsyncMock(return_value={})
-    return Mock(heartbeat=heartbeat, problem=None, claim=claim, call=call, call_if_responsive=call, status=status)
+    tierer = Mock(heartbeat=heartbeat, problem=None, unavailable_reason=None, claim=claim, status=status)
+    tierer.call = tierer.call_if_responsive = tierer.call_while_responsive = call
+    tierer.query = partial(TiererClient.query, tierer)
+    return tierer
 
 
 def test_node_reports_and_cost_are_queried_once_a_minute(broker):

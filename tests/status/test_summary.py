@@ -3,6 +3,7 @@
 import pytest
 
 from kit.builders.status_documents import partition_row, status_document
+from tierd.status.older_documents import load_document
 from tierd.status.summary import Summary, summarize
 from tierd.status.text import sanitize
 
@@ -14,7 +15,7 @@ from tierd.status.text import sanitize
         ({"health": {"status": "degraded", "reasons": ["r"]}}, "degraded", "ok"),
         ({"health": {"status": "failing", "reasons": ["r"]}, "tierer_responding": False}, "failing", "unknown"),
         ({"tierer_responding": False}, "unknown", "unknown"),
-        ({"running": False, "health": {"status": None, "reasons": None}}, "stopped", "unknown"),
+        ({"running": False, "health": None}, "stopped", "unknown"),
     ],
 )
 def test_verdict_is_that_of_health_unless_something_is_unknown(changes, verdict, state):
@@ -38,6 +39,20 @@ def test_problems_that_differ_in_numbers_and_keys_have_one_cause():
     ]
     assert [str(cause) for cause in summary.blocked.values()] == ["a-b-3: retrying: again in 3 s"]
     assert [topic.state for topic in summary.topics.values()] == ["problem", "ok"]
+
+
+@pytest.mark.parametrize(
+    ("place", "states"),
+    [
+        ({"topic": "events-2026", "partition": None}, ["ok", "problem"]),
+        ({"topic": "events", "partition": 2026}, ["problem", "ok"]),
+        ({}, ["ok", "problem"]),  # from release 0.2.0
+    ],
+)
+def test_problem_belongs_to_its_topic_even_if_the_name_ends_with_a_number(place, states):
+    problem = {"kind": "not fetched", "where": "events-2026", "detail": "not fetched: denied"} | place
+    summary = summarize(status_document(partition_row("events"), partition_row("events-2026"), problems=[problem]))
+    assert [topic.state for topic in summary.topics.values()] == states
 
 
 def test_totals_are_unknown_if_one_partition_is():
@@ -67,7 +82,7 @@ def test_lag_is_unknown_without_a_replica_in_watch_mode():
 
 
 def test_large_document_is_summarized_in_small_steps():
-    summary, done = Summary(status_document(*(partition_row(f"t{n}") for n in range(1_000)))), 0
+    summary, done = Summary(load_document(status_document(*(partition_row(f"t{n}") for n in range(1_000))))), 0
     for _ in summary.fill():
         assert summary.totals.partitions - done <= 50
         done = summary.totals.partitions

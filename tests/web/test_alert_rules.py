@@ -7,9 +7,9 @@ import pytest
 import yaml
 
 from kit.checkers.promtool import promtool
-from tierd.broker.monitoring.problems import ProblemKind
 from tierd.remote.status.failures import Operation
 from tierd.remote.status.views import ClaimState
+from tierd.status.problems import ProblemKind
 from tierd.web.metrics import METRICS, MetricType
 
 ROOT = Path(__file__).resolve().parents[2]

@@ -21,6 +21,7 @@ from tierd.broker.partitions.manager import PartitionManager
 from tierd.broker.partitions.registry import Registry
 from tierd.broker.quotas.throttling import RequestThrottler
 from tierd.config.model import Settings
+from tierd.status.document import BrokerStatus
 
 STOP_GRACE_S = 5.0
 
@@ -176,6 +177,6 @@ class Broker:
             self.components.log_cleaner.stop()
             await self._join(self.components.log_cleaner)
 
-    async def status(self) -> dict[str, object]:
+    async def status(self) -> BrokerStatus:
         """Return the document that `tierd status` displays."""
         return await build_status(self.partitions, self.tier)

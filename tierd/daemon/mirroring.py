@@ -7,7 +7,7 @@ from dataclasses import replace
 from tierd.base.errors import TierdError
 from tierd.base.ids import PartitionId
 from tierd.broker.broker import Broker
-from tierd.broker.monitoring.problems import ProblemKind, list_problems
+from tierd.broker.monitoring.problems import list_problems
 from tierd.config.model import Settings
 from tierd.daemon import registry_state
 from tierd.daemon.source_retention import create_source_monitor
@@ -17,6 +17,7 @@ from tierd.kafka_client.source_cluster import SourceCluster
 from tierd.mirror.service import Mirror
 from tierd.remote.status.failures import Failure, Operation, printable
 from tierd.status.mirror_progress import FetchState
+from tierd.status.problems import ProblemKind
 from tierd.tierer import messages as m
 from tierd.tierer.client import TiererClient
 from tierd.tierer.mirror_reporter import MirrorReporter

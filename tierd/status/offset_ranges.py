@@ -1,11 +1,12 @@
 """Divides a partition's offsets into ranges by where they are stored: on local disk, in the bucket, or both."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from enum import StrEnum
 from itertools import pairwise
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from tierd.config.modes import describe_mode
+from tierd.status.document import PartitionRow
 
 
 class Location(StrEnum):
@@ -25,7 +26,7 @@ class OffsetRange(NamedTuple):
     stop: int
 
 
-def find_offset_ranges(row: Mapping[str, Any], mode: str | None) -> list[OffsetRange]:
+def find_offset_ranges(row: PartitionRow, mode: str | None) -> list[OffsetRange]:
     """Return ascending ranges that cover [log_start, log_end) of a partition in the status document.
 
     The list is empty if the partition is empty or its offsets are unknown.
@@ -35,8 +36,8 @@ def find_offset_ranges(row: Mapping[str, Any], mode: str | None) -> list[OffsetR
         return []
     local_start = end if not describe_mode(mode).writes_bucket or row["local_start"] is None else row["local_start"]
     copied_to = row["copied_to"] or 0
-    gaps = row.get("gaps") or ()
-    remote_gaps = [*gaps, *(row.get("remote_gaps") or ())]
+    gaps = row["gaps"]
+    remote_gaps = [*gaps, *(row["remote_gaps"] or ())]
     # If the logs are Kafka's, `gaps` describes only the bucket.
     local_gaps = () if describe_mode(mode).follows_cluster else gaps
     edges = {start, end, local_start, copied_to, *(edge for gap in remote_gaps for edge in gap)}

@@ -1,15 +1,11 @@
 """An outage of the bucket, which is reported once instead of through each operation and partition that it affects."""
 
-from collections.abc import Iterable, MutableMapping
 from dataclasses import dataclass
-from typing import Any
+from typing import Protocol
 
 from tierd.base.clock import format_utc
 from tierd.base.text import counted
-from tierd.remote.status.views import WaitReason
-
-_UPLOADING = (WaitReason.COPYING, WaitReason.HUNG)
-_NO_RESPONSE = ("the bucket has not responded", " has not responded yet")
+from tierd.remote.status.failures import Failure
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -19,8 +15,6 @@ class Outage:
     cause: str
     is_reachable: bool = False
     """Whether the server responds, although only with errors."""
-    symptoms: frozenset[str] = frozenset()
-    """The part of each error that is the same for every object. Messages that quote such an error contain it too."""
     waiting_partitions: int = 0
 
     def __str__(self) -> str:
@@ -29,15 +23,21 @@ class Outage:
         waiting = f"; {counted(count, 'partition waits', 'partitions wait')}" if count else ""
         return f"{failed}: {self.cause}{waiting}; retrying"
 
-    def explains(self, message: str) -> bool:
-        """Return whether *message* only reports an effect of this outage."""
-        return any(symptom in message for symptom in (*self.symptoms, *_NO_RESPONSE))
 
-    def replace_details(self, rows: Iterable[MutableMapping[str, Any] | None]) -> None:
-        """Make this outage the `detail` of the JSON rows that it explains, by which the text output omits them."""
-        text = str(self)
-        for row in filter(None, rows):
-            if row.get("reason") in _UPLOADING or (
-                row.get("reason") != WaitReason.LOST and self.explains(row["detail"])
-            ):
-                row["detail"] = text
+class Condition(Protocol):
+    """A failure, problem or wait that an outage may cause. The place that catches the error sets `awaits_bucket`."""
+
+    @property
+    def detail(self) -> str: ...
+
+    @property
+    def awaits_bucket(self) -> bool: ...
+
+
+def describe_detail(condition: Condition, outage: Outage | None) -> str:
+    """Return the `detail` for JSON output. It is the outage for each of its effects, which the text output omits."""
+    return str(outage) if outage is not None and condition.awaits_bucket else condition.detail
+
+
+def build_failure_row(failure: Failure, outage: Outage | None) -> dict[str, object]:
+    return failure.row() | {"detail": describe_detail(failure, outage)}

@@ -1,27 +1,30 @@
 """Reduces the status document to a verdict, problems grouped by cause, and totals for each topic.
 
-Messages may contain any text from users and servers. Pass them through `text.sanitize` before showing them. The
-document may come from a daemon of an earlier release, which lacks some keys.
+Messages may contain any text from users and servers. Pass them through `text.sanitize` before showing them.
 """
 
 import re
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
-from typing import Any
+from typing import TypeVar
 
 from tierd.base.clock import format_timestamp
 from tierd.base.text import counted
 from tierd.config.modes import describe_mode
 from tierd.config.topic_precedence import LOCAL_ONLY_TOPICS
-from tierd.remote.status.views import WaitReason
+from tierd.remote.status.failures import Operation
+from tierd.remote.status.views import ClaimState, WaitReason
+from tierd.status.document import PartitionRow, ProblemRow, Row, StatusDocument
 from tierd.status.offset_ranges import Location, find_offset_ranges
-from tierd.status.text import format_refused_delete, format_time, format_wait, size
+from tierd.status.older_documents import load_document
+from tierd.status.text import describe_refusal, format_time, format_wait, size
 
-Row = Mapping[str, Any]
+Item = TypeVar("Item")
 
 TIERER_UNRESPONSIVE = "the tierer is not responding"
+_PENDING_CLAIM = "the claim on the bucket is pending"
 _ROWS_PER_STEP = 25
 _BLOCKING_REASONS = frozenset(
     {
@@ -107,14 +110,14 @@ class Totals:
     """The number of offsets in each location."""
 
     @classmethod
-    def of_partition(cls, row: Row, mode: str | None) -> "Totals":
+    def of_partition(cls, row: PartitionRow, mode: str | None) -> "Totals":
         offsets: Counter[Location] = Counter()
         for location, start, stop in find_offset_ranges(row, mode):
             offsets[location] += stop - start
         is_tiered = not row["waiting"] or row["waiting"]["reason"] not in (WaitReason.UNTIERED, WaitReason.INTERNAL)
-        age_ms = row.get("oldest_unarchived_ms", row["oldest_uncopied_ms"])
+        age_ms = row["oldest_unarchived_ms"]
         is_behind = row["log_end"] is None or row["log_end"] > max(row["copied_to"] or 0, row["log_start"] or 0)
-        if describe_mode(mode).mirrors_cluster and row.get("source") is None:
+        if describe_mode(mode).mirrors_cluster and row["source"] is None:
             is_behind = True  # only the source knows
         in_kafka = describe_mode(mode).follows_cluster
         is_bucket_only = not describe_mode(mode).writes_bucket or (
@@ -151,7 +154,7 @@ def _add_known(first: int | None, second: int | None) -> int | None:
 class TopicSummary:
     name: str
     totals: Totals = field(default_factory=Totals)
-    rows: list[Row] = field(default_factory=list)
+    rows: list[PartitionRow] = field(default_factory=list)
     state: TopicState = TopicState.OK
 
     @property
@@ -163,7 +166,7 @@ class TopicSummary:
 class Summary:
     """What `tierd status` and the status page show. It is complete once `fill` is exhausted; see `summarize`."""
 
-    document: Row
+    document: StatusDocument
     topics: dict[str, TopicSummary] = field(default_factory=dict)
     """In the order of the document, which is by name."""
     totals: Totals = field(default_factory=Totals)
@@ -178,39 +181,36 @@ class Summary:
 
     @property
     def mode(self) -> str | None:
-        return self.document.get("mode")
+        return self.document["mode"]
 
     @property
     def verdict(self) -> Verdict:
         if not self.document["running"]:
-            return Verdict.STARTING if self.document.get("starting") else Verdict.STOPPED
-        status = (self.document.get("health") or {}).get("status") or Verdict.UNKNOWN
+            return Verdict.STARTING if self.document["starting"] else Verdict.STOPPED
+        health = self.document["health"]
+        status = Verdict.UNKNOWN if health is None else health["status"]
         return Verdict.UNKNOWN if status == Verdict.OK and self._is_tierer_unresponsive else Verdict(status)
 
     @property
     def _is_tierer_unresponsive(self) -> bool:
-        return self.document.get("tierer_responding") is False
-
-    @property
-    def _conditions(self) -> Sequence[str]:
-        return self.document.get("conditions") or ()
+        return self.document["tierer_responding"] is False
 
     @property
     def pause(self) -> str | None:
         """The line that announces `tierd pause`."""
-        if (pause := self.document.get("pause")) is None:
+        if (pause := self.document["pause"]) is None:
             return None
         return f"uploads paused since {format_timestamp(pause['since_ms'])}{pause['why'] and ': '}{pause['why']}"
 
     @property
     def fleet_error(self) -> str | None:
-        error: str | None = self.document.get("fleet_error")
+        error = self.document["fleet_error"]
         return None if self._is_announced(error) else error
 
     def _is_announced(self, message: str | None) -> bool:
         """Return whether *message* is that of an outage or the pause, which are shown once for all partitions."""
-        pause, source = self.document.get("pause") or {}, self.document.get("source") or {}
-        return message in (self.document.get("outage"), pause.get("detail"), source.get("error"))
+        pause, source = self.document["pause"] or {}, self.document["source"] or {}
+        return message in (self.document["outage"], pause.get("detail"), source.get("error"))
 
     def fill(self) -> Iterator[None]:
         """Compute the summary. Yield after every few rows, so that the caller can serve other work in between."""
@@ -218,37 +218,33 @@ class Summary:
         for condition in self._list_conditions():
             self.problems[condition] = Cause([Finding(None, condition)])
         self.notes += (note for note in _list_notes(document) if not self._is_announced(note))
-        for add, rows in (
-            (self._add_partition, document["partitions"]),
-            (self._add_problem, document.get("problems") or ()),
-            (self._add_refused_delete, (document.get("bucket") or {}).get("delete_refused") or ()),
-            (self._add_blocked_upload, document["partitions"]),
-        ):
-            for number, row in enumerate(rows, 1):
-                add(row)
-                if number % _ROWS_PER_STEP == 0:
-                    yield
-        if not self.problems:  # a failure can end between the health check and the query for its details
-            for reason in (document.get("health") or {}).get("reasons") or ():
+        yield from _add_in_steps(self._add_partition, document["partitions"])
+        yield from _add_in_steps(self._add_problem, document["problems"])
+        if (bucket := document["bucket"]) is not None:
+            yield from _add_in_steps(self._add_refused_delete, bucket["delete_refused"])
+        yield from _add_in_steps(self._add_blocked_upload, document["partitions"])
+        health = document["health"]
+        if not self.problems and health is not None:  # a failure can end between the health check and its query
+            for reason in health["reasons"]:
                 self.problems[reason] = Cause([Finding(None, reason)])
 
     def _list_conditions(self) -> Iterator[str]:
         document = self.document
-        conditions = document.get("conditions")
+        conditions = document["conditions"]
         yield from conditions or ()
         if conditions is not None and document["running"]:
-            if self._is_tierer_unresponsive and not any("the tierer" in condition for condition in conditions):
+            if self._is_tierer_unresponsive and document["tierer_error"] is None:
                 yield f"{TIERER_UNRESPONSIVE}, so the state of the bucket is unknown"
             return
         if document["running"]:
             yield "the daemon is an earlier release that reports no verdict here; restart it, or query /health"
-        if document.get("trouble"):
+        if document["trouble"]:
             yield document["trouble"]
-        for directory in document.get("directories") or ():
+        for directory in document["directories"] or ():
             if directory["state"] == "offline":
                 yield f"{directory['path']} is offline: {directory['reason']}"
 
-    def _add_partition(self, row: Row) -> None:
+    def _add_partition(self, row: PartitionRow) -> None:
         totals = Totals.of_partition(row, self.mode)
         if (topic := self.topics.get(row["topic"])) is None:
             topic = self.topics[row["topic"]] = TopicSummary(row["topic"])
@@ -264,26 +260,31 @@ class Summary:
         is_known = self.document["running"] and self.verdict is not Verdict.UNKNOWN and not self._is_tierer_unresponsive
         return TopicState.OK if is_known else TopicState.UNKNOWN
 
-    def _add_problem(self, problem: Row) -> None:
-        where, error = problem["where"], problem["detail"].partition(": ")[2]
-        if where == "bucket" and error and any(text.endswith(f": {error}") for text in self._conditions):
+    @property
+    def _is_claim_pending(self) -> bool:
+        """If so, one of the conditions has the cause."""
+        return self.document["claim"] == ClaimState.PENDING
+
+    def _add_problem(self, problem: ProblemRow) -> None:
+        if problem["operation"] == Operation.CLAIM and self._is_claim_pending:
             return
-        name, _, number = where.rpartition("/")[2].rpartition("-")
-        is_partition = number.isdigit() and name in self.topics
-        topic = self.topics.get(name if is_partition else where)
-        if topic is not None:
-            topic.state = TopicState.PROBLEM
-        if is_partition:
-            self.states[f"{name}-{number}"] = TopicState.PROBLEM
-        finding = Finding(where, problem["detail"], None if topic is None else topic.name, is_partition)
-        if not self._is_announced(finding.detail):
-            _add_finding(self.problems, problem["kind"], finding)
+        self._record(problem["kind"], problem["where"], problem["detail"], problem["topic"], problem["partition"])
 
     def _add_refused_delete(self, refusal: Row) -> None:
-        detail = format_refused_delete(refusal).removeprefix(f"{refusal['where']}: ")
-        self._add_problem({"kind": "refused delete", "where": refusal["where"], "detail": detail})
+        detail = describe_refusal(refusal)
+        self._record("refused delete", refusal["where"], detail, refusal["topic"], refusal["partition"])
 
-    def _add_blocked_upload(self, row: Row) -> None:
+    def _record(self, kind: str, where: str, detail: str, topic: str | None, partition: int | None) -> None:
+        if topic in self.topics:
+            self.topics[topic].state = TopicState.PROBLEM
+        else:
+            topic = None  # it has no row to link to or to select
+        if topic is not None and partition is not None:
+            self.states[f"{topic}-{partition}"] = TopicState.PROBLEM
+        if not self._is_announced(detail):
+            _add_finding(self.problems, kind, Finding(where, detail, topic, is_partition=partition is not None))
+
+    def _add_blocked_upload(self, row: PartitionRow) -> None:
         waiting, name = row["waiting"], f"{row['topic']}-{row['partition']}"
         if not waiting or waiting["reason"] not in _BLOCKING_REASONS or name in self.states:
             return
@@ -295,14 +296,21 @@ class Summary:
             topic.state = TopicState.BLOCKED
         if self._is_announced(waiting["detail"]):
             return
-        detail = format_wait(waiting["reason"], waiting["detail"])
-        for condition in self._conditions:  # the cause of a pending claim is among the problems
-            detail = detail.removesuffix(f": {condition.partition(': ')[2]}")
+        is_cause_shown = waiting["reason"] == WaitReason.CLAIM and self._is_claim_pending
+        detail = format_wait(waiting["reason"], _PENDING_CLAIM if is_cause_shown else waiting["detail"])
         _add_finding(self.blocked, waiting["reason"], Finding(name, detail, topic.name, is_partition=True))
 
 
+def _add_in_steps(add: Callable[[Item], None], rows: Iterable[Item]) -> Iterator[None]:
+    for number, row in enumerate(rows, 1):
+        add(row)
+        if number % _ROWS_PER_STEP == 0:
+            yield
+
+
 def summarize(document: Row) -> Summary:
-    summary = Summary(document)
+    """Summarize a status document of this or an earlier release."""
+    summary = Summary(load_document(document))
     for _ in summary.fill():
         pass
     return summary
@@ -336,29 +344,37 @@ def describe_deleted_topic(row: Row) -> str:
     )
 
 
-def _list_notes(document: Row) -> Iterator[str]:
+def _list_notes(document: StatusDocument) -> Iterator[str]:
     """Yield the information that is not a problem, most important first."""
-    yield from document.get("warnings") or ()
+    yield from document["warnings"] or ()
     if not document["running"] and not document["partitions"]:
-        for directory in document.get("directories") or ():
+        for directory in document["directories"] or ():
             if directory["state"] != "offline" and directory["id"] is None:
                 yield f"tierd has not started in {directory['path']} yet, or the path is wrong"
-    conditions = document.get("conditions") or ()
-    for space in document.get("pin_space") or ():
+    conditions = document["conditions"] or ()
+    for space in document["pin_space"] or ():
         if space["detail"] and space["detail"] not in conditions:
             yield space["detail"]
-    yield from reversed((document.get("bucket") or {}).get("notes") or ())  # the bucket's configuration comes last
-    if document.get("set_aside"):
+    if (bucket := document["bucket"]) is not None:
+        yield from reversed(bucket["notes"])  # the bucket's configuration comes last
+    if document["set_aside"]:
         files = counted(document["set_aside"], "corrupt or diverged file was", "corrupt or diverged files were")
         yield f"{files} quarantined, in whole or in part"
-    compacted = [row for row in document["partitions"] if row.get("compaction")]
-    if dirty := [
-        row for row in compacted if row["compaction"]["dirty_bytes"] and row["topic"] not in LOCAL_ONLY_TOPICS
-    ]:
-        row = max(dirty, key=lambda row: row["compaction"]["dirty_bytes"])
-        stats, count = row["compaction"], sum(row["topic"] not in LOCAL_ONLY_TOPICS for row in compacted)
-        yield (
-            f"compaction backlog: {len(dirty)} of {counted(count, 'compacted partition')}; the largest is "
-            f"{row['topic']}-{row['partition']} with {size(stats['dirty_bytes'])}, "
-            f"{stats['dirty_ratio']:.0%} of its cleanable bytes"
-        )
+    if (backlog := _describe_compaction_backlog(document["partitions"])) is not None:
+        yield backlog
+
+
+def _describe_compaction_backlog(rows: Iterable[PartitionRow]) -> str | None:
+    compacted = {
+        f"{row['topic']}-{row['partition']}": stats
+        for row in rows
+        if (stats := row["compaction"]) is not None and row["topic"] not in LOCAL_ONLY_TOPICS
+    }
+    dirty_bytes = {name: stats["dirty_bytes"] for name, stats in compacted.items() if stats["dirty_bytes"]}
+    if not dirty_bytes:
+        return None
+    largest = max(dirty_bytes, key=dirty_bytes.__getitem__)
+    return (
+        f"compaction backlog: {len(dirty_bytes)} of {counted(len(compacted), 'compacted partition')}; the largest is "
+        f"{largest} with {size(dirty_bytes[largest])}, {compacted[largest]['dirty_ratio']:.0%} of its cleanable bytes"
+    )

@@ -107,7 +107,11 @@ def format_reason(reason: str, detail: str) -> str:
 
 def format_refused_delete(refusal: Mapping[str, Any]) -> str:
     """Format a delete that the bucket refused (an entry of `delete_refused`), with its reason and next attempt."""
-    summary = f"{refusal['where']}: delete refused: {refusal['objects']}, {size(refusal['bytes'])}"
+    return f"{refusal['where']}: {describe_refusal(refusal)}"
+
+
+def describe_refusal(refusal: Mapping[str, Any]) -> str:
+    summary = f"delete refused: {refusal['objects']}, {size(refusal['bytes'])}"
     lock, retry = format_lock(refusal["until_ms"]), format_time(refusal["again_ms"])
     return f"{summary}: {refusal['why']}{lock}; next attempt at {retry}"
 

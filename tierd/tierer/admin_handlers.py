@@ -3,7 +3,6 @@
 import asyncio
 from dataclasses import replace
 
-from tierd.archive.catalog.kept_segments import without_kept
 from tierd.archive.catalog.status_queries import list_deleted_topics
 from tierd.base.errors import UsageError
 from tierd.base.ids import PartitionId
@@ -14,12 +13,11 @@ from tierd.remote.status.views import Waiting, WaitReason
 from tierd.status.outage import Outage
 from tierd.tierer import messages as m
 from tierd.tierer.process import TiererProcess
-from tierd.tiering.admin.why import Explanation, explain_local_segment, explain_remote_segment, explain_upload
+from tierd.tiering.admin.why import Explanation, explain_retention, explain_upload
 from tierd.tiering.core.bucket_usage import StoredRow
 from tierd.tiering.engine.base_tierer import BaseTierer
 from tierd.tiering.model.command_results import CommandResult
 from tierd.tiering.repair.gap_manager import GapRow
-from tierd.tiering.retention import preview
 from tierd.tiering.retention.change_preview import ChangePreview
 from tierd.tiering.retention.emergency_drop import describe_dropped
 
@@ -94,7 +92,7 @@ def register_uploader_handlers(process: TiererProcess, tierer: BaseTierer) -> No
 def _count_waiting(tierer: BaseTierer, outage: Outage) -> Outage:
     """Count the partitions that have a segment to upload, or that watch mode cannot take over during *outage*."""
     unarchived = (row for row in tierer.context.failures.current() if row.operation is Operation.ARCHIVE)
-    waiting = {row.where for row in unarchived if row.partition is not None and outage.explains(row.error)}
+    waiting = {row.where for row in unarchived if row.partition is not None and row.awaits_bucket}
     return replace(outage, waiting_partitions=len(waiting | set(map(str, tierer.scheduler.list_waiting_partitions()))))
 
 
@@ -114,23 +112,20 @@ def explain_partition(
     copy = tierer.explain_without_view(part) if view is None else None
     if view is None and row is None and copy is None:
         raise UsageError("the upload state of this partition is not known yet; try again shortly")
-    blocked = _retention_blocker(tierer)
-    local = None
+    waiting = None
     if view is not None:
         waiting = tierer.scheduler.waiting(part)
-        copy = _add_dropped_note(
-            describe_dropped(context, part), explain_upload(view, waiting, tierer.scheduler.uncopied(part))
-        )
-        lost = {loss.segment_id for loss in context.losses.of(part)}
-        committed = [(segment.base, segment.next_base) for segment in preview.intact_copies(catalog, view, lost)]
-        local = explain_local_segment(view, committed, now_ms=now_ms, blocker=blocked, waiting=waiting)
-    remote = explain_remote_segment(
+        upload = explain_upload(view, waiting, tierer.scheduler.uncopied(part))
+        copy = _add_dropped_note(describe_dropped(context, part), upload)
+    local, remote = explain_retention(
+        catalog,
+        part,
         view,
-        without_kept(catalog, catalog.segments(part)),
+        context.losses.ids(part),
         now_ms=now_ms,
         bucket_ms=context.now_ms(),
-        delay_ms=preview.delete_delay_ms(row),
-        blocker=blocked,
+        blocker=_retention_blocker(tierer),
+        waiting=waiting,
     )
     return copy, local, remote
 
@@ -147,4 +142,7 @@ def _add_dropped_note(dropped: str | None, why: Explanation | None) -> Explanati
 def _retention_blocker(tierer: BaseTierer) -> Waiting | None:
     """Return the condition that suspends all evictions and deletes, if there is one."""
     detail = tierer.retention.blocking_reason()
-    return None if detail is None else Waiting(WaitReason.CLOCK if tierer.context.held else WaitReason.CLAIM, detail)
+    if detail is None:
+        return None
+    reason = WaitReason.CLOCK if tierer.context.held else WaitReason.CLAIM
+    return Waiting(reason, detail, tierer.context.claim.awaits_bucket)

@@ -26,6 +26,7 @@ class TopicMirror:
 
     def apply(self, changes: m.TopicChanges) -> None:
         self._client.stale_reason = changes.stale_reason
+        self._client.stale_awaits_bucket = changes.awaits_bucket
         remotes = self._client.remotes
         for topic_id in (*changes.removed, *(topic.topic_id for topic in changes.changed)):
             if (old := self.topics.pop(topic_id, None)) is not None:

@@ -18,6 +18,7 @@ from tierd.base.ids import PartitionId, Uuid
 from tierd.ipc.child_process import STOP_TIMEOUT_S, ChildProcess
 from tierd.ipc.rpc import Reply, Request, StreamingRequest
 from tierd.remote.status.views import Claim, ClaimState, RemotePartition, RemoteStatus
+from tierd.status.document import TIERER_WAIT_S
 from tierd.storage.view import FileSpan, LogSeed, LogSlice, PartitionView, TimestampOffset
 from tierd.tierer import messages as m
 from tierd.tierer.counters import TiererCounters
@@ -32,9 +33,6 @@ log = logging.getLogger(__name__)
 COMMAND = (sys.executable, "-P", "-m", "tierd.tierer")
 ARCHIVE_COMMAND = (*COMMAND, "--archive")
 WATCH_COMMAND = (*COMMAND, "--watch")
-
-QUERY_TIMEOUT_S = 5.0
-"""How long a report waits for the tierer. Status and metrics matter most when the tierer hangs."""
 
 Opened_co = TypeVar("Opened_co", covariant=True)
 
@@ -76,6 +74,7 @@ class TiererClient:
         """Present only in own mode; in the other modes, none of the broker's own logs are uploaded."""
         self.stale_reason: str | None = None
         """Why `remotes` may be out of date, as reported by the bucket poller."""
+        self.stale_awaits_bucket = False
         self._subscription_error: str | None = None
         self._session: Session[object] | None = None
         self._tasks: list[asyncio.Task[None]] = []
@@ -185,10 +184,17 @@ class TiererClient:
         return self.local_state is None
 
     @property
+    def unavailable_reason(self) -> str | None:
+        """Why the tierer process cannot answer requests, or None."""
+        return self.heartbeat.unresponsive_reason if self.ready else "the tierer is restarting"
+
+    @property
     def problem(self) -> str | None:
         """A description of the current problem with the tierer or the bucket, or None."""
-        problem = self.heartbeat.problem if self.ready else "the tierer is restarting"
-        return problem or self.stale_reason or self._subscription_error
+        problem = self.unavailable_reason or self.heartbeat.problem
+        outage = self.heartbeat.health.outage
+        is_stale_by_outage = self.stale_reason is not None and self.stale_awaits_bucket and outage is not None
+        return problem or (str(outage) if is_stale_by_outage else self.stale_reason) or self._subscription_error
 
     # --- calls -------------------------------------------------------------------------------------------------------
     async def call(self, request: Request[Reply]) -> Reply:
@@ -206,7 +212,7 @@ class TiererClient:
         """Like `call`, but raise WaitAborted if the tierer stops answering heartbeats meanwhile."""
         return await abort_on_error(self.call(request), lambda: self.heartbeat.unresponsive_reason)
 
-    async def query(self, request: Request[Reply], timeout_s: float = QUERY_TIMEOUT_S) -> Reply | None:
+    async def query(self, request: Request[Reply], timeout_s: float = TIERER_WAIT_S) -> Reply | None:
         """Return the reply to a read-only *request*, or None if the tierer fails or does not respond in time.
 
         For reports that must stay available without the tierer. The health says separately why it does not respond.

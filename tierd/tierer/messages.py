@@ -529,6 +529,8 @@ class TopicChanges:
     """The reason why the topics may be out of date."""
     complete: bool = False
     """Whether the bucket has been scanned, and the replies so far have had all of its topics."""
+    awaits_bucket: bool = False
+    """Whether the bucket's unavailability is the cause of `stale_reason`."""
 
 
 @dataclass(frozen=True)

@@ -11,7 +11,9 @@ from tierd.tierer.process import TiererProcess
 
 def register_poller_handlers(process: TiererProcess, poller: BucketPoller) -> None:
     async def poll_topics(request: m.PollTopics, _: Call) -> m.TopicChanges:
-        return m.TopicChanges(*await poller.wait_for_changes(), complete=poller.is_drained)
+        return m.TopicChanges(
+            *await poller.wait_for_changes(), complete=poller.is_drained, awaits_bucket=poller.awaits_bucket
+        )
 
     async def get_fleet(request: m.GetFleet, _: Call) -> m.Fleet:
         bucket = poller.bucket

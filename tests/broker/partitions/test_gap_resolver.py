@@ -12,11 +12,13 @@ import pytest
 from kit.builders.logs import SMALL, TP, DataDirectory, fill, slice_bytes
 from tierd.base.errors import RemoteUnavailable
 from tierd.base.ids import PartitionId
-from tierd.broker.monitoring.problems import ProblemKind, gap_problems, permanent_gaps
+from tierd.broker.monitoring.problems import collect_stored_offsets
 from tierd.broker.partitions import gap_resolver
 from tierd.broker.partitions.log_startup import begin_partition, defer_startup
 from tierd.broker.partitions.partition import Partition
 from tierd.remote.status.views import RemotePartition
+from tierd.status.problems import ProblemKind
+from tierd.status.stored_problems import find_stored_problems, permanent_gaps
 from tierd.storage.errors import RepairInProgress
 from tierd.storage.format.file_names import CLEAN_SHUTDOWN, RECOVERY_POINT_CHECKPOINT, Suffix, segment_file
 from tierd.storage.segment.repair_queue import RepairTask
@@ -273,8 +275,8 @@ def test_unresolved_gap_problem_explains_the_wait(tmp_path: Path) -> None:
     local_log = partition.log
 
     def detail() -> str:
-        (problem,) = gap_problems(partition)
-        assert problem.kind is ProblemKind.UNDECIDED
+        problems = find_stored_problems(collect_stored_offsets(partition))
+        (problem,) = (problem for problem in problems if problem.kind is ProblemKind.UNDECIDED)
         return problem.detail
 
     assert detail().endswith("reads there wait until the bucket is checked")

@@ -9,8 +9,9 @@ import pytest
 from broker.client import Client
 from broker.running import RunningBroker, running
 from kit.builders.logs import batch
-from tierd.broker.monitoring.problems import ProblemKind, list_problems
+from tierd.broker.monitoring.problems import list_problems
 from tierd.config.coordinators import TransactionSettings
+from tierd.status.problems import ProblemKind
 from tierd.wire.api_versions import ApiKey
 from tierd.wire.errors import ErrorCode
 

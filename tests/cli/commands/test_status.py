@@ -349,8 +349,8 @@ def test_wrong_secret_is_shown_once(capsys, tmp_path):
     claim = f"cannot claim s3://b/: {error}"
     row = ROW | {"waiting": {"reason": "claim", "detail": f"the claim on the bucket is pending: {claim}"}}
     failure = {"kind": "failing", "where": "bucket", "detail": f"cannot read or write the claim: {error}"}
-    changes = {"partitions": [row], "conditions": [f"uploads are suspended: {claim}"], "problems": [failure]}
-    lines = print_status(capsys, tmp_path, **changes)
+    changes = {"partitions": [row], "conditions": [f"uploads are suspended: {claim}"], "claim": "pending"}
+    lines = print_status(capsys, tmp_path, problems=[failure | {"operation": "claim"}], **changes)
     assert "".join(lines).count("SignatureDoesNotMatch") == 1
     assert lines[-1] == "  orders-3: the claim on the bucket is pending"
 

@@ -2,17 +2,15 @@
 
 from typing import Any
 
-from tierd.broker.monitoring.status import PartitionStatus
+from tierd.status.document import create_partition_row
 
 
 def partition_row(topic: str = "orders", partition: int = 0, **changes: object) -> dict[str, Any]:
     """Return a partition with offsets only in the bucket, in both tiers, and only on the disk."""
-    row = PartitionStatus(
-        topic=topic, topic_id=None, partition=partition, directory="/data", log_start=0, local_start=50, copied_to=70,
-        log_end=100, gaps=[], remote_gaps=[], local_bytes=1024, remote_bytes=2048, oldest_uncopied_ms=5_000,
-        oldest_unarchived_ms=5_000, waiting=None,
-    )  # fmt: skip
-    return row.row() | changes
+    offsets = {"log_start": 0, "local_start": 50, "copied_to": 70, "log_end": 100, "remote_gaps": []}
+    sizes = {"local_bytes": 1024, "remote_bytes": 2048}
+    ages = {"oldest_uncopied_ms": 5_000, "oldest_unarchived_ms": 5_000}
+    return create_partition_row(topic, None, partition) | {"directory": "/data"} | offsets | sizes | ages | changes
 
 
 def status_document(*partitions: dict[str, Any], **changes: object) -> dict[str, Any]:

@@ -9,11 +9,14 @@ import pytest
 from kit.fakes.clock import FakeClock
 from tierd.base.errors import RemoteUnavailable
 from tierd.base.outage_log_filter import OutageLogFilter
-from tierd.remote.errors import AccessRefused, NotFound, RequestRefused, SourceChanged
+from tierd.remote.errors import AccessRefused, BucketFull, NotFound, RequestRefused, SourceChanged
 from tierd.remote.http.endpoint_notice import EndpointNotice, describe_endpoint
 from tierd.remote.memory_store import MemoryStore
 from tierd.remote.s3.error_mapping import map_error
+from tierd.remote.status.failures import Operation
 from tierd.remote.wrappers.availability import MonitoredStore
+from tierd.status.outage import describe_detail
+from tierd.tiering.core.failure_tracker import FailureTracker
 from tierd.tiering.core.outage_detector import OutageDetector
 
 ENDPOINT = "http://127.0.0.1:21100"
@@ -88,18 +91,23 @@ def test_start_and_end_are_logged_once(caplog):
     assert (caplog.messages, ends) == ([f"bucket unreachable: {text}", "bucket reachable again after 4m"], [1])
 
 
-def test_outage_explains_only_its_own_effects():
+@pytest.mark.parametrize(
+    ("error", "is_effect"),
+    [
+        (connection_error(), True),
+        (OSError(str(connection_error())), False),
+        (SourceChanged(str(connection_error())), False),
+        (BucketFull(str(connection_error())), False),
+    ],
+)
+def test_outage_replaces_a_failure_by_the_type_of_its_error(error, is_effect):
     outage = Bucket().call(connection_error())
-    assert outage.explains(f"attempt 3 failed: {connection_error('p/other/9.log')}")
-    rows = [
-        {"reason": "retrying", "detail": f"attempt 1 failed: {connection_error()}"},
-        {"reason": "copying", "detail": "segment 0 has been uploading for 1s"},
-        {"reason": "retrying", "detail": "attempt 1 failed: /data/t-0/0.log: byte 7: wrong CRC"},
-        {"reason": "lost", "detail": f"offsets 0 to 9: missing; {connection_error()}"},
-        {"detail": "the tierer has not responded for 12 s"},
-    ]
-    outage.replace_details([*rows, None])
-    assert [row["detail"] == str(outage) for row in rows] == [True, True, False, False, False]
+    tracker = FailureTracker()
+    for _ in range(2):
+        tracker.failed(Operation.UPLOAD, error)
+    (failure,) = tracker.current()
+    assert describe_detail(failure, outage) == (str(outage) if is_effect else failure.detail)
+    assert describe_detail(failure, None) == failure.detail
 
 
 def test_error_response_is_an_outage_only_for_a_listing_or_after_a_minute():

@@ -33,6 +33,8 @@ class RefusedDelete:
     """The end of the object lock, if the server reported it."""
     again_ms: int
     """The time of the next attempt."""
+    topic: str | None = None
+    partition: int | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -92,12 +94,7 @@ class RefusedDeletes:
             return [refused for refused in (*found, self._sweep) if refused is not None]
 
     def failures(self) -> list[Failure]:
-        with self._lock:
-            found = [] if self._sweep is None else [_failure(self._sweep, None, None)]
-            for part in map(_parse_partition_id, sorted(self._parts)):
-                if (refused := self._summarize(part)) is not None:
-                    found.append(_failure(refused, refused.where.rpartition("-")[0], part.partition))
-            return found
+        return [_failure(refused) for refused in self.current()]
 
     def list_segments(self) -> list[CatalogSegment]:
         with self._lock:
@@ -114,6 +111,8 @@ class RefusedDeletes:
             why=record["why"],
             until_ms=record["until_ms"],
             again_ms=min(row.due_ms for row in rows if row.due_ms is not None),
+            topic=rows[0].remote.topic,
+            partition=part.partition,
         )
 
     def _refused_rows(self, part: PartitionId) -> Sequence[CatalogSegment]:
@@ -122,14 +121,16 @@ class RefusedDeletes:
         return [row for row in self._catalog.segments(part, CopyState.DELETE_STARTED) if row.due_ms in due]
 
     def _save(self) -> None:
-        sweep = None if self._sweep is None else asdict(self._sweep)
+        sweep = None
+        if self._sweep is not None:  # earlier releases refuse unknown keys, and the sweep has no topic
+            sweep = {key: value for key, value in asdict(self._sweep).items() if key not in ("topic", "partition")}
         self._catalog.put(_META_KEY, json.dumps({"parts": self._parts, "sweep": sweep}))
 
 
-def _failure(refused: RefusedDelete, topic: str | None, partition: int | None) -> Failure:
+def _failure(refused: RefusedDelete) -> Failure:
     locked = "" if refused.until_ms is None else f"; locked until {format_utc(refused.until_ms)}"
     error = f"{refused.objects}: {refused.why}{locked}"
-    return Failure(operation=Operation.REFUSED_DELETE, error=error, topic=topic, partition=partition)
+    return Failure(operation=Operation.REFUSED_DELETE, error=error, topic=refused.topic, partition=refused.partition)
 
 
 def _parse_partition_id(name: str) -> PartitionId:

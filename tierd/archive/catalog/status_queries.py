@@ -1,10 +1,13 @@
 """The parts of the status document that come from the catalog alone, whether the daemon runs or not."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from tierd.archive.catalog.catalog import Catalog
+from tierd.archive.catalog.lost_segments import LostSegments
 from tierd.base.ids import PartitionId
+from tierd.base.offset_ranges import uncovered
 from tierd.config.topic_settings import DAY_MS
+from tierd.remote.status.views import RemotePartition
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -35,6 +38,21 @@ def list_deleted_topics(catalog: Catalog) -> tuple[DeletedTopic, ...]:
             DAY_MS
         )
     )
+
+
+def read_uploaded_partition(
+    catalog: Catalog, losses: LostSegments, part: PartitionId, *, is_mirrored: bool
+) -> RemotePartition:
+    """Return the remote state of a partition from the catalog of its uploader, with the losses that it records."""
+    accepted = catalog.gaps.spans(part) if is_mirrored else ()
+    return replace(catalog.remote_partition(part), lost=losses.ranges(part), accepted=accepted)
+
+
+def read_scanned_partition(catalog: Catalog, part: PartitionId) -> RemotePartition:
+    """Return the remote state of a partition from the catalog of a bucket scan, which has only readable segments."""
+    remote = catalog.remote_partition(part)
+    readable = ((segment.base, segment.next_base) for segment in catalog.views(part))
+    return replace(remote, lost=tuple(uncovered(readable, remote.log_start or 0, remote.copied_to or 0)))
 
 
 def list_accepted_gaps(catalog: Catalog, part: PartitionId) -> tuple[tuple[int, int], ...]:

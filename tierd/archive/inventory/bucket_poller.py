@@ -15,6 +15,7 @@ from tierd.base.ids import PartitionId, Uuid
 from tierd.base.log_output import FailureLogThrottle
 from tierd.remote.features.bucket_config import lifecycle_warnings, read_bucket_config
 from tierd.remote.metadata.heads import HeadFields
+from tierd.remote.status.failures import is_unavailability
 from tierd.remote.status.views import ArchivedTopic
 from tierd.remote.store_factory import Bucket, advise_on_empty_location
 from tierd.remote.transfer.priority import Priority
@@ -76,6 +77,8 @@ class BucketPoller:
         self._pending = PendingTopicChanges()
         self._has_scanned = False
         self._error: str | None = None
+        self.awaits_bucket = False
+        """Whether the last scan failed because the bucket was unavailable."""
         self._reported_error: str | None = None
         self._config_warnings: tuple[str, ...] = ()
         self._has_changes = asyncio.Event()
@@ -221,9 +224,10 @@ class BucketPoller:
         times = self._log_throttle.failed("scan")
         if times is not None:
             log.warning("cannot scan the bucket", extra={"times": times, "why": error})
-        self._set_error(f"cannot scan the bucket, so recent changes are not visible: {error}")
+        self._set_error(f"cannot scan the bucket, so recent changes are not visible: {error}", is_unavailability(error))
 
-    def _set_error(self, error: str | None) -> None:
+    def _set_error(self, error: str | None, awaits_bucket: bool = False) -> None:
         self._error = error
+        self.awaits_bucket = awaits_bucket
         if error != self._reported_error:
             self._has_changes.set()

@@ -9,12 +9,12 @@ from dataclasses import dataclass, field, replace
 from tierd.base.clock import format_utc
 from tierd.base.errors import TierdError
 from tierd.base.ids import PartitionId
-from tierd.broker.monitoring.problems import Problem, ProblemKind
 from tierd.broker.partitions.manager import PartitionManager
 from tierd.broker.partitions.partition import Partition
 from tierd.remote.status.failures import printable
 from tierd.remote.status.views import Waiting, WaitReason
 from tierd.status.mirror_progress import FetchState, MirrorProgress, PartitionProgress
+from tierd.status.problems import Problem, ProblemKind
 from tierd.status.source_expiry import Backlog, SourceRetention, find_expiry_risk
 
 RetentionReader = Callable[[Collection[str]], Awaitable[Mapping[str, SourceRetention]]]
@@ -257,18 +257,18 @@ class SourceMonitor:
         """An unreachable source is reported once, as `error`, and not for each waiting partition."""
         progress = self.progress
         for topic, error in progress.topic_errors.items():
-            yield Problem(ProblemKind.NOT_FETCHED, topic, f"not fetched: {printable(error)}")
+            yield Problem(ProblemKind.NOT_FETCHED, f"not fetched: {printable(error)}", topic=topic)
         retiring = {row.name.topic for row in progress.partitions.values() if row.state is FetchState.RETIRING}
         for topic in sorted(retiring.intersection(progress.source_topics)):
-            yield Problem(ProblemKind.NOT_FETCHED, topic, f"not fetched: {_AWAITS_UPLOAD}")
+            yield Problem(ProblemKind.NOT_FETCHED, f"not fetched: {_AWAITS_UPLOAD}", topic=topic)
         for part, fetched in progress.partitions.items():
             is_stopped = fetched.state is FetchState.STOPPED
             if is_stopped or (fetched.state is FetchState.WAITING and progress.error is None):
                 kind = ProblemKind.STOPPED if is_stopped else ProblemKind.NOT_FETCHED
-                yield Problem(kind, str(fetched.name), describe_fetch_state(fetched.state, fetched.reason))
+                yield Problem.of_partition(kind, fetched.name, describe_fetch_state(fetched.state, fetched.reason))
             if (history := self._histories.get(part)) is not None and history.risk and _count_backlog(fetched):
                 detail = f"{_format_backlog(fetched)} may expire in the source before they are fetched: {history.risk}"
-                yield Problem(ProblemKind.EXPIRING, str(fetched.name), detail)
+                yield Problem.of_partition(ProblemKind.EXPIRING, fetched.name, detail)
 
 
 def describe_fetch_state(state: FetchState, reason: str | None) -> str:

@@ -2,13 +2,12 @@
 
 import asyncio
 from collections import Counter
-from collections.abc import Mapping
-from dataclasses import dataclass, fields
-from typing import Any
+from collections.abc import Iterable, Mapping
 
 from tierd import __version__
 from tierd.base.errors import CorruptFile, RemoteUnavailable
 from tierd.base.ids import PartitionId
+from tierd.base.offset_ranges import Span
 from tierd.broker.common.ports import RemoteTier
 from tierd.broker.common.tasks import iter_yielding
 from tierd.broker.monitoring.problems import PARTITIONS_PER_TURN, scan_problems
@@ -18,76 +17,41 @@ from tierd.broker.partitions.manager import PartitionManager
 from tierd.broker.partitions.partition import Partition
 from tierd.config.topic_precedence import LOCAL_ONLY_TOPICS
 from tierd.remote.status.views import RemotePartition, RemoteStatus, Waiting, WaitReason
+from tierd.status.document import (
+    TIERER_WAIT_S,
+    BrokerStatus,
+    CompactionRow,
+    DirectoryRow,
+    PartitionRow,
+    WaitingRow,
+    create_partition_row,
+)
+from tierd.status.outage import Outage, describe_detail
 from tierd.storage.external.followed_log import FollowedLog
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class PartitionStatus:
-    """One row of `tierd status`, online or offline. Field names are JSON keys; None is unknown or not applicable."""
-
-    topic: str
-    topic_id: str | None
-    partition: int
-    directory: str | None
-    offline: str | None = None
-    """Why its data directory cannot be used."""
-    log_start: int | None
-    local_start: int | None
-    copied_to: int | None
-    last_stable: int | None = None
-    log_end: int | None
-    open_transaction: str | None = None
-    gaps: list[list[int]]
-    """Lost offsets, as [start, stop) pairs."""
-    remote_gaps: list[list[int]] | None = None
-    """Offsets that are missing from the bucket, as [start, stop) pairs. The disk may still have them."""
-    local_bytes: int | None
-    remote_bytes: int | None
-    unpublished_log_start: int | None = None
-    oldest_uncopied_ms: int | None
-    oldest_unarchived_ms: int | None
-    """Unlike `oldest_uncopied_ms`, it includes Kafka's active segment in watch mode, and the source in mirror mode."""
-    source: dict[str, object] | None = None
-    """In mirror mode, the partition's offsets in the source, and the state of fetching."""
-    compaction: object = None
-    waiting: dict[str, str] | None
-    """The `reason` and `detail` that explain why the next segment is not in the bucket."""
-
-    def row(self) -> dict[str, object]:
-        return {name: getattr(self, name) for name in _KEYS}
-
-
-_KEYS = tuple(field.name for field in fields(PartitionStatus))
-
 
 NO_BUCKET = Waiting(WaitReason.UNTIERED, "tierd runs without a bucket")
 NOT_TIERED = Waiting(WaitReason.UNTIERED, "remote.storage.enable is false")
 INTERNAL = Waiting(WaitReason.INTERNAL, "Kafka's internal topics are not uploaded")
 UNKNOWN = Waiting(WaitReason.UNKNOWN, "the tierer is not responding")
-TIERER_WAIT_S = 5.0
-"""Timeout for the tierer's part of the status. Status and metrics matter most when the tierer hangs."""
 
 
 async def build_status(
-    partitions: PartitionManager, tier: RemoteTier | None, source: SourceMonitor | None = None
-) -> dict[str, Any]:
-    """Return the broker's part of `tierd status --json`. End offsets are exclusive, and None means unknown.
+    partitions: PartitionManager,
+    tier: RemoteTier | None,
+    source: SourceMonitor | None = None,
+    outage: Outage | None = None,
+) -> BrokerStatus:
+    """Return the broker's part of `tierd status --json`. *outage* is reported in place of its effects.
 
     It yields to the event loop regularly, so the rows are not all from the same moment.
     """
-    remote_statuses: dict[PartitionId, RemoteStatus] = {}
-    is_responding = None
-    if tier is not None:
-        try:
-            async with asyncio.timeout(TIERER_WAIT_S):
-                remote_statuses, is_responding = await tier.status(), True
-        except (RemoteUnavailable, TimeoutError):
-            is_responding = False
+    reply = None if tier is None else await query_statuses(tier)
+    remote_statuses = reply or {}
     if source is not None:
         source.refresh()
     by_name, online = {}, Counter[object]()
     async for partition in iter_yielding((*partitions, *partitions.read_only), PARTITIONS_PER_TURN):
-        row = _row(partitions, partition, remote_statuses.get(partition.id), tier is not None, source)
+        row = _row(partitions, partition, remote_statuses.get(partition.id), tier is not None, source, outage)
         by_name[row["topic"], row["partition"]] = row
         online[row["directory"]] += partitions.by_id(partition.id) is partition
     for row in _offline_rows(partitions, remote_statuses, has_tier=tier is not None):
@@ -98,7 +62,7 @@ async def build_status(
         "running": True,
         "epoch": partitions.epoch,
         "claim": None if tier is None else str(tier.claim.state),
-        "tierer_responding": is_responding,
+        "tierer_responding": None if tier is None else reply is not None,
         "source": None if source is None else source.describe_cluster(),
         "directories": [_directory(partitions, data_dir, online) for data_dir in partitions.data_dirs],
         "set_aside": sum(directory.set_aside.count for directory in partitions.directories),
@@ -108,7 +72,16 @@ async def build_status(
     }
 
 
-def _directory(partitions: PartitionManager, data_dir: DataDir, online: Counter[object]) -> dict[str, object]:
+async def query_statuses(tier: RemoteTier) -> dict[PartitionId, RemoteStatus] | None:
+    """Return the remote state of all partitions, or None if the tierer does not respond."""
+    try:
+        async with asyncio.timeout(TIERER_WAIT_S):
+            return await tier.status()
+    except (RemoteUnavailable, TimeoutError):
+        return None
+
+
+def _directory(partitions: PartitionManager, data_dir: DataDir, online: Counter[object]) -> DirectoryRow:
     """*online* has the number of writable partitions for each path."""
     offline = sum(outage.data_dir is data_dir for _, outage in partitions.offline_partitions)
     total_bytes, free_bytes = data_dir.space() or (None, None)
@@ -125,7 +98,7 @@ def _directory(partitions: PartitionManager, data_dir: DataDir, online: Counter[
 
 def _offline_rows(
     partitions: PartitionManager, remote_statuses: Mapping[PartitionId, RemoteStatus], *, has_tier: bool
-) -> list[dict[str, object]]:
+) -> list[PartitionRow]:
     """Return the status rows of the offline partitions.
 
     Offsets are those at the time of the failure, or None if the directory was already offline at startup.
@@ -135,29 +108,25 @@ def _offline_rows(
         for number, outage in topic.offline.items():
             tierer = remote_statuses.get(PartitionId(topic.id, number))
             remote = None if tierer is None else tierer.remote
-            local_log = outage.log
-            rows.append(
-                PartitionStatus(
-                    topic=topic.name,
-                    topic_id=str(topic.id),
-                    partition=number,
-                    directory=None if outage.data_dir is None else str(outage.data_dir.path),
-                    offline=outage.reason,
-                    log_start=None if local_log is None else local_log.log_start,
-                    local_start=None if local_log is None else local_log.local_start,
-                    copied_to=None if remote is None else remote.copied_to,
-                    last_stable=None if local_log is None else local_log.last_stable,
-                    log_end=None if local_log is None else local_log.log_end,
-                    open_transaction=None if local_log is None else local_log.pinned_by,
-                    gaps=[] if local_log is None else [list(gap) for gap in local_log.gaps],
-                    remote_gaps=_remote_gaps(remote, tierer),
-                    local_bytes=None if local_log is None else local_log.size_bytes,
-                    remote_bytes=_remote_bytes(remote, has_tier),
-                    oldest_uncopied_ms=None if tierer is None else tierer.oldest_uncopied_ms,
-                    oldest_unarchived_ms=None if tierer is None else tierer.oldest_unarchived_ms,
-                    waiting={"reason": "offline", "detail": outage.reason},
-                ).row()
-            )
+            row = create_partition_row(topic.name, str(topic.id), number)
+            row["directory"] = None if outage.data_dir is None else str(outage.data_dir.path)
+            row["offline"] = outage.reason
+            row["waiting"] = {"reason": "offline", "detail": outage.reason}
+            row["remote_bytes"] = _remote_bytes(remote, has_tier)
+            if (local_log := outage.log) is not None:
+                row["log_start"] = local_log.log_start
+                row["local_start"] = local_log.local_start
+                row["last_stable"] = local_log.last_stable
+                row["log_end"] = local_log.log_end
+                row["open_transaction"] = local_log.pinned_by
+                row["gaps"] = [list(gap) for gap in local_log.gaps]
+                row["local_bytes"] = local_log.size_bytes
+            if tierer is not None:
+                row["copied_to"] = tierer.remote.copied_to
+                row["remote_gaps"] = list_remote_gaps(tierer.remote, tierer.accepted_gaps)
+                row["oldest_uncopied_ms"] = tierer.oldest_uncopied_ms
+                row["oldest_unarchived_ms"] = tierer.oldest_unarchived_ms
+            rows.append(row)
     return rows
 
 
@@ -167,17 +136,19 @@ def _row(
     tierer: RemoteStatus | None,
     has_tier: bool,
     source: SourceMonitor | None,
-) -> dict[str, object]:
+    outage: Outage | None,
+) -> PartitionRow:
     local_log = partition.log
     remote = tierer.remote if tierer is not None else partition.remote
     waiting = _waiting(partition, tierer, has_tier)
     if source is not None and yields_to_source(None if waiting is None else waiting.reason):
         waiting = source.explain_lag(partition) or waiting
-    return PartitionStatus(
+    return PartitionRow(
         topic=partition.name.topic,
         topic_id=str(partition.id.topic_id) if partition.has_id else None,
         partition=partition.name.partition,
         directory=None if partition.archived else str(partitions.data_dirs.of(local_log).path),
+        offline=None,
         log_start=local_log.log_start,
         local_start=local_log.local_start,
         copied_to=None if remote is None else remote.copied_to,
@@ -185,7 +156,7 @@ def _row(
         log_end=local_log.log_end,
         open_transaction=local_log.pinned_by,
         gaps=[list(gap) for gap in _gaps(partition)],
-        remote_gaps=_remote_gaps(remote, tierer),
+        remote_gaps=list_remote_gaps(remote, () if tierer is None else tierer.accepted_gaps),
         local_bytes=None if isinstance(local_log, FollowedLog) else local_log.size_bytes,  # Unknown in watch mode.
         remote_bytes=_remote_bytes(remote, has_tier and partition.tiered),
         unpublished_log_start=partition.unpublished_start,
@@ -193,8 +164,12 @@ def _row(
         oldest_unarchived_ms=find_archive_lag_ms(partition, tierer, source, partitions.clock.now_ms()),
         source=None if source is None else source.describe_partition(partition.id),
         compaction=_compaction(partition),
-        waiting=None if waiting is None else {"reason": waiting.reason, "detail": waiting.detail},
-    ).row()
+        waiting=build_waiting_row(waiting, outage),
+    )
+
+
+def build_waiting_row(waiting: Waiting | None, outage: Outage | None = None) -> WaitingRow | None:
+    return None if waiting is None else {"reason": waiting.reason, "detail": describe_detail(waiting, outage)}
 
 
 def yields_to_source(reason: str | None) -> bool:
@@ -226,13 +201,11 @@ def _gaps(partition: Partition) -> tuple[tuple[int, int], ...]:
     return partition.log.gaps
 
 
-def _remote_gaps(remote: RemotePartition | None, tierer: RemoteStatus | None) -> list[list[int]] | None:
-    if remote is None:
-        return None
-    return [list(gap) for gap in sorted({*remote.lost, *(() if tierer is None else tierer.accepted_gaps)})]
+def list_remote_gaps(remote: RemotePartition | None, accepted: Iterable[Span]) -> list[list[int]] | None:
+    return None if remote is None else [list(gap) for gap in sorted({*remote.lost, *accepted})]
 
 
-def _compaction(partition: Partition) -> dict[str, object] | None:
+def _compaction(partition: Partition) -> CompactionRow | None:
     """Return the compaction progress of a compacted partition, and its last error."""
     if partition.archived or not partition.log.settings.compacted:
         return None

@@ -40,12 +40,14 @@ def status(
     values are shown as - (null in JSON). --topic shows the partitions of the selected topics. Without it, --json has
     every partition.
 
-    With --remote, show only the mirror or the watch mode nodes of that bucket, and their archive lag. This works on any
-    machine with read access to the bucket.
+    With --remote, show the mirror or the watch mode nodes of that bucket, their archive lag, and the problems that the
+    bucket records. This works on any machine with read access to the bucket.
     """
     if options.remote is not None:
         if topics or show_partitions or show_internal:
-            raise UsageError("--remote shows only nodes; to list the topics in a bucket, run `tierd ls --remote URL`")
+            raise UsageError(
+                "--remote shows only nodes and problems; to list the topics in a bucket, run `tierd ls --remote URL`"
+            )
         from tierd.cli.commands.status_remote import print_remote_status, read_remote_status  # slow to import
 
         print_document(read_remote_status(options), as_json, print_remote_status)

@@ -1,4 +1,4 @@
-"""`tierd status --remote`: the watch mode instances or the mirror of a bucket, from their node reports."""
+"""`tierd status --remote`: the watch mode instances or the mirror of a bucket, and the problems that it records."""
 
 import asyncio
 from collections.abc import Mapping
@@ -9,6 +9,8 @@ from typing import Any
 import click
 
 from tierd import __version__
+from tierd.archive.inventory.recorded_problems import scan_recorded_problems
+from tierd.archive.inventory.temporary_inventory import open_inventory
 from tierd.base.clock import SystemClock
 from tierd.base.errors import TierdError
 from tierd.base.text import counted
@@ -17,10 +19,9 @@ from tierd.cli.common.options import require_bucket_url
 from tierd.config.load import CommandLineOptions, load
 from tierd.remote.metadata.archive_id import read_archive
 from tierd.remote.metadata.node_reports import read_nodes
-from tierd.remote.open_bucket import open_bucket
 from tierd.remote.status.failures import printable
 from tierd.remote.store_factory import advise_on_empty_location
-from tierd.storage.fs.posix_disk import PosixDisk
+from tierd.status.text import sanitize
 from tierd.tiering.admin.fleet import build_fleet_rows, build_unreadable_rows
 
 _UNUSED_STATE_DIR = Path("/nowhere/state")
@@ -32,20 +33,23 @@ def read_remote_status(options: CommandLineOptions) -> dict[str, object]:
     settings = load(replace(options, state=options.state or _UNUSED_STATE_DIR, is_standalone=True))
     url, clock = require_bucket_url(settings), SystemClock()
     unreadable: dict[int, str] = {}
-    with open_bucket(url, settings.remote, PosixDisk(), clock) as bucket:
+    with open_inventory(settings, url) as inventory:
+        bucket = inventory.bucket
         store = bucket.store
         reports = asyncio.run(
             bucket.transfers.run(lambda: list(read_nodes(store, bucket.keys, unreadable.__setitem__)))
         )
         archive = asyncio.run(bucket.transfers.run(lambda: read_archive(store, bucket.keys)))
-    if archive is None and not reports and not unreadable:
-        raise TierdError(describe_unused_bucket(url))
+        if archive is None and not reports and not unreadable:
+            raise TierdError(describe_unused_bucket(url))
+        problems = [problem.row() for problem in scan_recorded_problems(inventory)]
     return {
         "version": __version__,
         "url": url,
         "kafka_cluster": None if archive is None else archive.kafka_cluster,
         "fleet": build_fleet_rows(reports, clock.now_ms()),
         "unreadable_nodes": build_unreadable_rows(unreadable),
+        "problems": problems,
     }
 
 
@@ -65,3 +69,7 @@ def print_remote_status(document: Mapping[str, Any]) -> None:
             "only watch mode and mirror mode write node reports; run `tierd status` without --remote on the daemon's "
             "host, or `tierd verify --remote URL` to list the archived offsets"
         )
+    if document["problems"]:
+        click.echo("\nProblems:")
+    for problem in document["problems"]:
+        click.echo(sanitize(f"  {problem['where']}: {problem['detail']}"))

@@ -11,7 +11,8 @@ from tierd.cli.common.fleet_output import format_fleet
 from tierd.cli.common.output import plain_table
 from tierd.config.modes import describe_mode
 from tierd.remote.status.views import ClaimState, WaitReason
-from tierd.status.summary import Cause, Row, Summary, TopicSummary, Totals, describe_deleted_topic, omit_repeated
+from tierd.status.document import PartitionRow, Row
+from tierd.status.summary import Cause, Summary, TopicSummary, Totals, describe_deleted_topic, omit_repeated
 from tierd.status.text import abbreviate_names, cut_middle, format_lag, format_wait, sanitize, shorten, size
 from tierd.watch.model.excluded_topics import ExcludedTopic, summarize_exclusions
 
@@ -51,7 +52,9 @@ def format_overview(summary: Summary, layout: Layout) -> list[str]:
     width = layout.width or _SCREEN_COLUMNS
     lines = [*_format_banner(summary, width), "", *_format_topics(summary, layout, width)]
     sections = _list_sections(summary, map(str, summary.problems.values()), map(str, summary.blocked.values()))
-    return lines + _fit_sections(sections, max(_MIN_MESSAGE_LINES, _SCREEN_LINES - len(lines)), width)
+    max_lines = max(_MIN_MESSAGE_LINES, _SCREEN_LINES - len(lines))
+    is_grouped = any(cause.count for cause in (*summary.problems.values(), *summary.blocked.values()))
+    return lines + _fit_sections(sections, max_lines, width, is_grouped=is_grouped)
 
 
 def format_details(summary: Summary, layout: Layout) -> Iterator[str]:
@@ -81,7 +84,7 @@ def _format_banner(summary: Summary, width: int | None) -> Iterator[str]:
 
 def _format_verdict(summary: Summary) -> str:
     document = summary.document
-    state = "running" if document["running"] else "not serving yet" if document.get("starting") else "not running"
+    state = "running" if document["running"] else "not serving yet" if document["starting"] else "not running"
     facts = [f"tierd {document['version']}", state]
     if document["claim"] == ClaimState.NONE:
         facts += [f"{summary.mode} mode"] if summary.mode else []  # these modes do not claim the bucket
@@ -99,7 +102,7 @@ def _select_topics(summary: Summary, layout: Layout) -> list[TopicSummary]:
 
 
 def _list_deleted(summary: Summary) -> Sequence[Row]:
-    return summary.document.get("deleted_topics") or ()
+    return summary.document["deleted_topics"] or ()
 
 
 def _format_topics(summary: Summary, layout: Layout, width: int) -> Iterator[str]:
@@ -132,7 +135,7 @@ def _format_totals(totals: Totals) -> list[str]:
     return [str(totals.partitions), size(totals.local_bytes), size(totals.remote_bytes), format_lag(totals.lag_ms)]
 
 
-def _format_partitions(partitions: Sequence[Row], summary: Summary, width: int | None) -> Iterator[str]:
+def _format_partitions(partitions: Sequence[PartitionRow], summary: Summary, width: int | None) -> Iterator[str]:
     rows = []
     for row in partitions:
         offsets = (row[key] for key in ("partition", "log_start", "local_start", "copied_to", "log_end"))
@@ -145,7 +148,7 @@ def _format_partitions(partitions: Sequence[Row], summary: Summary, width: int |
             yield line
             continue
         complete = f"{line}  {sanitize(format_wait(waiting['reason'], waiting['detail']))}"
-        fits = (width is None or len(complete) <= width) and waiting["detail"] != summary.document.get("outage")
+        fits = (width is None or len(complete) <= width) and waiting["detail"] != summary.document["outage"]
         yield complete if fits else f"{line}  {_SHORT_REASONS.get(waiting['reason'], waiting['reason'])}"
 
 
@@ -157,7 +160,7 @@ def _list_findings(causes: Iterable[Cause], layout: Layout) -> Iterator[str]:
 
 def _list_sections(summary: Summary, problems: Iterable[str], blocked: Iterable[str]) -> list[_Section]:
     document = summary.document
-    excluded = (ExcludedTopic(**row) for row in document.get("excluded_topics") or () if row["reason"] != "internal")
+    excluded = (ExcludedTopic(**row) for row in document["excluded_topics"] or () if row["reason"] != "internal")
     problems, blocked = list(problems), list(blocked)
     notes = [*omit_repeated(summary.notes, [*problems, *blocked]), *summarize_exclusions(excluded)]
     return [
@@ -168,7 +171,7 @@ def _list_sections(summary: Summary, problems: Iterable[str], blocked: Iterable[
     ]
 
 
-def _fit_sections(sections: Sequence[_Section], max_lines: int, width: int) -> list[str]:
+def _fit_sections(sections: Sequence[_Section], max_lines: int, width: int, *, is_grouped: bool) -> list[str]:
     """Return at most *max_lines* lines. The sections take turns, so that a long one does not crowd out the others."""
     sections = [section for section in sections if section.messages]
     shown: list[list[str]] = [[] for _ in sections]
@@ -187,7 +190,7 @@ def _fit_sections(sections: Sequence[_Section], max_lines: int, width: int) -> l
     result = list(chain.from_iterable(shown))
     if omitted:
         result.append(f"({omitted} more not shown; --partitions shows everything)")
-    elif is_shortened or any(", such as " in message for section in sections for message in section.messages):
+    elif is_shortened or is_grouped:
         result.append("(--partitions or --topic NAME shows every message in full)")
     return result
 

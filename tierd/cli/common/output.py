@@ -134,17 +134,19 @@ def _format_problems(result: Mapping[str, Any], left_label: str) -> Iterator[str
         labels = {"done": "warning", "pinned": "warning" if repeated else "incomplete", "lost": "fenced"}
         label = labels.get(result["outcome"])
         yield format_reason(result["outcome"], rest) if label is None else f"{label}: {rest}"
-    waiting = [(name, text if why in _UNPRINTED_REASONS else format_reason(why, text)) for name, why, text in left]
-    failing = [(row["where"], row["detail"]) for row in result.get("failures", ())]
+    waiting = [
+        Finding(name, text if why in _UNPRINTED_REASONS else format_reason(why, text), is_partition=True)
+        for name, why, text in left
+    ]
+    failing = [
+        Finding(row["where"], row["detail"], is_partition=row["partition"] is not None)
+        for row in result.get("failures", ())
+    ]
     is_grouped = False
-    for prefix, rows in ((left_label, waiting), ("failing", failing)):
-        for cause in group_findings(Finding(where, text, is_partition=_is_partition(where)) for where, text in rows):
+    for prefix, findings in ((left_label, waiting), ("failing", failing)):
+        for cause in group_findings(findings):
             is_long = len(cause.findings) > _MAX_UNGROUPED
             is_grouped |= is_long
             yield from (f"{prefix}: {item}" for item in ([cause] if is_long else cause.findings))
     if is_grouped:
         yield "(--json lists every partition)"
-
-
-def _is_partition(where: str) -> bool:
-    return where.rpartition("-")[2].isdigit()

@@ -5,7 +5,8 @@ from dataclasses import asdict
 from typing import Any
 
 from tierd.base.exit_codes import Exit
-from tierd.daemon.status.archiving_failures import add_outage
+from tierd.daemon.status.archiving_failures import query_outage
+from tierd.status.outage import build_failure_row, describe_detail
 from tierd.tierer.client import TiererClient
 from tierd.tierer.waiting import WaitAborted, abort_on_error
 from tierd.tiering.model.command_results import CommandResult, Outcome, ProgressCallback
@@ -29,6 +30,8 @@ async def respond(
         result = await abort_on_error(work, get_error)
     except WaitAborted as error:
         result = CommandResult(outcome=Outcome.UNAVAILABLE, detail=str(error))
+        if tierer.heartbeat.unresponsive_reason is not None:
+            return await to_response(None, result)  # its last report of an outage is out of date
     return await to_response(tierer, result)
 
 
@@ -37,13 +40,14 @@ def report_progress(progress: Progress) -> ProgressCallback:
 
 
 async def to_response(tierer: TiererClient | None, result: CommandResult) -> Response:
+    outage = await query_outage(tierer)
     left = [
         {
             "topic": row.topic,
             "partition": row.part.partition,
             "copied_to": row.copied_to,
             "reason": row.waiting.reason,
-            "detail": row.waiting.detail,
+            "detail": describe_detail(row.waiting, outage),
         }
         for row in result.left
     ]
@@ -60,12 +64,10 @@ async def to_response(tierer: TiererClient | None, result: CommandResult) -> Res
     ]
     totals = {
         "outcome": str(result.outcome),
-        "detail": result.detail,
+        "detail": describe_detail(result, outage),
         "segments": result.segments,
         "bytes": result.bytes,
     }
-    failures = [failure.row() for failure in result.failures]
-    document = await add_outage(
-        tierer, {"left": left, "planned": planned, "failures": failures}, (totals, *left, *failures)
-    )
+    failures = [build_failure_row(failure, outage) for failure in result.failures]
+    document = {"left": left, "planned": planned, "failures": failures, "outage": outage and str(outage)}
     return Response({**totals, **document}, EXIT_CODES[result.outcome])

@@ -1,27 +1,23 @@
 """The control socket handler of `tierd why`."""
 
-import asyncio
-from contextlib import suppress
 from dataclasses import replace
 
 from tierd.base.clock import format_utc
 from tierd.base.errors import RemoteUnavailable, UsageError
-from tierd.broker.monitoring.status import find_archive_lag_ms, local_waiting, yields_to_source
+from tierd.broker.monitoring.status import find_archive_lag_ms, local_waiting, query_statuses, yields_to_source
 from tierd.broker.partitions.partition import Partition
 from tierd.broker.transactions.state_machine import TransactionError
 from tierd.daemon.commands.context import CommandContext
-from tierd.daemon.status.archiving_failures import add_outage, all_failures
+from tierd.daemon.status.archiving_failures import all_failures, query_outage
 from tierd.daemon.status.excluded_topics import list_excluded_topics
 from tierd.remote.status.failures import Operation, printable
 from tierd.remote.status.views import Waiting, WaitReason
+from tierd.status.outage import build_failure_row
 from tierd.tierer import messages as m
 from tierd.tiering.admin.why import Explanation, explain_local_segment, explain_upload, explanation_document
 from tierd.web.control_socket import Progress, Request, Response
 
 _Explanations = tuple[Explanation | None, Explanation | None, Explanation | None]
-
-_STATUS_TIMEOUT_S = 5.0
-"""How long `why` waits for the tierer's status of the partition."""
 
 
 class WhyHandler:
@@ -41,17 +37,19 @@ class WhyHandler:
         partitions = self._broker.partitions
         partition = partitions.get(topic, number)
         topic_state = partitions.topic(topic)
-        outage = None if topic_state is None else topic_state.offline.get(number)
+        offline = None if topic_state is None else topic_state.offline.get(number)
         source = self._broker.source
         if source is not None:
             source.refresh()
         failures = [row for row in (await all_failures(self._broker, self._tierer))[0] if row.affects(topic, number)]
         unarchived = next((row for row in failures if row.operation is Operation.ARCHIVE and row.topic), None)
-        if outage is not None:
-            answers: _Explanations = (Explanation(reason="offline", detail=outage.reason), None, None)
+        if offline is not None:
+            answers: _Explanations = (Explanation(reason="offline", detail=offline.reason), None, None)
         elif unarchived is not None and (partition is None or partition.archived):
             answers = await self._explain_if_known(partition)
-            answers = (Explanation(reason="unarchived", detail=printable(unarchived.error)), *answers[1:])
+            detail = printable(unarchived.error)
+            copy = Explanation(reason="unarchived", detail=detail, awaits_bucket=unarchived.awaits_bucket)
+            answers = (copy, *answers[1:])
         elif partition is None and source is not None and topic in source.progress.topic_errors:
             error = printable(source.progress.topic_errors[topic])
             answers = (Explanation(reason=WaitReason.SOURCE, detail=error), None, None)
@@ -74,12 +72,14 @@ class WhyHandler:
             answers = await self._explain(partition)
         if partition is not None and yields_to_source(None if answers[0] is None else answers[0].reason):
             answers = (self._explain_source(partition) or answers[0], *answers[1:])
-        names = ("copy", "local", "remote")
-        documents = {name: explanation_document(why) for name, why in zip(names, answers, strict=True)}
         age_ms = None if partition is None else await self._unarchived_age_ms(partition)
-        rows = [row.row() for row in failures]
-        document = {**documents, "oldest_unarchived_ms": age_ms, "failures": rows}
-        return Response(await add_outage(self._tierer, document, (*documents.values(), *rows)))
+        outage = await query_outage(self._tierer)
+        names = ("copy", "local", "remote")
+        documents = {name: explanation_document(why, outage) for name, why in zip(names, answers, strict=True)}
+        rows = [build_failure_row(failure, outage) for failure in failures]
+        return Response(
+            {**documents, "oldest_unarchived_ms": age_ms, "failures": rows, "outage": outage and str(outage)}
+        )
 
     def _explain_source(self, partition: Partition) -> Explanation | None:
         waiting = None if self._broker.source is None else self._broker.source.explain_lag(partition)
@@ -93,11 +93,8 @@ class WhyHandler:
         return None
 
     async def _unarchived_age_ms(self, partition: Partition) -> int | None:
-        status = None
-        if self._tierer is not None and self._tierer.heartbeat.unresponsive_reason is None:
-            with suppress(RemoteUnavailable, TimeoutError):
-                async with asyncio.timeout(_STATUS_TIMEOUT_S):
-                    status = (await self._tierer.status()).get(partition.id)
+        statuses = None if self._tierer is None else await query_statuses(self._tierer)
+        status = None if statuses is None else statuses.get(partition.id)
         return find_archive_lag_ms(partition, status, self._broker.source, self._broker.partitions.clock.now_ms())
 
     async def _explain_if_known(self, partition: Partition | None) -> _Explanations:
@@ -119,7 +116,7 @@ class WhyHandler:
         except RemoteUnavailable as error:
             return self._explain_locally(partition, Waiting(WaitReason.UNKNOWN, str(error)))
         copy, local = reply.copy, reply.local
-        if copy is not None and copy.reason == "pinned":
+        if copy is not None and copy.reason == WaitReason.OPEN_TRANSACTION:
             copy = replace(copy, detail=f"{copy.detail}; {await self._describe_transaction(partition)}")
         return copy, local, reply.remote
 

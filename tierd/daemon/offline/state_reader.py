@@ -4,13 +4,16 @@ The databases are the registry, which has the topics, and the catalog, which has
 is found by scanning the valid batches after the last index entry.
 """
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from itertools import pairwise
 from pathlib import Path
 
 from tierd.archive.catalog.catalog import Catalog
+from tierd.archive.catalog.lost_segments import LostSegments
+from tierd.archive.catalog.status_queries import read_scanned_partition, read_uploaded_partition
 from tierd.base.errors import CorruptFile, TierdError, UsageError
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.broker.partitions.registry import Registry, TopicRow
@@ -81,6 +84,10 @@ class StoredPartition:
     def log_end(self) -> int | None:
         return self.local.log_end if self.local else self.copied_to
 
+    @property
+    def local_start(self) -> int | None:
+        return max(self.local.segments[0].base, self.log_start or 0) if self.local else self.log_end
+
     def find_unarchived_age_ms(self, now_ms: int) -> int | None:
         """Return the age of the oldest local record that is not in the bucket, or None if there is none."""
         if (local := self.local) is None or not self.settings.remote_storage_enable:
@@ -128,8 +135,9 @@ class StoredState:
 
     def __init__(self, settings: Settings) -> None:
         self.topics, url = read_registry(settings.state_dir / REGISTRY)
-        has_bucket, mirrored = (url or settings.remote.url) is not None, find_stored_mode(settings).mirrors_cluster
-        self.defaults = replace(settings.topic_defaults, tiering=has_bucket, mirrored=mirrored)
+        self.mode = find_stored_mode(settings)
+        has_bucket = (url or settings.remote.url) is not None
+        self.defaults = replace(settings.topic_defaults, tiering=has_bucket, mirrored=self.mode.mirrors_cluster)
         self.directories: dict[Path, dict[TopicPartition, LocalPartition]] = {}
         self.errors: dict[Path, OSError] = {}
         """Why a data directory could not be read. Such a directory is listed without partitions."""
@@ -144,19 +152,25 @@ class StoredState:
         topics = {row.name: row for row in self.topics}
         on_disk = {name: local for directory in self.directories.values() for name, local in directory.items()}
         registered = {TopicPartition(row.name, number) for row in self.topics for number in range(row.partitions)}
+        read_remote = None if catalog is None else self._create_remote_reader(catalog)
         for name in sorted(on_disk.keys() | registered):
             topic, local = topics.get(name.topic), on_disk.get(name)
             topic_id = topic.id if topic else local.topic_id if local else None
-            remote = catalog.remote_partition(PartitionId(topic_id, name.partition)) if catalog and topic_id else None
+            remote = read_remote(PartitionId(topic_id, name.partition)) if read_remote and topic_id else None
             adopted = topic is None or topic.adopted
             settings = self.defaults.resolve(name.topic, topic.config if topic else {}, adopted=adopted)
             yield StoredPartition(name, topic_id, settings, local, remote)
 
+    def _create_remote_reader(self, catalog: Catalog) -> Callable[[PartitionId], RemotePartition]:
+        if not self.mode.owns_logs:
+            return partial(read_scanned_partition, catalog)
+        return partial(read_uploaded_partition, catalog, LostSegments(catalog), is_mirrored=self.mode.mirrors_cluster)
+
 
 @contextmanager
-def open_catalog(settings: Settings) -> Iterator[Catalog | None]:
+def open_catalog(settings: Settings, name: str = CATALOG) -> Iterator[Catalog | None]:
     """Open the catalog, if there is one. Raise TierdError if it is corrupt, and StartRefused if it cannot be used."""
-    path = settings.state_dir / CATALOG
+    path = settings.state_dir / name
     try:
         catalog = Catalog.open(path) if path.exists() else None
     except DatabaseDamaged as error:

@@ -2,32 +2,42 @@
 
 import os
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import asdict
 from pathlib import Path
-from typing import Any
 
 from tierd import __version__
 from tierd.archive.catalog.catalog import Catalog
-from tierd.archive.catalog.status_queries import list_deleted_topics
+from tierd.archive.catalog.refused_deletes import RefusedDeletes
+from tierd.archive.catalog.status_queries import list_accepted_gaps, list_deleted_topics
 from tierd.archive.inventory.bucket_inventory import NameCandidate, assign_names
 from tierd.archive.verify.last_failure import read_failure
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import PartitionId, Uuid
-from tierd.base.offset_ranges import covers
-from tierd.broker.monitoring.problems import Problem, ProblemKind, describe_lost_offsets
+from tierd.base.offset_ranges import Span, merge_spans
 from tierd.broker.monitoring.source import describe_fetch_state
-from tierd.broker.monitoring.status import PartitionStatus, untiered
+from tierd.broker.monitoring.status import build_waiting_row, list_remote_gaps, untiered
 from tierd.broker.partitions.registry import Registry, TopicRow
 from tierd.config.model import Settings
-from tierd.config.modes import find_stored_mode
-from tierd.config.state_files import ARCHIVE_DATA, PAUSED, REGISTRY, SET_ASIDE
+from tierd.config.modes import Mode
+from tierd.config.state_files import ARCHIVE_DATA, CATALOG, COPIES, PAUSED, REGISTRY, SET_ASIDE
 from tierd.config.topic_precedence import TopicDefaults, is_internal
 from tierd.daemon.offline.state_reader import STOPPED, StoredPartition, StoredState, open_catalog
 from tierd.daemon.remote_binding import with_stored_remote
 from tierd.daemon.startup.startup_marker import is_starting
 from tierd.mirror.saved_state import SavedState
+from tierd.remote.metadata.heads import ALL_OFFSETS
+from tierd.status.document import (
+    BucketRow,
+    DirectoryRow,
+    PartitionRow,
+    StatusDocument,
+    create_document,
+    create_partition_row,
+)
 from tierd.status.mirror_progress import FetchState
+from tierd.status.problems import Problem, ProblemKind
+from tierd.status.stored_problems import StoredOffsets, find_stored_problems
 from tierd.storage.fs.node_and_topic_ids import read_identity
 from tierd.storage.fs.posix_disk import PosixDisk
 from tierd.storage.logdir.log_directory import NO_TOPIC_ID
@@ -35,59 +45,71 @@ from tierd.storage.state.offset_gaps import GapFile, RecordedGaps
 from tierd.tiering.core.upload_pause import read_pause
 
 _NO_ID = f"{NO_TOPIC_ID}; if Kafka never assigned one, run `tierd assign-ids` (docs/import.md)"
-_UNKNOWN_KEYS = (
-    *("epoch", "claim", "tierer_responding", "conditions", "warnings", "trouble", "set_aside", "unidentified"),
-    *("health", "bucket", "failures", "excluded_topics", "pin_space", "fleet", "unreadable_nodes", "fleet_error"),
-    *("outage", "source"),
-)
 
 
-def offline_status(settings: Settings) -> dict[str, object]:
+def offline_status(settings: Settings) -> StatusDocument:
     """Return the status document. Raise StartRefused if the registry or the catalog cannot be read."""
-    starting = is_starting(settings.state_dir)  # first, because the startup may end while the files are read
-    state, mode = StoredState(settings), find_stored_mode(settings)
+    document = create_document(__version__, running=False)
+    document["starting"] = is_starting(settings.state_dir)  # first: the startup may end while the files are read
+    state = StoredState(settings)
+    mode = state.mode
     if state.errors and len(state.errors) == len(state.directories):
         raise next(iter(state.errors.values()))
+    problems: list[Problem] = []
     with open_catalog(settings) as catalog:
         if catalog is not None and (settings.state_dir / ARCHIVE_DATA).is_dir():
             state.topics += _archive_topics(catalog)
         partitions = list(state.partitions(catalog))
-        accepted = {
-            str(stored.name): catalog.gaps.spans(stored.remote.id)
-            for stored in partitions
-            if mode.mirrors_cluster and catalog is not None and stored.remote is not None
-        }
+        for stored in partitions:
+            offsets = _read_stored_offsets(stored, settings.state_dir / SET_ASIDE, mode)
+            accepted = () if catalog is None or stored.remote is None else list_accepted_gaps(catalog, stored.remote.id)
+            document["partitions"].append(_partition_row(stored, offsets, accepted, state.defaults))
+            problems += find_stored_problems(offsets)
         deleted = list_deleted_topics(catalog) if catalog is not None and mode.owns_logs else ()
-    rows = [_partition_row(stored, settings.state_dir / SET_ASIDE, state.defaults) for stored in partitions]
-    directories = [
+    problems += _list_stopped(settings, partitions) if mode.mirrors_cluster else ()
+    problems += _list_unidentified(partitions)
+    pause = read_pause(settings.state_dir / PAUSED)
+    document["mode"] = mode.name
+    document["conditions"] = _list_conditions(settings)
+    document["pause"] = None if pause is None else pause.row()
+    document["directories"] = [
         _directory_row(path, len(names), state.errors.get(path)) for path, names in state.directories.items()
     ]
-    problems = [
-        Problem(ProblemKind.LOST, str(stored.name), describe_lost_offsets(*gap, is_mirrored=mode.mirrors_cluster))
-        for stored, row in zip(partitions, rows, strict=True)
-        for gap in row["gaps"]
-        if not covers(accepted.get(str(stored.name), ()), *gap)
-    ]
-    problems += _list_stopped(settings, partitions) if mode.mirrors_cluster else ()
-    identified = {row["topic"] for row in rows if row["topic_id"] is not None}
-    problems += [
-        Problem(ProblemKind.UNIDENTIFIED, str(stored.local.directory / str(stored.name)), _NO_ID)
-        for stored in partitions
-        if stored.local and stored.name.topic not in identified and not is_internal(stored.name.topic)
-    ]
-    return {
-        "version": __version__,
-        "running": False,
-        "starting": starting,
-        "mode": mode.name,
-        **dict.fromkeys(_UNKNOWN_KEYS),
-        "conditions": _list_conditions(settings),
-        "pause": None if (pause := read_pause(settings.state_dir / PAUSED)) is None else pause.row(),
-        "directories": directories,
-        "problems": [problem.row() for problem in problems],
-        "deleted_topics": list(map(asdict, deleted)),
-        "partitions": rows,
-    }
+    document["problems"] = [problem.row() for problem in problems]
+    document["bucket"] = _read_refused_deletes(settings, mode)
+    document["deleted_topics"] = list(map(asdict, deleted))
+    return document
+
+
+def _read_stored_offsets(stored: StoredPartition, quarantine: Path, mode: Mode) -> StoredOffsets:
+    gaps = RecordedGaps()
+    if stored.topic_id is not None:
+        gaps = GapFile(quarantine, PosixDisk(), stored.name, stored.topic_id).load()
+    gaps = gaps.within(stored.log_start or 0, ALL_OFFSETS)
+    return StoredOffsets(
+        name=stored.name,
+        remote=stored.remote,
+        local_start=stored.local_start or 0,
+        gaps=merge_spans((*gaps.found, *gaps.lost)),
+        unresolved=gaps.found,
+        is_mirrored=mode.mirrors_cluster,
+        is_bucket_only=not mode.owns_logs,
+        is_upload_disabled=stored.settings.remote_log_copy_disable,
+    )
+
+
+def _read_refused_deletes(settings: Settings, mode: Mode) -> BucketRow | None:
+    with open_catalog(settings, CATALOG if mode.owns_logs else COPIES) as catalog:
+        refused = [] if catalog is None else RefusedDeletes(catalog).current()
+    return {"notes": [], "delete_refused": list(map(asdict, refused))} if refused else None
+
+
+def _list_unidentified(partitions: Sequence[StoredPartition]) -> Iterator[Problem]:
+    identified = {stored.name.topic for stored in partitions if stored.topic_id is not None}
+    for stored in partitions:
+        if stored.local and stored.name.topic not in identified and not is_internal(stored.name.topic):
+            path = str(stored.local.directory / str(stored.name))
+            yield Problem.of_partition(ProblemKind.UNIDENTIFIED, stored.name, _NO_ID, path=path)
 
 
 def _list_stopped(settings: Settings, partitions: Iterable[StoredPartition]) -> Iterator[Problem]:
@@ -96,7 +118,9 @@ def _list_stopped(settings: Settings, partitions: Iterable[StoredPartition]) -> 
         stopped = {} if registry is None else SavedState(registry).stopped
     for stored in partitions:
         if stored.topic_id and (reason := stopped.get(str(PartitionId(stored.topic_id, stored.name.partition)))):
-            yield Problem(ProblemKind.STOPPED, str(stored.name), describe_fetch_state(FetchState.STOPPED, reason))
+            yield Problem.of_partition(
+                ProblemKind.STOPPED, stored.name, describe_fetch_state(FetchState.STOPPED, reason)
+            )
 
 
 def _list_conditions(settings: Settings) -> list[str] | None:
@@ -106,7 +130,7 @@ def _list_conditions(settings: Settings) -> list[str] | None:
     return None if failure is None else [str(failure)]
 
 
-def _directory_row(path: Path, partitions: int, error: OSError | None) -> dict[str, object]:
+def _directory_row(path: Path, partitions: int, error: OSError | None) -> DirectoryRow:
     try:
         meta, stat = read_identity(path), os.statvfs(path)
         directory_id = None if meta is None or meta.directory_id is None else str(meta.directory_id)
@@ -140,27 +164,29 @@ def _archive_topics(catalog: Catalog) -> list[TopicRow]:
     ]
 
 
-def _partition_row(stored: StoredPartition, quarantine: Path, defaults: TopicDefaults) -> dict[str, Any]:
-    name, local, tiered = stored.name, stored.local, stored.settings.remote_storage_enable
+def _partition_row(
+    stored: StoredPartition, offsets: StoredOffsets, accepted: Iterable[Span], defaults: TopicDefaults
+) -> PartitionRow:
+    name = stored.name
+    local = stored.local
+    remote = stored.remote
     is_lagging = defaults.mirrored or (stored.log_end or 0) > (stored.copied_to or 0)
     waiting = STOPPED if is_lagging else None
-    if not tiered:
+    if not stored.settings.remote_storage_enable:
         waiting = untiered(name.topic, has_tier=defaults.tiering)
-    gaps = GapFile(quarantine, PosixDisk(), name, stored.topic_id).load() if stored.topic_id else RecordedGaps()
+    gaps = remote.lost if offsets.is_bucket_only and remote is not None else offsets.gaps
     age_ms = stored.find_unarchived_age_ms(time.time_ns() // 1_000_000)
-    return PartitionStatus(
-        topic=name.topic,
-        topic_id=str(stored.topic_id) if stored.topic_id else None,
-        partition=name.partition,
-        directory=str(local.directory) if local else None,
-        log_start=stored.log_start,
-        local_start=max(local.segments[0].base, stored.log_start or 0) if local else stored.log_end,
-        copied_to=stored.copied_to,
-        log_end=stored.log_end,
-        gaps=[list(gap) for gap in (*gaps.found, *gaps.lost)],
-        local_bytes=sum(segment.size_bytes for segment in local.segments) if local else 0,
-        remote_bytes=stored.remote.size_bytes if stored.remote else None if defaults.tiering else 0,
-        oldest_uncopied_ms=age_ms,
-        oldest_unarchived_ms=age_ms,
-        waiting=asdict(waiting) if waiting else None,
-    ).row()
+    return create_partition_row(name.topic, str(stored.topic_id) if stored.topic_id else None, name.partition) | {
+        "directory": str(local.directory) if local else None,
+        "log_start": stored.log_start,
+        "local_start": stored.local_start,
+        "copied_to": stored.copied_to,
+        "log_end": stored.log_end,
+        "gaps": [list(gap) for gap in gaps],
+        "remote_gaps": list_remote_gaps(remote, accepted),
+        "local_bytes": sum(segment.size_bytes for segment in local.segments) if local else 0,
+        "remote_bytes": remote.size_bytes if remote else None if defaults.tiering else 0,
+        "oldest_uncopied_ms": age_ms,
+        "oldest_unarchived_ms": age_ms,
+        "waiting": build_waiting_row(waiting),
+    }

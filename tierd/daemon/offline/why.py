@@ -10,9 +10,8 @@ from tierd.broker.monitoring.status import untiered
 from tierd.config.model import Settings
 from tierd.config.modes import find_stored_mode
 from tierd.daemon.offline.state_reader import STOPPED, StoredState, open_catalog
-from tierd.tiering.admin.why import explain_local_segment, explain_remote_segment, explain_upload, explanation_document
+from tierd.tiering.admin.why import explain_retention, explain_upload, explanation_document
 from tierd.tiering.core.upload_policy import uncopied
-from tierd.tiering.retention import preview
 
 
 def explain_offline(settings: Settings, name: TopicPartition) -> dict[str, Any]:
@@ -30,21 +29,14 @@ def explain_offline(settings: Settings, name: TopicPartition) -> dict[str, Any]:
                     "start it, or run `tierd status` for the last known offsets"
                 )
             raise UsageError(f"there is no partition {name}; `tierd status` lists the partitions")
-        rows, committed = [], []
-        if catalog is not None:
-            rows = catalog.segments(view.id)
-            lost = {loss.segment_id for loss in LostSegments(catalog).of(view.id)}
-            committed = [(segment.base, segment.next_base) for segment in preview.intact_copies(catalog, view, lost)]
-        delay_ms = preview.delete_delay_ms(None if catalog is None else catalog.partition(view.id))
-    waiting = STOPPED if view.settings.remote_storage_enable else untiered(name.topic, has_tier=True)
+        waiting = STOPPED if view.settings.remote_storage_enable else untiered(name.topic, has_tier=True)
+        lost = set() if catalog is None else LostSegments(catalog).ids(view.id)
+        local, remote = explain_retention(
+            catalog, view.id, view, lost, now_ms=now_ms, bucket_ms=now_ms, blocker=STOPPED, waiting=waiting
+        )
     segments = uncopied(view, stored.copied_to)
     is_lagging = state.defaults.mirrored or bool(segments) or view.log_end > (stored.copied_to or 0)
-    answers = {
-        "copy": explain_upload(view, waiting if is_lagging else None, segments),
-        "local": explain_local_segment(view, committed, now_ms=now_ms, blocker=STOPPED, waiting=waiting),
-        "remote": explain_remote_segment(
-            view, rows, now_ms=now_ms, bucket_ms=now_ms, delay_ms=delay_ms, blocker=STOPPED
-        ),
-    }
+    copy = explain_upload(view, waiting if is_lagging else None, segments)
+    answers = {"copy": copy, "local": local, "remote": remote}
     documents = {question: explanation_document(why) for question, why in answers.items()}
     return {**documents, "oldest_unarchived_ms": stored.find_unarchived_age_ms(now_ms)}

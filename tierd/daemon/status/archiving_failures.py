@@ -1,13 +1,12 @@
 """Combines the archiving failures that the broker finds with those of the process that uploads. Event loop only."""
 
 from collections.abc import Iterable
-from typing import Any
 
 from tierd.broker.broker import Broker
-from tierd.broker.monitoring.problems import Problem, ProblemKind
 from tierd.broker.monitoring.unarchived_partitions import unarchived_partitions
 from tierd.remote.status.failures import Failure, Operation
 from tierd.status.outage import Outage
+from tierd.status.problems import Problem
 from tierd.tierer import messages as m
 from tierd.tierer.client import TiererClient
 
@@ -23,14 +22,11 @@ async def all_failures(broker: Broker, tierer: TiererClient | None) -> tuple[lis
     return [*unarchived_partitions(broker.partitions), *remote], _problems(remote)
 
 
-async def add_outage(tierer: TiererClient | None, document: dict[str, Any], rows: Iterable[Any]) -> dict[str, Any]:
-    """Return *document* with the key `outage`, which also replaces the `detail` of those *rows* that it explains."""
-    outage: Outage | None = None
-    if tierer is not None:
-        await tierer.heartbeat.refresh()
-        if (outage := tierer.heartbeat.health.outage) is not None:
-            outage.replace_details(rows)
-    return {**document, "outage": None if outage is None else str(outage)}
+async def query_outage(tierer: TiererClient | None) -> Outage | None:
+    if tierer is None:
+        return None
+    await tierer.heartbeat.refresh()
+    return tierer.heartbeat.health.outage
 
 
 def export_failures(broker: Broker) -> list[Failure]:
@@ -43,12 +39,4 @@ def export_failures(broker: Broker) -> list[Failure]:
 
 def _problems(failures: Iterable[Failure]) -> list[Problem]:
     """Convert failures to problems, except refused deletes, which have their own list in the status document."""
-    return [
-        Problem(
-            ProblemKind.UNARCHIVED if failure.operation is Operation.ARCHIVE else ProblemKind.FAILING,
-            failure.where,
-            failure.detail,
-        )
-        for failure in failures
-        if failure.operation is not Operation.REFUSED_DELETE
-    ]
+    return [Problem.of_failure(failure) for failure in failures if failure.operation is not Operation.REFUSED_DELETE]

@@ -5,12 +5,13 @@ from collections.abc import Awaitable, Callable
 
 from tierd.base.clock import Clock
 from tierd.base.errors import TierdError
+from tierd.remote.status.failures import is_unavailability
+from tierd.status.document import TIERER_WAIT_S, FleetStatus
 from tierd.tierer import messages as m
 from tierd.tierer.client import TiererClient
 from tierd.tiering.admin.fleet import build_fleet_rows, build_unreadable_rows
 
-_TIMEOUT_S = 5.0
-NO_RESPONSE = f"no response within {_TIMEOUT_S:.0f} s"
+_NO_RESPONSE = f"no response within {TIERER_WAIT_S:.0f} s"
 
 
 async def build_fleet_status(
@@ -19,7 +20,7 @@ async def build_fleet_status(
     *,
     has_own_report: bool,
     read_stored: Callable[[], Awaitable[m.Fleet]] | None = None,
-) -> dict[str, object]:
+) -> FleetStatus:
     """Return the keys `fleet`, `unreadable_nodes` and `fleet_error`. Own mode has no fleet.
 
     *read_stored* replaces the query for the reports in the bucket.
@@ -27,12 +28,14 @@ async def build_fleet_status(
     stored, own, error = m.Fleet((), {}), m.Fleet((), {}), None
     if tierer is not None and tierer.polls_bucket and tierer.ready:
         try:
-            async with asyncio.timeout(_TIMEOUT_S):
+            async with asyncio.timeout(TIERER_WAIT_S):
                 if has_own_report:
                     own = await tierer.call(m.GetOwnReport())
                 stored = await (read_stored() if read_stored else tierer.call(m.GetFleet()))
         except (TierdError, TimeoutError) as failure:
-            error = str(failure) or NO_RESPONSE
+            outage = tierer.heartbeat.health.outage
+            awaits_bucket = isinstance(failure, TimeoutError) or is_unavailability(failure)
+            error = str(outage) if outage is not None and awaits_bucket else str(failure) or _NO_RESPONSE
     reports = {report.node: report for report in (*stored.nodes, *own.nodes)}
     owned: dict[object, list[str]] = {}
     for name, node in sorted((stored.owners | own.owners).items()):

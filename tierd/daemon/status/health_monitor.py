@@ -10,7 +10,7 @@ from tierd.archive.verify.last_failure import read_failure
 from tierd.archive.verify.last_success import read_last_success_ms
 from tierd.base.text import counted
 from tierd.broker.broker import Broker
-from tierd.broker.monitoring.problems import Problem, ProblemKind, list_problems, scan_problems
+from tierd.broker.monitoring.problems import list_problems, scan_problems
 from tierd.broker.monitoring.status import build_status
 from tierd.broker.partitions.data_dirs import DataDir
 from tierd.config.modes import mode_of
@@ -19,6 +19,7 @@ from tierd.remote.status.failures import Failure, Operation
 from tierd.remote.status.views import ClaimState
 from tierd.remote.wrappers.latency import BOUNDS_MS
 from tierd.status.outage import Outage
+from tierd.status.problems import Problem, ProblemKind
 from tierd.status.text import sanitize
 from tierd.tierer import messages as m
 from tierd.tierer.client import TiererClient
@@ -148,14 +149,7 @@ class HealthMonitor:
             claim = self._tierer.claim
             if claim.state is ClaimState.LOST:
                 failing.append(f"the bucket has another owner: {claim.detail}")
-            pending = f"uploads are suspended: {claim.detail}" if claim.state is ClaimState.PENDING else None
-            reasons = [reason for reason in (pending, self._tierer.problem) if reason is not None]
-            if (outage := self.outage) is not None:
-                reasons = [
-                    str(outage),
-                    *(text for text in reasons if text != str(outage) and not outage.explains(text)),
-                ]
-            degraded += reasons
+            degraded += self._list_bucket_conditions(self._tierer)
             degraded += [
                 space.detail for space in self._tierer.heartbeat.health.pin_space if space.is_low and space.detail
             ]
@@ -165,14 +159,22 @@ class HealthMonitor:
             degraded.append(str(failure))
         return failing, degraded
 
+    def _list_bucket_conditions(self, tierer: TiererClient) -> list[str]:
+        """Return the outage and what else keeps the tierer from using the bucket, each once."""
+        outage = self.outage
+        claim = tierer.claim
+        reasons = [None if outage is None else str(outage)]
+        if claim.state is ClaimState.PENDING and not (outage is not None and claim.awaits_bucket):
+            reasons.append(f"uploads are suspended: {claim.detail}")
+        reasons.append(tierer.problem)
+        return list(dict.fromkeys(filter(None, reasons)))
+
     async def samples(self) -> Iterable[Sample]:
         document, (failures, failure_problems) = await asyncio.gather(
             build_status(self._broker.partitions, self._tierer, self._broker.source),
             all_failures(self._broker, self._tierer),
         )
-        rows = document["partitions"]
-        assert isinstance(rows, list)
-        per_partition = (sample for row in rows for sample in partition_samples(row))
+        per_partition = (sample for row in document["partitions"] for sample in partition_samples(row))
         return [
             *self._process_samples(),
             *self._problem_samples([*failure_problems, *self._list_source_problems()]),

@@ -10,11 +10,11 @@ from tierd.base.errors import TierdError
 from tierd.broker.broker import Broker
 from tierd.broker.common.tasks import iter_yielding
 from tierd.broker.monitoring.problems import PARTITIONS_PER_TURN
-from tierd.broker.monitoring.status import TIERER_WAIT_S
 from tierd.config.modes import mode_of
 from tierd.daemon.status.cost import query_cost
 from tierd.daemon.status.document import collect_status
 from tierd.daemon.status.fleet import build_fleet_status
+from tierd.status.document import TIERER_WAIT_S
 from tierd.status.summary import Summary
 from tierd.tierer import messages as m
 from tierd.tierer.client import TiererClient

@@ -10,6 +10,7 @@ from tierd.config.topic_settings import MAX_PARTITIONS
 from tierd.remote.status.views import RemoteStatus, Waiting, WaitReason
 from tierd.storage.segment.first_append import estimate_first_append_ms
 from tierd.storage.view import SegmentView
+from tierd.tiering.core.bucket_probe import list_probe_notes
 from tierd.tiering.core.context import TiererContext
 from tierd.tiering.retention.emergency_drop import describe_all_dropped
 from tierd.tiering.retention.low_disk_space import DiskSpaceMonitor
@@ -30,7 +31,8 @@ async def partition_statuses(
         waiting = scheduler.waiting(row.part) if row.part in context.views else None
         if waiting is None and blocking_reason is not None:
             reason = WaitReason.CLOCK if context.held else WaitReason.CLAIM
-            waiting = Waiting(reason, f"evictions and deletes are suspended: {blocking_reason}")
+            detail = f"evictions and deletes are suspended: {blocking_reason}"
+            waiting = Waiting(reason, detail, context.claim.awaits_bucket)
         oldest_ms = _oldest_age_ms(context, scheduler, row.part)
         rows.append(
             RemoteStatus(
@@ -78,7 +80,7 @@ def status_notes(context: TiererContext, scheduler: UploadScheduler, disk_space:
     disk_notes = [disk_space.status_note(path, backlog) for path, backlog in waiting.items()]
     paused = None if context.paused is None else str(context.paused)
     return [
-        *context.probe_warnings,
+        *list_probe_notes(context),
         *context.config_warnings,
         *describe_all_dropped(context),
         *(entry for entry in (*disk_notes, paused) if entry is not None),

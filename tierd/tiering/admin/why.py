@@ -4,17 +4,22 @@ The explanations come from the real retention policy, evaluated with an unlimite
 """
 
 from collections.abc import Iterable, Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, field, replace
 from typing import Any
 
+from tierd.archive.catalog.catalog import Catalog
+from tierd.archive.catalog.kept_segments import without_kept
 from tierd.archive.catalog.schema import CatalogSegment
 from tierd.archive.catalog.segment_lifecycle import CopyState
 from tierd.base.clock import format_utc
+from tierd.base.ids import PartitionId, Uuid
 from tierd.config.units import show_bytes, show_ms
 from tierd.remote.status.remedies import next_step
 from tierd.remote.status.views import Waiting, WaitReason
+from tierd.status.outage import Outage, describe_detail
 from tierd.storage.retention import SegmentRemoval, plan_local_retention, plan_total_retention
 from tierd.storage.view import PartitionView, SegmentView
+from tierd.tiering.retention.preview import delete_delay_ms, intact_copies
 
 _FOREVER_MS = 2**62
 
@@ -30,11 +35,45 @@ class Explanation:
     bytes: int | None = None
     dropped: str | None = None
     """The part of *detail* on records that were dropped before their upload. An outage replaces only *detail*."""
+    awaits_bucket: bool = field(default=False, compare=False)
+    """See `Waiting.awaits_bucket`."""
 
 
-def explanation_document(why: Explanation | None) -> dict[str, Any] | None:
+def explanation_document(why: Explanation | None, outage: Outage | None = None) -> dict[str, Any] | None:
     """Return *why* as JSON values, with the suggested next step."""
-    return None if why is None else {**asdict(why), "next": next_step(why.reason)}
+    if why is None:
+        return None
+    document = asdict(why) | {"detail": describe_detail(why, outage), "next": next_step(why.reason)}
+    del document["awaits_bucket"]
+    return document
+
+
+def explain_retention(
+    catalog: Catalog | None,
+    part: PartitionId,
+    view: PartitionView | None,
+    lost: set[Uuid],
+    *,
+    now_ms: int,
+    bucket_ms: int,
+    blocker: Waiting | None,
+    waiting: Waiting | None,
+) -> tuple[Explanation | None, Explanation | None]:
+    """Explain the next eviction and the next remote delete, for a running or a stopped daemon.
+
+    *lost* are the partition's lost segments. *blocker* suspends both steps, and *waiting* delays the next upload.
+    """
+    local = None
+    if view is not None:
+        intact = () if catalog is None else intact_copies(catalog, view, lost)
+        committed = [(segment.base, segment.next_base) for segment in intact]
+        local = explain_local_segment(view, committed, now_ms=now_ms, blocker=blocker, waiting=waiting)
+    if catalog is None:
+        return local, None
+    rows = without_kept(catalog, catalog.segments(part))
+    delay_ms = delete_delay_ms(catalog.partition(part))
+    remote = explain_remote_segment(view, rows, now_ms=now_ms, bucket_ms=bucket_ms, delay_ms=delay_ms, blocker=blocker)
+    return local, remote
 
 
 def explain_upload(view: PartitionView, waiting: Waiting | None, uncopied: Sequence[SegmentView]) -> Explanation | None:
@@ -42,15 +81,16 @@ def explain_upload(view: PartitionView, waiting: Waiting | None, uncopied: Seque
     if waiting is None:
         return None
     if uncopied:
-        return _for_segment(uncopied[0], waiting.reason, waiting.detail)
+        return _for_wait(uncopied[0], waiting)
     if not view.active_bytes:
-        return Explanation(reason=waiting.reason, detail=waiting.detail)
+        return Explanation(reason=waiting.reason, detail=waiting.detail, awaits_bucket=waiting.awaits_bucket)
     return Explanation(
         reason=waiting.reason,
         detail=waiting.detail,
         start=view.active_base,
         stop=view.log_end,
         bytes=view.active_bytes,
+        awaits_bucket=waiting.awaits_bucket,
     )
 
 
@@ -78,13 +118,13 @@ def explain_local_segment(
         assert retained is not None
         if not retained.copied:
             why = waiting or Waiting(WaitReason.UNKNOWN, "the reason is unknown")
-            return _for_segment(retained.segment, why.reason, f"the segment is not in the bucket: {why.detail}")
+            return _for_wait(retained.segment, replace(why, detail=f"the segment is not in the bucket: {why.detail}"))
         return _for_segment(retained.segment, "kept", _describe_local_limits(view))
     first = expiring[0]
     if first.at_ms > now_ms:
         return _for_segment(first.segment, "kept", _describe_expiry(view, first))
     if blocker is not None:
-        return _for_segment(first.segment, blocker.reason, blocker.detail)
+        return _for_wait(first.segment, blocker)
     return _for_segment(first.segment, "due", f"the segment has exceeded {first.rule}")
 
 
@@ -114,7 +154,7 @@ def explain_remote_segment(
     if expiring[0].at_ms > now_ms:
         return _for_segment(segment, "within limits", _describe_expiry(view, expiring[0]))
     due = Waiting(WaitReason.DUE, f"the segment has exceeded {expiring[0].rule}") if blocker is None else blocker
-    return _for_segment(segment, due.reason, due.detail)
+    return _for_wait(segment, due)
 
 
 def _explain_pending_delete(row: CatalogSegment, bucket_ms: int, delay_ms: int, blocker: Waiting | None) -> Explanation:
@@ -132,8 +172,12 @@ def _explain_pending_delete(row: CatalogSegment, bucket_ms: int, delay_ms: int, 
         until = f"tierd.delete.delay.ms ({show_ms(delay_ms)}) keeps it until {_format_time(row.released_ms + delay_ms)}"
         return _for_segment(segment, "delayed", f"{since}, {until}")
     if blocker is not None:
-        return _for_segment(segment, blocker.reason, blocker.detail)
+        return _for_wait(segment, blocker)
     return _for_segment(segment, "due", since or "deletion has started")
+
+
+def _for_wait(segment: SegmentView, waiting: Waiting) -> Explanation:
+    return replace(_for_segment(segment, waiting.reason, waiting.detail), awaits_bucket=waiting.awaits_bucket)
 
 
 def _for_segment(segment: SegmentView, reason: str, detail: str) -> Explanation:

@@ -9,6 +9,7 @@ from tierd.base.clock import SystemClock
 from tierd.base.errors import RemoteUnavailable, TierdError
 from tierd.remote.backends import backend_of
 from tierd.remote.features.bucket_config import bucket_warnings, read_bucket_config
+from tierd.remote.status.failures import is_unavailability
 from tierd.remote.store_factory import Bucket
 from tierd.tiering.core.context import TiererContext
 
@@ -59,21 +60,38 @@ async def _complete_probe(context: TiererContext, prober: "Prober") -> bool:
 
     Return False if a check has to be repeated.
     """
-    failures = []
+    previous_error = context.probe_error
     try:
         await context.blocking(prober.report)
     except TierdError as error:
-        failures.append(f"the capability probe is incomplete and will be retried: {error}")
+        context.probe_error = error
+        if str(error) != str(previous_error):
+            log.warning("bucket: %s", _describe_incomplete(error))
+    else:
+        context.probe_error = None
+    is_complete = context.probe_error is None
     table = prober.table()
-    notes = (*(f"{name}: no: {consequence}" for name, supported, consequence in table if not supported), *failures)
+    notes = tuple(f"{name}: no: {consequence}" for name, supported, consequence in table if not supported)
     for note in notes:
         if note not in context.probe_warnings:
             log.warning("bucket: %s", note)
     for name, supported, _ in table:
-        if supported and not failures:
+        if supported and is_complete:
             log.info("bucket: %s: yes", name)
     context.probe_warnings = notes
-    return not failures
+    return is_complete
+
+
+def list_probe_notes(context: TiererContext) -> tuple[str, ...]:
+    """Return the missing features, and why the probe is incomplete unless an outage says so."""
+    error = context.probe_error
+    if error is None or (context.outages.is_active and is_unavailability(error)):
+        return context.probe_warnings
+    return (*context.probe_warnings, _describe_incomplete(error))
+
+
+def _describe_incomplete(error: TierdError) -> str:
+    return f"the capability probe is incomplete and will be retried: {error}"
 
 
 async def check_bucket_config(context: TiererContext) -> None:

@@ -10,7 +10,9 @@ from tierd.archive.catalog.lost_segments import LostSegments
 from tierd.archive.catalog.refused_deletes import RefusedDeletes
 from tierd.archive.catalog.schema import CatalogSegment
 from tierd.archive.catalog.segment_lifecycle import CopyState
+from tierd.archive.catalog.status_queries import read_uploaded_partition
 from tierd.base.clock import Clock
+from tierd.base.errors import TierdError
 from tierd.base.ids import PartitionId, Uuid
 from tierd.config.state_files import PAUSED
 from tierd.remote.status.failures import Failure, Operation
@@ -64,6 +66,8 @@ class TiererContext:
     """The parse error of each partition whose head is corrupt."""
     probe_warnings: tuple[str, ...] = ()
     """Warnings about features that the bucket's server lacks."""
+    probe_error: TierdError | None = None
+    """Why the capability probe is incomplete."""
     config_warnings: tuple[str, ...] = ()
     """Warnings about harmful bucket configuration, such as lifecycle rules."""
 
@@ -108,16 +112,13 @@ class TiererContext:
 
     def list_unexplained_failures(self) -> list[Failure]:
         """Return the current failures, except those that are effects of an outage."""
-        outage = self.outages.current()
-        return [failure for failure in self.failures.current() if outage is None or not outage.explains(failure.error)]
+        has_outage = self.outages.current() is not None
+        return [failure for failure in self.failures.current() if not (has_outage and failure.awaits_bucket)]
 
     def notify_broker(self, part: PartitionId) -> None:
         """Send the partition's current remote state to the broker."""
         self.local.remote_changed(self.remote(part))
 
     def remote(self, part: PartitionId) -> RemotePartition:
-        remote = self.catalog.remote_partition(part)
-        accepted = () if self.options.mirror is None else self.catalog.gaps.spans(part)
-        return replace(
-            remote, lost=self.losses.ranges(part), rotten_head=self.corrupt_heads.get(part), accepted=accepted
-        )
+        remote = read_uploaded_partition(self.catalog, self.losses, part, is_mirrored=self.options.mirror is not None)
+        return replace(remote, rotten_head=self.corrupt_heads.get(part))

@@ -3,7 +3,7 @@
 from collections.abc import Callable, Container, Hashable, Iterable
 from dataclasses import dataclass
 
-from tierd.remote.status.failures import Failure, Operation, error_text, is_permanent
+from tierd.remote.status.failures import Failure, Operation, error_text, is_permanent, is_unavailability
 
 REPORT_AFTER_ATTEMPTS = 2
 """A transient error is reported from this many consecutive failures on. Each includes the store's own retries."""
@@ -45,7 +45,12 @@ class FailureTracker:
         previous = self._entries[operation].get(key)
         attempts = 1 if previous is None else (previous.failure.attempts or 0) + 1
         failure = Failure(
-            operation=operation, error=error_text(error), topic=topic, partition=partition, attempts=attempts
+            operation=operation,
+            error=error_text(error),
+            topic=topic,
+            partition=partition,
+            attempts=attempts,
+            awaits_bucket=is_unavailability(error),
         )
         self._entries[operation][key] = _Entry(failure, is_reportable(error, attempts))
 

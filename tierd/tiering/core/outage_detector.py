@@ -21,9 +21,7 @@ _MIN_NOTIFIED_MS = 5_000
 """The end of a shorter outage is not notified, so that a flapping link does not defeat the backoff of retries."""
 _NO_RESPONSE = "no response"
 _OBJECT_KEY = re.compile(r"^(?:\S*/\S*)?: ")
-_FIRST_CLAUSE = re.compile(r".*?(?:: |;|$)")
 _MAX_CAUSE_CHARS = 300
-_MAX_SYMPTOMS = 16
 
 
 class OutageDetector:
@@ -76,15 +74,11 @@ class OutageDetector:
     def failed(self, error: RemoteUnavailable, begun_ms: int, *, is_listing: bool) -> None:
         message, network_error = _OBJECT_KEY.sub("", str(error)), _describe_network_error(error)
         with self._lock:
-            symptoms = frozenset[str]() if self._unanswered is None else self._unanswered.symptoms
-            if len(symptoms) < _MAX_SYMPTOMS and (clause := _FIRST_CLAUSE.match(message)) and clause[0]:
-                symptoms |= {clause[0]}
             self._unanswered = latest = Outage(
                 endpoint=self._endpoint,
                 since_ms=0,
                 cause=printable(sanitize(network_error or message), _MAX_CAUSE_CHARS),
                 is_reachable=network_error is None,
-                symptoms=symptoms,
             )
             if self._outage is not None:
                 self._outage = replace(latest, since_ms=self._outage.since_ms)

@@ -9,7 +9,7 @@ from typing import Protocol
 
 from tierd.base.ids import PartitionId, Uuid
 from tierd.remote.metadata.heads import Head
-from tierd.remote.status.failures import Operation
+from tierd.remote.status.failures import Operation, is_unavailability
 from tierd.remote.status.views import Claim, ClaimState
 from tierd.storage.view import PartitionView
 from tierd.tiering.core.failure_tracker import FailureTracker
@@ -101,4 +101,4 @@ class ClaimStatus:
         """Record a failed attempt to claim or join the bucket. A pending claim shows *error* as its detail."""
         self.failures.failed(Operation.CLAIM, error)
         if self.claim.state is ClaimState.PENDING:
-            self.update(replace(self.claim, detail=pending_detail(url, error)))
+            self.update(replace(self.claim, detail=pending_detail(url, error), awaits_bucket=is_unavailability(error)))

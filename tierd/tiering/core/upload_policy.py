@@ -27,6 +27,7 @@ class UploadInputs:
     """The name of the setting that is throttling uploads."""
     retrying: str | None = None
     """A description of the last failure and the next retry."""
+    retry_awaits_bucket: bool = False
     expired_below: int = 0
     """Segments below this offset have expired and are not uploaded."""
     uncompacted_below: int = 0
@@ -122,15 +123,15 @@ def why_waiting(view: PartitionView, inputs: UploadInputs) -> Waiting | None:
     if inputs.copying is not None:
         progress = f"segment {inputs.copying} has been uploading for {age(inputs.copying_ms)}"
         if inputs.unresponsive_ms >= HUNG_MS:
-            return Waiting(
-                WaitReason.HUNG, f"{progress}; the bucket has not responded for {age(inputs.unresponsive_ms)}"
-            )
+            detail = f"{progress}; the bucket has not responded for {age(inputs.unresponsive_ms)}"
+            return Waiting(WaitReason.HUNG, detail, awaits_bucket=True)
         if inputs.quota is not None:
             return Waiting(WaitReason.QUOTA, f"{progress}, throttled by {inputs.quota}")
-        return Waiting(WaitReason.COPYING, progress)
+        return Waiting(WaitReason.COPYING, progress, awaits_bucket=True)
     if inputs.retrying is not None:
-        return Waiting(WaitReason.RETRYING, inputs.retrying)
-    return Waiting(WaitReason.COPYING, f"segment {segment.base} is next, {len(plan.segments)} in the queue")
+        return Waiting(WaitReason.RETRYING, inputs.retrying, inputs.retry_awaits_bucket)
+    detail = f"segment {segment.base} is next, {len(plan.segments)} in the queue"
+    return Waiting(WaitReason.COPYING, detail, awaits_bucket=True)
 
 
 def _blocked(view: PartitionView, inputs: UploadInputs, *, include_pauses: bool = True) -> Waiting | None:

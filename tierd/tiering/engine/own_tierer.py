@@ -15,7 +15,7 @@ from tierd.base.ids import PartitionId, Uuid
 from tierd.remote.backends import describe_backend
 from tierd.remote.errors import ObjectArchived, RequestRefused
 from tierd.remote.object_keys import KafkaSeries, Series
-from tierd.remote.status.failures import BUCKET_ERRORS, Failure, Operation
+from tierd.remote.status.failures import BUCKET_ERRORS, Failure, Operation, is_unavailability
 from tierd.remote.status.views import ClaimState, TopicOrigin
 from tierd.storage.view import LogSeed, PartitionView
 from tierd.tiering.core.bucket_probe import report_capabilities
@@ -320,4 +320,5 @@ class OwnTierer(BaseTierer):
     def _backup_failures(self) -> Iterator[Failure]:
         for files in self._backup_writers.values():
             if files.delete_error is not None:
-                yield Failure(operation=Operation.DELETE, error=str(files.delete_error))
+                error = files.delete_error
+                yield Failure(operation=Operation.DELETE, error=str(error), awaits_bucket=is_unavailability(error))

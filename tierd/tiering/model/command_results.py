@@ -82,6 +82,12 @@ class CommandResult:
     failures: tuple[Failure, ...] = ()
     """Set by `copy --wait`: all archiving failures at its end, including those that do not affect the outcome."""
 
+    @property
+    def awaits_bucket(self) -> bool:
+        """Whether an outage of the bucket, if there is one, is the cause of `detail`."""
+        unarchived = _first_unarchived(self.failures) if self.outcome is Outcome.PINNED else None
+        return self.outcome is Outcome.UNAVAILABLE or (unarchived is not None and unarchived.awaits_bucket)
+
 
 ProgressCallback = Callable[[CommandProgress], None]
 
@@ -93,10 +99,14 @@ def outcome_of(error: BaseException | None) -> Outcome:
 def with_failures(result: CommandResult, failures: Sequence[Failure]) -> CommandResult:
     """Add *failures* to the result of `copy --wait`, which is not DONE while any partition is unarchived."""
     result = replace(result, failures=(*result.failures, *failures))
-    unarchived = next((failure for failure in failures if failure.operation is Operation.ARCHIVE), None)
+    unarchived = _first_unarchived(failures)
     if unarchived is None or result.outcome is not Outcome.DONE:
         return result
     return replace(result, outcome=Outcome.PINNED, detail=str(unarchived))
+
+
+def _first_unarchived(failures: Sequence[Failure]) -> Failure | None:
+    return next((failure for failure in failures if failure.operation is Operation.ARCHIVE), None)
 
 
 def result_if_unclaimed(claim: Claim) -> CommandResult | None:

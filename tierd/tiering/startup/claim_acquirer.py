@@ -26,7 +26,7 @@ from tierd.remote.errors import (
     RequestRefused,
 )
 from tierd.remote.metadata import claims
-from tierd.remote.status.failures import BUCKET_ERRORS, is_permanent, printable
+from tierd.remote.status.failures import BUCKET_ERRORS, is_permanent, is_unavailability, printable
 from tierd.remote.status.views import Claim, ClaimState
 from tierd.tiering.model.options import OpenRequest
 from tierd.tiering.startup.bucket_reconciler import HEADS_EPOCH, ArchiveMissing, BucketReconciler, Reconciliation
@@ -176,7 +176,9 @@ class ClaimAcquirer:
         self._background.add_done_callback(_raise_unexpected)
         url = self._reconciler.bucket.url
         detail = f"{url} has not responded yet" if self._error is None else pending_detail(url, self._error)
-        return ClaimResult(Claim(state=ClaimState.PENDING, epoch=run.epoch, detail=detail), run, None)
+        awaits_bucket = self._error is None or is_unavailability(self._error)
+        claim = Claim(state=ClaimState.PENDING, epoch=run.epoch, detail=detail, awaits_bucket=awaits_bucket)
+        return ClaimResult(claim, run, None)
 
     async def _finish(self, run: Run, deciding: "asyncio.Future[ClaimResult]") -> None:
         """Report the decided claim. Starts over if the disk is too full to record it."""

@@ -19,7 +19,7 @@ from tierd.base.errors import RemoteUnavailable, TierdError
 from tierd.base.ids import PartitionId, TopicPartition
 from tierd.base.log_output import FailureLogThrottle
 from tierd.remote.errors import ClaimLost
-from tierd.remote.status.failures import Failure, Operation, error_text, is_permanent, printable
+from tierd.remote.status.failures import Failure, Operation, error_text, is_permanent, is_unavailability, printable
 from tierd.remote.status.views import Waiting, WaitReason
 from tierd.remote.transfer.priority import Priority
 from tierd.remote.wrappers.availability import MonitoredStore
@@ -205,7 +205,8 @@ class UploadScheduler:
         if not lost:
             waiting = why_waiting(view, inputs)
             if waiting is not None and waiting.reason is WaitReason.CLAIM and self._context.claim.detail:
-                return Waiting(WaitReason.CLAIM, f"{waiting.detail}: {self._context.claim.detail}")
+                claim = self._context.claim
+                return Waiting(WaitReason.CLAIM, f"{waiting.detail}: {claim.detail}", claim.awaits_bucket)
             return waiting
         _, unrepairable = plan_repairs(view, inputs, self._lost_ranges(part))
         first = next((loss for loss in lost if (loss.base, loss.next_base) in unrepairable), lost[0])
@@ -295,6 +296,7 @@ class UploadScheduler:
                     topic=view.name.topic,
                     partition=part.partition,
                     attempts=attempt.failures,
+                    awaits_bucket=is_unavailability(attempt.error),
                 )
 
     def _inputs(self, part: PartitionId) -> UploadInputs:
@@ -312,6 +314,7 @@ class UploadScheduler:
             unresponsive_ms=calls.silent_ms if calls is not None and calls.refusal is None else 0,
             quota=None if limits is None else limits.holding_copies,
             retrying=None if attempt.error is None else _describe_retry(attempt),
+            retry_awaits_bucket=is_unavailability(attempt.error),
             expired_below=expired_below(self._context, self._context.views[part], row.copied_to if row else None),
             uncompacted_below=self._uncompacted_below.get(part, 0),
             paused=None if self._context.paused is None else str(self._context.paused),

@@ -61,12 +61,12 @@ class TopicIdResolver:
     broker: BrokerState
     log_dirs: WatchedLogDirs
     inventory: BucketInventory
-    errors: dict[str, str] = field(default_factory=dict)
+    errors: dict[str, Exception] = field(default_factory=dict)
     """By topic, why its id could not be resolved."""
     _etags: dict[str, str] = field(default_factory=dict)
     """The ETags of the topic id files in the bucket, by topic."""
     _listed_ms: int | None = None
-    _listing_error: str | None = None
+    _listing_error: Exception | None = None
     _resolved: dict[str, _Resolved] = field(default_factory=dict)
     _confirmed: set[tuple[Uuid, ...]] = field(default_factory=set)
     _first_seen_ms: dict[Uuid, int] = field(default_factory=dict)
@@ -97,7 +97,7 @@ class TopicIdResolver:
             return False
         return not self._needs_resolution(replica) or _make_key(replica, replica.id.topic_id) in self._confirmed
 
-    def get_error(self, topic: str) -> str | None:
+    def get_error(self, topic: str) -> Exception | None:
         return self.errors.get(topic) or (self._listing_error if self._listed_ms is None else None)
 
     def notes(self) -> Iterator[str]:
@@ -118,7 +118,7 @@ class TopicIdResolver:
                 due, lambda topic: self._resolve_topic(topic, topics[topic], assigned)
             )
         except RemoteUnavailable as error:  # trying the other topics would wait for one timeout each
-            self.errors |= {topic: str(error) for topic in topics if topic not in self._resolved}
+            self.errors |= {topic: error for topic in topics if topic not in self._resolved}
         if assigned == self.broker.assigned_ids:
             return False
         self.broker.assigned_ids = assigned
@@ -133,7 +133,7 @@ class TopicIdResolver:
                 self._etags = await self.context.blocking(lambda: list_topic_ids(bucket.store, bucket.keys))
                 self._listed_ms = now_ms
             except TierdError as error:
-                self._listing_error = str(error)
+                self._listing_error = error
                 self._log_failure(bucket.keys.topic_ids_folder, error)
         return self._listed_ms is not None
 
@@ -197,7 +197,7 @@ class TopicIdResolver:
         except FileNotFoundError:
             return  # Kafka changed a directory; the next scan shows how
         except (TierdError, OSError) as error:
-            self.errors[topic] = str(error)
+            self.errors[topic] = error
             self._resolved.pop(topic, None)
             self._log_failure(topic, error)
             if isinstance(error, RemoteUnavailable):

@@ -22,6 +22,7 @@ from tierd.config.state_files import CUTS
 from tierd.config.topic_names import SCHEMAS_TOPIC
 from tierd.remote.errors import ClaimLost
 from tierd.remote.segment.manifest import EpochStart
+from tierd.remote.status.failures import is_unavailability
 from tierd.storage.format import file_names
 from tierd.storage.view import PartitionView
 from tierd.tiering.core.context import TiererContext
@@ -56,6 +57,7 @@ class Blocker(NamedTuple):
     reason: str
     is_transient: bool
     """Whether this is normal for a short time during a leader election."""
+    awaits_bucket: bool = False
 
 
 class NoLeaderEpochs(TierdError):
@@ -386,9 +388,8 @@ class LeadershipManager:
             self.context.catalog.set_topic(current)
 
     def _record_blocker(self, replica: Replica, error: Exception) -> None:
-        self._set_blocker(
-            replica.id, Blocker(str(error), is_transient=isinstance(error, ClaimLost | FileNotFoundError))
-        )
+        is_transient = isinstance(error, ClaimLost | FileNotFoundError)
+        self._set_blocker(replica.id, Blocker(str(error), is_transient, is_unavailability(error)))
         if (times := self._log_throttle.failed(replica.id)) is not None:
             log.warning("partition is not archived: %s", error, extra={"partition": str(replica.name), "times": times})
 

@@ -11,7 +11,7 @@ from typing import NamedTuple
 from tierd.base.clock import Clock
 from tierd.base.ids import PartitionId, TopicPartition
 from tierd.remote.metadata.heads import ALL_OFFSETS
-from tierd.remote.status.failures import Failure, Operation
+from tierd.remote.status.failures import Failure, Operation, is_unavailability
 from tierd.watch.broker_state import BrokerState
 from tierd.watch.cluster.cluster_poller import ClusterPoller
 from tierd.watch.cluster.topic_id_resolver import TopicIdResolver
@@ -29,6 +29,7 @@ class _Finding(NamedTuple):
     name: TopicPartition
     reason: str
     is_transient: bool
+    awaits_bucket: bool = False
 
 
 @dataclass(slots=True)
@@ -54,8 +55,14 @@ class UnarchivedPartitions:
     def list_failures(self) -> list[Failure]:
         now_ms = self.clock.monotonic_ms()
         partitions = [
-            Failure(operation=Operation.ARCHIVE, error=reason, topic=name.topic, partition=name.partition)
-            for name, reason, is_transient in self.refresh()
+            Failure(
+                operation=Operation.ARCHIVE,
+                error=reason,
+                topic=name.topic,
+                partition=name.partition,
+                awaits_bucket=awaits_bucket,
+            )
+            for name, reason, is_transient, awaits_bucket in self.refresh()
             if not is_transient or self._report_at_ms[name] <= now_ms
         ]
         return [*self.pin_manager.list_failures(), *partitions]
@@ -121,7 +128,8 @@ class UnarchivedPartitions:
 
     def _check_unconfirmed(self, replica: Replica) -> _Finding | None:
         if (error := self.ids.get_error(replica.name.topic)) is not None:
-            return _Finding(replica.name, f"cannot resolve the topic id: {error}", is_transient=False)
+            reason = f"cannot resolve the topic id: {error}"
+            return _Finding(replica.name, reason, is_transient=False, awaits_bucket=is_unavailability(error))
         has_records = self.pin_manager.pins.has_pins(replica.id) or replica.id in self.poller.unanswered
         if self.leadership.context.held and has_records:
             return _Finding(replica.name, "the topic id is not resolved yet", is_transient=True)
@@ -129,7 +137,7 @@ class UnarchivedPartitions:
 
     def _check_led(self, replica: Replica) -> _Finding | None:
         if (blocker := self.leadership.blockers.get(replica.id)) is not None:
-            return _Finding(replica.name, blocker.reason, blocker.is_transient)
+            return _Finding(replica.name, blocker.reason, blocker.is_transient, blocker.awaits_bucket)
         reused, ends = self.leadership.reused_erased.get(replica.id), self.leadership.ends.get(replica.id)
         if reused is not None and ends is not None and ends.high_watermark < reused[1]:
             return _Finding(replica.name, describe_reused_erased(*reused), is_transient=reused[1] == ALL_OFFSETS)

@@ -136,6 +136,6 @@ class UnacquiredStatus:
         if not self.context.held:
             return Waiting(WaitReason.CLAIM, "the archive is not open yet, so uploads are suspended")
         if (blocker := self.pipeline.leadership.blockers.get(part)) is not None:
-            return Waiting(WaitReason.UNKNOWN, blocker.reason)
+            return Waiting(WaitReason.UNKNOWN, blocker.reason, blocker.awaits_bucket)
         detail = self.pipeline.poller.error or "this instance has not taken over the partition yet"
         return Waiting(WaitReason.UNKNOWN, detail)

@@ -9,7 +9,8 @@ from itertools import islice
 
 from tierd.base.text import counted
 from tierd.config.modes import describe_mode
-from tierd.status.summary import Cause, Row, Summary, Totals, Verdict, describe_deleted_topic, omit_repeated
+from tierd.status.document import DirectoryRow, Row
+from tierd.status.summary import Cause, Summary, Totals, Verdict, describe_deleted_topic, omit_repeated
 from tierd.status.text import age, describe_prices, format_lag, format_time, money, shorten, size
 from tierd.web.page.bars import PATTERNS, render_usage
 from tierd.web.page.markup import Html, join, tag
@@ -50,7 +51,7 @@ def render_page(snapshot: Snapshot, view: View) -> str:
     facts = [f"version {document['version']}", f"{summary.mode} mode"]
     if describe_mode(summary.mode).owns_logs:
         facts.append(f"claim {document['claim']}" if document["claim"] else "no bucket")
-    if cluster_id := (document.get("source") or {}).get("cluster_id"):
+    if cluster_id := (document["source"] or {}).get("cluster_id"):
         facts.append(f"source cluster {shorten(cluster_id, 64)}")
     header = tag(
         "header",
@@ -58,7 +59,7 @@ def render_page(snapshot: Snapshot, view: View) -> str:
         tag("p", " · ".join(facts)),
         tag("p", f"as of {format_time(snapshot.taken_ms)}"),
     )
-    deleted = document.get("deleted_topics") or ()
+    deleted = document["deleted_topics"] or ()
     shown = [cause.findings[0].detail for cause in (*summary.problems.values(), *summary.blocked.values())]
     notes = [*omit_repeated(summary.notes, shown), *snapshot.exclusions]
     main = tag(
@@ -99,8 +100,8 @@ def _render_text(message: str) -> Html:
 def _render_verdict(summary: Summary) -> Html:
     name, meaning = _VERDICTS[summary.verdict]
     document, unknown_nodes = summary.document, None
-    stale = sum(node["stale"] and not node["superseded"] for node in document.get("fleet") or ())
-    if count := stale + len(document.get("unreadable_nodes") or ()):
+    stale = sum(node["stale"] and not node["superseded"] for node in document["fleet"] or ())
+    if count := stale + len(document["unreadable_nodes"] or ()):
         unknown_nodes = tag(
             "strong", f"{counted(count, 'watch mode node has', 'watch mode nodes have')} no current report."
         )
@@ -135,14 +136,14 @@ def _render_tiles(snapshot: Snapshot) -> Iterator[Html]:
     totals, directories = summary.totals, summary.document["directories"]
     yield _render_tile("Archive lag", format_lag(totals.lag_ms), _explain_lag(totals))
     if describe_mode(summary.mode).reads_broker_files:
-        spaces = summary.document.get("pin_space") or ()
+        spaces = summary.document["pin_space"] or ()
         held, free = (sum(space[key] for space in spaces) if spaces else None for key in _PIN_SPACE_KEYS)
         yield _render_tile("Disk held by pins", size(held), f"{size(free)} free" if spaces else "not known yet")
     else:
         least = min((row["free_bytes"] for row in directories if row["free_bytes"] is not None), default=None)
         free_text = f"{size(least)} free{' on the fullest disk' if len(directories) > 1 else ''}"
         yield _render_tile("On local disk", size(totals.local_bytes), free_text)
-    has_gaps = any(row.get("remote_gaps") for row in summary.document["partitions"])
+    has_gaps = any(row["remote_gaps"] for row in summary.document["partitions"])
     contents = "uploaded segments, including lost ones" if has_gaps else "uploaded segments"
     yield _render_tile(
         "In the bucket", size(totals.remote_bytes), "not known" if totals.remote_bytes is None else contents
@@ -185,10 +186,10 @@ def _render_plain_table(name: str, wide: str, numbers: Sequence[str], rows: Sequ
 
 def _render_nodes(summary: Summary) -> Html | None:
     document = summary.document
-    nodes = sorted(document.get("fleet") or (), key=lambda node: not (node["stale"] or node["trouble"]))
+    nodes = sorted(document["fleet"] or (), key=lambda node: not (node["stale"] or node["trouble"]))
     messages = [
         f"node {node['node']}: archive lag unknown; cannot read its report: {node['error']}"
-        for node in document.get("unreadable_nodes") or ()
+        for node in document["unreadable_nodes"] or ()
     ]
     if error := summary.fleet_error:
         messages.insert(0, f"cannot read the reports of other nodes: {error}")
@@ -224,7 +225,7 @@ def _render_node(node: Row) -> Html:
 
 def _render_directories(summary: Summary) -> Html | None:
     if describe_mode(summary.mode).reads_broker_files:
-        rows = [_render_log_directory(space) for space in summary.document.get("pin_space") or ()]
+        rows = [_render_log_directory(space) for space in summary.document["pin_space"] or ()]
         table = _render_plain_table("Kafka's log directory", "Forecast", ("Held by pins", "Free"), rows)
     else:
         rows = [_render_data_directory(directory) for directory in summary.document["directories"]]
@@ -232,12 +233,13 @@ def _render_directories(summary: Summary) -> Html | None:
     return _render_section("Disks", table)
 
 
-def _render_data_directory(directory: Row) -> Html:
+def _render_data_directory(directory: DirectoryRow) -> Html:
     total, free = directory["total_bytes"], directory["free_bytes"]
+    usage = render_usage(100 * (total - free) / total) if total and free is not None else directory["reason"]
     return tag(
         "tr",
         tag("th", directory["path"], scope="row"),
-        tag("td", render_usage(100 * (total - free) / total) if total else directory["reason"], class_="wide"),
+        tag("td", usage, class_="wide"),
         render_number(size(total), "Size"),
         render_number(size(free), "Free"),
         render_state(directory["state"], "ok" if directory["state"] == "online" else "problem"),

@@ -5,8 +5,9 @@ from typing import TypeVar
 
 from tierd.base.text import counted
 from tierd.remote.status.views import WaitReason
+from tierd.status.document import PartitionRow
 from tierd.status.offset_ranges import Location, find_offset_ranges
-from tierd.status.summary import Row, Summary, TopicState, TopicSummary, Totals
+from tierd.status.summary import Summary, TopicState, TopicSummary, Totals
 from tierd.status.text import format_lag, format_wait, shorten, size
 from tierd.web.page.bars import render_legend, render_ranges, render_shares
 from tierd.web.page.markup import Html, join, tag
@@ -102,11 +103,11 @@ def _render_topic(summary: Summary, topic: TopicSummary, *, is_inline: bool) -> 
         yield from (_render_partition(summary, row, is_nested=True) for row in topic.rows)
 
 
-def _find_state(summary: Summary, row: Row) -> TopicState | None:
+def _find_state(summary: Summary, row: PartitionRow) -> TopicState | None:
     return summary.states.get(f"{row['topic']}-{row['partition']}")
 
 
-def _render_partition(summary: Summary, row: Row, *, is_nested: bool = False) -> Html:
+def _render_partition(summary: Summary, row: PartitionRow, *, is_nested: bool = False) -> Html:
     totals, waiting = Totals.of_partition(row, summary.mode), row["waiting"]
     bar = render_ranges(find_offset_ranges(row, summary.mode), totals.offsets)
     state = _find_state(summary, row) or summary.find_default_state(totals)

@@ -1,0 +1,49 @@
+"""Lists the problems that a bucket records, for `tierd status --remote`. Blocking."""
+
+from collections.abc import Iterator
+from dataclasses import replace
+
+from tierd.archive.inventory.bucket_inventory import BucketInventory
+from tierd.archive.inventory.scan_depth import FOR_LISTING
+from tierd.base.ids import TopicPartition
+from tierd.base.offset_ranges import uncovered
+from tierd.remote.object_keys import HeadKey, TopicFileKey
+from tierd.remote.status.views import ArchivedPartition
+from tierd.status.problems import Problem, ProblemKind
+from tierd.status.stored_problems import StoredOffsets, find_stored_problems
+
+
+def scan_recorded_problems(inventory: BucketInventory) -> Iterator[Problem]:
+    """Yield the losses that are not accepted, and the corrupt metadata objects. Raises RemoteUnavailable.
+
+    Like `tierd ls`, it lists only the newest objects of a long partition.
+    """
+    inventory.reads_history = False
+    for topic in sorted(inventory.scan(depth=FOR_LISTING).values(), key=lambda topic: topic.name):
+        for number, partition in enumerate(topic.partitions):
+            yield from find_stored_problems(_collect_offsets(inventory, TopicPartition(topic.name, number), partition))
+    for key in inventory.unreadable:
+        parsed = inventory.bucket.keys.parse(key)
+        yield Problem(
+            ProblemKind.ROTTEN_HEAD,
+            "cannot parse this metadata object; run `tierd verify`",
+            topic=parsed.topic if isinstance(parsed, HeadKey | TopicFileKey) else None,
+            partition=parsed.partition if isinstance(parsed, HeadKey) else None,
+            path=key,
+        )
+
+
+def _collect_offsets(inventory: BucketInventory, name: TopicPartition, partition: ArchivedPartition) -> StoredOffsets:
+    head = inventory.heads.get(partition.remote.id)
+    accepted = () if head is None else tuple((gap.start, gap.stop) for gap in head.gaps)
+    never_uploaded = () if head is None else [span for span in head.lost if span[1] > partition.log_start]
+    reported = (*accepted, *never_uploaded)
+    lost = tuple(span for missing in partition.remote.lost for span in uncovered(reported, *missing))
+    return StoredOffsets(
+        name=name,
+        remote=replace(partition.remote, lost=lost, accepted=accepted),
+        local_start=partition.log_end,
+        gaps=never_uploaded,
+        is_bucket_only=True,
+        awaited_starts=[gap.start for gap in partition.awaited],
+    )

@@ -1,0 +1,86 @@
+"""The problems that `tierd status`, /health and the metrics report."""
+
+from dataclasses import dataclass, field
+from enum import StrEnum
+
+from tierd.base.ids import TopicPartition
+from tierd.base.offset_ranges import Span
+from tierd.remote.status.failures import Failure, Operation, describe_place
+from tierd.status.document import ProblemRow
+from tierd.status.outage import Outage, describe_detail
+
+
+class ProblemKind(StrEnum):
+    """The kinds of problem. Each needs a different remedy. The values appear in JSON and in metric labels."""
+
+    OFFLINE = "offline"
+    FAILED = "failed"
+    WAITING = "waiting"
+    UNREADABLE = "unreadable"
+    LOST = "lost"
+    UNDECIDED = "undecided"
+    LOST_IN_BUCKET = "lost in bucket"
+    ROTTEN_HEAD = "rotten head"
+    REFUSED = "refused"
+    UNCLEANABLE = "uncleanable"
+    UNIDENTIFIED = "unidentified"
+    UNARCHIVED = "unarchived"
+    """This kind and the next come from archiving failures, which the daemon adds."""
+    FAILING = "failing"
+    NOT_FETCHED = "not fetched"
+    """This kind and the following ones concern the source of a mirror."""
+    STOPPED = "stopped"
+    EXPIRING = "expiring"
+
+
+@dataclass(frozen=True, slots=True)
+class Problem:
+    """One problem. Without a partition it concerns the whole topic, and without a topic the whole bucket."""
+
+    kind: ProblemKind
+    detail: str
+    topic: str | None = field(default=None, kw_only=True)
+    partition: int | None = field(default=None, kw_only=True)
+    offsets: Span | None = field(default=None, kw_only=True)
+    path: str | None = field(default=None, kw_only=True)
+    """The directory or object key, if that identifies the problem better than the partition does."""
+    operation: Operation | None = field(default=None, kw_only=True)
+    """The bucket operation that is failing."""
+    awaits_bucket: bool = field(default=False, kw_only=True)
+    """See `Failure.awaits_bucket`."""
+
+    @classmethod
+    def of_partition(
+        cls, kind: ProblemKind, name: TopicPartition, detail: str, offsets: Span | None = None, path: str | None = None
+    ) -> "Problem":
+        return cls(kind, detail, topic=name.topic, partition=name.partition, offsets=offsets, path=path)
+
+    @classmethod
+    def of_failure(cls, failure: Failure) -> "Problem":
+        return cls(
+            ProblemKind.UNARCHIVED if failure.operation is Operation.ARCHIVE else ProblemKind.FAILING,
+            failure.detail,
+            topic=failure.topic,
+            partition=failure.partition,
+            operation=failure.operation,
+            awaits_bucket=failure.awaits_bucket,
+        )
+
+    @property
+    def where(self) -> str:
+        return self.path or describe_place(self.topic, self.partition)
+
+    def row(self, outage: Outage | None = None) -> ProblemRow:
+        """Return the entry for `tierd status --json`."""
+        return {
+            "kind": str(self.kind),
+            "where": self.where,
+            "detail": describe_detail(self, outage),
+            "topic": self.topic,
+            "partition": self.partition,
+            "offsets": None if self.offsets is None else list(self.offsets),
+            "operation": None if self.operation is None else str(self.operation),
+        }
+
+    def __str__(self) -> str:
+        return f"{self.where}: {self.detail}"

@@ -1,0 +1,99 @@
+"""Derives a partition's problems from what is recorded about it. No I/O.
+
+A running daemon, a stopped one and `tierd status --remote` all use `find_stored_problems`, so they agree.
+"""
+
+from collections.abc import Container, Iterable, Iterator, Sequence
+from dataclasses import dataclass
+
+from tierd.base.ids import TopicPartition
+from tierd.base.offset_ranges import Span, covers
+from tierd.remote.status.gap_holders import describe_holders
+from tierd.remote.status.views import RemotePartition
+from tierd.status.problems import Problem, ProblemKind
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class StoredOffsets:
+    """What the local log, the catalog or the bucket records about the offsets of one partition."""
+
+    name: TopicPartition
+    remote: RemotePartition | None
+    local_start: int
+    gaps: Sequence[Span] = ()
+    """The offsets that are missing from the local log."""
+    unresolved: Sequence[Span] = ()
+    """Those of `gaps` that have not been compared with the bucket yet."""
+    is_mirrored: bool = False
+    is_bucket_only: bool = False
+    """Whether tierd has no log of its own from which it could upload lost segments again."""
+    is_upload_disabled: bool = False
+    awaited_starts: Container[int] = ()
+    """In watch mode, the start offsets of those lost ranges at which consumers wait."""
+
+
+def find_stored_problems(stored: StoredOffsets) -> Iterator[Problem]:
+    name = stored.name
+    remote = stored.remote
+    accepted = () if remote is None else remote.accepted
+    for span in permanent_gaps(stored.gaps, stored.unresolved):
+        if not covers(accepted, *span):
+            detail = describe_lost_offsets(*span, is_mirrored=stored.is_mirrored)
+            yield Problem.of_partition(ProblemKind.LOST, name, detail, span)
+    for span in stored.unresolved:
+        yield Problem.of_partition(ProblemKind.UNDECIDED, name, _describe_unresolved(*span, stored), span)
+    if remote is None:
+        return
+    for span in remote.lost:
+        yield Problem.of_partition(ProblemKind.LOST_IN_BUCKET, name, _describe_remote_loss(*span, stored), span)
+    if remote.rotten_head is not None:
+        detail = f"cannot read its metadata in the bucket: {remote.rotten_head}; rewriting it"
+        yield Problem.of_partition(ProblemKind.ROTTEN_HEAD, name, detail)
+
+
+def permanent_gaps(gaps: Iterable[Span], found: Iterable[Span]) -> Iterator[Span]:
+    """Yield the lost offset ranges in *gaps*, minus the unresolved ranges *found*, which the bucket may still have."""
+    for start, stop in gaps:
+        for begin, end in sorted(found):
+            if start <= begin < stop:
+                if start < begin:
+                    yield start, begin
+                start = end
+        if start < stop:
+            yield start, stop
+
+
+def _describe_unresolved(start: int, stop: int, stored: StoredOffsets) -> str:
+    """Describe a range of offsets that is missing locally and may be in the bucket, and what delays that check.
+
+    Consumers of that range may wait for a long time.
+    """
+    begin = stored.local_start
+    remote = stored.remote
+    reason = f"the disk has lost offsets {start} to {stop - 1}, and reads there wait until the bucket is checked"
+    below = [] if remote is None else [lost for lost in remote.lost if lost[0] < stop and begin < lost[1]]
+    if not below:
+        return reason
+    reason += f": the bucket must cover the log up to the gap, but has lost offsets {below[0][0]} to {below[0][1] - 1}"
+    if stored.is_upload_disabled:
+        return f"{reason}, which are not uploaded again as long as remote.log.copy.disable=true"
+    return f"{reason}; they will be uploaded again if they are intact on the disk"
+
+
+def describe_lost_offsets(start: int, stop: int, *, is_mirrored: bool = False) -> str:
+    cause = ", probably because the source deleted them before they were fetched; `tierd gaps accept` records that"
+    return f"offsets {start} to {stop - 1} are lost{cause if is_mirrored else ''}"
+
+
+def _describe_remote_loss(start: int, stop: int, stored: StoredOffsets) -> str:
+    known = () if stored.remote is None else stored.remote.holders
+    if holders := [holder for holder in known if start <= holder.start < stop]:
+        return f"offsets {start} to {stop - 1} are not in the bucket yet: {describe_holders(start, stop, holders)}"
+    if start in stored.awaited_starts:
+        return f"offsets {start} to {stop - 1} are not in the bucket: consumers wait there until `tierd gaps accept`"
+    if stored.is_bucket_only:
+        return f"{describe_lost_offsets(start, stop)} in the bucket: consumers skip them"
+    on_disk = start >= stored.local_start
+    remedy = "the disk does not have them either; restore the objects from a backup, or run `tierd gaps accept`"
+    outcome = "they will be uploaded again from the disk" if on_disk else remedy
+    return f"offsets {start} to {stop - 1} were uploaded but are now missing or damaged in the bucket: {outcome}"

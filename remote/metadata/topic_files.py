@@ -1,11 +1,11 @@
 """Topic files: each topic's settings and partition count in the bucket, or its tombstone after deletion.
 
-They make the bucket self-describing, but the broker's topic database (the registry) is authoritative as long as it
-exists. A tombstone is permanent, because topic ids are never reused.
+They make the bucket self-describing. Revisions decide between their settings and those in the broker's topic database
+(the registry). A tombstone is permanent, because topic ids are never reused.
 """
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 
 from tierd.base.ids import Uuid
 from tierd.remote.errors import ClaimLost, NotFound, PreconditionFailed
@@ -40,6 +40,8 @@ class TopicFile:
     """From a mirror, the settings of its local topic. `config` and `adopted` then describe the source's topic."""
     retired_ms: int | None = None
     """When a mirror stopped following this topic for good. Its records stay, but no daemon recovers it."""
+    revisions: Mapping[str, int] = field(default_factory=dict)
+    """The revision of each setting that a client has changed or removed (see `config.setting_revisions`)."""
 
 
 TOPIC = DocumentCodec(TopicFile)

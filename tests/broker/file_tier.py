@@ -8,6 +8,7 @@ from pathlib import Path
 
 from tierd.base.errors import RemoteUnavailable
 from tierd.base.ids import PartitionId, Uuid
+from tierd.config.setting_revisions import RevisedConfig
 from tierd.ipc.rpc import CallFailed
 from tierd.remote.status.views import Claim, ClaimState, RemotePartition, RemoteStatus
 from tierd.storage.format.batch_header import parse_header
@@ -138,7 +139,7 @@ class FileTier:
         self.views.append(view)
 
     def topic_changed(
-        self, topic: str, topic_id: Uuid, partitions: int, config: dict[str, str], created_ms: int
+        self, topic: str, topic_id: Uuid, partitions: int, settings: RevisedConfig, created_ms: int
     ) -> None:
         self.topics.append((topic, topic_id))
 

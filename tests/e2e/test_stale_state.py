@@ -89,3 +89,25 @@ def _commit(address: str, topic: str) -> None:
         consumer.commit(offsets=[confluent_kafka.TopicPartition(topic, 0, 5)], asynchronous=False)
     finally:
         consumer.close()
+
+
+@pytest.mark.parametrize("catalog", ["kept", pytest.param("lost", marks=pytest.mark.full)])
+def test_older_topic_file_deletes_nothing_and_is_rewritten(tmp_path: Path, catalog: str) -> None:
+    folder = tmp_path / "bucket"
+    with running(tmp_path / "data", f"file:{folder}", *SMALL, *QUICK) as tierd:
+        daemon_ops.create(tierd, "t", retention_ms="3600000")
+        daemon_ops.copy(tierd)
+        (file,) = folder.glob("tierd/topics/t-*.json")
+        older = file.read_bytes()
+        daemon_ops.alter(tierd, "t", retention_ms="-1")
+        sent = daemon_ops.fill(tierd, "t", 1, timestamp_ms=1_000)
+        daemon_ops.copy(tierd, roll=True)
+        assert tierd.stop() == 0
+
+        file.write_bytes(older)
+        for path in daemon_ops.state_dir_of(tierd).glob("catalog.sqlite*") if catalog == "lost" else ():
+            path.unlink()
+        tierd.start()
+        daemon_ops.copy(tierd)
+        assert b'"retention.ms":"-1"' in file.read_bytes()
+        daemon_ops.read_back(tierd, "t", sent)

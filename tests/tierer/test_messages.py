@@ -19,6 +19,7 @@ from tierd.base.errors import CorruptFile, DiskFull, RemoteUnavailable, StartRef
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.config.encryption import Encryption
 from tierd.config.model import S3, RemoteSettings
+from tierd.config.setting_revisions import RevisedConfig
 from tierd.config.topic_settings import TopicSettings
 from tierd.ipc.channel import MAX_FDS, Channel, ChannelClosed, socket_pair
 from tierd.ipc.codec import BadMessage, decode, encode
@@ -201,7 +202,13 @@ def samples() -> list[tuple[Any, ...]]:
         (m.MoveLogStart(PART, 4), 4),
         (m.RemoteChanged(REMOTE),),
         (m.ClaimChanged(CLAIM),),
-        (m.TopicIsNewer(PART.topic_id, {"a": "b"}, TopicOrigin(created_ms=1, adopted=False, partitions=2)),),
+        (
+            m.TopicIsNewer(
+                PART.topic_id,
+                RevisedConfig({"a": "b"}, {"a": 1}),
+                TopicOrigin(created_ms=1, adopted=False, partitions=2),
+            ),
+        ),
         (m.TombstoneWritten(PART.topic_id),),
         (m.BindSourceCluster("cluster"), None),
         (m.FlushMetadata(), None),

@@ -8,6 +8,7 @@ from dataclasses import replace
 
 from tierd.archive.catalog.topic_state import TopicState
 from tierd.base.ids import PartitionId, Uuid
+from tierd.config.setting_revisions import RevisedConfig
 from tierd.ipc.rpc import Notification
 from tierd.remote.status.views import TopicOrigin
 from tierd.storage.view import PartitionView
@@ -87,9 +88,9 @@ class LocalStateCache:
         """Drop a deleted topic once its tombstone is in the bucket."""
         self._topics.pop(topic_id, None)
 
-    def record_newer_config(self, topic_id: Uuid, config: dict[str, str], origin: TopicOrigin | None) -> None:
+    def record_newer_config(self, topic_id: Uuid, settings: RevisedConfig, origin: TopicOrigin | None) -> None:
         """Record a newer configuration that the tierer found in the bucket, without sending it back."""
-        topic = replace(self._topics[topic_id], config=config)
+        topic = self._topics[topic_id].with_settings(settings)
         if origin is not None:
             partitions = max(topic.partitions, origin.partitions)
             topic = replace(topic, created_ms=origin.created_ms, adopted=origin.adopted, partitions=partitions)

@@ -2,10 +2,11 @@
 
 import asyncio
 import logging
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 
 from tierd.base.errors import DiskFull, RemoteUnavailable
 from tierd.base.ids import PartitionId, Uuid
+from tierd.config.setting_revisions import RevisedConfig
 from tierd.ipc.rpc import Call, RpcPeer
 from tierd.remote.status.views import Claim, RemotePartition, TopicOrigin
 from tierd.tierer import messages as m
@@ -38,8 +39,8 @@ class BrokerProxy:
     def claim_changed(self, claim: Claim) -> None:
         self._rpc.notify(m.ClaimChanged(claim))
 
-    def topic_is_newer(self, topic_id: Uuid, config: Mapping[str, str], origin: TopicOrigin | None = None) -> None:
-        self._rpc.notify(m.TopicIsNewer(topic_id, dict(config), origin))
+    def topic_is_newer(self, topic_id: Uuid, settings: RevisedConfig, origin: TopicOrigin | None = None) -> None:
+        self._rpc.notify(m.TopicIsNewer(topic_id, settings, origin))
 
     def tombstone_written(self, topic_id: Uuid) -> None:
         self._rpc.notify(m.TombstoneWritten(topic_id))

@@ -77,8 +77,8 @@ class OwnSession:
             self._local.claim_changed(change.claim)
 
     def _on_topic_is_newer(self, change: m.TopicIsNewer) -> None:
-        self._state.record_newer_config(change.topic_id, change.config, change.origin)
-        self._local.topic_is_newer(change.topic_id, change.config, change.origin)
+        self._state.record_newer_config(change.topic_id, change.settings, change.origin)
+        self._local.topic_is_newer(change.topic_id, change.settings, change.origin)
 
     def _on_tombstone_written(self, change: m.TombstoneWritten) -> None:
         self._state.forget_topic(change.topic_id)

@@ -8,6 +8,7 @@ import pytest
 from tierd.base.errors import StartRefused
 from tierd.base.ids import Uuid
 from tierd.broker.partitions.registry import SCHEMA_VERSION, Registry, TopicRow
+from tierd.config.setting_revisions import RevisedConfig
 
 ID = Uuid(b"0123456789abcdef")
 ROW = TopicRow(id=ID, name="orders", partitions=3, created_ms=17, config={"retention.ms": "1"})
@@ -28,7 +29,7 @@ def test_topics_persist_across_reopening(path: Path) -> None:
     registry.add(ROW)
     registry = reopened(path, registry)
     assert registry.topics() == [ROW]
-    registry.set_config(ID, {"segment.bytes": "2"})
+    registry.set_config(ID, RevisedConfig({"segment.bytes": "2"}, {}))
     registry.set_partitions(ID, 4)
     registry = reopened(path, registry)
     (row,) = registry.topics()

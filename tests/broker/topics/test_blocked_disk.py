@@ -15,6 +15,7 @@ from kit.fakes.blocking_disk import BlockingDisk
 from tierd.base.clock import SystemClock
 from tierd.base.errors import DiskFull
 from tierd.broker.maintenance.housekeeping import Housekeeping
+from tierd.config.setting_revisions import RevisedConfig
 from tierd.wire.api_versions import ApiKey
 from tierd.wire.errors import ErrorCode
 
@@ -219,7 +220,7 @@ def test_topic_updates_from_the_bucket_apply_in_order_with_a_blocked_registry(
         first.create("t")
         topic = broker.partitions.topic("t")
         assert topic is not None
-        broker.call(lambda: broker.local.topic_is_newer(topic.id, {"retention.ms": "1000"}))
+        broker.call(lambda: broker.local.topic_is_newer(topic.id, RevisedConfig({"retention.ms": "1000"}, {})))
         broker.call(lambda: broker.local.tombstone_written(topic.id))
         assert begun.wait(60)
         assert other.produce("t", batch(1)).error_code == ErrorCode.NONE
@@ -244,7 +245,7 @@ def test_newer_settings_stay_in_effect_if_the_registry_is_full(
     topic = broker.partitions.topic("t")
     assert topic is not None
     monkeypatch.setattr(broker.registry, "update", full)
-    broker.call(lambda: broker.local.topic_is_newer(topic.id, {"retention.ms": "1000"}))
+    broker.call(lambda: broker.local.topic_is_newer(topic.id, RevisedConfig({"retention.ms": "1000"}, {})))
     broker.run(broker.partitions.changes.drain())
     assert topic.settings.retention_ms == 1000
     assert broker.local.unsaved_configs == {topic.id}, "so that the next startup gets them again"

@@ -7,6 +7,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from tierd.base.ids import PartitionId, Uuid
+from tierd.config.setting_revisions import RevisedConfig
 from tierd.config.topic_settings import TopicSettings
 from tierd.remote.status.views import Claim, RemotePartition, TopicOrigin
 from tierd.storage.format import file_names
@@ -140,8 +141,8 @@ class FakeLocalTier:
         self.claims.append(claim)
         self._updated.set()
 
-    def topic_is_newer(self, topic_id: Uuid, config: Mapping[str, str], origin: TopicOrigin | None = None) -> None:
-        self.newer[topic_id] = config
+    def topic_is_newer(self, topic_id: Uuid, settings: RevisedConfig, origin: TopicOrigin | None = None) -> None:
+        self.newer[topic_id] = settings.config
 
     def tombstone_written(self, topic_id: Uuid) -> None:
         self.tombstones.append(topic_id)

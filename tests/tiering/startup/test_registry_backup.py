@@ -1,4 +1,4 @@
-"""Which topic settings win if the registry and the bucket differ, and both were written by the same run."""
+"""Which topic settings win if the registry and the bucket differ."""
 
 import asyncio
 from dataclasses import replace
@@ -29,12 +29,10 @@ SHORT, LONG, COMPACT = {"retention.ms": "1000"}, {"retention.ms": "2000"}, {"cle
         ({}, COMPACT, "lost", {}),
         (SHORT, LONG, "lost", LONG),
         (SHORT, {}, "kept", {}),
-        (LONG, SHORT, "has the change", SHORT),
+        (LONG, SHORT, "has the change", LONG),
     ],
 )
-def test_settings_that_keep_more_win_unless_the_catalog_saw_the_change(
-    tmp_path, in_bucket, in_registry, catalog, expected
-):
+def test_settings_that_keep_more_win_without_a_revision(tmp_path, in_bucket, in_registry, catalog, expected):
     async def scenario():
         clock = FakeClock()
         store, registered = MemoryStore(clock), replace(TOPIC, config=in_registry)
@@ -54,6 +52,34 @@ def test_settings_that_keep_more_win_unless_the_catalog_saw_the_change(
         return read_topic(store, first.keys, TOPIC.topic, TOPIC.topic_id).config
 
     assert asyncio.run(scenario()) == expected
+
+
+@pytest.mark.parametrize("is_registry_newer", [False, True])
+@pytest.mark.parametrize("catalog", ["lost", "kept"])
+def test_higher_revision_wins_although_it_keeps_less(tmp_path, is_registry_newer, catalog):
+    older = replace(TOPIC, config=LONG, revisions={"retention.ms": 1})
+    newer = replace(TOPIC, config=SHORT, revisions={"retention.ms": 2})
+    in_bucket, in_registry = (older, newer) if is_registry_newer else (newer, older)
+
+    async def scenario():
+        clock = FakeClock()
+        store = MemoryStore(clock)
+        first = TiererHarness(tmp_path, store, clock)
+        report = await first.open(run_identity(), topics=(in_bucket,))
+        await first.copy()
+        await first.close()
+        second = TiererHarness(tmp_path, store, clock, state="new" if catalog == "lost" else "state")
+        try:
+            second.catalog.put(ARCHIVE_ID, str(report.archive_id))
+            await second.open(run_identity(), topics=(in_registry,), registry_epoch=report.claim.epoch)
+            await second.copy()
+        finally:
+            await second.close()
+        return read_topic(store, first.keys, TOPIC.topic, TOPIC.topic_id), second.local.newer
+
+    file, reported = asyncio.run(scenario())
+    assert (file.config, file.revisions) == (SHORT, newer.revisions)
+    assert reported == ({} if is_registry_newer else {TOPIC.topic_id: SHORT})
 
 
 @pytest.mark.parametrize("restarted", ["daemon", "tierer"])
@@ -78,7 +104,7 @@ def test_longer_retention_also_wins_after_a_start_without_the_bucket(tmp_path, m
             patch.setattr(ClaimAcquirer, "acquire", stay_pending)
             pending = (await second.open(identity, topics=(registered,), registry_epoch=epoch)).claim
         if changed is not None:
-            second.catalog.set_topic(registered := replace(TOPIC, config=changed))
+            second.catalog.set_topic(registered := replace(TOPIC, config=changed, revisions={"retention.ms": 1}))
         await second.close()
         third = TiererHarness(tmp_path, store, clock)
         try:

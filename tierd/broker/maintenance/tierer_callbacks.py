@@ -6,7 +6,7 @@ Implements the tierer's `LocalTier` protocol. Offset changes are durable before 
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable
 from dataclasses import replace
 
 from tierd.base.backoff import Backoff
@@ -17,6 +17,7 @@ from tierd.broker.common.ports import RemoteTier
 from tierd.broker.common.tasks import BackgroundTasks
 from tierd.broker.partitions.manager import PartitionManager
 from tierd.broker.partitions.partition import Partition
+from tierd.config.setting_revisions import RevisedConfig
 from tierd.config.topic_definitions import TopicConfigError
 from tierd.remote.status.views import Claim, ClaimState, RemotePartition, TopicOrigin
 from tierd.storage.errors import StorageFailed
@@ -141,7 +142,7 @@ class TiererCallbacks:
                 log.error("cannot initialize partitions from the bucket, will retry: %s", error)
                 await asyncio.sleep(next(delays_s))
 
-    def topic_is_newer(self, topic_id: Uuid, config: Mapping[str, str], origin: TopicOrigin | None = None) -> None:
+    def topic_is_newer(self, topic_id: Uuid, settings: RevisedConfig, origin: TopicOrigin | None = None) -> None:
         """Apply newer topic settings from the bucket immediately, since stale retention limits could delete data.
 
         The registry is updated in the background. Until then, the tierer reports them again at every startup.
@@ -151,18 +152,21 @@ class TiererCallbacks:
         if topic is None:
             return
         old = topic.row
-        fields: dict[str, object] = {"topic": topic.name, "registry": old.config, "bucket": config}
+        fields: dict[str, object] = {"topic": topic.name, "registry": old.config, "bucket": settings.config}
         if origin is not None:
             count = max(old.partitions, origin.partitions)
             topic.row = replace(old, created_ms=origin.created_ms, adopted=origin.adopted, partitions=count)
+        merged = settings.merge_later(old.settings)  # a client may have changed the topic meanwhile
         try:
-            partitions.configure(topic, config, self.tier)
+            partitions.configure(topic, merged, self.tier)
         except TopicConfigError as error:
             topic.row = old
             fields["why"] = str(error)
             log.error("ignoring newer topic settings in the bucket because they are invalid", extra=fields)
             return
-        if old.config != config:
+        if merged != settings:
+            topic.notify_tierer(self.tier)
+        if old.config != merged.config:
             log.warning(
                 "the state directory has older settings of a topic than the bucket; updating them", extra=fields
             )

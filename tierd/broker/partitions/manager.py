@@ -30,6 +30,7 @@ from tierd.broker.partitions.offline import OfflinePartitions
 from tierd.broker.partitions.partition import Partition
 from tierd.broker.partitions.registry import Registry, TopicRow
 from tierd.broker.partitions.topic_changes import TopicChangeQueue
+from tierd.config.setting_revisions import RevisedConfig
 from tierd.config.topic_precedence import TopicDefaults, is_internal
 from tierd.config.topic_settings import TopicSettings
 from tierd.remote.status.views import ClaimState, RemotePartition
@@ -69,6 +70,11 @@ class Topic:
     def is_complete(self) -> bool:
         """Whether every partition exists or is offline. False while the topic is being created."""
         return len(self.partitions) + len(self.offline) >= self.row.partitions
+
+    def notify_tierer(self, tier: RemoteTier | None) -> None:
+        """Send the topic's settings and partition count, unless it has no topic file."""
+        if tier is not None and not self.internal and not self.read_only:
+            tier.topic_changed(self.name, self.id, self.row.partitions, self.row.settings, self.row.created_ms)
 
 
 class PartitionManager:
@@ -311,10 +317,11 @@ class PartitionManager:
         """Add a registered topic without partitions. They follow through `plan_creation` and `add_logs`."""
         return self._register(Topic(row, self.defaults.resolve(row.name, row.config, adopted=row.adopted)))
 
-    def configure(self, topic: Topic, config: Mapping[str, str], tier: RemoteTier | None) -> None:
+    def configure(self, topic: Topic, revised: RevisedConfig, tier: RemoteTier | None) -> None:
         """Replace the topic's config overrides in memory. Raise TopicConfigError, without changing anything."""
-        settings = self.defaults.resolve(topic.name, config, adopted=topic.row.adopted)
-        topic.row, topic.settings = replace(topic.row, config=config), settings
+        settings = self.defaults.resolve(topic.name, revised.config, adopted=topic.row.adopted)
+        topic.row = topic.row.with_settings(revised)
+        topic.settings = settings
         for partition in topic.partitions.values():
             partition.log.settings = settings
             partition.notify_tierer(tier)

@@ -11,12 +11,13 @@ import stat
 import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
 from tierd.base.errors import StartRefused
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
+from tierd.config.setting_revisions import RevisedConfig, Revisions
 from tierd.config.topic_precedence import TopicDefaults
 from tierd.config.topic_settings import TopicSettings
 from tierd.remote.metadata.acl_quota_files import AclRow, QuotaRow
@@ -99,6 +100,8 @@ PasswordRow = tuple[str, int, bytes, int, bytes, bytes]
 _COLUMNS = "SELECT id, name, partitions, created_ms, config, adopted, deleted_ms FROM topics "
 _LIVE = _COLUMNS + "WHERE deleted_ms IS NULL ORDER BY name"
 _DELETED = _COLUMNS + "WHERE deleted_ms IS NOT NULL ORDER BY name, id"
+_REVISIONS = "revisions:"
+"""Starts the meta key of a topic's revisions. A column would keep earlier releases from adding topics."""
 INHERITED = "inherited"
 """Meta key that is set until logs restored from a bucket are served. Their transactions have no coordinator state."""
 
@@ -115,6 +118,14 @@ class TopicRow:
     adopted: bool = False
     """Found in a data directory that Kafka wrote. Unset retention settings then keep everything."""
     deleted_ms: int | None = None
+    revisions: Revisions = field(default_factory=dict)
+
+    @property
+    def settings(self) -> RevisedConfig:
+        return RevisedConfig(self.config, self.revisions)
+
+    def with_settings(self, settings: RevisedConfig) -> "TopicRow":
+        return replace(self, config=settings.config, revisions=settings.revisions)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -211,13 +222,24 @@ class Registry:
                     row.deleted_ms,
                 ),
             )
+            self._save_revisions(row.id, row.settings)
 
-    def set_config(self, topic_id: Uuid, config: Mapping[str, str]) -> None:
+    def set_config(self, topic_id: Uuid, settings: RevisedConfig) -> None:
         with self._writing():
             self._db.execute(
                 "UPDATE topics SET config = ? WHERE id = ?",
-                (json.dumps(dict(config), sort_keys=True), topic_id.raw),
+                (json.dumps(dict(settings.config), sort_keys=True), topic_id.raw),
             )
+            self._save_revisions(topic_id, settings)
+
+    def _save_revisions(self, topic_id: Uuid, settings: RevisedConfig) -> None:
+        """Store the revisions with the settings that they describe, which reveals a change by an earlier release."""
+        if settings.revisions:
+            text = json.dumps({"config": dict(settings.config), "revisions": dict(settings.revisions)})
+            self._db.execute("INSERT OR REPLACE INTO meta VALUES (?, ?)", (f"{_REVISIONS}{topic_id}", text))
+
+    def _delete_revisions(self, topic_id: Uuid) -> None:
+        self._db.execute("DELETE FROM meta WHERE key = ?", (f"{_REVISIONS}{topic_id}",))
 
     def update(self, row: TopicRow) -> None:
         """Replace a topic's partition count, settings, creation time and adopted flag in one transaction."""
@@ -227,6 +249,7 @@ class Registry:
                 "UPDATE topics SET partitions = ?, config = ?, created_ms = ?, adopted = ? WHERE id = ?",
                 (row.partitions, config, row.created_ms, int(row.adopted), row.id.raw),
             )
+            self._save_revisions(row.id, row.settings)
 
     def set_partitions(self, topic_id: Uuid, partitions: int) -> None:
         with self._writing():
@@ -238,6 +261,7 @@ class Registry:
             self._db.execute(
                 "UPDATE topics SET deleted_ms = ? WHERE id = ? AND deleted_ms IS NULL", (deleted_ms, topic_id.raw)
             )
+            self._delete_revisions(topic_id)
 
     def forget(self, topic_id: Uuid) -> None:
         """Remove a deleted topic, unless an offline directory still has partitions of it."""
@@ -253,6 +277,7 @@ class Registry:
         with self._writing():
             self._db.execute("DELETE FROM placements WHERE topic = ?", (topic_id.raw,))
             self._db.execute("DELETE FROM topics WHERE id = ?", (topic_id.raw,))
+            self._delete_revisions(topic_id)
 
     def placements(self) -> dict[PartitionId, str]:
         """Return the id of the data directory of every known partition."""
@@ -342,7 +367,8 @@ class Registry:
             return self._db.execute(query, values).fetchall()
 
     def _rows(self, query: str) -> list[TopicRow]:
-        return [
+        revised = dict(self._read("SELECT key, value FROM meta WHERE key GLOB ?", (f"{_REVISIONS}*",)))
+        rows = [
             TopicRow(
                 id=Uuid(raw),
                 name=name,
@@ -354,11 +380,20 @@ class Registry:
             )
             for raw, name, partitions, created_ms, config, adopted, deleted_ms in self._read(query)
         ]
+        return [_with_revisions(row, revised.get(f"{_REVISIONS}{row.id}")) for row in rows] if revised else rows
 
     @contextmanager
     def _writing(self) -> Iterator[None]:
         with self._write, transaction(self._db, self._path):
             yield
+
+
+def _with_revisions(row: TopicRow, text: str | None) -> TopicRow:
+    """Add the stored revisions to *row*. A setting that an earlier release has changed since gets the next one."""
+    if text is None:
+        return row
+    stored = json.loads(text)
+    return row.with_settings(RevisedConfig(stored["config"], stored["revisions"]).revise(row.config, now_ms=0))
 
 
 def settings_for(registry: Registry, defaults: TopicDefaults) -> Callable[[TopicPartition], TopicSettings]:

@@ -12,6 +12,7 @@ from tierd.base.ids import TopicPartition, Uuid
 from tierd.broker.partitions.manager import PartitionManager, Topic
 from tierd.broker.partitions.partition import Partition
 from tierd.broker.partitions.registry import TopicRow
+from tierd.config.setting_revisions import RevisedConfig
 from tierd.config.topic_definitions import TopicConfigError
 from tierd.config.topic_settings import TopicSettings
 from tierd.remote.status.views import ArchivedPartition, ArchivedTopic
@@ -88,7 +89,7 @@ class ArchivedTopics:
     def _update(self, served: Topic, topic: ArchivedTopic) -> None:
         known = self._served[topic.topic_id]
         if known.config != topic.config:
-            self._partitions.configure(served, self._validated_config(topic), None)
+            self._partitions.configure(served, RevisedConfig(self._validated_config(topic), {}), None)
         before = known.partitions
         for number, archived_partition in enumerate(topic.partitions):
             if number < len(before) and before[number] == archived_partition:

@@ -285,8 +285,10 @@ class TopicManager:
             self._check_tiering_kept(topic, checked)
             if check_only:
                 return
-            await self._changes.in_thread(self._partitions.registry.set_config, topic.id, checked)
-            self._partitions.configure(topic, checked, self._tier)
+            settings = topic.row.settings.revise(checked, self._clock.now_ms())
+            await self._changes.in_thread(self._partitions.registry.set_config, topic.id, settings)
+            # Newer settings may have arrived from the bucket meanwhile.
+            self._partitions.configure(topic, settings.merge_later(topic.row.settings), self._tier)
             self._report(topic)
             log.info("settings changed", extra={"topic": topic.name, "config": checked})
 
@@ -302,9 +304,7 @@ class TopicManager:
             )
 
     def _report(self, topic: Topic) -> None:
-        if self._tier is not None and not topic.internal and not topic.read_only:
-            row = topic.row
-            self._tier.topic_changed(row.name, row.id, row.partitions, dict(row.config), row.created_ms)
+        topic.notify_tierer(self._tier)
 
     async def _report_deleted(self, row: TopicRow) -> None:
         """Report a deleted topic to the tierer or, without a bucket, remove it from the registry immediately.

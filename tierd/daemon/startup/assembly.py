@@ -430,6 +430,7 @@ def _topic_states(partitions: PartitionManager) -> list[TopicState]:
             created_ms=row.created_ms,
             deleted_ms=row.deleted_ms,
             adopted=row.adopted,
+            revisions=dict(row.revisions),
         )
         for row in (*live, *partitions.registry.deleted())
     ]

@@ -45,7 +45,12 @@ class DisasterRecovery:
         if report.claim.state is not ClaimState.HELD:
             raise RemoteUnavailable(f"cannot claim the bucket: {report.claim.detail}; restart to continue the recovery")
         settings = None if self.is_mirror else await MetadataBackupClient(tierer).newest_kafka_topics()
-        rows = apply_kafka_settings(_live_topics(report.topics), settings, apply_retention=self.apply_retention)
+        archived = _live_topics(report.topics)
+        configured = apply_kafka_settings(archived, settings, apply_retention=self.apply_retention)
+        rows = [
+            new.with_settings(old.settings.revise(new.config, partitions.clock.now_ms()))
+            for old, new in zip(archived, configured, strict=True)
+        ]
         await restore_topics(partitions, rows)
 
     async def finish(self, broker: Broker, tierer: TiererClient) -> None:
@@ -85,8 +90,7 @@ async def create_missing_partitions(partitions: PartitionManager, report: OpenRe
     for found in _live_topics(report.topics):
         topic = partitions.topic_by_id(found.id)
         if topic is not None and await restore_partitions(partitions, topic, found.partitions):
-            row = topic.row
-            tierer.topic_changed(row.name, row.id, row.partitions, dict(row.config), row.created_ms)
+            topic.notify_tierer(tierer)
 
 
 def begin_recovery(
@@ -160,6 +164,7 @@ def _live_topics(topics: Iterable[TopicState]) -> list[TopicRow]:
             created_ms=topic.created_ms,
             config=topic.config,
             adopted=topic.adopted is not False,
+            revisions=topic.revisions,
         )
         for topic in topics
         if topic.deleted_ms is None

@@ -54,10 +54,11 @@ class Promotion:
         archived = {} if file is None else file.by_id()
         for topic in [topic for topic in partitions.topics() if not topic.internal and not topic.read_only]:
             row = self._plan_row(topic.row, archived.get(topic.id), partitions.defaults)
+            row = row.with_settings(topic.row.settings.revise(row.config, partitions.clock.now_ms()))
             if row != topic.row:
                 await asyncio.to_thread(partitions.registry.update, row)
                 topic.row = row
-                partitions.configure(topic, row.config, None)
+                partitions.configure(topic, row.settings, None)
             state = TopicState(
                 topic=row.name,
                 topic_id=row.id,
@@ -65,6 +66,7 @@ class Promotion:
                 config=dict(row.config),
                 created_ms=row.created_ms,
                 adopted=False,
+                revisions=dict(row.revisions),
             )
             assert tierer.local_state is not None
             tierer.local_state.record_adopted([state])

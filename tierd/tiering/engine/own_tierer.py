@@ -31,8 +31,7 @@ from tierd.tiering.model.options import OpenReport, OpenRequest
 from tierd.tiering.startup.bucket_reconciler import BucketReconciler, Reconciliation, ResponseTimer, recover_topics
 from tierd.tiering.startup.claim_acquirer import ClaimAcquirer, ClaimResult
 from tierd.tiering.startup.encryption_key_check import require_key_ids
-from tierd.tiering.startup.readopted_topics import merge_readopted
-from tierd.tiering.startup.unconfirmed_topics import clear_unconfirmed_topics, record_unconfirmed_topics
+from tierd.tiering.startup.topic_merge import merge_topic
 
 log = logging.getLogger(__name__)
 
@@ -69,7 +68,6 @@ class OwnTierer(BaseTierer):
         require_key_ids(context.catalog, context.bucket.ring)
         registered = request.topics
         request = replace(request, topics=tuple(map(self._merge_with_catalog, registered)))
-        unconfirmed = record_unconfirmed_topics(context.catalog, request)
         for topic in request.topics:
             if not context.catalog.set_topic(topic) and topic.deleted_ms is not None:
                 context.local.tombstone_written(topic.topic_id)  # the previous run exited before it could report this
@@ -81,7 +79,6 @@ class OwnTierer(BaseTierer):
             context.clock,
             ResponseTimer(context.clock),
             options.settle_ms,
-            unconfirmed_topics=unconfirmed,
             topic_defaults=options.topics,
             is_mirror=options.mirror is not None,
         )
@@ -127,9 +124,9 @@ class OwnTierer(BaseTierer):
         )
 
     def _merge_with_catalog(self, topic: TopicState) -> TopicState:
-        """Return *topic* with what the catalog knows about it, if the registry had lost it."""
+        """Return *topic* with what the catalog knows about it, if the registry is older."""
         stored = self.context.catalog.topic(topic.topic_id)
-        return topic if stored is None else merge_readopted(topic, stored[0]) or topic
+        return topic if stored is None else merge_topic(topic, stored[0], self.context.options.topics)
 
     def _on_claim_error(self, error: BaseException, full_bucket_epoch: int | None) -> None:
         context = self.context
@@ -176,9 +173,9 @@ class OwnTierer(BaseTierer):
             self.publisher.remember(part, stored)
         for topic in reconciliation.newer_topics:
             if (known := context.catalog.topic(topic.topic_id)) is not None and known[0].deleted_ms is None:
-                context.catalog.set_topic(topic)  # dirty: the file may lack some partitions or settings
-                self._report_newer_topic(known[0], topic)
-        clear_unconfirmed_topics(context.catalog)
+                merged = topic.with_settings(topic.settings.merge_later(known[0].settings))  # a client was faster
+                context.catalog.set_topic(merged)  # dirty: the file may lack some partitions or settings
+                self._report_newer_topic(known[0], merged)
 
     def _awaits_reset(self, view: PartitionView) -> bool:
         return view.id in self._diverged and not self.context.ownership.is_log_reconciled(view)
@@ -191,7 +188,7 @@ class OwnTierer(BaseTierer):
             self._drop_views(new.topic_id)  # they have the old settings; the broker resends them
         origin = TopicOrigin(created_ms=new.created_ms, adopted=new.adopted is not False, partitions=new.partitions)
         is_readopted = old.created_ms != new.created_ms
-        self.context.local.topic_is_newer(new.topic_id, new.config, origin if is_readopted else None)
+        self.context.local.topic_is_newer(new.topic_id, new.settings, origin if is_readopted else None)
 
     async def _repair_manifests(self, reconciliation: Reconciliation) -> None:
         for segment in reconciliation.faulty:

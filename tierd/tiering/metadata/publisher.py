@@ -244,6 +244,7 @@ class MetadataPublisher:
             deleted_ms=topic.deleted_ms,
             epoch=ownership.leader_epoch(first),
             adopted=topic.adopted,
+            revisions=topic.revisions,
         )
         on_corrupt = partial(self._quarantine_once, TopicPartition(topic.topic, 0), "topic.json")
         try:

@@ -1,9 +1,9 @@
 """The interface through which upload and retention change the local log, which the broker process owns."""
 
-from collections.abc import Mapping
 from typing import Protocol
 
 from tierd.base.ids import PartitionId, Uuid
+from tierd.config.setting_revisions import RevisedConfig
 from tierd.remote.status.views import Claim, RemotePartition, TopicOrigin
 
 
@@ -28,8 +28,8 @@ class LocalTier(Protocol):
     def claim_changed(self, claim: Claim) -> None:
         """Report a new claim state. Once it is lost, the broker rejects Produce requests and keeps its local files."""
 
-    def topic_is_newer(self, topic_id: Uuid, config: Mapping[str, str], origin: TopicOrigin | None = None) -> None:
-        """Apply the bucket's *config*, which is newer than that of a registry restored from a backup.
+    def topic_is_newer(self, topic_id: Uuid, settings: RevisedConfig, origin: TopicOrigin | None = None) -> None:
+        """Apply *settings*, which are newer than those of a registry restored from a backup.
 
         *origin* is given if the registry had lost the topic, and the broker has adopted it from its directories.
         """
@@ -58,6 +58,6 @@ class ExternalLocalTier:
 
     def claim_changed(self, claim: Claim) -> None: ...
 
-    def topic_is_newer(self, topic_id: Uuid, config: Mapping[str, str], origin: TopicOrigin | None = None) -> None: ...
+    def topic_is_newer(self, topic_id: Uuid, settings: RevisedConfig, origin: TopicOrigin | None = None) -> None: ...
 
     def tombstone_written(self, topic_id: Uuid) -> None: ...

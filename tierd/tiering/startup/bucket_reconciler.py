@@ -31,7 +31,6 @@ from tierd.archive.segments.epoch_checkpoint import read_epoch_checkpoint
 from tierd.base.clock import Clock
 from tierd.base.errors import CorruptFile, StartRefused
 from tierd.base.ids import PartitionId, Uuid
-from tierd.config.topic_definitions import TopicConfigError
 from tierd.config.topic_precedence import TopicDefaults
 from tierd.config.topic_settings import MAX_PARTITIONS
 from tierd.remote.errors import WrongBucket
@@ -49,7 +48,7 @@ from tierd.tiering.startup.encryption_key_check import require_keys_decrypt
 from tierd.tiering.startup.head_check import HeadListing, HeadPlan, find_unchanged, plan_heads
 from tierd.tiering.startup.log_divergence import find_diverged, find_reused_below_log_start
 from tierd.tiering.startup.owner_check import check_empty, check_mode, check_owner
-from tierd.tiering.startup.readopted_topics import merge_readopted
+from tierd.tiering.startup.topic_merge import merge_topic
 
 log = logging.getLogger(__name__)
 
@@ -115,8 +114,6 @@ class BucketReconciler:
     settle_ms: int
     on_progress: Callable[[int, int], None] = lambda done, total: None
     """During a full load, receives the number of finished partitions and the total."""
-    unconfirmed_topics: Collection[Uuid] = ()
-    """Topics whose settings in the registry were unknown to the catalog. The registry may then be an online backup."""
     topic_defaults: TopicDefaults = field(default_factory=lambda: TopicDefaults(tiering=True))
     is_read_only: bool = False
     """Whether no claim follows the load."""
@@ -316,6 +313,7 @@ class BucketReconciler:
                 created_ms=file.created_ms,
                 deleted_ms=file.deleted_ms,
                 adopted=file.adopted,
+                revisions=dict(file.revisions),
             )
             self.catalog.load_topic_file(topic, refresh=local is not None and not is_local)
             if is_local and is_outdated:  # after a promotion, or a crash while the topic was being retired
@@ -334,11 +332,12 @@ class BucketReconciler:
             if local.topic_id not in files or (known := self.catalog.topic(local.topic_id)) is None:
                 continue
             remote, epoch = files[local.topic_id]
-            is_compared = request.claimed is None or local.topic_id in self.unconfirmed_topics
-            if (merged := merge_readopted(known[0], remote)) is not None:
+            is_later = request.registry_epoch is None or epoch > request.registry_epoch
+            merged = merge_topic(known[0], remote, self.topic_defaults, is_other_later=is_later)
+            if merged != known[0]:
                 newer.append(merged)
-            elif is_compared and self._is_newer(remote, epoch, local, request.registry_epoch):
-                newer.append(replace(local, config=remote.config))
+            elif remote.deleted_ms is None and merged.settings != remote.settings:
+                self.catalog.mark_topic_dirty(local.topic_id)
         return tuple(newer)
 
     def _read_topic_file(self, key: TopicFileKey) -> TopicFile | None:
@@ -350,36 +349,6 @@ class BucketReconciler:
             if not isinstance(error, NewerFormat):
                 self.catalog.mark_topic_dirty(key.topic_id)
             return None
-
-    def _is_newer(self, remote: TopicState, epoch: int, local: TopicState, registry_epoch: int | None) -> bool:
-        """Return whether *remote* differs, and is either from a later run or has no local change pending."""
-        known = self.catalog.topic(local.topic_id)
-        same = remote.config == local.config
-        if local.deleted_ms is not None or remote.deleted_ms is not None or same or known is None:
-            return False
-        current, dirty = known
-        if current.config != local.config:  # a client changed them during this run
-            return False
-        if registry_epoch is None or epoch > registry_epoch or not dirty:
-            return True
-        # Epochs do not order a backup and a change of the same run, and a start without the bucket raises the
-        # registry's epoch. When in doubt, keep the data.
-        return local.topic_id in self.unconfirmed_topics and self._keeps_more(remote, local)
-
-    def _keeps_more(self, remote: TopicState, local: TopicState) -> bool:
-        """Return whether the settings of *local* could delete records that those of *remote* keep."""
-        try:
-            theirs, ours = (
-                self.topic_defaults.resolve(local.topic, topic.config, adopted=bool(local.adopted))
-                for topic in (remote, local)
-            )
-        except (TopicConfigError, KeyError, ValueError):  # settings of a later release
-            return False
-        limits = ((theirs.retention_ms, ours.retention_ms), (theirs.retention_bytes, ours.retention_bytes))
-        is_shorter = any(
-            own is not None and (other is None or other > own or not theirs.deletes) for other, own in limits
-        )
-        return (ours.deletes and is_shorter) or (ours.compacted and not theirs.compacted)
 
     def _load_new_segments(self, claims: list[OwnerClaim], tiered: Mapping[PartitionId, str]) -> list[LoadedPartition]:
         """Load incrementally: this catalog was the last writer, so only look at each partition's last segments."""

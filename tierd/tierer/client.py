@@ -15,6 +15,7 @@ from tierd.archive.catalog.topic_state import TopicState
 from tierd.base.clock import Clock
 from tierd.base.errors import RemoteUnavailable, StartRefused, TierdError
 from tierd.base.ids import PartitionId, Uuid
+from tierd.config.setting_revisions import RevisedConfig
 from tierd.ipc.child_process import STOP_TIMEOUT_S, ChildProcess
 from tierd.ipc.rpc import Reply, Request, StreamingRequest
 from tierd.remote.status.views import Claim, ClaimState, RemotePartition, RemoteStatus
@@ -304,12 +305,11 @@ class TiererClient:
             self.local_state.partition_changed(view)
 
     def topic_changed(
-        self, topic: str, topic_id: Uuid, partitions: int, config: dict[str, str], created_ms: int
+        self, topic: str, topic_id: Uuid, partitions: int, settings: RevisedConfig, created_ms: int
     ) -> None:
         if self.local_state is not None:
-            self.local_state.topic_changed(
-                TopicState(topic=topic, topic_id=topic_id, partitions=partitions, config=config, created_ms=created_ms)
-            )
+            state = TopicState(topic=topic, topic_id=topic_id, partitions=partitions, config={}, created_ms=created_ms)
+            self.local_state.topic_changed(state.with_settings(settings))
 
     def topic_deleted(self, topic: str, topic_id: Uuid, partitions: int, deleted_ms: int) -> None:
         if self.local_state is not None:

@@ -11,6 +11,7 @@ from tierd.archive.catalog.status_queries import DeletedTopic
 from tierd.archive.catalog.topic_state import TopicState
 from tierd.archive.inventory.coverage_report import CoverageReport
 from tierd.base.ids import PartitionId, Uuid
+from tierd.config.setting_revisions import RevisedConfig
 from tierd.ipc.rpc import Notification, Request, StreamingRequest
 from tierd.remote.metadata.kafka_topic_settings import KafkaTopicFile
 from tierd.remote.metadata.node_reports import NodeReport
@@ -474,7 +475,7 @@ class TopicIsNewer(Notification):
     """A notice to the broker that the bucket has a newer configuration of this topic than the registry."""
 
     topic_id: Uuid
-    config: dict[str, str]
+    settings: RevisedConfig
     origin: TopicOrigin | None = None
 
 

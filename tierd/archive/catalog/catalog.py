@@ -67,11 +67,11 @@ _DELETE_SEGMENT = f"DELETE FROM segments {_OF_SEGMENT}"  # noqa: S608
 _READABLE = f"AND state = {int(CopyState.COPY_FINISHED)} "
 _UNFINISHED = f"INDEXED BY segments_unfinished WHERE state <> {int(CopyState.COPY_FINISHED)} AND state = ? "
 _PARTITIONS = "SELECT topic_id, partition, topic, copied_to, log_start, delete_delay_ms, head_dirty FROM partitions "
-_TOPICS = "SELECT topic_id, topic, partitions, config, created_ms, deleted_ms, adopted, dirty FROM topics "
+_TOPICS = "SELECT topic_id, topic, partitions, config, created_ms, deleted_ms, adopted, dirty, revisions FROM topics "
 _TOMBSTONED = "SELECT topic_id FROM topics WHERE deleted_ms IS NOT NULL AND dirty = 0"
 _INTO_TOPICS = (
-    "INTO topics (topic_id, topic, partitions, config, created_ms, deleted_ms, adopted, dirty)"
-    " VALUES (?, ?, ?, ?, ?, ?, ?"
+    "INTO topics (topic_id, topic, partitions, config, created_ms, deleted_ms, adopted, revisions, dirty)"
+    " VALUES (?, ?, ?, ?, ?, ?, ?, ?"
 )
 
 
@@ -614,7 +614,7 @@ def _partition(row: tuple[Any, ...]) -> CatalogPartition:
 def _topic_row(state: TopicState) -> tuple[Any, ...]:
     config = json.dumps(state.config, sort_keys=True)
     times = state.created_ms, state.deleted_ms
-    return state.topic_id.raw, state.topic, state.partitions, config, *times, state.adopted
+    return state.topic_id.raw, state.topic, state.partitions, config, *times, state.adopted, json.dumps(state.revisions)
 
 
 def _topic(row: tuple[Any, ...]) -> TopicState:
@@ -626,4 +626,5 @@ def _topic(row: tuple[Any, ...]) -> TopicState:
         created_ms=row[4],
         deleted_ms=row[5],
         adopted=None if row[6] is None else bool(row[6]),
+        revisions=json.loads(row[8] or "{}"),
     )

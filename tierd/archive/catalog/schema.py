@@ -53,7 +53,10 @@ ADOPTED = """
 ALTER TABLE topics ADD COLUMN adopted INTEGER;
 """
 
-OPTIONAL_COLUMNS = (OptionalColumn("segments", "smallest_timestamp_ms", "INTEGER"),)
+OPTIONAL_COLUMNS = (
+    OptionalColumn("segments", "smallest_timestamp_ms", "INTEGER"),
+    OptionalColumn("topics", "revisions", "TEXT"),
+)
 
 COLUMNS = (
     "topic_id, partition, base, segment_id, state, next_base, topic, stem, size_bytes, indexes_bytes, manifest_bytes,"

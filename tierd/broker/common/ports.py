@@ -7,6 +7,7 @@ from collections.abc import Callable
 from typing import Protocol
 
 from tierd.base.ids import PartitionId, Uuid
+from tierd.config.setting_revisions import RevisedConfig
 from tierd.remote.status.views import Claim, ClaimState, RemotePartition, RemoteStatus
 from tierd.storage.compaction.job import CleanedGroup, CleanJob, CleanReport
 from tierd.storage.log.record_validation import RecordChecks, ValidationResult
@@ -88,7 +89,7 @@ class RemoteTier(Protocol):
         """
 
     def topic_changed(
-        self, topic: str, topic_id: Uuid, partitions: int, config: dict[str, str], created_ms: int
+        self, topic: str, topic_id: Uuid, partitions: int, settings: RevisedConfig, created_ms: int
     ) -> None:
         """Report a new topic or changed settings. The tierer writes them to the topic's object in the bucket."""
 

@@ -13,6 +13,7 @@ from tierd.config.model import RemoteSettings
 from tierd.config.problems import without_credentials
 from tierd.config.urls import BucketLocation as BucketLocation
 from tierd.config.urls import advise_on_azure_url, parse_bucket_url
+from tierd.remote.backends import describe_backend
 from tierd.remote.file.store import FileStore
 from tierd.remote.object_keys import Keys
 from tierd.remote.segment.keyring import NO_KEYS, KeyRing
@@ -38,6 +39,10 @@ class Bucket:
     """The store's rate limits, set by callers that inspect or change them."""
     transfers: TransferScheduler = field(default_factory=TransferScheduler, compare=False)
     """Runs all work on the bucket. A process opens its bucket once, so that it has one scheduler."""
+
+    def independent_time_ms(self) -> int | None:
+        """Return the server's time, or None if it has not responded yet or the store uses this host's clock."""
+        return self.store.now_ms() if describe_backend(self.url).has_server_clock else None
 
 
 def parse_location(url: str) -> BucketLocation:

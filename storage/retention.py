@@ -5,7 +5,9 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from enum import StrEnum
 
+from tierd.base.clock_verdict import TRUSTED_CLOCK, ClockVerdict
 from tierd.base.offset_ranges import merge_spans
+from tierd.config.topic_settings import TopicSettings
 from tierd.storage.view import PartitionView, SegmentView
 
 
@@ -51,13 +53,14 @@ def plan_total_retention(
     now_ms: int,
     until_ms: int | None = None,
     below: int | None = None,
+    verdict: ClockVerdict = TRUSTED_CLOCK,
 ) -> list[SegmentRemoval]:
     """Return the oldest segments, local or remote, that total retention deletes by *until_ms* (default: now).
 
     Each byte counts once, even if it is both local and remote. A segment is deleted by size only if at least
     `retention.bytes` remain. The result stops at the first retained segment, and excludes the active one and any that
     ends above *below* (default: the last stable offset). *remote* must be complete. A forecast assumes no further
-    appends.
+    appends. *verdict* restricts the time limit, but not the size limit.
     """
     settings = view.settings
     if not settings.deletes or (settings.retention_ms is None and settings.retention_bytes is None):
@@ -69,7 +72,7 @@ def plan_total_retention(
     removals: list[SegmentRemoval] = []
     at_ms = now_ms
     for segment in segments:
-        limit = _total_limit(view, segment, total_bytes, now_ms)
+        limit = _total_limit(view, segment, total_bytes, now_ms, verdict)
         if segment.next_base > below or limit is None or limit[0] > until_ms:
             break
         at_ms = max(at_ms, limit[0])
@@ -88,14 +91,14 @@ def may_have_expired_segments(
         return False
     first = min(segments, key=_order)
     total_bytes = remote_bytes + sum(s.size_bytes for s in view.closed) + view.active_bytes
-    limit = _total_limit(view, first, total_bytes, now_ms)
+    limit = _total_limit(view, first, total_bytes, now_ms, TRUSTED_CLOCK)
     return limit is not None and limit[0] <= now_ms
 
 
 def active_has_expired(
     view: PartitionView, active: SegmentView, copied_to: int | None, *, tiered: bool, now_ms: int
 ) -> bool:
-    """Whether time retention is due for the *active* segment, so that it must roll.
+    """Whether retention is due for the *active* segment, so that it must roll.
 
     As in Kafka, it does not roll while an older segment holds retention back: it could not be removed anyway, and a
     bucket outage would produce many small segments. The local limit counts from the last append, so that a backfill
@@ -105,6 +108,8 @@ def active_has_expired(
     closed = [segment for segment in view.closed if segment.next_base > view.log_start]
     if tiered and closed and closed[-1].next_base > (copied_to or 0):
         return False
+    if has_zero_size_limit(settings, tiered=tiered):
+        return True
     newest_ms = max(0, *(segment.age_anchor_ms for segment in (*closed, active)))
     if settings.deletes and settings.retention_ms is not None and newest_ms + settings.retention_ms < now_ms:
         return True
@@ -112,17 +117,24 @@ def active_has_expired(
     return local_ms is not None and max(newest_ms, active.append_ms) + local_ms < now_ms
 
 
+def has_zero_size_limit(settings: TopicSettings, *, tiered: bool) -> bool:
+    """Whether a size limit removes even the active segment. Any limit above 0 keeps it, as in Kafka."""
+    evicts = tiered and not settings.remote_log_copy_disable
+    return (settings.deletes and settings.retention_bytes == 0) or (evicts and settings.local_retention_bytes == 0)
+
+
 def _order(segment: SegmentView) -> tuple[int, int]:
     return segment.base, -segment.next_base
 
 
 def _total_limit(
-    view: PartitionView, segment: SegmentView, total_bytes: int, now_ms: int
+    view: PartitionView, segment: SegmentView, total_bytes: int, now_ms: int, verdict: ClockVerdict
 ) -> tuple[int, RetentionRule] | None:
     keep_ms, keep_bytes = view.settings.retention_ms, view.settings.retention_bytes
     limits = []
-    if keep_ms is not None:  # a limit that reaches back before 1970 keeps everything
-        limits.append((max(0, segment.age_anchor_ms) + keep_ms + 1, RetentionRule.TIME))
+    anchor_ms = max(0, segment.age_anchor_ms)  # a limit that reaches back before 1970 keeps everything
+    if keep_ms is not None and (deadline_ms := verdict.deadline_ms(anchor_ms, keep_ms)) is not None:
+        limits.append((deadline_ms + 1, RetentionRule.TIME))
     if keep_bytes is not None and total_bytes - segment.size_bytes >= keep_bytes:
         limits.append((now_ms, RetentionRule.SIZE))
     return min(limits, key=lambda limit: limit[0], default=None)
@@ -148,6 +160,7 @@ def plan_local_retention(
     everything: bool = False,
     given_up: int = 0,
     leaving: Sequence[SegmentRemoval] = (),
+    verdict: ClockVerdict = TRUSTED_CLOCK,
 ) -> tuple[list[SegmentRemoval], RetainedSegment | None]:
     """Return the oldest closed segments to remove from disk by *until_ms* (default: now), and the first to keep.
 
@@ -164,7 +177,7 @@ def plan_local_retention(
     for segment in view.closed:
         while deletion is not None and deletion.segment.next_base < segment.next_base:
             deletion = next(deletions, None)
-        limits = list(_local_limits(view, segment, local_bytes, now_ms))
+        limits = list(_local_limits(view, segment, local_bytes, now_ms, verdict))
         copied = _is_copied(view, segment, covered)
         if everything or segment.next_base <= given_up:
             limits.append((now_ms, RetentionRule.ASKED if everything else RetentionRule.THIN))
@@ -182,13 +195,13 @@ def plan_local_retention(
 
 
 def _local_limits(
-    view: PartitionView, segment: SegmentView, local_bytes: int, now_ms: int
+    view: PartitionView, segment: SegmentView, local_bytes: int, now_ms: int, verdict: ClockVerdict
 ) -> Iterator[tuple[int, RetentionRule]]:
     keep_ms, keep_bytes = view.settings.local_retention_ms, view.settings.local_retention_bytes
     if segment.next_base <= view.log_start:
         yield now_ms, RetentionRule.LOG_START
-    if keep_ms is not None:
-        yield segment.age_anchor_ms + keep_ms + 1, RetentionRule.LOCAL_TIME
+    if keep_ms is not None and (deadline_ms := verdict.deadline_ms(segment.age_anchor_ms, keep_ms)) is not None:
+        yield deadline_ms + 1, RetentionRule.LOCAL_TIME
     if keep_bytes is not None and local_bytes - keep_bytes - segment.size_bytes >= 0:
         yield now_ms, RetentionRule.LOCAL_SIZE
 

@@ -4,6 +4,7 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Protocol
 
 from tierd.base.clock import Clock
+from tierd.base.clock_guard import ClockGuard
 from tierd.base.errors import StartRefused
 from tierd.base.ids import TopicPartition
 from tierd.broker.api.delete_records import DeleteRecords
@@ -67,6 +68,7 @@ class BrokerComponents:
     ) -> None:
         self.settings, self.partitions, self.tier, self._clock = settings, partitions, tier, clock
         self.counters = Counters()
+        self.clock_guard = ClockGuard(clock)
         self.housekeeping = self._housekeeping()
         self.segment_repairer = SegmentRepairer(partitions, tier, self.housekeeping.fail)
         self.commits = GroupCommitter(self.counters, self.housekeeping.appended, self.housekeeping.fail)
@@ -116,6 +118,7 @@ class BrokerComponents:
             self.partitions,
             self.tier,
             self._clock,
+            self.clock_guard,
             retention_check_ms=self.settings.retention_check_ms,
             producer_expiry_ms=self.settings.transactions.producer_expiry_ms,
         )
@@ -129,7 +132,15 @@ class BrokerComponents:
         )
         flusher, changed = self.housekeeping.flusher, self.housekeeping.appended
         return LogCleaner(
-            self.partitions, worker, flusher, self.tier, self._clock, self.counters, limits, changed=changed
+            self.partitions,
+            worker,
+            flusher,
+            self.tier,
+            self._clock,
+            self.counters,
+            limits,
+            clock_guard=self.clock_guard,
+            changed=changed,
         )
 
     def _authorizer(self, registry: Registry) -> Authorizer | None:
@@ -170,7 +181,10 @@ class BrokerComponents:
     def _expiry(self) -> OffsetExpiration:
         groups = self.settings.groups
         return OffsetExpiration(
-            self.coordinator, retention_ms=groups.retention_minutes * 60_000, every_ms=groups.expiry_check_ms
+            self.coordinator,
+            self.clock_guard,
+            retention_ms=groups.retention_minutes * 60_000,
+            every_ms=groups.expiry_check_ms,
         )
 
     def _markers(self) -> MarkerWriter:
@@ -190,6 +204,7 @@ class BrokerComponents:
             self.markers,
             self._clock,
             self.producer_ids.next_id,
+            clock_guard=self.clock_guard,
             epoch=lambda: self.partitions.epoch,
             on_disk=self._on_disk,
             limits=TransactionLimits(

@@ -15,6 +15,7 @@ from tierd.broker.broker import Broker
 from tierd.config.model import Settings
 from tierd.config.modes import mode_of
 from tierd.config.summary import explain_adopted
+from tierd.daemon.clock_monitor import ClockMonitor
 from tierd.daemon.commands.auditing import with_auditing
 from tierd.daemon.commands.table import create_handlers
 from tierd.daemon.config_reload import ConfigReloader, SettingsLoader
@@ -156,9 +157,11 @@ class _Daemon:
         commands = with_auditing({**commands, "reload": reloader.handle_request}, broker.components.audit)
         control = ControlServer(self._settings.control_socket, commands)
         http = self._http_server(monitor, SnapshotSource(broker, tierer, erase.list_warnings))
+        clock_monitor = ClockMonitor(broker, tierer, self._storage.disk)
         stall_detector = EventLoopStallDetector(self._storage.clock)
         stall_detector.start()
         try:
+            await clock_monitor.start()
             address = await broker.start()
             await control.start()
             self._storage.startup_marker.close()
@@ -172,10 +175,11 @@ class _Daemon:
             )
             print(f"tierd ready on {address[0]}:{address[1]}", flush=True)
             self._notifier.ready(monitor.summary())
-            await self._until_stopped(broker, tierer, monitor, reloader, erase)
+            await self._until_stopped(broker, tierer, monitor, reloader, erase, clock_monitor)
         finally:
             await erase.close()
             await self._shut_down(broker, tierer, control, http)
+            await clock_monitor.close()
             stall_detector.stop()
 
     async def _assemble_broker(self) -> tuple[Broker, TiererClient | None]:
@@ -217,6 +221,7 @@ class _Daemon:
         monitor: HealthMonitor,
         reloader: ConfigReloader,
         erase: EraseCommand,
+        clock_monitor: ClockMonitor,
     ) -> None:
         """Supervise the running daemon until a stop signal arrives. Raise if a background task fails.
 
@@ -227,6 +232,7 @@ class _Daemon:
         stopped = asyncio.ensure_future(self._stop.wait())
         tasks = [asyncio.ensure_future(reloader.run(self._reload_requested)), asyncio.ensure_future(erase.resume())]
         tasks.append(asyncio.ensure_future(monitor.log_changes()))
+        tasks.append(asyncio.ensure_future(clock_monitor.run()))
         if tierer is not None and mode_of(self._settings).follows_cluster:
             tasks.append(asyncio.ensure_future(warn_of_split_groups(broker, tierer)))
         fetching = None if self._mirroring is None else asyncio.ensure_future(self._mirroring.run())

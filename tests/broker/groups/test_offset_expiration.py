@@ -5,6 +5,7 @@ from typing import Any
 
 import pytest
 
+from tierd.base.clock_guard import ClockGuard
 from tierd.broker.groups.offset_expiration import OffsetExpiration
 from tierd.broker.groups.record_codec import CommitKey, OffsetCommit
 from tierd.wire.api_versions import ApiKey
@@ -18,7 +19,7 @@ KEEP_MS = 7 * DAY_MS
 
 
 def expiry(harness: CoordinatorHarness) -> OffsetExpiration:
-    return OffsetExpiration(harness.coordinator, retention_ms=KEEP_MS, every_ms=600_000)
+    return OffsetExpiration(harness.coordinator, ClockGuard(harness.clock), retention_ms=KEEP_MS, every_ms=600_000)
 
 
 async def offsets_after(harness: CoordinatorHarness, by_ms: int) -> set[tuple[str, int]]:
@@ -79,6 +80,27 @@ def test_offset_reset_on_an_empty_group_gets_full_retention() -> None:
         await error_of_commit(harness, commit(9, 5))
         assert await offsets_after(harness, KEEP_MS - 1) == {("t1", 0)}
         assert await offsets_after(harness, 1) == set()
+
+    run(scenario())
+
+
+@pytest.mark.parametrize("is_commit_backdated", [False, True])
+def test_wrong_clock_expires_no_offsets(is_commit_backdated: bool) -> None:
+    async def scenario() -> None:
+        harness = CoordinatorHarness()
+        expiration = expiry(harness)
+        if is_commit_backdated:
+            harness.clock.step_wall(-365 * DAY_MS)
+        await error_of_commit(harness, commit(9, 5))
+        await expiration.step()
+        harness.clock.step_wall(365 * DAY_MS)
+        for wait_ms in (0, DAY_MS, 5 * DAY_MS) if is_commit_backdated else (0, DAY_MS - 1):
+            harness.clock.advance(wait_ms)
+            await expiration.step()
+            assert set(await fetched(harness)) == {("t1", 0)}
+        harness.clock.advance(KEEP_MS)
+        await expiration.step()
+        assert set(await fetched(harness)) == set()
 
     run(scenario())
 
@@ -215,7 +237,7 @@ def test_checks_run_periodically_until_stopped() -> None:
         harness.clock.advance(KEEP_MS)
         written = asyncio.Event()
         harness.log.on_append = written.set
-        expiration = OffsetExpiration(harness.coordinator, retention_ms=KEEP_MS, every_ms=1)
+        expiration = OffsetExpiration(harness.coordinator, ClockGuard(harness.clock), retention_ms=KEEP_MS, every_ms=1)
         task = asyncio.create_task(expiration.run())
         async with asyncio.timeout(60):
             await written.wait()

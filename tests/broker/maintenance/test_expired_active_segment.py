@@ -1,4 +1,4 @@
-"""Time retention rolls an active segment whose records have expired."""
+"""Retention rolls an active segment whose records have expired."""
 
 import pytest
 
@@ -50,18 +50,42 @@ def test_old_records_without_a_max_timestamp_expire(tmp_path):
         assert after(broker, MINUTE_MS) == (3, 3)
 
 
-@pytest.mark.parametrize("config", [{"retention_ms": "1000", "cleanup_policy": "compact"}, {"local_retention_ms": "1"}])
+def test_size_limit_of_zero_empties_the_topic(tmp_path):
+    with running(tmp_path, clock=FakeClock()) as broker:
+        produce(broker, batch(), retention_bytes="0")
+        assert after(broker, MINUTE_MS) == (3, 3)
+        assert after(broker, MINUTE_MS) == (3, 3)
+
+
+@pytest.mark.parametrize(
+    "config",
+    [
+        {"retention_ms": "1000", "cleanup_policy": "compact"},
+        {"retention_bytes": "0", "cleanup_policy": "compact"},
+        {"retention_bytes": "1"},
+        {"local_retention_ms": "1"},
+        {"local_retention_bytes": "0"},
+    ],
+)
 def test_limit_that_does_not_apply_rolls_nothing(tmp_path, config):
     with running(tmp_path, clock=FakeClock()) as broker:
         produce(broker, batch(), **config)
         assert after(broker, MINUTE_MS) == (0, 0)
 
 
-@pytest.mark.parametrize("setting", ["retention_ms", "local_retention_ms"])
-def test_tiered_partition_rolls_unless_a_copy_is_pending(tmp_path, setting):
+@pytest.mark.parametrize(
+    "config",
+    [
+        {"retention_ms": "2000"},
+        {"local_retention_ms": "2000"},
+        {"retention_bytes": "0"},
+        {"local_retention_bytes": "0"},
+    ],
+)
+def test_tiered_partition_rolls_unless_a_copy_is_pending(tmp_path, config):
     tier = FileTier(tmp_path / "held")
     with running(tmp_path, tier, clock=FakeClock()) as broker:
-        produce(broker, batch(), **{setting: "2000"})
+        produce(broker, batch(), **config)
         assert after(broker, MINUTE_MS) == (0, 3)
         view = tier.views[-1]
         assert (view.recovery_point, [segment.next_base for segment in view.closed]) == (3, [3])
@@ -77,3 +101,22 @@ def test_backfill_does_not_roll_for_local_retention_until_it_stops(tmp_path):
         produce(broker, batch(t0=T0 - 100 * DAY_MS), local_retention_ms=str(2 * MINUTE_MS))
         assert after(broker, MINUTE_MS) == (0, 0)
         assert after(broker, 2 * MINUTE_MS) == (0, 3)
+
+
+def test_clock_jump_deletes_nothing_until_it_has_lasted_a_day(tmp_path):
+    with running(tmp_path, clock=FakeClock()) as broker:
+        produce(broker, batch(), retention_ms=str(30 * DAY_MS))
+        broker.call(broker.log("t").roll)
+        produce(broker, batch())
+        broker.clock.step_wall(365 * DAY_MS)
+        assert after(broker, MINUTE_MS)[0] == 0
+        assert after(broker, DAY_MS) == (6, 6)
+
+
+def test_records_that_a_slow_clock_has_stamped_are_kept_for_their_full_time(tmp_path):
+    with running(tmp_path, clock=FakeClock()) as broker:
+        broker.clock.step_wall(-365 * DAY_MS)
+        produce(broker, batch(t0=broker.clock.now_ms()), retention_ms=str(30 * DAY_MS))
+        assert after(broker, MINUTE_MS)[0] == 0
+        broker.clock.step_wall(365 * DAY_MS)
+        assert [after(broker, wait_ms)[0] for wait_ms in (MINUTE_MS, DAY_MS, 28 * DAY_MS, 2 * DAY_MS)] == [0, 0, 0, 3]

@@ -17,6 +17,7 @@ from kit.fakes.clock import FakeClock
 from kit.fakes.power_cut_disk import PowerCutDisk
 from kit.harnesses.compaction import COMPACTED, flush, records
 from kit.workloads.keyed_records import KeyedWorkload
+from tierd.base.clock_guard import ClockGuard
 from tierd.base.disk import Disk
 from tierd.base.errors import CorruptFile, RemoteUnavailable
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
@@ -113,6 +114,7 @@ class Harness:
             self.clock,
             self.counters,
             CleanerLimits(memory_bytes=1 << 20, reserve_bytes=0, backoff_ms=10),
+            clock_guard=ClockGuard(self.clock),
             changed=self.changed.append,
         )
 
@@ -299,6 +301,14 @@ def test_uploaded_range_is_not_cleaned_and_tombstones_are_kept(tmp_path: Path) -
     [job] = harness.worker.jobs
     assert job.sources[0].base == copied_to
     assert job.keep_deletes
+
+
+@pytest.mark.parametrize("jump_ms", [0, 365 * 86_400_000])
+def test_clock_jump_keeps_tombstones_and_markers(tmp_path: Path, jump_ms: int) -> None:
+    harness = Harness(tmp_path, COMPACTED)
+    harness.clock.step_wall(jump_ms)
+    harness.drive(lambda: cleaned(harness.partitions[0]))
+    assert [job.keep_deletes for job in harness.worker.jobs] == [jump_ms > 0]
 
 
 def test_nothing_is_cleaned_while_the_remote_state_is_unknown(tmp_path: Path) -> None:

@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from kit.fakes.clock import FakeClock
+from tierd.base.clock_guard import ClockGuard
 from tierd.base.errors import CorruptFile, DiskFull, TierdError
 from tierd.base.ids import TopicPartition
 from tierd.broker.transactions.coordinator import TransactionCoordinator, TransactionLimits
@@ -167,6 +168,7 @@ class CoordinatorHarness:
             self.markers,
             self.clock,
             lambda: next(ids),
+            clock_guard=ClockGuard(self.clock),
             epoch=lambda: start,
             on_disk=lambda tp: tp in self.on_disk,
             limits=TransactionLimits(unused_ms=1_000_000, memory_bytes=memory_bytes),

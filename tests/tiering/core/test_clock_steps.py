@@ -1,19 +1,15 @@
-"""Steps of the wall clock neither stop periodic jobs nor suspend deletes for longer than necessary."""
+"""Steps of the wall clock do not stop periodic jobs."""
 
 import asyncio
 from datetime import datetime, timedelta
 
 import pytest
 
-from kit.fakes.clock import FakeClock
 from tierd.base.clock import SystemClock
 from tierd.config.topic_settings import DAY_MS
 from tierd.remote.errors import RequestRefused
-from tierd.tiering.core.clock_guard import ClockGuard
 from tierd.tiering.core.failure_tracker import FailureTracker
 from tierd.tiering.engine.periodic_jobs import PeriodicJobs
-
-LIMIT_MS = 300_000
 
 
 def step_wall_clock(monkeypatch, step_ms):
@@ -66,30 +62,3 @@ def test_bucket_error_in_a_job_is_reported_and_not_fatal():
         assert [failure.error for failure in failures.current()] == ["key: MissingContentMD5: refused"]
 
     asyncio.run(work())
-
-
-def test_deletes_resume_when_the_server_confirms_the_new_time():
-    clock = FakeClock()
-    server_ms = clock.now_ms() + DAY_MS
-    guard = ClockGuard(clock, LIMIT_MS, server_has_clock=True)
-    assert guard.blocking_reason(server_ms) is not None
-    clock.step_wall(DAY_MS)
-    assert guard.blocking_reason(server_ms) is None
-    clock.step_wall(DAY_MS)
-    assert guard.blocking_reason(server_ms) is not None
-
-
-def test_blocking_reason_gives_the_direction_of_the_skew():
-    clock = FakeClock()
-    guard = ClockGuard(clock, LIMIT_MS, server_has_clock=True)
-    assert f"is {DAY_MS} ms ahead of the bucket's" in guard.blocking_reason(clock.now_ms() - DAY_MS)
-    assert f"is {DAY_MS} ms behind the bucket's" in guard.blocking_reason(clock.now_ms() + DAY_MS)
-
-
-def test_directory_bucket_cannot_confirm_a_jump():
-    clock = FakeClock()
-    guard = ClockGuard(clock, LIMIT_MS)
-    clock.step_wall(DAY_MS)
-    assert "jumped" in guard.blocking_reason(clock.now_ms())
-    clock.step_wall(-DAY_MS)
-    assert guard.blocking_reason(clock.now_ms()) is None

@@ -161,11 +161,11 @@ def test_deletes_suspended_by_a_clock_jump_are_reported(tmp_path):
     async def work(harness):
         await opened(harness)
         await harness.copy()
-        harness.clock.step_wall(DAY_MS)
+        harness.clock.step_wall(30 * DAY_MS)
         ((operation, _, error),) = reported(harness)
         assert operation is Operation.RETENTION
         assert "jumped" in error
-        harness.clock.step_wall(-DAY_MS)
+        harness.clock.step_wall(-30 * DAY_MS)
         assert reported(harness) == []
 
     run_with_tierer(tmp_path, work)

@@ -1,6 +1,7 @@
 """Backups of group offsets: numbering, pruning, and reading the newest valid one."""
 
 from kit.fakes.clock import FakeClock
+from tierd.base.clock_guard import ClockGuard
 from tierd.remote import crc
 from tierd.remote.memory_store import MemoryStore
 from tierd.remote.metadata.group_offset_files import GroupOffset, GroupOffsets, encode_groups
@@ -39,14 +40,14 @@ def test_numbering_continues_across_restarts_and_old_files_are_pruned() -> None:
     assert read_groups_backup(bucket) is None
     for number in range(45):
         if number in (0, 20):
-            files = BackupWriter(bucket, GROUPS, clock.now_ms)  # 20: another process of the same run
+            files = BackupWriter(bucket, GROUPS, clock.now_ms, ClockGuard(clock))  # 20: another process of the same run
         files.write(file(number), 3)
         clock.advance(1_000)
     listed = list_files(bucket, GROUPS)
     assert listed[-1].sequence == 44
     assert len(listed) < 35
     assert read_groups_backup(bucket) == file(44)
-    BackupWriter(bucket, GROUPS, clock.now_ms).write(file(100), 4)
+    BackupWriter(bucket, GROUPS, clock.now_ms, ClockGuard(clock)).write(file(100), 4)
     assert list_files(bucket, GROUPS)[-1] == BackupFile(4, 0, listed[-1].written_ms + 1_000)
     assert read_groups_backup(bucket) == file(100)
 
@@ -54,7 +55,7 @@ def test_numbering_continues_across_restarts_and_old_files_are_pruned() -> None:
 def test_corrupt_backup_falls_back_to_an_older_one() -> None:
     clock = FakeClock()
     bucket = Bucket(MemoryStore(clock), Keys("p/"), "memory:")
-    files = BackupWriter(bucket, GROUPS, clock.now_ms)
+    files = BackupWriter(bucket, GROUPS, clock.now_ms, ClockGuard(clock))
     files.write(file(1), 1)
     files.write(file(2), 1)
     broken = file(2)[:-9]

@@ -30,7 +30,8 @@ def preview(*, delete_all: bool = False, **settings: Any) -> ChangePreview:
         ({"retention_ms": 85}, (20, 0, 200, 0, 10)),
         ({"retention_ms": 65}, (40, 200, 300, 100, 30)),  # the open transaction at 25 only delays this
         ({"retention_ms": 5}, (50, 300, 300, 200, 40)),
-        ({"retention_bytes": 0}, (40, 200, 300, 100, 30)),  # a size limit never deletes the active segment
+        ({"retention_bytes": 1}, (40, 200, 300, 100, 30)),
+        ({"retention_bytes": 0}, (50, 300, 300, 200, 40)),
         ({"retention_ms": 5, "cleanup_policy": frozenset({"compact"})}, None),
         ({"delete_all": True}, (50, 300, 300, 200, 40)),
     ],

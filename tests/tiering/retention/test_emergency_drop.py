@@ -135,16 +135,17 @@ def gaps_in_the_bucket(harness: TiererHarness, view: PartitionView) -> list[tupl
     return [(gap.start, gap.stop, gap.who) for gap in stored.head.gaps]
 
 
-def test_nothing_is_dropped_with_free_space_no_limit_or_a_clock_jump(tmp_path: Path) -> None:
+def test_drop_depends_on_free_space_and_the_limit_but_not_on_the_clock(tmp_path: Path) -> None:
     async def work(harness: TiererHarness, view: PartitionView, disk: FakeDisk) -> None:
         dropping = harness.tierer.dropper
         for free, limit in ((LIMIT, LIMIT), (0, None)):
             disk.free, dropping.limit_bytes = free, limit
             await dropping.tick()
+        assert harness.local.views[view.id].local_start == 0
         disk.free, dropping.limit_bytes = 0, LIMIT
         harness.clock.step_wall(3_600_000)
         await dropping.tick()
-        assert harness.local.views[view.id].local_start == 0, "nothing is dropped after a clock jump"
+        assert harness.local.views[view.id].local_start > 0
 
     in_an_outage(tmp_path, work)
 

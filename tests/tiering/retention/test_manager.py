@@ -89,7 +89,7 @@ def test_total_retention_moves_log_start_first_and_deletes_after_the_delay(tmp_p
     run_with_tierer(tmp_path, work)
 
 
-def test_nothing_is_deleted_after_a_clock_jump(tmp_path: Path) -> None:
+def test_nothing_is_deleted_by_time_after_a_clock_jump(tmp_path: Path) -> None:
     async def work(harness: TiererHarness) -> None:
         view = harness.adopt("codec-none-0", replace(SETTINGS, local_retention_ms=10**9))
         await harness.open(run_identity())
@@ -97,12 +97,28 @@ def test_nothing_is_deleted_after_a_clock_jump(tmp_path: Path) -> None:
         harness.clock.step_wall(30 * DAY_MS)
         await harness.tierer.retention.tick()
         assert harness.local.views[view.id].closed == view.closed
-        result = await harness.tierer.evict_command.evict(no_report)
-        assert result.outcome is Outcome.FAILED
-        assert "jumped" in result.detail
-        harness.clock.step_wall(-30 * DAY_MS)
         assert (await harness.tierer.evict_command.evict(no_report)).outcome is Outcome.DONE
         assert harness.local.views[view.id].closed == ()
+
+    run_with_tierer(tmp_path, work)
+
+
+def test_size_limit_applies_after_a_clock_jump_but_its_delete_delay_does_not_elapse(tmp_path: Path) -> None:
+    async def work(harness: TiererHarness) -> None:
+        view = harness.adopt("codec-none-0", replace(SETTINGS, retention_ms=10 * 365 * DAY_MS))
+        await harness.open(run_identity())
+        await harness.copy()
+        objects = harness.objects()
+        await harness.local.move_log_start(view.id, view.closed[1].base)
+        await harness.tierer.retention.tick()
+        harness.clock.step_wall(20 * 365 * DAY_MS)
+        await harness.tierer.retention.tick()
+        await harness.tierer.delete_expired()
+        assert harness.local.views[view.id].log_start == view.closed[1].base
+        assert harness.objects() == objects
+        harness.local.set(view.id, settings=replace(SETTINGS, retention_bytes=0))
+        await harness.tierer.retention.tick()
+        assert harness.local.views[view.id].log_start == view.active_base
 
     run_with_tierer(tmp_path, work)
 

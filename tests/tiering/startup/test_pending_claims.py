@@ -9,7 +9,6 @@ import pytest
 from kit.fakes.clock import FakeClock
 from kit.harnesses.own_tierer import KEYS, SETTINGS, TiererHarness, run_identity
 from tierd.base.errors import RemoteUnavailable
-from tierd.config.topic_settings import DAY_MS
 from tierd.remote.errors import AccessRefused, BucketFull, BucketMissing, NotFound, RequestRefused
 from tierd.remote.memory_store import MemoryStore
 from tierd.remote.metadata import claims
@@ -145,7 +144,7 @@ def test_full_bucket_keeps_the_only_record_of_the_end_offset(tmp_path):
     asyncio.run(work())
 
 
-@pytest.mark.parametrize("obstacle", ["delete delay", "other owner", "clock jump"])
+@pytest.mark.parametrize("obstacle", ["delete delay", "other owner"])
 def test_full_bucket_is_not_freed_when_unsafe(tmp_path, obstacle):
     async def work():
         settings = SETTINGS if obstacle == "delete delay" else NO_DELAY
@@ -160,8 +159,6 @@ def test_full_bucket_is_not_freed_when_unsafe(tmp_path, obstacle):
                 claims.put_claim(scratch, KEYS, other)
                 raw = scratch.get(KEYS.owner(other.epoch))
                 harness.store.keep(KEYS.owner(other.epoch), raw, None)
-            if obstacle == "clock jump":
-                harness.clock.step_wall(DAY_MS)
             await harness.local.move_log_start(view.id, view.closed[2].base)
             await harness.tierer.delete_expired()
             assert bases(harness) == [segment.base for segment in view.closed]

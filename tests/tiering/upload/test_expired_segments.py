@@ -48,8 +48,8 @@ def test_segments_beyond_retention_ms_are_not_uploaded(tmp_path: Path) -> None:
 def test_everything_is_uploaded_while_the_clock_is_untrusted(tmp_path: Path) -> None:
     async def work(harness: TiererHarness) -> None:
         view = harness.adopt("codec-none-0")
-        harness.local.views[view.id] = replace(view, settings=replace(SETTINGS, retention_bytes=0))
-        harness.clock.step_wall(2 * harness.options.clock_limit_ms)
+        harness.local.views[view.id] = replace(view, settings=replace(SETTINGS, retention_ms=10 * 365 * 86_400_000))
+        harness.clock.step_wall(20 * 365 * 86_400_000)
         await harness.open(run_identity())
         assert (await harness.copy()).outcome is Outcome.DONE
         assert harness.local.remotes[view.id].copied_to == view.active_base

@@ -14,6 +14,7 @@ from kit.fakes.clock import FakeClock
 from kit.fakes.kafka_cluster import FakeClusterClient
 from kit.harnesses.watch_tierer import KEYS, WatchTiererHarness
 from tierd.archive.catalog.catalog import Catalog
+from tierd.base.clock_guard import ClockGuard
 from tierd.base.errors import RemoteUnavailable
 from tierd.base.ids import NO_ID, TopicPartition, Uuid
 from tierd.config.topic_precedence import TopicDefaults
@@ -25,7 +26,6 @@ from tierd.remote.metadata.claims import CLAIM, ClaimHolder, OwnerClaim, TopicSt
 from tierd.remote.metadata.heads import HEAD, Head, read_head
 from tierd.remote.metadata.topic_ids import TopicHistory, TopicIdFile
 from tierd.remote.store import DeleteOutcome
-from tierd.tiering.core.clock_guard import ClockGuard
 from tierd.tiering.core.upload_pause import Pause
 from tierd.watch.cluster.deletion_evidence import TopicLookup, is_deleted
 from tierd.watch.deletion.deleted_topics import DeletedTopicRetention
@@ -207,7 +207,7 @@ OBSTACLES: dict[str, tuple[Callable[[Archive], object], str]] = {
     "only defaults": (lambda a: a.configure(defaults=LIMITS, set_overrides=LIMITS, topics={"orders": {}}), ""),
     "imported": (lambda a: a.put_head(node=None), ""),
     "recovered": (claim_bucket, "own mode"),
-    "clock": (lambda a: a.clock.step_wall(HOUR_MS), "clock has jumped"),
+    "clock": (lambda a: a.clock.step_wall(1000 * HOUR_MS), "clock has jumped"),
     "paused": (lambda a: setattr(a.context, "paused", Pause(since_ms=1, why="")), ""),
 }
 

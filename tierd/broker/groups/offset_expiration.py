@@ -16,6 +16,7 @@ import asyncio
 import logging
 from collections.abc import Iterator
 
+from tierd.base.clock_guard import ClockGuard
 from tierd.broker.common.tasks import iter_yielding
 from tierd.broker.groups.classic.group import ClassicGroup
 from tierd.broker.groups.classic.model import State
@@ -68,8 +69,11 @@ def _is_expired(commit: OffsetCommit, empty_ms: int | None, now_ms: int, retenti
 class OffsetExpiration:
     """Checks all groups for expired offsets every *every_ms* until `stop` is called. Event loop thread only."""
 
-    def __init__(self, coordinator: GroupCoordinator, *, retention_ms: int, every_ms: int) -> None:
+    def __init__(
+        self, coordinator: GroupCoordinator, clock_guard: ClockGuard, *, retention_ms: int, every_ms: int
+    ) -> None:
         self._coordinator = coordinator
+        self._clock_guard = clock_guard
         self._retention_ms = retention_ms
         self._every_ms = every_ms
         self._stopped = asyncio.Event()
@@ -103,9 +107,8 @@ class OffsetExpiration:
 
     def _expire_group(self, shard: Shard, group_id: str) -> tuple[int, int]:
         """Delete what has expired, and return the numbers of offsets and groups deleted."""
-        keys = list(
-            expired_offsets(shard, group_id, now_ms=self._coordinator.wall_ms(), retention_ms=self._retention_ms)
-        )
+        now_ms = self._clock_guard.expiry_time_ms(self._retention_ms)
+        keys = list(expired_offsets(shard, group_id, now_ms=now_ms, retention_ms=self._retention_ms))
         group, consumers = shard.groups.get(group_id), shard.consumers.get(group_id)
         empty = not consumers.state.members if consumers is not None else group is not None and group.is_idle
         delete_group = empty and shard.offsets_of(group_id) <= set(keys)

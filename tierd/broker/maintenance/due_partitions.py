@@ -13,6 +13,7 @@ from tierd.broker.common.tasks import iter_yielding
 from tierd.broker.maintenance.untiered_retention import expired_segments
 from tierd.broker.partitions.manager import PartitionManager
 from tierd.broker.partitions.partition import Partition
+from tierd.storage.retention import has_zero_size_limit
 
 _RESCAN_MS = 3_600_000
 """All deadlines are computed again at this interval, because a repair can change the timestamps of a segment."""
@@ -81,6 +82,8 @@ def retention_deadline_ms(partition: Partition, clock: Clock, *, has_tier: bool)
     """Return the earliest time at which retention may roll the active segment or delete an untiered one."""
     settings, active = partition.log.settings, partition.log.active_view()
     segments, is_tiered = [] if active is None else [active], has_tier and partition.tiered
+    if active is not None and has_zero_size_limit(settings, tiered=is_tiered):
+        return clock.now_ms()
     if not is_tiered and partition.remote is None:
         view = partition.view()
         if (view.closed and view.closed[0].next_base <= view.log_start) or expired_segments(view, clock.now_ms()):

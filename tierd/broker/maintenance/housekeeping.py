@@ -10,6 +10,8 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
 from tierd.base.clock import Clock
+from tierd.base.clock_guard import ClockGuard
+from tierd.base.clock_verdict import ClockVerdict
 from tierd.base.errors import DiskFull, TierdError
 from tierd.base.ids import PartitionId
 from tierd.broker.common.ports import RemoteTier
@@ -46,6 +48,7 @@ class Housekeeping:
         partitions: PartitionManager,
         tier: RemoteTier | None,
         clock: Clock,
+        clock_guard: ClockGuard,
         *,
         retention_check_ms: int = 30_000,
         producer_expiry_ms: int = PRODUCER_EXPIRY_MS,
@@ -53,6 +56,7 @@ class Housekeeping:
         self._partitions = partitions
         self._tier = tier
         self._clock = clock
+        self._clock_guard = clock_guard
         self._retention_check_ms = retention_check_ms
         self._producer_expiry_ms = producer_expiry_ms
         self._thread = ThreadPoolExecutor(1, "flush")
@@ -176,7 +180,7 @@ class Housekeeping:
 
     async def _roll_expired(self, partitions: Iterable[Partition]) -> None:
         """Roll the active segments that retention is due to delete, because retention removes only closed segments."""
-        now_ms = self._clock.now_ms()
+        now_ms = self._clock_guard.expiry_time_ms()
         rolled = []
         async for partition in iter_yielding(partitions, _PARTITIONS_PER_YIELD):
             tiered = self._tier is not None and partition.tiered
@@ -192,7 +196,7 @@ class Housekeeping:
             await self.flush(rolled)
 
     async def _expire_producers(self) -> None:
-        now_ms = self._clock.now_ms()
+        now_ms = self._clock_guard.expiry_time_ms(self._producer_expiry_ms)
         async for partition in iter_yielding(self._partitions, _PARTITIONS_PER_YIELD):
             partition.log.expire_producers(now_ms, self._producer_expiry_ms)
 
@@ -209,7 +213,7 @@ class Housekeeping:
 
     async def _apply_retention(self, partitions: Iterable[Partition]) -> None:
         """Apply retention to partitions that have no remote storage."""
-        now_ms = self._clock.now_ms()
+        verdict = self._clock_guard.check()
         moving: dict[Partition, int] = {}
         async for partition in iter_yielding(partitions, _PARTITIONS_PER_YIELD):
             if partition.deleted or partition.offline or partition.remote is not None:
@@ -218,7 +222,7 @@ class Housekeeping:
                 continue
             view = partition.view()
             try:
-                start = await self._validated_log_start(partition, now_ms)
+                start = await self._validated_log_start(partition, verdict)
                 if start > view.log_start:
                     moving[partition] = start
                 # It was still active when the log start offset passed it.
@@ -228,14 +232,14 @@ class Housekeeping:
                 self._retention_failed(partition, error)
         await self._move_log_starts(moving)
 
-    async def _validated_log_start(self, partition: Partition, now_ms: int) -> int:
+    async def _validated_log_start(self, partition: Partition, verdict: ClockVerdict) -> int:
         """Return the log start offset after retention, validating the segments that would be deleted."""
         view = partition.view()
-        start = log_start_after_retention(view, now_ms)
+        start = log_start_after_retention(view, verdict.now_ms, verdict)
         expiring = [segment for segment in view.closed if view.log_start < segment.next_base <= start]
         if not await partition.validate_expiring(expiring) or partition.deleted or partition.offline:
             return view.log_start
-        return min(start, log_start_after_retention(partition.view(), now_ms))
+        return min(start, log_start_after_retention(partition.view(), verdict.now_ms, verdict))
 
     async def _move_log_starts(self, targets: Mapping[Partition, int]) -> None:
         failed = await self._partitions.log_starts.move(targets) if targets else {}

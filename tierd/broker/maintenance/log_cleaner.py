@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from typing import Any, TypeVar
 
 from tierd.base.clock import Clock
+from tierd.base.clock_guard import ClockGuard
 from tierd.base.errors import CorruptFile, DiskFull, RemoteUnavailable, TierdError
 from tierd.base.ids import PartitionId
 from tierd.broker.common.counters import Counters
@@ -61,6 +62,7 @@ class LogCleaner:
         counters: Counters,
         limits: CleanerLimits,
         *,
+        clock_guard: ClockGuard,
         changed: Callable[[Partition], None],
     ) -> None:
         self._partitions = partitions
@@ -68,6 +70,7 @@ class LogCleaner:
         self._flusher = flusher
         self._tier = tier
         self._clock = clock
+        self._clock_guard = clock_guard
         self._counters = counters
         self._limits = limits
         self._changed = changed
@@ -118,10 +121,14 @@ class LogCleaner:
         if self._clock.monotonic_ms() < self._skip_until_ms.get(partition.id, 0) or not self._can_clean(partition):
             return None
         try:
-            return local_log.compaction.plan(partition.copied_to, self._clock.now_ms())
+            return self._plan_clean(partition, partition.copied_to)
         except (CorruptFile, OSError) as error:
             self._record_failure(partition, error)
             return None
+
+    def _plan_clean(self, partition: Partition, copied_to: int | None) -> CleanPlan | None:
+        now_ms = self._clock_guard.expiry_time_ms(partition.log.settings.min_compaction_lag_ms)
+        return partition.log.compaction.plan(copied_to, now_ms)
 
     def _can_clean(self, partition: Partition) -> bool:
         """Return whether the partition can be compacted now. A tiered one requires a known remote end offset."""
@@ -136,7 +143,7 @@ class LogCleaner:
         try:
             remote = await self._suspend_uploads(partition)
             copied_to = None if remote is None else remote.copied_to
-            plan = compaction.plan(copied_to, self._clock.now_ms())
+            plan = self._plan_clean(partition, copied_to)
             if plan is not None:
                 await self._run_job(partition, plan, remote)
         except _Stopping:
@@ -172,10 +179,14 @@ class LogCleaner:
 
     async def _run_job(self, partition: Partition, plan: CleanPlan, remote: RemotePartition | None) -> None:
         compaction, started_ms = partition.log.compaction, self._clock.monotonic_ms()
+        verdict = self._clock_guard.check()
+        expiry_ms = self._clock_guard.expiry_time_ms(partition.log.settings.delete_retention_ms)
+        may_expire_deletes = verdict.is_trusted and expiry_ms >= verdict.now_ms
+        has_remote_records = remote is not None and remote.start is not None
         job = compaction.job(
             plan,
-            now_ms=self._clock.now_ms(),
-            keep_deletes=remote is not None and remote.start is not None,
+            now_ms=verdict.now_ms,
+            keep_deletes=has_remote_records or not may_expire_deletes,
             memory_bytes=self._limits.memory_bytes,
             reserve_bytes=self._limits.reserve_bytes,
         )

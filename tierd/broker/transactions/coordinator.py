@@ -12,6 +12,7 @@ from typing import Any, Final
 
 from tierd.base.backoff import Backoff
 from tierd.base.clock import Clock
+from tierd.base.clock_guard import ClockGuard
 from tierd.base.ids import TopicPartition
 from tierd.base.log_output import FailureLogThrottle
 from tierd.broker.transactions import state_machine
@@ -60,6 +61,7 @@ class TransactionCoordinator:
         clock: Clock,
         fresh_id: ProducerIdSource,
         *,
+        clock_guard: ClockGuard,
         epoch: Callable[[], int],
         on_disk: Callable[[TopicPartition], bool],
         limits: TransactionLimits | None = None,
@@ -83,6 +85,7 @@ class TransactionCoordinator:
         )
         self._markers = markers
         self._clock = clock
+        self._clock_guard = clock_guard
         self._fresh_id = fresh_id
         self._epoch = epoch
         self._ongoing: dict[Entry, None] = {}
@@ -241,7 +244,8 @@ class TransactionCoordinator:
             await self._abort_timed_out(entry.id)
         if self._clock.monotonic_ms() >= self._expiry_due_ms:
             self._expiry_due_ms = self._clock.monotonic_ms() + EXPIRY_MS
-            self._store.remove([entry for entry in self._store.entries.values() if self._is_expired(entry, now_ms)])
+            expiry_ms = self._clock_guard.expiry_time_ms(self.limits.unused_ms)
+            self._store.remove([entry for entry in self._store.entries.values() if self._is_expired(entry, expiry_ms)])
 
     def _is_expired(self, entry: Entry, now_ms: int) -> bool:
         if entry.value is None or entry.lock.locked():

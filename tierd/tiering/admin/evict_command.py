@@ -101,9 +101,6 @@ class EvictCommand:
         refused = result_if_unclaimed(self._context.claim)
         if refused is not None:
             return refused
-        blocking_reason = self._retention.blocking_reason()
-        if blocking_reason is not None:
-            return CommandResult(outcome=Outcome.FAILED, detail=blocking_reason)
         if not await self._context.ownership.verify():
             unavailable = CommandResult(outcome=Outcome.UNAVAILABLE, detail=self._context.claim_status.why_not_owned)
             return result_if_unclaimed(self._context.claim) or unavailable

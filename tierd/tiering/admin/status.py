@@ -7,7 +7,7 @@ from pathlib import Path
 from tierd.archive.catalog.status_queries import list_accepted_gaps
 from tierd.base.ids import PartitionId
 from tierd.config.topic_settings import MAX_PARTITIONS
-from tierd.remote.status.views import RemoteStatus, Waiting, WaitReason
+from tierd.remote.status.views import RemoteStatus, Waiting
 from tierd.storage.segment.first_append import estimate_first_append_ms
 from tierd.storage.view import SegmentView
 from tierd.tiering.core.bucket_probe import list_probe_notes
@@ -23,23 +23,19 @@ _YIELD_EVERY = 50
 
 
 async def partition_statuses(
-    context: TiererContext, scheduler: UploadScheduler, blocking_reason: str | None
+    context: TiererContext, scheduler: UploadScheduler, retention_wait: Waiting | None
 ) -> list[RemoteStatus]:
-    """Return the upload status of each partition. *blocking_reason* says why evictions and deletes are suspended."""
+    """Return the upload status of each partition. *retention_wait* is what holds back retention in all of them."""
     rows = []
     for row in context.catalog.partitions():
         waiting = scheduler.waiting(row.part) if row.part in context.views else None
-        if waiting is None and blocking_reason is not None:
-            reason = WaitReason.CLOCK if context.held else WaitReason.CLAIM
-            detail = f"evictions and deletes are suspended: {blocking_reason}"
-            waiting = Waiting(reason, detail, context.claim.awaits_bucket)
         oldest_ms = _oldest_age_ms(context, scheduler, row.part)
         rows.append(
             RemoteStatus(
                 remote=context.remote(row.part),
                 oldest_uncopied_ms=oldest_ms,
                 oldest_unarchived_ms=_unarchived_age_ms(context, row.part, oldest_ms),
-                waiting=waiting,
+                waiting=waiting or retention_wait,
                 accepted_gaps=list_accepted_gaps(context.catalog, row.part),
             )
         )

@@ -6,6 +6,7 @@ timestamp in the future cannot prevent deletion.
 
 from collections.abc import Iterable
 
+from tierd.base.clock_verdict import TRUSTED_CLOCK, ClockVerdict
 from tierd.storage.retention import plan_local_retention, plan_total_retention
 from tierd.storage.view import PartitionView, SegmentView
 
@@ -34,13 +35,18 @@ def local_start_target(
     now_ms: int,
     everything: bool = False,
     truncated_end: int = 0,
+    verdict: ClockVerdict = TRUSTED_CLOCK,
 ) -> int:
     """Return the local start offset after the evictions that local retention allows now."""
-    evictions, _ = plan_local_retention(view, committed, now_ms=now_ms, everything=everything, given_up=truncated_end)
+    evictions, _ = plan_local_retention(
+        view, committed, now_ms=now_ms, everything=everything, given_up=truncated_end, verdict=verdict
+    )
     return max(view.local_start, evictions[-1].segment.next_base if evictions else 0)
 
 
-def log_start_target(view: PartitionView, remote: Iterable[SegmentView], *, now_ms: int) -> int:
+def log_start_target(
+    view: PartitionView, remote: Iterable[SegmentView], *, now_ms: int, verdict: ClockVerdict = TRUSTED_CLOCK
+) -> int:
     """Return the log start offset after the deletions that total retention allows now."""
-    expired = plan_total_retention(view, remote, now_ms=now_ms)
+    expired = plan_total_retention(view, remote, now_ms=now_ms, verdict=verdict)
     return expired[-1].segment.next_base if expired else view.log_start

@@ -63,8 +63,12 @@ class MetadataArchiver:
         self._reader = reader
         self._cluster = cluster
         bucket, catalog = context.bucket, context.catalog
-        self._groups = SnapshotSeries(bucket, catalog, KafkaSeries.GROUPS, parse_kafka_groups, encode_kafka_groups)
-        self._topics = SnapshotSeries(bucket, catalog, KafkaSeries.TOPICS, parse_kafka_topics, encode_kafka_topics)
+        self._groups = SnapshotSeries(
+            bucket, catalog, KafkaSeries.GROUPS, parse_kafka_groups, encode_kafka_groups, context.clock_guard
+        )
+        self._topics = SnapshotSeries(
+            bucket, catalog, KafkaSeries.TOPICS, parse_kafka_topics, encode_kafka_topics, context.clock_guard
+        )
         self._histories: dict[str, tuple[str, Sequence[TopicHistory] | None]] = {}
         """The ETag and content of each topic id file. The content of a corrupt one is None."""
         self._schedule = PollSchedule()

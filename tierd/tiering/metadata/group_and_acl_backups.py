@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 
+from tierd.base.clock_guard import ClockGuard
 from tierd.base.errors import CorruptFile, TierdError
 from tierd.remote import crc
 from tierd.remote.errors import NotFound
@@ -57,10 +58,11 @@ def select_obsolete(files: Iterable[BackupFile], now_ms: int, needed_from_ms: in
 class BackupWriter:
     """Writes one series of backups. Not thread-safe."""
 
-    def __init__(self, bucket: Bucket, series: Series, now_ms: Callable[[], int]) -> None:
+    def __init__(self, bucket: Bucket, series: Series, now_ms: Callable[[], int], clock_guard: ClockGuard) -> None:
         self._bucket = bucket
         self._series = series
         self._now_ms = now_ms
+        self._clock_guard = clock_guard
         self._known: list[BackupFile] | None = None
         self.delete_error: TierdError | None = None
         """Why the last attempt to delete old files failed; None if it succeeded."""
@@ -82,7 +84,7 @@ class BackupWriter:
             raise
         known.append(BackupFile(epoch, sequence, self._now_ms()))
         obsolete = select_obsolete(known, self._now_ms())
-        if len(obsolete) >= _PRUNE_BATCH:
+        if len(obsolete) >= _PRUNE_BATCH and self._clock_guard.check().is_trusted:
             try:
                 self._delete(obsolete)
             except BUCKET_ERRORS as error:  # the new file is stored; the next write retries the delete

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from typing import Generic, TypeVar
 
 from tierd.archive.catalog.catalog import Catalog
+from tierd.base.clock_guard import ClockGuard
 from tierd.base.errors import DiskFull
 from tierd.config.topic_settings import HOUR_MS
 from tierd.remote.metadata.kafka_group_offsets import parse_kafka_groups
@@ -56,7 +57,10 @@ class SnapshotSeries(Generic[T]):
         series: KafkaSeries,
         parse: Callable[[bytes, str], T],
         encode: Callable[[T], bytes],
+        clock_guard: ClockGuard | None = None,
     ) -> None:
+        """Without a *clock_guard*, no files are deleted."""
+        self._clock_guard = clock_guard
         self._bucket = bucket
         self._catalog = catalog
         self._series = series
@@ -92,7 +96,8 @@ class SnapshotSeries(Generic[T]):
         self._listed, self._loaded = sequence, Loaded(sequence + 1, content)
         with suppress(DiskFull):  # only `find_missing_snapshots` needs it
             self._catalog.put(_written_key(self._series), str(sequence))
-        if sequence and sequence % PRUNE_EVERY == 0:
+        is_clock_trusted = self._clock_guard is not None and self._clock_guard.check().is_trusted
+        if sequence and sequence % PRUNE_EVERY == 0 and is_clock_trusted:
             try:
                 self._prune()
             except BUCKET_ERRORS as error:  # costs only space, and the next pruning includes these files
@@ -109,7 +114,7 @@ class SnapshotSeries(Generic[T]):
     def _prune(self) -> None:
         listed = list_snapshots(self._bucket.store, self._bucket.keys, self._series)
         keys = {BackupFile(0, file.sequence, file.modified_ms): file.key for file in listed}
-        now_ms = max((file.modified_ms for file in listed), default=0)
+        now_ms = listed[-1].modified_ms if listed else 0  # a wrong clock may have given an earlier file a later time
         needed_from_ms = _find_earliest_cut(self._bucket, now_ms) if self._series is KafkaSeries.GROUPS else None
         obsolete = select_obsolete(keys, now_ms, needed_from_ms)
         outcomes = self._bucket.store.delete([keys[file] for file in obsolete]) if obsolete else ()

@@ -4,6 +4,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from tierd.archive.catalog.topic_state import TopicState
+from tierd.base.clock_guard import CLOCK_LIMIT_MS
 from tierd.base.ids import PartitionId, Uuid
 from tierd.config.model import RemoteSettings
 from tierd.config.topic_precedence import TopicDefaults
@@ -18,8 +19,6 @@ OWNER_CHECK_INTERVAL_MS = 10_000
 
 COMMIT_WITHIN_MS = 1_000
 """A write may rely on a successful ownership check that started this recently, which saves a LIST request."""
-
-CLOCK_LIMIT_MS = 300_000
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -62,7 +61,7 @@ class TiererOptions:
     watch: WatchOptions | None = None
     mirror: MirrorOptions | None = None
     clock_limit_ms: int = CLOCK_LIMIT_MS
-    """Evictions and deletes are suspended while the local clock and the bucket's clock differ by more than this."""
+    """Deletions by time are suspended while the local clock and the bucket's clock differ by more than this."""
 
     @property
     def settle_ms(self) -> int:

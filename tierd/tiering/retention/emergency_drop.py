@@ -81,7 +81,7 @@ class EmergencyDropper:
         if context.stopping or not context.held or context.options.watch is not None:  # watch mode drops pins instead
             return
         await context.bucket.transfers.for_each(list(self._with_gaps), self._finish_drop)
-        if not self.limit_bytes or self._retention.blocking_reason() is not None:
+        if not self.limit_bytes:
             return
         for directory in list(self._directories):
             await self._free_space(directory)

@@ -99,9 +99,12 @@ class Evictor:
         return self._target(view, self.intact_copies(view), everything=everything)
 
     def _target(self, view: PartitionView, copies: Sequence[SegmentView], *, everything: bool) -> int:
-        ranges, now_ms = [(copy.base, copy.next_base) for copy in copies], self._context.clock.now_ms()
+        ranges = [(copy.base, copy.next_base) for copy in copies]
+        verdict = self._context.clock_guard.check()
         truncated_end = self.truncated_end(view, copies)
-        return local_start_target(view, ranges, now_ms=now_ms, everything=everything, truncated_end=truncated_end)
+        return local_start_target(
+            view, ranges, now_ms=verdict.now_ms, everything=everything, truncated_end=truncated_end, verdict=verdict
+        )
 
     def evictable_unchecked(self, view: PartitionView) -> list[SegmentView]:
         """Return the segments that have an intact remote copy."""

@@ -45,12 +45,12 @@ class SpaceReclaimer:
     async def tick(self) -> None:
         """Delete expired segments if the bucket is full. Raises the errors of the ownership check."""
         context, epoch = self._context, self._owner_epoch()
-        if epoch is None or context.clock_guard.blocking_reason(context.bucket.store.now_ms()) is not None:
+        if epoch is None:
             return
         if not context.held:  # regular retention is suspended
             await self._for_each(list(context.views), partial(self._retention.move_log_start, verify=False))
         now_ms = context.now_ms()
-        interrupted = (row.remote.part for row in remote_deleter.due_deletes(context.catalog, now_ms))
+        interrupted = (row.remote.part for row in self._retention.deleter.started_and_due())
         parts = dict.fromkeys([*interrupted, *self._retention.deleter.due_partitions(now_ms)])
         await self._for_each(parts, partial(self._reclaim, epoch=epoch))
 
@@ -87,11 +87,12 @@ class SpaceReclaimer:
     async def _reclaim(self, view: PartitionView, epoch: int) -> None:
         context, part = self._context, view.id
         now_ms = context.now_ms()
+        expiry_ms = context.clock_guard.expiry_time_ms()
         expired = [row for row in self._retention.deleter.deletable(part, now_ms) if row.remote.size_bytes]
         interrupted = [
             row
             for row in context.catalog.segments(part, CopyState.DELETE_STARTED)
-            if row.released_ms is not None and (row.due_ms is None or row.due_ms <= now_ms)
+            if row.released_ms is not None and (row.due_ms is None or row.due_ms <= expiry_ms)
         ]
         if not expired and not interrupted:
             return

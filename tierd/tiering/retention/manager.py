@@ -1,8 +1,8 @@
 """Applies retention: evicts local segments that are safely uploaded, and advances the log start offset.
 
 `retention_policy` makes the decisions, `schedule` knows which partitions are due, and `evictor` deletes local
-segments. New offsets are persisted before any data is removed. Everything is suspended while the claim is not held or
-the clock is untrusted.
+segments. New offsets are persisted before any data is removed. Everything is suspended while the claim is not held.
+Time limits also depend on the clock guard.
 """
 
 import asyncio
@@ -15,7 +15,9 @@ from tierd.base.errors import RemoteUnavailable, TierdError
 from tierd.base.ids import PartitionId
 from tierd.base.offset_ranges import covers
 from tierd.remote.status.failures import Operation, is_permanent
+from tierd.remote.status.views import Waiting, WaitReason
 from tierd.remote.transfer.priority import Priority
+from tierd.status.clock import describe_clock, describe_clock_alarm
 from tierd.storage.retention import may_have_expired_segments
 from tierd.storage.view import PartitionView, SegmentView
 from tierd.tiering.core.bucket_probe import require_ranged_reads
@@ -69,11 +71,21 @@ class RetentionManager:
             self._context.failures.succeeded(Operation.RETENTION, before.id)
 
     def blocking_reason(self) -> str | None:
-        """Return why evictions and deletes are suspended, or None."""
-        if not self._context.held:
-            claim = self._context.claim
-            return f"the claim on the bucket is {claim.state.value}" + (f": {claim.detail}" if claim.detail else "")
-        return self._context.clock_guard.blocking_reason(self._context.bucket.store.now_ms())
+        """Return why deletions by time are suspended or delayed, or None. Size limits need only the claim."""
+        return self._describe_missing_claim() or describe_clock(self._context.clock_guard.check())
+
+    def waiting(self) -> Waiting | None:
+        """Return the condition that holds back retention in all partitions and needs attention, or None."""
+        if (reason := self._describe_missing_claim()) is not None:
+            return Waiting(WaitReason.CLAIM, f"evictions and deletes are suspended: {reason}")
+        alarm = describe_clock_alarm(self._context.clock_guard.check())
+        return None if alarm is None else Waiting(WaitReason.CLOCK, alarm)
+
+    def _describe_missing_claim(self) -> str | None:
+        if self._context.held:
+            return None
+        claim = self._context.claim
+        return f"the claim on the bucket is {claim.state.value}" + (f": {claim.detail}" if claim.detail else "")
 
     async def tick(self) -> None:
         """Apply retention to the partitions that are due. Without any, no request is sent."""
@@ -103,7 +115,7 @@ class RetentionManager:
             log.warning("retention was interrupted and will be retried: %s", fan_out.aborted)
 
     async def _may_delete(self) -> bool:
-        if (reason := self.blocking_reason()) is not None:
+        if (reason := self._describe_missing_claim()) is not None:
             log.info("evictions and deletes are suspended: %s", reason)
             return False
         return await self._context.ownership.verify()
@@ -132,7 +144,7 @@ class RetentionManager:
     async def _apply(self, part: PartitionId, listing: Listing | None = None) -> None:
         """Apply retention to one partition. A *listing* must cover all its live segments, and saves another one."""
         context, view = self._context, self._context.views.get(part)
-        if view is None or not view.settings.remote_storage_enable or self.blocking_reason() is not None:
+        if view is None or not view.settings.remote_storage_enable or not self._context.held:
             return
         if listing is None and self._integrity.next_check_ms(part) is None:
             listing = await list_segments(context, live_segments(context, part))
@@ -183,7 +195,7 @@ class RetentionManager:
 
     def _is_eviction_due(self, part: PartitionId) -> bool:
         view = self._context.views.get(part)
-        if view is None or self._context.stopping or self.blocking_reason() is not None:
+        if view is None or self._context.stopping or not self._context.held:
             return False
         is_low, now_ms = self._is_disk_low(view), self._context.clock.now_ms()
         deadline_ms = now_ms if is_low else local_deadline_ms(view, now_ms=now_ms)
@@ -212,7 +224,7 @@ class RetentionManager:
         """Return whether a listing shows intact copies of all of [start, stop). Raises RemoteUnavailable."""
         view = self._context.views.get(part)
         if view is None or not await self._may_delete():
-            reason = self.blocking_reason() or self._context.claim_status.why_not_owned
+            reason = self._describe_missing_claim() or self._context.claim_status.why_not_owned
             raise RemoteUnavailable(f"{self._context.views.name_of(part)}: {reason}")
         await require_ranged_reads(self._context)
         rows = self._context.catalog.committed(part, start, stop)
@@ -223,8 +235,9 @@ class RetentionManager:
 
     async def move_log_start(self, view: PartitionView, *, verify: bool) -> None:
         """Advance the log start past the segments that total retention releases. With *verify*, only as the owner."""
-        now_ms = self._context.clock.now_ms()
-        target = log_start_target(view, self._remote_segments(view, now_ms), now_ms=now_ms)
+        verdict = self._context.clock_guard.check()
+        remote = self._remote_segments(view, verdict.now_ms)
+        target = log_start_target(view, remote, now_ms=verdict.now_ms, verdict=verdict)
         if target <= view.log_start:
             return
         if verify:
@@ -288,7 +301,7 @@ class RetentionManager:
         """Preview a change to a topic, from the catalog alone. Raises RemoteUnavailable if that may be out of date."""
         context = self._context
         if not all(context.ownership.is_log_reconciled(changed.view) for changed in logs):
-            reason = "the logs have not been compared with it yet" if context.held else self.blocking_reason()
+            reason = "the logs have not been compared with it yet" if context.held else self._describe_missing_claim()
             raise RemoteUnavailable(f"the contents of the bucket are unknown: {reason}")
         return await asyncio.to_thread(lambda: tuple(self._preview_change(changed, delete_all) for changed in logs))
 

@@ -62,7 +62,8 @@ class RemoteDeleter:
         context = self._context
         context.catalog.release_deleted_topics()
         now_ms = context.now_ms()
-        released, started = self.due_partitions(now_ms), due_deletes(context.catalog, now_ms)
+        released = self.due_partitions(now_ms)
+        started = self.started_and_due()
         pending = {*released, *(row.remote.part for row in started), *(row.part for row in self._emptied_partitions())}
         context.failures.retain(Operation.DELETE, pending)
         if not pending or not await self._may_delete():
@@ -88,14 +89,26 @@ class RemoteDeleter:
         await context.bucket.transfers.for_each(_chunks(rows, BATCH), partial(self._delete, now_ms=context.now_ms()))
         return len(without_kept(context.catalog, context.refusals.list_segments()))
 
+    def started_and_due(self) -> list[CatalogSegment]:
+        """Return the segments whose delete was interrupted, or was scheduled for a time that has come."""
+        context = self._context
+        expiry_ms = context.clock_guard.expiry_time_ms(context.options.age_guard_ms)
+        return due_deletes(context.catalog, min(context.now_ms(), expiry_ms))
+
     def due_partitions(self, now_ms: int) -> list[PartitionId]:
-        """Return the partitions that have `deletable` segments."""
+        """Return the partitions that may have `deletable` segments."""
         return self._context.catalog.partitions_due_for_deletion(now_ms, DAY_MS)
 
     def deletable(self, part: PartitionId, now_ms: int) -> list[CatalogSegment]:
         """Return the segments that are released for deletion and whose delete delay has elapsed, ascending."""
         delay_ms = preview.delete_delay_ms(self._context.catalog.partition(part))
-        return self._context.catalog.released_before(part, now_ms - delay_ms)
+        verdict = self._context.clock_guard.check()
+
+        def is_due(row: CatalogSegment) -> bool:
+            deadline_ms = None if row.released_ms is None else verdict.deadline_ms(row.released_ms, delay_ms)
+            return not delay_ms or (deadline_ms is not None and deadline_ms <= now_ms)
+
+        return list(filter(is_due, self._context.catalog.released_before(part, now_ms - delay_ms)))
 
     def _rounds(self, parts: Iterable[PartitionId], now_ms: int) -> Iterator[list[CatalogSegment]]:
         rows: list[CatalogSegment] = []

@@ -577,9 +577,10 @@ def expired_below(context: TiererContext, view: PartitionView, copied_to: int | 
     now_ms = context.clock.now_ms()
     if not view.settings.remote_storage_enable or not may_have_expired(view, copied_to, now_ms):
         return 0
-    if not context.held or context.clock_guard.blocking_reason(context.bucket.store.now_ms()) is not None:
+    if not context.held:
         return 0
-    target = log_start_target(view, context.catalog.views(view.id), now_ms=now_ms)
+    verdict = context.clock_guard.check()
+    target = log_start_target(view, context.catalog.views(view.id), now_ms=verdict.now_ms, verdict=verdict)
     return target if target > view.log_start else 0
 
 

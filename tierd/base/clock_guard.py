@@ -1,0 +1,149 @@
+"""Decides whether the wall clock may be relied on to delete data (docs/retention.md, "Wrong clocks").
+
+Every deletion by time asks a `ClockGuard`. The broker and the tierer each have one. Both start from the record that
+the broker saves and see the same clocks, so they agree without exchanging verdicts.
+"""
+
+import threading
+from collections.abc import Callable
+from dataclasses import replace
+
+from tierd.base.clock import Clock
+from tierd.base.clock_record import ClockRecord, SlowPeriod
+from tierd.base.clock_verdict import ClockCorrection, ClockVerdict
+
+CLOCK_LIMIT_MS = 300_000
+"""The clock may differ from the bucket's, or step while tierd runs, by this much."""
+DOWNTIME_LIMIT_MS = 3_600_000
+"""A longer time between two runs counts as a jump, because the two cannot be told apart."""
+MAX_WAIT_MS = 86_400_000
+"""A jump is accepted after this much running time, or after its own length if that is less."""
+SAVE_INTERVAL_MS = 600_000
+"""The saved record is at most this old, unless the disk is full."""
+_MAX_CORRECTIONS = 16
+
+
+class ClockGuard:
+    """Compares the wall clock with the bucket's clock or, without one, with the time that it last accepted.
+
+    Thread-safe.
+    """
+
+    def __init__(
+        self, clock: Clock, limit_ms: int = CLOCK_LIMIT_MS, bucket_time_ms: Callable[[], int | None] = lambda: None
+    ) -> None:
+        """*bucket_time_ms* returns None unless the bucket has a clock of its own and has reported its time."""
+        self.bucket_time_ms = bucket_time_ms
+        self._clock = clock
+        self._limit_ms = limit_ms
+        self._lock = threading.Lock()
+        self._record = ClockRecord(trusted_ms=clock.now_ms())
+        self._checked_ms = clock.monotonic_ms()
+
+    @property
+    def record(self) -> ClockRecord:
+        """The state at the last `check`."""
+        return self._record
+
+    def restore(self, record: ClockRecord | None) -> None:
+        """Continue from the *record* of the previous run, if there is one."""
+        if record is None:
+            return
+        with self._lock:
+            now_ms = self._clock.now_ms()
+            is_still_ahead = 0 < record.jump_ms <= now_ms - record.trusted_ms + self._limit_ms
+            forward_limit_ms = self._limit_ms if is_still_ahead else DOWNTIME_LIMIT_MS
+            self._checked_ms = self._clock.monotonic_ms()
+            self._record = _follow_clock(record, now_ms, self._limit_ms, forward_limit_ms)
+
+    def check(self) -> ClockVerdict:
+        """Return the verdict on the clock's current time."""
+        with self._lock:
+            now_ms = self._clock.now_ms()
+            monotonic_ms = self._clock.monotonic_ms()
+            record = _add_running_time(self._record, monotonic_ms - self._checked_ms)
+            self._checked_ms = monotonic_ms
+            bucket_ms = self.bucket_time_ms()
+            if bucket_ms is None:
+                self._record = _follow_clock(record, now_ms, self._limit_ms, self._limit_ms)
+            else:
+                self._record = _follow_bucket(record, now_ms, bucket_ms, self._limit_ms)
+            record = self._record
+        if bucket_ms is not None and abs(now_ms - bucket_ms) > self._limit_ms:
+            return ClockVerdict(now_ms=now_ms, skew_ms=now_ms - bucket_ms, corrections=record.corrections)
+        return ClockVerdict(
+            now_ms=now_ms,
+            jump_ms=now_ms - record.trusted_ms,
+            wait_ms=_wait_left_ms(record),
+            corrections=record.corrections,
+        )
+
+    def expiry_time_ms(self, duration_ms: int = 0) -> int:
+        """Return the time to use instead of the current one for data that is kept for *duration_ms*.
+
+        It is 0, so that nothing expires, while the clock is contradicted or a slow clock may have stamped such data.
+        This is coarser than `ClockVerdict.deadline_ms`, and serves callers that compare timestamps themselves.
+        """
+        verdict = self.check()
+        trusted_ms = verdict.now_ms - verdict.jump_ms
+        is_recently_corrected = any(0 <= trusted_ms - past.corrected_ms < duration_ms for past in verdict.corrections)
+        return 0 if verdict.skew_ms or is_recently_corrected else trusted_ms
+
+
+def _add_running_time(record: ClockRecord, elapsed_ms: int) -> ClockRecord:
+    trusted_ms = record.trusted_ms + elapsed_ms
+    slow = record.slow and replace(record.slow, stop_ms=max(record.slow.stop_ms, trusted_ms))
+    waited_ms = record.waited_ms + elapsed_ms if record.jump_ms else 0
+    return replace(record, trusted_ms=trusted_ms, waited_ms=waited_ms, slow=slow)
+
+
+def _wait_left_ms(record: ClockRecord) -> int:
+    return min(record.jump_ms, MAX_WAIT_MS) - record.waited_ms
+
+
+def _follow_clock(record: ClockRecord, now_ms: int, limit_ms: int, forward_limit_ms: int) -> ClockRecord:
+    """Return the state after reading *now_ms* from a clock that nothing confirms."""
+    step_ms = now_ms - record.trusted_ms
+    if step_ms <= forward_limit_ms:  # an earlier time cannot delete anything too soon
+        return _accept(record, now_ms, limit_ms)
+    record = replace(record, jump_ms=min(record.jump_ms or step_ms, step_ms))
+    if _wait_left_ms(record) > 0:
+        return record
+    # The wait has not covered a later jump, which therefore gets its own.
+    record = _accept(record, record.trusted_ms + record.jump_ms, limit_ms)
+    return _follow_clock(record, now_ms, limit_ms, limit_ms)
+
+
+def _follow_bucket(record: ClockRecord, now_ms: int, bucket_ms: int, limit_ms: int) -> ClockRecord:
+    """Return the state after comparing *now_ms* with the bucket's time, which overrides what was accepted before."""
+    skew_ms = now_ms - bucket_ms
+    if skew_ms < -limit_ms:
+        slow = _extend(record.slow, now_ms, -skew_ms)
+        return replace(record, trusted_ms=now_ms, jump_ms=0, waited_ms=0, slow=slow)
+    record = _accept(record, bucket_ms if skew_ms > limit_ms else now_ms, limit_ms)
+    return replace(record, slow=None)
+
+
+def _accept(record: ClockRecord, time_ms: int, limit_ms: int) -> ClockRecord:
+    """Trust *time_ms*. A step back begins a slow period, and a step forward that makes up for it is a correction."""
+    step_ms = time_ms - record.trusted_ms
+    slow = record.slow
+    corrections = record.corrections
+    if step_ms < -limit_ms:
+        slow = _extend(slow, time_ms, (0 if slow is None else slow.behind_ms) - step_ms)
+    elif slow is not None and step_ms > limit_ms and step_ms >= slow.behind_ms - limit_ms:
+        correction = ClockCorrection(
+            start_ms=slow.start_ms - SAVE_INTERVAL_MS,  # the clock was not read at the very ends of the period
+            stop_ms=slow.stop_ms + SAVE_INTERVAL_MS,
+            step_ms=max(step_ms, slow.behind_ms),
+            corrected_ms=time_ms,
+        )
+        corrections = (*corrections, correction)[-_MAX_CORRECTIONS:]
+        slow = None
+    return ClockRecord(trusted_ms=time_ms, slow=slow, corrections=corrections)
+
+
+def _extend(slow: SlowPeriod | None, now_ms: int, behind_ms: int) -> SlowPeriod:
+    if slow is None:
+        return SlowPeriod(start_ms=now_ms, stop_ms=now_ms, behind_ms=behind_ms)
+    return SlowPeriod(start_ms=min(slow.start_ms, now_ms), stop_ms=max(slow.stop_ms, now_ms), behind_ms=behind_ms)

@@ -46,8 +46,8 @@ NEXT_STEPS: Mapping[str, str] = MappingProxyType(
         # Why an uploaded segment is still on the local disk
         "kept": "wait, or lower the limit shown; `tierd evict` deletes the local files of all uploaded segments now",
         "due": "no action needed: it is evicted at the next retention check (log.retention.check.interval.ms)",
-        "clock": "correct the clock (NTP); evictions and deletes resume when it agrees with the server's. With a "
-        "file: bucket, restart tierd if the clock was corrected after the start",
+        "clock": "correct the clock (NTP); deletions by time resume when it agrees with the server's or, with a "
+        "file: bucket, when the delay ends",
         # Why a segment is still in the bucket
         "within limits": "wait, or lower the limit shown",
         "delayed": "no action needed: expired data is kept for tierd.delete.delay.ms, in case it was a mistake",

@@ -7,6 +7,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from tierd.archive.listing.folders import list_topics
+from tierd.base.clock_guard import CLOCK_LIMIT_MS
 from tierd.base.errors import CorruptFile, StartRefused, TierdError
 from tierd.base.ids import Uuid
 from tierd.config.azure import CONNECTION_STRING, SAS_TOKEN
@@ -22,7 +23,6 @@ from tierd.remote.metadata import claims
 from tierd.remote.metadata.archive_id import Archive, check_archive, read_archive
 from tierd.remote.store_factory import Bucket, advise_on_empty_location, parse_location
 from tierd.storage.fs.node_and_topic_ids import read_identity
-from tierd.tiering.model.options import CLOCK_LIMIT_MS
 from tierd.tiering.startup.owner_check import (
     foreign_claim_error,
     require_mirror_archive,

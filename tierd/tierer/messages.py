@@ -189,6 +189,11 @@ class GetFailures(Request[tuple[Failure, ...]]):
 
 
 @dataclass(frozen=True)
+class GetBucketTime(Request[int | None]):
+    """A request for the bucket's time. The reply is None if it has no clock of its own or has not responded yet."""
+
+
+@dataclass(frozen=True)
 class CheckTopicName(Request[str | None]):
     """A request for the reason why the object store would reject the keys of this topic. The reply may be None."""
 

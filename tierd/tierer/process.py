@@ -75,6 +75,7 @@ class TiererProcess:
             )
 
         self.rpc.register(m.GetUsage.handled_by(get_usage))
+        self.rpc.register(m.GetBucketTime.handled_by(lambda *_: resources.bucket.independent_time_ms()))
         self.health_hooks.append(add_health)
         self.reconfigure_hooks.append(lambda changed: update_limits(resources.limits, changed.remote))
         self.cleanup.push_async_callback(usage.close)

@@ -13,6 +13,7 @@ from tierd.config.modes import mode_of
 from tierd.daemon.status.archiving_failures import all_failures, query_outage
 from tierd.daemon.status.excluded_topics import list_excluded_topics
 from tierd.daemon.status.health_monitor import HealthMonitor
+from tierd.status.clock import describe_clock_note
 from tierd.status.document import BucketRow, FleetStatus, Row, StatusDocument
 from tierd.status.outage import build_failure_row
 from tierd.tierer import messages as m
@@ -51,6 +52,7 @@ async def collect_status(
         deleted_topics = list(map(asdict, conditions.deleted_topics))
     health = monitor.health(await scan_problems(broker.partitions))
     failing, degraded = monitor.list_conditions()
+    clock_note = describe_clock_note(broker.components.clock_guard.check())
     pause = None if tierer is None else tierer.heartbeat.health.pause
     return {
         **of_broker,
@@ -66,7 +68,7 @@ async def collect_status(
         "health": {"status": health.state.value, "reasons": list(health.reasons)},
         "conditions": [*failing, *degraded],
         "tierer_error": None if tierer is None else tierer.unavailable_reason,
-        "warnings": list(warnings),
+        "warnings": [*warnings, *filter(None, [clock_note])],
         "trouble": _describe_trouble(broker, tierer, warnings),
         "pin_space": [] if tierer is None else [space.row() for space in tierer.heartbeat.health.pin_space],
     }

@@ -18,6 +18,7 @@ from tierd.daemon.status.archiving_failures import all_failures, export_failures
 from tierd.remote.status.failures import Failure, Operation
 from tierd.remote.status.views import ClaimState
 from tierd.remote.wrappers.latency import BOUNDS_MS
+from tierd.status.clock import describe_clock_alarm
 from tierd.status.outage import Outage
 from tierd.status.problems import Problem, ProblemKind
 from tierd.status.text import sanitize
@@ -155,6 +156,9 @@ class HealthMonitor:
             ]
             degraded += self._tierer.heartbeat.health.blocking_conditions
         settings = self._broker.settings
+        is_clock_reported = self._tierer is not None and mode_of(settings).writes_bucket  # as a failure of retention
+        if not is_clock_reported and (alarm := describe_clock_alarm(self._broker.components.clock_guard.check())):
+            degraded.append(alarm)
         if settings.remote.url and (failure := read_failure(settings.state_dir, settings.remote.url)):
             degraded.append(str(failure))
         return failing, degraded

@@ -12,6 +12,7 @@ from tierd.archive.catalog.schema import CatalogSegment
 from tierd.archive.catalog.segment_lifecycle import CopyState
 from tierd.archive.catalog.status_queries import read_uploaded_partition
 from tierd.base.clock import Clock
+from tierd.base.clock_guard import ClockGuard
 from tierd.base.errors import TierdError
 from tierd.base.ids import PartitionId, Uuid
 from tierd.config.state_files import PAUSED
@@ -19,7 +20,6 @@ from tierd.remote.status.failures import Failure, Operation
 from tierd.remote.status.views import Claim, ClaimState, RemotePartition
 from tierd.remote.store_factory import Bucket
 from tierd.remote.transfer.priority import Priority
-from tierd.tiering.core.clock_guard import ClockGuard
 from tierd.tiering.core.failure_tracker import FailureTracker
 from tierd.tiering.core.outage_detector import OutageDetector
 from tierd.tiering.core.ownership import ClaimStatus, Ownership

@@ -12,14 +12,16 @@ from typing import Any
 from tierd.archive.catalog.catalog import Catalog
 from tierd.archive.catalog.lost_segments import LostSegments
 from tierd.base.clock import Clock
+from tierd.base.clock_guard import ClockGuard
+from tierd.base.clock_record import load_clock_record
 from tierd.base.disk import Disk
 from tierd.base.errors import DiskFull
 from tierd.base.ids import PartitionId, Uuid
-from tierd.config.state_files import PAUSED, SET_ASIDE
-from tierd.remote.backends import describe_backend
+from tierd.config.state_files import CLOCK, PAUSED, SET_ASIDE
 from tierd.remote.status.failures import BUCKET_ERRORS, Failure, Operation, printable
 from tierd.remote.status.views import RemoteStatus
 from tierd.remote.store_factory import Bucket
+from tierd.status.clock import describe_clock_alarm
 from tierd.status.text import age
 from tierd.storage.fs.posix_disk import PosixDisk
 from tierd.storage.state.quarantine import Quarantine
@@ -30,7 +32,6 @@ from tierd.tiering.admin.status import partition_statuses, status_notes
 from tierd.tiering.admin.why import Explanation
 from tierd.tiering.core.bucket_probe import check_bucket_config
 from tierd.tiering.core.claim_ownership import BucketClaimOwnership
-from tierd.tiering.core.clock_guard import ClockGuard
 from tierd.tiering.core.context import TiererContext
 from tierd.tiering.core.ownership import Ownership
 from tierd.tiering.core.upload_pause import Pause, PauseResult, save_pause
@@ -77,13 +78,12 @@ class BaseTierer:
             bucket=bucket,
             catalog=catalog,
             local=local,
-            clock_guard=ClockGuard(
-                clock, options.clock_limit_ms, server_has_clock=describe_backend(bucket.url).has_server_clock
-            ),
+            clock_guard=ClockGuard(clock, options.clock_limit_ms, bucket.independent_time_ms),
             losses=LostSegments(catalog),
             create_ownership=ownership,
             drop_cached=drop_cached,
         )
+        self.context.clock_guard.restore(load_clock_record(options.state_dir / CLOCK))
         self._jobs = PeriodicJobs(lambda: self.context.stopping, fatal, self.context.failures)
         self._disk = disk or PosixDisk()
         quarantine = Quarantine(options.state_dir / SET_ASIDE, self._disk)
@@ -192,8 +192,8 @@ class BaseTierer:
         return count
 
     def _retention_failures(self) -> Iterator[Failure]:
-        if self.context.held and (suspended := self.retention.blocking_reason()) is not None:
-            yield Failure(operation=Operation.RETENTION, error=f"evictions and deletes are suspended: {suspended}")
+        if (alarm := describe_clock_alarm(self.context.clock_guard.check())) is not None:
+            yield Failure(operation=Operation.RETENTION, error=alarm)
 
     async def pause(self, pause: Pause | None, *, dry: bool) -> PauseResult:
         """Suspend all uploads, including those in progress, or resume them if *pause* is None.
@@ -217,7 +217,7 @@ class BaseTierer:
         return PauseResult(before=before, after=after, segments=len(waiting), bytes=size_bytes, in_progress=in_progress)
 
     async def status(self) -> list[RemoteStatus]:
-        return await partition_statuses(self.context, self.scheduler, self.retention.blocking_reason())
+        return await partition_statuses(self.context, self.scheduler, self.retention.waiting())
 
     def explain_without_view(self, part: PartitionId) -> Explanation | None:
         """Explain why a partition that the uploader has no view of is not uploaded, if that is known."""

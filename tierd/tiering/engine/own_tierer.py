@@ -55,7 +55,8 @@ class OwnTierer(BaseTierer):
 
     @cached_property
     def _backup_writers(self) -> dict[Series, BackupWriter]:
-        return {series: BackupWriter(self.context.bucket, series, self.context.now_ms) for series in Series}
+        context = self.context
+        return {series: BackupWriter(context.bucket, series, context.now_ms, context.clock_guard) for series in Series}
 
     # --- startup ------------------------------------------------------------------------------------------------------
     async def open(self, request: OpenRequest) -> OpenReport:

@@ -77,7 +77,8 @@ class RetentionManager:
     def waiting(self) -> Waiting | None:
         """Return the condition that holds back retention in all partitions and needs attention, or None."""
         if (reason := self._describe_missing_claim()) is not None:
-            return Waiting(WaitReason.CLAIM, f"evictions and deletes are suspended: {reason}")
+            detail = f"evictions and deletes are suspended: {reason}"
+            return Waiting(WaitReason.CLAIM, detail, self._context.claim.awaits_bucket)
         alarm = describe_clock_alarm(self._context.clock_guard.check())
         return None if alarm is None else Waiting(WaitReason.CLOCK, alarm)
 

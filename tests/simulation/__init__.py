@@ -8,6 +8,7 @@
 | `kafka`, `kafka_hosts`, `watch_ledger` | A model of Kafka that writes log directories, connected to tierd |
 | `source_client`, `data_disk`, `mirror_ledger` | A mirror's connection to that model, its disk and its ledger |
 | `hosts`, `cluster_hosts`, `*_scenario` | The actors. A scenario is a function `run(rng, root)` |
+| `mishap_events`, `snapshots`, `reports` | Lost files, rollbacks and wrong clocks, and what tierd reports about them |
 | `*_cases` | Scripted runs for faults that seeds have found, and for safety rules |
 | `safety_rules` | Safety rules that can be disabled, to show that the simulation needs them |
 

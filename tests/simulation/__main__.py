@@ -93,18 +93,22 @@ def simulate(scenario, seed, root, arguments):
     }
 
 
-def _fail_endless_seed(_, frame):
+def fail_endless_seed(_, frame):
     kernel.fail("the seed does not end:\n" + "".join(traceback.format_stack(frame, 8)))
     if kernel.task is not None:
         kernel.wait()
 
 
+def create_root():
+    return Path(tempfile.mkdtemp(prefix="tierd-sim-", dir="/dev/shm" if os.access("/dev/shm", os.W_OK) else None))
+
+
 def run_forked(scenario, seed, arguments):
-    root = Path(tempfile.mkdtemp(prefix="tierd-sim-", dir="/dev/shm" if os.access("/dev/shm", os.W_OK) else None))
+    root = create_root()
     reader, writer = os.pipe()
     if (pid := os.fork()) == 0:
         try:
-            runtime.on_signal(signal.SIGALRM, _fail_endless_seed)
+            runtime.on_signal(signal.SIGALRM, fail_endless_seed)
             signal.alarm(_SEED_LIMIT_S)
             tempfile.tempdir = str(root)
             with open(writer, "w") as pipe:
@@ -170,12 +174,17 @@ def main():
     return int(failures > 0)
 
 
-if __name__ == "__main__":
-    if os.environ.get("PYTHONHASHSEED") != "0":  # the order of sets and of the tasks that they start depends on it
+def restart_in_fixed_environment(package):
+    """Replace this process unless it has the fixed hash seed, on which the order of sets and their tasks depends."""
+    if os.environ.get("PYTHONHASHSEED") != "0":
         environment = {name: value for name, value in os.environ.items() if not name.upper().startswith("TIERD_")}
         fixed = {"AWS_ENDPOINT_URL": "http://127.0.0.1:1", "AWS_EC2_METADATA_DISABLED": "true", "TIERD_CONFIG": ""}
-        command = [sys.executable, "-m", "simulation", *sys.argv[1:]]
+        command = [sys.executable, "-m", package, *sys.argv[1:]]
         os.execve(sys.executable, command, {**environment, **fixed, "PYTHONHASHSEED": "0"})
+
+
+if __name__ == "__main__":
+    restart_in_fixed_environment("simulation")
     code = main()
     sys.stdout.flush()
     runtime.exit_now(code)

@@ -195,7 +195,8 @@ class Client:
         yield from self._send("list-uploads", prefix, tuple)
 
     def now_ms(self):
-        return kernel.now_ms
+        """Like a directory, the bucket has no clock of its own."""
+        return kernel.wall_us // 1000
 
     def close(self):
         self._is_closed = True

@@ -3,9 +3,11 @@
 1. A record that was reported as archived stays readable, unless something was allowed to remove it.
 2. No reader returns an aborted record as committed, a record at a wrong offset, or an erased record.
 3. Once faults stop, everything reaches the bucket, and all readers agree.
-4. `verify --deep` reports FAILURE exactly if a range is unreadable and its loss was not accepted.
+4. `verify --deep` reports FAILURE exactly if a range is unreadable or damaged, and its loss was not accepted.
 5. Every acknowledged record that `cat` or `restore` leaves out of its selection is covered by a note or an error.
 6. A mirror's gaps are recorded and unavoidable, its histories are never mixed, and its recovery points are true.
+7. After a mishap, every acknowledged record and group offset is there or reported, no offset is assigned again
+   without a report, and what was deleted stays deleted.
 """
 
 import math
@@ -74,6 +76,19 @@ class Checker:
                 f"{lost[0].archived_by}. Its errors: {reading.errors or 'none'}"
             )
 
+    def check_losses_reported(self, reading, reports):
+        """*reading* has all records that are left. Only a request, retention or compaction excuses a silent loss."""
+        found, assigned = set(reading.records.values()), {}
+        for entry in self.ledger.list_written():
+            place = entry.topic, entry.partition, entry.offset
+            earlier = assigned.setdefault(place, entry)
+            if reports.covers(*place):
+                continue
+            if earlier is not entry:
+                raise Violation(f"7: {entry} has the offset of {earlier}. tierd reports {reports}")
+            if entry.value not in found and not self.ledger.is_removable_on_request(entry):
+                raise Violation(f"7: {entry} is lost. tierd reports {reports}")
+
     def check_reader(self, rng):
         """Run one reader against the live bucket."""
         topics = list(self.ledger.topics)
@@ -105,7 +120,7 @@ class Checker:
                 for found in row["ranges"]
                 if found["verdict"] == "FAILURE"
             ]
-            if errors or report["problems"] or not all(self._is_splice(*failure) for failure in failures):
+            if errors or report["problems"] or not all(self._is_hidden_damage(*one) for one in failures):
                 raise Violation(
                     f"4: verify says {report['verdict']} {report['problems'] or failures}; cat says {errors}"
                 )
@@ -130,8 +145,10 @@ class Checker:
             if is_selected and int(name[:20]) < erased["erased_to"]:
                 raise Violation(f"2: {key} has hashes of erased keys")
 
-    def _is_splice(self, topic, partition, found):
-        """Whether `verify` has rightly found discarded records, which readers cannot tell from others."""
+    def _is_hidden_damage(self, topic, partition, found):
+        """Whether `verify` has rightly found what `cat` does not notice: a damaged manifest, or discarded records."""
+        if all(text.partition(":")[0] in self.ledger.damaged_objects for text in found["reasons"]):
+            return True
         return (topic, partition) in self.ledger.spliced_at and all("leader epoch" in text for text in found["reasons"])
 
     def check_agreement(self, *reads, is_expected=lambda error: False):

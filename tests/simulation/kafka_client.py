@@ -7,8 +7,10 @@ from io import BytesIO
 from simulation.kafka.formats import decode_batches
 from simulation.kernel import kernel
 
-_PRODUCE, _FETCH, _LIST_OFFSETS, _FIND_COORDINATOR = 0, 1, 2, 10
-_DELETE_RECORDS, _INIT_PRODUCER_ID, _ADD_PARTITIONS, _END_TRANSACTION = 21, 22, 24, 26
+_PRODUCE, _FETCH, _LIST_OFFSETS, _OFFSET_COMMIT, _OFFSET_FETCH, _FIND_COORDINATOR = 0, 1, 2, 8, 9, 10
+_DELETE_RECORDS, _INIT_PRODUCER_ID, _ADD_PARTITIONS, _END_TRANSACTION, _DELETE_GROUPS = 21, 22, 24, 26, 42
+_ALTER_CLIENT_QUOTAS = 49
+_EARLIEST, _LATEST = -2, -1
 _TIMEOUT_MS = 20_000
 
 
@@ -83,18 +85,61 @@ def end_transaction(node, transactional_id, producer, *, commit):
 
 
 def delete_records(node, topic, partition, offset):
-    _call(node, _DELETE_RECORDS, 0, _partition(topic, partition) + struct.pack(">qi", offset, _TIMEOUT_MS))
+    response = _call(node, _DELETE_RECORDS, 0, _partition(topic, partition) + struct.pack(">qi", offset, _TIMEOUT_MS))
+    response.take("i")
+    response.skip_to_partition().take("q")
+    response.check()
+
+
+def commit_offset(node, group, topic, partition, offset):
+    """Commit as a consumer that has not joined the group."""
+    _call(node, _FIND_COORDINATOR, 1, _string(group) + b"\0")
+    head = _string(group) + struct.pack(">i", -1) + _string("") + struct.pack(">q", -1)
+    body = head + _partition(topic, partition) + struct.pack(">q", offset) + _string("")
+    _call(node, _OFFSET_COMMIT, 2, body).skip_to_partition().check()
+
+
+def committed_offset(node, group, topic, partition):
+    """Return None if the group has no offset for the partition."""
+    _call(node, _FIND_COORDINATOR, 1, _string(group) + b"\0")
+    response = _call(node, _OFFSET_FETCH, 1, _string(group) + _partition(topic, partition)).skip_to_partition()
+    offset, metadata_bytes = response.take("qh")
+    response.read(max(0, metadata_bytes))
+    response.check()
+    return None if offset < 0 else offset
+
+
+def delete_group(node, group):
+    response = _call(node, _DELETE_GROUPS, 0, struct.pack(">i", 1) + _string(group))
+    response.read(response.take("iih")[2])
+    response.check()
+
+
+def set_quota(node, client_id, name, value):
+    entity = struct.pack(">i", 1) + _string("client-id") + _string(client_id)
+    change = struct.pack(">i", 1) + _string(name) + struct.pack(">d?", value, False)
+    response = _call(node, _ALTER_CLIENT_QUOTAS, 0, struct.pack(">i", 1) + entity + change + b"\0")
+    response.take("ii")
+    response.check()
 
 
 def earliest_offset(node, topic, partition):
-    body = struct.pack(">i", -1) + _partition(topic, partition) + struct.pack(">q", -2)
+    return _list_offset(node, topic, partition, _EARLIEST)
+
+
+def latest_offset(node, topic, partition):
+    return _list_offset(node, topic, partition, _LATEST)
+
+
+def _list_offset(node, topic, partition, timestamp_ms):
+    body = struct.pack(">i", -1) + _partition(topic, partition) + struct.pack(">q", timestamp_ms)
     return _call(node, _LIST_OFFSETS, 1, body).skip_to_partition().check().take("qq")[1]
 
 
-def fetch_committed(node, topic, partition, offset):
+def fetch_committed(node, topic, partition, offset, max_bytes=1 << 16):
     """Return the committed records of one response, the next offset, and the last stable offset."""
     head = struct.pack(">iiiib", -1, 500, 1, 1 << 16, 1)
-    response = _call(node, _FETCH, 4, head + _partition(topic, partition) + struct.pack(">qi", offset, 1 << 16))
+    response = _call(node, _FETCH, 4, head + _partition(topic, partition) + struct.pack(">qi", offset, max_bytes))
     response.take("i")
     _, last_stable, count = response.skip_to_partition().check().take("qqi")
     aborted = [response.take("qq") for _ in range(count)]

@@ -126,6 +126,7 @@ class Kernel:
         self.failure = None
         self.trace = []
         """Rows of (time, actor, text, kind). The kind is "step", "detail", "request" or "log"."""
+        self._clock_offsets_us = {}
         self._timers = []
         self._readers = {}
         self._tasks = []  # an unreferenced greenlet would be resumed with GreenletExit
@@ -133,6 +134,17 @@ class Kernel:
     @property
     def now_ms(self):
         return self.now_us // 1000
+
+    @property
+    def wall_us(self):
+        """The time on the clock of the calling task's host."""
+        host = self.task.process.name.partition("/")[0] if self.task and self._clock_offsets_us else None
+        return self.now_us + self._clock_offsets_us.get(host, 0)
+
+    def set_clock(self, host, offset_s):
+        """Put the wall clock of *host* ahead of the true time, or behind it. Its monotonic clock is not affected."""
+        self.record(host, f"its clock is off by {offset_s} s")
+        self._clock_offsets_us[host] = offset_s * 10**6
 
     def format_time(self, at_us=None):
         return f"{((at_us or self.now_us) - START_US) / 1e6:.3f}"

@@ -29,6 +29,8 @@ class Entry:
     """Whether it is committed, and a report covers the markers of all transactions that began up to its offset."""
     removed_by: str | None = None
     """Why it need not be readable."""
+    damaged_by: str | None = None
+    """The mishap after which it need not be readable, if tierd reports that."""
     run_started_ms: int = 0
     """When the daemon that received it was started."""
     acknowledged_ms: int | None = None
@@ -54,6 +56,8 @@ class Ledger:
         self.deleted_topics = set()
         self.accepted_losses = set()
         """The partitions, as `topic-0`, that have an accepted gap."""
+        self.damaged_objects = set()
+        """The keys of manifests that a mishap has damaged. Only some readers need a manifest."""
         self.deleted_below = defaultdict(int)
         """The highest offset that an erasure has named, by topic and partition."""
         self.deletions = defaultdict(list)
@@ -81,6 +85,9 @@ class Ledger:
                 entry.archived_by = f"{reporter} at {kernel.format_time()}"
 
     def is_removable(self, entry):
+        return entry.damaged_by is not None or self.is_removable_on_request(entry)
+
+    def is_removable_on_request(self, entry):
         retention_ms = self.retention_ms.get(entry.topic)
         return (
             entry.removed_by is not None

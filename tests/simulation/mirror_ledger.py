@@ -89,14 +89,14 @@ class MirrorLedger(WatchLedger):
                 raise Violation(f"2: {where} has {value} at offset {offset}, where the source has never had it")
         return entries
 
-    def _read_segment(self, key):
+    def read_segment(self, key):
         folder, partition, _ = key.split("/")
         history = self.add_history(folder[:-23], folder[-22:])
         return self.find_entries(history, int(partition), read_values(self._bucket.store.get(key)), key)
 
     def _report_segment(self, head, row):
         key = f"{head['topic']}-{head['topic_id']}/{head['partition']}/{row['base']:020}-{row['segment_id']}.log"
-        self.report_archived(entries := self._read_segment(key), "a head")
+        self.report_archived(entries := self.read_segment(key), "a head")
         history = qualify(head["topic"], head["topic_id"])
         listed = self._listed_items[history, head["partition"]]
         listed += (self._items[entry] for entry in entries if entry in self._items)
@@ -126,7 +126,7 @@ class MirrorLedger(WatchLedger):
         store = self._bucket.store
         for key in self._bucket.keys(".rsm-manifest"):
             if key not in self._uploaded and [*store.list(log := key.replace(".rsm-manifest", ".log"))]:
-                self._uploaded[key] = self._read_segment(log)
+                self._uploaded[key] = self.read_segment(log)
         uploaded = {entry for entries in self._uploaded.values() for entry in entries}
         for point in self.list_recovery_points():
             history = self.add_history(point["topic"], point["topic_id"])

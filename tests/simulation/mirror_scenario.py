@@ -30,7 +30,7 @@ class Mirror(Node):
         self.disk = DataDisk(self.data)
         self.ledger = ledger
         self.held = set()
-        self.is_down = self.needs_recovery = False
+        self.needs_recovery = False
 
     def start_mirror(self):
         """A recovery that was not completed is repeated on an empty disk."""
@@ -86,7 +86,7 @@ class Scenario(ClusterHosts):
         connect_source(self.cluster, self.network, rng)
         kafka_hosts.connect(self.cluster, self._delay_kafka_request, has_inotify=False)
 
-    def run(self):
+    def run(self, all_events):
         rng, mirror = self.rng, self.mirror
         self.ledger.follow_cluster()
         for _ in range(rng.choice([0, 0, 40])):
@@ -94,7 +94,7 @@ class Scenario(ClusterHosts):
         mirror.start_mirror()
         mirror.wait_until_ready()
         self.start_faults()
-        events = [event for event in EVENTS if rng.random() < 0.6] or EVENTS
+        events = [event for event in all_events if rng.random() < 0.6] or all_events
         actors = [self.repeat(rng.choice([0.2, 0.4]), self._step_kafka), self.repeat(40, self.read)]
         actors += [self.repeat(2, self.supervise), self.repeat(3, Mirror.observe, mirror)]
         actors.append(self.repeat(rng.choice([5, 20]), self.operate, mirror))
@@ -345,4 +345,4 @@ EVENTS = (
 
 
 def run(rng, root):
-    Scenario(rng, root).run()
+    Scenario(rng, root).run(EVENTS)

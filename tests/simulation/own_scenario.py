@@ -43,11 +43,17 @@ class Owner(Node):
         found = {}
         for topic, partitions in self.ledger.topics.items():
             for partition in range(partitions):
-                for batch in readers.read_log(self.data / f"{topic}-{partition}"):
+                for batch in self._read_log(f"{topic}-{partition}"):
                     for record in () if batch.is_control else batch.records:
                         entry = found[record.value] = self.ledger.entries[record.value]
                         entry.offset = record.offset if entry.offset is None else entry.offset
         return found
+
+    def _read_log(self, name):
+        return [batch for path in self.data_dirs for batch in readers.read_log(self.unmounted.get(path, path) / name)]
+
+    def forget_held(self):
+        self._held = None
 
     def note_evictions(self):
         if self._held:
@@ -351,7 +357,7 @@ class Scenario(Hosts):
             kernel.sleep(5)
         raise Violation(f"3: {owner.name} does not upload its records: {result}")
 
-    def converge(self):
+    def converge(self, is_expected=lambda error: False):
         """Check that the final owner archives everything, and that the archive outlasts the cleanup of leftovers."""
         owner = self.find_owner()
         topics = {}
@@ -381,7 +387,7 @@ class Scenario(Hosts):
                 raise Violation(f"3: {owner.name} does not start after a rebuild: {owner.daemon.err}")
             return readers.fetch(owner, topics)
 
-        self.checker.check_agreement(lambda: readers.fetch(owner, topics), rebuild_and_fetch)
+        self.checker.check_agreement(lambda: readers.fetch(owner, topics), rebuild_and_fetch, is_expected=is_expected)
         return owner
 
     def _lose_object(self, owner):

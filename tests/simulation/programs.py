@@ -23,8 +23,14 @@ from tierd.cli.main import run
 from tierd.remote import store_factory
 
 _EXIT_FATAL = 70
-_KAFKA_APIS = ("find_coordinator", "init_producer_id", "add_partitions_to_txn", "end_txn", "list_offsets")
+_KAFKA_APIS = (
+    *("find_coordinator", "init_producer_id", "add_partitions_to_txn", "end_txn", "list_offsets"),
+    *("offset_commit", "offset_fetch"),
+)
 _NOT_PRELOADED = ("__main__", ".s3", "testing", "doctor", "parquet", "demo", "oauthbearer")
+
+allows_fatal_exits = False
+"""Whether a child process may exit after an unexpected error, as it may when its files are damaged while it runs."""
 
 
 def install():
@@ -77,7 +83,7 @@ async def _start_child(*command, pass_fds, **_):
     def on_exit():
         with connection, suppress(OSError):
             connection.shutdown(socket.SHUT_RDWR)
-        if child.exit_code == _EXIT_FATAL:
+        if child.exit_code == _EXIT_FATAL and not allows_fatal_exits:
             kernel.fail(f"{child.name} exited after an unexpected error")
 
     def main():
@@ -131,6 +137,12 @@ class Node:
         self.name = name
         self.bucket = bucket
         self.data, self.state = root / name / "data", root / name / "state"
+        self.data_dirs = [self.data]
+        self.unmounted = {}
+        """Where the files of a data directory are while its mount point is empty."""
+        self.config_file = None
+        self.is_down = False
+        """Whether a supervisor must leave the daemon stopped."""
         self.settings = {
             "remote.request.timeout.ms": REQUEST_TIMEOUT_MS,
             "remote.retry.max.ms": 4_000,
@@ -141,6 +153,11 @@ class Node:
         self.daemon = None
         self.last_output = ""
         """The standard output of the last command."""
+
+    @property
+    def _location(self):
+        config = () if self.config_file is None else ("-c", self.config_file)
+        return [*config, *(word for path in self.data_dirs for word in ("--data", path)), "--state", self.state]
 
     @property
     def processes(self):
@@ -159,7 +176,7 @@ class Node:
         self.crash()
         kernel.record(self.name, f"tierd serve {' '.join(map(str, flags))}")
         settings = [word for key, value in self.settings.items() for word in ("--set", f"{key}={value}")]
-        where = "--data", self.data, "--state", self.state, "--remote", self.bucket.url
+        where = *self._location, "--remote", self.bucket.url
         daemon = self.daemon = start(self.name, "serve", *where, *settings, *flags)
         daemon.on_exit.append(lambda: kernel.record(self.name, f"exited with {daemon.exit_code} {daemon.err}".strip()))
 
@@ -195,7 +212,7 @@ class Node:
 
     def command(self, *words, timeout_s=120):
         """Run a command with --json on this host. Return its exit code, and its document or None."""
-        where = "--data", self.data, "--state", self.state
+        where = self._location
         if not self.state.exists():
             return None, None
         process = command(f"{self.name}/{words[0]}", *words, *where, "--json", timeout_s=timeout_s, usage_errors=True)

@@ -179,7 +179,7 @@ class EventLoop(asyncio.SelectorEventLoop):
 class DateTime(datetime):
     @classmethod
     def now(cls, tz=None):
-        return datetime.fromtimestamp(kernel.now_us / 1e6, tz)
+        return datetime.fromtimestamp(kernel.wall_us / 1e6, tz)
 
 
 class _TraceHandler(logging.Handler):
@@ -198,7 +198,7 @@ def _touching(write):
 
     def call(fd, *arguments):
         result = write(fd, *arguments)
-        _real.utime(fd, ns=(kernel.now_us * 1000,) * 2)
+        _real.utime(fd, ns=(kernel.wall_us * 1000,) * 2)
         return result
 
     return call
@@ -209,7 +209,7 @@ def _stat(path, **options):
     result = _real.stat(path, **options)
     if result.st_mtime_ns < _FIRST_REAL_NS or not _is_simulated(path):
         return result
-    _real.utime(path, ns=(kernel.now_us * 1000,) * 2, **options)
+    _real.utime(path, ns=(kernel.wall_us * 1000,) * 2, **options)
     return _real.stat(path, **options)
 
 
@@ -227,7 +227,7 @@ def _ignore(*_, **__):
 
 def install():
     assert "tierd" not in sys.modules, "tierd would keep references to the real functions"
-    time.time, time.time_ns = lambda: kernel.now_us / 1e6, lambda: kernel.now_us * 1000
+    time.time, time.time_ns = lambda: kernel.wall_us / 1e6, lambda: kernel.wall_us * 1000
     time.monotonic_ns = lambda: (kernel.now_us - START_US + 10**9) * 1000
     time.monotonic = threading._time = queue.time = lambda: (kernel.now_us - START_US + 10**9) / 1e6
     time.sleep = kernel.sleep

@@ -1,0 +1,210 @@
+"""Own mode on one host with two data directories, which has the mishaps of `mishap_events`.
+
+A mishap happens only if another place knows what it destroys, so every loss must be reported: guarantee 7.
+"""
+
+from contextlib import contextmanager, suppress
+
+import zstandard
+
+from simulation import kafka_client, own_scenario, readers
+from simulation.kernel import Violation, kernel
+from simulation.mishap_events import RETENTION_MS, MishapEvents
+from simulation.reports import Reports
+
+_OFFSETS_TOPIC = "__consumer_offsets"
+_CONSUMED_TOPIC = "consumed"
+"""The groups commit offsets for this topic, which is never deleted."""
+
+
+class Scenario(MishapEvents, own_scenario.Scenario):
+    def __init__(self, rng, root):
+        super().__init__(rng, root, "a")
+        (self.owner,) = self.nodes
+        self.owner.data_dirs.append(self.owner.data.with_name("data2"))
+        self.owner.settings |= {
+            "defaults.retention.ms": RETENTION_MS,
+            "offsets.retention.check.interval.ms": 5_000,
+            "remote.groups.interval.ms": 5_000,
+        }
+        self.owner.config_file = root / "tierd.toml"
+        self.owner.config_file.write_text("".join(_SMALL_INDEX.format(name) for name in _INTERNAL_TOPICS))
+        self._failovers = 0
+        self._damaged = set()
+        """The partitions, as `topic-0`, that may have lost records."""
+        self._groups = {}
+        """For each group, the offset of its only commit in `__consumer_offsets`."""
+        self._deleted = []
+        """Predicates that select the entries of the deletions which the bucket has recorded."""
+        self._writers = 0
+        self._is_quiet = False
+
+    def run(self):
+        rng, node = self.rng, self.owner
+        node.start()
+        node.wait_until_ready()
+        node.command("topics", "create", _CONSUMED_TOPIC)
+        for _ in range(rng.randint(1, 2)):
+            self.create_topic(node)
+        node.copy()
+        self.take_snapshot(node)
+        self.start_faults()
+        events = [event for event in EVENTS if rng.random() < 0.5] or EVENTS
+        actors = [self.repeat(rng.choice([0.3, 0.6]), self._write_with(self.produce), node)]
+        actors += [self.repeat(2, self._write_with(self.transact), node)] if rng.random() < 0.4 else []
+        actors += [self.repeat(10, self._write_with(self.commit), node), self.repeat(1, self.supervise)]
+        actors += [self.repeat(rng.choice([2, 8, 20]), self.operate, node), self.repeat(25, self.read)]
+        for _ in range(rng.randint(4, 10)):
+            kernel.sleep(rng.choice([3, 6, 12]) * rng.random())
+            rng.choice(events)(self, node)
+            if rng.random() < 0.15:
+                self.checker.check_snapshot()
+        kernel.sleep(rng.uniform(0, 10))
+        self._settle(actors)
+        self.converge(is_expected=lambda error: error.split(": ")[1] in self._damaged)
+        self._check_ledger()
+
+    def supervise(self):
+        if not self.owner.is_running and not self.owner.is_down:
+            self.owner.start()
+
+    def find_owner(self):
+        """No mishap needs an operator."""
+        self.supervise()
+        if not self.owner.wait_until_ready():
+            raise Violation(f"3: the daemon does not start: {self.owner.daemon.err}")
+        return self.owner
+
+    # --- clients -----------------------------------------------------------------------------------------------------
+    def _write_with(self, action):
+        def write(node):
+            if not self._is_quiet:
+                self._writers += 1
+                try:
+                    action(node)
+                finally:
+                    self._writers -= 1
+
+        return write
+
+    def commit(self, node):
+        daemon, group = node.daemon, f"group{next(self._serial)}."
+        kafka_client.commit_offset(node, group, _CONSUMED_TOPIC, 0, 0)
+        stored_at = kafka_client.latest_offset(node, _OFFSETS_TOPIC, 0) - 1
+        if node.daemon is daemon:
+            self._groups[group] = stored_at
+
+    # --- events ------------------------------------------------------------------------------------------------------
+    def note_local_loss(self, node, paths):
+        lost = [log for path in paths for log in (sorted(path.glob("*.log")) if path.is_dir() else [path])]
+        for log in (path for path in lost if path.suffix == ".log"):
+            for entry in self._find_entries(log.read_bytes()):
+                node.held.pop(entry.value, None)
+                if entry.archived_by is None:
+                    entry.damaged_by = "the loss of its file"
+            self._damaged.add(log.parent.name)
+
+    def note_damaged_segment(self, key):
+        topic, partition = key.split("/")[0][:-23], int(key.split("/")[1])
+        self._damaged.add(f"{topic}-{partition}")
+        return self._find_entries(self.bucket.store.get(key))
+
+    def _find_entries(self, raw):
+        values = (record.value for batch in readers.decode_batches(raw) for record in batch.records)
+        return [self.ledger.entries[value] for value in values if value in self.ledger.entries]
+
+    def use_while_unmounted(self, node):
+        self.create_topic(node)
+        super().use_while_unmounted(node)
+
+    def roll_back_host(self, node):
+        """The bucket has everything by then. Of anything else, only the host would have known."""
+        with self._quiet():
+            if node.is_ready and node.copy()[0] == 0 and self._has_uploaded_groups():
+                with self.stopped(node, is_clean=False):
+                    node.forget_held()
+                    self.restore_snapshot(node)
+
+    @contextmanager
+    def _quiet(self):
+        self._is_quiet = True
+        while self._writers:
+            kernel.sleep(0.5)
+        kernel.sleep(6)  # for the markers and the group offsets
+        yield
+        self._is_quiet = False
+
+    def _has_uploaded_groups(self):
+        keys = [key for key in self.bucket.keys(".zst") if key.startswith("tierd/groups/")]
+        raw = zstandard.ZstdDecompressor().decompressobj().decompress(self.bucket.store.get(keys[-1])) if keys else b""
+        return all(group.encode() in raw for group in list(self._groups)[-1:])
+
+    def delete_records_for_good(self, node):
+        if not node.held:
+            return
+        last = self.rng.choice(list(node.held.values()))
+        place, daemon = (last.topic, last.partition), node.daemon
+        kernel.record(node.name, f"DeleteRecords {last.topic}-{last.partition} below {last.offset}")
+        self.ledger.deletions[place].append((last.offset, node.started_ms))
+        with suppress(OSError):
+            kafka_client.delete_records(node, *place, last.offset)
+            if node.copy()[0] == 0 and node.daemon is daemon:
+                self._deleted.append(
+                    lambda topic, partition, offset: (topic, partition) == place and offset < last.offset
+                )
+
+    def delete_topic_for_good(self, node):
+        daemon, before = node.daemon, set(self.ledger.deleted_topics)
+        self.delete_topic(node)
+        for name in self.ledger.deleted_topics - before:
+            code, status = node.command("status")
+            is_gone = code == 0 and any(row["topic"] == name for row in status["deleted_topics"] or ())
+            if is_gone and node.copy()[0] == 0 and node.daemon is daemon:
+                self._deleted.append(lambda topic, partition, offset, name=name: topic == name)
+
+    # --- after the faults --------------------------------------------------------------------------------------------
+    def _check_ledger(self):
+        node, reports = self.owner, Reports()
+        reports.add_verification(node.command("verify", "--deep")[1])
+        reports.add_gaps(node.command("gaps", "list")[1])
+        reports.add_status(node.command("status")[1])
+        reading = readers.cat(self.bucket, self.ledger.topics, "--isolation", "read_uncommitted")
+        self.checker.check_losses_reported(reading, reports)
+        for place in reading.records:
+            if any(is_deleted(*place) for is_deleted in self._deleted):
+                raise Violation(f"7: {place} was deleted, but cat returns it")
+        for group, stored_at in self._groups.items():
+            is_kept = kafka_client.committed_offset(node, group, _CONSUMED_TOPIC, 0) == 0
+            if not is_kept and not reports.covers(_OFFSETS_TOPIC, 0, stored_at):
+                raise Violation(f"7: {group} has lost its offset, stored at {stored_at}. tierd reports {reports}")
+
+
+_INTERNAL_TOPICS = (_OFFSETS_TOPIC, "__transaction_state")
+_SMALL_INDEX = '[topics."{}"]\nsegment.index.bytes = 4096\n'
+"""Snapshots would otherwise copy the preallocated index files."""
+
+EVENTS = (
+    *[Scenario.take_snapshot] * 2,
+    Scenario.remove_partition,
+    Scenario.remove_segment,
+    Scenario.unmount,
+    *[Scenario.roll_back_host] * 2,
+    Scenario.roll_back_state,
+    Scenario.damage_manifest,
+    Scenario.put_back_topic_file,
+    *[Scenario.jump_clock] * 2,
+    *[Scenario.keep_forever] * 2,
+    Scenario.delete_records_for_good,
+    Scenario.delete_topic_for_good,
+    Scenario.erase,
+    Scenario.create_topic,
+    Scenario.add_partition,
+    Scenario.restart,
+    Scenario.disconnect,
+    Scenario.kill_tierer,
+)
+"""Each seed uses a random part of these."""
+
+
+def run(rng, root):
+    Scenario(rng, root).run()

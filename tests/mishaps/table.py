@@ -66,7 +66,7 @@ _DATA_ROWS = (
             "uploaded": Target(f"{_ORDERS}/*024.log", _IMMUTABLE, MODES),
             "waiting": Target(f"{_ORDERS}/*036.log", (*_IMMUTABLE, Truncate("tear", 0.8)), MODES),
             "active": Target(f"{_ORDERS}/*042.log", (*_MUTABLE, Alter("alter-offset", 6)), MODES),
-            "transactions": Target(f"{_PAYMENTS}/*054.log", _IMMUTABLE),
+            "transactions": Target(f"{_PAYMENTS}/*050.log", _IMMUTABLE),
             "compacted": Target(f"{_DATA}/profiles-0/*036.log", _IMMUTABLE),
             "untiered": Target(f"{_DATA}/untiered-0/*006.log", _IMMUTABLE),
             "first-untiered": Target(f"{_DATA}/untiered-0/*000.log", (Remove(),)),
@@ -85,7 +85,7 @@ _DATA_ROWS = (
     Row(
         "transaction-index",
         f"{_DATA}/*/*.txnindex",
-        {"waiting": Target(f"{_PAYMENTS}/*054.txnindex", (*_IMMUTABLE, Truncate("empty", 0), Alter("alter-id", 9)))},
+        {"waiting": Target(f"{_PAYMENTS}/*050.txnindex", (*_IMMUTABLE, Truncate("empty", 0), Alter("alter-id", 9)))},
     ),
     Row("producer-snapshot", f"{_DATA}/*/*.snapshot", {"newest": Target(f"{_PAYMENTS}/*.snapshot", _IMMUTABLE)}),
     Row("deleted-segment", f"{_DATA}/*/*.deleted", {"": Target(f"{_DATA}/profiles-0/*.log.deleted", _PUT_BACK)}),

@@ -132,7 +132,7 @@ class MishapEvents(ABC):
                 for entry in (entry for entry in entries if entry.damaged_by == _DAMAGED_MANIFEST):
                     entry.damaged_by = None
                 return
-            if all(map(self.ledger.is_removable_on_request, entries)) or f"{stem}.log" not in self.bucket.keys():
+            if all(map(self.ledger.is_removable_on_request, entries)) or f"{stem}.log" not in self.bucket.keys(".log"):
                 return
             if not self._is_local(node, stem):
                 raise Violation(f"7: {stem} was evicted although its manifest is damaged")

@@ -33,13 +33,11 @@ class Reports:
             for field in ("gaps", "remote_gaps"):
                 for start, stop in row[field] or ():
                     self._add(row, start, stop, field)
+            if row["offline"] is not None:
+                self._add(row, 0, math.inf, "offline")
         for problem in status["problems"]:
-            if problem.get("partition") is None:
-                continue
-            if problem["kind"] == "offline":
-                self._add(problem, 0, math.inf, "offline")
-            elif problem.get("start") is not None:
-                self._add(problem, problem["start"], problem["stop"], problem["kind"])
+            if problem["offsets"] is not None:
+                self._add(problem, *problem["offsets"], problem["kind"])
 
     def add_gaps(self, rows):
         for row in rows:

@@ -36,6 +36,21 @@ class SettingsError(UsageError):
         self.problems = tuple(problems)
 
 
+@dataclass(frozen=True, slots=True)
+class NotCompared:
+    """Why the settings could not be compared with the state directory."""
+
+    cause: str
+    remedy: str | None = None
+
+    @property
+    def reason(self) -> str:
+        return f"the settings were not compared with the state directory: {self.cause}"
+
+    def __str__(self) -> str:
+        return self.reason if self.remedy is None else f"{self.reason}; {self.remedy}"
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SettingsReport:
     """The outcome of loading the settings."""
@@ -46,6 +61,8 @@ class SettingsReport:
     warnings: tuple[str, ...]
     sources: Mapping[str, str]
     """The origin of each value that was given, by path."""
+    not_compared: NotCompared | None = None
+    """Set if the comparison with the state directory was impossible. It is also the last of the `warnings`."""
 
     def require_settings(self) -> Settings:
         """Return the settings, or raise SettingsError with every problem."""

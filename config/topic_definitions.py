@@ -32,6 +32,18 @@ class TopicConfigError(UsageError):
     """A topic setting is unknown or out of range. Clients receive INVALID_CONFIG (40)."""
 
 
+class LimitConflict(TopicConfigError):
+    """The local retention limit *local* exceeds the total limit *total*. The values are in Kafka's notation."""
+
+    def __init__(self, local: str, local_value: str, total: str, total_value: str) -> None:
+        reason = f"Value must not be more than {total} ({total_value})"
+        super().__init__(f"Invalid value {local_value} for configuration {local}: {reason}")
+        self.local = local
+        self.local_value = local_value
+        self.total = total
+        self.total_value = total_value
+
+
 @dataclass(frozen=True, slots=True)
 class TopicRule:
     """One topic setting. `name` is Kafka's name, and `field` is the `TopicSettings` attribute, or None for no

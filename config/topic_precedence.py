@@ -17,6 +17,7 @@ from tierd.config.topic_definitions import (
     BY_NAME,
     RULES,
     SAME_AS_TOTAL,
+    LimitConflict,
     TopicConfigError,
     check_overrides,
     to_fields,
@@ -139,8 +140,8 @@ class TopicDefaults:
         Raise TopicConfigError for unknown names, values out of range, and explicit values that conflict.
         """
         overrides = check_overrides(created_overrides)
-        for reason in self.conflicts(topic, overrides, adopted=adopted):
-            raise TopicConfigError(reason)
+        for conflict in self._find_conflicts(topic, overrides, adopted):
+            raise conflict
         return overrides
 
     def conflicts(
@@ -148,12 +149,18 @@ class TopicDefaults:
     ) -> Iterator[str]:
         """Yield a message for each conflict between the topic's settings. A local retention limit above the total limit
         is no conflict if it comes from a layer of lower precedence, or from a pattern other than *topic* itself."""
+        return map(str, self._find_conflicts(topic, created_overrides, adopted))
+
+    def _find_conflicts(
+        self, topic: str, created_overrides: Mapping[str, str], adopted: bool
+    ) -> Iterator[TopicConfigError]:
         own = {**self.topics.get(topic, _NO_OVERRIDES), **created_overrides}
         wanted = own.get("remote.storage.enable") == "true"
+        invalid = "Invalid value true for configuration remote.storage.enable"
         if wanted and topic in LOCAL_ONLY_TOPICS:
-            yield f"Invalid value true for configuration remote.storage.enable: {topic} is never tiered"
+            yield TopicConfigError(f"{invalid}: {topic} is never tiered")
         elif created_overrides.get("remote.storage.enable") == "true" and not self.tiering:
-            yield "Invalid value true for configuration remote.storage.enable: tierd runs without a bucket (--remote)"
+            yield TopicConfigError(f"{invalid}: tierd runs without a bucket (--remote)")
         chosen = self._merge_layers(topic, created_overrides, adopted)
         for unit in ("ms", "bytes"):
             local = f"local.retention.{unit}"
@@ -257,7 +264,7 @@ def _cap_local_limit(local: int | None, total: int | None) -> int | None:
     return min(local, total)
 
 
-def _limit_conflict(chosen: Mapping[str, tuple[str, Source]], local: str, total: str) -> Iterator[str]:
+def _limit_conflict(chosen: Mapping[str, tuple[str, Source]], local: str, total: str) -> Iterator[LimitConflict]:
     if local not in chosen or total not in chosen:
         return
     (local_text, local_source), (total_text, total_source) = chosen[local], chosen[total]
@@ -265,5 +272,4 @@ def _limit_conflict(chosen: Mapping[str, tuple[str, Source]], local: str, total:
         return  # the local limit is only a default for this topic, and is capped
     local_limit, total_limit = int(local_text), int(total_text)
     if total_limit != -1 and (local_limit == -1 or local_limit > total_limit):
-        reason = f"Value must not be more than {total} ({total_text})"
-        yield f"Invalid value {local_text} for configuration {local}: {reason}"
+        yield LimitConflict(local, local_text, total, total_text)

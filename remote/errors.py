@@ -61,6 +61,8 @@ class AccessRefused(RemoteUnavailable):
     """Whether the first attempt was refused. If False, an earlier attempt may have taken effect."""
     denied = False
     """The credentials are valid but lack the permission, so renewing them does not help."""
+    is_clock_skewed = False
+    """The server rejects the signature because the local clock is wrong."""
 
 
 class BucketMissing(RemoteUnavailable):

@@ -157,6 +157,7 @@ def _by_code(key: str, code: str, message: str) -> TierdError | None:
     if code in _NO_ACCESS:
         refused = AccessRefused(f"{text}; check credentials, permissions and the clock")
         refused.denied = code == "AccessDenied"
+        refused.is_clock_skewed = code == "RequestTimeTooSkewed"
         return refused
     if code.startswith("KMS."):
         return AccessRefused(f"{text}; check the bucket's KMS key and its permissions")

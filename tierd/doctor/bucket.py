@@ -106,12 +106,11 @@ def judge_credentials(
             return warned(f"{found}, which the service does not get", "put them in the unit's EnvironmentFile")
         return passed(found)
     if isinstance(error, AccessRefused):
-        is_skewed = "RequestTimeTooSkewed" in str(error)
         remedy = remedies.credentials
         if environment_file is not None and source != "explicit":
             remedy = f"check the {remedies.variables} variables in {environment_file}"
             remedy += " and in this shell" * (source in ("env", CONNECTION_STRING, SAS_TOKEN))
-        return failed(str(error), "correct the clock" if is_skewed else remedy)
+        return failed(str(error), "correct the clock" if error.is_clock_skewed else remedy)
     return blocked_by("bucket")
 
 

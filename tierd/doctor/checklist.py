@@ -19,12 +19,12 @@ from tierd.config import azure
 from tierd.config.command_line import CommandLineOptions
 from tierd.config.default_location import DEFAULT_CONFIG
 from tierd.config.file_access import advise_on_denied_access
-from tierd.config.load import load
+from tierd.config.load import SettingsReport, load
 from tierd.config.model import Settings, daemon_settings, get_value
 from tierd.config.modes import describe_mode, log_dirs_of, mode_of, source_of
 from tierd.config.state_files import REGISTRY
 from tierd.config.watch import LINKS, is_secret
-from tierd.daemon.startup.settings_check import NOT_COMPARED, check_settings, list_addresses
+from tierd.daemon.startup.settings_check import check_settings, list_addresses
 from tierd.doctor import bucket as bucket_checks
 from tierd.doctor import daemon, decoder, directories, disks, limits
 from tierd.doctor.azure_checklist import AzureChecklist
@@ -118,7 +118,7 @@ def _check_configuration(
     if report.settings is not None:
         runner.secrets = list(_list_secrets(report.settings))
     results = [failed(str(problem), f"correct the setting, or {_SERVE_OPTIONS}") for problem in report.problems]
-    results += map(_judge_warning, report.warnings)
+    results += _judge_warnings(report)
     results += [warned(line, "edit the file, and restart the daemon") for line in ignored_lines]
     if denied_files:
         results.append(not_checked(f"cannot read {list_names(denied_files)}", "run as root"))
@@ -130,11 +130,12 @@ def _check_configuration(
     return report.settings
 
 
-def _judge_warning(warning: str) -> Result:
-    if warning.startswith(NOT_COMPARED):
-        reason, _, remedy = warning.partition("; ")
-        return not_checked(reason, remedy or "see the state check")
-    return warned(warning, "change the setting, unless this is intended")
+def _judge_warnings(report: SettingsReport) -> Iterator[Result]:
+    skipped = report.not_compared
+    for warning in report.warnings if skipped is None else report.warnings[:-1]:
+        yield warned(warning, "change the setting, unless this is intended")
+    if skipped is not None:
+        yield not_checked(skipped.reason, skipped.remedy or "see the state check")
 
 
 def _with_stored_options(options: CommandLineOptions) -> CommandLineOptions:

@@ -34,6 +34,8 @@ class FindingKind(StrEnum):
     """The loss was recorded when the partition was archived, so no repair is possible."""
     UNINDEXED_TRANSACTION = "unindexed transaction"
     """No transaction index lists a transaction that was or may have been aborted. `--heal` adds the entry."""
+    COMPACTED = "compacted"
+    """Some offsets have no record, which compaction explains."""
     OTHER = "other"
 
 

@@ -162,7 +162,7 @@ def _compacted(start: int, stop: int, segment_id: Uuid) -> Finding:
 
     Its reason is the same for every segment, so that the segments of a compacted partition merge into one range.
     """
-    return Finding(Verdict.WARNING, start, stop, COMPACTED, segment_id)
+    return Finding(Verdict.WARNING, start, stop, COMPACTED, segment_id, FindingKind.COMPACTED)
 
 
 def _clip(spans: Iterable[Span], start: int, stop: int) -> list[Span]:

@@ -39,6 +39,11 @@ class GroupReplay:
         return damaged
 
     @property
+    def first_damage(self) -> str | None:
+        """The position and the error of the first record that could not be decoded."""
+        return next((problem for _, problem in self._damaged.values()), None)
+
+    @property
     def errors(self) -> Iterator[str]:
         """One message for each record that could not be decoded."""
         for group, problem in self._damaged.values():

@@ -59,8 +59,8 @@ def read_source_offsets(log_dirs: Iterable[Path], is_selected: Callable[[str], b
             except (CorruptFile, OSError) as error:
                 errors.append(Notice(name, f"its group offsets are not imported; import another replica: {error}"))
                 continue
-            if problem := next(replay.errors, None):
-                warnings.append(Notice(name, f"group offsets may be outdated: {problem.rpartition('; ')[0]}"))
+            if problem := replay.first_damage:
+                warnings.append(Notice(name, f"group offsets may be outdated: {problem}"))
             elif replay.lacks_tail:
                 warnings.append(Notice(name, "group offsets may be outdated: the last commits were not flushed"))
             if name not in newest or position > newest[name].position:

@@ -18,7 +18,7 @@ from tierd.broker.network.sasl.listener_config import load_token_validator
 from tierd.broker.network.tls.certificates import TlsListenerConfig
 from tierd.broker.partitions.registry import Registry
 from tierd.config.file_access import advise_on_denied_access
-from tierd.config.load import CommandLineOptions, SettingsReport
+from tierd.config.load import CommandLineOptions, NotCompared, SettingsReport
 from tierd.config.location_types import HostPort
 from tierd.config.model import Settings
 from tierd.config.modes import mode_of, source_of
@@ -36,7 +36,6 @@ from tierd.remote.store_factory import open_store
 from tierd.storage.fs.node_and_topic_ids import read_matching_identity
 from tierd.storage.fs.posix_disk import PosixDisk
 
-NOT_COMPARED = "the settings were not compared with the state directory"
 _Check = tuple[str, Callable[[], object]]
 """The path of a setting, and a function that raises TierdError or OSError if startup would refuse it."""
 _OTHER_HOST = "to validate the settings of another machine, use `tierd config show`"
@@ -51,7 +50,8 @@ def check_settings(options: CommandLineOptions) -> SettingsReport:
     report = load_for_serving(options)
     if report.settings is None:
         return report
-    problems, warnings = [], list(report.warnings)
+    problems = []
+    not_compared = None
     with ExitStack() as stack:
         settings, registry = with_adopted_node_id(report.settings), None
         try:
@@ -60,9 +60,9 @@ def check_settings(options: CommandLineOptions) -> SettingsReport:
                 settings = remote_binding.apply_stored_remote(registry, settings)
         except PermissionError as error:
             advice = advise_on_denied_access(settings.state_dir / REGISTRY)
-            warnings.append(f"{NOT_COMPARED}: cannot access {settings.state_dir}: {error.strerror}; {advice}")
+            not_compared = NotCompared(f"cannot access {settings.state_dir}: {error.strerror}", advice)
         except (TierdError, OSError) as error:
-            warnings.append(f"{NOT_COMPARED}: {error}")
+            not_compared = NotCompared(str(error))
         for path, check in _list_checks(settings, registry):
             try:
                 check()
@@ -70,7 +70,8 @@ def check_settings(options: CommandLineOptions) -> SettingsReport:
                 named, _, reason = str(error).partition(": ")  # some errors start with a more exact path
                 problem = (named, None, reason) if named == path or named in FIELDS else (path, None, str(error))
                 problems.append(with_variable(SettingProblem(*problem), report.sources))
-    return replace(report, problems=tuple(problems), warnings=tuple(warnings))
+    warnings = report.warnings if not_compared is None else (*report.warnings, str(not_compared))
+    return replace(report, problems=tuple(problems), warnings=warnings, not_compared=not_compared)
 
 
 def _list_checks(settings: Settings, registry: Registry | None) -> Iterator[_Check]:

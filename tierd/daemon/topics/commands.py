@@ -5,7 +5,6 @@ overrides. The second repeats those, and is refused if they are no longer curren
 """
 
 import asyncio
-import re
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import asdict
 from typing import Any
@@ -21,7 +20,7 @@ from tierd.broker.topics.manager import TopicError
 from tierd.broker.topics.replication import ReplicaPolicy
 from tierd.config.modes import describe_mode
 from tierd.config.topic_changes import find_risks, shortens_local_retention, shortens_retention
-from tierd.config.topic_definitions import BY_NAME
+from tierd.config.topic_definitions import BY_NAME, LimitConflict
 from tierd.config.topic_precedence import is_internal
 from tierd.config.topic_settings import TopicSettings
 from tierd.daemon.topics.description import (
@@ -225,13 +224,13 @@ def _explain(error: TopicError) -> str:
     """Add a remedy in terms of the command line to Kafka's message."""
     if error.code is ErrorCode.TOPIC_ALREADY_EXISTS:
         return f"{error} Change it with `tierd topics alter`, or pass --if-not-exists."
-    conflict = re.search(r"(-?\d+) for configuration (local\.\S+): .*? more than (\S+) \((\d+)\)", error.message)
-    if error.code is ErrorCode.INVALID_CONFIG and conflict:
-        local_text, local, total, total_text = conflict.groups()
-        kind, option = BY_NAME[total].kind, "--" + local.removesuffix(".ms").replace(".", "-")
-        local_limit, total_limit = (kind.show(kind.read_kafka(text)) for text in (local_text, total_text))
+    if isinstance(conflict := error.__cause__, LimitConflict):
+        kind = BY_NAME[conflict.total].kind
+        option = "--" + conflict.local.removesuffix(".ms").replace(".", "-")
+        local = f"{conflict.local} ({kind.show(kind.read_kafka(conflict.local_value))})"
+        total = f"{conflict.total} ({kind.show(kind.read_kafka(conflict.total_value))})"
         return (
-            f"{local} ({local_limit}) exceeds {total} ({total_limit}); lower {option} in the same command, or pass "
+            f"{local} exceeds {total}; lower {option} in the same command, or pass "
             f"{option} -2 to follow the total limit"
         )
     return error.message

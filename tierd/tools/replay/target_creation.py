@@ -9,6 +9,7 @@ from tierd.base.errors import StartRefused, TierdError
 from tierd.tools.replay.target_cluster import TargetCluster
 from tierd.tools.replay.target_policy import TargetTopic
 from tierd.tools.replay.target_settings import MIN_ISR, REFUSED, ArchivedSettings, SettingsSearch
+from tierd.tools.restore.topic_settings import SkipKind
 
 _REFUSED_SETTINGS = (KafkaError.INVALID_CONFIG, KafkaError.POLICY_VIOLATION)
 _BROKER_NAMES = {
@@ -38,7 +39,8 @@ def plan_topics(
         settings, refused = dict(archived.requested), {}
         if int(settings.get(MIN_ISR, 1)) > int(replicas or 1):
             del settings[MIN_ISR]
-            refused[MIN_ISR] = f"the cluster's default replication factor is {replicas or 'not readable'}"
+            reason = f"the cluster's default replication factor is {replicas or 'not readable'}"
+            refused[MIN_ISR] = reason, SkipKind.OTHER
         planned[name], searches[name] = TargetTopic(name, None, partitions, {}, {}, refused), SettingsSearch(settings)
     refusals: dict[str, TierdError] = {}
     while pending := {name: search for name, search in searches.items() if not (search.is_done or name in refusals)}:
@@ -50,7 +52,8 @@ def plan_topics(
             if is_final or (search.is_done and search.accepted is None):
                 refusals[name] = _explain_refusal(cluster, name, errors[name])
     for name, search in searches.items():
-        refused = {**planned[name].refused, **{key: f"{REFUSED}: {error}" for key, error in search.refused.items()}}
+        by_cluster = {key: (f"{REFUSED}: {error}", SkipKind.REFUSED) for key, error in search.refused.items()}
+        refused = {**planned[name].refused, **by_cluster}
         settings = defaults | (search.accepted or {})
         planned[name] = replace(planned[name], settings=settings, requested=search.accepted, refused=refused)
     return planned | refusals

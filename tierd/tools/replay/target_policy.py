@@ -7,6 +7,7 @@ from tierd.archive.records.plan import ReadPlan
 from tierd.archive.records.selection import Selection
 from tierd.base.errors import StartRefused
 from tierd.base.text import counted
+from tierd.tools.restore.topic_settings import SkipKind
 
 RENAME_TARGET = "choose another target with --to-topic or --topic-prefix"
 _LONG_MAX = 2**63 - 1
@@ -24,7 +25,7 @@ class TargetTopic:
     settings: Mapping[str, str]
     requested: Mapping[str, str] | None = None
     """The settings to create the topic with. None if it exists."""
-    refused: Mapping[str, str] = field(default_factory=dict)
+    refused: Mapping[str, tuple[str, SkipKind]] = field(default_factory=dict)
     """Why this run creates the topic without a setting, by its name."""
 
     @property

@@ -12,7 +12,7 @@ from tierd.remote.metadata.kafka_topic_settings import KafkaTopicSettings
 from tierd.remote.status.failures import printable
 from tierd.tiering.metadata.kafka_restore_policy import explain_unsupported
 from tierd.tools.replay.target_policy import TargetTopic
-from tierd.tools.restore.topic_settings import DELETES_RECORDS, SkippedSetting, choose_settings
+from tierd.tools.restore.topic_settings import SkipKind, SkippedSetting, choose_settings
 
 MIN_ISR = "min.insync.replicas"
 _POLICY, _TIMESTAMP_TYPE = "cleanup.policy", "message.timestamp.type"
@@ -47,7 +47,7 @@ def plan_target_settings(config: Mapping[str, str], source: KafkaTopicSettings |
     values = {name: applied[name] for name in applied.keys() & archived} | {item.name: item.value for item in skipped}
     requested = {_POLICY: "delete", **applied, **_KEEP_TIMESTAMPS}
     reasons = {
-        item.name: "it would delete replayed records" if item.reason == DELETES_RECORDS else item.reason
+        item.name: "it would delete replayed records" if item.kind is SkipKind.DELETES_RECORDS else item.reason
         for item in skipped
     }
     if MIN_ISR in reasons and values[MIN_ISR].isdecimal():  # `plan_topics` compares it with the replication factor
@@ -102,10 +102,14 @@ class SettingsSearch:
 def find_not_applied(archived: ArchivedSettings, target: TargetTopic) -> list[SkippedSetting]:
     """Return the archived settings that *target* lacks, and those that the cluster has refused to give it."""
     refused = {name: archived.requested[name] for name in target.refused if name not in _TIMESTAMP_LIMITS}
-    found = [SkippedSetting(name, value, target.refused[name]) for name, value in refused.items()]
+    found = [SkippedSetting(name, value, *target.refused[name]) for name, value in refused.items()]
     for name, value in archived.values.items():
-        if refused.get(name) != value:
-            found.append(SkippedSetting(name, value, archived.reasons.get(name) or target.refused.get(name, _EXISTS)))
+        if refused.get(name) == value:
+            continue
+        if reason := archived.reasons.get(name):
+            found.append(SkippedSetting(name, value, reason))
+        else:
+            found.append(SkippedSetting(name, value, *target.refused.get(name, (_EXISTS, SkipKind.TOPIC_EXISTS))))
     lacking = (item for item in found if not _is_equal(item.name, item.value, target.settings.get(item.name)))
     return sorted(lacking, key=lambda item: item.name)
 
@@ -132,7 +136,8 @@ def describe_not_applied(lacking: Mapping[str, Sequence[SkippedSetting]], server
                 yield f"{label}: not applied: {', '.join(pairs)} ({reason})"
             # What a new topic would get does no harm to a replay, which may need it for a large record.
             for when, is_now in (("now", True), ("after the last replay", False)):
-                if command := _format_command([i for i in skipped if (i.reason == _EXISTS) == is_now], names, servers):
+                due = [item for item in skipped if (item.kind is SkipKind.TOPIC_EXISTS) == is_now]
+                if command := _format_command(due, names, servers):
                     yield f"to apply {when}: {printable(command, _MAX_COMMAND_CHARS)}"
 
 
@@ -140,7 +145,7 @@ def _format_command(skipped: Sequence[SkippedSetting], names: Sequence[str], ser
     pairs = ",".join(
         f"{item.name}=[{item.value}]" if "," in item.value else f"{item.name}={item.value}"
         for item in skipped
-        if not item.reason.startswith(REFUSED) and not explain_unsupported(item.name, item.value)
+        if item.kind is not SkipKind.REFUSED and not explain_unsupported(item.name, item.value)
     )
     if not pairs:
         return None

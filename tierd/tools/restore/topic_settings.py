@@ -6,6 +6,7 @@ configuration as watch mode archived it.
 
 from collections.abc import Mapping
 from dataclasses import dataclass
+from enum import Enum, auto
 
 from tierd.config.topic_definitions import TopicConfigError, check_overrides
 from tierd.config.topic_precedence import is_internal
@@ -20,11 +21,27 @@ _WATCHED_COMPACTED = {"cleanup.policy": "compact"}
 """What watch mode writes to the topic file of any compacted topic."""
 
 
+class SkipKind(Enum):
+    """Why an archived setting is not applied."""
+
+    DELETES_RECORDS = auto()
+    REFUSED = auto()
+    """The target cluster has refused it."""
+    TOPIC_EXISTS = auto()
+    """The target topic already exists with another value."""
+    OTHER = auto()
+
+
 @dataclass(frozen=True, slots=True)
 class SkippedSetting:
     name: str
     value: str
     reason: str
+    kind: SkipKind = SkipKind.OTHER
+
+    def row(self) -> dict[str, str]:
+        """Return the entry of `not_applied` in JSON output."""
+        return {"name": self.name, "value": self.value, "reason": self.reason}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -83,16 +100,16 @@ def choose_settings(
             if apply_retention or value == _NO_RETENTION.get(name):
                 applied[name] = value
             else:
-                skipped.append(SkippedSetting(name, value, DELETES_RECORDS))
+                skipped.append(SkippedSetting(name, value, DELETES_RECORDS, SkipKind.DELETES_RECORDS))
         skipped += [SkippedSetting(*item, explain_unsupported(*item) or "") for item in split.unsupported.items()]
         if own == _WATCHED_COMPACTED and "cleanup.policy" in source.effective:
             own = {}
     skipped = [item for item in skipped if item.name not in own]
     for name, value in own.items():
-        reason = explain_unsupported(name, value) if is_for_kafka else None
         if keeps_all and value != _NO_RETENTION.get(name, value):
-            reason = DELETES_RECORDS
-        if reason is not None:
+            skipped.append(SkippedSetting(name, value, DELETES_RECORDS, SkipKind.DELETES_RECORDS))
+            continue
+        if is_for_kafka and (reason := explain_unsupported(name, value)) is not None:
             skipped.append(SkippedSetting(name, value, reason))
             continue
         try:

@@ -182,7 +182,7 @@ def _topic_document(request: ReplayRequest, result: ReplayResult) -> dict[str, A
         "complete": result.is_complete,
         "created": result.created is not None,
         "restarted": result.is_restarted,
-        "not_applied": list(map(asdict, result.not_applied)),
+        "not_applied": [item.row() for item in result.not_applied],
         "transactional_id": None if request.at_least_once else result.transactional_id,
         "since_ms": request.selection.since_ms,
         "until_ms": request.selection.until_ms,

@@ -7,7 +7,7 @@ from typing import Any
 
 import click
 
-from tierd.archive.verify.missing_offsets import COMPACTED
+from tierd.archive.verify.findings import FindingKind
 from tierd.base.clock import format_utc
 from tierd.base.ids import TopicPartition
 from tierd.base.text import counted
@@ -200,7 +200,7 @@ def _print_losses(restored: Sequence[RestoredPartition]) -> None:
         for lost in partition.lost:
             label = "accepted as lost" if lost.accepted else "LOST"
             click.echo(f"{partition.plan.name}: {label}: {format_offsets(lost.start, lost.stop)}: {lost.reason}")
-        if unexplained := [warning for warning in partition.warnings if warning.reason != COMPACTED]:
+        if unexplained := [warning for warning in partition.warnings if warning.kind is not FindingKind.COMPACTED]:
             first, *others = unexplained
             more = f" and {counted(len(others), 'more range')}" if others else ""
             where = f"{format_offsets(first.start, first.stop)}{more}"

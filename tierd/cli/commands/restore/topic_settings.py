@@ -2,7 +2,6 @@
 
 import json
 from collections.abc import Iterable, Iterator
-from dataclasses import asdict
 from typing import Any
 
 from tierd.base.clock import format_timestamp
@@ -37,7 +36,7 @@ def settings_document(settings: SettingsPlan) -> dict[str, Any]:
             "deleted": topic.is_deleted,
             "replication_factor": topic.source and topic.source.replication_factor,
             "settings": topic.applied,
-            "not_applied": list(map(asdict, topic.skipped)),
+            "not_applied": [item.row() for item in topic.skipped],
         }
         for name, topic in settings.topics.items()
     ]

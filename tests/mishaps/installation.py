@@ -51,7 +51,8 @@ class Installation(ABC):
         self.node = Node("host", self.root, bucket, _SETTINGS)
         self.node.config_file = root / "tierd.toml"
         self.node.config_file.write_text(_CONFIG.format(key_file=key_file))
-        self.node.data_dirs = [self.root / "host" / "data1", self.root / "host" / "data2"]
+        self.node.data = self.root / "host" / "data1"
+        self.node.further_data_dirs = [self.root / "host" / "data2"]
         self.ledger = Ledger()
         self.snapshots = {}
         """By name, oldest first."""

@@ -21,7 +21,7 @@ class Scenario(MishapEvents, own_scenario.Scenario):
     def __init__(self, rng, root):
         super().__init__(rng, root, "a")
         (self.owner,) = self.nodes
-        self.owner.data_dirs.append(self.owner.data.with_name("data2"))
+        self.owner.further_data_dirs.append(self.owner.data.with_name("data2"))
         self.owner.settings |= {
             "defaults.retention.ms": RETENTION_MS,
             "offsets.retention.check.interval.ms": 5_000,

@@ -137,7 +137,7 @@ class Node:
         self.name = name
         self.bucket = bucket
         self.data, self.state = root / name / "data", root / name / "state"
-        self.data_dirs = [self.data]
+        self.further_data_dirs = []
         self.unmounted = {}
         """Where the files of a data directory are while its mount point is empty."""
         self.config_file = None
@@ -153,6 +153,10 @@ class Node:
         self.daemon = None
         self.last_output = ""
         """The standard output of the last command."""
+
+    @property
+    def data_dirs(self):
+        return [self.data, *self.further_data_dirs]
 
     @property
     def _location(self):

@@ -67,7 +67,7 @@ class AvailabilityTracker:
         throttling)."""
 
     def went_on(self, _: int) -> None:
-        """Record that this thread's call is waiting for a rate limit, which is no outage unless a call has failed."""
+        """Record that this thread's call waits for a rate limit or receives data: no outage, unless one has failed."""
         report_queued()
         with self._lock:
             if self._since_ms is not None and not self._has_failed:
@@ -193,7 +193,12 @@ class MonitoredStore:
         self, key: str, start: int, stop: int, use: Callable[[Iterator[bytes]], Item], *, if_match: str | None = None
     ) -> Item:
         with self.calls.one():
-            return self.plain.pieces(key, start, stop, use, if_match=if_match)
+            return self.plain.pieces(key, start, stop, lambda body: use(self._track_body(body)), if_match=if_match)
+
+    def _track_body(self, pieces: Iterator[bytes]) -> Iterator[bytes]:
+        for piece in pieces:
+            self.calls.went_on(0)
+            yield piece
 
     def get_with_info(self, key: str) -> tuple[ObjectInfo, bytes]:
         with self.calls.one():

@@ -9,7 +9,6 @@ import pytest
 
 from kit.builders.remote_log import SMALL, read_all, reader_of, run, synthetic
 from tierd.base.errors import DiskFull
-from tierd.tiering.remote_reads import disk_cache
 from tierd.tiering.remote_reads.disk_cache import CacheFile, DiskCache
 
 
@@ -100,8 +99,7 @@ def test_files_of_an_earlier_run_are_listed_oldest_first(tmp_path: Path) -> None
     assert not (tmp_path / "half.tmp").exists()
 
 
-def test_cache_gives_way_to_a_full_disk_and_reads_continue(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(disk_cache, "MIN_BYTES", 2000)
+def test_cache_gives_way_to_a_full_disk_and_reads_continue(tmp_path: Path) -> None:
     log = synthetic(4, 20)
 
     def cached_bytes() -> int:
@@ -118,7 +116,9 @@ def test_cache_gives_way_to_a_full_disk_and_reads_continue(tmp_path: Path, monke
             for data in await asyncio.gather(*(read_all(reader, offset, 3000) for offset in range(0, log.end, 30))):
                 assert data
                 assert expected.endswith(data)
-            assert reader._cache.used_bytes <= 2000
+            await reader.fit_cache(lambda: -full_bytes)
+            await reader._cache.wait_for_unlinks()
+            assert cached_bytes() == 0, "producers get all of the space"
             await reader.fit_cache(lambda: 1 << 40)
             assert reader._cache.budget_bytes == SMALL.cache_bytes
 

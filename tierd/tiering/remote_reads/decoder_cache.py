@@ -40,6 +40,11 @@ class DecoderCache:
                 del self._loading[key]
         return loading.result()
 
+    def peek(self, key: Uuid) -> ChunkDecoder | None:
+        """Return the decoder if it is cached."""
+        with self._lock:
+            return self._entries.get(key)
+
     def _add(self, key: Uuid, decoder: ChunkDecoder) -> ChunkDecoder:
         with self._lock:
             self._entries[key] = decoder

@@ -22,8 +22,8 @@ from tierd.base.errors import DiskFull
 
 log = logging.getLogger(__name__)
 
-MIN_BYTES = 32 << 20
-"""A lack of disk space does not shrink the cache below this size."""
+WORKING_BYTES = 8 << 20
+"""Downloads and files in use may take this much even if a lack of disk space leaves the cache a smaller budget."""
 _TMP = ".tmp"
 _DISK_FULL_ERRNOS = frozenset({errno.ENOSPC, errno.EDQUOT})
 
@@ -56,8 +56,8 @@ class PartialFile:
         while data:
             data = data[os.write(self._fd, data) :]
 
-    def read_start(self, size_bytes: int) -> bytes:
-        return os.pread(self._fd, size_bytes, 0)
+    def read_from(self, position: int) -> bytes:
+        return os.pread(self._fd, self.size_bytes - position, position) if position < self.size_bytes else b""
 
     def commit(self, name: str, size_bytes: int) -> None:
         """Keep the first *size_bytes*, and give the file its final *name*."""
@@ -99,7 +99,7 @@ class DiskCache:
 
     def resize(self, spare_bytes: int) -> None:
         """Limit the cache to its current size plus *spare_bytes*, which is negative if it must free disk space."""
-        self.budget_bytes = min(self._max_bytes, max(MIN_BYTES, self.used_bytes + spare_bytes))
+        self.budget_bytes = min(self._max_bytes, max(0, self.used_bytes + spare_bytes))
         self._evict_for(0)
         self._wake()
 
@@ -213,6 +213,8 @@ class DiskCache:
         while not self._evict_for(size_bytes) and self.used_bytes:
             if not wait:
                 return False
+            if self.used_bytes + size_bytes <= min(WORKING_BYTES, self._max_bytes):
+                break
             await self._wait_for_release()
         self.used_bytes += size_bytes
         return True

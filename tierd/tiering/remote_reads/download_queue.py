@@ -1,4 +1,8 @@
-"""Runs the reader's requests on the transfer scheduler: as CONSUMER if a client is waiting, otherwise as PREFETCH."""
+"""Runs the reader's requests on the transfer scheduler: as CONSUMER if a client is waiting, otherwise as PREFETCH.
+
+The bytes in flight are limited by the measured rate (`download_rate.py`). On a slow link, downloads therefore finish
+one after another, instead of all together after a long time.
+"""
 
 import asyncio
 import math
@@ -8,19 +12,30 @@ from concurrent.futures import Future
 from functools import partial
 from typing import Any, Generic, TypeVar
 
+from tierd.base.clock import Clock, SystemClock
 from tierd.base.errors import RemoteUnavailable
 from tierd.remote.transfer.memory import MemoryBudget
 from tierd.remote.transfer.priority import Priority
 from tierd.remote.transfer.scheduler import TransferScheduler
+from tierd.tiering.remote_reads.download_rate import BUDGET_MS, DownloadRate
 
 T = TypeVar("T")
+
+_MIN_RANGES = 4
+"""A range is at most this fraction of the budget."""
+STALLED_MS = 2 * BUDGET_MS
+"""A download that takes longer may be hanging, so it no longer holds back others."""
 
 
 class Download(Generic[T]):
     """A blocking call that reads from the bucket. It may be submitted at two priorities, but runs only once."""
 
-    def __init__(self, work: Callable[[], T], *, urgent: bool, memory_bytes: Callable[[], int] = lambda: 0) -> None:
+    def __init__(
+        self, work: Callable[[], T], *, urgent: bool, size_bytes: int = 0, memory_bytes: Callable[[], int] = lambda: 0
+    ) -> None:
         """*memory_bytes* returns how much to reserve during *work*. It runs in the same thread and may block."""
+        self.size_bytes = size_bytes
+        """What it downloads, after decoding. A negligible download has 0, and is never held back by the budget."""
         self.urgent = urgent
         """Whether a client is waiting for the result."""
         self.future: Future[T] = Future()
@@ -61,7 +76,7 @@ class Download(Generic[T]):
 class DownloadQueue:
     """Submits downloads to the scheduler, and promotes read-ahead that a client now waits for. Event loop only."""
 
-    def __init__(self, transfers: TransferScheduler, max_running: int | None) -> None:
+    def __init__(self, transfers: TransferScheduler, max_running: int | None, clock: Clock | None = None) -> None:
         """If *max_running* allows several downloads, read-ahead leaves one of them to waiting clients."""
         self._memory = transfers.memory
         self._consumer = transfers.group(Priority.CONSUMER)
@@ -72,6 +87,36 @@ class DownloadQueue:
         """These two are held back by *max_running*, in order of arrival."""
         self._submitted: dict[Download[Any], asyncio.Future[Any]] = {}
         self._closed = False
+        self._clock = clock or SystemClock()
+        self._rate = DownloadRate()
+        self._over_budget: dict[Download[Any], None] = {}
+        """Urgent downloads that are held back by the budget, in order of arrival."""
+        self._admitted: dict[Download[Any], asyncio.TimerHandle] = {}
+        """The urgent downloads that count against the budget, until they finish or their timer declares a stall."""
+        self._admitted_bytes = 0
+        self._outstanding: set[Download[Any]] = set()
+        """All unfinished downloads that have a size."""
+        self._outstanding_bytes = 0
+
+    def max_range_bytes(self) -> int:
+        """Return a new download's share of the budget."""
+        return self._budget_bytes() // max(_MIN_RANGES, len(self._outstanding) + 1)
+
+    def allows_read_ahead(self, size_bytes: int) -> bool:
+        """Return whether read-ahead of *size_bytes* leaves half of the budget to waiting clients."""
+        return not self._outstanding or self._outstanding_bytes + size_bytes <= self._budget_bytes() // 2
+
+    def expect(self, download: Download[Any]) -> None:
+        """Count *download* as outstanding before its `start`. Call `abandon` if it is not started."""
+        if download.size_bytes and download not in self._outstanding:
+            self._outstanding.add(download)
+            self._outstanding_bytes += download.size_bytes
+
+    def abandon(self, download: Download[Any]) -> None:
+        """Undo `expect`."""
+        if download in self._outstanding:
+            self._outstanding.remove(download)
+            self._outstanding_bytes -= download.size_bytes
 
     async def run(self, download: Download[T]) -> T:
         """Run *download* and return its result. Cancellation stops it only if it has not started."""
@@ -83,7 +128,13 @@ class DownloadQueue:
         if self._closed:
             download.fail(RemoteUnavailable("the remote reader is closed"))
             return
-        (self._urgent if download.urgent else self._read_ahead)[download] = None
+        self.expect(download)
+        if not download.urgent:
+            self._read_ahead[download] = None
+        elif download.size_bytes:
+            self._over_budget[download] = None
+        else:
+            self._urgent[download] = None
         self._dispatch()
 
     def promote(self, download: Download[Any]) -> None:
@@ -100,18 +151,47 @@ class DownloadQueue:
     async def close(self) -> None:
         """Cancel the downloads that have not started, and wait for the others."""
         self._closed = True
-        for download in (*self._urgent, *self._read_ahead, *self._submitted):
+        for download in (*self._over_budget, *self._urgent, *self._read_ahead, *self._submitted):
             download.future.cancel()
+        for timer in self._admitted.values():
+            timer.cancel()
         await asyncio.gather(*self._submitted.values(), return_exceptions=True)
 
+    def _budget_bytes(self) -> int:
+        return self._rate.budget_bytes(self._clock.monotonic_ms())
+
+    def _admit_within_budget(self) -> None:
+        while self._over_budget and not self._closed:
+            download = next(iter(self._over_budget))
+            if self._admitted and self._admitted_bytes + download.size_bytes > self._budget_bytes():
+                return
+            del self._over_budget[download]
+            self._urgent[download] = None
+            self._admitted[download] = asyncio.get_running_loop().call_later(
+                STALLED_MS / 1000, self._on_stall, download
+            )
+            self._admitted_bytes += download.size_bytes
+
+    def _release_budget(self, download: Download[Any]) -> None:
+        if (timer := self._admitted.pop(download, None)) is not None:
+            timer.cancel()
+            self._admitted_bytes -= download.size_bytes
+
+    def _on_stall(self, download: Download[Any]) -> None:
+        self._release_budget(download)
+        self._dispatch()
+
     def _dispatch(self) -> None:
+        self._admit_within_budget()
         for queue, limit in ((self._urgent, self._max_running), (self._read_ahead, max(1, self._max_running - 1))):
             while queue and len(self._submitted) < limit:
                 download = next(iter(queue))
                 del queue[download]
+                self._submitted[download] = done = asyncio.wrap_future(download.future)
+                done.add_done_callback(partial(self._on_done, download))
+                if download.size_bytes:
+                    self._rate.on_start(self._clock.monotonic_ms())
                 if not download.future.cancelled():
-                    self._submitted[download] = done = asyncio.wrap_future(download.future)
-                    done.add_done_callback(partial(self._on_done, download))
                     self._submit(download)
 
     def _submit(self, download: Download[Any]) -> None:
@@ -123,7 +203,10 @@ class DownloadQueue:
         group.submit(download.run, self._memory).add_done_callback(forward_error)
 
     def _on_done(self, download: Download[Any], done: asyncio.Future[Any]) -> None:
-        if not done.cancelled():
-            done.exception()  # the caller of `run` handles it
+        has_succeeded = not done.cancelled() and done.exception() is None  # the caller of `run` handles an error
+        if download.size_bytes:
+            self._rate.on_finish(self._clock.monotonic_ms(), download.size_bytes if has_succeeded else 0)
         del self._submitted[download]
+        self.abandon(download)
+        self._release_budget(download)
         self._dispatch()

@@ -24,6 +24,7 @@ from tierd.tiering.remote_reads.download_queue import Download, DownloadQueue
 from tierd.tiering.remote_reads.extent_slots import ExtentName, SegmentSlots, Slot
 from tierd.tiering.remote_reads.extents import BatchBoundaries, Extent, next_extent
 from tierd.tiering.remote_reads.index_cache import RemoteIndexCache
+from tierd.tiering.remote_reads.leftovers import Leftovers
 from tierd.tiering.remote_reads.options import ReaderOptions
 from tierd.tiering.remote_reads.range_fetcher import FetchedExtent, RangeFetcher, SegmentGone
 
@@ -49,6 +50,7 @@ class ExtentPool:
         self._tables: OrderedDict[Slot, int] = OrderedDict()
         self._tables_bytes = 0
         self._segments: dict[Uuid, SegmentSlots] = {}
+        self._leftovers = Leftovers()
 
     def slots(self, segment_id: Uuid) -> SegmentSlots:
         """Return the slots of a segment, or an empty, unregistered SegmentSlots."""
@@ -68,10 +70,24 @@ class ExtentPool:
         """Start downloading *extent*, which must not overlap an existing slot."""
         slots = self._get_or_create_slots(segment.segment_id)
         slot = slots.begin(extent)
-        work, prepare = partial(self._fetcher.extent, segment, extent), partial(self._fetcher.prepare, segment)
-        slot.download = download = Download(work, urgent=urgent, memory_bytes=prepare)
+        leftover = self._leftovers.take(segment.segment_id, slot.start)
+        slot.download = download = Download(
+            partial(self._fetcher.extent, segment, extent, leftover),
+            urgent=urgent,
+            size_bytes=self._fetcher.download_bytes(segment, extent, len(leftover)),
+            memory_bytes=partial(self._fetcher.prepare, segment),
+        )
+        self._downloads.expect(download)
         self._run(slot, self._download(slots, slot, extent.range.length, download))
         return slot
+
+    def read_ahead(self, segment: RemoteSegment, extent: Extent) -> bool:
+        """Like `start`, for a range that no reader waits for. Return False if the download budget has no space."""
+        leftover_bytes = self._leftovers.length(segment.segment_id, extent.range.start)
+        if not self._downloads.allows_read_ahead(self._fetcher.download_bytes(segment, extent, leftover_bytes)):
+            return False
+        self.start(segment, extent, urgent=False)
+        return True
 
     async def locate(
         self, segment: RemoteSegment, offset: int, want_bytes: int, position: int = 0
@@ -154,6 +170,7 @@ class ExtentPool:
         self._tables.move_to_end(slot, last=False)
 
     def forget(self, segment_id: Uuid) -> None:
+        self._leftovers.forget(segment_id)
         for slot in self.slots(segment_id).all():
             if slot.file is not None:
                 self._cache.drop(slot.file)
@@ -161,7 +178,7 @@ class ExtentPool:
     @property
     def segment_ids(self) -> set[Uuid]:
         """The segments of which something is cached or being downloaded."""
-        return set(self._segments)
+        return set(self._segments) | self._leftovers.segment_ids
 
     async def wait_for_downloads(self, segment_id: Uuid) -> None:
         """Wait until nothing of the segment is being downloaded or validated."""
@@ -207,7 +224,10 @@ class ExtentPool:
             finally:
                 self._cache.unreserve(size_bytes)
             self._complete(slots, slot, fetched.name, fetched.table)
+            if fetched.leftover and slots.at(slot.stop) is None:
+                self._leftovers.put(slot.segment_id, slot.stop, fetched.leftover)
         finally:
+            self._downloads.abandon(download)
             slot.loading = slot.download = None
             if slot.file is None:
                 self._remove(slots, slot)

@@ -206,7 +206,8 @@ class RemoteIndexCache:
         load = self._loading.get(key)
         if load is None:
             memory_bytes = partial(self._download_bytes, segment, kind)
-            download = Download(partial(self._fetch, segment, kind), urgent=urgent, memory_bytes=memory_bytes)
+            work, size_bytes = partial(self._fetch, segment, kind), self._size_bytes(segment, kind)
+            download = Download(work, urgent=urgent, size_bytes=size_bytes, memory_bytes=memory_bytes)
             load = self._loading[key] = _Load(
                 asyncio.create_task(self._read_or_fetch(segment, kind, download)), download
             )
@@ -267,8 +268,10 @@ class RemoteIndexCache:
         """Return the memory to reserve for `_fetch`. Small indexes need none, like a piece of a plain extent."""
         if segment.indexes_bytes <= self._whole_bytes:
             return 0
-        is_whole = self._is_fetched_whole(segment, kind)
-        return _COPIES_IN_DOWNLOAD * (segment.indexes_bytes if is_whole else index_range(segment, kind).length)
+        return _COPIES_IN_DOWNLOAD * self._size_bytes(segment, kind)
+
+    def _size_bytes(self, segment: RemoteSegment, kind: IndexKind) -> int:
+        return segment.indexes_bytes if self._is_fetched_whole(segment, kind) else index_range(segment, kind).length
 
     def _fetch(self, segment: RemoteSegment, kind: IndexKind) -> _Fetched:
         if self._is_fetched_whole(segment, kind):

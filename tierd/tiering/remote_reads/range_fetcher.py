@@ -1,8 +1,9 @@
 """Downloads byte ranges from the bucket, validates them and writes them to cache files. Runs in worker threads."""
 
 import logging
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
+from itertools import chain
 from typing import TypeVar
 
 from tierd.archive.catalog.etag_check import ConditionalReads, EtagRecorder
@@ -11,6 +12,7 @@ from tierd.archive.segments.segment_objects import SegmentObjects
 from tierd.base.clock import Clock
 from tierd.base.errors import CorruptFile
 from tierd.base.log_output import FailureLogThrottle
+from tierd.config.topic_settings import MIB
 from tierd.remote.byte_range import ByteRange
 from tierd.remote.errors import KeyMissing, NotFound, PreconditionFailed
 from tierd.remote.object_keys import ObjectKind
@@ -24,6 +26,7 @@ from tierd.tiering.remote_reads.disk_cache import DiskCache
 from tierd.tiering.remote_reads.extent_slots import ExtentName
 from tierd.tiering.remote_reads.extents import Extent
 from tierd.tiering.remote_reads.glacier_backoff import GlacierBackoff
+from tierd.tiering.remote_reads.leftovers import MAX_CHUNK_BYTES
 
 log = logging.getLogger(__name__)
 
@@ -31,6 +34,8 @@ T = TypeVar("T")
 
 _MAX_TRACKED_OBJECTS = 1000
 """The error counters are reset when this many objects are tracked."""
+_USUAL_CHUNK_BYTES = MIB
+"""Assumed until a segment's manifest has been read."""
 
 
 class SegmentGone(CorruptFile):
@@ -41,6 +46,17 @@ class SegmentGone(CorruptFile):
 class FetchedExtent:
     name: ExtentName
     table: ExtentBatchTable
+    leftover: bytes
+    """What was received after the last batch. See `leftovers.py`."""
+
+
+@dataclass(frozen=True, slots=True)
+class _PartialBatch:
+    """The result of an open-ended extent that ends within its first batch."""
+
+    extent: Extent
+    """The extent of that batch."""
+    received: bytes
 
 
 class RangeFetcher:
@@ -55,6 +71,8 @@ class RangeFetcher:
         self._cache = cache
         self._error_counts = FailureLogThrottle(_MAX_TRACKED_OBJECTS)
         self._glacier_backoff = GlacierBackoff(clock)
+        self.arrivals = 0
+        """Grows whenever data arrives from the bucket. Concurrent arrivals may count as one."""
 
     def objects(self, segment: RemoteSegment) -> SegmentObjects:
         return _ServedObjects(self, segment)
@@ -79,21 +97,42 @@ class RangeFetcher:
         except CorruptFile:
             return None
 
-    def extent(self, segment: RemoteSegment, extent: Extent) -> FetchedExtent:
-        """Download, check and cache *extent*. Raises CorruptFile, ObjectArchived, RemoteUnavailable, DiskFull."""
-        return self.retry(lambda: self._extent(segment, extent))
+    def chunk_bytes(self, segment: RemoteSegment) -> int:
+        """Return the unit in which *segment* is downloaded, without a request. That of a plain segment is 1."""
+        if segment.stored_bytes is None:
+            return 1
+        decoder = self.decoders.peek(segment.segment_id)
+        return _USUAL_CHUNK_BYTES if decoder is None else decoder.chunks.original_chunk_bytes
+
+    def download_bytes(self, segment: RemoteSegment, extent: Extent, leftover_bytes: int) -> int:
+        """Return the decoded size of what `extent` downloads, given a leftover of *leftover_bytes*."""
+        start = extent.range.start + leftover_bytes
+        if start >= extent.range.stop:
+            return 0
+        chunk_bytes = self.chunk_bytes(segment)
+        return _chunk_stop(segment, extent.range.stop, chunk_bytes) - start // chunk_bytes * chunk_bytes
+
+    def extent(self, segment: RemoteSegment, extent: Extent, leftover: bytes = b"") -> FetchedExtent:
+        """Download, check and cache *extent*, which begins with the bytes of *leftover*.
+
+        Raises CorruptFile, ObjectArchived, RemoteUnavailable, DiskFull.
+        """
+        leftovers = iter((leftover, b""))  # the corruption that causes a retry may be in the leftover
+        return self.retry(lambda: self._extent(segment, extent, next(leftovers)))
 
     def request(self, segment: RemoteSegment, kind: ObjectKind, position: int, send: Callable[[str | None], T]) -> T:
         """Run a GET with the Glacier backoff and If-Match. Raises SegmentGone if the object is missing or replaced."""
         key = segment.stem + kind
         try:
             with self._glacier_backoff.guard(key):
-                return send(None) if kind is ObjectKind.MANIFEST else self._reads.run(segment, kind, send)
+                result = send(None) if kind is ObjectKind.MANIFEST else self._reads.run(segment, kind, send)
         except NotFound as error:
             raise SegmentGone(key, position, "the object is no longer in the bucket") from error
         except PreconditionFailed as error:
             detail = str(error).removeprefix(f"{key}: ")
             raise SegmentGone(key, position, f"the object has been replaced: {detail}") from error
+        self.arrivals += 1
+        return result
 
     def retry(self, attempt: Callable[[], T]) -> T:
         """Repeat a corrupt read only once, because the client retries as well."""
@@ -116,38 +155,60 @@ class RangeFetcher:
             fields = {"object": error.where, "byte": error.position, "times": times}
             log.warning("corrupt range; downloading it again", extra=fields)
 
-    def _extent(self, segment: RemoteSegment, extent: Extent) -> FetchedExtent:
-        objects, part = self.objects(segment), extent.range
-        result = objects.stream_log(
-            part, lambda pieces: self._write_extent(segment, extent, map(memoryview, objects.decode(part, pieces)))
-        )
-        return result if isinstance(result, FetchedExtent) else self._extent(segment, result)
+    def _extent(self, segment: RemoteSegment, extent: Extent, leftover: bytes) -> FetchedExtent:
+        start, stop = extent.range.start + len(leftover), extent.range.stop
+        if start >= stop:
+            result = self._write_extent(segment, extent, [leftover])
+        else:
+            objects, chunk_bytes = self.objects(segment), self.chunk_bytes(segment)
+            part = ByteRange(start, _chunk_stop(segment, stop, chunk_bytes) if chunk_bytes <= MAX_CHUNK_BYTES else stop)
+
+            def write(pieces: Iterator[bytes]) -> FetchedExtent | _PartialBatch:
+                decoded = objects.decode(part, self._count_arrivals(pieces))
+                return self._write_extent(segment, extent, chain([leftover], decoded))
+
+            result = objects.stream_log(part, write)
+        return result if isinstance(result, FetchedExtent) else self._extent(segment, result.extent, result.received)
+
+    def _count_arrivals(self, pieces: Iterator[bytes]) -> Iterator[bytes]:
+        for piece in pieces:
+            self.arrivals += 1
+            yield piece
 
     def _write_extent(
-        self, segment: RemoteSegment, extent: Extent, pieces: Iterable[memoryview]
-    ) -> FetchedExtent | Extent:
-        """Validate and write each piece while it is still in the CPU cache, without retaining it.
-
-        If an open-ended extent ends within its first batch, cache nothing and return the extent of that batch.
-        """
+        self, segment: RemoteSegment, extent: Extent, pieces: Iterable[bytes | memoryview]
+    ) -> FetchedExtent | _PartialBatch:
+        """Validate and write each piece while it is still in the CPU cache. *pieces* may continue after *extent*."""
         key, start, stop = segment.log_key, extent.range.start, extent.range.stop
         builder = ExtentBatchTableBuilder(key, start, floor=segment.base, ceiling=segment.next_base)
+        beyond: list[memoryview] = []
         with self._cache.create() as file:
-            for piece in pieces:
-                builder.feed(piece)
-                file.append(piece)
+            for data in pieces:
+                piece = memoryview(data)
+                within = piece[: extent.range.length - file.size_bytes]
+                builder.feed(within)
+                file.append(within)
+                if len(within) < len(piece):
+                    beyond.append(piece[len(within) :])
             table = builder.table()
             if table is None and extent.open_end and file.size_bytes >= HEADER_BYTES:
-                batch_bytes = parse_header(file.read_start(HEADER_BYTES), 0, key).size_bytes
+                received = b"".join([file.read_from(0), *beyond])
+                batch_bytes = parse_header(received, 0, key).size_bytes
                 if start + batch_bytes > segment.size_bytes:
                     raise CorruptFile(key, start, f"a batch of {batch_bytes} bytes exceeds the segment")
-                return Extent(ByteRange(start, start + batch_bytes), open_end=False)
+                return _PartialBatch(Extent(ByteRange(start, start + batch_bytes), open_end=False), received)
             if table is None or not (extent.open_end or table.length == file.size_bytes):
                 at = start + (0 if table is None else table.length)
                 raise CorruptFile(key, at, f"the batch does not end at the next batch boundary, byte {stop}")
             name = ExtentName(segment.segment_id, start, start + table.length, table.first_offset, table.next_offset)
+            leftover = b"".join([file.read_from(table.length), *beyond])
             file.commit(str(name), table.length)
-            return FetchedExtent(name, table)
+            return FetchedExtent(name, table, leftover)
+
+
+def _chunk_stop(segment: RemoteSegment, stop: int, chunk_bytes: int) -> int:
+    """Return the first chunk boundary at or after the position *stop*."""
+    return min(stop + -stop % chunk_bytes, segment.size_bytes)
 
 
 class _ServedObjects(SegmentObjects):

@@ -68,13 +68,18 @@ class ReadAheadSize:
         return min(self.window_bytes, self.range_bytes) // MIN_RANGE_DIVISOR
 
 
-def size_read_ahead(history: ReadHistory, share_bytes: int, largest_bytes: int, active: int = 1) -> ReadAheadSize:
-    """Choose a window of at most *share_bytes* and ranges of at most *largest_bytes*, for one of *active* readers."""
+def size_read_ahead(
+    history: ReadHistory, share_bytes: int, largest_bytes: int, active: int = 1, limit_bytes: int | None = None
+) -> ReadAheadSize:
+    """Choose a window of at most *share_bytes* and ranges of at most *largest_bytes*, for one of *active* readers.
+
+    *limit_bytes* is the largest range that the bandwidth and the disk space allow. It overrides the smallest range.
+    """
     useful_bytes = min(GROWTH * history.run_bytes, history.recent_bytes * AHEAD_MS // max(1, history.think_time_ms))
     is_waiting = history.wait_ms * WAITING_DIVISOR > history.think_time_ms
     ranges = max(RANGES_AHEAD, RANGES_IF_WAITING // max(1, active) if is_waiting else 0)
     fitting_bytes = min(useful_bytes, share_bytes) // ranges
-    range_bytes = min(max(fitting_bytes, smallest_range(largest_bytes)), largest_bytes)
+    range_bytes = min(max(fitting_bytes, smallest_range(largest_bytes)), largest_bytes, limit_bytes or largest_bytes)
     # The last range of a window extends past its end.
     return ReadAheadSize(min(useful_bytes, max(share_bytes - range_bytes, 0)), range_bytes)
 

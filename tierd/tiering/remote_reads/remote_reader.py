@@ -23,6 +23,7 @@ from tierd.tiering.remote_reads.download_queue import DownloadQueue
 from tierd.tiering.remote_reads.extent_pool import ExtentPool
 from tierd.tiering.remote_reads.extent_slots import ExtentName, Slot
 from tierd.tiering.remote_reads.index_cache import RemoteIndexCache, is_index_name
+from tierd.tiering.remote_reads.leftovers import MAX_CHUNK_BYTES
 from tierd.tiering.remote_reads.options import ReaderOptions
 from tierd.tiering.remote_reads.range_fetcher import RangeFetcher, SegmentGone
 from tierd.tiering.remote_reads.read_ahead import (
@@ -93,10 +94,10 @@ class RemoteReader:
         self._options = options = options or ReaderOptions()
         self._source = source
         self._clock = clock
-        self._downloads = DownloadQueue(transfers or TransferScheduler(), options.threads)
+        self._downloads = DownloadQueue(transfers or TransferScheduler(), options.threads, clock)
         self._cache = DiskCache(directory, options.cache_bytes, options.open_files)
         etags = source if isinstance(source, EtagRecorder) else None
-        fetcher = RangeFetcher(store, self._cache, ring, clock, etags)
+        self._fetcher = fetcher = RangeFetcher(store, self._cache, ring, clock, etags)
         self._indexes = RemoteIndexCache(fetcher, self._cache, self._downloads, options)
         self._pool = ExtentPool(self._cache, fetcher, self._indexes, self._downloads, options)
         self._times = TimestampLookup(source, self._pool, self._indexes, self._cache, options.first_bytes)
@@ -146,6 +147,11 @@ class RemoteReader:
         records, *others = (response.to_slice() for response in usable)
         records.following, records.on_release = tuple(others), lambda: self._release(responses)
         return records
+
+    @property
+    def arrivals(self) -> int:
+        """A counter that grows while data arrives from the bucket, however slowly."""
+        return self._fetcher.arrivals
 
     async def by_time(self, part: PartitionId, timestamp_ms: int, *, start: int, stop: int) -> TimestampOffset | None:
         """Return the first record in [start, stop) with timestamp >= *timestamp_ms*."""
@@ -209,7 +215,9 @@ class RemoteReader:
     async def _find(self, part: PartitionId, offset: int, stop: int, stream: ReadStream | None) -> _ReadStart | None:
         """Find the first batch with last offset >= *offset* in a segment that starts before *stop*."""
         options = self._options
-        want_bytes = options.first_bytes if stream is None else smallest_range(options.range_bytes)
+        want_bytes = options.first_bytes
+        if stream is not None:
+            want_bytes = min(smallest_range(options.range_bytes), self._max_range_bytes(stream.segment))
         segment: RemoteSegment | None
         if stream is not None and stream.segment.base <= offset < stream.segment.next_base:
             segment, begin = stream.segment, stream.position  # `forget` removes the streams of deleted segments
@@ -228,6 +236,12 @@ class RemoteReader:
                 offset = segment.next_base
             segment, begin = self._segment_at(part, offset), 0
         return None
+
+    def _max_range_bytes(self, segment: RemoteSegment) -> int:
+        """Return the largest range that arrives within a few seconds, and that a cache without disk space can hold."""
+        chunk_bytes = self._fetcher.chunk_bytes(segment)
+        min_bytes = max(self._options.first_bytes, chunk_bytes if chunk_bytes > MAX_CHUNK_BYTES else 0)
+        return max(min_bytes, min(self._downloads.max_range_bytes(), self._cache.budget_bytes // 2))
 
     def _segment_at(self, part: PartitionId, offset: int) -> RemoteSegment | None:
         """Return the segment with *offset*, or None past the end. A gap is skipped if allowed, else CorruptFile."""
@@ -363,7 +377,8 @@ class RemoteReader:
         options = self._options
         active = self._streams.count_active(self._clock.monotonic_ms())
         share_bytes = window_bytes(options.read_ahead * options.range_bytes, self._cache.budget_bytes, active)
-        size = size_read_ahead(stream.history, share_bytes, options.range_bytes, active)
+        limit_bytes = self._max_range_bytes(stream.segment)
+        size = size_read_ahead(stream.history, share_bytes, options.range_bytes, active, limit_bytes)
         chain = islice(self._chain(stream.segment, stop), MAX_PLANNED_SEGMENTS)
         try:
             plan = plan_read_ahead(chain, stream.position, size.window_bytes, size.range_bytes)
@@ -375,10 +390,15 @@ class RemoteReader:
         stream.following_bytes = min(size.window_bytes // 2, options.range_bytes)
         for step in plan.steps:
             if isinstance(step, FetchExtent):
-                self._pool.start(step.segment, step.extent, urgent=False)
-            elif load_indexes and step.segment.segment_id not in self._index_loads:
-                task = asyncio.create_task(self._load_index_and_read_ahead(step.segment, stream, stop))
-                self._index_loads[step.segment.segment_id] = task
+                is_allowed = self._pool.read_ahead(step.segment, step.extent)
+            else:
+                is_allowed = self._downloads.allows_read_ahead(step.segment.indexes_bytes)
+                if is_allowed and load_indexes and step.segment.segment_id not in self._index_loads:
+                    task = asyncio.create_task(self._load_index_and_read_ahead(step.segment, stream, stop))
+                    self._index_loads[step.segment.segment_id] = task
+            if not is_allowed:
+                stream.next_plan_bytes = stream.history.run_bytes + 1
+                return
 
     async def _load_index_and_read_ahead(self, segment: RemoteSegment, stream: ReadStream, stop: int) -> None:
         try:

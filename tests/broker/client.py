@@ -129,7 +129,7 @@ class Client:
             for topic, partition, offset, max_bytes in wanted
         ]
         limits = {"max_wait": 0, "min_bytes": 1, "max_bytes": 1 << 26, "isolation_level": 0, **fields}
-        self.send(1, version, replica_id=-1, session_epoch=-1, topics=topics, **limits)
+        self.send(1, version, replica_id=-1, topics=topics, **{"session_epoch": -1} | limits)
 
     def fetched(self, version: int = 12) -> list[Any]:
         return [partition for topic in self.receive(1, version).responses for partition in topic.partitions]

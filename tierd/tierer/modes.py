@@ -187,6 +187,7 @@ def _open_reader(
         bucket.store, catalog, cache, process.clock, read_options, bucket.ring, is_skippable_gap, bucket.transfers
     )
     process.cleanup.push_async_callback(reader.close)
+    process.health_hooks.append(lambda health: replace(health, read_arrivals=reader.arrivals))
     process.spawn(_fit_cache_periodically(process, options, reader))
     return reader
 

@@ -40,18 +40,16 @@ def test_repeated_failures_are_logged_at_powers_of_two(error: TierdError, caplog
         reads = RemoteReadManager(tier, FakeClock(), counters)  # type: ignore[arg-type]
 
         async def ask(offset: int) -> None:
-            await reads.begin(RemoteReadRequest(partition, offset, 1000, 200, False))
+            await reads.begin(RemoteReadRequest(partition, offset, 1000, 200, False)).task
 
         for _ in range(9):
-            with pytest.raises(type(error)):
-                await ask(5)
+            await ask(5)
             await ask(150)  # Other reads succeed meanwhile.
         assert [record.__dict__["times"] for record in caplog.records] == [1, 2, 4, 8]
         tier.good_from = 0
         await ask(5)
         tier.good_from = 100
-        with pytest.raises(type(error)):
-            await ask(5)
+        await ask(5)
         assert caplog.records[-1].__dict__["times"] == 1
 
     asyncio.run(run())
@@ -64,9 +62,8 @@ class FakePartition:
 
     id = PART
     log = SimpleNamespace(local_start=700)
-    remote_pending_since_ms: int | None = None
+    unanswered_reads = None
     unreadable: tuple[int, str] | None = None
-    remote_attempt_ms = 0
 
 
 class GatedTier:
@@ -94,16 +91,14 @@ def test_unclaimed_results_are_released_when_descriptors_are_scarce(monkeypatch:
         tier = GatedTier()
         reads = RemoteReadManager(tier, FakeClock(), Counters())  # type: ignore[arg-type]
         wants = [RemoteReadRequest(partition, offset, 1000, 700, False) for offset in range(600)]
-        tasks = [reads.begin(want) for want in wants]
-        for want, task in zip(wants, tasks, strict=True):
-            reads.detach(want, task)  # All these clients have disconnected.
+        tasks = [reads.begin(want).task for want in wants]  # All these clients have disconnected.
         tier.gate.set()
         await asyncio.wait(tasks)
         assert tier.peak <= 64
         assert reads.descriptor_budget.used == tier.open_slices
-        wanted = await reads.begin(RemoteReadRequest(partition, 650, 1000, 700, False))
-        assert wanted.length == 10
-        wanted.release()
+        wanted = reads.begin(RemoteReadRequest(partition, 650, 1000, 700, False))
+        await wanted.task
+        assert wanted.size_bytes == 10
         await reads.close()
         await asyncio.sleep(0)
         assert (tier.open_slices, reads.descriptor_budget.used) == (0, 0)
@@ -120,12 +115,14 @@ def test_cancelled_waiter_passes_its_wakeup_on(monkeypatch: pytest.MonkeyPatch) 
         tier.gate.set()
         reads = RemoteReadManager(tier, FakeClock(), Counters())  # type: ignore[arg-type]
         first, second, third = (reads.begin(RemoteReadRequest(partition, at, 1000, 700, False)) for at in range(3))
-        held = await first
+        reads.claim(first)
+        await first.task
         await asyncio.sleep(0)
-        assert not second.done()
-        held.release()
-        second.cancel()  # Just after it was woken.
-        (await asyncio.wait_for(third, 60)).release()
+        assert not second.task.done()
+        reads.discard(first)
+        second.task.cancel()  # Just after it was woken.
+        await asyncio.wait_for(third.task, 60)
+        reads.discard(third)
         assert reads.descriptor_budget.used == 0
 
     asyncio.run(run())

@@ -1,7 +1,7 @@
 """asyncio helpers: background tasks that outlive their caller, and long loops that yield to other work."""
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Sequence
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterable
 from typing import Any, TypeVar
 
 from tierd.base.errors import TierdError
@@ -64,14 +64,3 @@ async def iter_yielding(items: Iterable[_T], batch_size: int) -> AsyncIterator[_
         yield item
         if number % batch_size == 0:
             await asyncio.sleep(0)
-
-
-async def wait_until(deadline: float, tasks: "Sequence[asyncio.Task[Any]]") -> None:
-    """Wait until all *tasks* are done or the loop's clock reaches *deadline*. Without tasks, sleep until then."""
-    remaining_s = deadline - asyncio.get_running_loop().time()
-    if not tasks:
-        await asyncio.sleep(max(remaining_s, 0))
-    elif remaining_s > 0:
-        await asyncio.wait(tasks, timeout=remaining_s)
-    else:
-        await asyncio.sleep(0)

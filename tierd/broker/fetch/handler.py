@@ -6,12 +6,12 @@ from typing import NamedTuple
 
 from tierd.broker.common.acl_operations import Operation
 from tierd.broker.common.counters import Counters
-from tierd.broker.common.tasks import wait_until
 from tierd.broker.fetch.fast_path import FetchFastPath
 from tierd.broker.fetch.limits import LargeFetchLimiter
 from tierd.broker.fetch.partition_reader import PARTITIONS_PER_YIELD, PartitionReader, ReadPass
-from tierd.broker.fetch.remote_reads import RemoteReadManager, wait_for_bytes
+from tierd.broker.fetch.remote_reads import QUICK_READ_MS, RemoteRead, RemoteReadManager
 from tierd.broker.fetch.sessions import FetchContext, FetchSessionCache
+from tierd.broker.fetch.waiter import FetchWaiter
 from tierd.broker.network.connection import Connection, HandlerResult
 from tierd.broker.network.sender import Reply
 from tierd.broker.partitions.manager import PartitionManager
@@ -26,7 +26,7 @@ from tierd.wire.primitives import TopicKey
 
 REMOTE_WAIT_MS = 500
 """Minimum wait for a remote read, even if the client's max wait is shorter (Kafka's default)."""
-REMOTE_WAIT_WITH_DATA_MS = 50
+REMOTE_WAIT_WITH_DATA_MS = QUICK_READ_MS
 """Maximum wait for a remote read once enough data is ready to send. Later fetches do not wait for it again."""
 _WAIT_PASSES = 3
 """With thousands of partitions, that wait is this many times the pass over them, which the next fetch would repeat."""
@@ -58,6 +58,7 @@ class FetchHandler:
         self._sessions = sessions
         self._reader = PartitionReader(partitions, reads)
         self.limiter = LargeFetchLimiter()
+        self._waiters: set[FetchWaiter] = set()
         self._stopping = False
 
     def __call__(
@@ -88,7 +89,7 @@ class FetchHandler:
         if context.request.rows > PARTITIONS_PER_YIELD:
             return self._handle_async(header, context)
         read_pass = self._reader.read_all(context)
-        if not read_pass.remote and (self._is_complete(read_pass, context) or request.max_wait_ms <= 0):
+        if not read_pass.planned and not self._needs_more(read_pass, context):
             return self._reply(header, context, read_pass)
         # A task that is cancelled before it starts cannot release slices, so release them here and let it read again.
         read_pass.release()
@@ -108,14 +109,18 @@ class FetchHandler:
     def stop(self) -> None:
         """Make waiting and future fetches respond immediately with the data that is available."""
         self._stopping = True
-        for partition in (*self._partitions, *self._partitions.read_only):
-            partition.wake()
+        for waiter in self._waiters:
+            waiter.expire()
 
-    def _is_complete(self, read_pass: ReadPass, context: FetchContext) -> bool:
+    def _needs_more(self, read_pass: ReadPass, context: FetchContext) -> bool:
+        """Return whether the fetch should wait for more records."""
         request = context.request
+        if read_pass.failed or self._stopping or not request.topics:
+            return False
+        if read_pass.needs_remote_reads:
+            return read_pass.read_bytes < max(request.min_bytes, 1)
         # Waiting for an append would not add to remote records.
-        has_enough = read_pass.read_bytes >= request.min_bytes or read_pass.remote_bytes > 0
-        return read_pass.failed or has_enough or self._stopping or not request.topics
+        return read_pass.read_bytes < request.min_bytes and not read_pass.remote_bytes and request.max_wait_ms > 0
 
     async def _handle_async(self, header: RequestHeader, context: FetchContext) -> Reply:
         rows = context.request.rows
@@ -128,16 +133,14 @@ class FetchHandler:
             self.limiter.release(rows)
 
     async def _wait_and_reply(self, header: RequestHeader, context: FetchContext) -> Reply:
-        started_s, request = asyncio.get_running_loop().time(), context.request
-        read_pass = await self._reader.read_all_yielding(context)
-        if read_pass.remote:
-            try:
-                await self._read_remote(context, read_pass, started_s)
-            except BaseException:
-                read_pass.release()
-                raise
-        elif request.max_wait_ms > 0 and not self._is_complete(read_pass, context):
-            read_pass = await self._poll(context, read_pass, started_s + request.max_wait_ms / 1000)
+        waiter = FetchWaiter(self._reads)
+        self._waiters.add(waiter)
+        try:
+            read_pass = await self._poll(context, waiter)
+        finally:
+            self.limiter.mark_busy(waiter.expire)
+            self._waiters.remove(waiter)
+            waiter.close()
         result = self._build_result(header, context, read_pass)
         if sum([len(rows) for _, rows in result.topics]) <= PARTITIONS_PER_YIELD:
             return self._with_records(_encode(header, result), read_pass)
@@ -148,74 +151,40 @@ class FetchHandler:
             raise
         return self._with_records(chunks, read_pass)
 
-    async def _poll(self, context: FetchContext, read_pass: ReadPass, deadline: float) -> ReadPass:
-        """Long-poll: read the partitions again on each wakeup, until there is enough data or *deadline* passes.
+    async def _poll(self, context: FetchContext, waiter: FetchWaiter) -> ReadPass:
+        """Read the partitions again after each append or remote read, until there is enough data or the time is up.
 
         No log slices are held while waiting.
         """
-        event = asyncio.Event()
-        if context.request.rows > PARTITIONS_PER_YIELD:
-            event.set()  # Something may have been appended during the long pass.
-        watched = self._reader.existing_partitions(context)
-        for partition in watched:
-            partition.add_waiter(event.set)
-        expired = False
-
-        def expire() -> None:
-            nonlocal expired  # Use a flag, not the clock: the timer may fire slightly early, and it fires only once.
-            expired = True
-            event.set()
-
-        timer = asyncio.get_running_loop().call_at(deadline, expire)
-        if context.request.rows > PARTITIONS_PER_YIELD:
-            self.limiter.mark_idle(expire)
-        try:
-            while not (expired or read_pass.remote or self._is_complete(read_pass, context)):
+        loop, request = asyncio.get_running_loop(), context.request
+        is_large = request.rows > PARTITIONS_PER_YIELD
+        started_s = loop.time()
+        read_pass = await self._reader.read_all_yielding(context)
+        brief_wait_s = max(REMOTE_WAIT_WITH_DATA_MS / 1000, _WAIT_PASSES * (loop.time() - started_s))
+        waiter.start_reads(read_pass)
+        if not self._needs_more(read_pass, context):
+            if reads := _worth_waiting_for(waiter.own_running_reads(), read_pass):
+                if not read_pass.has_local_records:
+                    waiter.watch(read_pass.local)
                 read_pass.release()
-                await event.wait()
-                event.clear()  # An append during a long pass sets the event again.
+                await waiter.wait_for_reads(reads, loop.time() + brief_wait_s)
                 read_pass = await self._reader.read_all_yielding(context)
             return read_pass
-        finally:
-            timer.cancel()
-            self.limiter.mark_busy(expire)
-            for partition in watched:
-                partition.remove_waiter(event.set)
-
-    async def _read_remote(self, context: FetchContext, read_pass: ReadPass, started_s: float) -> None:
-        """Run the planned remote reads concurrently. A late read leaves its partition empty and fills the cache."""
-        assert self._reads is not None
-        request = context.request
-        deadline = started_s + max(request.max_wait_ms, REMOTE_WAIT_MS) / 1000
-        pass_s = asyncio.get_running_loop().time() - started_s
-        late = {want for _, _, want in read_pass.remote if self._reads.is_late(want)}
-        tasks = [(slot, want, self._reads.begin(want)) for *slot, want in read_pass.remote]
-        try:
-            missing_bytes = max(request.min_bytes, 1) - read_pass.read_bytes
-            await wait_for_bytes([task for _, _, task in tasks], missing_bytes, deadline)
-            if recent := [task for _, want, task in tasks if not task.done() and want not in late]:
-                now_s = asyncio.get_running_loop().time()
-                wait_s = max(REMOTE_WAIT_WITH_DATA_MS / 1000, _WAIT_PASSES * pass_s)
-                await wait_until(min(deadline, now_s + wait_s), recent)
-        except asyncio.CancelledError:
-            for _, want, task in tasks:
-                self._reads.detach(want, task)
-            raise
-        committed = request.isolation == 1
-        unavailable = False
-        for (topic, index), want, task in tasks:
-            read_pass.remaining_bytes += want.reserved_bytes
-            if not task.done():
-                self._reads.detach(want, task)
-                continue
-            wanted = request.topics[topic][1][index]
-            row = self._reader.complete_remote_read(read_pass, (topic, index), want, wanted, committed, task)
-            unavailable = unavailable or row is None
-            if row is not None:
-                read_pass.rows[topic][index] = row
-        if unavailable and not self._is_complete(read_pass, context):
-            # The read failed immediately. Delay the empty response, or the client would retry in a tight loop.
-            await wait_until(started_s + request.max_wait_ms / 1000, [])
+        if is_large:
+            self.limiter.mark_idle(waiter.expire)
+        while not waiter.is_expired and self._needs_more(read_pass, context):
+            waiter.start_reads(read_pass)
+            if waiter.watch(read_pass.local) and is_large:
+                waiter.wake()  # Something may have been appended during the long pass.
+            wait_ms = max(request.max_wait_ms, REMOTE_WAIT_MS if waiter.has_running_reads else 0)
+            deadline_s = started_s + wait_ms / 1000
+            read_pass.release()
+            await waiter.wait_for_change(deadline_s)
+            if waiter.has_finished_read:  # Others are likely to follow, and one response for all of them is cheaper.
+                await waiter.wait_for_reads(waiter.own_running_reads(), min(deadline_s, loop.time() + brief_wait_s))
+            waiter.begin_pass()
+            read_pass = await self._reader.read_all_yielding(context)
+        return read_pass
 
     def _reply(self, header: RequestHeader, context: FetchContext, read_pass: ReadPass) -> Reply:
         return self._with_records(_encode(header, self._build_result(header, context, read_pass)), read_pass)
@@ -223,6 +192,9 @@ class FetchHandler:
     def _build_result(self, header: RequestHeader, context: FetchContext, read_pass: ReadPass) -> FetchResult:
         """Build the result and update the fetch session. An incremental response lists only changed partitions."""
         request, session = context.request, context.session
+        for read in read_pass.included:
+            assert self._reads is not None
+            self._reads.discard(read)
         topics = [(topic, rows) for (topic, _), rows in zip(request.topics, read_pass.rows, strict=True)]
         if session is None:
             if not context.creates_session:
@@ -246,6 +218,17 @@ class FetchHandler:
             reply.append(read_pass.slices[slot])
         reply.append(chunks[-1])
         return reply
+
+
+def _worth_waiting_for(reads: list[RemoteRead], read_pass: ReadPass) -> list[RemoteRead]:
+    """Return the *reads* for which a complete response waits briefly.
+
+    Local records wait only for reads that are likely to be quick. Without that wait, a client that fetches less often
+    than results expire would never get remote records beside a busy local partition.
+    """
+    if not read_pass.has_local_records:
+        return reads
+    return [read for read in reads if not read.request.partition.was_remote_read_slow]
 
 
 def _encode(header: RequestHeader, result: FetchResult) -> list[bytes]:

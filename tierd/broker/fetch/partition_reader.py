@@ -1,15 +1,16 @@
 """Reads the partitions of a Fetch request: takes the local data and plans the remote reads.
 
-One byte budget covers local and remote reads. The first batch of the first partition with data is returned even if it
-exceeds the budget. An error affects only its own partition.
+A pass takes local records and the results of finished remote reads alike, in the order of the request and within one
+byte budget. The first batch of the first partition with data is returned even if it exceeds the budget (KIP-74). A
+remote read that has not finished takes nothing from other partitions. An error affects only its own partition.
 """
 
 import asyncio
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
-from tierd.base.errors import RemoteUnavailable, TierdError
-from tierd.broker.fetch.remote_reads import RemoteReadManager, RemoteReadRequest, add_local_aborts
+from tierd.base.errors import TierdError
+from tierd.broker.fetch.remote_reads import RemoteRead, RemoteReadManager, RemoteReadRequest, add_local_aborts
 from tierd.broker.fetch.sessions import FetchContext
 from tierd.broker.partitions.manager import PartitionManager
 from tierd.broker.partitions.partition import Partition
@@ -36,14 +37,30 @@ class ReadPass:
     rows: list[list[PartitionFetched]] = field(default_factory=list)
     slices: dict[tuple[int, int], LogSlice] = field(default_factory=dict)
     """The records, by (topic, partition) position in `rows`."""
-    remote: list[tuple[int, int, RemoteReadRequest]] = field(default_factory=list)
-    """The position and request of each planned remote read. Its bytes are deducted from the budget in advance."""
+    planned: list[RemoteReadRequest] = field(default_factory=list)
+    """The remote reads to start."""
+    planned_bytes: int = 0
+    """What they may return. It limits further remote reads, but not the records that are ready."""
+    running: list[RemoteRead] = field(default_factory=list)
+    """The remote reads that were already in progress."""
+    included: list[RemoteRead] = field(default_factory=list)
+    """The finished remote reads whose outcome is in `rows`."""
+    local: list[Partition] = field(default_factory=list)
+    """The partitions whose next records do not depend on a remote read."""
     probes: int = 0
     """Reads started although the bucket is unavailable, to detect its recovery."""
     read_bytes: int = 0
     remote_bytes: int = 0
     """The part of `read_bytes` that is from the bucket."""
     failed: bool = False
+
+    @property
+    def needs_remote_reads(self) -> bool:
+        return bool(self.planned or self.running)
+
+    @property
+    def has_local_records(self) -> bool:
+        return self.read_bytes > self.remote_bytes
 
     def put(self, slot: tuple[int, int], row: PartitionFetched, records: LogSlice) -> None:
         topic, index = slot
@@ -100,15 +117,6 @@ class PartitionReader:
             raise
         return state
 
-    def existing_partitions(self, context: FetchContext) -> list[Partition]:
-        return [
-            partition
-            for topic, wanted in context.request.topics
-            if (name := self._partitions.topic_name(topic)) is not None
-            for want in wanted
-            if (partition := self._partitions.get(name, want.partition)) is not None
-        ]
-
     def _read_partitions(
         self, state: ReadPass, topic: int, wanted: Sequence[FetchPartition], context: FetchContext
     ) -> None:
@@ -155,8 +163,9 @@ class PartitionReader:
             return PartitionFetched(want.partition, error_code)
         local_log = partition.log
         if want.offset < local_log.local_start and self._reads is not None:
-            return self._plan_remote(state, slot, partition, want, committed)
-        if state.remaining_bytes <= 0 and (state.read_bytes > 0 or state.remote):
+            return self._read_remote(state, slot, partition, want, committed)
+        state.local.append(partition)
+        if state.remaining_bytes <= 0 and state.read_bytes > 0:
             return _row(partition, want, committed, None)
         try:
             records = local_log.read(want.offset, min(want.max_bytes, state.remaining_bytes), committed=committed)
@@ -212,72 +221,65 @@ class PartitionReader:
             state.remote_bytes += records.length
         return row
 
-    def _plan_remote(
+    def _read_remote(
         self, state: ReadPass, slot: tuple[int, int], partition: Partition, want: FetchPartition, committed: bool
     ) -> PartitionFetched:
         assert self._reads is not None
         stop = partition.log.remote_end(want.offset, committed=committed)
         if want.offset >= stop:
             # Another broker has yet to upload this range. The waiters are woken when it has.
+            state.local.append(partition)
             return _row(partition, want, committed, None)
         if self._reads.is_unavailable(partition):
             # Start a read anyway, to detect when the bucket is available again.
             state.failed = True
             if state.probes < MAX_REMOTE_READS:
                 state.probes += 1
-                self._probe(RemoteReadRequest(partition, want.offset, want.max_bytes, stop, committed))
+                self._reads.begin(RemoteReadRequest(partition, want.offset, want.max_bytes, stop, committed))
             return PartitionFetched(want.partition, ErrorCode.KAFKA_STORAGE_ERROR)
         limit = max(min(want.max_bytes, state.remaining_bytes), 0)
-        is_first = not (state.remote or state.read_bytes)
-        records = self._reads.read_prepared(partition, want.offset, limit if is_first else want.max_bytes, committed)
-        if records is not None:
+        is_first = state.read_bytes == 0
+        usable_bytes = limit if is_first else want.max_bytes
+        read = self._reads.find((partition, want.offset, committed))
+        if read is not None and read.is_finished and _is_usable(read, usable_bytes):
+            if is_first or read.size_bytes <= limit:
+                return self._include_outcome(state, slot, want, read)
+        elif (records := self._reads.read_prepared(partition, want.offset, usable_bytes, committed)) is not None:
             if is_first or records.length <= limit:
                 return self._include_remote(state, slot, partition, want, committed, records)
-            records.release()  # It is still there for the next fetch.
-        elif len(state.remote) < state.max_remote_reads and (limit > 0 or is_first):
-            reserved_bytes = min(limit, (partition.remote and partition.remote.size_bytes) or limit)
-            request = RemoteReadRequest(partition, want.offset, limit, stop, committed, reserved_bytes)
-            state.remote.append((*slot, request))
-            state.remaining_bytes -= reserved_bytes
-        return _row(partition, want, committed, None)
+            records.release()
+        elif read is not None and not read.is_finished:
+            state.running.append(read)
+        else:
+            _plan_read(state, RemoteReadRequest(partition, want.offset, limit, stop, committed))
+        return _row(partition, want, committed, None)  # Records that do not fit are kept for the next fetch.
 
-    def _probe(self, want: RemoteReadRequest) -> None:
-        assert self._reads is not None
-        self._reads.detach(want, self._reads.begin(want))
-
-    def complete_remote_read(
-        self,
-        state: ReadPass,
-        slot: tuple[int, int],
-        want: RemoteReadRequest,
-        wanted: FetchPartition,
-        committed: bool,
-        task: "asyncio.Task[LogSlice]",
-    ) -> PartitionFetched | None:
-        """Return the response entry for a finished remote read, or None if the bucket was unavailable."""
-        try:
-            records = task.result()
-        except RemoteUnavailable:
-            return None
-        except (TierdError, OSError):  # Logged by RemoteReadManager.
+    def _include_outcome(
+        self, state: ReadPass, slot: tuple[int, int], want: FetchPartition, read: RemoteRead
+    ) -> PartitionFetched:
+        """Return the response entry for a finished remote read."""
+        state.included.append(read)
+        if read.records is None:
             state.failed = True
-            return PartitionFetched(wanted.partition, ErrorCode.KAFKA_STORAGE_ERROR)
-        partition = want.partition
-        if records.length == 0 and want.stop > want.offset:
+            return PartitionFetched(want.partition, ErrorCode.KAFKA_STORAGE_ERROR)
+        partition, committed = read.request.partition, read.request.committed
+        records = read.records.share(read.records.records)
+        if records.length == 0:
             # Compaction removed all remote records from here on; continue at the first local offset.
             records.release()
-            beyond = FetchPartition(wanted.partition, want.stop, wanted.max_bytes)
+            beyond = FetchPartition(want.partition, read.request.stop, want.max_bytes)
             return self._read_after_empty_range(state, slot, partition, beyond, committed)
         if committed:
             try:
-                add_local_aborts(records, partition, wanted.offset)
+                add_local_aborts(records, partition, want.offset)
             except RepairInProgress:
                 records.release()
-                return _row(partition, wanted, committed, None)
+                state.local.append(partition)
+                return _row(partition, want, committed, None)
             except (TierdError, OSError) as error:
                 records.release()
-                return self._read_error(state, partition, wanted, error)
-        return self._include_remote(state, slot, partition, wanted, committed, records)
+                return self._read_error(state, partition, want, error)
+        return self._include_remote(state, slot, partition, want, committed, records)
 
     def _read_after_empty_range(
         self, state: ReadPass, slot: tuple[int, int], partition: Partition, want: FetchPartition, committed: bool
@@ -288,6 +290,23 @@ class PartitionReader:
 
 
 _EMPTY = PartitionFetched(-1)
+
+
+def _is_usable(read: RemoteRead, max_bytes: int) -> bool:
+    """Return whether the result is within *max_bytes*, or is one batch that exceeds the limit of its own read."""
+    return read.size_bytes <= max_bytes or read.size_bytes > read.request.max_bytes
+
+
+def _plan_read(state: ReadPass, request: RemoteReadRequest) -> None:
+    """Plan *request* within the bytes that earlier plans have left, unless the fetch has enough remote reads."""
+    max_bytes = min(request.max_bytes, state.remaining_bytes - state.planned_bytes)
+    may_be_first = not (state.read_bytes or state.planned)
+    if len(state.planned) + len(state.running) >= state.max_remote_reads or (max_bytes <= 0 and not may_be_first):
+        return
+    max_bytes = max(max_bytes, 0)
+    remote = request.partition.remote
+    state.planned.append(replace(request, max_bytes=max_bytes))
+    state.planned_bytes += min(max_bytes, (remote and remote.size_bytes) or max_bytes)
 
 
 def _check_partition(partition: Partition, want: FetchPartition) -> ErrorCode:

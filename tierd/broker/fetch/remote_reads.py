@@ -1,13 +1,13 @@
 """Manages the remote reads of fetches, and tracks whether the bucket is responding.
 
-A read continues after its fetch has timed out, and the next fetch of the same range takes the result. An unclaimed
-result is released after a delay, or immediately if file descriptors are scarce.
+A read does not belong to a fetch. Its result is kept until a response includes it, so a fetch that cannot wait for it,
+or has no space for it, leaves it to the next one. An unclaimed result is released after a delay, or immediately if file
+descriptors are scarce.
 """
 
 import asyncio
 import logging
-from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from tierd.base import fd_limits
 from tierd.base.clock import Clock
@@ -16,16 +16,20 @@ from tierd.base.log_output import FailureLogThrottle
 from tierd.broker.common.counters import Counters
 from tierd.broker.common.ports import RemoteTier
 from tierd.broker.fetch.limits import DESCRIPTORS_PER_READ, DescriptorBudget
-from tierd.broker.fetch.response_buffer import ResponseBuffer
-from tierd.broker.partitions.partition import REMOTE_UNAVAILABLE_MS, Partition
+from tierd.broker.fetch.response_buffer import ResponseBuffer, SharedSlice
+from tierd.broker.partitions.partition import Partition
+from tierd.broker.partitions.unanswered_reads import UnansweredReads
 from tierd.storage.view import LogSlice
 
 log = logging.getLogger(__name__)
 
 KEEP_S = 5.0
 """How long an unclaimed result is kept."""
+QUICK_READ_MS = 50
+"""A read from the cache or from a nearby bucket takes less than this."""
 
-Key = tuple[Partition, int, int, bool]
+Key = tuple[Partition, int, bool]
+"""The partition, the fetch offset, and whether the fetch is read_committed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,18 +41,45 @@ class RemoteReadRequest:
     max_bytes: int
     stop: int
     committed: bool
-    reserved_bytes: int = 0
-    """Its share of the fetch's byte budget: `max_bytes`, or less if the bucket holds less of the partition."""
+
+    @property
+    def key(self) -> Key:
+        return self.partition, self.offset, self.committed
+
+
+@dataclass(slots=True, eq=False)
+class RemoteRead:
+    """A read that is in progress, or whose outcome no response has included yet."""
+
+    request: RemoteReadRequest
+    task: "asyncio.Task[None]" = field(init=False)
+    local_start: int = 0
+    """The local start offset when the tierer was called."""
+    records: SharedSlice | None = None
+    has_failed: bool = False
+    """Whether it failed with an error that is reported to the client. An unavailable bucket leaves no outcome."""
+    claims: int = 0
+    """The number of fetches that wait for it. Until there is none, other reads cannot take its file descriptors."""
+    expiry: asyncio.TimerHandle | None = None
+
+    @property
+    def is_finished(self) -> bool:
+        return self.records is not None or self.has_failed
+
+    @property
+    def size_bytes(self) -> int:
+        return 0 if self.records is None else self.records.records.length
 
 
 class RemoteReadManager:
-    """Starts remote reads and keeps those that outlive their fetch. Event loop thread only."""
+    """Starts remote reads and keeps their outcomes. Event loop thread only."""
 
     def __init__(self, tier: RemoteTier, clock: Clock, counters: Counters) -> None:
         self._tier = tier
         self._clock = clock
         self._counters = counters
-        self._detached: dict[Key, asyncio.Task[LogSlice]] = {}
+        self._reads: dict[Key, RemoteRead] = {}
+        self._tasks: set[asyncio.Task[None]] = set()
         self._buffer = ResponseBuffer()
         self._failure_log = FailureLogThrottle()
         self.descriptor_budget = DescriptorBudget(fd_limits.max_remote_read_files(), self._release_oldest)
@@ -64,49 +95,89 @@ class RemoteReadManager:
                 return None
         return records
 
-    def begin(self, want: RemoteReadRequest) -> "asyncio.Task[LogSlice]":
-        """Return a task that reads *want* from the bucket, reusing one that an earlier fetch left behind if possible.
+    def find(self, key: Key) -> RemoteRead | None:
+        """Return the read for a fetch, if one is in progress or has an outcome. This counts as an attempt."""
+        read = self._reads.get(key)
+        if read is None:
+            return None
+        partition, _, committed = key
+        if not read.is_finished:
+            self._record_attempt(partition)
+        elif committed and partition.log.local_start != read.local_start:
+            self.discard(read)  # The eviction may have removed an abort marker that was not in the bucket at the time.
+            return None
+        return read
 
-        The caller must take the task's result or `detach` it.
-        """
-        detached = self._detached.pop(_key(want), None)
-        if detached is not None and not (detached.done() and (detached.cancelled() or detached.exception())):
-            want.partition.remote_attempt_ms = self._clock.monotonic_ms()  # Counts as a new attempt.
-            return detached
-        return asyncio.get_running_loop().create_task(self._read(want))
+    def begin(self, want: RemoteReadRequest) -> RemoteRead:
+        """Start reading *want*, unless a read of its offset is in progress. It replaces a finished one."""
+        if (read := self._reads.get(want.key)) is not None:
+            if not read.is_finished:
+                self._record_attempt(want.partition)
+                return read
+            self.discard(read)
+        read = self._reads[want.key] = RemoteRead(want)
+        read.task = asyncio.get_running_loop().create_task(self._run(read))
+        self._tasks.add(read.task)
+        read.task.add_done_callback(self._tasks.discard)
+        return read
 
-    def is_late(self, want: RemoteReadRequest) -> bool:
-        """Return whether an earlier fetch has stopped waiting for this read, and it is still in progress."""
-        detached = self._detached.get(_key(want))
-        return detached is not None and not detached.done()
+    def claim(self, read: RemoteRead) -> None:
+        """Record that a fetch waits for *read*, until `unclaim`."""
+        read.claims += 1
 
-    def detach(self, want: RemoteReadRequest, task: "asyncio.Task[LogSlice]") -> None:
-        """Keep a read that its fetch no longer waits for, so that the next fetch can take it."""
-        key = _key(want)
-        if key in self._detached:
-            task.add_done_callback(_release)
+    def unclaim(self, read: RemoteRead) -> None:
+        read.claims -= 1
+        self._discard_if_scarce(read)
+
+    def discard(self, read: RemoteRead) -> None:
+        """Forget a finished read. Responses that include its records stay valid."""
+        if self._reads.get(read.request.key) is not read:
             return
-        self._detached[key] = task
-        task.add_done_callback(lambda done: self._expire_later(key, done))
+        del self._reads[read.request.key]
+        if read.expiry is not None:
+            read.expiry.cancel()
+        if read.records is not None:
+            read.records.release()
 
     def is_unavailable(self, partition: Partition) -> bool:
         """Return whether remote reads of this partition have gone unanswered for 30 s."""
         return partition.is_remote_unavailable(self._clock.monotonic_ms())
 
     async def close(self) -> None:
-        """Cancel and release the detached reads and the prepared responses."""
+        """Cancel the reads in progress, and release the results and the prepared responses."""
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+        for read in list(self._reads.values()):
+            self.discard(read)
         while self._buffer.drop_oldest():
             pass
-        detached, self._detached = self._detached, {}
-        for task in detached.values():
-            task.cancel()
-            task.add_done_callback(_release)
-        await asyncio.gather(*detached.values(), return_exceptions=True)
 
-    async def _read(self, want: RemoteReadRequest) -> LogSlice:
+    async def _run(self, read: RemoteRead) -> None:
+        started_ms = self._clock.monotonic_ms()
+        try:
+            read.records = SharedSlice(await self._read(read))
+        except RemoteUnavailable:
+            pass  # The next fetch tries again.
+        except (TierdError, OSError):  # Logged by `_record_failure`.
+            read.has_failed = True
+        finally:
+            read.request.partition.was_remote_read_slow = self._clock.monotonic_ms() - started_ms > QUICK_READ_MS
+            if not read.is_finished:
+                self.discard(read)
+        if read.is_finished:
+            read.expiry = asyncio.get_running_loop().call_later(KEEP_S, self.discard, read)
+            self._discard_if_scarce(read)
+
+    def _discard_if_scarce(self, read: RemoteRead) -> None:
+        if read.is_finished and not read.claims and self.descriptor_budget.has_waiters:
+            self.discard(read)
+
+    async def _read(self, read: RemoteRead) -> LogSlice:
+        want = read.request
         self._record_attempt(want.partition)
         await self.descriptor_budget.acquire()
-        local_start = want.partition.log.local_start
+        read.local_start = want.partition.log.local_start
         try:
             slice_ = await self._read_from_tier(want)
         except BaseException:
@@ -120,7 +191,7 @@ class RemoteReadManager:
             slice_,
             max_bytes=want.max_bytes,
             committed=want.committed,
-            local_start=local_start,
+            local_start=read.local_start,
             keep_s=KEEP_S,
         )
 
@@ -151,19 +222,19 @@ class RemoteReadManager:
             self._record_failure(want, logging.WARNING, "no disk space for the remote read cache", error)
             raise
         except CorruptFile as error:
-            partition.remote_pending_since_ms = None
+            partition.unanswered_reads = None
             partition.unreadable = (want.offset, str(error))
             self._record_failure(want, logging.ERROR, "remote data is corrupt", error)
             raise
         except Archived as error:  # Affects only this segment, which may be restored later.
-            partition.remote_pending_since_ms = None
+            partition.unanswered_reads = None
             partition.unreadable = (want.offset, str(error))
             self._record_failure(want, logging.ERROR, "remote segment is in an archive storage class", error)
             raise
         except TierdError as error:  # For example, a disk error in the read cache.
             self._record_failure(want, logging.ERROR, "remote read failed", error)
             raise
-        partition.remote_pending_since_ms = None
+        partition.unanswered_reads = None
         if partition.unreadable is not None and partition.unreadable[0] == want.offset:
             partition.unreadable = None
         self._failure_log.well((partition.id, want.offset))
@@ -172,34 +243,25 @@ class RemoteReadManager:
     def _record_failure(self, want: RemoteReadRequest, level: int, event: str, error: TierdError) -> None:
         """Count the failure and log it, with throttling, because clients retry the same offset."""
         self._counters.remote_reads_failed += 1
+        if want.partition.unanswered_reads is not None:
+            want.partition.unanswered_reads.record_failure()
         times = self._failure_log.failed((want.partition.id, want.offset))
         if times is not None:
             fields = {"partition": str(want.partition), "offset": want.offset, "times": times, "why": str(error)}
             log.log(level, event, extra=fields)
 
     def _record_attempt(self, partition: Partition) -> None:
-        now = self._clock.monotonic_ms()
-        if partition.remote_pending_since_ms is None or now - partition.remote_attempt_ms > REMOTE_UNAVAILABLE_MS:
-            partition.remote_pending_since_ms = now  # An old failure says nothing about the present.
-        partition.remote_attempt_ms = now
+        now_ms = self._clock.monotonic_ms()
+        if partition.unanswered_reads is None:
+            partition.unanswered_reads = UnansweredReads(now_ms, lambda: self._tier.last_download_ms)
+        partition.unanswered_reads.record_attempt(now_ms)
 
     def _release_oldest(self) -> bool:
-        for key, task in self._detached.items():
-            if task.done():
-                self._expire(key, task)
+        for read in self._reads.values():
+            if read.is_finished and not read.claims:
+                self.discard(read)
                 return True
         return self._buffer.drop_oldest()
-
-    def _expire_later(self, key: Key, task: "asyncio.Task[LogSlice]") -> None:
-        if self.descriptor_budget.has_waiters:
-            self._expire(key, task)
-            return
-        task.get_loop().call_later(KEEP_S, self._expire, key, task)
-
-    def _expire(self, key: Key, task: "asyncio.Task[LogSlice]") -> None:
-        if self._detached.get(key) is task:
-            del self._detached[key]
-            _release(task)
 
 
 def add_local_aborts(records: LogSlice, partition: Partition, offset: int) -> None:
@@ -209,23 +271,3 @@ def add_local_aborts(records: LogSlice, partition: Partition, offset: int) -> No
     """
     if records.stop is not None and (local := partition.log.aborted(offset, records.stop)):
         records.aborted = tuple(dict.fromkeys((*records.aborted, *local)))
-
-
-async def wait_for_bytes(tasks: "Iterable[asyncio.Task[LogSlice]]", size_bytes: int, deadline: float) -> None:
-    """Wait until the reads have returned *size_bytes*, all have ended, or the loop's clock reaches *deadline*."""
-    pending, loop = set(tasks), asyncio.get_running_loop()
-    while pending and size_bytes > 0:
-        timeout_s = max(deadline - loop.time(), 0)
-        done, pending = await asyncio.wait(pending, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
-        if not done:
-            return
-        size_bytes -= sum(task.result().length for task in done if not task.cancelled() and task.exception() is None)
-
-
-def _key(want: RemoteReadRequest) -> Key:
-    return (want.partition, want.offset, want.max_bytes, want.committed)
-
-
-def _release(task: "asyncio.Task[LogSlice]") -> None:
-    if not task.cancelled() and task.exception() is None:
-        task.result().release()

@@ -16,15 +16,11 @@ _Key = tuple[Partition, int, bool]
 
 
 @dataclass(slots=True, eq=False)
-class _Run:
-    """The result of one remote read. It is released when the buffer and all responses from it have been."""
+class SharedSlice:
+    """The result of one remote read. It is released when its owner and all responses from it have been."""
 
     records: LogSlice
-    max_bytes: int
-    local_start: int
-    """The local start offset at the time of the read."""
-    keys: list[_Key] = field(default_factory=list)
-    references: int = 1
+    references: int = field(default=1, kw_only=True)
 
     def share(self, response: LogSlice) -> LogSlice:
         self.references += 1
@@ -34,6 +30,14 @@ class _Run:
         self.references -= 1
         if not self.references:
             self.records.release()
+
+
+@dataclass(slots=True, eq=False)
+class _Run(SharedSlice):
+    max_bytes: int
+    local_start: int
+    """The local start offset at the time of the read."""
+    keys: list[_Key] = field(default_factory=list)
 
 
 class ResponseBuffer:

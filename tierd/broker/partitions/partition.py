@@ -9,13 +9,12 @@ from tierd.base.errors import CorruptFile, TierdError
 from tierd.base.ids import PartitionId, TopicPartition
 from tierd.broker.common.ports import RemoteTier
 from tierd.broker.common.tasks import iter_yielding
+from tierd.broker.partitions.unanswered_reads import UnansweredReads
 from tierd.remote.status.views import RemotePartition
 from tierd.storage.errors import RepairInProgress
 from tierd.storage.log.log import Log
 from tierd.storage.view import PartitionView, SegmentView
 
-REMOTE_UNAVAILABLE_MS = 30_000
-"""After remote reads have gone unanswered for this long, fetches return KAFKA_STORAGE_ERROR instead of no records."""
 _SEGMENTS_PER_YIELD = 16
 
 log = logging.getLogger(__name__)
@@ -40,11 +39,11 @@ class Partition:
         "name",
         "offline",
         "remote",
-        "remote_attempt_ms",
-        "remote_pending_since_ms",
         "restored",
+        "unanswered_reads",
         "unpublished_start",
         "unreadable",
+        "was_remote_read_slow",
     )
 
     def __init__(self, log: Log, part: PartitionId, *, internal: bool) -> None:
@@ -54,10 +53,10 @@ class Partition:
         self.internal = internal
         """Part of a Kafka internal topic: written only by the broker, and never uploaded."""
         self.remote: RemotePartition | None = None
-        self.remote_pending_since_ms: int | None = None
-        """Monotonic time since which remote reads have gone unanswered; None if the last one completed."""
-        self.remote_attempt_ms = 0
-        """Monotonic time of the last remote read attempt."""
+        self.unanswered_reads: UnansweredReads | None = None
+        """None if the last remote read was answered."""
+        self.was_remote_read_slow = False
+        """Whether the last remote read took longer than a fetch with local records would wait for it."""
         self.unpublished_start: int | None = None
         """A log start offset set by DeleteRecords that is not yet in the head in the bucket."""
         self.unreadable: tuple[int, str] | None = None
@@ -163,10 +162,7 @@ class Partition:
 
     def is_remote_unavailable(self, now_ms: int) -> bool:
         """Return whether remote reads have gone unanswered for 30 s, with a recent attempt. *now_ms* is monotonic."""
-        if self.remote_pending_since_ms is None:
-            return False
-        recently_tried = now_ms - self.remote_attempt_ms <= REMOTE_UNAVAILABLE_MS
-        return recently_tried and now_ms - self.remote_pending_since_ms > REMOTE_UNAVAILABLE_MS
+        return self.unanswered_reads is not None and self.unanswered_reads.is_unavailable(now_ms)
 
     @property
     def has_id(self) -> bool:

@@ -37,6 +37,7 @@ class FileTier:
     following: int = 0
     """The number of further responses that a read prepares."""
     reads: int = 0
+    last_download_ms: int = 0
     lookups: int = 0
     """The number of timestamp lookups."""
     open_slices: int = 0

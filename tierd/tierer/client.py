@@ -69,6 +69,8 @@ class TiererClient:
         self.counters = TiererCounters()
         self.heartbeat = Heartbeat(self._ping, self._child.kill, timeouts or HeartbeatTimeouts())
         self.restarts = 0
+        self._clock = clock
+        self.last_download_ms = 0
         self.claim = Claim(state=ClaimState.NONE, epoch=0, detail="this mode does not claim the bucket")
         self.remotes: dict[PartitionId, RemotePartition] = {}
         self.local_state: LocalStateCache | None = None
@@ -106,6 +108,8 @@ class TiererClient:
     async def _ping(self) -> m.Health:
         health = await self.rpc.call(m.Ping())
         self.counters.update(health)
+        if health.read_arrivals > self.heartbeat.health.read_arrivals:
+            self.last_download_ms = self._clock.monotonic_ms()
         return health
 
     async def _restart(self, session: Session[object]) -> None:

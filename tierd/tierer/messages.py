@@ -63,6 +63,8 @@ class Health:
     """Time since the first failed bucket request, if none has succeeded since."""
     oldest_call_ms: int = 0
     """Age of the oldest bucket request in flight."""
+    read_arrivals: int = 0
+    """Grows while remote reads receive data from the bucket."""
     pause: Pause | None = None
     """Set while uploads are suspended by `tierd pause`."""
     blocking_conditions: tuple[str, ...] = ()

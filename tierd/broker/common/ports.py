@@ -44,6 +44,10 @@ class RemoteTier(Protocol):
     @property
     def claim(self) -> Claim: ...
 
+    @property
+    def last_download_ms(self) -> int:
+        """The monotonic time at which remote reads last received data from the bucket, to within a few seconds."""
+
     def remote_partition(self, part: PartitionId) -> RemotePartition | None:
         """Return the remote state that the tierer last pushed, or None if it is unknown."""
 

@@ -482,3 +482,31 @@ def test_full_disk_pauses_without_a_gap(source, start, monkeypatch):
         assert (mirror.row().state, mirror.row().lag_offsets) == (FetchState.WAITING, 5)
     mirror.advance(15)
     assert (len(mirror.values()), mirror.log("t").gaps) == (6, ())
+
+
+def test_offset_that_expires_during_the_continuity_check_is_no_truncation(source, start, monkeypatch):
+    log = fill(source.create("t")[0], 5)
+    mirror = start()
+    mirror.stop_fetcher()
+    probe = source.probe
+
+    async def expire_and_probe(*arguments, **options):
+        log.start = 5
+        return await probe(*arguments, **options)
+
+    monkeypatch.setattr(source, "probe", expire_and_probe)
+    fill(log, 1)
+    mirror.start_fetcher()
+    mirror.advance(20)
+    assert (mirror.row().state, list(mirror.values())) == (FetchState.FETCHING, list(range(6)))
+
+
+def test_batch_after_one_that_the_source_has_compacted_is_compared_with_its_own_copy(source, start):
+    log = fill(source.create("t")[0], 10)
+    mirror = start()
+    mirror.stop_fetcher()
+    del log.batches[9], log.batches[7]  # The check reads offset 9 and then 7, for which the source returns 8.
+    fill(log, 1)
+    mirror.start_fetcher()
+    mirror.advance(20)
+    assert (mirror.row().state, list(mirror.values())) == (FetchState.FETCHING, list(range(11)))

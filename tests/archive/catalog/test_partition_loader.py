@@ -1,0 +1,29 @@
+"""Loads a partition from the bucket into a catalog that already knows it."""
+
+from contextlib import closing
+
+from kit.builders.competing_segments import PART, CompetingSegments
+from kit.fakes.clock import FakeClock
+from kit.harnesses.own_tierer import KEYS
+from tierd.archive.catalog.catalog import Catalog
+from tierd.archive.catalog.overlap_resolution import RunStart
+from tierd.archive.catalog.partition_loader import PartitionLoader
+from tierd.archive.catalog.segment_loader import list_segments
+from tierd.remote.memory_store import MemoryStore
+from tierd.remote.metadata.heads import read_head
+from tierd.remote.store_factory import Bucket
+
+
+def test_claim_does_not_supersede_a_segment_that_a_lost_head_had_confirmed(tmp_path):
+    """The run of epoch 2 claimed offset 10, but lost its records. The run of epoch 3 has listed the older ones."""
+    bucket = Bucket(MemoryStore(FakeClock()), KEYS, "memory:")
+    log = CompetingSegments(bucket)
+    log.write_head(3, [log.upload(0, 10, {1: 0}, owner_epoch=1), log.upload(10, 25, {1: 0}, owner_epoch=1)])
+    head = read_head(bucket.store, KEYS, "t", PART.topic_id, 0).head
+    runs = [RunStart(1, 0), RunStart(2, 10), RunStart(3, 25)]
+    listed = list_segments(bucket.store, KEYS, "")
+    with closing(Catalog.open(tmp_path / "catalog.sqlite")) as catalog:
+        loader = PartitionLoader(bucket, catalog, lambda: 0)
+        for current_head in (head, None):
+            loaded = loader.load(PART, listed, current_head, runs)
+            assert ([row.remote.base for row in loaded.authoritative], loaded.superseded) == ([0, 10], ())

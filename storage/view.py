@@ -60,6 +60,8 @@ class PartitionView:
     """Whether compaction may replace closed segments. No upload may start while this is set."""
     lost: tuple[tuple[int, int], ...] = ()
     """Offsets [start, stop) that the log is known to have lost and that the bucket did not have either."""
+    unresolved: tuple[tuple[int, int], ...] = ()
+    """Offsets that the log has lost, and that the bucket or a mirror's source may still supply."""
     reserved_end: int = 0
     """If above `log_end`, the log has lost its end, and the next append gets this offset."""
     is_external: bool = False

@@ -21,6 +21,7 @@ from tierd.storage.segment.segment import Segment
 from tierd.storage.segment.segment_list import SegmentList
 from tierd.storage.state.log_context import LogContext
 from tierd.storage.state.producer_snapshots import ProducerSnapshots
+from tierd.storage.state.segment_inventory import add_to_inventory, write_inventory
 
 _LOG_LAST = (Suffix.TXN_INDEX, Suffix.TIME_INDEX, Suffix.INDEX, Suffix.LOG)
 
@@ -46,6 +47,7 @@ def swap_in(
         remove_marked_files(disk, directory, group.base, Mark.CLEANED)
         return False
     try:
+        write_inventory(disk, directory, (kept for kept in segments.ranges() if kept[0].base not in group.bases))
         _rename(disk, directory, group, Mark.CLEANED, Mark.SWAP)
     except (DiskFull, OSError):
         for mark in (Mark.SWAP, Mark.CLEANED):  # in this order, because startup finishes a swap that has no `.cleaned`
@@ -55,6 +57,7 @@ def swap_in(
         _replace(context, segments, snapshots, group, first, delay_ms)
     except (DiskFull, OSError) as error:
         raise StorageFailed(f"cannot finish swapping in a compacted segment in {directory}: {error}") from error
+    add_to_inventory(disk, directory, segments[first], segments[first + 1].base)
     return True
 
 

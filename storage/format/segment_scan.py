@@ -10,6 +10,7 @@ from tierd.base.errors import CorruptFile
 from tierd.storage.errors import UnknownFormat
 from tierd.storage.format.batch_header import (
     HEADER_BYTES,
+    MAGIC,
     MAX_DECODED_BATCH_BYTES,
     BatchHeader,
     check_crc,
@@ -23,6 +24,8 @@ from tierd.storage.format.offset_index import MAX_RELATIVE
 
 WINDOW_BYTES = 1024 * 1024
 """The read buffer size. A larger batch is checked in chunks, unless its records have to be decoded."""
+
+_OFFSET_BYTES = 8
 
 Read = Callable[[int, int], Buffer]
 """Returns the bytes at (position, length), and fewer only at the end of the file."""
@@ -72,6 +75,8 @@ class SegmentScan:
         rest = self._window[self.good_bytes - self._window_at : self._size_bytes - self._window_at]
         for header in walk_headers(rest, self.next_offset, self._base + MAX_RELATIVE + 1):
             position = self.good_bytes
+            if header.base_offset != self.next_offset and self._is_misnumbered(position, header):
+                return  # `_next` reports it
             self.good_bytes, self.next_offset = position + header.size_bytes, header.next_offset
             yield position, header
 
@@ -107,10 +112,25 @@ class SegmentScan:
             )
         if header.last_offset - self._base > MAX_RELATIVE:
             raise self._corruption(f"offset {header.last_offset} is too far from the segment's base {self._base}")
+        if header.base_offset != self.next_offset and self._is_misnumbered(position, header):
+            raise self._corruption(f"batch has base offset {header.base_offset}, expected {self.next_offset}")
         checked = self._checked(position, header)
         if checked is None:
             raise self._corruption("the CRC does not match")
         return checked
+
+    def _is_misnumbered(self, position: int, header: BatchHeader) -> bool:
+        """Return whether the next batch continues as if this one had not skipped offsets. No CRC covers the base
+        offset, so this tells a corrupt one from a hole that compaction has left."""
+        following = position + header.size_bytes
+        is_first_of_range = position > 0 and self.next_offset == self._base
+        if header.magic != MAGIC or is_first_of_range or following + HEADER_BYTES > self._size_bytes:
+            return False
+        at = following - self._window_at
+        raw = self._window[at : at + _OFFSET_BYTES]
+        if len(raw) < _OFFSET_BYTES:
+            raw = memoryview(self._read(following, _OFFSET_BYTES))
+        return int.from_bytes(raw) == self.next_offset + header.last_offset_delta + 1
 
     def _checked(self, position: int, header: BatchHeader) -> BatchHeader | None:
         """Return the exact header, or None if the CRC does not match."""

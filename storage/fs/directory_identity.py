@@ -25,6 +25,15 @@ class DirectoryIdentity(NamedTuple):
     """False if the file system reports only an inode number, which a later directory may have too."""
 
 
+def is_at_path(opened: os.stat_result, path: Path) -> bool:
+    """Return whether *path* still leads to the file that had the status *opened*. The caller must keep that file open,
+    so that its inode number is not reused. Raises OSError if the disk has failed."""
+    try:
+        return os.path.samestat(opened, os.stat(path))
+    except (FileNotFoundError, NotADirectoryError):
+        return False
+
+
 def identify_directory(path: Path) -> DirectoryIdentity:
     """Return an identity that distinguishes this directory from a later one at *path*. Raises OSError."""
     fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)

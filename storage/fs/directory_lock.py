@@ -7,6 +7,7 @@ from pathlib import Path
 
 from tierd.base.errors import StartRefused
 from tierd.storage.format.file_names import LOCK
+from tierd.storage.fs.directory_identity import is_at_path
 
 
 class DirectoryLock:
@@ -28,13 +29,18 @@ class DirectoryLock:
             raise StartRefused(
                 f"{directory} is in use: another tierd or a Kafka broker holds {LOCK}; stop it or use another directory"
             ) from error
+        self._opened = os.fstat(self._fd)
+
+    def check_in_place(self) -> bool:
+        """Like `is_in_place`, but raise OSError if the disk has failed."""
+        return is_at_path(self._opened, self._path)
 
     @property
     def is_in_place(self) -> bool:
         """Whether the locked file is still at its path. False once the directory was removed, unmounted or replaced, or
         its disk has failed."""
         try:
-            return os.path.samestat(os.fstat(self._fd), os.stat(self._path))
+            return self._fd >= 0 and self.check_in_place()
         except OSError:
             return False
 

@@ -1,5 +1,6 @@
-"""Disk failure detection: the first I/O error takes a data directory offline until the next restart. MonitoredDisk
-reports write errors; readers call `DirectoryHealth.note` themselves, from any thread."""
+"""Disk failure detection: a data directory goes offline until the next restart at the first I/O error, or once its path
+no longer leads to it. MonitoredDisk reports write errors; readers call `DirectoryHealth.note` themselves, from any
+thread."""
 
 import errno
 import logging
@@ -16,6 +17,7 @@ log = logging.getLogger(__name__)
 
 _HARMLESS_ERRNOS = frozenset(
     {
+        errno.ENOENT,
         errno.EEXIST,
         errno.ENOTEMPTY,
         errno.EXDEV,
@@ -30,12 +32,18 @@ _HARMLESS_ERRNOS = frozenset(
 )
 """Errors that do not indicate a disk failure. All others do; Kafka takes a directory offline for any I/O error."""
 
+NOT_IN_PLACE = "it was unmounted, removed or replaced while tierd was running"
+
 
 class DirectoryHealth:
     """Records the first failure of one data directory."""
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, is_in_place: Callable[[], bool] | None = None) -> None:
+        """*is_in_place* returns whether *path* still leads to the directory that was opened."""
         self.path = path
+        self._is_in_place = is_in_place or path.is_dir
+        self.is_displaced = False
+        """Whether `check_identity` has taken the directory offline."""
         self.reason: str | None = None
         """Why the directory is offline, or None if it is online."""
         self.on_failure: Callable[[], None] | None = None
@@ -43,15 +51,31 @@ class DirectoryHealth:
 
     def note(self, error: BaseException) -> bool:
         """Report an error from this directory, and return whether it indicates a disk failure."""
-        if not isinstance(error, OSError) or not self._is_disk_failure(error):
+        if not isinstance(error, OSError):
             return False
+        if error.errno in _HARMLESS_ERRNOS:
+            return not self.check_identity()
         self.fail(str(error))
         return True
 
-    def _is_disk_failure(self, error: OSError) -> bool:
-        if error.errno == errno.ENOENT:
-            return not self.path.is_dir()  # a missing file is normal, but a missing data directory is not
-        return error.errno not in _HARMLESS_ERRNOS
+    def check_identity(self) -> bool:
+        """Return whether the path still leads to the directory that was opened. If not, take it offline."""
+        if self.is_displaced:
+            return False
+        try:
+            if self._is_in_place():
+                return True
+        except OSError as error:
+            self.fail(str(error))
+            return False
+        self.is_displaced = True
+        self.fail(NOT_IN_PLACE)
+        return False
+
+    def require_identity(self) -> None:
+        """Raise OSError unless `check_identity` succeeds."""
+        if not self.check_identity():
+            raise OSError(errno.ENODEV, f"the data directory is offline: {self.reason}", str(self.path))
 
     def fail(self, reason: str) -> None:
         if self.reason is not None:
@@ -63,25 +87,36 @@ class DirectoryHealth:
 
 
 class MonitoredDisk:
-    """A Disk that reports errors under the data directory to *health* and re-raises them."""
+    """A Disk that reports errors under the data directory to *health* and re-raises them.
+
+    It checks the directory's identity before each access by path, so that nothing is created in an empty mount point,
+    and nothing is changed in a directory that has taken its place.
+    """
 
     def __init__(self, disk: Disk, health: DirectoryHealth) -> None:
         self._disk = disk
         self._health = health
+        self._parts = health.path.parts
+
+    def _is_inside(self, path: Path) -> bool:
+        return path.parts[: len(self._parts)] == self._parts  # several times as fast as `is_relative_to`
 
     @contextmanager
     def _reporting(self, *paths: Path) -> Iterator[None]:
+        is_inside = any(map(self._is_inside, paths))
+        if is_inside:
+            self._health.require_identity()
         try:
             yield
         except OSError as error:
-            if any(path.is_relative_to(self._health.path) for path in paths):
+            if is_inside:
                 self._health.note(error)
             raise
 
     def open(self, path: Path, *, create: bool = False) -> DiskFile:
         with self._reporting(path):
             file = self._disk.open(path, create=create)
-        return MonitoredFile(file, self._health) if path.is_relative_to(self._health.path) else file
+        return MonitoredFile(file, self._health) if self._is_inside(path) else file
 
     def write_new(self, path: Path, data: Buffer) -> None:
         with self._reporting(path):
@@ -99,7 +134,7 @@ class MonitoredDisk:
                 fsync(path)
         except DiskFull as error:
             # The kernel could not write data that it had accepted, so the file's contents are unknown.
-            if path.is_relative_to(self._health.path):
+            if self._is_inside(path):
                 self._health.fail(f"fsync failed: {error}")
             raise
 

@@ -4,6 +4,8 @@ The broker's own appends may use half of it: a transaction that cannot be ended 
 that free space.
 """
 
+from contextlib import suppress
+from dataclasses import dataclass
 from pathlib import Path
 
 from tierd.base.clock import Clock
@@ -13,6 +15,8 @@ from tierd.base.errors import DiskFull
 _POLL_INTERVAL_MS = 1000
 _HYSTERESIS_DIVISOR = 8
 """Hysteresis: low space ends only when free space is 1/8 above the limit."""
+_PROBE_FILES = 8
+"""A roll or a new partition creates at most this many files."""
 
 
 def is_low_on_space(free_bytes: int, limit_bytes: int | None, *, before: bool) -> bool:
@@ -22,10 +26,20 @@ def is_low_on_space(free_bytes: int, limit_bytes: int | None, *, before: bool) -
     return free_bytes < limit_bytes + (limit_bytes // _HYSTERESIS_DIVISOR if before else 0)
 
 
-class DiskReserve:
-    """Rejects appends that would use a data directory's reserved free space.
+@dataclass(frozen=True, slots=True)
+class WriteRefusal:
+    """Why a data directory that is online refuses writes."""
 
-    It queries the free space about once a second, and subtracts the bytes written in between.
+    detail: str
+    is_full: bool = True
+    """False for another cause, such as the open file limit."""
+
+
+class DiskReserve:
+    """Rejects appends that would use a data directory's reserved free space, and knows whether writes are refused.
+
+    It queries the free space about once a second, and subtracts the bytes written in between. A refusal lasts until the
+    largest refused write would succeed, so a smaller write does not end it.
     """
 
     def __init__(self, directory: Path, disk: Disk, clock: Clock, reserve_bytes: int) -> None:
@@ -35,6 +49,11 @@ class DiskReserve:
         self._reserve_bytes = reserve_bytes
         self._left_bytes = 0
         self._next_poll_ms = -1
+        self._refused_bytes = 0
+        """The size of the largest write that the reserve has refused since there was last enough space for it."""
+        self._failed: WriteRefusal | None = None
+        """The last refusal by the operating system, until `probe` succeeds."""
+        self._failed_bytes = 0
 
     def _has_space(self, size_bytes: int) -> bool:
         now_ms = self._clock.monotonic_ms()
@@ -46,9 +65,51 @@ class DiskReserve:
     def take(self, size_bytes: int, *, internal: bool = False) -> None:
         """Account for a write of *size_bytes* (by the broker itself if *internal*), or raise DiskFull."""
         if not self._has_space(size_bytes - (self._reserve_bytes // 2 if internal else 0)):
-            raise DiskFull(
-                f"{self._directory}: only {self._left_bytes + self._reserve_bytes} bytes are free, and "
-                f"{self._reserve_bytes} are reserved (tierd.disk.reserve.bytes); "
-                "run `tierd evict`, delete records or add space"
-            )
+            self._refused_bytes = max(self._refused_bytes, size_bytes)
+            raise DiskFull(f"{self._directory}: {self._describe_shortage(size_bytes)}")
         self._left_bytes -= size_bytes
+
+    def _describe_shortage(self, size_bytes: int) -> str:
+        needed = f", which leaves too few for {size_bytes} bytes" if self._left_bytes > 0 else ""
+        return (
+            f"only {self._left_bytes + self._reserve_bytes} bytes are free, and {self._reserve_bytes} are reserved "
+            f"(tierd.disk.reserve.bytes){needed}; run `tierd evict`, delete records or add space"
+        )
+
+    def note_failure(self, error: DiskFull | OSError, size_bytes: int = 0) -> None:
+        """Record that the operating system has refused a write that the reserve allowed. Safe in any thread."""
+        self._failed_bytes = max(self._failed_bytes, size_bytes)
+        self._failed = WriteRefusal(str(error), is_full=isinstance(error, DiskFull))
+
+    def find_refusal(self) -> WriteRefusal | None:
+        """Return why writes are refused now, or None. Raises OSError."""
+        self._next_poll_ms = -1
+        wanted_bytes = max(self._refused_bytes, 1)
+        if not self._has_space(wanted_bytes):
+            return WriteRefusal(self._describe_shortage(wanted_bytes))
+        self._refused_bytes = 0
+        return self._failed
+
+    @property
+    def needs_probe(self) -> bool:
+        return self._failed is not None
+
+    def probe(self) -> None:
+        """End a refusal by the operating system if such a write succeeds now. The free space does not show a lack of
+        inodes or descriptors, or a quota. Safe in any thread, one call at a time."""
+        failed = self._failed
+        paths = [self._directory / f"tierd-probe-{number}.tmp" for number in range(_PROBE_FILES)]
+        try:
+            if self._disk.free_bytes(self._directory) < self._failed_bytes:
+                return
+            for path in paths:
+                self._disk.write_new(path, bytes(self._failed_bytes) if path is paths[-1] else b"\0")
+        except (DiskFull, OSError):
+            return
+        finally:
+            for path in paths:
+                with suppress(OSError):
+                    self._disk.unlink(path)
+        if self._failed is failed:
+            self._failed = None
+            self._failed_bytes = 0

@@ -32,6 +32,10 @@ class FileHandle:
     def busy(self) -> bool:
         return self._refs > 0
 
+    def stat_open_file(self) -> os.stat_result | None:
+        """Return the status of the file that is open, which may no longer be at `path`, or None. Raises OSError."""
+        return os.fstat(self._fd) if self._fd >= 0 else None
+
     def acquire(self) -> int:
         """Return the descriptor, opening the file if needed. Call `release` afterwards. Raises OSError."""
         if self._fd < 0:

@@ -47,6 +47,8 @@ class FlushJob:
     failed: bool = False
     put_off: bool = False
     """Whether the open file limit deferred the job. A later job covers the same files."""
+    rewinds: int = 0
+    """How often the log had been rewound when the job was created."""
 
     def run(self) -> None:
         """Run the job once, in a worker thread. Raise FlushDeferred at the open file limit. Raise StorageFailed if
@@ -77,7 +79,7 @@ class FlushJob:
 class FlushState:
     """Tracks how much of one log is durable. Event loop thread only."""
 
-    __slots__ = ("_is_name_durable", "_parent", "_snapshot_base", "flushed_ms", "point", "sealed")
+    __slots__ = ("_is_name_durable", "_parent", "_rewinds", "_snapshot_base", "flushed_ms", "point", "sealed")
 
     def __init__(self, point: int, sealed: int, now_ms: int, parent: Path | None) -> None:
         self.point = point
@@ -85,6 +87,7 @@ class FlushState:
         self.sealed = sealed
         """Closed segments below this offset are durable with their indexes and snapshots."""
         self._parent = parent
+        self._rewinds = 0
         self._snapshot_base = 0
         """The base offset of a segment whose snapshot is durable, although it may be above `sealed`."""
         self._is_name_durable = False
@@ -115,7 +118,9 @@ class FlushState:
             return None
         if self._parent is not None:
             files.append(active.directory / PARTITION_METADATA)
-        return FlushJob(upto, active.base, active.directory, disk, tuple(files), names, self._parent)
+        return FlushJob(
+            upto, active.base, active.directory, disk, tuple(files), names, self._parent, rewinds=self._rewinds
+        )
 
     def memory_below(self, segments: SegmentList, disk: Disk, offset: int) -> Callable[[], None] | None:
         """Return a function that fsyncs the producer snapshot needed once the segments below *offset* are removed, or
@@ -139,6 +144,17 @@ class FlushState:
         """Record that the log was reset to one durable, empty segment at *offset*."""
         self.point = self.sealed = offset
         self._is_name_durable = True
+
+    def rewind(self, offset: int) -> None:
+        """Record that the log now ends with a new segment at *offset*. Jobs in progress no longer count."""
+        self.point = min(self.point, offset)
+        self.sealed = min(self.sealed, max(offset - 1, 0))  # the snapshot at *offset* is new
+        self._snapshot_base = 0
+        self._is_name_durable = False
+        self._rewinds += 1
+
+    def is_current(self, job: FlushJob) -> bool:
+        return job.rewinds == self._rewinds
 
     def rehome(self, log_end: int, active_base: int) -> None:
         """Record that the log has moved to a directory where all of it is durable."""

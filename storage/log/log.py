@@ -5,9 +5,12 @@ older segments exist only in the bucket. The high watermark lags if the topic ex
 """
 
 import logging
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from contextlib import suppress
+from itertools import islice
 from pathlib import Path
 
+from tierd.base.errors import CorruptFile, DiskFull, TierdError
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.base.offset_ranges import uncovered
 from tierd.config.topic_precedence import is_internal
@@ -31,6 +34,7 @@ from tierd.storage.log.remote_seed import (
 )
 from tierd.storage.log.roll import must_roll, roll_segments
 from tierd.storage.log.time_lookup import OffsetAndTimestamp, Search, TimeLookup
+from tierd.storage.recovery.changed_files import describe_active_change, plan_size_check, reload_segment
 from tierd.storage.recovery.lazy_validation import validate_closed_segment
 from tierd.storage.recovery.log_loader import LoadedLog
 from tierd.storage.recovery.segment_recovery import Truncation
@@ -40,13 +44,16 @@ from tierd.storage.segment.segment import Segment
 from tierd.storage.segment.segment_list import SegmentList
 from tierd.storage.state.fetched_outcomes import FetchedOutcomes, end_mirroring, is_mirrored
 from tierd.storage.state.log_context import LogContext
-from tierd.storage.state.offset_gaps import Gap, GapTracker
+from tierd.storage.state.offset_gaps import AcceptedGap, Gap, GapTracker
 from tierd.storage.state.producer_state import aborted_entry, apply_batch
+from tierd.storage.state.segment_inventory import write_inventory
 from tierd.storage.view import EMPTY_SLICE, AbortedTxn, LogSlice, PartitionView, SegmentView, TimestampOffset
 
 log = logging.getLogger(__name__)
 
 _NO_EPOCH = -1
+_CHECKED_AFTER_ERROR = 64
+"""A failed read has the files of this many segments checked."""
 
 
 class Log:
@@ -58,11 +65,43 @@ class Log:
 
     # CPython shares the keys of at most 30 attributes. Without slots, each log would have a dictionary of 1.5 KB.
     __slots__ = (
-        "__dict__", "__weakref__", "_begun", "_context", "_epoch_cache", "_flush_state", "_gaps", "_outcomes",
-        "_producers", "_reader", "_segments", "_settings", "_snapshots", "_stable", "_time_lookup", "_txn_inventory",
-        "_wait_for_flush", "_where", "commits", "compaction", "cuts", "directory", "failed", "forgetful",
-        "high_watermark", "last_stable", "leader_epoch", "local_start", "log_end", "log_start", "name", "on_loss",
-        "read_only", "start_known", "topic_id",
+        "__dict__",
+        "__weakref__",
+        "_begun",
+        "_context",
+        "_epoch_cache",
+        "_flush_state",
+        "_gaps",
+        "_is_file_checked",
+        "_is_inventory_stale",
+        "_outcomes",
+        "_producers",
+        "_reader",
+        "_segments",
+        "_settings",
+        "_snapshots",
+        "_stable",
+        "_time_lookup",
+        "_txn_inventory",
+        "_wait_for_flush",
+        "_where",
+        "commits",
+        "compaction",
+        "cuts",
+        "directory",
+        "failed",
+        "forgetful",
+        "high_watermark",
+        "last_stable",
+        "leader_epoch",
+        "local_start",
+        "log_end",
+        "log_start",
+        "name",
+        "on_loss",
+        "read_only",
+        "start_known",
+        "topic_id",
     )  # fmt: skip
 
     def __init__(
@@ -119,6 +158,10 @@ class Log:
         self.read_only: str | None = None
         """Why the log is read-only, or None if it is writable."""
         self._begun = False
+        self._is_file_checked = False
+        """Whether the active segment's file was checked since the last periodic flush."""
+        self._is_inventory_stale = loaded.is_inventory_stale
+        self._validate_now(loaded.suspects)
 
     def __repr__(self) -> str:
         return f"Log({self.directory}, [{self.log_start}, {self.log_end}), local from {self.local_start})"
@@ -254,6 +297,11 @@ class Log:
                 found = self._reader.read(first, max_bytes, last, end, committed=committed)
             except SegmentsChanged:  # happens at most once per segment
                 continue
+            except (FileNotFoundError, CorruptFile):
+                at = self._segments.find(first)
+                if self.check_files(self._segments.closed[at : at + _CHECKED_AFTER_ERROR]):
+                    continue
+                raise
             if found.length or last == stop:
                 return found
             offset = last  # compaction has removed everything up to the next gap
@@ -269,6 +317,15 @@ class Log:
     def found_gaps(self) -> tuple[Gap, ...]:
         """The local gaps that have not been compared with the bucket yet."""
         return self._gaps.found
+
+    @property
+    def accepted_gaps(self) -> tuple[AcceptedGap, ...]:
+        """The losses that an operator has accepted on this host. Those of an archived log are in the bucket instead."""
+        return self._gaps.accepted
+
+    def accept_gaps(self, gaps: Iterable[AcceptedGap]) -> None:
+        """Durably add to `accepted_gaps`. Raises DiskFull, OSError."""
+        self._gaps.accept(gaps)
 
     @property
     def reserved_end(self) -> int:
@@ -325,6 +382,63 @@ class Log:
             return None
         return TimestampOffset(record[0], record[1], self._epoch_cache.epoch_at(record[0]))
 
+    # -- files that are removed or changed from outside --
+
+    @property
+    def segment_count(self) -> int:
+        return len(self._segments)
+
+    def plan_file_check(self) -> Callable[[], Sequence[Segment]]:
+        """Return a function that finds the suspects for `check_files` in any thread. It raises OSError."""
+        return plan_size_check(self._segments.closed)
+
+    def check_files(self, suspects: Iterable[Segment] = ()) -> bool:
+        """Check the active segment and the closed *suspects*, and return whether a closed one was reloaded. The offsets
+        that it has lost become a gap. Raises DiskFull, OSError."""
+        self._check_active_file()
+        if not self._begun or self.failed is not None or self.repairing:
+            return False
+        changed = plan_size_check(segment for segment in suspects if not segment.gone)()
+        try:
+            for segment in changed:
+                reload_segment(self._context, self._segments, self._gaps, segment)
+        finally:
+            if changed and self._gaps.found and self.on_loss is not None:
+                self.on_loss()
+        self._validate_now([segment.base for segment in changed if segment.size_bytes])
+        return bool(changed)
+
+    def _validate_now(self, bases: Iterable[int]) -> None:
+        for base in bases:
+            with suppress(TierdError):  # The repair continues in a thread, or the first read reports the error.
+                self.settled(base)
+
+    def _check_active_file(self) -> None:
+        """Reject appends from now on if they would no longer reach the active segment's file."""
+        health, active = self._context.health, self._segments.active
+        if health is None or not self._begun or self.failed is not None or active.gone:
+            return
+        try:
+            change = describe_active_change(active)
+        except OSError as error:
+            change = str(error) if health.note(error) else None
+        if change is None:
+            return
+        if health.check_identity() and health.reason is None:
+            self.failed = f"{change} while tierd was running"
+            log.error("the log rejects writes: %s", self.failed, extra={"partition": self._where})
+            self.reserve_assigned_offsets()
+        else:
+            self.failed = f"{health.path} is offline: {health.reason}"
+
+    def reserve_assigned_offsets(self) -> None:
+        """Durably record the log end offset in the state directory, because the files may be lost. The next startup
+        then reports what is missing below it. Safe in any thread."""
+        try:
+            self._gaps.reserve(self.log_end)
+        except (DiskFull, OSError) as error:
+            log.error("cannot record the log end offset", extra={"partition": self._where, "why": str(error)})
+
     # -- startup --
 
     def recall(self, seed: SeedFiles, at: int) -> None:
@@ -353,18 +467,27 @@ class Log:
         self._gaps.judge(asked, healed)
         return healed
 
-    def begin(self, epoch: int, first_append: int, seed: SeedFiles | None = None, *, over: bool = False) -> None:
+    def begin(
+        self, epoch: int, first_append: int, seed: SeedFiles | None = None, *, over: bool = False, assigned_end: int = 0
+    ) -> None:
         """Durably enter leader epoch *epoch*. This is required before the first append.
 
         *first_append* is the remote end offset. If the local log ends below it, or has diverged from the bucket
         (*over*), its segments are quarantined and it restarts empty there with the state in *seed*. Offsets that were
-        assigned but are neither local nor remote become a gap. Raises EpochRefused, DiskFull, OSError.
+        assigned but are neither local nor remote become a gap; that includes those below *assigned_end*, except in a
+        mirrored log, which fetches them again. Raises EpochRefused, DiskFull, OSError.
         """
+        skips_lost_end = not is_internal(self.name.topic) and not (assigned_end and is_mirrored(self.directory))
         first_append = max(first_append, self.log_start)
         if over or is_internal(self.name.topic):  # no client keeps positions in an internal topic
             self._gaps.cancel_reserved()
         if over or first_append > self.log_end:
             self._reset_to(first_append, seed, over=over)
+        if skips_lost_end and assigned_end > self.log_end:
+            self._gaps.reserve(assigned_end)
+        if self._is_inventory_stale:
+            write_inventory(self._context.disk, self.directory, self._segments.ranges())
+            self._is_inventory_stale = False
         if self._gaps.reserved_end > self.log_end:
             self._skip_lost_offsets()
         self._delete_segments_below(self.log_start)  # segments whose deletion a power failure undid
@@ -451,7 +574,7 @@ class Log:
         log_append_time_ms = apply_timestamp_type(batch, header, settings, now_ms)
         base = self.log_end
         if must_roll(self._segments.active, header, base, settings):
-            self.roll()
+            self._roll_for_append(base)
         active = self._segments.active
         assign_offset_and_epoch(batch, 0, base, self.leader_epoch)
         header.base_offset = base
@@ -523,6 +646,9 @@ class Log:
         return True
 
     def _check_appendable(self, size_bytes: int, *, internal: bool) -> None:
+        if not self._is_file_checked:
+            self._is_file_checked = self._begun
+            self._check_active_file()
         if self.failed is not None:
             raise StorageFailed(f"{self.failed}; restart to recover from the disk")
         if self.read_only is not None:
@@ -538,6 +664,21 @@ class Log:
         except StorageFailed as error:
             self.failed = str(error)
             raise
+        except (DiskFull, OSError) as error:
+            self._note_refusal(error, batch.nbytes)
+            raise
+
+    def _roll_for_append(self, base: int) -> None:
+        try:
+            self._roll_to(base)
+        except (DiskFull, OSError) as error:
+            self._note_refusal(error, 0)
+            raise
+
+    def _note_refusal(self, error: DiskFull | OSError, size_bytes: int) -> None:
+        self._check_active_file()
+        if self.failed is None:
+            self._context.reserve.note_failure(error, size_bytes)
 
     def _update_producer_state(self, header: BatchHeader, batch: memoryview, active: Segment, now_ms: int) -> None:
         entry = aborted_entry(apply_batch(self._producers, header, batch, now_ms))
@@ -546,14 +687,18 @@ class Log:
         self._update_last_stable()
 
     def roll(self) -> bool:
-        """Start a new segment, or return False if the active one is empty. Readers keep their descriptors. After
-        DiskFull or OSError the old segment is still active."""
-        if not self._segments.active.size_bytes:
+        """Start a new segment, or return False if the active one is empty or the log has failed. Readers keep their
+        descriptors. After DiskFull or OSError the old segment is still active."""
+        self._check_active_file()
+        if not self._segments.active.size_bytes or self.failed is not None:
             return False
         self._roll_to(self.log_end)
         return True
 
     def _roll_to(self, base: int) -> None:
+        self._check_active_file()
+        if self.failed is not None:
+            raise StorageFailed(f"{self.failed}; restart to recover from the disk")
         context = self._context
         roll_segments(
             self._segments, base, context.fds, context.disk, context.indexes, self._snapshots,
@@ -591,7 +736,13 @@ class Log:
     # -- durability --
 
     def unflushed(self, *, active: bool = False) -> FlushJob | None:
-        """Return a job that flushes the closed segments (and the *active* one), or None if they are durable."""
+        """Return a job that flushes the closed segments (and the *active* one), or None if they are durable.
+
+        It is called shortly after appends, so it checks that they have reached the file, and has the next append check
+        again. Only the appends between these two checks can be acknowledged into a removed file.
+        """
+        self._check_active_file()
+        self._is_file_checked = False
         if self.failed is not None:
             return None
         job = self._flush_state.job(self._segments, self._context.disk, active_to=self.log_end if active else None)
@@ -610,7 +761,7 @@ class Log:
         """Advance the flushed offset after *job* has run, or reject further appends if it failed."""
         if job.directory != self.directory:
             return  # the log moved to another data directory, which made all of it durable
-        if job.put_off:
+        if job.put_off or not (job.failed or self._flush_state.is_current(job)):
             return
         if job.failed:
             self.failed = "fsync failed, so the state of the log on disk is unknown"
@@ -667,6 +818,7 @@ class Log:
         removed = self._segments.below(offset)
         if removed:
             self._flush_snapshot_for(offset)  # usually a thread has already done this
+            write_inventory(self._context.disk, self.directory, islice(self._segments.ranges(), len(removed), None))
             self._segments.drop(len(removed))
             for segment in removed:
                 self._context.indexes.forget(segment)
@@ -676,6 +828,7 @@ class Log:
 
     def prepare_close(self) -> FlushJob | None:
         """Trim the active segment and write a final snapshot. Run the returned job, then call `flushed`."""
+        self._check_active_file()
         active = self._segments.active
         if self.failed is not None or active.builder is None:
             return None
@@ -721,6 +874,12 @@ class Log:
             still_open = self._producers._open.items()
             self._outcomes = FetchedOutcomes(self.directory, self._context.disk, self.log_end, still_open)
         return self._outcomes
+
+    def mark_mirrored(self) -> None:
+        """Durably make this a mirrored log, which fetches a lost end again, and records a gap if its source no longer
+        has those offsets. Raises DiskFull, OSError."""
+        self._load_outcomes().add(self.directory, self._context.disk, {})
+        self._gaps.cancel_reserved()
 
     def end_mirroring(self) -> None:
         """Turn a mirrored log into an ordinary one. Its transactions must be durably ended. Raises OSError."""
@@ -783,4 +942,5 @@ def partition_view(log: Log, segments: SegmentList, pinned_by: str | None) -> Pa
         cleaning=log.compaction.running,
         lost=tuple(lost for gap in log.gaps for lost in uncovered(log.found_gaps, *gap)),
         reserved_end=log.reserved_end,
+        unresolved=tuple(gap for gap in log.found_gaps if gap[1] > log.log_start),
     )

@@ -212,7 +212,7 @@ class MirrorAppender:
             elif first.last_offset - target.log_end > MAX_RELATIVE:
                 target._continue_at(first.base_offset)
             else:  # Recovery relies on a segment that ends where the next one begins.
-                target._roll_to(target.log_end)
+                target._roll_for_append(target.log_end)
 
 
 def _read_headers(records: memoryview) -> tuple[list[BatchHeader], CorruptBatch | UnsupportedBatch | None]:

@@ -15,6 +15,7 @@ from tierd.storage.state.leader_epoch_cache import LeaderEpochCache
 from tierd.storage.state.log_context import LogContext
 from tierd.storage.state.producer_snapshots import ProducerSnapshots
 from tierd.storage.state.producer_state import ProducerStateManager
+from tierd.storage.state.segment_inventory import write_inventory
 
 _CREATED_WITH_SEGMENT = frozenset({Suffix.LOG, Suffix.INDEX, Suffix.TIME_INDEX})
 
@@ -81,6 +82,7 @@ def quarantine_segments(
 ) -> None:
     """Move all segment files to quarantine, working from one end so that a crash leaves no hole. Idempotent. An empty
     `.log` and its indexes are deleted instead."""
+    write_inventory(context.disk, segments.active.directory, ())
     for segment in reversed(list(segments)) if newest_first else segments:
         context.indexes.forget(segment)
         segment.handle.drop()

@@ -12,6 +12,7 @@ from tierd.storage.segment.segment import Segment, remove_files
 from tierd.storage.segment.segment_list import SegmentList
 from tierd.storage.state.producer_snapshots import ProducerSnapshots
 from tierd.storage.state.producer_state import ProducerStateManager
+from tierd.storage.state.segment_inventory import add_to_inventory
 
 
 def must_roll(active: Segment, header: BatchHeader, offset: int, settings: TopicSettings) -> bool:
@@ -74,3 +75,4 @@ def roll_segments(
     if aborted is not None and active.has_txn_index:
         indexes.keep_aborted(active, aborted)
     segments.append(segment)
+    add_to_inventory(disk, active.directory, active, base)

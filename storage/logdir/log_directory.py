@@ -75,7 +75,7 @@ class LogDirectory:
         self, path: Path, disk: Disk, clock: Clock, lock: DirectoryLock, set_aside: Path, reserve: int
     ) -> None:
         self.path = path
-        self.health = DirectoryHealth(path)
+        self.health = DirectoryHealth(path, lock.check_in_place)
         """Records a disk failure, which takes the directory offline until the next restart."""
         disk = MonitoredDisk(disk, self.health)
         self.logs: dict[TopicPartition, Log] = {}
@@ -110,6 +110,7 @@ class LogDirectory:
             set_aside=self.set_aside,
             trash=self.trash,
             persist_start=self.starts.persist,
+            health=self.health,
         )
         self.directory_id: Uuid
         self.cluster_id: str
@@ -187,9 +188,12 @@ class LogDirectory:
         clean = marker.exists()
         points = self._files.read(file_names.RECOVERY_POINT_CHECKPOINT)
         starts = self._files.read(file_names.LOG_START_CHECKPOINT)
+        cleaned = self._files.read(file_names.CLEANER_CHECKPOINT)
         to_load = []
         for tp, directory in sorted(self._list_partitions().items()):
-            given = PartitionCheckpoints(clean=clean, recovery_point=points.get(tp, 0), log_start=starts.get(tp))
+            given = PartitionCheckpoints(
+                clean=clean, recovery_point=points.get(tp, 0), log_start=starts.get(tp), cleaned_to=cleaned.get(tp)
+            )
             topic_id, settings = self._resolve_topic_id(tp, directory, topic_id_for), settings_for(tp)
             if topic_id is None and tp in self.unidentified and any(directory.glob(f"*{file_names.Suffix.LOG}")):
                 topic_id, settings = placeholder_topic_id(tp.topic), replace(settings, remote_storage_enable=False)
@@ -208,7 +212,6 @@ class LogDirectory:
                 self._register_read_only(opened)
             else:
                 self.logs[partition.name] = opened
-        cleaned = self._files.read(file_names.CLEANER_CHECKPOINT)
         for tp, opened in self.logs.items():
             opened.compaction.know(cleaned.get(tp))
         for name, rows in (
@@ -397,9 +400,17 @@ class LogDirectory:
         self.checkpoint_job()()
         self.starts.know(self.starts.rows())
 
+    def reserve_assigned_offsets(self) -> None:
+        """If the directory has vanished, record the end of each log in the state directory, so that its offsets are not
+        assigned again should the files not come back. Safe in any thread, because the logs no longer change."""
+        for partition_log in list(self.logs.values()) if self.health.is_displaced else ():
+            partition_log.reserve_assigned_offsets()
+
     def close(self, clean: bool) -> None:
         """Close all logs and unlock. With *clean*, flush them first so that the next startup needs no recovery."""
         try:
+            self.health.check_identity()
+            self.reserve_assigned_offsets()
             if clean and self.health.reason is None and flush_all((*self.logs.values(), *self.read_only.values())):
                 self.write_checkpoints()
                 write_atomically(

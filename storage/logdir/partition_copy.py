@@ -25,6 +25,7 @@ from tierd.storage.format.file_names import (
 from tierd.storage.fs.disk_failure import DirectoryHealth
 from tierd.storage.fs.posix_disk import make_directory
 from tierd.storage.state.fetched_outcomes import OUTCOMES_FILE
+from tierd.storage.state.segment_inventory import INVENTORY_FILE
 
 _CHUNK_BYTES = 1024 * 1024
 _MTIME_GRANULARITY_NS = 1_000_000_000
@@ -180,7 +181,7 @@ class PartitionCopy:
 
 
 def _is_partition_file(name: str) -> bool:
-    if name in (LEADER_EPOCH_CHECKPOINT, PARTITION_METADATA, OUTCOMES_FILE):
+    if name in (LEADER_EPOCH_CHECKPOINT, PARTITION_METADATA, OUTCOMES_FILE, INVENTORY_FILE):
         return True
     file = parse_segment_file(name)
     return file is not None and file.mark is Mark.NONE

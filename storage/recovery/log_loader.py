@@ -6,10 +6,11 @@ the flushed offset on are scanned. Older segments are validated on first use (`l
 
 import logging
 import os
+import sys
 from bisect import bisect_right
 from collections.abc import Sequence
 from concurrent.futures import FIRST_EXCEPTION, ThreadPoolExecutor, wait
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from tierd.base.disk import write_atomically
@@ -21,19 +22,21 @@ from tierd.storage.format.batch import BatchHeader
 from tierd.storage.format.batch_header import HEADER_BYTES, parse_header
 from tierd.storage.format.file_names import Mark, Suffix, parse_segment_file, segment_file
 from tierd.storage.format.txn_index import AbortedEntry, encode_txn_index, parse_txn_index
+from tierd.storage.recovery.changed_files import create_empty_log
+from tierd.storage.recovery.directory_inspection import SegmentFiles, measure_segment
 from tierd.storage.recovery.format_check import check_formats
 from tierd.storage.recovery.leftover_files import (
     PartitionFiles,
     clean_up_leftovers,
-    read_end_offset,
     remove_orphaned_indexes,
 )
+from tierd.storage.recovery.missing_segments import FoundFile, RecordedChanges, find_damaged_segments
 from tierd.storage.recovery.producer_history import load_recent_batches
 from tierd.storage.recovery.segment_recovery import SegmentRecovery, Truncation
 from tierd.storage.segment.first_append import estimate_first_append_ms
 from tierd.storage.segment.index_rebuild import rebuild_indexes, walk_segment
 from tierd.storage.segment.load_progress import LoadProgressMeter
-from tierd.storage.segment.log_reader import is_last_time_entry_valid, iter_batch_positions
+from tierd.storage.segment.log_reader import is_last_time_entry_valid, iter_batch_positions, read_last_epoch
 from tierd.storage.segment.segment import Segment, is_sealed, read_aborted, read_indexes, remove_files
 from tierd.storage.segment.segment_list import SegmentList
 from tierd.storage.segment.sparse_index import IndexBuilder
@@ -43,6 +46,7 @@ from tierd.storage.state.log_context import LogContext
 from tierd.storage.state.offset_gaps import Gap
 from tierd.storage.state.producer_snapshots import ProducerSnapshots
 from tierd.storage.state.producer_state import ProducerStateManager
+from tierd.storage.state.segment_inventory import ListedSegment, list_segments, read_inventory, write_inventory
 from tierd.storage.state.txn_index_inventory import TxnIndexInventory
 
 log = logging.getLogger(__name__)
@@ -70,6 +74,10 @@ class LoadedLog:
     """False if only the bucket may have the log start offset."""
     forgetful: bool = False
     """Whether the producer state or leader epochs below the first local segment are missing."""
+    is_inventory_stale: bool = False
+    """Whether the segment inventory differs from the closed segments."""
+    suspects: Sequence[int] = ()
+    """The base offsets of the segments whose size has changed, which must be validated before they are uploaded."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -79,6 +87,7 @@ class PartitionCheckpoints:
     clean: bool
     recovery_point: int = 0
     log_start: int | None = None
+    cleaned_to: int | None = None
 
 
 def load_log(
@@ -138,13 +147,17 @@ class _Loader:
 
     def load(self) -> LoadedLog:
         files = clean_up_leftovers(self._directory, self._disk)
-        self._record_missing_segments(files)
+        lineage = LeaderEpochCache.load(self._directory, self._disk)
+        listed = read_inventory(self._directory)
+        found = {base: self._stat_log(base) for base in files.logs}
+        changes = self._find_recorded_changes(lineage)
+        damaged = list(find_damaged_segments(listed, found, changes))
+        self._record_losses(files, found, damaged)
         remove_orphaned_indexes(self._directory, self._disk, files)
         if not files.logs:
-            return self._create_empty(files)
-        segments = SegmentList([self._open_segment(base, files) for base in sorted(files.logs)])
+            return replace(self._create_empty(files), is_inventory_stale=bool(listed))
+        segments = SegmentList([self._open_segment(base, found[base], files) for base in sorted(files.logs)])
         snapshots = ProducerSnapshots(self._directory, self._disk, files.of[Suffix.SNAPSHOT])
-        lineage = LeaderEpochCache.load(self._directory, self._disk)
         log_end = self._open_active(segments.active, files) if self._checkpoints.clean else None
         first = len(segments) if log_end is not None else self._first_to_recover(segments)
         for segment in segments.since(0)[:first]:
@@ -152,8 +165,10 @@ class _Loader:
         self._rebuild_missing_indexes(segments, files, first)
         rebuilt = lineage is None
         if lineage is None:
-            lineage = self._rebuild_epochs(segments, first)
+            lineage = LeaderEpochCache(self._directory, self._disk, [])
         old_epochs = lineage.entries
+        if rebuilt or self._lacks_last_epoch(lineage, segments, first):
+            self._add_epochs(lineage, segments, first)
         start = segments[first].base if log_end is None else log_end
         recovery, has_snapshot = self._producers_at(start, segments, snapshots, lineage)
         load_recent_batches(recovery.producers, segments, start)
@@ -186,25 +201,54 @@ class _Loader:
             recovery.cuts,
             self._start_known,
             forgetful,
+            is_inventory_stale=sorted(listed) != list_segments(segments.ranges()),
+            suspects=[
+                entry.base
+                for entry in listed
+                if entry.base in found and found[entry.base].size_bytes != entry.size_bytes
+            ],
         )
 
-    def _record_missing_segments(self, files: PartitionFiles) -> None:
-        """Record a gap for each `.log` that is missing between others, unless the preceding one covers it."""
+    def _stat_log(self, base: int) -> FoundFile:
+        stat = os.stat(f"{self._directory}/{segment_file(base, Suffix.LOG)}")
+        return FoundFile(stat.st_size, stat.st_mtime_ns // 1_000_000)
+
+    def _find_recorded_changes(self, lineage: LeaderEpochCache | None) -> RecordedChanges:
+        """Retention also cuts the leader epochs at the log start offset, which the checkpoint may not have."""
+        epochs = () if lineage is None else lineage.entries
+        deleted_below = max(self._checkpoints.log_start or 0, epochs[0].start_offset if epochs else 0)
+        compacted_below = sys.maxsize if self._settings.compacted else self._checkpoints.cleaned_to or 0
+        return RecordedChanges(deleted_below=deleted_below, compacted_below=compacted_below)
+
+    def _record_losses(
+        self, files: PartitionFiles, found: dict[int, FoundFile], damaged: Sequence[ListedSegment]
+    ) -> None:
+        """Record the offsets of the *damaged* segments, and of those that have index files but no `.log`."""
         logs = sorted(files.logs)
-        for base in sorted(files.vanished):
-            log.error(
-                "a segment has index files but its .log is missing", extra={"partition": str(self._name), "base": base}
-            )
+        stops = dict.fromkeys(files.vanished, sys.maxsize) | {entry.base: entry.next_base for entry in damaged}
+        listed = {entry.base: entry for entry in damaged}
+        for base, stop in sorted(stops.items()):
+            log.error("a segment is missing or was changed", extra={"partition": str(self._name), "base": base})
             at = bisect_right(logs, base)
-            if not 0 < at < len(logs):
-                continue
-            try:
-                end = read_end_offset(self._directory / segment_file(logs[at - 1], Suffix.LOG), logs[at - 1])
-            except CorruptFile:
-                continue  # validating that segment records the gap
-            if end <= base:
-                self._gaps.add((base, logs[at]))
-                self._keep_aborted(files, base, logs[at - 1])
+            if at == len(logs):
+                if base in listed:
+                    self._gaps.reserve(stop)
+            elif at:
+                self._record_loss_after(files, logs[at - 1], (base, min(stop, logs[at])))
+            elif base in listed:  # Without a segment here, the log would start after the gap.
+                self._gaps.add((base, min(stop, logs[0])))
+                create_empty_log(self._disk, self._directory, base, listed[base].append_ms)
+                files.logs.add(base)
+                found[base] = self._stat_log(base)
+
+    def _record_loss_after(self, files: PartitionFiles, previous_base: int, lost: Gap) -> None:
+        """Record those offsets of a *lost* segment that the file at *previous_base* does not have."""
+        base, stop = lost
+        start = max(base, measure_segment(SegmentFiles(self._directory, previous_base)).next_offset)
+        if start < stop:
+            self._gaps.add((start, stop))
+            if previous_base < base:
+                self._keep_aborted(files, base, previous_base)
 
     def _keep_aborted(self, files: PartitionFiles, lost_base: int, previous_base: int) -> None:
         """Append the aborts of the lost segment to the preceding one's index, so that their records stay hidden."""
@@ -231,11 +275,8 @@ class _Loader:
             first -= 1  # its batches were flushed while it was active, but its indexes were not
         return first
 
-    def _open_segment(self, base: int, files: PartitionFiles) -> Segment:
-        segment = Segment(self._directory, base, self._context.fds)
-        stat = segment.handle.path.stat()
-        segment.size_bytes = stat.st_size
-        segment.append_ms = stat.st_mtime_ns // 1_000_000
+    def _open_segment(self, base: int, file: FoundFile, files: PartitionFiles) -> Segment:
+        segment = Segment(self._directory, base, self._context.fds, file.size_bytes, file.append_ms)
         segment.has_txn_index = base in files.of[Suffix.TXN_INDEX]
         return segment
 
@@ -296,6 +337,8 @@ class _Loader:
                     file.fileno(), position, segment.size_bytes, segment.where
                 ):
                     end = last_offset + 1
+                if segment.size_bytes and first.last_offset >= end:
+                    return None
             aborted = read_aborted(segment, None)
         except CorruptFile:
             return None
@@ -311,17 +354,27 @@ class _Loader:
                     segments[i], self._disk, self._settings.index_interval_bytes, self._meter, segments.next_base(i)
                 )
 
-    def _rebuild_epochs(self, segments: SegmentList, stop: int) -> LeaderEpochCache:
-        """Rebuild the leader epochs from the first *stop* segments. Recovery adds those of the rest."""
-        lineage = LeaderEpochCache(self._directory, self._disk, [])
+    def _lacks_last_epoch(self, lineage: LeaderEpochCache, segments: SegmentList, stop: int) -> bool:
+        """Return whether the checkpoint is older than the last batch of the first *stop* segments."""
+        last = next((segment for segment in reversed(segments.since(0)[:stop]) if segment.size_bytes), None)
+        if last is None or lineage.latest is None:
+            return False
+        next_base = segments.next_base(segments.find(last.base))
+        if next_base is not None and lineage.entries[-1].start_offset >= next_base:
+            return False
+        epoch = read_last_epoch(last)
+        return epoch is not None and epoch > lineage.latest
+
+    def _add_epochs(self, lineage: LeaderEpochCache, segments: SegmentList, stop: int) -> None:
+        """Add the later leader epochs of the first *stop* segments. Recovery adds those of the rest."""
 
         def on_batch(_: int, __: int, header: BatchHeader) -> None:
             lineage.note(header.leader_epoch, header.base_offset)
 
-        for i in range(min(stop, len(segments))):
-            self._meter.expect(1, segments[i].size_bytes)
-            walk_segment(segments[i], on_batch, meter=self._meter)
-        return lineage
+        start = segments.find(lineage.entries[-1].start_offset) if lineage.entries else 0
+        for segment in segments.since(0)[start:stop]:
+            self._meter.expect(1, segment.size_bytes)
+            walk_segment(segment, on_batch, meter=self._meter)
 
     def _producers_at(
         self, start: int, segments: SegmentList, snapshots: ProducerSnapshots, lineage: LeaderEpochCache
@@ -397,6 +450,7 @@ class _Loader:
 
     def _set_aside_after(self, last: Segment, segments: SegmentList, snapshots: ProducerSnapshots) -> None:
         """Durably remove the segments after *last*, newest first."""
+        write_inventory(self._disk, self._directory, (kept for kept in segments.ranges() if kept[0].base < last.base))
         while segments.active is not last:
             snapshots.forget(segments.active.base)
             for path in segments.drop_last().files():

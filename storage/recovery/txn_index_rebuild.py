@@ -25,11 +25,12 @@ log = logging.getLogger(__name__)
 def find_aborted(directory: Path, base: int, size_bytes: int) -> list[AbortedEntry]:
     """Return the entries that the `.txnindex` of the segment at *base* must contain. Safe in any thread. Raises
     OSError, and CorruptFile if the log is corrupt or no snapshot covers the segments that are no longer local."""
-    producers = _producers_at(directory, base)
+    producers = load_producers_at(directory, base)
     return list(_replay(producers, directory / segment_file(base, Suffix.LOG), size_bytes, base))
 
 
-def _producers_at(directory: Path, base: int) -> ProducerStateManager:
+def load_producers_at(directory: Path, base: int) -> ProducerStateManager:
+    """Return the producer state below offset *base*, where a segment ends. Raises like `find_aborted`."""
     files = [file for name in os.listdir(directory) if (file := parse_segment_file(name)) and file.mark is Mark.NONE]
     logs = sorted(file.offset for file in files if file.suffix is Suffix.LOG and file.offset < base)
     offset, producers = _load_newest_snapshot(

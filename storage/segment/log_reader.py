@@ -19,10 +19,12 @@ from tierd.storage.format.batch_header import (
     parse_header,
     refuse_unknown_format,
 )
+from tierd.storage.format.file_names import Suffix
 from tierd.storage.format.legacy_messages import resolve_wrapper
+from tierd.storage.format.offset_index import ENTRY_BYTES, OffsetIndex
 from tierd.storage.fs.fd_cache import FileHandle
 from tierd.storage.segment.index_cache import IndexCache
-from tierd.storage.segment.segment import Segment
+from tierd.storage.segment.segment import Segment, read_index_tail
 from tierd.storage.segment.segment_list import SegmentList
 from tierd.storage.segment.sparse_index import OffsetEntries
 from tierd.storage.view import EMPTY_SLICE, AbortedTxn, FileSpan, LogSlice
@@ -314,6 +316,20 @@ def is_time_entry_valid(segment: Segment, fd: int, entries: OffsetEntries, time:
             header = parse_header(os.pread(fd, HEADER_BYTES, position), 0, segment.where)
             return (base <= offset or header.is_wrapper) and header.max_timestamp_ms == timestamp_ms
     return False
+
+
+def read_last_epoch(segment: Segment) -> int | None:
+    """Return the leader epoch of the segment's last batch, or None if a file is damaged. It does not use the descriptor
+    or index cache. Raises OSError."""
+    try:
+        entry = OffsetIndex(read_index_tail(segment.path(Suffix.INDEX), ENTRY_BYTES), segment.base).last
+        start = 0 if entry is None else max(entry.position, 0)
+        with segment.handle.path.open("rb", buffering=0) as file:
+            batches = iter_batch_positions(file.fileno(), start, segment.size_bytes, segment.where)
+            position = max((position for position, *_ in batches), default=0)
+            return parse_header(os.pread(file.fileno(), HEADER_BYTES, position), 0, segment.where).leader_epoch
+    except (CorruptFile, FileNotFoundError):
+        return None
 
 
 def iter_batch_positions(

@@ -89,6 +89,13 @@ class SegmentList:
         self.active = self._segments[-1]
         return _mark_removed([removed])[0]
 
+    def replace_from(self, start: int, active: Segment) -> None:
+        """Replace the segments from index *start* on with *active*."""
+        _mark_removed(self._segments[start:])
+        del self._segments[start:]
+        del self._bases[start:]
+        self.append(active)
+
     def restart(self, active: Segment) -> list[Segment]:
         """Replace all segments with *active*, and return the old ones."""
         removed, self._segments = self._segments, [active]

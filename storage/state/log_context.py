@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from tierd.base.clock import Clock
 from tierd.base.disk import Disk
 from tierd.base.ids import TopicPartition
+from tierd.storage.fs.disk_failure import DirectoryHealth
 from tierd.storage.fs.disk_reserve import DiskReserve
 from tierd.storage.fs.fd_cache import FdCache
 from tierd.storage.segment.delayed_deletion import DelayedFileDeleter
@@ -30,3 +31,5 @@ class LogContext:
     trash: DelayedFileDeleter
     persist_start: Callable[[TopicPartition, int], None]
     """Durably checkpoints a partition's log start offset, unless the checkpoint already has it."""
+    health: DirectoryHealth | None = None
+    """None for logs that are only read."""

@@ -7,9 +7,10 @@ It is compared with the bucket once, before the truncated segment can be uploade
 import json
 import logging
 import threading
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field, replace
 from pathlib import Path
+from typing import NamedTuple
 
 from tierd.base.disk import Disk, write_atomically
 from tierd.base.ids import TopicPartition, Uuid
@@ -22,6 +23,16 @@ Gap = tuple[int, int]
 """Offsets [start, stop)."""
 
 
+class AcceptedGap(NamedTuple):
+    """Lost offsets [start, stop) that an operator has accepted. The fields are stored in this order."""
+
+    start: int
+    stop: int
+    who: str
+    why: str
+    accepted_ms: int
+
+
 @dataclass(frozen=True, slots=True)
 class RecordedGaps:
     """The contents of a gap file."""
@@ -32,12 +43,14 @@ class RecordedGaps:
     """Gaps that the bucket does not cover either."""
     reserved_end: int = 0
     """Offsets below this were assigned before the log lost its end. Appends must not start below it."""
+    accepted: tuple[AcceptedGap, ...] = ()
 
     def within(self, log_start: int, log_end: int) -> "RecordedGaps":
         """Return a copy without the gaps that are entirely outside the log."""
         reserved_end = self.reserved_end if self.reserved_end > log_end else 0
+        accepted = tuple(gap for gap in self.accepted if gap.stop > log_start and gap.start < log_end)
         return RecordedGaps(
-            _within(self.found, log_start, log_end), _within(self.lost, log_start, log_end), reserved_end
+            _within(self.found, log_start, log_end), _within(self.lost, log_start, log_end), reserved_end, accepted
         )
 
     def is_lost(self, gap: Gap) -> bool:
@@ -66,7 +79,10 @@ class GapFile:
         try:
             document = json.loads(self._path.read_text())
             return RecordedGaps(
-                _pairs(document["found"]), _pairs(document["lost"]), int(document.get("reserved_end", 0))
+                _pairs(document["found"]),
+                _pairs(document["lost"]),
+                int(document.get("reserved_end", 0)),
+                tuple(AcceptedGap(int(start), int(stop), *rest) for start, stop, *rest in document.get("accepted", ())),
             )
         except FileNotFoundError:
             return RecordedGaps()
@@ -91,7 +107,11 @@ class GapFile:
         if other._path.exists():
             mine, theirs = self.load(), other.load()
             found, lost = _merge_overlapping((*mine.found, *theirs.found)), merge_gaps((*mine.lost, *theirs.lost))
-            self.save(RecordedGaps(found, lost, max(mine.reserved_end, theirs.reserved_end)))
+            self.save(
+                RecordedGaps(
+                    found, lost, max(mine.reserved_end, theirs.reserved_end), (*mine.accepted, *theirs.accepted)
+                )
+            )
             other.forget()
 
     def forget(self) -> None:
@@ -102,7 +122,12 @@ class GapFile:
     def save(self, gaps: RecordedGaps) -> None:
         """Durably replace the file. Raises DiskFull, OSError."""
         make_directory(self.disk, self._path.parent)
-        document = {"found": gaps.found, "lost": gaps.lost, "reserved_end": gaps.reserved_end}
+        document = {
+            "found": gaps.found,
+            "lost": gaps.lost,
+            "reserved_end": gaps.reserved_end,
+            "accepted": gaps.accepted,
+        }
         write_atomically(self.disk, self._path, json.dumps(document).encode())
 
 
@@ -154,6 +179,11 @@ class GapTracker:
         """The offset below which offsets are known to have been assigned, even if the log has lost their records."""
         return self._current.reserved_end
 
+    def reserve(self, end: int) -> None:
+        """Durably record that the offsets below *end* were assigned. Safe in any thread. Raises DiskFull, OSError."""
+        if end > self._current.reserved_end:
+            self._replace(replace(self._current, reserved_end=end))
+
     def lose_reserved(self, log_end: int) -> None:
         """Record the offsets from *log_end* to `reserved_end` as lost; durable when it returns."""
         self._lose((log_end, self._current.reserved_end))
@@ -164,6 +194,18 @@ class GapTracker:
     def cancel_reserved(self) -> None:
         """Allow the reserved offsets to be assigned again; durable when it returns."""
         self._replace(replace(self._current, reserved_end=0))
+
+    def forget_found_from(self, offset: int) -> None:
+        """Durably drop the unresolved gaps from *offset* on, where the log now ends."""
+        self._replace(replace(self._current, found=tuple(gap for gap in self._current.found if gap[0] < offset)))
+
+    @property
+    def accepted(self) -> tuple[AcceptedGap, ...]:
+        return self._current.accepted
+
+    def accept(self, gaps: Iterable[AcceptedGap]) -> None:
+        """Durably record that an operator has accepted *gaps*."""
+        self._replace(replace(self._current, accepted=(*self._current.accepted, *gaps)))
 
     def keep(self) -> None:
         """Durably save the gaps added by `note`. Safe in any thread. Raises DiskFull, OSError."""

@@ -11,6 +11,7 @@ from tierd.broker.common.ports import BatchValidator, RemoteTier, Worker
 from tierd.broker.components import BrokerComponents, MetadataBackupTier
 from tierd.broker.disaster_recovery import abort_inherited_transactions
 from tierd.broker.handler_table import build_handlers
+from tierd.broker.maintenance.file_monitor import FileMonitor
 from tierd.broker.monitoring.source import SourceMonitor
 from tierd.broker.monitoring.status import build_status
 from tierd.broker.network.listeners import Listeners
@@ -55,6 +56,7 @@ class Broker:
         self.settings, self.partitions, self.tier = settings, partitions, tier
         self.counters, self.commits = parts.counters, parts.commits
         self.topics, self.moves, self.housekeeping = parts.topics, parts.moves, parts.housekeeping
+        self.file_monitor = FileMonitor(partitions, tier)
         self.listeners = Listeners(settings, parts.users, clock, parts.counters, parts.audit)
         self.housekeeping_task: asyncio.Task[None] | None = None
         """Ends when the broker stops, or with an error that must terminate the daemon."""
@@ -85,7 +87,14 @@ class Broker:
         loop = asyncio.get_running_loop()
         self.partitions.offline_partitions.watch(loop.call_soon_threadsafe, self._directory_failed)
         await self.moves.resume()
-        for service in (self.moves, parts.transactions, parts.expiry, *parts.exports, parts.log_cleaner):
+        for service in (
+            self.moves,
+            parts.transactions,
+            parts.expiry,
+            *parts.exports,
+            parts.log_cleaner,
+            self.file_monitor,
+        ):
             if service is not None:
                 self._spawn(service)
         return address
@@ -147,6 +156,8 @@ class Broker:
             await parts.remote_reads.close()
         await self.stop_compaction()
         await self.stop_moves()
+        self.file_monitor.stop()
+        await self._join(self.file_monitor)
         await parts.segment_repairer.close()
         self.housekeeping.stop()
         self.partitions.offline_partitions.unwatch()

@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from tierd.base.errors import DiskFull, TierdError
 from tierd.base.ids import NO_ID
 from tierd.broker.broker import Broker
+from tierd.broker.partitions.gap_resolver import list_refetchable_gaps
 from tierd.kafka_client.source_cluster import FetchPosition, OffsetKind, PartitionMetadata, SourcePartition
 from tierd.mirror.broker_fetcher import Assignment, BrokerFetcher, Stalled
 from tierd.mirror.continuity import ContinuityCheck, Truncated
@@ -97,7 +98,7 @@ class PartitionTask:
     def has_fetched(self, offset: int) -> bool:
         """Return whether the log has the source's records below *offset*. Outside a session, they may have changed."""
         is_confirmed = self._session is not None and self._session[0].is_confirmed(self._session[1])
-        return is_confirmed and self.partition.position >= offset
+        return is_confirmed and self.partition.position >= offset and not list_refetchable_gaps(self.partition.local)
 
     def find_open_transaction(self) -> str | None:
         """Describe the offsets that cannot be fetched until a transaction ends, if all others are fetched."""
@@ -163,6 +164,9 @@ class PartitionTask:
         if not logs.can_append(partition.local):
             raise NotFetchable("the local log takes no appends: the bucket is not claimed, or the disk has failed")
         position = await check.find_position()
+        if await logs.refetch_gaps(partition.local, partition.log_start or 0):
+            partition.tail = None
+            position = await check.find_position()
         await logs.find_unknown_transactions(partition.local, partition.log_start or 0, check.read_source)
         if is_stalled:
             await check.find_compacted_tail(position.offset)

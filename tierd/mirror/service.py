@@ -5,9 +5,10 @@ import logging
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import suppress
 
-from tierd.base.errors import TierdError, UsageError
+from tierd.base.errors import DiskFull, TierdError, UsageError
 from tierd.base.ids import NO_ID, PartitionId
 from tierd.broker.broker import Broker
+from tierd.broker.partitions.gap_resolver import list_refetchable_gaps
 from tierd.broker.partitions.manager import Topic
 from tierd.kafka_client.source_cluster import (
     OffsetKind,
@@ -84,7 +85,21 @@ class Mirror:
     def _get_listed(self, name: str) -> TopicMetadata | None:
         return None if self._source.metadata is None else self._source.metadata.topics.get(name)
 
+    def _handle_local_gaps(self) -> None:
+        """Have lost offsets fetched again. Where nothing is fetched, record the loss, so that uploads continue."""
+        for local in filter(list_refetchable_gaps, self._broker.partitions):
+            task = self._partitions.get(local.name.topic, {}).get(local.name.partition)
+            is_stopped = task is not None and task.partition.is_stopped
+            if is_stopped or not self._broker.settings.mirror.wants(local.name.topic):
+                try:
+                    self._broker.components.mirrored_logs.give_up_gaps(local)
+                except (DiskFull, OSError) as error:
+                    self._broker.partitions.handle_error(local, error, "cannot record lost offsets")
+            elif task is not None:
+                task.interrupt("the disk has lost offsets that the source may still have")
+
     def _apply_metadata(self) -> None:
+        self._handle_local_gaps()
         source = self._source
         if source.error is not None:
             for _, task in self._iter_tasks() if source.is_refused else ():

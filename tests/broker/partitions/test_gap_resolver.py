@@ -22,6 +22,7 @@ from tierd.status.stored_problems import find_stored_problems, permanent_gaps
 from tierd.storage.errors import RepairInProgress
 from tierd.storage.format.file_names import CLEAN_SHUTDOWN, RECOVERY_POINT_CHECKPOINT, Suffix, segment_file
 from tierd.storage.segment.repair_queue import RepairTask
+from tierd.storage.state.segment_inventory import INVENTORY_FILE
 from tierd.storage.view import PartitionView
 
 TIERED = replace(SMALL, remote_storage_enable=True)
@@ -57,6 +58,7 @@ def _torn(root: Path, tier: Tier, work: Work, *, read_again: bool, lost: tuple[G
     fill(log, 60)
     closed = log.closed()
     directory.close(clean=True)
+    (log.directory / INVENTORY_FILE).unlink()  # otherwise startup finds the damage
     second = data_dir.data / f"{TP}" / segment_file(closed[1].base, Suffix.LOG)
     os.truncate(second, second.stat().st_size - 100)
     if read_again:
@@ -153,6 +155,7 @@ def _two_torn(root: Path, *, side_by_side: bool = False) -> tuple[Partition, tup
     fill(data_dir.new_log(directory), 90)
     closed = directory.logs[TP].closed()
     directory.close(clean=True)
+    (data_dir.data / f"{TP}" / INVENTORY_FILE).unlink()
     last = closed[2 if side_by_side else 3]
     for segment in (closed[1], last):
         torn = data_dir.data / f"{TP}" / segment_file(segment.base, Suffix.LOG)

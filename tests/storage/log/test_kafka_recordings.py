@@ -10,6 +10,7 @@ from tierd.base.ids import TopicPartition
 from tierd.storage.format.batch import parse_header
 from tierd.storage.format.metadata_files import parse_partition_metadata
 from tierd.storage.format.snapshot_file import ProducerEntry, parse_snapshot
+from tierd.storage.state.segment_inventory import INVENTORY_FILE
 
 LOG_APPEND = {"logappend", "logappend-plain"}
 WRITTEN = [
@@ -21,7 +22,7 @@ WRITTEN = [
 def compare(ours: Path, kafkas: Path) -> None:
     """Check that all files are identical. Snapshots are compared by entry, because their order is arbitrary."""
     paths = sorted(path for path in kafkas.iterdir() if path.suffix != ".deleted")
-    assert sorted(path.name for path in ours.iterdir()) == [path.name for path in paths]
+    assert sorted(path.name for path in ours.iterdir() if path.name != INVENTORY_FILE) == [path.name for path in paths]
     for path in paths:
         got, want = (ours / path.name).read_bytes(), path.read_bytes()
         if path.suffix == ".snapshot":

@@ -16,6 +16,7 @@ from kit.fakes.power_cut_disk import PowerCut, PowerCutDisk
 from tierd.storage.format.batch import iter_batches
 from tierd.storage.format.file_names import CLEAN_SHUTDOWN, RECOVERY_POINT_CHECKPOINT, Suffix, segment_file
 from tierd.storage.fs.posix_disk import PosixDisk
+from tierd.storage.state.segment_inventory import INVENTORY_FILE
 
 TIERED = replace(SMALL, remote_storage_enable=True, file_delete_delay_ms=0)
 
@@ -29,6 +30,7 @@ def stopped(root: Path) -> tuple[DataDirectory, bytes, list[tuple[int, int]]]:
     whole = log_bytes(log)
     ranges = [(view.base, view.next_base) for view in log.closed()]
     directory.close(clean=True)
+    (log.directory / INVENTORY_FILE).unlink()  # as in a directory that Kafka wrote
     assert len(ranges) > 3
     return data_dir, whole, ranges
 
@@ -136,7 +138,7 @@ def test_loss_revealed_only_by_the_indexes_is_recorded(
     kept = [offset for offset in range(0, 120, 2) if not start <= offset < ranges[1][1]]
     assert [header.base_offset for _, header in iter_batches(log_bytes(log))] == kept
     assert (log.gaps, log.log_start) == (((start, ranges[1][1]),), 0)
-    assert ("its .log is missing" in caplog.text) == (damage is gone)
+    assert ("a segment is missing" in caplog.text) == (damage is gone)
     directory.close(clean=True)
     again = place.open().logs[TP]
     assert [header.base_offset for _, header in iter_batches(log_bytes(again))] == kept

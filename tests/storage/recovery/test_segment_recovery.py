@@ -23,6 +23,7 @@ from tierd.storage.format.checkpoint_files import parse_epochs
 from tierd.storage.format.file_names import Suffix, segment_file
 from tierd.storage.format.snapshot_file import parse_snapshot
 from tierd.storage.log.log import Log
+from tierd.storage.state.segment_inventory import INVENTORY_FILE
 
 RECOVERED = ["codec-none", "compacted", "hanging", "idempotent", "txn"]
 
@@ -34,7 +35,7 @@ def kafkas(recording: str, topic: str) -> Path:
 def differing(ours: Path, want: Path) -> set[str]:
     """Names of files that only one side has, or whose bytes differ."""
     names = {path.name for folder in (ours, want) for path in folder.iterdir() if path.suffix != ".deleted"}
-    return {name for name in names if read(ours / name) != read(want / name)}
+    return {name for name in names - {INVENTORY_FILE} if read(ours / name) != read(want / name)}
 
 
 def read(path: Path) -> bytes | None:
@@ -57,7 +58,7 @@ def test_a_killed_broker_recovers_to_kafkas_files(tmp_path: Path) -> None:
             mine = {entry.producer_id: entry for entry in parse_snapshot((ours / name).read_bytes())}
             assert set(parse_snapshot((want / name).read_bytes())) <= set(mine.values())
         names = {path.name for path in want.iterdir()}
-        assert {path.name for path in ours.iterdir()} == names
+        assert {path.name for path in ours.iterdir()} - {INVENTORY_FILE} == names
 
 
 CUT = {
@@ -314,6 +315,7 @@ def test_interrupted_deletion_of_the_oldest_segments_is_finished(marked: tuple[i
     fill(log)
     views = log.closed()
     directory.close(clean=True)
+    (log.directory / INVENTORY_FILE).unlink()  # a deletion changes it first
     for number in marked:
         for path in (data_dir.data / f"{TP}").glob(f"{views[number].base:020d}.*"):
             path.rename(path.with_name(path.name + ".deleted"))
@@ -330,6 +332,7 @@ def test_segments_replaced_by_compaction_are_not_restored(tmp_path: Path) -> Non
     views = log.closed()
     directory.close(clean=True)
     folder = data_dir.data / f"{TP}"
+    (folder / INVENTORY_FILE).unlink()
     for suffix in (Suffix.LOG, Suffix.INDEX, Suffix.TIME_INDEX):
         old = folder / segment_file(0, suffix)
         (folder / f"{old.name}.deleted").write_bytes(old.read_bytes())

@@ -21,6 +21,7 @@ from tierd.storage.fs.posix_disk import PosixDisk
 from tierd.storage.log.log import Log
 from tierd.storage.logdir.log_directory import LogDirectory
 from tierd.storage.segment.repair_queue import RepairTask
+from tierd.storage.state.segment_inventory import INVENTORY_FILE
 
 SETTINGS = replace(SMALL, file_delete_delay_ms=0)
 
@@ -57,6 +58,7 @@ class Damaged:
         self.whole = log_bytes(log)
         self.ranges = [(view.base, view.next_base) for view in log.closed()]
         directory.close(clean=True)
+        (log.directory / INVENTORY_FILE).unlink()  # otherwise startup finds the damage
         self.base, stop = self.ranges[1]
         self.gap = (stop - 2, stop)
         os.truncate(self.path(Suffix.LOG), self.path(Suffix.LOG).stat().st_size - 100)
@@ -175,7 +177,7 @@ def test_repair_does_not_truncate_a_replaced_file(damaged: Damaged) -> None:
     size = path.stat().st_size
     damaged.thread.work()
     assert path.stat().st_size == size
-    with pytest.raises(CorruptFile, match="replaced"):
+    with pytest.raises(RepairInProgress):  # the new file is validated
         slice_bytes(damaged.log, damaged.base)
     assert cut.segment.size_bytes < size
 

@@ -276,3 +276,9 @@ def test_segment_smaller_than_its_remote_copy_is_evicted() -> None:
     everywhere = [(0, 30)]
     assert local_start_target(log_view, everywhere, now_ms=NOW_MS, truncated_end=20) == 20
     assert local_start_target(log_view, [(10, 30)], now_ms=NOW_MS, truncated_end=20) == 0
+
+
+def test_uploads_do_not_pass_a_gap_that_a_mirror_may_fetch_again() -> None:
+    log_view = view(100, 0, 100, unresolved=((10, 20),))
+    assert plan_uploads(log_view, HELD).segments == log_view.closed[:1]
+    assert plan_uploads(log_view, replace(HELD, copied_to=20)).segments == log_view.closed[2:]

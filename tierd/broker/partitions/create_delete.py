@@ -49,7 +49,7 @@ def create_log(
 
     Any thread; the event loop must then have the directory adopt the log. Raise DiskFull or OSError.
     """
-    last_error: DiskFull | OSError | None = None
+    refusals: list[tuple[LogDirectory, DiskFull | OSError]] = []
     for data_dir in data_dirs:
         directory = data_dir.directory
         if directory is None or not data_dir.online:
@@ -60,10 +60,13 @@ def create_log(
                 created.begin(epoch, 0)
         except (DiskFull, OSError) as error:
             log.error("cannot create partition", extra={"directory": str(data_dir.path), "why": str(error)})
-            last_error = error
+            refusals.append((directory, error))
         else:
             return directory, created
-    raise last_error or DiskFull(f"cannot create partition {name}: no data directory is online")
+    for directory, refusal in refusals:
+        if not isinstance(refusal, FileExistsError):
+            directory.context.reserve.note_failure(refusal)
+    raise refusals[-1][1] if refusals else DiskFull(f"cannot create partition {name}: no data directory is online")
 
 
 @dataclass(slots=True)

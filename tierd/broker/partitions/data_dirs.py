@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from tierd.base.errors import TierdError
+from tierd.storage.fs.disk_reserve import WriteRefusal
 from tierd.storage.log.log import Log
 from tierd.storage.logdir.log_directory import LogDirectory
 
@@ -41,6 +42,15 @@ class DataDir:
             self.directory.health.note(error)
             return None
         return stat.f_blocks * stat.f_frsize, stat.f_bavail * stat.f_frsize
+
+    def find_refusal(self) -> WriteRefusal | None:
+        """Return why the directory refuses writes although it is online, or None."""
+        if self.directory is None or not self.online:
+            return None
+        try:
+            return self.directory.context.reserve.find_refusal()
+        except OSError:
+            return None  # The error has taken the directory offline.
 
 
 def unusable_data_dir(path: Path, directory_id: str | None, reason: str) -> DataDir:

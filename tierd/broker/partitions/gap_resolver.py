@@ -1,7 +1,8 @@
 """Decides whether offsets that were lost from the local log can be served from the bucket.
 
 They can if a LIST shows intact remote copies of the gap and of all local segments below it. The local start offset then
-moves past the gap, and those segments are deleted. Reads of a gap wait until it is resolved.
+moves past the gap, and those segments are deleted. Reads of a gap wait until it is resolved. In a
+mirrored log, a gap after the uploaded offsets is left to the fetcher, which asks the source.
 """
 
 import asyncio
@@ -12,11 +13,21 @@ from tierd.base.errors import CorruptFile, DiskFull, RemoteUnavailable
 from tierd.broker.common.ports import RemoteTier
 from tierd.broker.common.tasks import BackgroundTasks
 from tierd.broker.partitions.partition import Partition
+from tierd.storage.state.fetched_outcomes import is_mirrored
 from tierd.storage.state.offset_gaps import Gap
 
 log = logging.getLogger(__name__)
 
 RETRY_DELAY_S = 5.0
+
+
+def list_refetchable_gaps(partition: Partition) -> tuple[Gap, ...]:
+    """Return the unresolved gaps of a mirrored log that start at or after the end of the uploaded offsets."""
+    local_log = partition.log
+    if not local_log.found_gaps or not is_mirrored(local_log.directory):
+        return ()
+    floor = max(partition.copied_to or 0, local_log.local_start)
+    return tuple(gap for gap in local_log.found_gaps if gap[0] >= floor)
 
 
 class GapResolver:
@@ -34,7 +45,7 @@ class GapResolver:
         """Resolve the pending gaps. Return False if some need another attempt. Raise DiskFull or OSError."""
         partition, local_log = self._partition, self._partition.log
         candidates = [gap for gap in local_log.found_gaps if self._may_be_remote(gap)]
-        self._decide([gap for gap in local_log.found_gaps if gap not in candidates], 0, 0)
+        self._lose([gap for gap in local_log.found_gaps if gap not in candidates])
         for gap in [gap for gap in candidates if gap[1] <= local_log.local_start]:
             self._decide([gap], *gap)  # The range was already evicted, with everything below it.
             candidates.remove(gap)
@@ -52,7 +63,8 @@ class GapResolver:
         else:
             fields = {"partition": str(partition), "start": local_log.local_start, "stop": stop}
             log.error("lost offsets stay unresolved until the bucket has an intact copy of the range", extra=fields)
-        return not local_log.found_gaps  # More gaps may have been found during the LIST.
+        # More gaps may have been found during the LIST.
+        return local_log.found_gaps == list_refetchable_gaps(partition)
 
     def _may_be_remote(self, gap: Gap) -> bool:
         remote = self._partition.remote
@@ -61,6 +73,10 @@ class GapResolver:
         copied_to = self._remote_ends.setdefault(gap, remote.copied_to)
         covered = remote.start <= min(gap[0], self._partition.log.local_start) and gap[1] <= copied_to
         return covered and not any(start < gap[1] and gap[0] < stop for start, stop in remote.lost)
+
+    def _lose(self, gaps: Sequence[Gap]) -> None:
+        refetchable = list_refetchable_gaps(self._partition)
+        self._decide([gap for gap in gaps if gap not in refetchable], 0, 0)
 
     def _decide(self, gaps: Sequence[Gap], start: int, stop: int) -> None:
         if not gaps:
@@ -89,7 +105,7 @@ class GapResolver:
         A delay in that case would give a coordinator an empty read, which it would take for the end of the log.
         """
         if self._tier is None or self._partition.remote is None:
-            self._decide(self._partition.log.found_gaps, 0, 0)
+            self._lose(self._partition.log.found_gaps)
         elif self._task is None or self._task.done():
             self._task = self._tasks.spawn(self._resolve_with_retries())
 

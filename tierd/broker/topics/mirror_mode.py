@@ -7,12 +7,14 @@ from collections.abc import Awaitable, Callable, Iterable
 from tierd.base.errors import DiskFull, RemoteUnavailable
 from tierd.base.ids import Uuid
 from tierd.broker.common.ports import RemoteTier, is_fenced
+from tierd.broker.partitions.gap_resolver import list_refetchable_gaps
 from tierd.broker.partitions.manager import PartitionManager, Topic
 from tierd.broker.partitions.partition import Partition
 from tierd.broker.topics.manager import TopicError, TopicManager
 from tierd.storage.errors import StorageFailed
 from tierd.storage.format.batch_header import BatchHeader
 from tierd.storage.log.mirror_appender import MirrorAppender
+from tierd.storage.log.mirror_rewind import rewind_log
 from tierd.wire.errors import ErrorCode
 
 log = logging.getLogger(__name__)
@@ -61,6 +63,38 @@ class MirroredLogs:
     def can_append(self, partition: Partition) -> bool:
         """Return False while the partition waits for the bucket, is fenced, has failed, or its disk is full."""
         return self._is_writable(partition) and self.has_space(partition)
+
+    async def refetch_gaps(self, partition: Partition, source_start: int) -> bool:
+        """End the log before the first offsets that the disk has lost and the source still has, and return whether it
+        did. Earlier gaps are lost. The caller has checked that the source continues the log.
+
+        Raise TierdError or OSError.
+        """
+        first = next((gap for gap in list_refetchable_gaps(partition) if source_start < gap[1]), None)
+        if first is None:
+            self.give_up_gaps(partition)
+            return False
+        offset, seed = first[0], None
+        if self._tier is not None and offset == partition.copied_to == partition.log.local_start:
+            seed = await self._tier.seed(partition.id)  # its snapshot may have been lost with the segment
+        if not self._is_writable(partition) or partition.log.repairing or first not in list_refetchable_gaps(partition):
+            raise StorageFailed(f"{partition} cannot fetch its lost offsets again yet")
+        rewind_log(partition.log, offset, seed)
+        self._appenders.pop(partition, None)
+        self.give_up_gaps(partition)
+        directory = self._partitions.data_dirs.of(partition.log).directory
+        assert directory is not None
+        directory.write_checkpoints()  # the old flushed offset must not apply to the new batches
+        partition.notify_tierer(self._tier)
+        return True
+
+    def give_up_gaps(self, partition: Partition) -> None:
+        """Record the offsets that wait for `refetch_gaps` as lost. Raise DiskFull or OSError."""
+        if gaps := list_refetchable_gaps(partition):
+            partition.log.judge_gaps(0, 0, gaps)
+            log.error("offsets are lost", extra={"partition": str(partition), "gaps": gaps})
+            partition.notify_tierer(self._tier)
+            partition.wake()
 
     async def find_unknown_transactions(
         self, partition: Partition, source_start: int, read_source: Callable[[int], Awaitable[BatchHeader | None]]
@@ -141,6 +175,7 @@ class MirroredLogs:
         if topic.offline or not all(map(self._is_writable, partitions)):
             return False
         for partition in partitions:
+            self.give_up_gaps(partition)
             self._appender(partition).end_transactions()
             if partition.log.roll():
                 self._appended(partition)

@@ -33,6 +33,7 @@ class CopyHandler:
     async def handle(self, request: Request, progress: Progress) -> Response:
         tierer = self._context.require_tierer()
         roll = bool(request.get("roll"))
+        await self._broker.file_monitor.check_all()
         if request.get("dry_run"):
             await self._broker.housekeeping.catch_up()
             if roll and self._context.mode.owns_logs:

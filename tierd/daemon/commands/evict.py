@@ -15,6 +15,7 @@ async def evict(context: CommandContext, state_dir: Path, request: Request, prog
     tierer = context.require_tierer()
     if not context.mode.owns_logs:
         raise UsageError("evict does not apply to watch mode: Kafka's own retention deletes its segments")
+    await context.broker.file_monitor.check_all()
     if not request.get("dry_run"):
         # Free the ballast if the disk is full, so that the eviction can be recorded.
         await asyncio.get_running_loop().run_in_executor(None, ballast.maintain_ballast, state_dir)

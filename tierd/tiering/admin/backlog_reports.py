@@ -51,7 +51,7 @@ class BacklogReports:
             return False
 
     def unfinished(self, *, roll: bool = False) -> list[UnfinishedPartition]:
-        """Return the partitions that have a closed segment that is not uploaded, or whose remote copy is lost.
+        """Return the partitions that have a closed segment that is not uploaded, or lost offsets that are not accepted.
 
         With *roll*, leave out the waits for compaction, which `copy --roll` would end.
         """
@@ -60,12 +60,29 @@ class BacklogReports:
             waiting = self._scheduler.waiting(part)
             if roll and waiting is not None and waiting.reason in (WaitReason.UNCLEANED, WaitReason.CLEANING):
                 waiting = self._scheduler.plan(part, roll=True).waiting
-            if waiting is None or waiting.reason in (WaitReason.ACTIVE, WaitReason.UNTIERED):
-                continue
-            if waiting.reason is not WaitReason.LOST and not self._scheduler.uncopied(part):
-                continue
-            rows.append(self.unfinished_row(view, waiting))
+            if waiting is None or not self._leaves_work(view, waiting):
+                waiting = self.find_local_loss(view)
+            if waiting is not None:
+                rows.append(self.unfinished_row(view, waiting))
         return rows
+
+    def _leaves_work(self, view: PartitionView, waiting: Waiting) -> bool:
+        if waiting.reason in (WaitReason.ACTIVE, WaitReason.UNTIERED):
+            return False
+        return waiting.reason is WaitReason.LOST or bool(self._scheduler.uncopied(view.id))
+
+    def find_local_loss(self, view: PartitionView) -> Waiting | None:
+        """Describe the first offsets that tierd's own log lost before their upload, unless that loss is accepted."""
+        if view.is_external or not view.settings.remote_storage_enable:
+            return None
+        if view.unresolved:
+            start, stop = view.unresolved[0]
+            return Waiting(WaitReason.LOST, f"the disk has lost offsets {start} to {stop - 1}; see `tierd status`")
+        for start, stop in view.lost:
+            if not self._context.catalog.is_known_gap(view.id, max(start, view.log_start), stop):
+                detail = f"offsets {start} to {stop - 1} were lost before they were uploaded; see `tierd gaps list`"
+                return Waiting(WaitReason.LOST, detail)
+        return None
 
     def unfinished_row(self, view: PartitionView, waiting: Waiting) -> UnfinishedPartition:
         row = self._context.catalog.partition(view.id)
@@ -75,7 +92,7 @@ class BacklogReports:
 def final_outcome(left: Sequence[UnfinishedPartition]) -> tuple[Outcome, str]:
     """Return the outcome of a finished command, given the partitions with work *left*.
 
-    It is not DONE if remote segments are lost, because that prevents the eviction of local ones.
+    It is not DONE if offsets are lost. A lost remote segment also prevents the eviction of local ones.
     """
     lost = next((row.waiting.detail for row in left if row.waiting.reason is WaitReason.LOST), None)
     return (Outcome.DONE, "") if lost is None else (Outcome.PINNED, lost)

@@ -68,6 +68,7 @@ def plan_uploads(view: PartitionView, inputs: UploadInputs, limit: int | None = 
     for segment in pending[:limit]:
         waiting = (
             _wait_for_expiry(segment, inputs)
+            or _wait_for_gap(view, segment, uploaded_to)
             or _wait_for_stability(view, segment)
             or _wait_for_slice(view, segment, ready[-1].next_base if ready else uploaded_to)
             or _wait_for_compaction(view, segment, inputs)
@@ -159,6 +160,16 @@ def _wait_for_expiry(segment: SegmentView, inputs: UploadInputs) -> Waiting | No
     if segment.next_base > inputs.expired_below:
         return None
     return Waiting(WaitReason.EXPIRED, f"segment {segment.base} has expired and will be deleted without being uploaded")
+
+
+def _wait_for_gap(view: PartitionView, segment: SegmentView, uploaded_to: int) -> Waiting | None:
+    """Return a reason to wait if the upload would pass lost offsets that a mirror may still fetch again."""
+    for start, stop in view.unresolved:
+        if uploaded_to <= start < segment.next_base:
+            return Waiting(
+                WaitReason.LOST, f"the disk has lost offsets {start} to {stop - 1}; looking for another copy"
+            )
+    return None
 
 
 def _wait_for_stability(view: PartitionView, segment: SegmentView) -> Waiting | None:

@@ -21,6 +21,7 @@ from tierd.daemon.status.page import SnapshotSource
 from tierd.status.mirror_progress import FetchState, MirrorProgress, PartitionProgress
 from tierd.status.source_expiry import SourceRetention
 from tierd.status.stored_problems import find_stored_problems
+from tierd.storage.fs.disk_reserve import WriteRefusal
 from tierd.tierer.mirror_reporter import describe_source
 from tierd.tiering.model.command_results import CommandResult, Outcome
 from tierd.web.page.render import render_page
@@ -197,14 +198,14 @@ def test_denied_topic_without_a_log_is_a_problem_that_why_explains(mirror):
 @pytest.mark.parametrize(("accepted", "count"), [((), 1), (((3, 5),), 1), (((3, 7),), 0)])
 def test_expired_offsets_are_a_problem_until_their_loss_is_accepted(accepted, count):
     remote = Mock(accepted=accepted, lost=(), rotten_head=None)
-    partition = Mock(log=Mock(gaps=((3, 7),), found_gaps=()), remote=remote)
+    partition = Mock(log=Mock(gaps=((3, 7),), found_gaps=(), accepted_gaps=()), remote=remote)
     assert len(list(find_stored_problems(collect_stored_offsets(partition)))) == count
 
 
 def test_full_disk_does_not_fail_the_health_check(mirror, monkeypatch):
-    monkeypatch.setattr(DataDir, "space", lambda _: (10**9, -1))
+    monkeypatch.setattr(DataDir, "find_refusal", lambda _: WriteRefusal("why"))
     state, (reason,) = mirror.health()
-    assert (state, reason.partition(" ")[2]) == ("degraded", "is full: fetching is paused")
+    assert (state, reason.partition(" ")[2]) == ("degraded", "is full: fetching is paused: why")
 
 
 def test_expiry_warning_lasts_while_an_old_backlog_does_not_shrink(mirror):

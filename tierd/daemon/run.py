@@ -33,6 +33,9 @@ from tierd.daemon.status.health_monitor import HealthMonitor
 from tierd.daemon.status.page import SnapshotSource
 from tierd.remote.status.views import ClaimState
 from tierd.storage.fs import ballast
+from tierd.storage.fs.disk_failure import MonitoredDisk
+from tierd.storage.fs.posix_disk import PosixDisk
+from tierd.storage.fs.state_directory import StateDirectoryHealth
 from tierd.storage.segment.load_progress import LoadCancelled
 from tierd.tierer.client import TiererClient
 from tierd.watch.model.excluded_topics import ExclusionLog
@@ -87,8 +90,10 @@ class _Daemon:
         self._take_over, self._recover, self._apply_retention = take_over, recover, apply_retention
         self._notifier = SystemdNotifier()
         self._progress = StartupProgress(self._notifier)
+        self._state_health = StateDirectoryHealth(settings.state_dir)
+        disk = MonitoredDisk(PosixDisk(), self._state_health)
         self._storage = LocalStorage(
-            settings, on_progress=self._progress.update, lost=lost, promote=promote, recover=recover
+            settings, disk=disk, on_progress=self._progress.update, lost=lost, promote=promote, recover=recover
         )
         self._stop = asyncio.Event()
         self._force_stop = asyncio.Event()
@@ -143,6 +148,7 @@ class _Daemon:
             broker, tierer = await assemble_read_only(self._storage, self._progress.interruptible_scan)
         else:
             broker, tierer = await self._assemble_broker()
+            self._state_health.start_checking()
         notice = explain_adopted(self._settings) if mode_of(self._settings).owns_logs else None
         if notice is not None and any(topic.row.adopted for topic in broker.partitions.topics()):
             log.info("%s", notice)
@@ -249,6 +255,7 @@ class _Daemon:
                 )
                 for task in done:
                     task.result()
+                self._state_health.require_identity()
                 self._maintain_ballast()
                 self._log_excluded_topics(broker)
                 await self._record_late_claim(broker)

@@ -24,6 +24,8 @@ class StoredOffsets:
     """The offsets that are missing from the local log."""
     unresolved: Sequence[Span] = ()
     """Those of `gaps` that have not been compared with the bucket yet."""
+    accepted_locally: Sequence[Span] = ()
+    """Those of `gaps` whose acceptance is not in the bucket, because the partition was not archived."""
     is_mirrored: bool = False
     is_bucket_only: bool = False
     """Whether tierd has no log of its own from which it could upload lost segments again."""
@@ -35,7 +37,7 @@ class StoredOffsets:
 def find_stored_problems(stored: StoredOffsets) -> Iterator[Problem]:
     name = stored.name
     remote = stored.remote
-    accepted = () if remote is None else remote.accepted
+    accepted = (*stored.accepted_locally, *(() if remote is None else remote.accepted))
     for span in permanent_gaps(stored.gaps, stored.unresolved):
         if not covers(accepted, *span):
             detail = describe_lost_offsets(*span, is_mirrored=stored.is_mirrored)
@@ -70,7 +72,9 @@ def _describe_unresolved(start: int, stop: int, stored: StoredOffsets) -> str:
     """
     begin = stored.local_start
     remote = stored.remote
-    reason = f"the disk has lost offsets {start} to {stop - 1}, and reads there wait until the bucket is checked"
+    is_uploaded = remote is not None and start < (remote.copied_to or 0)
+    other_copy = "source" if stored.is_mirrored and not is_uploaded else "bucket"
+    reason = f"the disk has lost offsets {start} to {stop - 1}, and reads there wait until the {other_copy} is checked"
     below = [] if remote is None else [lost for lost in remote.lost if lost[0] < stop and begin < lost[1]]
     if not below:
         return reason

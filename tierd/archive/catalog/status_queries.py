@@ -40,11 +40,9 @@ def list_deleted_topics(catalog: Catalog) -> tuple[DeletedTopic, ...]:
     )
 
 
-def read_uploaded_partition(
-    catalog: Catalog, losses: LostSegments, part: PartitionId, *, is_mirrored: bool
-) -> RemotePartition:
+def read_uploaded_partition(catalog: Catalog, losses: LostSegments, part: PartitionId) -> RemotePartition:
     """Return the remote state of a partition from the catalog of its uploader, with the losses that it records."""
-    accepted = catalog.gaps.spans(part) if is_mirrored else ()
+    accepted = list_accepted_gaps(catalog, part)
     return replace(catalog.remote_partition(part), lost=losses.ranges(part), accepted=accepted)
 
 

@@ -54,6 +54,7 @@ def collect_stored_offsets(partition: Partition, *, is_mirrored: bool = False) -
         local_start=local_log.local_start,
         gaps=local_log.gaps,
         unresolved=local_log.found_gaps,
+        accepted_locally=[(gap.start, gap.stop) for gap in local_log.accepted_gaps],
         is_mirrored=is_mirrored,
         is_bucket_only=partition.archived,
         is_upload_disabled=local_log.settings.remote_log_copy_disable,

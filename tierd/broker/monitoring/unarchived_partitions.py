@@ -1,4 +1,4 @@
-"""Reports the partitions that should be uploaded but cannot be, because they are offline or have no topic id."""
+"""Reports the partitions that cannot be uploaded, because they are offline, have failed or have no topic id."""
 
 from collections.abc import Iterator
 
@@ -8,7 +8,7 @@ from tierd.remote.status.failures import Failure, Operation
 
 
 def unarchived_partitions(partitions: PartitionManager) -> Iterator[Failure]:
-    """Yield a failure for each tiered partition that cannot be uploaded because it is offline or has no topic id.
+    """Yield a failure for each tiered partition that is offline, has failed or has no topic id.
 
     Without a bucket, no topic is tiered, so nothing is yielded. Event loop thread only.
     """
@@ -16,6 +16,9 @@ def unarchived_partitions(partitions: PartitionManager) -> Iterator[Failure]:
         if topic.settings.remote_storage_enable:
             for number, outage in topic.offline.items():
                 yield _failure(TopicPartition(topic.name, number), f"the partition is offline: {outage.reason}")
+            for partition in topic.partitions.values():
+                if partition.log.failed is not None and partition.tiered:
+                    yield _failure(partition.name, f"the log has failed: {partition.log.failed}; restart tierd")
     for directory in partitions.directories:
         for name, path in directory.unidentified.items():
             if _has_tiered_records(partitions, name, opened=name in directory.read_only):

@@ -19,6 +19,7 @@ from tierd.broker.partitions.adoption import (
 )
 from tierd.broker.partitions.create_delete import LogCreation, LogRemoval, create_log, plan_removal
 from tierd.broker.partitions.data_dirs import DataDir, DataDirs, OfflinePartition
+from tierd.broker.partitions.gap_resolver import GapResolver
 from tierd.broker.partitions.log_start_offsets import LogStartUpdater
 from tierd.broker.partitions.log_startup import (
     begin_partition,
@@ -345,6 +346,7 @@ class PartitionManager:
             assert data_dir.directory is not None
             data_dir.directory.adopt(local_log)
             partition = self.add_partition(topic, local_log.name.partition, local_log)
+            GapResolver(partition, tier).start_watching()
             if data_dir.reason is not None:  # The directory went offline meanwhile.
                 self._take_partition_offline(partition, data_dir)
             partition.notify_tierer(tier)

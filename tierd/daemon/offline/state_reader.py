@@ -164,7 +164,7 @@ class StoredState:
     def _create_remote_reader(self, catalog: Catalog) -> Callable[[PartitionId], RemotePartition]:
         if not self.mode.owns_logs:
             return partial(read_scanned_partition, catalog)
-        return partial(read_uploaded_partition, catalog, LostSegments(catalog), is_mirrored=self.mode.mirrors_cluster)
+        return partial(read_uploaded_partition, catalog, LostSegments(catalog))
 
 
 @contextmanager

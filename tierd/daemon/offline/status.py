@@ -92,6 +92,7 @@ def _read_stored_offsets(stored: StoredPartition, quarantine: Path, mode: Mode) 
         local_start=stored.local_start or 0,
         gaps=merge_spans((*gaps.found, *gaps.lost)),
         unresolved=gaps.found,
+        accepted_locally=[(gap.start, gap.stop) for gap in gaps.accepted],
         is_mirrored=mode.mirrors_cluster,
         is_bucket_only=not mode.owns_logs,
         is_upload_disabled=stored.settings.remote_log_copy_disable,

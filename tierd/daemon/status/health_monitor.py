@@ -123,18 +123,12 @@ class HealthMonitor:
 
     def list_conditions(self) -> tuple[list[str], list[str]]:
         """Return the reasons for FAILING and for DEGRADED, except the problems and archiving failures."""
-        reserve = self._broker.settings.disk_reserve_bytes
         directories = list(self._broker.partitions.data_dirs)
-        full = [
-            directory.path
-            for directory in directories
-            if (space := directory.space()) is not None and space[1] < reserve
-        ]
         failing, degraded = list[str](), list[str]()
         if (source := self._broker.source) is None:
-            failing += [f"{path} is full: Produce requests are rejected" for path in full]
+            failing += _describe_refusals(directories, "Produce requests are rejected")
         else:  # A restart by a liveness probe would only delay the uploads that free the space.
-            degraded += filter(None, (source.error, *(f"{path} is full: fetching is paused" for path in full)))
+            degraded += filter(None, (source.error, *_describe_refusals(directories, "fetching is paused")))
         degraded += [
             f"{directory.path} is offline: {directory.reason}" for directory in directories if not directory.online
         ]
@@ -278,6 +272,12 @@ class HealthMonitor:
             Sample("tierd_pinned_bytes", self._tierer.heartbeat.health.pinned_bytes),
             *(sample for space in self._tierer.heartbeat.health.pin_space for sample in _pin_space_samples(space)),
         ]
+
+
+def _describe_refusals(directories: Iterable[DataDir], effect: str) -> Iterator[str]:
+    for directory in directories:
+        if (refusal := directory.find_refusal()) is not None:
+            yield f"{directory.path} {'is full' if refusal.is_full else 'refuses writes'}: {effect}: {refusal.detail}"
 
 
 def _pin_space_samples(space: PinSpace) -> Iterator[Sample]:

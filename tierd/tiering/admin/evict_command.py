@@ -48,6 +48,8 @@ class EvictCommand:
             segments, fault = self._retention.evictor.plan(view, listing)
             if fault is not None:
                 damaged[part] = self._reports.unfinished_row(view, Waiting(WaitReason.LOST, fault))
+            elif (loss := self._reports.find_local_loss(view)) is not None:
+                damaged[part] = self._reports.unfinished_row(view, loss)
             if segments:
                 rows[part] = planned_row(view, segments)
 

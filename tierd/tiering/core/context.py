@@ -120,5 +120,5 @@ class TiererContext:
         self.local.remote_changed(self.remote(part))
 
     def remote(self, part: PartitionId) -> RemotePartition:
-        remote = read_uploaded_partition(self.catalog, self.losses, part, is_mirrored=self.options.mirror is not None)
+        remote = read_uploaded_partition(self.catalog, self.losses, part)
         return replace(remote, rotten_head=self.corrupt_heads.get(part))

@@ -29,6 +29,7 @@ log = logging.getLogger(__name__)
 
 HOLE = "no segment has these offsets"
 NOT_FETCHED = "the source deleted these offsets before the mirror had archived them"
+LOST_LOCALLY = "the disk lost these offsets before they were uploaded"
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,8 +91,8 @@ class GapManager:
         self._context = context
         self._scheduler = scheduler
         self._publisher = publisher
-        self._not_fetched: dict[PartitionId, Sequence[Span]] = {}
-        """In mirror mode, the losses in each head that was read. They outlive the local log that recorded them."""
+        self._recorded_losses: dict[PartitionId, Sequence[Span]] = {}
+        """The losses in each head that was read. They outlive the local log that recorded them."""
         publisher.on_gaps = self.apply_accepted
 
     async def list_gaps(self) -> tuple[GapRow, ...]:
@@ -134,6 +135,10 @@ class GapManager:
         found = select_ranges(self._missing(row) + inside, start, stop, name)
         if (lost := next((lost for lost in found if self._is_repairable(row.part, lost)), None)) is not None:
             raise UsageError(f"{name}: offsets {lost.start} to {lost.stop - 1} will be uploaded again from local disk")
+        if self._context.node is None and found[-1].start > max(row.copied_to or 0, row.log_start or 0):
+            raise UsageError(
+                f"{name}: the offsets before this gap are not uploaded yet; run `tierd copy --roll --wait`"
+            )
         new = self._not_yet_accepted(row.part, found)
         if not new:
             earlier = self._all_accepted(row.part, await self._read_accepted(row))
@@ -188,7 +193,7 @@ class GapManager:
 
     def _missing(self, row: CatalogPartition) -> list[MissingRange]:
         """Return the lost segments, the holes between the log start offset and the end of the uploaded data, and the
-        gaps of a mirrored log there."""
+        gaps of the local log."""
         context = self._context
         ranges = [(segment.base, segment.next_base) for segment in context.catalog.views(row.part)]
         view = context.views.get(row.part)
@@ -196,11 +201,12 @@ class GapManager:
         log_start = max(starts or [min((first for first, _ in ranges), default=0)])
         lost = [MissingRange(loss.base, loss.next_base, loss.fault.why) for loss in context.losses.of(row.part)]
         end, expired = row.copied_to or 0, list[Span]()
-        if context.options.mirror is not None:
-            recorded = merge_spans([*self._not_fetched.get(row.part, ()), *(view.lost if view else ())])
+        if context.node is None:
+            recorded = merge_spans([*self._recorded_losses.get(row.part, ()), *(view.lost if view else ())])
             taken = [(gap.start, gap.stop) for gap in lost]
-            expired = [span for gap in recorded if gap[1] <= end for span in uncovered(taken, *gap)]
-        found = [*lost, *(MissingRange(*span, NOT_FETCHED) for span in expired)]
+            expired = [span for gap in recorded for span in uncovered(taken, *gap)]
+        why = LOST_LOCALLY if context.options.mirror is None else NOT_FETCHED
+        found = [*lost, *(MissingRange(*span, why) for span in expired)]
         found += find_holes([*ranges, *expired], log_start, end)
         return sorted((gap for gap in found if gap.stop > log_start), key=lambda gap: gap.start)
 
@@ -279,8 +285,8 @@ class GapManager:
             stored = await self._context.blocking(lambda: read_head(bucket.store, bucket.keys, *place))
         except CorruptFile:
             return ()
-        if stored is not None and self._context.options.mirror is not None:
-            self._not_fetched[row.part] = stored.head.lost
+        if stored is not None:
+            self._recorded_losses[row.part] = stored.head.lost
         return () if stored is None else stored.head.gaps
 
 

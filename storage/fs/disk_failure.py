@@ -89,7 +89,7 @@ class DirectoryHealth:
 class MonitoredDisk:
     """A Disk that reports errors under the data directory to *health* and re-raises them.
 
-    It checks the directory's identity before each access by path, so that nothing is created in an empty mount point,
+    It checks the directory's identity before each change by path, so that nothing is created in an empty mount point,
     and nothing is changed in a directory that has taken its place.
     """
 
@@ -102,9 +102,9 @@ class MonitoredDisk:
         return path.parts[: len(self._parts)] == self._parts  # several times as fast as `is_relative_to`
 
     @contextmanager
-    def _reporting(self, *paths: Path) -> Iterator[None]:
+    def _reporting(self, *paths: Path, is_change: bool = True) -> Iterator[None]:
         is_inside = any(map(self._is_inside, paths))
-        if is_inside:
+        if is_inside and is_change:
             self._health.require_identity()
         try:
             yield
@@ -130,7 +130,7 @@ class MonitoredDisk:
 
     def _fsync(self, path: Path, fsync: Callable[[Path], None]) -> None:
         try:
-            with self._reporting(path):
+            with self._reporting(path, is_change=False):
                 fsync(path)
         except DiskFull as error:
             # The kernel could not write data that it had accepted, so the file's contents are unknown.

@@ -10,6 +10,7 @@ from tierd.base.disk import Disk
 from tierd.storage.format.file_names import Suffix, segment_file
 from tierd.storage.fs.directory_identity import is_at_path
 from tierd.storage.recovery.directory_inspection import SegmentFiles, measure_segment
+from tierd.storage.recovery.txn_index_rebuild import abort_undecided
 from tierd.storage.segment.segment import Segment
 from tierd.storage.segment.segment_list import SegmentList
 from tierd.storage.state.log_context import LogContext
@@ -66,10 +67,13 @@ def reload_segment(context: LogContext, segments: SegmentList, gaps: GapTracker,
     if (size_bytes or 0) < old.size_bytes and end < stop and not gaps.holds((end, stop)):
         gaps.note((end, stop))
         gaps.keep()
+    has_txn_index = old.has_txn_index
     if size_bytes is None:
+        if has_txn_index and not old.path(Suffix.TXN_INDEX).exists():
+            has_txn_index = abort_undecided(context.disk, old.directory, old.base, stop)
         create_empty_log(context.disk, old.directory, old.base, old.append_ms)
     fresh = Segment(old.directory, old.base, context.fds, size_bytes or 0, old.append_ms)
-    fresh.has_txn_index = old.has_txn_index
+    fresh.has_txn_index = has_txn_index
     segments.replace(at, 1, fresh)
     context.indexes.forget(old)
     old.handle.drop()

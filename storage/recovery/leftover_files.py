@@ -10,6 +10,7 @@ from tierd.base.disk import Disk
 from tierd.storage.format.file_names import TMP, SegmentFile, Suffix, parse_segment_file, segment_file
 from tierd.storage.recovery.directory_inspection import ResolvedFiles, resolve_files
 from tierd.storage.segment.log_reader import iter_batch_positions
+from tierd.storage.state.segment_inventory import INVENTORY_FILE
 
 
 def apply_repairs(resolved: ResolvedFiles, disk: Disk) -> dict[Suffix, set[int]]:
@@ -60,6 +61,7 @@ class PartitionFiles:
     """For each suffix, the offsets that have such a file."""
     vanished: set[int] = field(default_factory=set)
     """The base offsets that have used indexes but no `.log`, which means that it was lost."""
+    has_inventory: bool = False
 
     @property
     def logs(self) -> set[int]:
@@ -77,7 +79,8 @@ def clean_up_leftovers(directory: Path, disk: Disk) -> PartitionFiles:
             disk.replace(Path(entry.path), directory / f"{entry.name}{_NO_FILE}")
         elif entry.name.endswith(TMP) and not entry.is_dir():
             disk.unlink(directory / entry.name)
-    return PartitionFiles(apply_repairs(resolved, disk), set(resolved.vanished))
+    has_inventory = any(entry.name == INVENTORY_FILE for entry in entries)
+    return PartitionFiles(apply_repairs(resolved, disk), set(resolved.vanished), has_inventory)
 
 
 def remove_orphaned_indexes(directory: Path, disk: Disk, files: PartitionFiles) -> None:

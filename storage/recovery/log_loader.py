@@ -21,6 +21,7 @@ from tierd.storage.errors import UnknownFormat
 from tierd.storage.format.batch import BatchHeader
 from tierd.storage.format.batch_header import HEADER_BYTES, parse_header
 from tierd.storage.format.file_names import Mark, Suffix, parse_segment_file, segment_file
+from tierd.storage.format.segment_scan import read_header
 from tierd.storage.format.txn_index import AbortedEntry, encode_txn_index, parse_txn_index
 from tierd.storage.recovery.changed_files import create_empty_log
 from tierd.storage.recovery.directory_inspection import SegmentFiles, measure_segment
@@ -33,6 +34,7 @@ from tierd.storage.recovery.leftover_files import (
 from tierd.storage.recovery.missing_segments import FoundFile, RecordedChanges, find_damaged_segments
 from tierd.storage.recovery.producer_history import load_recent_batches
 from tierd.storage.recovery.segment_recovery import SegmentRecovery, Truncation
+from tierd.storage.recovery.txn_index_rebuild import abort_undecided
 from tierd.storage.segment.first_append import estimate_first_append_ms
 from tierd.storage.segment.index_rebuild import rebuild_indexes, walk_segment
 from tierd.storage.segment.load_progress import LoadProgressMeter
@@ -142,13 +144,15 @@ class _Loader:
         self._checkpoints = given
         self._meter = meter
         self._now_ms = context.clock.now_ms()
+        self._active_epoch: int | None = None
+        """The leader epoch of the active segment's last batch, if `_open_active` has read it."""
         self._gaps = context.set_aside.gap_file(name, topic_id)
         self._txn_inventory = context.set_aside.txn_listed(name, topic_id)
 
     def load(self) -> LoadedLog:
         files = clean_up_leftovers(self._directory, self._disk)
         lineage = LeaderEpochCache.load(self._directory, self._disk)
-        listed = read_inventory(self._directory)
+        listed = read_inventory(self._directory) if files.has_inventory else []
         found = {base: self._stat_log(base) for base in files.logs}
         changes = self._find_recorded_changes(lineage)
         damaged = list(find_damaged_segments(listed, found, changes))
@@ -230,6 +234,8 @@ class _Loader:
         for base, stop in sorted(stops.items()):
             log.error("a segment is missing or was changed", extra={"partition": str(self._name), "base": base})
             at = bisect_right(logs, base)
+            if at < len(logs) and base not in files.logs:
+                self._replace_lost_txn_index(files, base, min(stop, logs[at]))
             if at == len(logs):
                 if base in listed:
                     self._gaps.reserve(stop)
@@ -240,6 +246,11 @@ class _Loader:
                 create_empty_log(self._disk, self._directory, base, listed[base].append_ms)
                 files.logs.add(base)
                 found[base] = self._stat_log(base)
+
+    def _replace_lost_txn_index(self, files: PartitionFiles, base: int, stop: int) -> None:
+        is_lost = base in self._txn_inventory.bases and base not in files.of[Suffix.TXN_INDEX]
+        if is_lost and abort_undecided(self._disk, self._directory, base, stop):
+            files.of[Suffix.TXN_INDEX].add(base)
 
     def _record_loss_after(self, files: PartitionFiles, previous_base: int, lost: Gap) -> None:
         """Record those offsets of a *lost* segment that the file at *previous_base* does not have."""
@@ -333,10 +344,13 @@ class _Loader:
                     ):
                         return None
                 position = loaded.offsets.positions[-1] if len(loaded.offsets) else 0
-                for _, _, last_offset, _ in iter_batch_positions(
+                for last_position, _, last_offset, _ in iter_batch_positions(
                     file.fileno(), position, segment.size_bytes, segment.where
                 ):
                     end = last_offset + 1
+                    position = last_position
+                if segment.size_bytes:
+                    self._active_epoch = read_header(file.fileno(), position, segment.where).leader_epoch
                 if segment.size_bytes and first.last_offset >= end:
                     return None
             aborted = read_aborted(segment, None)
@@ -362,7 +376,7 @@ class _Loader:
         next_base = segments.next_base(segments.find(last.base))
         if next_base is not None and lineage.entries[-1].start_offset >= next_base:
             return False
-        epoch = read_last_epoch(last)
+        epoch = self._active_epoch if next_base is None else read_last_epoch(last)
         return epoch is not None and epoch > lineage.latest
 
     def _add_epochs(self, lineage: LeaderEpochCache, segments: SegmentList, stop: int) -> None:

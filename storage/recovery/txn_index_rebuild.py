@@ -6,12 +6,12 @@ import os
 from collections.abc import Iterator
 from pathlib import Path
 
-from tierd.base.disk import Disk
+from tierd.base.disk import Disk, write_atomically
 from tierd.base.errors import CorruptFile
 from tierd.storage.format.batch_header import HEADER_BYTES, parse_header
 from tierd.storage.format.file_names import Mark, Suffix, parse_partition_directory, parse_segment_file, segment_file
-from tierd.storage.format.snapshot_file import parse_snapshot
-from tierd.storage.format.txn_index import AbortedEntry
+from tierd.storage.format.snapshot_file import open_transactions, parse_snapshot
+from tierd.storage.format.txn_index import AbortedEntry, encode_txn_index
 from tierd.storage.segment.aborted_transactions import AbortedTransactions
 from tierd.storage.segment.index_rebuild import RebuiltTxnIndex, stage_files
 from tierd.storage.segment.log_reader import iter_batch_positions
@@ -27,6 +27,33 @@ def find_aborted(directory: Path, base: int, size_bytes: int) -> list[AbortedEnt
     OSError, and CorruptFile if the log is corrupt or no snapshot covers the segments that are no longer local."""
     producers = load_producers_at(directory, base)
     return list(_replay(producers, directory / segment_file(base, Suffix.LOG), size_bytes, base))
+
+
+def abort_undecided(disk: Disk, directory: Path, base: int, stop: int) -> bool:
+    """Replace the `.txnindex` that was lost with the segment [base, stop), and return whether the new one has entries.
+
+    Any transaction that ended in that segment may have been aborted, so all of them are taken as aborted, as
+    `tierd restore` does. Raises DiskFull, OSError.
+    """
+    try:
+        before = open_transactions(load_producers_at(directory, base).entries())
+    except CorruptFile:
+        return False  # the segments before it are not local either
+    files = filter(None, map(parse_segment_file, os.listdir(directory)))
+    later = [file.offset for file in files if file.suffix is Suffix.SNAPSHOT and file.offset >= stop]
+    _, after = _load_newest_snapshot(directory, sorted(later)[:1], max(later, default=0))
+    still_open = open_transactions(after.entries())
+    ended = [transaction for transaction in before if transaction not in still_open]
+    entries = [
+        AbortedEntry(producer_id, first, marker_offset, before[0][0])
+        for marker_offset, (first, producer_id) in zip(range(base, stop), ended, strict=False)
+    ]
+    for entry in entries:
+        fields = {"directory": str(directory), "producer": entry.producer_id, "first": entry.first_offset}
+        log.error("a transaction whose outcome was lost is taken as aborted", extra=fields)
+    if entries:
+        write_atomically(disk, directory / segment_file(base, Suffix.TXN_INDEX), encode_txn_index(entries))
+    return bool(entries)
 
 
 def load_producers_at(directory: Path, base: int) -> ProducerStateManager:

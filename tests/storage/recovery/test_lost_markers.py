@@ -134,6 +134,36 @@ def test_aborts_of_a_missing_segment_stay_hidden(tmp_path: Path) -> None:
         directory.close(clean=True)
 
 
+@pytest.mark.parametrize("is_running", [False, True])
+@pytest.mark.parametrize("commit", [False, True])
+def test_outcome_survives_the_loss_of_all_files_of_the_markers_segment(
+    commit: bool, is_running: bool, tmp_path: Path
+) -> None:
+    data_dir = DataDirectory(tmp_path, SMALL)
+    directory = data_dir.open()
+    log = data_dir.new_log(directory)
+    before, undecided = plain(log), write(log, 0)
+    log.roll()
+    end(log, commit=commit)
+    log.roll()
+    after = write(log, 1)
+    end(log, commit=True)
+    if not is_running:
+        directory.close(clean=True)
+    for path in log.directory.glob(f"{undecided + 1:020d}.*"):
+        path.unlink()
+    expected = {before, after, undecided} if commit else {before, after}
+    if is_running:
+        log.check_files(log.plan_file_check()())
+        assert seen(log, 0) == expected
+        directory.close(clean=True)
+    for _ in range(2):
+        directory = data_dir.open()
+        directory.logs[TP].begin(1, 0)
+        assert seen(directory.logs[TP], 0) == expected
+        directory.close(clean=True)
+
+
 @pytest.mark.parametrize("clean", [True, False])
 def test_log_ending_below_the_recovery_point_logs_an_error(
     clean: bool, tmp_path: Path, caplog: pytest.LogCaptureFixture

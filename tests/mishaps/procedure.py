@@ -1,9 +1,10 @@
 """Runs one case on a prepared installation: the mishap, the daemon's ordinary work, a restart, and the verdict."""
 
 from mishaps import table
-from mishaps.damage import Alter, RollBack, Unmount
+from mishaps.damage import Alter, RollBack, Truncate, Unmount
 from mishaps.judge import Judge
 from simulation.kernel import Violation, kernel
+from simulation.snapshots import Snapshot
 
 _DOWNTIME_S = 60
 """Longer than the retention of the topic `expiring`."""
@@ -16,6 +17,7 @@ class Procedure:
         self._case = case
         self._mishap_us = None
         self._judge = Judge(installation, self._leaves_no_trace, self._has_other_copy)
+        self._path = None
         self._remedies = []
 
     def run(self):
@@ -57,16 +59,18 @@ class Procedure:
         installation.wait_for_maintenance()
         installation.note_copies()
         if self._case.kills_daemon:
+            state = Snapshot(self._node.state)
             self._node.crash()
+            state.restore()  # the simulation closes a killed process's databases, which removes their WAL files
 
     def _apply_damage(self):
         case = self._case
         self._mishap_us = kernel.now_us
         if case.damage is None:
             return
-        path = self._find_target()
-        kernel.record("", f"{case.damage.name}: {path}")
-        case.damage.apply(self._installation, path)
+        self._path = self._find_target()
+        kernel.record("", f"{case.damage.name}: {self._path}")
+        case.damage.apply(self._installation, self._path)
 
     def _find_target(self):
         """Return the last match. One that was deleted since a snapshot can only be rolled back."""
@@ -87,7 +91,7 @@ class Procedure:
         if self._case.remedy is None:
             raise Violation(f"the daemon does not start: {refusal}")
         self._remedies.append(refusal)
-        if not installation.start(*self._case.remedy(installation, self._case)):
+        if not installation.start(*self._case.remedy(self._path)):
             raise Violation(f"the daemon does not start after the remedy: {self._node.daemon.err} Before it: {refusal}")
 
     def _work(self):
@@ -133,6 +137,11 @@ class Procedure:
         Alter().apply(installation, max(installation.root.glob("host/data?/orders-0/*042.log")))
         installation.require_start()
         installation.wait_for_maintenance()
+        self._node.stop()
+
+    def _break_catalog(self):
+        Truncate().apply(self._installation, self._node.state / "catalog.sqlite")
+        self._installation.require_start()
         self._node.stop()
 
     def _verify_on_schedule(self):

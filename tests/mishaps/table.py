@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
 from functools import cache
 
+from mishaps import remedies
 from mishaps.damage import Alter, AlterPages, Edit, Remove, RollBack, Truncate, Unmount
 
 MODES = OWN, MIRROR = "own", "mirror"
@@ -162,6 +163,8 @@ _STATE_ROWS = (
         {"": Target(f"{_STATE}/set-aside/orders-0/0*", _IMMUTABLE, after="lose_batches")},
     ),
     _single("erasures", f"{_STATE}/erasures.json", _IMMUTABLE, times=(STOPPED,), after="interrupt_erasure"),
+    _single("clock-record", f"{_STATE}/clock.json"),
+    _single("broken-database", f"{_STATE}/*.sqlite.broken-*", (Remove(),), after="break_catalog"),
     _single("pause", f"{_STATE}/paused.json", _IMMUTABLE),
     _single("verification", f"{_STATE}/verify.json", _IMMUTABLE),
     _single("scheduled-verification", f"{_STATE}/verify-by-clock.json", _IMMUTABLE, after="verify_on_schedule"),
@@ -294,10 +297,26 @@ NO_TRACE = (
         "not uploaded.",
         lambda record: not record.is_known_to_bucket,
     ),
+    NoTrace(
+        ("log-starts/raise-start/*",),
+        "A raised log start offset in the checkpoint is exactly what DeleteRecords leaves.",
+        lambda record: record.place == ("orders", 0) and record.offset < 6,
+    ),
+    NoTrace(
+        ("segment.untiered/alter/*",),
+        "tierd reads a batch again only to upload or compact it. The consumer finds the wrong CRC.",
+        lambda record: record.place == ("untiered", 0) and 8 <= record.offset < 10,
+    ),
 )
 
-REMEDIES = {}
-"""By pattern of case ids, the flags of `tierd serve` for a start that is refused. No other start may be refused."""
+REMEDIES = {
+    "registry/*": remedies.remove_registry,
+    "write-ahead-*.registry/*": remedies.remove_registry,
+    "erasures/*": remedies.remove_file,
+    "partition-metadata/alter*": remedies.remove_partition,
+    "meta-properties/alter/*": remedies.declare_lost,
+}
+"""The cases in which tierd may refuse to start, by pattern. The judge still applies after the remedy."""
 
 _KILLING_CASES = ("host/*", "write-ahead-index.*/truncate/*", "write-ahead-*/stopped")
 """A host is reset when it is rolled back. Truncating a mapped file raises SIGBUS. Only a crash leaves a WAL."""
@@ -326,7 +345,7 @@ class Case:
 
     @property
     def remedy(self):
-        return next((flags for pattern, flags in REMEDIES.items() if self.matches([pattern])), None)
+        return next((remedy for pattern, remedy in REMEDIES.items() if self.matches([pattern])), None)
 
     def matches(self, patterns):
         return any(fnmatchcase(self.id, pattern) for pattern in patterns)

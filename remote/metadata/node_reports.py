@@ -2,8 +2,9 @@
 
 import logging
 from collections.abc import Callable, Iterable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
+from tierd.base.clock_guard import CLOCK_LIMIT_MS
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import PartitionId
 from tierd.remote.errors import NotFound
@@ -90,6 +91,18 @@ class NodeReport:
 NODE = DocumentCodec(NodeReport)
 
 
+def drop_future_points(points: Iterable[RecoveryPoint], now_ms: int | None) -> tuple[RecoveryPoint, ...]:
+    """Omit the points that were written while a clock was ahead. They would cover records that are not uploaded."""
+    return tuple(point for point in points if now_ms is None or point.time_ms <= now_ms + CLOCK_LIMIT_MS)
+
+
+def _get_report(store: ObjectStore, key: str) -> NodeReport:
+    report = NODE.get(store, key)[0]
+    if report.recovery_points is None:
+        return report
+    return replace(report, recovery_points=drop_future_points(report.recovery_points, store.now_ms()))
+
+
 def find_latest_times(points: Iterable[RecoveryPoint]) -> dict[PartitionId, int]:
     """Return the recovery point of each partition, given the points of several nodes."""
     times: dict[PartitionId, int] = {}
@@ -106,7 +119,7 @@ def put_node(store: ObjectStore, keys: Keys, report: NodeReport) -> None:
 def read_node(store: ObjectStore, keys: Keys, node: int) -> NodeReport | None:
     """Return the node's report, or None if it has no readable one. Raise RemoteUnavailable."""
     try:
-        return NODE.get(store, keys.node(node))[0]
+        return _get_report(store, keys.node(node))
     except (NotFound, CorruptFile):
         return None
 
@@ -121,7 +134,7 @@ def read_nodes(
     for info in store.list(keys.nodes_folder):
         if isinstance(key := keys.parse(info.key), NodeKey):
             try:
-                yield NODE.get(store, info.key)[0]
+                yield _get_report(store, info.key)
             except NotFound:
                 continue  # deleted since the listing
             except CorruptFile as error:  # the next report replaces it

@@ -1,11 +1,15 @@
 """Node reports of watch mode instances."""
 
+from dataclasses import replace
+
 import pytest
 
 from kit.fakes.clock import FakeClock
+from tierd.base.clock_guard import CLOCK_LIMIT_MS
+from tierd.base.ids import Uuid
 from tierd.remote.crc import crc32c
 from tierd.remote.memory_store import MemoryStore
-from tierd.remote.metadata.node_reports import NodeReport, put_node, read_nodes
+from tierd.remote.metadata.node_reports import NodeReport, RecoveryPoint, put_node, read_node, read_nodes
 from tierd.remote.object_keys import Keys
 
 KEYS = Keys("p/")
@@ -33,3 +37,16 @@ def test_each_node_has_one_report_and_corrupt_ones_are_skipped(caplog: pytest.Lo
     store.put(KEYS.node(1), b"{", crc32c=crc32c(b"{"))
     assert list(read_nodes(store, KEYS)) == [report(12)]
     assert "unreadable node report" in caplog.text
+
+
+def test_recovery_points_in_the_future_are_ignored() -> None:
+    clock = FakeClock()
+    store = MemoryStore(clock)
+    plausible = RecoveryPoint(
+        topic="a", topic_id=Uuid(bytes(16)), partitions=(0,), time_ms=clock.now_ms() + CLOCK_LIMIT_MS
+    )
+    future = replace(plausible, partitions=(1,), time_ms=plausible.time_ms + 1)
+    put_node(store, KEYS, replace(report(1), recovery_points=(plausible, future)))
+    expected = replace(report(1), recovery_points=(plausible,))
+    assert list(read_nodes(store, KEYS)) == [expected]
+    assert read_node(store, KEYS, 1) == expected

@@ -22,5 +22,10 @@ def declare_lost(path):
     return ["--lost", path if path.name.startswith("data") else path.parent]
 
 
+def start_again(_):
+    """As systemd does after an exit code other than that of a refusal."""
+    return []
+
+
 def take_over(_):
     return ["--take-over"]

@@ -312,6 +312,8 @@ NO_TRACE = (
 REMEDIES = {
     "registry/*": remedies.remove_registry,
     "write-ahead-*.registry/*": remedies.remove_registry,
+    "catalog/*": remedies.start_again,
+    "write-ahead-*.catalog/*": remedies.start_again,
     "erasures/*": remedies.remove_file,
     "partition-metadata/alter*": remedies.remove_partition,
     "meta-properties/alter/*": remedies.declare_lost,

@@ -9,6 +9,8 @@ from simulation.kernel import Violation, kernel
 from simulation.ledger import Entry
 from simulation.watch_ledger import WatchLedger, qualify, read_values
 
+_CLOCK_LIMIT_MS = 300_000
+
 
 class MirrorLedger(WatchLedger):
     """`tierd refetch` gives a topic of the source a further history in the archive, so a record has an entry in each.
@@ -146,9 +148,11 @@ class MirrorLedger(WatchLedger):
                     )
 
     def list_recovery_points(self):
+        """Readers ignore a point in the future; guarantee 5 checks that."""
         store = self._bucket.store
         reports = [json.loads(store.get(info.key)) for info in store.list("tierd/nodes/")]
-        return [point for report in reports for point in report.get("recovery_points") or ()]
+        points = [point for report in reports for point in report.get("recovery_points") or ()]
+        return [point for point in points if point["time_ms"] <= kernel.now_ms + _CLOCK_LIMIT_MS]
 
     def report_log(self, partition, stop, stable_to, reporter):
         history = self.find_latest_history(partition.topic)

@@ -75,6 +75,15 @@ class Scenario(MishapEvents, own_scenario.Scenario):
             raise Violation(f"3: the daemon does not start: {self.owner.daemon.err}")
         return self.owner
 
+    def _upload_everything(self, owner):
+        """`tierd copy` fails while there is a gap that the operator has not accepted."""
+        for _ in range(2):
+            for name in sorted({f"{row['topic']}-{row['partition']}" for row in owner.command("gaps", "list")[1]}):
+                owner.command("gaps", "accept", name, "--why", "simulated")
+                self.ledger.accepted_losses.add(name)
+            owner.command("copy", "--roll", "--wait", "--timeout", "30s")
+        super()._upload_everything(owner)
+
     # --- clients -----------------------------------------------------------------------------------------------------
     def _write_with(self, action):
         def write(node):

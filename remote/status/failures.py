@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 
 from tierd.base.errors import CorruptFile, RemoteUnavailable
+from tierd.base.offset_ranges import Span
 from tierd.base.text import printable as _printable
 from tierd.remote.errors import (
     AccessRefused,
@@ -87,6 +88,8 @@ class Failure:
     """Consecutive failed attempts; None for a condition that is not the result of an attempt."""
     awaits_bucket: bool = False
     """Whether the bucket's unavailability caused it. An outage is then reported in its place."""
+    offsets: Span | None = None
+    """Of a local segment that cannot be uploaded because it is corrupt."""
 
     @property
     def where(self) -> str:

@@ -62,6 +62,7 @@ class Problem:
             failure.detail,
             topic=failure.topic,
             partition=failure.partition,
+            offsets=failure.offsets,
             operation=failure.operation,
             awaits_bucket=failure.awaits_bucket,
         )

@@ -4,11 +4,13 @@ import asyncio
 import logging
 from collections.abc import Callable
 
-from tierd.base.errors import DiskFull, RemoteUnavailable
+from tierd.base.errors import DiskFull, RemoteUnavailable, TierdError
 from tierd.base.ids import PartitionId, Uuid
 from tierd.config.setting_revisions import RevisedConfig
+from tierd.config.state_files import CATALOG
 from tierd.ipc.rpc import Call, RpcPeer
 from tierd.remote.status.views import Claim, RemotePartition, TopicOrigin
+from tierd.storage.fs.database import DatabaseDamaged, quarantine_database
 from tierd.tierer import messages as m
 from tierd.tierer.process import TiererProcess
 from tierd.tiering.engine.own_tierer import OwnTierer
@@ -75,7 +77,13 @@ class OwnModeHandlers:
         )
 
     async def _open(self, message: m.Open, _: Call) -> OpenReport:
-        report = await self._tierer.open(message.request)
+        try:
+            report = await self._tierer.open(message.request)
+        except DatabaseDamaged as error:  # opening the catalog has read only its schema
+            kept = quarantine_database(self._tierer.context.options.state_dir / CATALOG)
+            raise TierdError(
+                f"{error}; it was moved to {kept}, and the next start rebuilds it from the bucket"
+            ) from error
         self._tierer.schedule()
         return report
 

@@ -10,7 +10,7 @@ from tierd.archive.inventory.coverage_report import COVERAGE, CoverageReport
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import PartitionId, Uuid
 from tierd.remote.errors import AccessRefused, NotFound, RequestRefused
-from tierd.remote.metadata.node_reports import NODE, NodeReport, StoppedTopic, find_latest_times
+from tierd.remote.metadata.node_reports import NODE, NodeReport, StoppedTopic, drop_future_points, find_latest_times
 from tierd.remote.object_keys import NodeKey
 from tierd.remote.store_factory import Bucket
 from tierd.remote.transfer.task_group import TaskGroup
@@ -41,7 +41,8 @@ class ReportedCoverage:
         reports = [*group.imap(read, nodes), own.result()]
         stopped = sorted((item for report in reports for item in report.stopped_topics), key=lambda item: item.seen_ms)
         points = (point for report in reports for point in report.recovery_points or ())
-        return cls(find_latest_times(points), {item.topic_id: item for item in stopped})
+        times = find_latest_times(drop_future_points(points, store.now_ms()))
+        return cls(times, {item.topic_id: item for item in stopped})
 
 
 @contextmanager

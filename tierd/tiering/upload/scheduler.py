@@ -15,7 +15,7 @@ from functools import partial
 
 from tierd.archive.catalog.schema import CatalogSegment
 from tierd.base.backoff import Backoff
-from tierd.base.errors import RemoteUnavailable, TierdError
+from tierd.base.errors import CorruptFile, RemoteUnavailable, TierdError
 from tierd.base.ids import PartitionId, TopicPartition
 from tierd.base.log_output import FailureLogThrottle
 from tierd.remote.errors import ClaimLost
@@ -290,6 +290,8 @@ class UploadScheduler:
                 continue
             view = self._context.views.get(part)
             if view is not None and (self.uncopied(part) or self._context.losses.of(part)):
+                failed = next((segment for segment in view.closed if segment.base == attempt.failed_base), None)
+                is_corrupt = failed is not None and isinstance(attempt.error, CorruptFile)
                 yield Failure(
                     operation=Operation.UPLOAD,
                     error=error_text(attempt.error),
@@ -297,6 +299,7 @@ class UploadScheduler:
                     partition=part.partition,
                     attempts=attempt.failures,
                     awaits_bucket=is_unavailability(attempt.error),
+                    offsets=(failed.base, failed.next_base) if failed and is_corrupt else None,
                 )
 
     def _inputs(self, part: PartitionId) -> UploadInputs:

@@ -13,6 +13,7 @@ from confluent_kafka.admin import ConfigEntry, ConfigSource
 from kit.fakes.clock import FakeClock
 from kit.fakes.metadata_client import OLD, Cluster
 from kit.harnesses.kafka_metadata import ArchivedMetadata
+from tierd.base.clock_guard import ClockGuard
 from tierd.base.errors import CorruptFile, RemoteUnavailable
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.remote import crc
@@ -68,6 +69,7 @@ class Fleet:
         context = SimpleNamespace(
             bucket=self.bucket,
             catalog=Mock(),
+            clock_guard=ClockGuard(self.clocks[node]),
             blocking=asyncio.to_thread,
             failures=self.failures,
             options=SimpleNamespace(node_id=node),
@@ -324,6 +326,14 @@ def test_writer_that_reuses_a_pruned_number_replaces_nothing(fleet):
     fleet.kafka.unreadable["g"], fleet.kafka.groups["h"] = Unreadable.DENIED, {"t": 1}
     fleet.copy()
     assert (fleet.archived.offsets("g"), fleet.archived.offsets("h")) == ({"t": 124}, {"t": 1})
+
+
+def test_no_snapshot_is_pruned_after_a_clock_jump(fleet):
+    fleet.clocks[1].step_wall(365 * 86_400_000)
+    for offset in range(25):
+        fleet.kafka.groups["g"]["t"] = offset
+        fleet.copy()
+    assert fleet.bucket.keys.kafka_snapshot(KafkaSeries.GROUPS, 1) in fleet.archived.files()
 
 
 @pytest.mark.parametrize("line", [b"[" * 100_000, b'{"version":1,"taken_ms":1e999}'], ids=["nested", "infinite"])

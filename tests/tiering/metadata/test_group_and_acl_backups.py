@@ -52,6 +52,16 @@ def test_numbering_continues_across_restarts_and_old_files_are_pruned() -> None:
     assert read_groups_backup(bucket) == file(100)
 
 
+def test_no_file_is_pruned_after_a_clock_jump() -> None:
+    clock = FakeClock()
+    bucket = Bucket(MemoryStore(clock), Keys("p/"), "memory:")
+    files = BackupWriter(bucket, GROUPS, clock.now_ms, ClockGuard(clock))
+    for number in range(45):
+        files.write(file(number), 3)
+        clock.step_wall(3 * 86_400_000)
+    assert len(list_files(bucket, GROUPS)) == 45
+
+
 def test_corrupt_backup_falls_back_to_an_older_one() -> None:
     clock = FakeClock()
     bucket = Bucket(MemoryStore(clock), Keys("p/"), "memory:")

@@ -76,6 +76,10 @@ class KeyMissing(RemoteUnavailable):
     """The segment's encryption key is not in remote.encryption.key.files. Reads succeed once it is added."""
 
 
+class KeyMismatch(KeyMissing):
+    """The configured key of that id does not decrypt a data key. It is another key, or the manifest is damaged."""
+
+
 class BucketFull(RemoteUnavailable):
     """The bucket is at its quota, or its disk is full. Writes succeed again once there is space; deletes still work."""
 

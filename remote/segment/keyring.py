@@ -17,7 +17,7 @@ from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
 from tierd.base.errors import CorruptFile, StartRefused
 from tierd.config.input_files import MAX_CREDENTIAL_BYTES, read_input_file
-from tierd.remote.errors import KeyMissing
+from tierd.remote.errors import KeyMismatch, KeyMissing
 from tierd.remote.segment import oaep
 from tierd.remote.segment.manifest import ManifestEncryption
 from tierd.remote.segment.transform import AAD_BYTES, DATA_KEY_BYTES, SegmentCipher
@@ -49,6 +49,14 @@ class KeyRing:
         except binascii.Error as error:
             raise CorruptFile(where, 0, f"encryption.aad: {error}") from error
         return SegmentCipher(self._unwrap(encryption.data_key, where), aad)
+
+    def can_unwrap(self, data_key: str, key_id: str) -> bool:
+        """Return whether the key *key_id* decrypts *data_key*, whichever id that names."""
+        try:
+            self._unwrap(f"{key_id}:{data_key.partition(':')[2]}", key_id)
+        except (KeyMissing, CorruptFile):
+            return False
+        return True
 
     def rewrap(self, data_key: str, key_id: str, where: str) -> str:
         """Return *data_key* wrapped with the key *key_id* instead. Raise the same errors as `open`."""
@@ -84,10 +92,10 @@ class KeyRing:
             wrapped = base64.b64decode(text, validate=True)
             key = oaep.unwrap(self._keys[key_id], wrapped)
         except ValueError as error:  # includes binascii.Error
-            if len(wrapped) * 8 in _USUAL_BITS:  # the length is plausible, so suspect the key and not the object
-                raise KeyMissing(
-                    f"{where} cannot be decrypted: the configured key {key_id!r} is not the one that it was "
-                    "encrypted with; list the original key in remote.encryption.key.files"
+            if len(wrapped) * 8 in _USUAL_BITS:  # the length is plausible, so the key may be at fault
+                raise KeyMismatch(
+                    f"{where} cannot be decrypted: it is damaged, or the configured key {key_id!r} is not the one that "
+                    "it was encrypted with; list the original key in remote.encryption.key.files"
                 ) from error
             raise CorruptFile(where, 0, f"encryption.dataKey (key {key_id!r}): {error}") from error
         if len(key) != DATA_KEY_BYTES:

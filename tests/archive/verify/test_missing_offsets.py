@@ -24,7 +24,7 @@ from tierd.remote.store_factory import Bucket
 from tierd.storage.format.batch import encode_batch
 from tierd.storage.format.records import Record
 from tierd.tiering.remote_reads import ReaderOptions, RemoteReader
-from tierd.tiering.repair.content_check import find_corruption
+from tierd.tiering.repair.content_check import verify_content
 
 OK, WARNING, FAILURE = Verdict
 COMPACT = replace(SETTINGS, cleanup_policy=frozenset({"compact"}), tierd_archive_max_age_ms=0)
@@ -135,7 +135,7 @@ def test_source_indexes_prove_a_truncation(tmp_path, capsys, offset_index, topic
         assert problems(harness, FRESH) == [(FAILURE, 10, 20)]
         assert restore(harness, capsys)[0] == 1
         row = harness.catalog.segments(view.id)[1]
-        assert find_corruption(harness.tierer.context.bucket, row) is None, (
+        assert verify_content(harness.tierer.context.bucket, row) == [], (
             "uploading the same segment again would repair nothing"
         )
 

@@ -10,6 +10,7 @@ from tierd.archive.catalog.remote_segment import RemoteSegment
 from tierd.archive.catalog.topic_state import TopicState
 from tierd.archive.verify.checkpoint import VerifyCheckpoint, starting_checkpoint
 from tierd.archive.verify.findings import Verdict
+from tierd.archive.verify.local_state import LocalState
 from tierd.archive.verify.request_budget import Budget
 from tierd.archive.verify.verifier import Verifier, VerifyProgress, VerifyReport
 from tierd.remote import crc
@@ -36,6 +37,7 @@ class VerifyHarness:
         budget: Budget | None = None,
         start_over: bool = False,
         threads: int | None = 3,
+        local: LocalState | None = None,
     ) -> VerifyReport:
         def save(checkpoint: VerifyCheckpoint) -> None:
             self.checkpoint = checkpoint
@@ -48,6 +50,7 @@ class VerifyHarness:
             threads=threads,
             save=save,
             report=self.seen.append,
+            local=local,
         ).run()
 
 

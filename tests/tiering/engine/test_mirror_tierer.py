@@ -291,6 +291,20 @@ def test_gap_of_a_retired_history_can_be_accepted_beside_a_newer_one(run):
     run(work)
 
 
+def test_topic_is_retired_only_once_a_damaged_segment_is_uploaded_again(run):
+    async def work(mirror):
+        await mirror.upload_all()
+        damaged = mirror.harness.catalog.segments(mirror.part)[0].remote
+        mirror.store.keep(damaged.manifest_key, mirror.store.get(damaged.manifest_key).upper(), None)
+        with pytest.raises(RemoteUnavailable, match="uploaded again"):
+            await mirror.tierer.retire_topic(mirror.part.topic_id)
+        await mirror.harness.local.until(lambda: not mirror.tierer.context.losses.ids(mirror.part))
+        await mirror.tierer.retire_topic(mirror.part.topic_id)
+        assert mirror.harness.catalog.covering(mirror.part, damaged.base).stem != damaged.stem
+
+    run(work)
+
+
 def test_retiring_fails_while_the_bucket_is_unreachable(run):
     def refuse(operation, key):
         raise RemoteUnavailable("down")

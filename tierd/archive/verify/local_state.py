@@ -1,14 +1,18 @@
 """What the catalog of a state directory expects to be in the bucket."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
 
-from tierd.archive.catalog.catalog import Catalog
+from tierd.archive.catalog.catalog import HELD_EPOCH, Catalog
 from tierd.archive.catalog.segment_lifecycle import CopyState
 from tierd.archive.catalog.topic_state import TopicState
 from tierd.archive.listing.folders import PartitionKey
+from tierd.archive.verify.findings import Finding, Verdict
 from tierd.archive.verify.listing import BucketListing
+from tierd.base.ids import PartitionId
 from tierd.base.offset_ranges import Span
+from tierd.remote.metadata.heads import Head
 
 
 @dataclass(frozen=True, slots=True)
@@ -22,6 +26,23 @@ class LocalState:
     """Topic changes that have not reached the bucket."""
     committed: Mapping[PartitionKey, Span] = field(default_factory=dict)
     """The offsets from the first to the last committed segment that retention has not released."""
+    read_log_start: Callable[[PartitionId, int], int | None] = lambda part, head_epoch: None
+    """Calls the function of that name on the catalog as it is now."""
+
+    def check_log_start(self, key: PartitionKey, head: Head | None) -> list[Finding]:
+        """Fail if the *head*, which has just been read, hides records whose deletion the catalog does not know of."""
+        if head is None or key not in self.committed:
+            return []
+        first, end = self.committed[key]
+        start, stop = max(first, head.erased_to), min(end, head.log_start)
+        if start >= stop or (log_start := self.read_log_start(key.part, head.epoch)) is None or log_start >= stop:
+            return []
+        reason = (
+            f"the head hides these records with log start offset {head.log_start}, but the local catalog has "
+            f"{log_start}: the head was altered, or the state directory is an older copy; "
+            "`tierd cat --include-deleted` reads them"
+        )
+        return [Finding(Verdict.FAILURE, max(start, log_start), stop, reason)]
 
     def with_committed_partitions(self, listing: BucketListing) -> BucketListing:
         """Add the partitions that have no object left in the bucket."""
@@ -41,4 +62,12 @@ def read_local_state(catalog: Catalog, *, is_owner: bool) -> LocalState:
         if live := [row.remote for row in rows if row.released_ms is None and row.remote.size_bytes]:
             key = PartitionKey(partition.topic, partition.part.topic_id, partition.part.partition)
             committed[key] = max(live[0].base, partition.log_start or 0), live[-1].next_base
-    return LocalState(catalog.topics(dirty=True), committed)
+    return LocalState(catalog.topics(dirty=True), committed, partial(read_log_start, catalog))
+
+
+def read_log_start(catalog: Catalog, part: PartitionId, head_epoch: int) -> int | None:
+    """Return the log start offset that an owner records before it writes a head. None if a later owner has written."""
+    row = catalog.partition(part)
+    if row is None or head_epoch > int(catalog.get(HELD_EPOCH) or -1):
+        return None
+    return row.log_start or 0

@@ -12,7 +12,7 @@ from tierd.archive.verify.missing_offsets import Coverage, LossEvidence, check_c
 from tierd.archive.verify.partition_check import SegmentToVerify
 from tierd.archive.verify.request_budget import Cost
 from tierd.base.errors import CorruptFile
-from tierd.remote.errors import KeyMissing, NotFound, ObjectArchived, RequestRefused
+from tierd.remote.errors import KeyMismatch, KeyMissing, NotFound, ObjectArchived, RequestRefused
 from tierd.remote.object_keys import ObjectKind
 from tierd.remote.segment.manifest import Manifest
 from tierd.remote.segment.user_metadata import SegmentExtras
@@ -54,7 +54,7 @@ def check_segment(
         return [_not_checked(segment, error), *check_count(segment, evidence)]
     except (NotFound, CorruptFile) as error:
         return [_failure(segment, str(error))]
-    findings = compare_with_manifest(segment, manifest)
+    findings = compare_with_manifest(segment, manifest) or _check_data_key(bucket, segment, manifest)
     if findings:
         return findings  # it is unknown which description the objects should match
     objects = _objects_of(bucket, segment, manifest, extras)
@@ -119,6 +119,21 @@ def compare_with_manifest(segment: SegmentToVerify, manifest: Manifest) -> list[
         for kind, size in sizes.items()
         if (actual := segment.objects[kind].size) != size
     ]
+
+
+def _check_data_key(bucket: Bucket, segment: SegmentToVerify, manifest: Manifest) -> list[Finding]:
+    """Fail unless the manifest's data key can be decrypted, or needs a key that is not configured."""
+    encryption, key, head_key_id = manifest.encryption, segment.row.remote.manifest_key, segment.row.remote.key_id
+    if encryption is None:
+        return []
+    try:
+        bucket.ring.open(encryption, key)
+    except (KeyMismatch, CorruptFile) as error:
+        return [_failure(segment, str(error))]
+    except KeyMissing:
+        if head_key_id is not None and bucket.ring.can_unwrap(encryption.data_key, head_key_id):
+            return [_failure(segment, f"{key} names key {encryption.key_id!r}, but is encrypted with {head_key_id!r}")]
+    return []
 
 
 def _objects_of(bucket: Bucket, segment: SegmentToVerify, manifest: Manifest, extras: SegmentExtras) -> SegmentObjects:

@@ -268,7 +268,7 @@ class Verifier:
     ) -> bool:
         """Queue a partition's steps. Return False if the budget ran out. *forced_turn* replaces the sample."""
         key, listing, deep = progress.key, self._listing, self._checkpoint.deep
-        check = check_partition(partition, self._local.committed.get(key))
+        check = self._check_partition(key, partition)
         has_head = partition.head is not None or partition.head_problem is not None
         if listing.archive is not None and check.authoritative and not has_head:
             head_key = self._bucket.keys.head(key.topic, key.topic_id, key.partition)
@@ -292,6 +292,10 @@ class Verifier:
                 break
         self._queue(group, _ReportStep(progress, check, is_complete))
         return is_complete
+
+    def _check_partition(self, key: PartitionKey, partition: PartitionToVerify) -> PartitionCheck:
+        check = check_partition(partition, self._local.committed.get(key))
+        return replace(check, findings=(*check.findings, *self._local.check_log_start(key, partition.head)))
 
     def _check_segment(
         self, segment: SegmentToVerify, evidence: LossEvidence, transactions: TransactionCheck | None
@@ -364,7 +368,7 @@ class Verifier:
         progress, check = step.partition, step.check
         key, structure, findings = progress.key, check.findings, progress.findings
         if any(item.verdict is Verdict.FAILURE for item in (*structure, *findings)):
-            recheck = check_partition(self._read_partition(key, again=True), self._local.committed.get(key))
+            recheck = self._check_partition(key, self._read_partition(key, again=True))
             structure = confirmed_findings(check, recheck)
             remaining_ids = {item.name.segment_id for item in recheck.authoritative}
             findings = [item for item in findings if item.segment_id in remaining_ids]

@@ -20,7 +20,7 @@ from tierd.archive.verify.checkpoint import (
 )
 from tierd.archive.verify.findings import FindingKind, RangeVerdict, Verdict
 from tierd.archive.verify.last_failure import record_verification
-from tierd.archive.verify.local_state import LocalState, read_local_state
+from tierd.archive.verify.local_state import LocalState, read_local_state, read_log_start
 from tierd.archive.verify.request_budget import Budget
 from tierd.archive.verify.verifier import Verifier, VerifyProgress, VerifyReport
 from tierd.base.clock import SystemClock
@@ -206,9 +206,15 @@ def _local_state(settings: Settings) -> LocalState | None:
     path = settings.state_dir / CATALOG
     if not path.exists():
         return None
+
+    def reread_log_start(part: PartitionId, head_epoch: int) -> int | None:
+        with closing(Catalog.open(path)) as catalog:  # an open one would cache the row
+            return read_log_start(catalog, part, head_epoch)
+
     try:
         with closing(Catalog.open(path)) as catalog:
-            return read_local_state(catalog, is_owner=catalog.get(HELD_EPOCH) is not None)
+            state = read_local_state(catalog, is_owner=catalog.get(HELD_EPOCH) is not None)
+            return replace(state, read_log_start=reread_log_start)
     except (TierdError, OSError, sqlite3.Error) as error:
         click.echo(f"cannot compare the bucket with the local catalog: {error}", err=True)
         return None

@@ -176,12 +176,17 @@ class KeyRotation:
             encryption = parse_manifest(raw, key).encryption
             if encryption is None:
                 raise CorruptFile(key, 0, "the segment is encrypted, but its manifest names no key")
-            if encryption.key_id != active:
+            if encryption.key_id == active:
+                self._context.catalog.record_manifest(row.remote, None, None)  # an eviction confirms it first
+            else:
+                was_intact = crc32c(raw) == row.manifest_crc
                 raw = replace_data_key(raw, bucket.ring.rewrap(encryption.data_key, active, key))
                 try:
-                    bucket.store.put(key, raw, crc32c=crc32c(raw), metadata=info.metadata, if_match=info.etag)
+                    info = bucket.store.put(key, raw, crc32c=crc32c(raw), metadata=info.metadata, if_match=info.etag)
                 except PreconditionFailed:
                     continue  # deleted concurrently, or already rewrapped by a request whose response was lost
+                if was_intact:
+                    self._context.catalog.record_manifest(row.remote, info.etag or None, crc32c(raw))
             self._context.catalog.record_rewrap(row, active, len(raw))
             return
         raise RemoteUnavailable(

@@ -5,7 +5,7 @@ other fault is recorded as a loss, which blocks eviction and makes the scheduler
 """
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import replace
 
 from tierd.archive.catalog.lost_segments import Fault, FaultKind, find_faults
@@ -86,7 +86,7 @@ class IntegrityChecker:
             return
         found = find_faults(rows, listing.objects)
         local = [row for row in rows if row.remote.next_base > view.local_start and row.remote.segment_id not in found]
-        await self._suspects.check_new_etags(local, listing.objects)
+        await self._suspects.check_objects(local, listing.objects, is_evicting=False)
         current_ids = context.catalog.ids_in(view.id, rows[0].remote.base, max(row.remote.next_base for row in rows))
         checked = [row for row in rows if row.remote.segment_id in current_ids]  # the others were replaced meanwhile
 
@@ -100,6 +100,14 @@ class IntegrityChecker:
             context.notify_broker(view.id)
         if is_changed or context.losses.ids(view.id):
             self.on_attention(view.id)
+
+    async def confirm(self, part: PartitionId, rows: Iterable[CatalogSegment], listing: Listing) -> None:
+        """Complete the `check` of *listing* for those of its *rows* whose local copies are about to be deleted."""
+        lost = self._context.losses.ids(part)
+        unproven = [row for row in rows if row.manifest_crc is None and row.remote.segment_id not in lost]
+        await self._suspects.check_objects(unproven, listing.objects, is_evicting=True)
+        if self._context.losses.ids(part):
+            self.on_attention(part)
 
     def find_faults(self, part: PartitionId, listing: Listing) -> dict[Uuid, Fault]:
         """Return the fault of each missing or corrupt segment. For dry runs: nothing is recorded or repaired."""

@@ -6,21 +6,20 @@ A corrupt segment is recorded as lost, like a missing one, and is uploaded again
 from collections.abc import Iterable
 from functools import partial
 
-from tierd.archive.catalog.etag_check import DATA_KINDS, RecordedObject, find_difference, record_etag
-from tierd.archive.catalog.remote_segment import RemoteSegment
 from tierd.archive.catalog.schema import CatalogSegment
 from tierd.archive.catalog.segment_lifecycle import CopyState
 from tierd.archive.catalog.segment_loader import to_head_entry
-from tierd.archive.verify.findings import Verdict
+from tierd.archive.verify.findings import Finding, FindingKind, Verdict
 from tierd.archive.verify.partition_check import SegmentToVerify
 from tierd.archive.verify.segment_check import check_segment
 from tierd.base.ids import PartitionId, Uuid
-from tierd.remote.errors import NotFound, ObjectArchived
+from tierd.remote.errors import NotFound
 from tierd.remote.object_keys import ObjectKind
 from tierd.remote.store import ObjectInfo
 from tierd.remote.store_factory import Bucket
 from tierd.remote.transfer.priority import Priority
 from tierd.tiering.core.context import TiererContext
+from tierd.tiering.repair.object_check import check_object, find_unconfirmed_kinds
 
 _RECHECK_MS = 3_600_000
 """A segment that was found intact is not read again for this long, however often it is reported."""
@@ -68,7 +67,13 @@ class ContentChecker:
             return context.losses.is_corrupt(segment_id) or (is_suspect and segment_id not in missing)
 
         async def read(row: CatalogSegment) -> None:
-            why = await context.blocking(partial(find_corruption, context.bucket, row), Priority.BACKGROUND)
+            findings = await context.blocking(partial(verify_content, context.bucket, row), Priority.BACKGROUND)
+            why = next((finding.reason for finding in findings if finding.verdict is Verdict.FAILURE), None)
+            if why is None and context.losses.is_corrupt(row.remote.segment_id):
+                if any(finding.kind is FindingKind.NOT_CHECKED for finding in findings):
+                    return  # only a complete read clears a fault
+                check = partial(check_object, context.bucket, context.catalog, row, ObjectKind.MANIFEST)
+                why = await context.blocking(check, Priority.BACKGROUND)
             if why is None:
                 self._verified_ms[row.remote.segment_id] = now_ms
             self._record(row, why)
@@ -83,50 +88,35 @@ class ContentChecker:
         if context.losses.record_content_check(part, context.views.name_of(part), row, why):
             context.notify_broker(part)
 
-    async def check_new_etags(self, rows: Iterable[CatalogSegment], listed: Iterable[ObjectInfo]) -> None:
-        """Check the content of those *rows* whose *listed* ETag is empty or not the recorded one.
+    async def check_objects(
+        self, rows: Iterable[CatalogSegment], listed: Iterable[ObjectInfo], *, is_evicting: bool
+    ) -> None:
+        """Check those objects of *rows* that their *listed* ETags do not confirm. See `find_unconfirmed_kinds`.
 
-        Call it before local copies are evicted: a listing alone does not detect other content of the same size. A
-        different object is recorded as a loss. Raises RemoteUnavailable.
+        A different object is recorded as a loss. Raises RemoteUnavailable.
         """
         context = self._context
         etags = {info.key: info.etag for info in listed}
+        unconfirmed = ((row, find_unconfirmed_kinds(row, etags, is_evicting=is_evicting)) for row in rows)
 
-        def changed_kinds(row: CatalogSegment) -> list[ObjectKind]:
-            recorded = {kind: RecordedObject.of(row.remote, kind) for kind in DATA_KINDS if row.remote.size_bytes}
-            return [kind for kind, known in recorded.items() if etags.get(known.key) != known.etag]
-
-        async def compare(row: CatalogSegment) -> None:
-            for kind in changed_kinds(row):
+        async def compare(item: tuple[CatalogSegment, list[ObjectKind]]) -> None:
+            row, kinds = item
+            for kind in kinds:
                 if context.losses.is_corrupt(row.remote.segment_id):
                     return
-                why = await context.blocking(partial(self._compare, row.remote, kind), Priority.BACKGROUND)
-                if why is not None:
+                check = partial(check_object, context.bucket, context.catalog, row, kind)
+                if (why := await context.blocking(check, Priority.BACKGROUND)) is not None:
                     self._record(row, why)
 
-        await context.bucket.transfers.for_each(filter(changed_kinds, rows), compare)
-
-    def _compare(self, segment: RemoteSegment, kind: ObjectKind) -> str | None:
-        """Describe how the object differs from what was uploaded; record its ETag if it does not. Blocking."""
-        store, recorded = self._context.bucket.store, RecordedObject.of(segment, kind)
-        try:
-            info = store.head(recorded.key)
-            difference = find_difference(store, recorded, info)
-        except (NotFound, ObjectArchived) as error:
-            return str(error)
-        if difference is not None:
-            return f"{recorded.key} was replaced: {difference}"
-        if info.etag and info.etag != recorded.etag:
-            record_etag(self._context.catalog, segment, kind, info.etag)
-        return None
+        await context.bucket.transfers.for_each((item for item in unconfirmed if item[1]), compare)
 
     def _is_recently_verified(self, segment_id: Uuid, now_ms: int) -> bool:
         seen_ms = self._verified_ms.get(segment_id)
         return seen_ms is not None and now_ms - seen_ms < _RECHECK_MS
 
 
-def find_corruption(bucket: Bucket, row: CatalogSegment) -> str | None:
-    """Verify the whole segment and return its first fault, or None. Blocking. Raises RemoteUnavailable.
+def verify_content(bucket: Bucket, row: CatalogSegment) -> list[Finding]:
+    """Verify the whole segment. Blocking. Raises RemoteUnavailable.
 
     Data that appears corrupt is read twice, to rule out a transfer error.
     """
@@ -134,7 +124,6 @@ def find_corruption(bucket: Bucket, row: CatalogSegment) -> str | None:
     try:
         objects = {kind: bucket.store.head(remote.stem + kind) for kind in ObjectKind}
     except NotFound as error:
-        return str(error)
+        return [Finding(Verdict.FAILURE, remote.base, remote.next_base, str(error))]
     segment = SegmentToVerify(name=remote.name, stem=remote.stem, row=row, objects=objects, entry=to_head_entry(row))
-    findings = check_segment(bucket, segment, deep=True, crc_expected=False)
-    return next((finding.reason for finding in findings if finding.verdict is Verdict.FAILURE), None)
+    return check_segment(bucket, segment, deep=True, crc_expected=False)

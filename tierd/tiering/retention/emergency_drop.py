@@ -4,6 +4,7 @@ Uploaded segments are evicted first, even if the bucket is unreachable. Before a
 transaction records it as a gap and advances the remote end offset. After a crash, the next run deletes the files.
 """
 
+import asyncio
 import logging
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -22,6 +23,7 @@ from tierd.tiering.upload.scheduler import UploadScheduler
 log = logging.getLogger(__name__)
 
 DROP_SETTING = "tierd.disk.drop.bytes"
+_CHECK_TIMEOUT_S = 5.0
 _HEADROOM_DIVISOR = 8
 """Free one eighth more than the limit, which is the same hysteresis as for the disk reserve."""
 _GRACE_MS = 5_000
@@ -97,12 +99,12 @@ class EmergencyDropper:
         self._with_gaps.discard(part)
 
     async def _free_space(self, directory: Path) -> None:
-        """Evict uploaded segments, trusting their last check because the bucket may be down. Then drop others."""
+        """Evict uploaded segments, and then drop others."""
         need_bytes = self._bytes_to_free(directory)
         if need_bytes <= 0:
             return
-        copied = {view.id: self._retention.evictor.evictable_unchecked(view) for view in self._tiered(directory)}
-        targets = [(self._context.views[part], target) for part, target in select_oldest(copied, need_bytes).items()]
+        await self._check_copies(self._select_copied(directory, need_bytes))
+        targets = self._select_copied(directory, need_bytes)
         await self._context.bucket.transfers.for_each(targets, lambda target: self._evict(*target))
         need_bytes = self._bytes_to_free(directory)
         if need_bytes <= 0:
@@ -110,6 +112,25 @@ class EmergencyDropper:
         uncopied = {view.id: self._droppable(view) for view in self._tiered(directory)}
         for part, target in select_oldest(uncopied, need_bytes).items():
             await self._drop(part, target)
+
+    def _select_copied(self, directory: Path, need_bytes: int) -> list[tuple[PartitionView, int]]:
+        copied = {view.id: self._retention.evictor.evictable_unchecked(view) for view in self._tiered(directory)}
+        return [(self._context.views[part], target) for part, target in select_oldest(copied, need_bytes).items()]
+
+    async def _check_copies(self, targets: Sequence[tuple[PartitionView, int]]) -> None:
+        """Have damaged copies recorded as lost. If the bucket does not respond, their last check must suffice."""
+        if not targets or self._context.outages.is_active:
+            return
+
+        async def check(target: tuple[PartitionView, int]) -> None:
+            view, stop = target
+            await self._retention.evictor.check_copies(view, view.local_start, stop)
+
+        try:
+            async with asyncio.timeout(_CHECK_TIMEOUT_S):
+                await self._context.bucket.transfers.for_each(targets, check)
+        except (TierdError, TimeoutError) as error:
+            log.warning("evicting without a new check, because %s is reached: %r", DROP_SETTING, error)
 
     def _bytes_to_free(self, directory: Path) -> int:
         """Return how many bytes must be freed. Files that are about to be deleted count as free space."""

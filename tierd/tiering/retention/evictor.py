@@ -6,6 +6,7 @@ from collections.abc import Collection, Sequence
 from weakref import WeakValueDictionary
 
 from tierd.archive.catalog.schema import CatalogSegment
+from tierd.base.errors import RemoteUnavailable
 from tierd.base.ids import PartitionId, Uuid
 from tierd.storage.view import PartitionView, SegmentView
 from tierd.tiering.core.bucket_probe import require_ranged_reads
@@ -58,13 +59,30 @@ class Evictor:
         if target <= view.local_start:
             return []
         await require_ranged_reads(context)
+        await self._integrity.confirm(view.id, rows, checked)
         if any(row.lacks_records for row in rows) and not await self._publisher.ensure_head_current(view.id):
             return []  # the head must first record empty segments, and any loss that the local indexes prove
         await require_ownership(context)
-        if context.losses.ids(view.id):  # another check may have found a loss meanwhile
+        if context.losses.ids(view.id):  # found by the confirmation, or by another check meanwhile
             target = min(target, self.target(view, everything=everything))
         confirmed = _below(view, target)
         return await self._delete(view, confirmed) if confirmed else []
+
+    async def check_copies(self, view: PartitionView, start: int, stop: int) -> list[CatalogSegment]:
+        """Return the segments in [start, stop) whose objects are all confirmed now. Raises RemoteUnavailable."""
+        listing = await list_segments(self._context, self._context.catalog.committed(view.id, start, stop))
+        await self._integrity.check(view, listing)
+        await self._integrity.confirm(view.id, listing.rows, listing)
+        self._integrity.schedule_repairs(view.id)
+        lost = self._context.losses.ids(view.id)
+        return [row for row in listing.rows if row.remote.segment_id not in lost]
+
+    async def require_copies(self, view: PartitionView) -> None:
+        """Raise RemoteUnavailable unless the remote copies of all local segments are confirmed now."""
+        await self.check_copies(view, view.local_start, view.log_end)
+        for loss in self._context.losses.of(view.id):
+            if loss.next_base > view.local_start:
+                raise RemoteUnavailable(f"{view.name}: a segment must be uploaded again: {loss.fault}")
 
     def _confirmed_target(
         self, view: PartitionView, checked: Listing, *, everything: bool

@@ -228,11 +228,8 @@ class RetentionManager:
             reason = self._describe_missing_claim() or self._context.claim_status.why_not_owned
             raise RemoteUnavailable(f"{self._context.views.name_of(part)}: {reason}")
         await require_ranged_reads(self._context)
-        rows = self._context.catalog.committed(part, start, stop)
-        await self._integrity.check(view, await list_segments(self._context, rows))
-        lost = self._context.losses.ids(part)
-        ranges = [(row.remote.base, row.remote.next_base) for row in rows if row.remote.segment_id not in lost]
-        return covers(ranges, start, stop)
+        rows = await self.evictor.check_copies(view, start, stop)
+        return covers([(row.remote.base, row.remote.next_base) for row in rows], start, stop)
 
     async def move_log_start(self, view: PartitionView, *, verify: bool) -> None:
         """Advance the log start past the segments that total retention releases. With *verify*, only as the owner."""

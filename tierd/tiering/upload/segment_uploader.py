@@ -169,8 +169,8 @@ class SegmentUploader:
                     row, manifest = self._complete()
                     self._check_cancelled()
                     self._require_owned()
-                self._put_manifest(row, manifest)
-            self._row = row
+                etag = self._put_manifest(row, manifest)
+            self._row = replace(row, manifest_etag=etag, manifest_crc=crc32c(manifest))
 
     def finish(self) -> CatalogSegment:
         """Record the segment as uploaded, and return its row."""
@@ -339,16 +339,18 @@ class SegmentUploader:
         return self._resources.store.head(key).etag or None
 
     # --- the commit --------------------------------------------------------------------------------------------------
-    def _put_manifest(self, row: CatalogSegment, manifest: bytes) -> None:
-        """Write the manifest. If the outcome is unknown, the row stays COPY_STARTED and is resolved later."""
+    def _put_manifest(self, row: CatalogSegment, manifest: bytes) -> str | None:
+        """Write the manifest and return its ETag, if known. After an unknown outcome, the row stays COPY_STARTED."""
         store, key = self._resources.store, row.remote.manifest_key
         crc = crc32c(manifest)
+        metadata = build_object_metadata(row, self._owner)
         try:
-            store.put(key, manifest, crc32c=crc, metadata=build_object_metadata(row, self._owner), if_none_match=True)
+            return store.put(key, manifest, crc32c=crc, metadata=metadata, if_none_match=True).etag or None
         except PreconditionFailed:
             if store.get(key) != manifest:  # not our own retry; with a random id, this is no accident
                 self.discard()
                 raise
+            return None
 
 
 def _as_stored(row: CatalogSegment, log: ObjectUpload, encoding: StorageEncoding) -> CatalogSegment:

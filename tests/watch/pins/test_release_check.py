@@ -1,0 +1,68 @@
+"""A pin that is the last local copy is released only once the bucket's objects are confirmed."""
+
+import asyncio
+
+import pytest
+
+from kit.harnesses.verify import flip, replaced
+from kit.harnesses.watched_replica import create_fleet, with_watched_replica
+from tierd.storage.format import file_names
+
+DAMAGE = {
+    ".rsm-manifest": lambda raw: raw.replace(b'"startOffset"', b'"stbrtOffset"'),
+    ".log": flip,
+}
+
+
+def delete_first_segment(replica):
+    for path in replica.directory.glob(file_names.log_file(0).replace(".log", ".*")):
+        path.unlink()
+
+
+@pytest.mark.parametrize("suffix", DAMAGE)
+@with_watched_replica()
+async def test_leader_uploads_a_damaged_segment_again_before_it_unpins(watched, suffix):
+    watched.replica.append(3)
+    data = watched.replica.log
+    watched.replica.roll()
+    watched.report_ends()
+    await watched.tierer.pipeline.run_once()
+    await watched.tierer.copy_command.copy(wait=True, timeout_ms=None, report=lambda _: None)
+    delete_first_segment(watched.replica)
+    (damaged,) = watched.segments
+    replaced(watched.store, damaged.stem + suffix, DAMAGE[suffix])
+    await watched.tierer.pipeline.update_pins()
+    async with asyncio.timeout(60):
+        while watched.segments[0].stem == damaged.stem:
+            assert file_names.log_file(0) in [path.name for path in watched.pinned_logs]
+            await watched.cycle()
+    await watched.cycle(60_000)
+    assert watched.archived_log == data
+    assert file_names.log_file(0) not in [path.name for path in watched.pinned_logs]
+    assert watched.failures == []
+
+
+@pytest.mark.parametrize("suffix", [*DAMAGE, None])
+def test_follower_keeps_and_reports_the_last_good_copy(tmp_path, suffix):
+    async def main():
+        leader, follower = nodes = create_fleet(tmp_path, 2)
+        for node in nodes:
+            node.replica.append(3)
+            node.replica.roll()
+            node.report_ends()
+        await follower.start()
+        await leader.start()
+        await leader.stop()
+        try:
+            delete_first_segment(follower.replica)
+            (segment,) = follower.segments
+            if suffix is not None:
+                replaced(follower.store, segment.stem + suffix, DAMAGE[suffix])
+            await follower.cycle()
+            is_pinned = file_names.log_file(0) in [path.name for path in follower.pinned_logs]
+            assert is_pinned == (suffix is not None)
+            assert any("the bucket's copy is damaged" in failure for failure in follower.failures) == is_pinned
+        finally:
+            await follower.stop()
+
+    asyncio.run(main())

@@ -128,6 +128,8 @@ class WatchPipeline:
         run = partial(self.pin_manager.run_once, dict(self.poller.end_offsets.by_partition), scope, due)
         changed = await self.poller.run_in_thread(run)
         self._rolled_ms.update(dict.fromkeys((replica.id for replica in changed), self._now_ms()))
+        if await self.pin_manager.release_check.run():
+            await self.update_pins(scope)
 
     async def poll_cluster(self, depth: Depth = Depth.ALL, *, trust_checkpoints: bool = False) -> None:
         poller, pins, ends = self.poller, self.pin_manager.pins, self.poller.end_offsets

@@ -160,6 +160,7 @@ class WatchTierer(BaseTierer):
             inventory.durable_ranges,
             watch.is_vouched_for,
         )
+        pin_manager.release_check.on_damaged = self.recheck_range
         leadership = LeadershipManager(
             context,
             context.ownership,
@@ -291,4 +292,5 @@ class WatchTierer(BaseTierer):
     async def close(self) -> None:
         self._watch_threads.shutdown(wait=False, cancel_futures=True)
         self.kafka_metadata.close()
+        await self.pin_manager.release_check.close()
         await super().close()

@@ -300,6 +300,12 @@ class Catalog:
             query = f"UPDATE segments SET {column} = ? {_OF_SEGMENT}"  # noqa: S608
             db.execute(query, (etag, *_segment_key(segment)))
 
+    def record_manifest(self, segment: RemoteSegment, etag: str | None, crc: int | None) -> None:
+        """Store the ETag and the CRC-32C of a manifest that is known to be intact."""
+        with self._commit() as db:
+            query = f"UPDATE segments SET manifest_etag = ?, manifest_crc = ? {_OF_SEGMENT}"  # noqa: S608
+            db.execute(query, (etag, crc, *_segment_key(segment)))
+
     def mark_copy_started(self, segment: CatalogSegment) -> None:
         """Record the segment as COPY_STARTED. Call this before the first byte is uploaded."""
         segment_lifecycle.check_transition(segment.remote.stem, CopyState.COPY_STARTED, segment.state)

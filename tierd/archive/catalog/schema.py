@@ -1,7 +1,7 @@
 """The catalog's SQLite schema and row types."""
 
 import json
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 from tierd.archive.catalog.remote_segment import RemoteSegment
@@ -55,13 +55,16 @@ ALTER TABLE topics ADD COLUMN adopted INTEGER;
 
 OPTIONAL_COLUMNS = (
     OptionalColumn("segments", "smallest_timestamp_ms", "INTEGER"),
+    OptionalColumn("segments", "manifest_etag", "TEXT"),
+    OptionalColumn("segments", "manifest_crc", "INTEGER"),
     OptionalColumn("topics", "revisions", "TEXT"),
 )
 
 COLUMNS = (
     "topic_id, partition, base, segment_id, state, next_base, topic, stem, size_bytes, indexes_bytes, manifest_bytes,"
     " log_etag, indexes_etag, log_crc, indexes_crc, layout, largest_timestamp_ms, largest_timestamp_offset,"
-    " append_ms, epochs, records, owner_epoch, released_ms, due_ms, stored_bytes, key_id, smallest_timestamp_ms"
+    " append_ms, epochs, records, owner_epoch, released_ms, due_ms, stored_bytes, key_id, smallest_timestamp_ms,"
+    " manifest_etag, manifest_crc"
 )
 
 _EMPTY = ByteRange(0, 0)
@@ -78,6 +81,9 @@ class CatalogSegment:
     state: CopyState
     manifest_bytes: int = 0
     """0 if unknown, because the row was built from a head entry alone."""
+    manifest_etag: str | None = field(default=None, compare=False)
+    manifest_crc: int | None = field(default=None, compare=False)
+    """Known if this catalog has written the manifest, or has confirmed all objects of the segment."""
     records: int | None = None
     owner_epoch: int | None = None
     """The epoch of the run that uploaded it, if known."""
@@ -139,6 +145,8 @@ def to_row(segment: CatalogSegment) -> tuple[Any, ...]:
         remote.stored_bytes,
         remote.key_id,
         remote.smallest_timestamp_ms,
+        segment.manifest_etag,
+        segment.manifest_crc,
     )
 
 
@@ -169,6 +177,8 @@ def from_row(row: tuple[Any, ...]) -> CatalogSegment:
         remote=remote,
         state=CopyState(row[4]),
         manifest_bytes=row[10],
+        manifest_etag=row[27],
+        manifest_crc=row[28],
         records=row[20],
         owner_epoch=row[21],
         released_ms=row[22],

@@ -138,7 +138,12 @@ class MirrorTierer(OwnTierer):
 
     # --- retiring -----------------------------------------------------------------------------------------------------
     async def retire_topic(self, topic_id: Uuid) -> None:
-        """Record in the bucket that a topic is no longer mirrored, after its heads. Raises RemoteUnavailable."""
+        """Record in the bucket that a topic is no longer mirrored, after its heads. Raises RemoteUnavailable.
+
+        The broker then deletes the local segments, so their objects are confirmed first, as for an eviction.
+        """
+        for view in [view for view in self.context.views.values() if view.id.topic_id == topic_id]:
+            await self.retention.evictor.require_copies(view)
         await self._flush()
         self._retired.setdefault(topic_id, self.context.clock.now_ms())
         await self.publisher.rewrite_topic(topic_id)

@@ -1,15 +1,23 @@
 """Startup checks that every encryption key that segments in the bucket use is still configured."""
 
+import logging
+from contextlib import suppress
+
 from tierd.archive.catalog.catalog import Catalog
 from tierd.archive.catalog.remote_segment import RemoteSegment
 from tierd.archive.segments.segment_objects import SegmentObjects
-from tierd.base.errors import CorruptFile, StartRefused
+from tierd.base.errors import CorruptFile, DiskFull, StartRefused
 from tierd.base.text import counted
 from tierd.remote.errors import KeyMissing, NotFound, RequestRefused
 from tierd.remote.segment.keyring import KeyRing
 from tierd.remote.store_factory import Bucket
 
+log = logging.getLogger(__name__)
+
 _SAMPLE_SEGMENTS = 3
+_FINGERPRINT_PREFIX = "key fingerprint/"
+_FINGERPRINT_PURPOSE = b"tierd key fingerprint"
+_FINGERPRINT_BYTES = 8
 
 
 def require_key_ids(catalog: Catalog, ring: KeyRing) -> None:
@@ -26,12 +34,24 @@ def require_key_ids(catalog: Catalog, ring: KeyRing) -> None:
 
 
 def require_keys_decrypt(catalog: Catalog, bucket: Bucket) -> None:
-    """Raise StartRefused if a key decrypts none of a sample of its segments. Blocking. Raises RemoteUnavailable."""
+    """Raise StartRefused if a key is not the one that its segments need. Blocking. Raises RemoteUnavailable.
+
+    A damaged manifest looks like a wrong key, so the catalog records the fingerprint of each key that has passed.
+    """
     for key_id in sorted(bucket.ring.ids):
+        fingerprint = bucket.ring.derive(key_id, _FINGERPRINT_PURPOSE)[:_FINGERPRINT_BYTES].hex()
+        known = catalog.get(_FINGERPRINT_PREFIX + key_id)
+        if known == fingerprint:
+            continue
         rows = catalog.segments_with_key(key_id, _SAMPLE_SEGMENTS)
         with bucket.transfers.group() as group:
             tried = list(group.imap(lambda row: _can_decrypt(bucket, row.remote), rows))
-        if False in tried and True not in tried:
+        if True in tried or not rows:
+            with suppress(DiskFull):
+                catalog.put(_FINGERPRINT_PREFIX + key_id, fingerprint)
+        elif tried.count(False) == 1 and known is None:
+            log.error("key %r does not decrypt the only segment that could be tried; run `tierd verify`", key_id)
+        elif False in tried:
             raise StartRefused(
                 f"remote.encryption.key.files: key {key_id!r} does not decrypt the segments that were written with "
                 "this key id; restore the original key file and give the new key a different id"

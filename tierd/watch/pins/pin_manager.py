@@ -12,7 +12,7 @@ from itertools import chain
 from tierd.archive.inventory.head_summary import HeadSummary
 from tierd.base.errors import DiskFull
 from tierd.base.ids import PartitionId, TopicPartition
-from tierd.base.offset_ranges import Span, covers, merge_spans
+from tierd.base.offset_ranges import Span, covers, merge_spans, uncovered
 from tierd.base.text import counted
 from tierd.remote.status.failures import Failure, Operation
 from tierd.tiering.core.context import TiererContext
@@ -25,6 +25,7 @@ from tierd.watch.model.replicas import EndOffsets, Replica
 from tierd.watch.model.rounds import FULL_ROUND, Depth, Round
 from tierd.watch.pins.pin_limits import DroppedPins, enforce_limits
 from tierd.watch.pins.pin_store import PinStore, SoleCopy, StrandedRecords
+from tierd.watch.pins.release_check import PinReleaseCheck
 from tierd.watch.pins.usable_log_dirs import WatchedLogDirs
 
 log = logging.getLogger(__name__)
@@ -53,6 +54,7 @@ class PinManager:
     """See `BucketInventory.durable_ranges`."""
     is_vouched_for: Callable[[str], bool]
     """Whether `watch.pin.vouched` names a topic."""
+    release_check: PinReleaseCheck = field(init=False)
     scanned_ms: int = 0
     """The monotonic time at which the last scan of all directories began."""
     _sole_copies: list[SoleCopy] = field(default_factory=list)
@@ -74,6 +76,7 @@ class PinManager:
     _lock: threading.Lock = field(default_factory=threading.Lock)
 
     def __post_init__(self) -> None:
+        self.release_check = PinReleaseCheck(self.context)
         self.pins.on_change = self.broker.changes.mark
         self._changes = self.broker.changes.subscribe()
 
@@ -185,13 +188,31 @@ class PinManager:
 
     def _release_pins(self, failures: _Failures) -> None:
         """Unpin the segments that the bucket has, and mark those that the operator vouches for as stable."""
+        unconfirmed: dict[tuple[PartitionId, Span], HeadSummary] = {}
         for part in self.pins.parts:
             with self._recording_errors("cannot unpin uploaded segments", failures):
-                self.pins.unpin(part, self._unneeded_ranges(part))
+                unneeded = self._unneeded_ranges(part)
+                waiting = self._find_unconfirmed(part, unneeded)
+                unconfirmed |= waiting
+                kept = [span for _, span in waiting]
+                self.pins.unpin(part, [rest for span in merge_spans(unneeded) for rest in uncovered(kept, *span)])
+        self.release_check.request(unconfirmed)
         for part, name in self.pins.names.items():
             if self.is_vouched_for(name.topic) and part not in self._due and part not in self._skipped:
                 with self._recording_errors("cannot mark the pins in watch.pin.vouched as stable", failures):
                     self.pins.vouch(part)
+
+    def _find_unconfirmed(
+        self, part: PartitionId, unneeded: Sequence[Span]
+    ) -> dict[tuple[PartitionId, Span], HeadSummary]:
+        """Return the *unneeded* pins that Kafka has deleted and whose objects are not confirmed yet, with the head."""
+        head, _ = self.durable_ranges(part)
+        if head is None or not unneeded:
+            return {}
+        deleted_to = max(head.released_to, self.context.catalog.erased.of(part))
+        spans = ((copy.view.base, copy.view.next_base) for copy in self.pins.sole_copies(part))
+        needed = (span for span in spans if span[1] > deleted_to and covers(unneeded, *span))
+        return {(part, span): head for span in needed if not self.release_check.is_confirmed(part, span)}
 
     def _transfer_pins(self, failures: _Failures) -> None:
         """Move pins from a provisional id, or from Kafka's id, to the id under which the replica is archived."""
@@ -318,6 +339,7 @@ class PinManager:
         for (action, name), error in self._failures.items():
             if name is not None:
                 yield _make_failure(f"{action}: {error}", name)
+        yield from self.release_check.list_failures()
         yield from (_make_failure(reason, None) for reason in self.log_dirs.unusable.values())
         for path, error in self.broker.last_scan.replicas.failed.items():
             name = None if path in self.pins.pin_dirs else partition_of(path.name)

@@ -344,10 +344,11 @@ class PinStore:
         if (pinned := self._parts.get(part)) is not None and pinned.active is not None:
             self._store(part, replace(pinned, active=None))
 
-    def sole_copies(self) -> list[SoleCopy]:
+    def sole_copies(self, only: PartitionId | None = None) -> list[SoleCopy]:
         """Return the segments that Kafka has deleted and that only pins keep on disk, oldest first. Raises OSError."""
         found: list[SoleCopy] = []
-        for part, pinned in self._with_closed.items():
+        for part in self._with_closed if only is None else self._with_closed.keys() & {only}:
+            pinned = self._with_closed[part]
             for base in pinned.pins.keys() - pinned.bases:
                 path, pin = pinned.folder / file_names.log_file(base), pinned.pins[base]
                 stat = os.stat(path)

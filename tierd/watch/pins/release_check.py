@@ -1,0 +1,124 @@
+"""Confirms the bucket's objects before a pin that is the last local copy of a segment is released.
+
+The bucket scan shows that they exist and have the right sizes. That is enough while Kafka still has the segment,
+because releasing its pin then deletes nothing.
+"""
+
+import asyncio
+import logging
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+
+from tierd.archive.catalog.schema import CatalogSegment
+from tierd.archive.catalog.segment_loader import rows_from_head
+from tierd.archive.inventory.head_summary import HeadSummary
+from tierd.archive.listing.known_segments import list_pages
+from tierd.base.errors import TierdError
+from tierd.base.ids import PartitionId
+from tierd.base.offset_ranges import Span
+from tierd.remote.status.failures import Failure, Operation
+from tierd.tiering.core.context import TiererContext
+from tierd.tiering.repair.object_check import check_object, find_unconfirmed_kinds
+
+log = logging.getLogger(__name__)
+
+_WAIT_S = 2.0
+"""How long pinning waits for a check, which then continues in the background."""
+_RECHECK_MS = 60_000
+"""How long a result is used. Damaged objects are then checked again."""
+
+_Key = tuple[PartitionId, Span]
+
+
+@dataclass(frozen=True, slots=True)
+class _Result:
+    checked_ms: int
+    """Monotonic."""
+    fault: Failure | None
+
+
+@dataclass(slots=True)
+class PinReleaseCheck:
+    """The pin thread calls `request` and `is_confirmed`, which never block. `run` does the checks on the event loop."""
+
+    context: TiererContext
+    on_damaged: Callable[[PartitionId, int, int], object] = lambda part, start, stop: None
+    """Starts the repair of the segments in an offset range."""
+    _wanted: dict[_Key, HeadSummary] = field(default_factory=dict)
+    _results: dict[_Key, _Result] = field(default_factory=dict)
+    _task: asyncio.Task[None] | None = None
+
+    def request(self, wanted: dict[_Key, HeadSummary]) -> None:
+        """Replace the set of pins that wait for a check. Each is given with its partition's head."""
+        self._wanted = wanted
+
+    def is_confirmed(self, part: PartitionId, span: Span) -> bool:
+        result = self._current_result((part, span))
+        return result is not None and result.fault is None
+
+    def list_failures(self) -> Iterator[Failure]:
+        results = filter(None, map(self._results.get, self._wanted))
+        return (result.fault for result in results if result.fault is not None)
+
+    async def run(self) -> bool:
+        """Check the requested pins, unless a check is in progress. Return whether some may be released now."""
+        if self._task is not None:
+            if not self._task.done():
+                return False
+            self._task.result()
+        self._results = {key: result for key, result in self._results.items() if key in self._wanted}
+        due = {key: head for key, head in self._wanted.items() if self._current_result(key) is None}
+        if not due or self.context.outages.is_active:
+            return False
+        self._task = asyncio.create_task(self._check_all(due))
+        await asyncio.wait({self._task}, timeout=_WAIT_S)
+        return any(self.is_confirmed(*key) for key in due)
+
+    async def close(self) -> None:
+        if self._task is not None:
+            self._task.cancel()
+            await asyncio.wait({self._task})
+
+    def _current_result(self, key: _Key) -> _Result | None:
+        result = self._results.get(key)
+        is_current = result is not None and self.context.clock.monotonic_ms() - result.checked_ms < _RECHECK_MS
+        return result if is_current else None
+
+    async def _check_all(self, due: dict[_Key, HeadSummary]) -> None:
+        async def check(key: _Key) -> None:
+            (part, span), head = key, due[key]
+            why = await self.context.blocking(partial(self._find_fault, part, span, head))
+            fault = None if why is None else _describe_fault(head, span, why)
+            self._results[key] = _Result(self.context.clock.monotonic_ms(), fault)
+            if fault is not None:
+                log.error("%s", fault.error, extra={"partition": f"{head.topic}-{head.partition}"})
+                self.on_damaged(part, *span)
+
+        try:
+            await self.context.bucket.transfers.for_each(due, check)
+        except (TierdError, OSError) as error:
+            log.warning("cannot confirm uploaded segments yet, so their pins stay: %s", error)
+
+    def _find_fault(self, part: PartitionId, span: Span, head: HeadSummary) -> str | None:
+        """Blocking."""
+        bucket = self.context.bucket
+        rows = self._load_rows(part, span, head)
+        etags = {info.key: info.etag for info in list_pages(bucket, rows)}
+        for row in rows:
+            for kind in find_unconfirmed_kinds(row, etags, is_evicting=True):
+                if (why := check_object(bucket, None, row, kind)) is not None:
+                    return why
+        return None
+
+    def _load_rows(self, part: PartitionId, span: Span, head: HeadSummary) -> Sequence[CatalogSegment]:
+        """Return the head's segments in *span*. This instance's catalog has the ETags of those that it uploaded."""
+        start, stop = span
+        entries = tuple(entry for entry in head.read_between(start, stop) if entry.next_base > head.released_to)
+        rows = rows_from_head(self.context.bucket.keys, head.with_entries(entries), except_for=())
+        return [self.context.catalog.segment(part, row.remote.base, row.remote.segment_id) or row for row in rows]
+
+
+def _describe_fault(head: HeadSummary, span: Span, why: str) -> Failure:
+    error = f"offsets {span[0]} to {span[1] - 1} stay pinned, because the bucket's copy is damaged: {why}"
+    return Failure(operation=Operation.ARCHIVE, error=error, topic=head.topic, partition=head.partition)

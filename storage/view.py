@@ -62,6 +62,8 @@ class PartitionView:
     """Offsets [start, stop) that the log is known to have lost and that the bucket did not have either."""
     unresolved: tuple[tuple[int, int], ...] = ()
     """Offsets that the log has lost, and that the bucket or a mirror's source may still supply."""
+    txn_index_crcs: tuple[tuple[int, int], ...] = ()
+    """The base offset and the CRC-32 that the `.txnindex` had when it was flushed, for the segments that have one."""
     reserved_end: int = 0
     """If above `log_end`, the log has lost its end, and the next append gets this offset."""
     is_external: bool = False

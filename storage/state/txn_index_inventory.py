@@ -64,6 +64,12 @@ class TxnIndexInventory:
             return False
         return (known.index_bytes, known.crc) != (len(raw), crc32(raw))
 
+    def list_crcs(self, segments: Iterable[Segment]) -> tuple[tuple[int, int], ...]:
+        """Return the base offset and the stored checksum of each of *segments* that has a valid one."""
+        listed = self._listed
+        known = ((segment, listed.get(segment.base)) for segment in (segments if listed else ()))
+        return tuple((one.base, entry.crc) for one, entry in known if entry and entry.log_bytes == one.size_bytes)
+
     def update(self, segments: Iterable[Segment], *, anew: bool = False) -> Callable[[], None] | None:
         """Set the inventory to those *segments* that have an index. Return a function that saves it in any thread, or
         None if nothing changed. With *anew*, all checksums are recomputed."""

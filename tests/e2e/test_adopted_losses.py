@@ -24,7 +24,7 @@ def test_intact_records_are_restored_and_lost_ones_fail_verification(tmp_path, c
 
     with running(importing.source, importing.remote) as daemon:
         for command in (("copy", "--wait", "--roll"), ("evict",)):
-            assert tierd(capsys, *command, *daemon.location_args).code == 0
+            assert tierd(capsys, *command, *daemon.location_args).code == 3  # the losses are not accepted
         assert daemon.stop() == 0
 
     report = json.loads(importing.verify("--json").out)

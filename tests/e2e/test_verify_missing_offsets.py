@@ -37,7 +37,7 @@ def test_deleted_segment_fails_and_formerly_compacted_topic_does_not(tmp_path):
         daemon.start()
         for topic in ("plain", "compacted"):
             daemon_ops.alter(daemon, topic, remote_log_copy_disable="false")
-        daemon_ops.copy(daemon, roll=True)
+        assert "plain-0: offsets 2 to 3" in daemon.run_command("copy", "--wait", "--roll", expect=3).stderr
         metadata, deep = verdicts(daemon), verdicts(daemon, "--deep")
         assert metadata["plain"] == [("FAILURE", 0, 4), ("OK", 4, 8)]
         assert deep["plain"] == [("OK", 0, 2), ("FAILURE", 2, 4), ("OK", 4, 8)]

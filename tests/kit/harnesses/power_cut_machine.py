@@ -255,7 +255,14 @@ class MachineRun:
         answer = self.run(handler({"do": name, **request}, lambda _: None))
         if answer.exit != Exit.DONE and self.is_off:
             raise PowerCut(f"during {name}")
-        assert answer.exit == Exit.DONE, answer.result
+        assert answer.exit == Exit.DONE or self._reports_only_local_gaps(answer), answer.result
+
+    def _reports_only_local_gaps(self, answer: Any) -> bool:
+        """A cut can lose unflushed offsets. Commands report such a gap, and the checks of the log judge it."""
+        if answer.exit != Exit.PINNED or answer.result["failures"]:
+            return False
+        logs, left = self.logs(), answer.result["left"]
+        return bool(left) and all(row["reason"] == "lost" and logs[row["topic"], row["partition"]].gaps for row in left)
 
     def end(self, *, clean: bool = False) -> None:
         """Release all resources in this process. With *clean*, shut down as on SIGTERM, with the power on."""

@@ -15,7 +15,8 @@ from tierd.config.load import CommandLineOptions, load
 def evict(options: CommandLineOptions, dry_run: bool, as_json: bool) -> int:
     """Remove the local copy of every uploaded segment, regardless of local retention.
 
-    Segments that are not uploaded yet are kept, which is not an error. Exits with 5 if the bucket is not claimed.
+    Segments that are not uploaded yet are kept, which is not an error. Exits with 3 if offsets are lost (see
+    `tierd gaps list`), and with 5 if the bucket is not claimed.
     """
     socket = load(options).control_socket
     with progress_bar("evict") as update_progress:

@@ -7,6 +7,7 @@ import os
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
+from zlib import crc32
 
 from tierd.archive.segments.batch_replay import select_aborts
 from tierd.archive.segments.local_files import read_file, read_valid_txn_index
@@ -49,7 +50,7 @@ def load_indexes(
     else:
         offset, timestamp = _offset_and_time_indexes(view, segment, validator)
         snapshot = snapshot_at(directory, view.closed, segment.next_base)
-        aborted = _aborted_transactions(directory, segment, validator)
+        aborted = _aborted_transactions(view, segment, validator)
     epochs = _leader_epochs(directory, segment, validator, view.log_start)
     files = IndexFiles(
         offset=offset,
@@ -121,12 +122,16 @@ def _finish(builder: IndexBuilder) -> tuple[bytes, bytes]:
     return builder.offsets.to_bytes(), builder.times.to_bytes()
 
 
-def _aborted_transactions(directory: Path, segment: SegmentView, validator: BatchValidator) -> list[AbortedEntry]:
+def _aborted_transactions(view: PartitionView, segment: SegmentView, validator: BatchValidator) -> list[AbortedEntry]:
     """Return the transaction index. Rebuild it if it is corrupt or lacks an abort, which would expose aborted records.
 
     Raise CorruptFile if it cannot be rebuilt from the log.
     """
+    directory = view.directory
     known = read_valid_txn_index(directory / file_names.txn_index_file(segment.base), segment.base, segment.next_base)
+    flushed_crc = dict(view.txn_index_crcs).get(segment.base)
+    if known and flushed_crc is not None and flushed_crc != crc32(encode_txn_index(known)):
+        known = [entry for entry in known if entry.marker_offset >= validator.next_offset]  # those in a gap stay
     markers = {entry.marker_offset for entry in known or ()}
     if known is None or _has_unindexed_abort(directory, segment, validator, markers):
         found = find_aborted(directory, segment.base, segment.size_bytes)

@@ -32,6 +32,8 @@ class AccessFile:
     """The number of users that had a password."""
     acls: tuple[AclRow, ...] = ()
     quotas: tuple[QuotaRow, ...] = ()
+    revision: int = 0
+    """Increases with each change of the ACLs or quotas. 0 if an earlier release wrote the file."""
 
     @property
     def is_empty(self) -> bool:
@@ -44,7 +46,8 @@ def encode_access(file: AccessFile) -> bytes:
 
 
 def _to_lines(file: AccessFile) -> Iterator[object]:
-    yield {"version": VERSION, "taken_ms": file.taken_ms, "enforced": file.enforced, "users": file.users}
+    header = {"version": VERSION, "taken_ms": file.taken_ms, "enforced": file.enforced, "users": file.users}
+    yield {**header, "revision": file.revision} if file.revision else header
     tables: tuple[tuple[str, Sequence[object]], ...] = (("acls", file.acls), ("quotas", file.quotas))
     for name, rows in tables:
         for start in range(0, len(rows), MAX_ROWS_PER_LINE):
@@ -70,6 +73,7 @@ def parse_access(raw: bytes, where: str) -> AccessFile:
                     users=int(head["users"]),
                     acls=tuple(acls),
                     quotas=tuple(quotas),
+                    revision=int(head.get("revision", 0)),
                 )
             acls += [_parse_acl(*row) for row in line.get("acls", ())]
             quotas += [(str(entity), str(key), float(value)) for entity, key, value in line.get("quotas", ())]

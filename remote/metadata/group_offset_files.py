@@ -4,14 +4,14 @@ A file is zstd-compressed JSON lines: a header, the groups with their offsets, a
 Files are immutable, and the one with the highest (epoch, sequence) is current.
 """
 
-from collections.abc import Iterable, Iterator
-from dataclasses import dataclass
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass, field
 from typing import Any
 
 import zstandard
 
 from tierd.base.errors import CorruptFile
-from tierd.base.ids import Uuid
+from tierd.base.ids import PartitionId, Uuid
 from tierd.base.text import counted
 from tierd.remote.metadata.json_document import VERSION, check_version
 from tierd.remote.metadata.json_lines import MAX_ROWS_PER_LINE, describe_parse_error, read_lines, write_lines
@@ -51,11 +51,19 @@ class GroupFile:
     """The broker's wall clock time of the snapshot."""
     groups: tuple[GroupOffsets, ...]
     """Sorted by group id. A large group is split into several elements."""
+    log_ends: Mapping[PartitionId, int] = field(default_factory=dict)
+    """In own mode, the end offset of each log at the time of the snapshot, including `__consumer_offsets`."""
 
 
-def encode_groups(taken_ms: int, groups: Iterable[GroupOffsets]) -> bytes:
+def encode_groups(
+    taken_ms: int, groups: Iterable[GroupOffsets], log_ends: Mapping[PartitionId, int] | None = None
+) -> bytes:
     """Encode a backup of committed consumer offsets, consuming *groups* lazily. Thread-safe."""
-    return write_lines(to_lines(taken_ms, groups))
+    by_topic: dict[Uuid, list[tuple[int, int]]] = {}
+    for part, end in (log_ends or {}).items():
+        by_topic.setdefault(part.topic_id, []).append((part.partition, end))
+    header = {"log_ends": {str(topic_id): ends for topic_id, ends in by_topic.items()}} if by_topic else {}
+    return write_lines(to_lines(taken_ms, groups, **header))
 
 
 def to_lines(taken_ms: int, groups: Iterable[GroupOffsets], **header: object) -> Iterator[object]:
@@ -78,25 +86,35 @@ def _to_row(entry: GroupOffset) -> list[object]:
     return [entry.topic, topic_id, entry.partition, entry.offset, entry.leader_epoch, entry.metadata, *times]
 
 
-def parse_groups(raw: bytes, where: str) -> GroupFile:
-    """Parse a backup of committed consumer offsets. Raise NewerFormat, or CorruptFile if the file is invalid or
-    truncated."""
+def parse_groups(raw: bytes, where: str, *, max_groups: int | None = None) -> GroupFile:
+    """Parse a backup of committed consumer offsets, or only its first *max_groups* elements.
+
+    Raise NewerFormat, or CorruptFile if the file is invalid or truncated.
+    """
     try:
         lines = read_lines(raw, where)
         head = next(lines)
         check_version(head["version"], where)
         taken_ms, groups, count = int(head["taken_ms"]), list[GroupOffsets](), 0
+        log_ends = _parse_log_ends(head.get("log_ends") or {})
         for line in lines:
+            if len(groups) == max_groups:
+                return GroupFile(taken_ms, tuple(groups), log_ends)
             if "group" not in line:
                 if line["offsets"] != count or next(lines, None) is not None:
                     raise CorruptFile(where, 0, f"found {counted(count, 'offset')}, expected {line['offsets']}")
-                return GroupFile(taken_ms, tuple(groups))
+                return GroupFile(taken_ms, tuple(groups), log_ends)
             rows = zip(line["offsets"], line.get("log_epochs") or [None] * len(line["offsets"]), strict=True)
             groups.append(GroupOffsets(str(line["group"]), tuple(_parse_row(*row) for row in rows)))
             count += len(groups[-1].offsets)
     except (ValueError, OverflowError, KeyError, TypeError, StopIteration, zstandard.ZstdError) as error:
         raise CorruptFile(where, 0, f"not a group file: {describe_parse_error(error)}") from error
     raise CorruptFile(where, 0, "the file is truncated: its last line is missing")
+
+
+def _parse_log_ends(by_topic: Any) -> dict[PartitionId, int]:
+    parsed = {Uuid.parse(topic_id): ends for topic_id, ends in dict(by_topic).items()}
+    return {PartitionId(topic_id, int(number)): int(end) for topic_id, ends in parsed.items() for number, end in ends}
 
 
 def _parse_row(row: list[Any], log_epoch: int | None) -> GroupOffset:

@@ -123,8 +123,9 @@ def test_stale_disk_rejects_writes_until_the_bucket_is_reachable(
         assert tierd.stop() == 0
 
 
+@pytest.mark.full
 @pytest.mark.s3
-def test_divergent_records_are_refused_until_a_takeover_quarantines_them(
+def test_divergent_records_are_quarantined_and_reported_at_the_next_start(
     tmp_path: Path, weed_server: SeaweedServer, s3_link: TcpProxy
 ) -> None:
     remote_bucket = bucket.in_s3(weed_server, "two-histories")
@@ -145,24 +146,13 @@ def test_divergent_records_are_refused_until_a_takeover_quarantines_them(
         s3_link.cut()
         tierd.start()
         traffic.produce_confluent(tierd.address, "t", traffic.stream("strange", first, first + 20, 100))
-        s3_link.restore()
-        daemon_ops.until("the claim is lost", lambda: tierd.status()["claim"] == "lost")
         tierd.stop()
+        s3_link.restore()
         for _ in range(2):
-            output = daemon_ops.expect_startup_refused(tierd)
-            assert f"t-0 from offset {first}" in output
-            assert "--take-over" in output
-        taker = with_take_over(tierd)
-        try:
-            taker.start()
-            assert taker.partition("t")["log_end"] == len(sent)
-            daemon_ops.read_back(taker, "t", sent)
+            tierd.start()
+            assert [problem["offsets"] for problem in tierd.status()["problems"]] == [[first, first + 20]]
             assert list((tmp_path / "data.tierd" / "set-aside" / "t-0").glob("*.log"))
-            sent += daemon_ops.fill(taker, "t", 1, start=len(sent))
-            daemon_ops.copy(taker, roll=True)
-            taker.stop()
-        finally:
-            taker.kill()
-        tierd.start()
-        daemon_ops.read_back(tierd, "t", sent)
-        assert tierd.stop() == 0
+            sent += daemon_ops.fill(tierd, "t", 1, start=len(sent))
+            daemon_ops.copy(tierd, roll=True)
+            daemon_ops.read_back(tierd, "t", sent)
+            assert tierd.stop() == 0

@@ -62,6 +62,7 @@ from tierd.tiering.model.erasure import (
 )
 from tierd.tiering.model.mirror_options import SourceState, SourceTopic
 from tierd.tiering.model.options import OpenReport, OpenRequest, RunIdentity, TiererOptions
+from tierd.tiering.model.repairs import Repair, RepairKind
 from tierd.tiering.repair.gap_manager import GapRow
 from tierd.tiering.retention.change_preview import ChangedLog, ChangePreview, RemovedRange
 from tierd.tiering.retention.preview import PreviewRow, RetentionPreview
@@ -185,6 +186,8 @@ def samples() -> list[tuple[Any, ...]]:
         (m.Open(request), report),
         (m.PartitionChanged(view),),
         (m.TopicChanged(TOPIC),),
+        (m.GetBucketTime(), None),
+        (m.RepairsApplied((Repair(RepairKind.RESTORE_TOPIC, "t", PART.topic_id, state=TOPIC),)),),
         (m.Evict(), RESULT, PROGRESS),
         (m.GetProducerState(PART), LogSeed(b"\0\xff", b"0\n0\n")),
         (m.PublishHead(PART), None),

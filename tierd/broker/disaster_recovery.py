@@ -6,21 +6,24 @@ idempotent, so an interrupted startup can be repeated. Event loop thread only.
 
 import asyncio
 import logging
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 
 from tierd.base.ids import PartitionId
 from tierd.broker.common.coordinator_ports import OFFSETS_TOPIC
-from tierd.broker.groups.coordinator import GroupCoordinator
-from tierd.broker.groups.offset_backup import RestoreCounts, restore
+from tierd.broker.groups.coordinator import GroupCoordinator, OffsetsLog
+from tierd.broker.groups.errors import CoordinatorNotAvailable
+from tierd.broker.groups.offset_backup import BackupMerge, RestoreCounts, restore
 from tierd.broker.partitions.manager import PartitionManager, Topic
 from tierd.broker.partitions.offline import NO_DIRECTORY
 from tierd.broker.partitions.partition import Partition
 from tierd.broker.partitions.registry import INHERITED, TopicRow
+from tierd.broker.topics.key_partitioner import partition_of
 from tierd.broker.transactions.coordinator import TransactionCoordinator
 from tierd.broker.transactions.ports import Marker, MarkerChannel
 from tierd.config.topic_definitions import TopicConfigError
-from tierd.remote.metadata.group_offset_files import GroupFile, GroupOffset
+from tierd.remote.metadata.group_offset_files import GroupFile, GroupOffset, GroupOffsets
 from tierd.storage.state.fetched_outcomes import is_mirrored
 
 log = logging.getLogger(__name__)
@@ -107,16 +110,59 @@ async def _create_logs(partitions: PartitionManager, topic: Topic, numbers: Sequ
 
 async def restore_groups(file: GroupFile, coordinator: GroupCoordinator, partitions: PartitionManager) -> RestoreCounts:
     """Durably commit the group offsets in *file*. Raise TierdError or OSError."""
+    restored = await restore(file, coordinator, partial(_find_end_offset, partitions))
+    await _flush_offsets_topic(partitions)
+    return restored
 
-    def end_of(offset: GroupOffset) -> int | None:
-        found = partitions.get(offset.topic, offset.partition)
-        return None if found is None or offset.topic_id not in (None, found.id.topic_id) else _end_offset(found)
 
-    restored = await restore(file, coordinator, end_of)
+async def merge_groups(
+    file: GroupFile,
+    coordinator: GroupCoordinator,
+    offsets: OffsetsLog,
+    partitions: PartitionManager,
+    shared_ends: Mapping[int, int] | None,
+) -> set[str]:
+    """Durably apply *file* to the outdated partitions of `__consumer_offsets`, and return the groups that change.
+
+    *shared_ends* has the offset in each from which its records are later than *file*. It is None if the topic is
+    missing. A partition that cannot be read stays unavailable, and is not backed up. Raise TierdError or OSError.
+    """
+    end_of = partial(_find_end_offset, partitions)
+    if shared_ends is None and all(end_of(one) is None for group in file.groups for one in group.offsets):
+        return set()
+    count = await offsets.ensure()
+    by_index: dict[int, list[GroupOffsets]] = {}
+    for group in file.groups:
+        by_index.setdefault(partition_of(group.group, count), []).append(group)
+    topic = partitions.topic(OFFSETS_TOPIC)
+    is_same_log = topic is not None and PartitionId(topic.id, 0) in file.log_ends
+    merge = BackupMerge(coordinator, offsets, end_of, file.taken_ms, is_same_log)
+    changed: set[str] = set()
+    for index, shared_end in (dict.fromkeys(by_index, 0) if shared_ends is None else shared_ends).items():
+        try:
+            await coordinator.load(index)
+        except CoordinatorNotAvailable:
+            continue
+        changed |= await merge.apply(index, by_index.get(index, ()), shared_end)
+    await _flush_offsets_topic(partitions)
+    return changed
+
+
+def _find_end_offset(partitions: PartitionManager, offset: GroupOffset) -> int | None:
+    """Return the end of the partition that *offset* belongs to, or None if it no longer exists."""
+    topic = partitions.topic(offset.topic)
+    if topic is None or offset.topic_id not in (None, topic.id):
+        return None
+    if offset.partition in topic.offline:  # its end is unknown
+        return offset.offset
+    found = topic.partitions.get(offset.partition)
+    return None if found is None else _end_offset(found)
+
+
+async def _flush_offsets_topic(partitions: PartitionManager) -> None:
     topic = partitions.topic(OFFSETS_TOPIC)
     for partition in topic.partitions.values() if topic is not None else ():
         await _flush(partition)
-    return restored
 
 
 async def abort_inherited_transactions(

@@ -57,6 +57,7 @@ class OwnModeHandlers:
 
     def register(self) -> None:
         tierer = self._tierer
+        tierer.on_late_repairs = lambda repairs: self._process.rpc.notify(m.RepairsApplied(repairs))
         self._process.rpc.register(
             m.Open.handled_by(self._open),
             m.PartitionChanged.handled_by(self._on_partition_changed),

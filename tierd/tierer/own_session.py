@@ -3,6 +3,7 @@
 The other side is `own_handlers`. Event loop only.
 """
 
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 
 from tierd.base.ids import PartitionId
@@ -13,6 +14,7 @@ from tierd.tierer.local_state_cache import LocalStateCache
 from tierd.tiering.core.ownership import UNCLAIMED
 from tierd.tiering.model.local_tier import LocalTier
 from tierd.tiering.model.options import OpenReport, OpenRequest
+from tierd.tiering.model.repairs import Repair
 
 
 class OwnSession:
@@ -21,7 +23,13 @@ class OwnSession:
     The views in *request* must be those of recovered logs: their `log_end` is what recovery found.
     """
 
-    def __init__(self, client: TiererClient, local: LocalTier, request: OpenRequest) -> None:
+    def __init__(
+        self,
+        client: TiererClient,
+        local: LocalTier,
+        request: OpenRequest,
+        on_late_repairs: Callable[[Sequence[Repair]], None] = lambda repairs: None,
+    ) -> None:
         self._client = client
         self._local = local
         self._request = replace(request, views=(), topics=())
@@ -36,6 +44,7 @@ class OwnSession:
             m.RemoteChanged.handled_by(self._on_remote_changed),
             m.ClaimChanged.handled_by(self._on_claim_changed),
             m.TopicIsNewer.handled_by(self._on_topic_is_newer),
+            m.RepairsApplied.handled_by(lambda applied: on_late_repairs(applied.repairs)),
             m.TombstoneWritten.handled_by(self._on_tombstone_written),
         )
 

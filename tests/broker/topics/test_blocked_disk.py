@@ -225,11 +225,9 @@ def test_topic_updates_from_the_bucket_apply_in_order_with_a_blocked_registry(
         assert begun.wait(60)
         assert other.produce("t", batch(1)).error_code == ErrorCode.NONE
         assert topic.settings.retention_ms == 1000, "applied immediately, because stale limits could delete data"
-        assert broker.local.unsaved_configs == {topic.id}
         assert broker.partitions.topic("t") is topic, "the deletion waits for the earlier change"
         gate.set()
         broker.run(broker.partitions.changes.drain())
-        assert not broker.local.unsaved_configs
         assert broker.partitions.topic("t") is None
         assert [row.id for row in broker.registry.deleted()] == [topic.id]
 
@@ -248,7 +246,6 @@ def test_newer_settings_stay_in_effect_if_the_registry_is_full(
     broker.call(lambda: broker.local.topic_is_newer(topic.id, RevisedConfig({"retention.ms": "1000"}, {})))
     broker.run(broker.partitions.changes.drain())
     assert topic.settings.retention_ms == 1000
-    assert broker.local.unsaved_configs == {topic.id}, "so that the next startup gets them again"
 
 
 def test_producer_id_allocation_waits_for_the_registry_without_blocking_others(

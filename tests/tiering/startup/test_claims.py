@@ -54,7 +54,7 @@ def test_each_run_claims_a_higher_epoch_with_its_first_appends(tmp_path: Path) -
         assert (report.claim.state, report.claim.epoch) == (ClaimState.HELD, 6)
         claim = read_newest_claim(store, KEYS)
         assert claim is not None
-        assert claim.first_append(view.id) == view.active_base
+        assert claim.first_append(view.id) == view.log_end, "the first claim shows that these offsets were assigned"
         await again.close()
 
     asyncio.run(run())

@@ -5,18 +5,20 @@ Each backup is a consistent snapshot of all groups. It excludes pending transact
 
 import asyncio
 import logging
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from itertools import islice
 from typing import Protocol
 
 from tierd.base.bounded_input import LimitExceeded
-from tierd.base.errors import TierdError
-from tierd.base.ids import NO_ID
+from tierd.base.errors import CorruptFile, TierdError
+from tierd.base.ids import NO_ID, PartitionId
 from tierd.broker.groups.coordinator import GroupCoordinator, OffsetsLog
 from tierd.broker.groups.memory_limit import Commits
-from tierd.broker.groups.record_codec import OffsetCommit
+from tierd.broker.groups.record_codec import CommitKey, OffsetCommit, decode_key
 from tierd.broker.groups.shard import Shard
+from tierd.broker.topics.internal_topic_loader import iter_checked_records
 from tierd.remote.metadata.group_offset_files import GroupFile, GroupOffset, GroupOffsets, encode_groups
 from tierd.remote.status.failures import Failure, Operation
 from tierd.remote.status.views import Claim, ClaimState
@@ -41,8 +43,14 @@ class OffsetBackup:
     """Uploads the offsets every *every_ms* if they have changed. Event loop thread only; cancel `run` to stop it."""
 
     def __init__(
-        self, coordinator: GroupCoordinator, offsets: OffsetsLog, tier: OffsetBackupStore, every_ms: int
+        self,
+        coordinator: GroupCoordinator,
+        offsets: OffsetsLog,
+        tier: OffsetBackupStore,
+        every_ms: int,
+        list_log_ends: Callable[[], Mapping[PartitionId, int]] = dict,
     ) -> None:
+        self._list_log_ends = list_log_ends
         self._coordinator = coordinator
         self._offsets = offsets
         self._tier = tier
@@ -77,7 +85,8 @@ class OffsetBackup:
             return
         shards = await self._coordinator.load_all()
         ends, snapshot = self._end_offsets(), snapshot_offsets(shards)
-        raw = await asyncio.to_thread(encode_groups, self._coordinator.wall_ms(), _groups(snapshot))
+        taken_ms = self._coordinator.wall_ms()
+        raw = await asyncio.to_thread(encode_groups, taken_ms, _groups(snapshot), self._list_log_ends())
         if len(raw) > MAX_BYTES:
             log.error("committed offsets are too large to back up", extra={"bytes": len(raw)})
             error = f"the offsets take {len(raw)} bytes and the limit is {MAX_BYTES}; delete unused consumer groups"
@@ -151,6 +160,68 @@ async def restore(file: GroupFile, coordinator: GroupCoordinator, end_of: EndOff
         groups |= {group.group} if commits else set()
     restored.groups = len(groups)
     return restored
+
+
+@dataclass(frozen=True, slots=True)
+class BackupMerge:
+    """Applies a backup to partitions of `__consumer_offsets` that are older than it, before clients connect."""
+
+    coordinator: GroupCoordinator
+    offsets: OffsetsLog
+    end_of: EndOffsetLookup
+    taken_ms: int
+    is_same_log: bool
+    """Whether the backup comes from this topic or a copy. Only then does it show that an offset was deleted."""
+
+    async def apply(self, index: int, groups: Iterable[GroupOffsets], shared_end: int) -> set[str]:
+        """Merge the backup's *groups* into partition *index*, and return those that change. Idempotent.
+
+        The partition's records from *shared_end* on are later than the backup. May raise TierdError.
+        """
+        shard = await self.coordinator.load(index)
+        later = await self._list_keys_from(index, shared_end)
+        saved = {CommitKey(group.group, one.topic, one.partition): one for group in groups for one in group.offsets}
+        restored: dict[str, dict[tuple[str, int], OffsetCommit]] = {}
+        for key, offset in saved.items():
+            if key in later or key.group in shard.damaged or (end := self.end_of(offset)) is None:
+                continue
+            commit = _clamped_commit(offset, end)
+            local = shard.commits.get(key.group, {}).get((key.topic, key.partition))
+            if local is None or (local.offset != commit.offset and self._is_older(local, commit)):
+                restored.setdefault(key.group, {})[key.topic, key.partition] = commit
+        for group, commits in restored.items():
+            for batch in _batches(commits):
+                self.coordinator.commit(shard, group, batch)
+        deleted = self._delete_missing(shard, {*saved, *later}) if self.is_same_log else set()
+        return {*restored, *deleted}
+
+    def _is_older(self, local: OffsetCommit, saved: OffsetCommit) -> bool:
+        """A fenced owner may have accepted commits after its successor's backup."""
+        return local.commit_ms <= (self.taken_ms if self.is_same_log else saved.commit_ms)
+
+    def _delete_missing(self, shard: Shard, kept: set[CommitKey]) -> set[str]:
+        """Delete the older offsets that are not *kept*, and the groups that have no others. Return their groups."""
+        changed = set()
+        for group, commits in list(shard.commits.items()):
+            older = (CommitKey(group, *tp) for tp, commit in commits.items() if commit.commit_ms <= self.taken_ms)
+            if keys := [key for key in older if key not in kept]:
+                self.coordinator.delete(shard, keys, [group] if len(keys) == len(commits) else ())
+                changed.add(group)
+        return changed
+
+    async def _list_keys_from(self, index: int, start: int) -> set[CommitKey]:
+        """Return the offsets that the records from *start* on commit or delete."""
+        keys: set[CommitKey] = set()
+        if self.offsets.end(index) <= start:
+            return keys
+        where = f"partition {index} of the offsets topic"
+        async for chunk in self.offsets.replay(index):
+            for header, record in iter_checked_records(chunk, where):
+                if record.offset >= start and not header.control and record.key is not None:
+                    with suppress(CorruptFile):  # loading the partition has reported it
+                        if isinstance(key := decode_key(bytes(record.key), where), CommitKey):
+                            keys.add(key)
+        return keys
 
 
 def _clamped_commit(saved: GroupOffset, end: int) -> OffsetCommit:

@@ -44,8 +44,8 @@ class TiererCallbacks:
         """Notified of every change. Set after construction, because each side needs the other."""
         self.after_begin: Callable[[], Awaitable[None]] | None = None
         """Awaited after partitions that had to wait for the bucket have become writable."""
-        self.unsaved_configs: set[Uuid] = set()
-        """Topics with newer settings from the bucket that are not yet written to the registry."""
+        self.on_outdated: Callable[[], None] = lambda: None
+        """Called if the bucket turns out to have later state, after a startup without it."""
         self._tasks = BackgroundTasks()
         self._begin_task: asyncio.Task[None] | None = None
 
@@ -116,7 +116,10 @@ class TiererCallbacks:
             partition.remote = remote
 
     def claim_changed(self, claim: Claim) -> None:
-        if claim.state is ClaimState.LOST:
+        if claim.is_outdated:
+            log.warning("this host is older than the bucket; restarting to repair it", extra={"why": claim.detail})
+            self.on_outdated()
+        elif claim.state is ClaimState.LOST:
             log.error("fenced: another instance has claimed the bucket; rejecting Produce", extra={"why": claim.detail})
         else:
             log.info("claim changed", extra={"state": str(claim.state), "epoch": claim.epoch, "why": claim.detail})
@@ -172,7 +175,6 @@ class TiererCallbacks:
             )
         if old.adopted and not topic.row.adopted:
             log.info("adopted topic is known to the bucket; default settings apply again", extra={"topic": topic.name})
-        self.unsaved_configs.add(topic_id)
         partitions.changes.submit("saving newer topic settings", self._save_topic(topic_id))
 
     async def _save_topic(self, topic_id: Uuid) -> None:
@@ -181,7 +183,6 @@ class TiererCallbacks:
             topic = partitions.topic_by_id(topic_id)
             if topic is not None:
                 await partitions.changes.in_thread(partitions.registry.update, topic.row)
-            self.unsaved_configs.discard(topic_id)
 
     def tombstone_written(self, topic_id: Uuid) -> None:
         """Queue the removal of a topic whose tombstone is in the bucket."""

@@ -3,6 +3,7 @@
 import asyncio
 import logging
 from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
 
 from tierd.base.errors import CorruptFile, RemoteUnavailable, StartRefused
 from tierd.base.ids import PartitionId
@@ -19,8 +20,29 @@ SEED_RETRY_DELAYS_S = (0.5, 1.0, 2.0, 4.0)
 """Retry delays when a local log is replaced by the bucket's. They add up to the startup wait for the bucket."""
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class LogCorrection:
+    """What the state directory or the bucket knows about a partition, and its log does not."""
+
+    start: int = 0
+    """The offsets below this were deleted."""
+    assigned_end: int = 0
+    """The offsets below this were assigned. Those without a record become a gap."""
+    is_refetched: bool = False
+    """A mirror had fetched records beyond the log end."""
+
+
+UNCORRECTED = LogCorrection()
+
+
 async def begin_partition(
-    partition: Partition, epoch: int, tier: RemoteTier | None, *, diverged: bool, start_known: bool
+    partition: Partition,
+    epoch: int,
+    tier: RemoteTier | None,
+    *,
+    diverged: bool,
+    start_known: bool,
+    correction: LogCorrection = UNCORRECTED,
 ) -> None:
     """Begin leader epoch *epoch* at or above the remote end offset. A *diverged* local log is discarded.
 
@@ -44,10 +66,13 @@ async def begin_partition(
         first = max(first, partition.remote.log_start or 0)
     gaps = GapResolver(partition, tier)
     await gaps.resolve()
-    local_log.begin(epoch, first, seed, over=diverged)
+    first = max(first, correction.start)
+    if correction.is_refetched:
+        local_log.mark_mirrored()
+    local_log.begin(epoch, first, seed, over=diverged, assigned_end=correction.assigned_end)
     gaps.start_watching()
     await flush_to_log_end(partition)
-    resolve_log_start(partition, known=start_known)
+    resolve_log_start(partition, known=start_known, deleted_to=correction.start)
     partition.notify_tierer(tier)
 
 
@@ -105,15 +130,15 @@ async def flush_to_log_end(partition: Partition) -> None:
         local_log.flushed(job)
 
 
-def resolve_log_start(partition: Partition, *, known: bool) -> None:
-    """Set the log start offset to the larger of the checkpoint's and the bucket's.
+def resolve_log_start(partition: Partition, *, known: bool, deleted_to: int = 0) -> None:
+    """Set the log start offset to the largest of the checkpoint's, the bucket's and *deleted_to*.
 
     *known* says whether the checkpoint has an entry. A missing entry does not mean the first local segment if the
     bucket has older ones (FORMAT.md, "Checkpoints"). If there is an entry, segments missing from the bucket count as
     lost and do not move the log start offset.
     """
     local_log, remote = partition.log, partition.remote
-    start = 0 if remote is None else remote.log_start or 0
+    start = max(deleted_to, 0 if remote is None else remote.log_start or 0)
     if not known:
         oldest = None if remote is None else remote.start
         start = max(start, local_log.local_start if oldest is None else min(oldest, local_log.local_start))

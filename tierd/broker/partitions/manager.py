@@ -22,6 +22,8 @@ from tierd.broker.partitions.data_dirs import DataDir, DataDirs, OfflinePartitio
 from tierd.broker.partitions.gap_resolver import GapResolver
 from tierd.broker.partitions.log_start_offsets import LogStartUpdater
 from tierd.broker.partitions.log_startup import (
+    UNCORRECTED,
+    LogCorrection,
     begin_partition,
     check_tiering_not_disabled,
     defer_startup,
@@ -30,6 +32,7 @@ from tierd.broker.partitions.log_startup import (
 from tierd.broker.partitions.offline import OfflinePartitions
 from tierd.broker.partitions.partition import Partition
 from tierd.broker.partitions.registry import Registry, TopicRow
+from tierd.broker.partitions.repair_log import RepairLog
 from tierd.broker.partitions.topic_changes import TopicChangeQueue
 from tierd.config.setting_revisions import RevisedConfig
 from tierd.config.topic_precedence import TopicDefaults, is_internal
@@ -93,6 +96,7 @@ class PartitionManager:
     ) -> None:
         """*directories* are open; the *unusable* ones could not be opened."""
         self.registry = registry
+        self.repair_log = RepairLog(registry)
         self.defaults = defaults
         self.data_dirs = DataDirs(directories, unusable)
         self.log_starts = LogStartUpdater(self.data_dirs)
@@ -107,6 +111,7 @@ class PartitionManager:
         self._checkpointed_starts: set[TopicPartition] = set()
         self.waiting: set[PartitionId] = set()
         """Partitions that reject appends because their next offset depends on the bucket, which is unreachable."""
+        self._corrections: Mapping[PartitionId, LogCorrection] = {}
         self.changes = TopicChangeQueue()
         self._begin_lock = asyncio.Lock()
         """Keeps a partition from beginning twice when the claim succeeds while `begin` is still running."""
@@ -130,6 +135,9 @@ class PartitionManager:
     def topics(self) -> list[Topic]:
         return list(self._topics.values())
 
+    def list_topic_ids(self) -> set[str]:
+        return {str(topic.id) for topic in self._topics.values()}
+
     def topic_name(self, key: str | bytes) -> str | None:
         """Resolve a request's topic name or topic id to a name. Return None for an unknown id."""
         return self.names.get(key) if isinstance(key, bytes) else key
@@ -145,6 +153,11 @@ class PartitionManager:
 
     def __len__(self) -> int:
         return len(self._by_id)
+
+    def list_ends(self) -> dict[PartitionId, int]:
+        """Return the end offset of each internal log, and the high watermark of each other one that has records."""
+        ends = {one.id: one.log.log_end for one in self._by_id.values() if one.internal}
+        return {one.id: end for one in self._by_id.values() if (end := one.log.high_watermark)} | ends
 
     @property
     def directories(self) -> tuple[LogDirectory, ...]:
@@ -248,6 +261,7 @@ class PartitionManager:
         *,
         waiting: Iterable[PartitionId] = (),
         diverged: Collection[PartitionId] = (),
+        corrections: Mapping[PartitionId, LogCorrection] | None = None,
     ) -> None:
         """Begin leader epoch *epoch* in every partition, at or above its remote end offset. Logs then accept appends.
 
@@ -259,6 +273,7 @@ class PartitionManager:
             check_tiering_not_disabled(self, remotes)
             self.epoch = epoch
             self.waiting = set(waiting)
+            self._corrections = corrections or {}
             for partition in self:
                 partition.remote = remotes.get(partition.id)
                 if partition.offline:
@@ -306,7 +321,10 @@ class PartitionManager:
     async def _try_begin(self, partition: Partition, tier: RemoteTier | None, *, diverged: bool = False) -> None:
         try:
             known = partition.name in self._checkpointed_starts
-            await begin_partition(partition, self.epoch, tier, diverged=diverged, start_known=known)
+            correction = self._corrections.get(partition.id, UNCORRECTED)
+            await begin_partition(
+                partition, self.epoch, tier, diverged=diverged, start_known=known, correction=correction
+            )
         except (DiskFull, OSError) as error:
             data_dir = self.data_dirs.of(partition.log)
             if data_dir.directory is None or len(self.directories) == 1:

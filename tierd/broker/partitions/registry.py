@@ -102,6 +102,7 @@ _LIVE = _COLUMNS + "WHERE deleted_ms IS NULL ORDER BY name"
 _DELETED = _COLUMNS + "WHERE deleted_ms IS NOT NULL ORDER BY name, id"
 _REVISIONS = "revisions:"
 """Starts the meta key of a topic's revisions. A column would keep earlier releases from adding topics."""
+_ACCESS_REVISION = "access.revision"
 INHERITED = "inherited"
 """Meta key that is set until logs restored from a bucket are served. Their transactions have no coordinator state."""
 
@@ -332,7 +333,7 @@ class Registry:
     def change_acls(self, added: Iterable[AclRow], removed: Iterable[AclRow]) -> None:
         """Apply the changes atomically. Adding an existing ACL or removing a missing one has no effect."""
         with self._writing():
-            self.access_changes += 1
+            self._count_access_change()
             self._db.executemany("INSERT OR IGNORE INTO acls VALUES (?, ?, ?, ?, ?, ?, ?)", added)
             self._db.executemany(
                 "DELETE FROM acls WHERE kind = ? AND pattern = ? AND name = ? AND principal = ? AND host = ?"
@@ -346,9 +347,27 @@ class Registry:
     def change_quotas(self, added: Iterable[QuotaRow], removed: Iterable[tuple[str, str]]) -> None:
         """Apply the changes atomically. *removed* has (entity, key) pairs."""
         with self._writing():
-            self.access_changes += 1
+            self._count_access_change()
             self._db.executemany("DELETE FROM quotas WHERE entity = ? AND key = ?", removed)
             self._db.executemany("INSERT OR REPLACE INTO quotas VALUES (?, ?, ?)", added)
+
+    def access_revision(self) -> int:
+        """Return a number that increases with each change of the ACLs or quotas."""
+        return int(self.get(_ACCESS_REVISION) or 0)
+
+    def replace_access(self, acls: Iterable[AclRow], quotas: Iterable[QuotaRow], *, after_revision: int) -> None:
+        """Atomically replace all ACLs and quotas, with a revision above *after_revision*."""
+        with self._writing():
+            self._count_access_change(after_revision)
+            self._db.execute("DELETE FROM acls")
+            self._db.execute("DELETE FROM quotas")
+            self._db.executemany("INSERT OR IGNORE INTO acls VALUES (?, ?, ?, ?, ?, ?, ?)", acls)
+            self._db.executemany("INSERT OR REPLACE INTO quotas VALUES (?, ?, ?)", quotas)
+
+    def _count_access_change(self, after_revision: int = 0) -> None:
+        self.access_changes += 1
+        revision = max(self.access_revision(), after_revision) + 1
+        self._db.execute("INSERT OR REPLACE INTO meta VALUES (?, ?)", (_ACCESS_REVISION, str(revision)))
 
     def passwords(self, user: str | None = None) -> list[PasswordRow]:
         """Return the credentials of one user, or of all."""

@@ -81,6 +81,7 @@ class AccessBackup:
     def _snapshot(self) -> AccessFile:
         registry = self._registry
         return AccessFile(
+            revision=registry.access_revision(),  # first, so that it is never later than the rows
             taken_ms=self._clock.now_ms(),
             enforced=self._enforced,
             users=len({row[0] for row in registry.passwords()}),

@@ -30,10 +30,20 @@ from tierd.daemon.claim_identity import new_identity
 from tierd.daemon.metadata_backups import MetadataBackupClient
 from tierd.daemon.startup import acl_recovery, disaster_recovery, mirror_marker
 from tierd.daemon.startup.data_directories import DataDirectories, open_registry
+from tierd.daemon.startup.host_repair import HostRepair, delete_replaced_topics, list_corrections
+from tierd.daemon.startup.log_bounds import LogBoundsRecord
 from tierd.daemon.startup.promotion import Promotion, require_all_online
 from tierd.daemon.startup.startup_marker import mark_starting
-from tierd.daemon.startup.topic_id_lookup import TopicIdLookup, bucket_source, catalog_source, sibling_source
+from tierd.daemon.startup.topic_id_lookup import (
+    TopicIdLookup,
+    bucket_source,
+    catalog_source,
+    find_deletion,
+    sibling_source,
+)
+from tierd.remote.open_bucket import open_bucket
 from tierd.remote.status.views import ClaimState
+from tierd.storage.format.file_names import CLEAN_SHUTDOWN
 from tierd.storage.fs import ballast
 from tierd.storage.fs.posix_disk import PosixDisk, make_directory
 from tierd.storage.logdir.log_directory import LogDirectory
@@ -73,6 +83,10 @@ class LocalStorage:
     recover: bool = False
     startup_marker: ExitStack = field(default_factory=ExitStack, init=False)
     """From `open` until this is closed, `tierd status` reports that the daemon is starting."""
+    is_clean: bool = field(default=False, init=False)
+    """Whether `open` found that every data directory was shut down cleanly."""
+    log_bounds: LogBoundsRecord = field(init=False)
+    """Set by `open` in own and mirror mode."""
     _directories: DataDirectories = field(init=False)
     _registry: Registry | None = None
 
@@ -126,7 +140,19 @@ class LocalStorage:
         def load(directory: LogDirectory) -> None:
             directory.load(settings_for=settings_of, topic_id_for=topic_ids, on_progress=self.on_progress)
 
+        self.is_clean = all((directory.path / CLEAN_SHUTDOWN).exists() for directory in self.directories)
         self._directories.load(load)
+        if mode_of(self.settings).owns_logs:
+            self._prepare_comparison()
+
+    def _prepare_comparison(self) -> None:
+        """Do what must precede loading the partitions: that needs one id per name, and creates missing directories."""
+        remote = self.settings.remote
+        open_remote = None if remote.url is None else partial(open_bucket, remote.url, remote, self.disk, self.clock)
+        lookup = partial(find_deletion, self.settings.state_dir / CATALOG, open_remote)
+        delete_replaced_topics(self.registry, self.directories, lookup, self.clock.now_ms())
+        self.log_bounds = LogBoundsRecord(self.registry)
+        self.log_bounds.add_missing_directories(self.directories)
 
     def _check_mode(self) -> None:
         settings, registry, paths = self.settings, self.registry, [directory.path for directory in self.directories]
@@ -191,10 +217,12 @@ async def assemble_own_mode(
     apply_retention: bool = False,
     begin_phase: Callable[[Callable[[], str]], None] = lambda text: None,
     scan_context: ScanContext = nullcontext,
+    on_outdated: Callable[[], None] = lambda: None,
 ) -> tuple[Broker, TiererClient | None]:
     """Claim the bucket, start each log at or after its remote end offset, and build the broker.
 
-    *begin_phase* receives a function that describes the progress of each slow phase. Raise StartRefused.
+    *begin_phase* receives a function that describes the progress of each slow phase. *on_outdated* is called if a
+    claim that is pending on return finds that the startup must be repeated. Raise StartRefused.
     """
     settings, registry, clock = storage.settings, storage.registry, storage.clock
     is_mirror = mode_of(settings).mirrors_cluster
@@ -213,12 +241,16 @@ async def assemble_own_mode(
     if take_over and recovering is None:
         _require_partitions(settings, partitions)
     local_epoch = max((partition.log.leader_epoch for partition in partitions), default=-1)
+    is_replaced = recovering is not None or promotion is not None  # they restore the groups themselves
+    repair = HostRepair(partitions, storage.log_bounds, local_epoch, has_groups=not (is_mirror or is_replaced))
     if settings.remote.url is None:
-        await partitions.begin(local_epoch + 1, {}, None)
+        await partitions.begin(local_epoch + 1, {}, None, corrections=repair.compare_without_bucket())
+        repair.record_bounds()
         broker = _build_broker(storage, partitions, None)
         await broker.abort_inherited_transactions()
         return broker, None
     callbacks = TiererCallbacks(partitions, storage.clock)
+    callbacks.on_outdated = on_outdated
     callbacks.tier = tierer = TiererClient(tierer_options(settings), clock, command=storage.tierer_command)
     begin_phase(_describe_scan(clock))
     request = OpenRequest(
@@ -235,20 +267,31 @@ async def assemble_own_mode(
         only_if_owner_idle=not take_over,
         is_mirror=is_mirror,
         promotes=storage.promote,
+        host=repair.describe_host(is_clean=storage.is_clean),
     )
-    report = await _start_tierer(tierer, OwnSession(tierer, callbacks, request), scan_context)
+    report = await _start_tierer(tierer, OwnSession(tierer, callbacks, request, repair.report_later), scan_context)
     remote_binding.record_remote(registry, settings.remote, claimed=report.claim.state is ClaimState.HELD)
-    await _record_bucket_state(registry, partitions, callbacks, report)
     try:
-        await acl_recovery.restore_pending(registry, MetadataBackupClient(tierer), settings.access)
-        await _create_archived_topics(partitions, report, tierer, recovering, take_over=take_over)
+        repair.record_findings(report, is_expected=recovering is not None)
+        await _record_bucket_state(registry, partitions, report)
+        await repair.restore_access(report, MetadataBackupClient(tierer), settings.access)
+        if recovering is not None:
+            await recovering.create_topics(partitions, report, tierer)
+        await disaster_recovery.create_missing_topics(partitions, report.repairs, tierer)
         if promotion is not None:
             await promotion.configure_topics(partitions, tierer)
         begin_phase(partial(_describe_partition_start, partitions))
         await partitions.begin(
-            report.claim.epoch, report.remotes, tierer, waiting=report.waiting, diverged=report.diverged
+            report.claim.epoch,
+            report.remotes,
+            tierer,
+            waiting=report.waiting,
+            diverged=report.diverged,
+            corrections=list_corrections(report.repairs),
         )
         broker = _build_broker(storage, partitions, tierer)
+        await repair.restore_groups(report, MetadataBackupClient(tierer), broker)
+        repair.record_bounds()
         if promotion is not None:
             await promotion.finish(broker, tierer)
         if recovering is not None:
@@ -270,21 +313,6 @@ async def _start_tierer(tierer: TiererClient, session: Session[Opened], scan_con
     except LoadCancelled:
         await tierer.close()
         raise
-
-
-async def _create_archived_topics(
-    partitions: PartitionManager,
-    report: OpenReport,
-    tierer: TiererClient,
-    recovering: disaster_recovery.DisasterRecovery | None,
-    *,
-    take_over: bool,
-) -> None:
-    if recovering is not None:
-        await recovering.create_topics(partitions, report, tierer)
-    elif take_over:
-        await disaster_recovery.create_missing_topics(partitions, report)
-    await disaster_recovery.create_missing_partitions(partitions, report, tierer)
 
 
 def _load_partitions(storage: LocalStorage) -> PartitionManager:
@@ -311,12 +339,7 @@ def _require_partitions(settings: Settings, partitions: PartitionManager) -> Non
         )
 
 
-async def _record_bucket_state(
-    registry: Registry,
-    partitions: PartitionManager,
-    callbacks: TiererCallbacks,
-    report: OpenReport,
-) -> None:
+async def _record_bucket_state(registry: Registry, partitions: PartitionManager, report: OpenReport) -> None:
     """Record what the tierer found in the bucket, for starting the partitions and for the next startup."""
     await partitions.changes.drain()
     if registry_state.last_epoch(registry) is None:  # a new registry inherits its predecessor's state from the bucket
@@ -324,8 +347,7 @@ async def _record_bucket_state(
             skip_earlier_ids(registry, report.claimed_ms)
         if report.claimed_ms is not None or report.claim.state is not ClaimState.HELD:
             acl_recovery.mark_pending(registry, was_used=report.claimed_ms is not None)
-    if not callbacks.unsaved_configs:  # otherwise the next startup must read the bucket's newer settings again
-        registry_state.record_epoch(registry, report.claim.epoch)
+    registry_state.record_epoch(registry, report.claim.epoch)
     if report.claim.state is ClaimState.HELD:
         registry_state.record_archive_id(registry, report.archive_id)
 

@@ -24,6 +24,7 @@ from tierd.storage.logdir.log_directory import LogDirectory
 from tierd.tierer.client import TiererClient
 from tierd.tiering.metadata.kafka_restore_policy import clamp_offset, merge_group_files
 from tierd.tiering.model.options import OpenReport
+from tierd.tiering.model.repairs import Repair, RepairKind
 
 log = logging.getLogger(__name__)
 
@@ -80,17 +81,15 @@ async def restore_archived_groups(broker: Broker, tierer: TiererClient, own: Gro
         )
 
 
-async def create_missing_topics(partitions: PartitionManager, report: OpenReport) -> None:
-    """After a takeover, create the topics that other owners have added to the bucket. Raise DiskFull or OSError."""
-    await restore_topics(partitions, [row for row in _live_topics(report.topics) if partitions.topic(row.name) is None])
-
-
-async def create_missing_partitions(partitions: PartitionManager, report: OpenReport, tierer: TiererClient) -> None:
-    """Create the partitions of local topics that only the bucket has. Raise DiskFull or OSError."""
-    for found in _live_topics(report.topics):
-        topic = partitions.topic_by_id(found.id)
-        if topic is not None and await restore_partitions(partitions, topic, found.partitions):
-            topic.notify_tierer(tierer)
+async def create_missing_topics(partitions: PartitionManager, repairs: Iterable[Repair], tierer: TiererClient) -> None:
+    """Create the topics and partitions that only the bucket has. Raise DiskFull or OSError."""
+    for repair in repairs:
+        if repair.kind is RepairKind.RESTORE_TOPIC and repair.state is not None:
+            await restore_topics(partitions, _live_topics([repair.state]))
+        elif repair.kind is RepairKind.RESTORE_PARTITIONS and repair.topic_id is not None:
+            topic = partitions.topic_by_id(repair.topic_id)
+            if topic is not None and await restore_partitions(partitions, topic, repair.stop):
+                topic.notify_tierer(tierer)
 
 
 def begin_recovery(

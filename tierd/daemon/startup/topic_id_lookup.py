@@ -7,7 +7,7 @@ topics have had the name, no id is chosen, because a wrong id would join the log
 import logging
 import threading
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import closing
+from contextlib import AbstractContextManager, closing
 from pathlib import Path
 
 from tierd.archive.catalog.catalog import Catalog
@@ -122,3 +122,25 @@ def _live_topic_ids(bucket: Bucket, topic: str) -> Iterator[Uuid]:
             file = read_topic(bucket.store, bucket.keys, topic, key.topic_id)
             if file is not None and file.deleted_ms is None:
                 yield key.topic_id
+
+
+def find_deletion(
+    catalog_path: Path, open_remote: Callable[[], AbstractContextManager[Bucket]] | None, topic: str, topic_id: Uuid
+) -> int | None:
+    """Return when a topic was deleted according to the catalog or the bucket, or None if neither says so. Blocking."""
+    try:
+        if catalog_path.exists():
+            with closing(Catalog.open(catalog_path)) as catalog:
+                if (known := catalog.topic(topic_id)) is not None and known[0].deleted_ms is not None:
+                    return known[0].deleted_ms
+    except (TierdError, OSError) as error:
+        log.warning("cannot look for a tombstone in the catalog", extra={"topic": topic, "why": str(error)})
+    if open_remote is None:
+        return None
+    try:
+        with open_remote() as bucket:
+            file = read_topic(bucket.store, bucket.keys, topic, topic_id)
+    except (TierdError, OSError) as error:
+        log.warning("cannot look for a tombstone in the bucket", extra={"topic": topic, "why": str(error)})
+        return None
+    return None if file is None else file.deleted_ms

@@ -1,7 +1,7 @@
 """Fencing when tierd is the broker: each run writes a claim object, and the newest claim owns the whole bucket."""
 
 import logging
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from tierd.base.errors import RemoteUnavailable, TierdError
 from tierd.base.ids import PartitionId, Uuid
@@ -16,6 +16,7 @@ from tierd.tiering.core.claim_check import SharedCheck
 from tierd.tiering.core.context import TiererContext
 from tierd.tiering.core.ownership import Ownership
 from tierd.tiering.model.options import COMMIT_WITHIN_MS
+from tierd.tiering.startup.comparison import correct_head
 
 log = logging.getLogger(__name__)
 
@@ -61,7 +62,19 @@ class BucketClaimOwnership(Ownership):
         self.check.require(0)
 
     def prepare_head(self, part: PartitionId, old: Head | None, new: Head) -> Head:
-        return new
+        """Do not pass on a log start offset that was altered in the bucket."""
+        row = self.context.catalog.partition(part)
+        log_start = 0 if row is None else row.log_start or 0
+        if old is None or new.log_start <= log_start:
+            return new
+        written = self.context.catalog.heads.written().get(part)
+        corrected = correct_head(old, None if written is None else written.head, None)
+        if corrected.log_start == old.log_start:
+            return new
+        log.error(
+            "a head had a log start offset that tierd did not write", extra={"of": f"{old.topic}-{old.partition}"}
+        )
+        return replace(new, log_start=max(log_start, corrected.log_start))
 
     def mark_fenced(self, part: PartitionId, detail: str) -> None:
         self._mark_claim_lost(detail)

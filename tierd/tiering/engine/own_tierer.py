@@ -1,9 +1,9 @@
 """Uploads the logs of tierd's own broker (own mode), after fencing the bucket's earlier writers. Event loop only."""
 
 import logging
-from collections.abc import Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
-from functools import cached_property
+from functools import cached_property, partial
 
 from tierd.archive.catalog.catalog import ARCHIVE_ID
 from tierd.archive.catalog.segment_lifecycle import CopyState
@@ -22,16 +22,18 @@ from tierd.tiering.core.bucket_probe import report_capabilities
 from tierd.tiering.engine.base_tierer import BaseTierer
 from tierd.tiering.metadata.group_and_acl_backups import (
     BackupWriter,
+    describe_access_backup,
+    describe_groups_backup,
     is_promoted,
     read_access_backup,
     read_groups_backup,
 )
 from tierd.tiering.metadata.kafka_snapshot_series import read_newest_snapshot
 from tierd.tiering.model.options import OpenReport, OpenRequest
+from tierd.tiering.model.repairs import Repair, RepairKind
 from tierd.tiering.startup.bucket_reconciler import BucketReconciler, Reconciliation, ResponseTimer, recover_topics
 from tierd.tiering.startup.claim_acquirer import ClaimAcquirer, ClaimResult
 from tierd.tiering.startup.encryption_key_check import require_key_ids
-from tierd.tiering.startup.topic_merge import merge_topic
 
 log = logging.getLogger(__name__)
 
@@ -44,6 +46,8 @@ class OwnTierer(BaseTierer):
     Call `open` once, then report changes. `tierd import` also uses this class, without a broker.
     """
 
+    on_late_repairs: Callable[[tuple[Repair, ...]], None] = staticmethod(lambda repairs: None)
+    """Receives the repairs that were applied when a pending claim succeeded."""
     _claim_acquirer: ClaimAcquirer | None = None
     _diverged: frozenset[PartitionId] = frozenset()
     """The partitions whose local records must not be uploaded or evicted. They have no view until they are reset."""
@@ -67,13 +71,6 @@ class OwnTierer(BaseTierer):
         context, options = self.context, self.context.options
         context.failures.add_source(self._backup_failures)
         require_key_ids(context.catalog, context.bucket.ring)
-        registered = request.topics
-        request = replace(request, topics=tuple(map(self._merge_with_catalog, registered)))
-        for topic in request.topics:
-            if not context.catalog.set_topic(topic) and topic.deleted_ms is not None:
-                context.local.tombstone_written(topic.topic_id)  # the previous run exited before it could report this
-        for view in request.views:
-            context.views.put(view)
         reconciler = BucketReconciler(
             context.bucket,
             context.catalog,
@@ -82,7 +79,20 @@ class OwnTierer(BaseTierer):
             options.settle_ms,
             topic_defaults=options.topics,
             is_mirror=options.mirror is not None,
+            read_group_backup=partial(describe_groups_backup, context.bucket),
+            read_access_backup=partial(describe_access_backup, context.bucket),
         )
+        # The catalog is about to get the registry's topics, so it must first contribute its own settings.
+        registered = {topic.topic_id: topic for topic in request.topics}
+        of_topics = reconciler.compare_locally(replace(request, views=()))
+        from_catalog = _select(of_topics, RepairKind.TAKE_SETTINGS) + _select(of_topics, RepairKind.RESTORE_PARTITIONS)
+        merged = {repair.state.topic_id: repair.state for repair in from_catalog if repair.state is not None}
+        request = replace(request, topics=tuple((registered | merged).values()))
+        for topic in request.topics:
+            if not context.catalog.set_topic(topic) and topic.deleted_ms is not None:
+                context.local.tombstone_written(topic.topic_id)  # the previous run exited before it could report this
+        for view in request.views:
+            context.views.put(view)
         self._claim_acquirer = ClaimAcquirer(
             reconciler,
             request,
@@ -90,7 +100,7 @@ class OwnTierer(BaseTierer):
             retry_ms=options.retry_ms,
             fence_wait_ms=options.fence_wait_ms,
             blocking=context.blocking,
-            on_result=self._on_claim_result,
+            on_result=self._on_late_claim_result,
             on_error=self._on_claim_error,
         )
         try:
@@ -103,9 +113,9 @@ class OwnTierer(BaseTierer):
             require_key_ids(context.catalog, context.bucket.ring)  # again, for the segments just loaded from the bucket
         context.claim_status.claim = result.claim  # without a notification, because the report contains the claim
         self._on_claim_result(result)
-        for old, merged in zip(registered, request.topics, strict=True):
-            if merged != old and (stored := context.catalog.topic(old.topic_id)) is not None:
-                self._report_newer_topic(old, stored[0])
+        for topic_id in merged:
+            if (stored := context.catalog.topic(topic_id)) is not None:
+                self._report_newer_topic(registered[topic_id], stored[0])
         if result.reconciliation is not None:  # repair what is possible before reporting offsets as lost
             await self._repair_manifests(result.reconciliation)
         rows = context.catalog.partitions()
@@ -119,15 +129,10 @@ class OwnTierer(BaseTierer):
             remotes={row.part: context.remote(row.part) for row in rows},
             topics=tuple(topic for topic in topics if topic.topic_id not in self._retired),
             waiting=result.run.waiting if pending else (),
-            diverged=result.reconciliation.diverged if result.reconciliation is not None else (),
+            repairs=(*from_catalog, *result.repairs),
             archive_id=None if archive_id is None else Uuid.parse(archive_id),
             claimed_ms=max((one.claimed_ms for one in claims if one.incarnation != incarnation), default=None),
         )
-
-    def _merge_with_catalog(self, topic: TopicState) -> TopicState:
-        """Return *topic* with what the catalog knows about it, if the registry is older."""
-        stored = self.context.catalog.topic(topic.topic_id)
-        return topic if stored is None else merge_topic(topic, stored[0], self.context.options.topics)
 
     def _on_claim_error(self, error: BaseException, full_bucket_epoch: int | None) -> None:
         context = self.context
@@ -136,6 +141,11 @@ class OwnTierer(BaseTierer):
             context.failures.failed(Operation.CLAIM, error)
         else:
             context.claim_status.record_failure(context.bucket.url, error)
+
+    def _on_late_claim_result(self, result: ClaimResult) -> None:
+        self._on_claim_result(result)
+        if result.repairs:
+            self.on_late_repairs(result.repairs)
 
     def _on_claim_result(self, result: ClaimResult) -> None:
         """Apply the result of a claim attempt, either at startup or when the bucket has become reachable."""
@@ -146,9 +156,12 @@ class OwnTierer(BaseTierer):
             for part in result.run.waiting:
                 context.notify_broker(part)
         context.claim_status.update(result.claim)
+        for repair in _select(result.repairs, RepairKind.DELETE_TOPIC):
+            assert repair.topic_id is not None
+            self._drop_views(repair.topic_id)
+            context.local.tombstone_written(repair.topic_id)
         if result.claim.state is not ClaimState.HELD:
             return
-        self._apply_topic_tombstones()
         if result.reconciliation is not None:
             self._apply_reconciliation(result.reconciliation)
         for view in context.views.values():
@@ -165,18 +178,26 @@ class OwnTierer(BaseTierer):
             context.catalog.mark_delete_started(*reconciliation.superseded, due_ms=due_ms)
         self._record_losses(reconciliation)
         self._retired.update(reconciliation.retired)
-        self._diverged = frozenset(reconciliation.diverged)
+        self._diverged = frozenset(repair.part for repair in _select(reconciliation.repairs, RepairKind.DISCARD_LOG))
         for view in [view for view in context.views.values() if self._awaits_reset(view)]:
             log.warning("quarantining local records that diverge from the bucket", extra={"partition": str(view.name)})
             context.views.remove(view.id)
         context.corrupt_heads.update(reconciliation.corrupt_heads)
         for part, stored in reconciliation.heads.known.items():
             self.publisher.remember(part, stored)
-        for topic in reconciliation.newer_topics:
-            if (known := context.catalog.topic(topic.topic_id)) is not None and known[0].deleted_ms is None:
-                merged = topic.with_settings(topic.settings.merge_later(known[0].settings))  # a client was faster
-                context.catalog.set_topic(merged)  # dirty: the file may lack some partitions or settings
-                self._report_newer_topic(known[0], merged)
+        for repair in _select(reconciliation.repairs, RepairKind.REWRITE_TOPIC_FILE):
+            assert repair.topic_id is not None
+            context.catalog.mark_topic_dirty(repair.topic_id)
+        for repair in _select(reconciliation.repairs, RepairKind.TAKE_SETTINGS):
+            assert repair.state is not None
+            self._take_settings(repair.state)
+
+    def _take_settings(self, topic: TopicState) -> None:
+        known = self.context.catalog.topic(topic.topic_id)
+        if known is not None and known[0].deleted_ms is None:
+            merged = topic.with_settings(topic.settings.merge_later(known[0].settings))  # a client may have been faster
+            self.context.catalog.set_topic(merged)  # dirty: the file may lack some partitions or settings
+            self._report_newer_topic(known[0], merged)
 
     def _awaits_reset(self, view: PartitionView) -> bool:
         return view.id in self._diverged and not self.context.ownership.is_log_reconciled(view)
@@ -208,13 +229,6 @@ class OwnTierer(BaseTierer):
                 losses.record_listing(
                     part, self.context.views.name_of(part), [segment.row], {segment_id: segment.fault}
                 )
-
-    def _apply_topic_tombstones(self) -> None:
-        """Delete the broker's topics that have a tombstone in the bucket. They exist if the registry is out of date."""
-        deleted = {topic.topic_id for topic in self.context.catalog.topics() if topic.deleted_ms is not None}
-        for topic_id in deleted & {part.topic_id for part in self.context.views}:
-            self._drop_views(topic_id)
-            self.context.local.tombstone_written(topic_id)
 
     def _drop_views(self, topic_id: Uuid) -> None:
         for part in [part for part in self.context.views if part.topic_id == topic_id]:
@@ -320,3 +334,7 @@ class OwnTierer(BaseTierer):
             if files.delete_error is not None:
                 error = files.delete_error
                 yield Failure(operation=Operation.DELETE, error=str(error), awaits_bucket=is_unavailability(error))
+
+
+def _select(repairs: Iterable[Repair], kind: RepairKind) -> list[Repair]:
+    return [repair for repair in repairs if repair.kind is kind]

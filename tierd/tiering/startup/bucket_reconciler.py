@@ -1,6 +1,7 @@
 """Reconciles the catalog with the bucket at startup, before the claim (the fencing record) is written.
 
-The steps are: check the archive id, read the claims, list every partition's folder, and resolve interrupted uploads.
+The steps are: check the archive id, read the claims, list every partition's folder, resolve interrupted uploads,
+and compare the result with the local state.
 Everything here blocks; `ClaimAcquirer` runs it in a thread and handles an unreachable bucket.
 """
 
@@ -8,7 +9,7 @@ import heapq
 import logging
 import os
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -43,12 +44,29 @@ from tierd.remote.object_keys import HeadKey, SegmentObject, TopicFileKey
 from tierd.remote.status.views import ClaimState
 from tierd.remote.store import ObjectInfo
 from tierd.remote.store_factory import Bucket
+from tierd.tiering.model.host_state import LogBounds
 from tierd.tiering.model.options import OpenRequest
+from tierd.tiering.model.repairs import Repair, RepairKind
+from tierd.tiering.startup.comparison import compare, correct_head
 from tierd.tiering.startup.encryption_key_check import require_keys_decrypt
 from tierd.tiering.startup.head_check import HeadListing, HeadPlan, find_unchanged, plan_heads
-from tierd.tiering.startup.log_divergence import find_diverged, find_reused_below_log_start
+from tierd.tiering.startup.log_divergence import (
+    find_diverged,
+    find_reused_below_log_start,
+    forget_claimed,
+    unclaimed_first_appends,
+)
 from tierd.tiering.startup.owner_check import check_empty, check_mode, check_owner
-from tierd.tiering.startup.topic_merge import merge_topic
+from tierd.tiering.startup.witnesses import (
+    AccessBackup,
+    BucketWitness,
+    DataWitness,
+    GroupBackup,
+    LocalLog,
+    StartKind,
+    StateWitness,
+    StoredTopic,
+)
 
 log = logging.getLogger(__name__)
 
@@ -85,10 +103,7 @@ class ResponseTimer:
 class Reconciliation:
     claims: tuple[OwnerClaim, ...]
     superseded: tuple[CatalogSegment, ...]  # to be deleted once the claim is held
-    diverged: tuple[PartitionId, ...] = ()
-    """Partitions whose local log diverges from the bucket. A takeover discards the local records."""
-    newer_topics: tuple[TopicState, ...] = ()
-    """Topics whose settings are newer in the bucket than in the registry, which is new or restored from a backup."""
+    repairs: tuple[Repair, ...] = ()
     faulty: tuple[FaultySegment, ...] = ()
     corrupt_heads: Mapping[PartitionId, str] = field(default_factory=dict)
     """The parse error of each corrupt head. These partitions were loaded from their manifests alone."""
@@ -118,6 +133,10 @@ class BucketReconciler:
     is_read_only: bool = False
     """Whether no claim follows the load."""
     is_mirror: bool = False
+    read_group_backup: Callable[[], GroupBackup | None] = lambda: None
+    read_access_backup: Callable[[], AccessBackup | None] = lambda: None
+    _correct_head: Callable[[Head], Head] = lambda head: head
+    _corrected_heads: dict[PartitionId, StoredHead] = field(default_factory=dict)
     _retired: dict[Uuid, int] = field(default_factory=dict)
     _corrupt_heads: dict[PartitionId, str] = field(default_factory=dict)
 
@@ -143,22 +162,70 @@ class BucketReconciler:
         check_owner(self.bucket, newest, request, self._server_ms)
         if self.catalog.get(ARCHIVE_ID) is None:
             self._load_archive_id(found, request)
+        forget_claimed(self.catalog, {str(claim.incarnation) for claim in claims if claim.topics})
         with self.bucket.transfers.group() as group:
             listing_heads = group.submit(self._list_heads)
+            reading_groups = group.submit(self.read_group_backup) if request.host.groups else None
+            reading_access = group.submit(self.read_access_backup) if request.host.access else None
             files = self._load_topics(local={topic.topic_id for topic in request.topics})
-            newer = self._find_newer_topics(request, files)
             listing = listing_heads.result()
+            groups = None if reading_groups is None else reading_groups.result()
+            access = None if reading_access is None else reading_access.result()
         self._corrupt_heads = {}
         parts, heads = self._load_partitions(request, claims, listing)
         require_keys_decrypt(self.catalog, self.bucket)
         superseded = tuple(row for part in parts for row in part.superseded)
         self._resolve_interrupted({row.remote.segment_id for row in superseded})
-        diverged = self._check_divergence(request)
         faulty = tuple(segment for part in parts for segment in part.faulty)
-        counts = {topic_id: topic.partitions for topic_id, (topic, _) in files.items()}
-        return Reconciliation(
-            tuple(claims), superseded, diverged, newer, faulty, self._corrupt_heads, heads, counts, self._retired
+        counts = {topic_id: file.state.partitions for topic_id, file in files.items()}
+        bucket = BucketWitness(
+            topics=[topic for topic in recover_topics(self.catalog, counts) if topic.topic_id not in self._retired],
+            files=files,
+            claims=[claim for claim in claims if claim.incarnation != request.identity.incarnation],
+            diverged=self._check_divergence(request),
+            groups=groups,
+            access=access,
         )
+        repairs = (*self._compare(request, bucket), *map(_to_head_repair, self._corrected_heads.values()))
+        return Reconciliation(
+            tuple(claims), superseded, repairs, faulty, self._corrupt_heads, heads, counts, self._retired
+        )
+
+    def compare_locally(self, request: OpenRequest) -> tuple[Repair, ...]:
+        """Return the repairs that need no access to the bucket."""
+        return self._compare(request, None)
+
+    def _compare(self, request: OpenRequest, bucket: BucketWitness | None) -> tuple[Repair, ...]:
+        if request.is_import:
+            return ()
+        catalog, host = self.catalog, request.host
+        is_resumed = request.claimed is not None and request.claimed.state is ClaimState.HELD
+        views = () if is_resumed else request.views  # their repairs are done
+        data = DataWitness(
+            logs={
+                view.id: LocalLog(view.name.topic, LogBounds(view.log_start, view.log_end), view.reserved_end)
+                for view in views
+            },
+            unidentified=host.unidentified,
+            groups=None if is_resumed else host.groups,
+        )
+        state = StateWitness(
+            topics=request.topics,
+            recorded=host.recorded,
+            access=None if is_resumed else host.access,
+            epoch=request.registry_epoch,
+            cached_topics={topic.topic_id: topic for topic in catalog.topics()},
+            unpublished={topic.topic_id for topic in catalog.topics(dirty=True)},
+            archived={row.part: LogBounds(row.log_start or 0, row.copied_to or 0) for row in catalog.partitions()},
+            unclaimed=unclaimed_first_appends(catalog),
+        )
+        start = StartKind(
+            defaults=self.topic_defaults,
+            holder=request.identity.holder,
+            is_mirror=request.is_mirror,
+            is_takeover=request.recover or request.lost_host,
+        )
+        return tuple(compare(data, state, bucket, start))
 
     def _read_archive(self, request: OpenRequest) -> Archive | None:
         """Return the archive object. Raise WrongBucket unless it is the expected one."""
@@ -173,7 +240,8 @@ class BucketReconciler:
             raise
         return found
 
-    def _check_divergence(self, request: OpenRequest) -> tuple[PartitionId, ...]:
+    def _check_divergence(self, request: OpenRequest) -> dict[PartitionId, int]:
+        """Return the diverged logs. Raise StartRefused unless it is clear that the bucket has the right records."""
         claimed = request.claimed
         held_epoch = claimed.epoch if claimed is not None and claimed.state is ClaimState.HELD else None
         found = find_diverged(self.catalog, (view for view in request.views if view.leader_epoch != held_epoch))
@@ -183,7 +251,11 @@ class BucketReconciler:
                 f"{self.bucket.url} has different records than these directories at the same offsets: "
                 f"{', '.join(names.values())}. Import them under another prefix (--remote), with another --state"
             )
-        if found and not request.recover:
+        # An outdated host that has served without the bucket is repaired. Otherwise, the bucket may be the wrong one.
+        unclaimed = unclaimed_first_appends(self.catalog)
+        ends = {view.id: view.log_end for view in request.views if view.id in found}
+        is_explained = all(unclaimed.get(part, end) < end for part, end in ends.items())
+        if not (is_explained or request.is_mirror or request.recover):
             raise StartRefused(
                 f"{self.bucket.url} has different records than the local log at the same offsets: "
                 f"{', '.join(names.values())}. A run that never claimed the bucket accepted these writes, and only "
@@ -197,7 +269,7 @@ class BucketReconciler:
                     f"{view.log_start}, which would delete another owner's records from offset {reused} on. Run "
                     "`tierd serve --recover --take-over` with empty data and state directories instead"
                 )
-        return tuple(found)
+        return found
 
     # --- archive and claims ------------------------------------------------------------------------------------------
     def _load_archive_id(self, found: Archive | None, request: OpenRequest) -> None:
@@ -239,8 +311,13 @@ class BucketReconciler:
     ) -> tuple[list[LoadedPartition], HeadPlan]:
         catalog = self.catalog
         tiered = [view for view in request.views if view.settings.remote_storage_enable]
-        unchanged = find_unchanged(self.bucket.keys, listing, catalog.heads.written().values())
+        written = catalog.heads.written()
+        unchanged = find_unchanged(self.bucket.keys, listing, written.values())
+        self._correct_head = partial(self._check_head, written, self._find_latest_starts(request, claims))
+        self._corrected_heads = {}
         if self._is_last_writer(claims, request, listing, unchanged):
+            changed = written.keys() - unchanged.keys()
+            self._map_parallel(self._read_head, [key for key in listing.heads if _part_of(key) in changed])
             parts = self._load_new_segments(claims, {view.id: view.name.topic for view in tiered})
             must_fence = catalog.get(HEADS_EPOCH) != catalog.get(HELD_EPOCH)
         else:
@@ -250,7 +327,25 @@ class BucketReconciler:
         # This must follow the load, because a partition's row implies that its remote end offset is known.
         catalog.ensure_partitions((view.id, view.name.topic, view.settings.tierd_delete_delay_ms) for view in tiered)
         claimed = [claim.epoch for claim in claims]
-        return parts, plan_heads(catalog, listing, unchanged, tiered, must_fence=must_fence, claimed=claimed)
+        plan = plan_heads(catalog, listing, unchanged, tiered, must_fence=must_fence, claimed=claimed)
+        return parts, replace(plan, known={**plan.known, **self._corrected_heads})
+
+    def _find_latest_starts(self, request: OpenRequest, claims: Sequence[OwnerClaim]) -> dict[PartitionId, int]:
+        """Return the log start offsets of the logs that the bucket's last run has closed cleanly."""
+        if not claims or not request.host.is_clean or request.claimed is not None:
+            return {}
+        if is_foreign(claims[-1], request.identity.holder) or unclaimed_first_appends(self.catalog):
+            return {}
+        return {view.id: view.log_start for view in request.views if view.leader_epoch == claims[-1].epoch}
+
+    def _check_head(
+        self, written: Mapping[PartitionId, StoredHead], latest_starts: Mapping[PartitionId, int], head: Head
+    ) -> Head:
+        part = PartitionId(head.topic_id, head.partition)
+        start = latest_starts.get(part)
+        if start is not None and (row := self.catalog.partition(part)) is not None:
+            start = max(start, row.log_start or 0)
+        return correct_head(head, written[part].head if part in written else None, start)
 
     def _lower_end_offsets(self, parts: Iterable[LoadedPartition]) -> None:
         """Lower each remote end offset that only a superseded segment had raised, so that uploads continue there."""
@@ -290,13 +385,13 @@ class BucketReconciler:
             return False
         return stored is None or stored.head.updated_ms <= written_ms
 
-    def _load_topics(self, local: Collection[Uuid] | None = None) -> dict[Uuid, tuple[TopicState, int]]:
-        """Load all topic files. Return each one's topic and the epoch of the run that wrote it.
+    def _load_topics(self, local: Collection[Uuid] | None = None) -> dict[Uuid, StoredTopic]:
+        """Load all topic files, and return them.
 
         A topic that is not among the *local* ones is refreshed: its owner may have changed it since an earlier load.
         """
 
-        def load(key: TopicFileKey) -> tuple[TopicState, int] | None:
+        def load(key: TopicFileKey) -> StoredTopic | None:
             if (file := self._read_topic_file(key)) is None:
                 return None
             is_local = file.topic_id in (local or ())
@@ -318,27 +413,10 @@ class BucketReconciler:
             self.catalog.load_topic_file(topic, refresh=local is not None and not is_local)
             if is_local and is_outdated:  # after a promotion, or a crash while the topic was being retired
                 self.catalog.mark_topic_dirty(topic.topic_id)
-            return topic, file.epoch
+            return StoredTopic(topic, file.epoch)
 
         files = self._map_parallel(load, list_topic_keys(self.bucket.store, self.bucket.keys))
-        return {topic.topic_id: (topic, epoch) for topic, epoch in filter(None, files)}
-
-    def _find_newer_topics(
-        self, request: OpenRequest, files: Mapping[Uuid, tuple[TopicState, int]]
-    ) -> tuple[TopicState, ...]:
-        """Return the new state of each of the request's topics that must take its settings from its topic file."""
-        newer = []
-        for local in request.topics:
-            if local.topic_id not in files or (known := self.catalog.topic(local.topic_id)) is None:
-                continue
-            remote, epoch = files[local.topic_id]
-            is_later = request.registry_epoch is None or epoch > request.registry_epoch
-            merged = merge_topic(known[0], remote, self.topic_defaults, is_other_later=is_later)
-            if merged != known[0]:
-                newer.append(merged)
-            elif remote.deleted_ms is None and merged.settings != remote.settings:
-                self.catalog.mark_topic_dirty(local.topic_id)
-        return tuple(newer)
+        return {file.state.topic_id: file for file in files if file is not None}
 
     def _read_topic_file(self, key: TopicFileKey) -> TopicFile | None:
         """Return None if the file was deleted meanwhile or is corrupt. One bad file must not prevent startup."""
@@ -420,7 +498,11 @@ class BucketReconciler:
             log.error("a head is corrupt; loading its partition from the manifests: %s", error)
             self._corrupt_heads[part] = str(error)
             return part, None
-        return part, None if stored is None else stored.head
+        if stored is None:
+            return part, None
+        if (head := self._correct_head(stored.head)) != stored.head:
+            self._corrected_heads[part] = StoredHead(head, stored.etag)
+        return part, head
 
     @property
     def _loader(self) -> PartitionLoader:
@@ -467,6 +549,14 @@ class BucketReconciler:
                 results.append(result)
                 on_done(len(results))
         return results
+
+
+def _part_of(key: HeadKey) -> PartitionId:
+    return PartitionId(key.topic_id, key.partition)
+
+
+def _to_head_repair(stored: StoredHead) -> Repair:
+    return Repair(RepairKind.REWRITE_HEAD, stored.head.topic, stored.head.topic_id, stored.head.partition)
 
 
 def recover_topics(catalog: Catalog, partition_counts: Mapping[Uuid, int] = MappingProxyType({})) -> list[TopicState]:

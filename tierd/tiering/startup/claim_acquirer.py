@@ -1,7 +1,8 @@
 """Claims the bucket at startup: writes a record with a new leader epoch, which fences every earlier writer.
 
 The claim is normally held at once. It is pending, and retried in the background, while the bucket is unreachable or
-returns errors. It is lost only if the bucket turns out to belong to another owner or another archive.
+returns errors. It is lost if the bucket turns out to belong to another owner or another archive, or to have later state
+than this host. The daemon then starts again, because such repairs must precede serving clients.
 
 A takeover claims twice. The first claim, the fence, lists no topics and only stops the previous owner. The bucket is
 then listed again, and the second claim records the offsets.
@@ -10,13 +11,14 @@ then listed again, and the second claim records the offsets.
 import asyncio
 import logging
 import random
-from collections.abc import Awaitable, Callable, Coroutine, Iterator
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterator
 from dataclasses import dataclass, replace
 from typing import Any, TypeVar
 
 from tierd.archive.catalog.catalog import HELD_EPOCH
 from tierd.base.backoff import Backoff
 from tierd.base.errors import DiskFull, RemoteUnavailable, StartRefused, TierdError
+from tierd.base.ids import PartitionId
 from tierd.remote.errors import (
     BucketFull,
     ConditionalWritesRejected,
@@ -29,6 +31,7 @@ from tierd.remote.metadata import claims
 from tierd.remote.status.failures import BUCKET_ERRORS, is_permanent, is_unavailability, printable
 from tierd.remote.status.views import Claim, ClaimState
 from tierd.tiering.model.options import OpenRequest
+from tierd.tiering.model.repairs import Repair, RepairKind
 from tierd.tiering.startup.bucket_reconciler import HEADS_EPOCH, ArchiveMissing, BucketReconciler, Reconciliation
 from tierd.tiering.startup.run_record import (
     Run,
@@ -39,6 +42,7 @@ from tierd.tiering.startup.run_record import (
     new_run,
     partitions_with_unknown_end,
     pending_detail,
+    record_unclaimed,
     remember_unclaimed,
     resolve_waiting_partitions,
     save_run,
@@ -53,6 +57,13 @@ _MAX_CLAIM_WRITES = 6
 _TRANSIENT = (RemoteUnavailable, NotFound, PreconditionFailed)
 _NO_EVIDENCE_OF_OWNER = (*BUCKET_ERRORS, EpochTaken, ArchiveMissing, ConditionalWritesRejected)
 """Errors after which a pending claim stays pending. After EpochTaken, the next attempt finds the other owner."""
+_APPLIED_WHILE_SERVING = (
+    RepairKind.TAKE_SETTINGS,
+    RepairKind.REWRITE_TOPIC_FILE,
+    RepairKind.DELETE_TOPIC,
+    RepairKind.REWRITE_HEAD,
+)
+_APPLIED_WHILE_WAITING = (RepairKind.ADVANCE_LOG, RepairKind.RAISE_LOG_START)
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,6 +71,8 @@ class ClaimResult:
     claim: Claim
     run: Run
     reconciliation: Reconciliation | None
+    repairs: tuple[Repair, ...] = ()
+    """While the claim is pending, those that need no bucket."""
 
 
 class ClaimAcquirer:
@@ -85,6 +98,8 @@ class ClaimAcquirer:
         self._on_error = on_error
         self._error: TierdError | None = None
         self._permanent_since_ms: int | None = None
+        self._local_repairs: tuple[Repair, ...] = ()
+        """The repairs that the broker applies if the claim is pending."""
         self._blocked = False
         """Whether to start with a pending claim now, because waiting longer is pointless."""
         self._reconciler = reconciler
@@ -105,18 +120,19 @@ class ClaimAcquirer:
         catalog = self._reconciler.catalog
         if self._request.claimed is not None:
             return await self._resume(self._request.claimed)
-        remember_unclaimed(catalog, self._request.identity.incarnation)
+        remember_unclaimed(catalog, self._request.identity.incarnation, self._request.local_epoch)
         for _ in range(_MAX_CLAIM_WRITES):
             reconciling = self._start_reconciling()
             if not await self._wait_for(reconciling):
                 return await self._start_pending(reconciling)
             reconciliation = reconciling.result()
-            run = new_run(catalog, self._request, reconciliation.claims, diverged=reconciliation.diverged)
+            run = new_run(catalog, self._request, reconciliation.claims, repairs=reconciliation.repairs)
             is_fence = needs_fence(run.epoch, reconciliation.claims, self._request)
             put_task = self._spawn(self._put(replace(run, topics=()) if is_fence else run, reconciliation, is_fence))
             if not await self._wait_for(put_task):
                 put_task.cancel()
-                if is_fence or reconciliation.diverged:
+                self._local_repairs = self._reconciler.compare_locally(self._request)
+                if is_fence or _find_late_repair(reconciliation, self._local_repairs, ()) is not None:
                     return await self._start_pending(self._start_reconciling())
                 return self._return_pending(run, self._spawn(self._retry_until_decided(run, reconciling)))
             try:
@@ -141,6 +157,9 @@ class ClaimAcquirer:
             save_run(self._reconciler.catalog, run)
         if claimed.state is ClaimState.LOST:
             return ClaimResult(claimed, run, None)
+        if not run.held:
+            record_unclaimed(self._reconciler.catalog, run)  # the request has the logs as this run has extended them
+            self._local_repairs = self._reconciler.compare_locally(self._request)
         deciding = self._spawn(self._retry_until_decided(run, self._start_reconciling()))
         return deciding.result() if await self._wait_for(deciding) else self._return_pending(run, deciding)
 
@@ -151,7 +170,9 @@ class ClaimAcquirer:
         """Begin a run without the bucket, unless this is a takeover."""
         catalog = self._reconciler.catalog
         if not (self._request.recover or self._request.lost_host):
-            run = new_run(catalog, self._request, (), waiting=partitions_with_unknown_end(catalog, self._request))
+            self._local_repairs = self._reconciler.compare_locally(self._request)
+            waiting = partitions_with_unknown_end(catalog, self._request)
+            run = new_run(catalog, self._request, (), waiting=waiting, repairs=self._local_repairs)
             return self._return_pending(run, self._spawn(self._retry_until_decided(run, reconciling)))
         reconciling.cancel()
         await asyncio.gather(reconciling, return_exceptions=True)
@@ -169,7 +190,7 @@ class ClaimAcquirer:
         catalog.heads.mark_dirty(reconciliation.heads.outdated)  # first: the next startup trusts a run that is held
         catalog.put(HEADS_EPOCH, str(run.epoch))
         save_run(catalog, held)
-        return ClaimResult(Claim(state=ClaimState.HELD, epoch=run.epoch), held, reconciliation)
+        return ClaimResult(Claim(state=ClaimState.HELD, epoch=run.epoch), held, reconciliation, reconciliation.repairs)
 
     def _return_pending(self, run: Run, deciding: "asyncio.Future[ClaimResult]") -> ClaimResult:
         self._background = asyncio.ensure_future(self._finish(run, deciding))
@@ -178,7 +199,7 @@ class ClaimAcquirer:
         detail = f"{url} has not responded yet" if self._error is None else pending_detail(url, self._error)
         awaits_bucket = self._error is None or is_unavailability(self._error)
         claim = Claim(state=ClaimState.PENDING, epoch=run.epoch, detail=detail, awaits_bucket=awaits_bucket)
-        return ClaimResult(claim, run, None)
+        return ClaimResult(claim, run, None, self._local_repairs)
 
     async def _finish(self, run: Run, deciding: "asyncio.Future[ClaimResult]") -> None:
         """Report the decided claim. Starts over if the disk is too full to record it."""
@@ -207,10 +228,16 @@ class ClaimAcquirer:
 
     async def _decide(self, run: Run, reconciliation: Reconciliation) -> ClaimResult:
         if run.waiting:
-            run = resolve_waiting_partitions(run, self._reconciler.catalog, self._request)
+            run = resolve_waiting_partitions(run, self._reconciler.catalog, self._request, reconciliation.repairs)
         lost = find_claim_conflict(run, reconciliation, self._reconciler.catalog, self._request)
         if lost is not None:
-            return _lost(run, lost)
+            newest = reconciliation.newest
+            is_own = newest is not None and not claims.is_foreign(newest, self._request.identity.holder)
+            return _lost(run, lost, is_outdated=is_own and not run.held)
+        if not run.held and (late := _find_late_repair(reconciliation, self._local_repairs, run.waiting)):
+            # Without this write, a bucket that can only be read would cause one restart after another.
+            await self._put(replace(run, topics=()), reconciliation, is_fence=True)
+            return _lost(run, f"the bucket has later state of {late.topic or 'the ACLs and quotas'}", is_outdated=True)
         if reconciliation.newest is not None and run.epoch > reconciliation.newest.epoch + 1:  # see `needs_fence`
             await self._put(replace(run, epoch=run.epoch - 1, topics=()), reconciliation, is_fence=True)
             await self._wait_after_fence()
@@ -239,7 +266,7 @@ class ClaimAcquirer:
     def _previous_epoch(self, reconciliation: Reconciliation) -> int | None:
         """The epoch of the newest claim, if it is this catalog's and the local state is as recent as the bucket's."""
         newest = reconciliation.newest
-        if newest is None or reconciliation.newer_topics or reconciliation.diverged:
+        if newest is None or any(repair.kind is not RepairKind.REWRITE_HEAD for repair in reconciliation.repairs):
             return None
         ours = not claims.is_foreign(newest, self._request.identity.holder)
         return newest.epoch if ours and self._reconciler.catalog.get(HELD_EPOCH) == str(newest.epoch) else None
@@ -292,8 +319,21 @@ class ClaimAcquirer:
         await asyncio.gather(*tasks, return_exceptions=True)
 
 
-def _lost(run: Run, detail: str) -> ClaimResult:
-    return ClaimResult(Claim(state=ClaimState.LOST, epoch=run.epoch, detail=detail), run, None)
+def _find_late_repair(
+    reconciliation: Reconciliation, applied: Collection[Repair], waiting: Collection[PartitionId]
+) -> Repair | None:
+    """Return a repair that the broker cannot apply once it serves. It has *applied* those that needed no bucket."""
+    applied, waiting = {replace(repair, state=None) for repair in applied}, set(waiting)
+    for repair in reconciliation.repairs:
+        if repair.kind in _APPLIED_WHILE_SERVING or replace(repair, state=None) in applied:
+            continue
+        if repair.kind not in _APPLIED_WHILE_WAITING or repair.part not in waiting:
+            return repair
+    return None
+
+
+def _lost(run: Run, detail: str, *, is_outdated: bool = False) -> ClaimResult:
+    return ClaimResult(Claim(state=ClaimState.LOST, epoch=run.epoch, detail=detail, is_outdated=is_outdated), run, None)
 
 
 def _raise_unexpected(task: "asyncio.Task[None]") -> None:

@@ -5,7 +5,7 @@ the leader epochs on both sides, and the first appends of runs that never obtain
 """
 
 import json
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Container, Iterable, Mapping, Sequence
 
 from tierd.archive.catalog.catalog import Catalog
 from tierd.archive.catalog.epoch_history import epoch_at
@@ -18,6 +18,10 @@ from tierd.storage.format.file_names import LEADER_EPOCH_CHECKPOINT
 from tierd.storage.view import PartitionView
 
 _UNCLAIMED = "unclaimed"
+"""The catalog key of the lowest first appends of all runs in `_UNCLAIMED_RUNS`. Earlier releases have only this one."""
+_UNCLAIMED_RUNS = "unclaimed_runs"
+_MAX_RUNS = 8
+_Rows = list[tuple[str, int, int]]
 
 
 def find_diverged(catalog: Catalog, views: Iterable[PartitionView]) -> dict[PartitionId, int]:
@@ -93,15 +97,45 @@ def unclaimed_first_appends(catalog: Catalog) -> dict[PartitionId, int]:
     return {PartitionId(Uuid.parse(topic_id), number): first for topic_id, number, first in rows}
 
 
-def add_unclaimed(catalog: Catalog, firsts: Mapping[PartitionId, int]) -> None:
-    """Record the first appends of a run that ended without its claim. The lowest offset of each partition is kept."""
-    known = unclaimed_first_appends(catalog)
-    merged = {**firsts, **{part: min(first, firsts.get(part, first)) for part, first in known.items()}}
-    rows = [[str(part.topic_id), part.partition, first] for part, first in sorted(merged.items())]
-    catalog.put(_UNCLAIMED, json.dumps(rows))
+def add_unclaimed(catalog: Catalog, firsts: Mapping[PartitionId, int], incarnation: Uuid | None = None) -> None:
+    """Record the first appends of a run that does not hold its claim."""
+    rows = [(str(part.topic_id), part.partition, first) for part, first in firsts.items()]
+    runs = [run for run in _load_runs(catalog) if incarnation is None or run[0] != str(incarnation)]
+    if len(runs) >= _MAX_RUNS:
+        runs[:2] = [(runs[1][0], _find_lowest(runs[:2]))]
+    _save_runs(catalog, [*runs, (str(incarnation), rows)])
+
+
+def forget_claimed(catalog: Catalog, incarnations: Container[str]) -> None:
+    """Forget the last run that has a claim after all, and those before it. The catalog may be older than that claim."""
+    runs = _load_runs(catalog)
+    if claimed := [index for index, (incarnation, _) in enumerate(runs) if incarnation in incarnations]:
+        _save_runs(catalog, runs[claimed[-1] + 1 :])
 
 
 def forget_unclaimed(catalog: Catalog) -> None:
     """Clear the record once a run holds the claim and all local logs agree with the bucket."""
     if catalog.get(_UNCLAIMED) not in (None, "[]"):
-        catalog.put(_UNCLAIMED, "[]")
+        _save_runs(catalog, [])
+
+
+def _load_runs(catalog: Catalog) -> list[tuple[str, _Rows]]:
+    """Return the incarnation and the first appends of each run, oldest first."""
+    lowest = [tuple(row) for row in json.loads(catalog.get(_UNCLAIMED) or "[]")]
+    runs: list[tuple[str, _Rows]] = json.loads(catalog.get(_UNCLAIMED_RUNS) or "[]")
+    if _find_lowest(runs) == lowest:
+        return runs
+    return [("", lowest)] if lowest else []
+
+
+def _save_runs(catalog: Catalog, runs: Sequence[tuple[str, _Rows]]) -> None:
+    catalog.put(_UNCLAIMED_RUNS, json.dumps(runs))
+    catalog.put(_UNCLAIMED, json.dumps(_find_lowest(runs)))
+
+
+def _find_lowest(runs: Iterable[tuple[str, _Rows]]) -> _Rows:
+    lowest: dict[tuple[str, int], int] = {}
+    for _, rows in runs:
+        for topic_id, number, first in rows:
+            lowest[topic_id, number] = min(first, lowest.get((topic_id, number), first))
+    return sorted((topic_id, number, first) for (topic_id, number), first in lowest.items())

@@ -4,7 +4,7 @@ The catalog stores it, and the claim publishes it. It determines which segments 
 """
 
 import json
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 
 from tierd.archive.catalog.catalog import HELD_EPOCH, Catalog
@@ -13,7 +13,9 @@ from tierd.config.topic_precedence import is_internal
 from tierd.remote.metadata.claims import OwnerClaim, TopicStart, is_foreign, next_epoch
 from tierd.remote.status.failures import error_text, printable
 from tierd.tiering.model.options import OpenRequest
+from tierd.tiering.model.repairs import Repair, RepairKind
 from tierd.tiering.startup.bucket_reconciler import Reconciliation
+from tierd.tiering.startup.comparison import NEVER
 from tierd.tiering.startup.log_divergence import add_unclaimed, forget_unclaimed
 
 _LAST, _RUN = "last_epoch", "run"
@@ -40,11 +42,11 @@ def new_run(
     claims: Iterable[OwnerClaim],
     *,
     waiting: Iterable[PartitionId] = (),
-    diverged: Collection[PartitionId] = (),
+    repairs: Sequence[Repair] = (),
 ) -> Run:
     """Create and save a run whose epoch exceeds all known ones, by a wide margin if any partitions are *waiting*.
 
-    Each first append is the larger of the local and the remote end offset, or the remote one if *diverged*.
+    Each first append is the larger of the local and the remote end offset, after the *repairs*.
     """
     waiting = tuple(waiting)
     last = catalog.get(_LAST)
@@ -53,7 +55,7 @@ def new_run(
     run = Run(
         epoch=epoch + (_EPOCH_MARGIN if waiting else 0),
         incarnation=request.identity.incarnation,
-        topics=_first_appends(catalog, request, diverged),
+        topics=_first_appends(catalog, request, repairs),
         waiting=waiting,
     )
     save_run(catalog, run)
@@ -76,14 +78,14 @@ def partitions_with_unknown_end(catalog: Catalog, request: OpenRequest) -> list[
     ]
 
 
-def resolve_waiting_partitions(run: Run, catalog: Catalog, request: OpenRequest) -> Run:
+def resolve_waiting_partitions(run: Run, catalog: Catalog, request: OpenRequest, repairs: Sequence[Repair]) -> Run:
     """Set the first append offsets of the partitions whose remote end offsets were unknown, now that they are known."""
     known = {start.topic_id: start for start in run.topics}
     waiting: dict[Uuid, list[int]] = {}
     for part in run.waiting:
         waiting.setdefault(part.topic_id, []).append(part.partition)
     topics = []
-    for start in _first_appends(catalog, request):
+    for start in _first_appends(catalog, request, repairs):
         before = known.get(start.topic_id)
         if before is not None:
             waited = {number: start.first_append.get(number, 0) for number in waiting.get(start.topic_id, ())}
@@ -92,30 +94,31 @@ def resolve_waiting_partitions(run: Run, catalog: Catalog, request: OpenRequest)
     return replace(run, topics=tuple(topics))
 
 
-def remember_unclaimed(catalog: Catalog, incarnation: Uuid) -> None:
+def remember_unclaimed(catalog: Catalog, incarnation: Uuid, local_epoch: int = -1) -> None:
     """Record the offsets at which the previous run began to append, if it never held its claim on the bucket.
 
-    Call it before `new_run`.
+    Call it before `new_run`. *local_epoch* is the highest leader epoch in the data directories.
     """
     raw = catalog.get(_RUN)
     before = None if raw is None else _parse(raw)
     if before is None or before.held or before.incarnation == incarnation:
         return
-    recorded = {start.topic_id: start.first_append for start in before.topics}
+    if local_epoch > before.epoch:  # the catalog is outdated, and a later run may have held the claim
+        forget_unclaimed(catalog)
+    else:
+        record_unclaimed(catalog, before)
+
+
+def record_unclaimed(catalog: Catalog, run: Run) -> None:
+    recorded = {start.topic_id: start.first_append for start in run.topics}
     firsts = {PartitionId(topic, number): first for topic in recorded for number, first in recorded[topic].items()}
     for row in catalog.partitions():
         if row.part.topic_id in recorded:
             firsts.setdefault(row.part, 0)  # an omitted first append is 0
-    add_unclaimed(catalog, firsts)
+    add_unclaimed(catalog, firsts, run.incarnation)
 
 
-NEVER = 2**63 - 1
-"""The first append to an offline partition. It supersedes nothing, so all its records stay valid when it returns."""
-
-
-def _first_appends(
-    catalog: Catalog, request: OpenRequest, diverged: Collection[PartitionId] = ()
-) -> tuple[TopicStart, ...]:
+def _first_appends(catalog: Catalog, request: OpenRequest, repairs: Sequence[Repair]) -> tuple[TopicStart, ...]:
     if request.is_import:
         return ()
     topics: dict[Uuid, str] = {state.topic_id: state.topic for state in request.topics if state.deleted_ms is None}
@@ -123,12 +126,17 @@ def _first_appends(
     for row in catalog.partitions():
         topics[row.part.topic_id] = row.topic
         firsts[row.part] = max(row.copied_to or 0, row.log_start or 0)
+    diverged = {repair.part for repair in repairs if repair.kind is RepairKind.DISCARD_LOG}
     for view in request.views:
         if is_internal(view.name.topic):
             continue
         topics[view.id.topic_id] = view.name.topic
         if view.id not in diverged:
             firsts[view.id] = max(view.log_end, view.reserved_end, firsts.get(view.id, 0))
+    for repair in repairs:
+        if repair.kind in (RepairKind.SKIP_OFFSETS, RepairKind.RAISE_LOG_START) and repair.topic is not None:
+            topics[repair.part.topic_id] = repair.topic
+            firsts[repair.part] = max(repair.stop, firsts.get(repair.part, 0))
     firsts.update(dict.fromkeys(request.offline, NEVER))
     by_topic: dict[Uuid, dict[int, int]] = {topic_id: {} for topic_id in topics}
     for part, first in sorted(firsts.items()):

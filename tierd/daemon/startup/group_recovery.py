@@ -1,0 +1,78 @@
+"""Restores consumer group offsets from the bucket if `__consumer_offsets` is older than its newest backup."""
+
+import asyncio
+import json
+from collections.abc import Sequence
+from dataclasses import asdict
+
+from tierd.base.clock import format_utc
+from tierd.base.text import counted
+from tierd.broker.broker import Broker
+from tierd.broker.common.coordinator_ports import OFFSETS_TOPIC
+from tierd.broker.disaster_recovery import merge_groups
+from tierd.broker.groups.offset_backup import OffsetBackup
+from tierd.broker.partitions.manager import PartitionManager
+from tierd.broker.partitions.registry import Registry
+from tierd.daemon.metadata_backups import MetadataBackupClient
+from tierd.daemon.startup.repair_reports import report_notes
+from tierd.storage.log.log import Log
+from tierd.tiering.model.host_state import GroupBaseline
+from tierd.tiering.model.repairs import Repair
+
+_KEY = "groups.baseline"
+
+
+def find_baseline(partitions: PartitionManager, local_epoch: int) -> GroupBaseline:
+    """Return the state of the logs, or the saved one if the changes since then are not in the bucket yet."""
+    topic = partitions.topic(OFFSETS_TOPIC)
+    logs = {} if topic is None else {number: partition.log for number, partition in topic.partitions.items()}
+    ends = {number: local_log.log_end for number, local_log in logs.items()}
+    damaged = {number for number, local_log in logs.items() if _is_damaged(local_log)}
+    if not (text := partitions.registry.get(_KEY)):
+        return GroupBaseline(epoch=local_epoch, ends=ends, damaged=tuple(sorted(damaged)))
+    saved = json.loads(text)
+    return GroupBaseline(
+        epoch=min(local_epoch, saved["epoch"]),
+        ends={int(number): min(end, ends.get(int(number), end)) for number, end in saved["ends"].items()},
+        damaged=tuple(sorted({*damaged, *saved["damaged"]})),
+    )
+
+
+def _is_damaged(local_log: Log) -> bool:
+    was_missing = local_log.leader_epoch < 0 and not local_log.log_end
+    return was_missing or local_log.log_start > 0 or bool(local_log.gaps)
+
+
+def save_baseline(registry: Registry, baseline: GroupBaseline) -> None:
+    """Call this before the first commit, unless the bucket is known to have nothing later."""
+    registry.put(_KEY, json.dumps(asdict(baseline)))
+
+
+async def restore_later_groups(broker: Broker, backups: MetadataBackupClient, repairs: Sequence[Repair]) -> None:
+    """Apply the RESTORE_GROUPS *repairs*, before clients connect. Raise TierdError or OSError."""
+    if (file := await backups.newest_groups()) is None:
+        return
+    shared_ends = {repair.partition: repair.start for repair in repairs if repair.partition is not None}
+    parts, partitions = broker.components, broker.partitions
+    changed = await merge_groups(file, parts.coordinator, parts.offsets, partitions, shared_ends or None)
+    if changed:
+        note = (
+            f"the disk had outdated offsets of {counted(len(changed), 'consumer group')}: restored them from the "
+            f"bucket, as of {format_utc(file.taken_ms)}"
+        )
+        report_notes(partitions.repair_log, [note], partitions.clock.now_ms())
+
+
+async def release_baseline(broker: Broker) -> bool:
+    """Once the claim is held, back up the groups and delete the saved baseline. Return False if that must be retried.
+
+    Until then, the newest backup may still look later than the logs that it was restored to.
+    """
+    registry = broker.partitions.registry
+    if not await asyncio.to_thread(registry.get, _KEY):
+        return True
+    for export in broker.components.exports:
+        if isinstance(export, OffsetBackup) and await export.step() is not None:
+            return False
+    await asyncio.to_thread(registry.put, _KEY, "")
+    return True

@@ -1,0 +1,97 @@
+"""The registry's record of each log's start and end offset. It shows if a data directory has lost records since."""
+
+import json
+from collections.abc import Mapping, Sequence
+
+from tierd.base.errors import CorruptFile
+from tierd.base.ids import PartitionId, TopicPartition, Uuid
+from tierd.broker.partitions.manager import PartitionManager
+from tierd.broker.partitions.offline import NO_DIRECTORY
+from tierd.broker.partitions.registry import Registry
+from tierd.storage.format.checkpoint_files import read_checkpoint
+from tierd.storage.format.file_names import LOG_START_CHECKPOINT, RECOVERY_POINT_CHECKPOINT, REPLICATION_CHECKPOINT
+from tierd.storage.logdir.log_directory import LogDirectory
+from tierd.tiering.model.host_state import LogBounds
+
+_KEY = "log_bounds"
+_EMPTY = LogBounds()
+
+
+class LogBoundsRecord:
+    """Only one thread may use it at a time. Writes raise DiskFull or OSError."""
+
+    def __init__(self, registry: Registry) -> None:
+        self._registry = registry
+        self.bounds: Mapping[PartitionId, LogBounds] = _parse(registry.get(_KEY) or "{}")
+
+    def add_missing_directories(self, directories: Sequence[LogDirectory]) -> None:
+        """Record what the checkpoints say about the partitions whose directory has disappeared.
+
+        Call this before those are created again, which removes their checkpoint entries.
+        """
+        present = {name for directory in directories for name in (*directory.logs, *directory.unidentified)}
+        names = {row.id: row.name for row in self._registry.topics()}
+        placed = (part for part in self._registry.placements() if part.topic_id in names)
+        by_name = {TopicPartition(names[part.topic_id], part.partition): part for part in placed}
+        if not (missing := by_name.keys() - present):
+            return
+        placements = self._registry.placements()
+        found: dict[PartitionId, LogBounds] = {}
+        for directory in directories:
+            starts = _read_checkpoint(directory, LOG_START_CHECKPOINT)
+            flushed = _read_checkpoint(directory, RECOVERY_POINT_CHECKPOINT)
+            visible = _read_checkpoint(directory, REPLICATION_CHECKPOINT)
+            for name in missing & {*flushed, *visible}:
+                if placements[part := by_name[name]] == str(directory.directory_id):
+                    bounds = LogBounds(starts.get(name, 0), max(flushed.get(name, 0), visible.get(name, 0)))
+                    found[part] = bounds.merge(self.bounds.get(part, _EMPTY))
+        self.save({**self.bounds, **found})
+        self._registry.place(dict.fromkeys(found, NO_DIRECTORY))  # it was not moved to another Kafka broker
+
+    def find_beyond_logs(self, partitions: PartitionManager) -> dict[PartitionId, LogBounds]:
+        """Return the recorded bounds that the local logs do not reach."""
+        return {
+            part: bounds
+            for part, bounds in self.bounds.items()
+            if (partition := partitions.by_id(part)) is None
+            or bounds.start > partition.log.log_start
+            or bounds.end > partition.log.log_end
+        }
+
+    def capture(self, partitions: PartitionManager) -> dict[PartitionId, LogBounds]:
+        """Return the current bounds. Offline partitions and those that have not begun keep the recorded ones."""
+        unavailable = (*partitions.waiting, *(part for part, _ in partitions.offline_partitions))
+        current = {
+            partition.id: LogBounds(partition.log.log_start, partition.log.high_watermark)
+            for partition in partitions
+            if partition.log.log_end and partition.id not in partitions.waiting
+        }
+        return current | {part: self.bounds[part] for part in unavailable if part in self.bounds}
+
+    def save(self, bounds: Mapping[PartitionId, LogBounds]) -> None:
+        if bounds != self.bounds:
+            self._registry.put(_KEY, _encode(bounds))
+            self.bounds = bounds
+
+
+def _read_checkpoint(directory: LogDirectory, file: str) -> Mapping[TopicPartition, int]:
+    try:
+        return read_checkpoint(directory.path / file) or {}
+    except CorruptFile:
+        return {}
+
+
+def _encode(bounds: Mapping[PartitionId, LogBounds]) -> str:
+    by_topic: dict[Uuid, list[tuple[int, int, int]]] = {}
+    for part, one in bounds.items():
+        by_topic.setdefault(part.topic_id, []).append((part.partition, one.start, one.end))
+    return json.dumps({str(topic_id): rows for topic_id, rows in by_topic.items()}, separators=(",", ":"))
+
+
+def _parse(text: str) -> dict[PartitionId, LogBounds]:
+    by_topic = {Uuid.parse(topic_id): rows for topic_id, rows in json.loads(text).items()}
+    return {
+        PartitionId(topic_id, number): LogBounds(start, end)
+        for topic_id, rows in by_topic.items()
+        for number, start, end in rows
+    }

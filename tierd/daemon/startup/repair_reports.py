@@ -1,0 +1,72 @@
+"""Describes the repairs of a startup for the log and for `tierd status`."""
+
+import logging
+from collections.abc import Iterable, Sequence
+
+from tierd.base.text import counted
+from tierd.broker.partitions.repair_log import RepairLog, RepairNote, ReportedLoss
+from tierd.tiering.model.repairs import Repair, RepairKind
+
+log = logging.getLogger(__name__)
+
+_MAX_NAMES = 3
+_NOTES = {
+    RepairKind.TAKE_SETTINGS: "the registry was outdated: restored the settings of {}",
+    RepairKind.REWRITE_TOPIC_FILE: "rewrote the missing or outdated topic file of {}",
+    RepairKind.DELETE_TOPIC: "this host was outdated: repeated the deletion of {}",
+    RepairKind.RESTORE_TOPIC: "this host was outdated: restored {} from the bucket",
+    RepairKind.RESTORE_PARTITIONS: "this host was outdated: restored partitions of {} from the bucket",
+    RepairKind.ADVANCE_LOG: "the disk had lost records of {}: they are read from the bucket",
+    RepairKind.DISCARD_LOG: "the disk had other records of {} than the bucket: moved them to set-aside/",
+    RepairKind.REFETCH_OFFSETS: "the disk had lost records of {}: they are fetched again if the source has them",
+    RepairKind.RAISE_LOG_START: "the data directory was outdated: repeated the deletion of records in {}",
+    RepairKind.REWRITE_HEAD: "rewrote the head of {}, which had offsets that tierd did not write",
+    RepairKind.REPORT_RECENT_STATE_LOST: "the disk has lost the latest changes in {}; only backed up offsets return",
+}
+"""A gap is reported by its log, and the restore of a backup by what it changes."""
+
+
+def report_repairs(repair_log: RepairLog, repairs: Sequence[Repair], now_ms: int) -> None:
+    """Log and durably record *repairs*. Call this first, because applying them removes the evidence."""
+    notes = []
+    for kind, text in _NOTES.items():
+        if selected := [repair for repair in repairs if repair.kind is kind]:
+            notes.append(text.format(_list_names(selected)))
+    losses = [_to_loss(repair, why) for repair in repairs if (why := _describe_loss(repair)) is not None]
+    for loss in losses:
+        log.error("%s", loss.why, extra={"partition": f"{loss.topic}-{loss.partition}"})
+    report_notes(repair_log, notes, now_ms, losses)
+
+
+def report_notes(repair_log: RepairLog, notes: Sequence[str], now_ms: int, losses: Iterable[ReportedLoss] = ()) -> None:
+    for note in notes:
+        log.warning("%s", note)
+    repair_log.add([RepairNote(now_ms, note) for note in notes], losses)
+
+
+def _list_names(repairs: Sequence[Repair]) -> str:
+    names = sorted({f"{one.topic}" if one.partition is None else f"{one.topic}-{one.partition}" for one in repairs})
+    shown = ", ".join(names[:_MAX_NAMES])
+    return shown if len(names) <= _MAX_NAMES else f"{shown} and {counted(len(names) - _MAX_NAMES, 'other')}"
+
+
+def _describe_loss(repair: Repair) -> str | None:
+    offsets = f"offsets {repair.start} to {repair.stop - 1}"
+    if repair.kind is RepairKind.REPORT_REUSED_OFFSETS:
+        return (
+            f"{offsets} were assigned twice, because an outdated host started without the bucket; local records "
+            "that differ from the bucket's are in set-aside/"
+        )
+    if repair.kind is RepairKind.REPORT_HIDDEN_TOPIC and repair.state is not None:
+        return (
+            f"{offsets} are assigned again, because an outdated host created the topic without the bucket; read the "
+            f"earlier records with `tierd cat {repair.topic}.{repair.state.topic_id}`"
+        )
+    if repair.kind is RepairKind.REPORT_GROUPS_LOST:
+        return f"{offsets} are lost and have no backup, so consumer groups have lost committed offsets"
+    return None
+
+
+def _to_loss(repair: Repair, why: str) -> ReportedLoss:
+    assert repair.topic is not None
+    return ReportedLoss(repair.topic, str(repair.topic_id), repair.part.partition, repair.start, repair.stop, why)

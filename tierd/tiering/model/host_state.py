@@ -1,0 +1,51 @@
+"""What the broker's files say at startup, beyond its partition views and topics. The tierer compares it."""
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+
+from tierd.base.ids import PartitionId
+
+
+@dataclass(frozen=True, slots=True)
+class LogBounds:
+    """The offsets below *start* were deleted, and those below *end* were assigned."""
+
+    start: int = 0
+    end: int = 0
+
+    def merge(self, other: "LogBounds") -> "LogBounds":
+        return LogBounds(max(self.start, other.start), max(self.end, other.end))
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class GroupBaseline:
+    """The state of `__consumer_offsets` before the changes that have not been compared with the bucket."""
+
+    epoch: int
+    """The highest leader epoch in the data directories, or -1."""
+    ends: Mapping[int, int] = field(default_factory=dict)
+    """The log end offset of each partition."""
+    damaged: tuple[int, ...] = ()
+    """The partitions that were missing or have lost records below their end."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class AccessBaseline:
+    """The state of the ACLs and quotas before the changes that have not been compared with the bucket."""
+
+    epoch: int | None
+    """The epoch of the registry's last run. None if the registry was new."""
+    revision: int = 0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class HostState:
+    recorded: Mapping[PartitionId, LogBounds] = field(default_factory=dict)
+    """The bounds that the registry has recorded, where they are beyond those of the log."""
+    is_clean: bool = False
+    """Whether every data directory was shut down cleanly."""
+    unidentified: tuple[str, ...] = ()
+    """The names of the local topics without an id."""
+    groups: GroupBaseline | None = None
+    """None if the bucket has no backups of this broker's groups."""
+    access: AccessBaseline | None = None

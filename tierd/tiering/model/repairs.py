@@ -1,0 +1,64 @@
+"""The results of the comparison at startup (`startup.comparison`): what to repair, and what to report."""
+
+from dataclasses import dataclass
+from enum import Enum, auto
+
+from tierd.archive.catalog.topic_state import TopicState
+from tierd.base.ids import PartitionId, Uuid
+
+
+class RepairKind(Enum):
+    TAKE_SETTINGS = auto()
+    """The registry has older settings than `state`, or had lost the topic."""
+    REWRITE_TOPIC_FILE = auto()
+    """The topic file is older than the one that this catalog wrote, or is missing."""
+    DELETE_TOPIC = auto()
+    """A local topic has a tombstone."""
+    RESTORE_TOPIC = auto()
+    """The topic `state` is not local."""
+    RESTORE_PARTITIONS = auto()
+    """The topic has `stop` partitions, and only `start` locally."""
+    ADVANCE_LOG = auto()
+    """The log ends at `start`, and the bucket has the records up to `stop`."""
+    DISCARD_LOG = auto()
+    """From `start` on, the log has other records than the bucket. It is quarantined, and continues at `stop`."""
+    SKIP_OFFSETS = auto()
+    """The offsets were assigned, but their records are neither local nor in the bucket. They become a gap."""
+    REFETCH_OFFSETS = auto()
+    """Like SKIP_OFFSETS in a mirror, which records a gap only for what its source no longer has."""
+    RAISE_LOG_START = auto()
+    """The offsets were deleted, but the log still has them."""
+    REWRITE_HEAD = auto()
+    """The head has offsets that tierd did not write."""
+    RESTORE_GROUPS = auto()
+    """The newest group file is later than the records below `start` in a partition of `__consumer_offsets`. Without a
+    partition, that topic is missing."""
+    RESTORE_ACCESS = auto()
+    """The newest access file is later than the registry's ACLs and quotas."""
+    REPORT_REUSED_OFFSETS = auto()
+    """A run without the bucket has assigned the offsets a second time."""
+    REPORT_HIDDEN_TOPIC = auto()
+    """A run without the bucket has created this topic, although the bucket has offsets of another with its name."""
+    REPORT_RECENT_STATE_LOST = auto()
+    """An internal topic has lost records that its backup may not have."""
+    REPORT_GROUPS_LOST = auto()
+    """`__consumer_offsets` has lost records, and has no backup."""
+
+
+@dataclass(frozen=True, slots=True)
+class Repair:
+    """One repair or report. Unless its kind says otherwise, it concerns the offsets [start, stop)."""
+
+    kind: RepairKind
+    topic: str | None = None
+    topic_id: Uuid | None = None
+    partition: int | None = None
+    start: int = 0
+    stop: int = 0
+    state: TopicState | None = None
+
+    @property
+    def part(self) -> PartitionId:
+        assert self.topic_id is not None
+        assert self.partition is not None
+        return PartitionId(self.topic_id, self.partition)

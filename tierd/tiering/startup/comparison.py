@@ -1,0 +1,286 @@
+"""Compares the data directories, the state directory and the bucket at startup. No I/O.
+
+Each of them may be outdated or incomplete. What one lacks is restored from another, or recorded as a gap. A recorded
+deletion wins, and an offset that any of them knows is not assigned again. See docs/disks.md.
+"""
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from functools import cached_property
+
+from tierd.archive.catalog.topic_state import TopicState
+from tierd.base.ids import PartitionId, Uuid
+from tierd.config.topic_precedence import is_internal
+from tierd.remote.metadata.claims import OwnerClaim
+from tierd.remote.metadata.heads import Head
+from tierd.storage.fs.node_and_topic_ids import placeholder_topic_id
+from tierd.tiering.model.host_state import LogBounds
+from tierd.tiering.model.repairs import Repair, RepairKind
+from tierd.tiering.startup.topic_merge import merge_topic
+from tierd.tiering.startup.witnesses import BucketWitness, DataWitness, LocalLog, StartKind, StateWitness
+
+NEVER = 2**63 - 1
+"""The first append to an offline partition. It supersedes nothing, so all its records stay valid when it returns."""
+_OFFSETS_TOPIC = "__consumer_offsets"
+_EMPTY = LogBounds()
+
+
+def compare(data: DataWitness, state: StateWitness, bucket: BucketWitness | None, start: StartKind) -> list[Repair]:
+    """Return what must be repaired or reported. *bucket* is None if there is none or it has not been read."""
+    return _Comparison(data, state, bucket, start).list_repairs()
+
+
+def correct_head(head: Head, written: Head | None, latest_start: int | None) -> Head:
+    """Return *head* without the offsets that the catalog or the data directory contradicts.
+
+    This part of the comparison precedes the others, because loading a head applies its deletions. *written* is the
+    catalog's record of its last write. *latest_start* is the log start offset, if no deletion can have followed it.
+    """
+    if written is not None and (written.incarnation, written.updated_ms) == (head.incarnation, head.updated_ms):
+        return replace(
+            head,
+            log_start=written.log_start,
+            copied_to=written.copied_to,
+            erased_to=written.erased_to,
+            erased_all=written.erased_all,
+        )
+    if latest_start is not None and head.log_start > (start := max(latest_start, head.erased_to)):
+        return replace(head, log_start=start)
+    return head
+
+
+@dataclass(frozen=True)
+class _Comparison:
+    data: DataWitness
+    state: StateWitness
+    bucket: BucketWitness | None
+    start: StartKind
+
+    def list_repairs(self) -> list[Repair]:
+        repairs = [repair for topic in self.state.topics for repair in self._compare_topic(topic)]
+        repairs += self._compare_topic_files()
+        repairs += self._find_missing_topics()
+        added = dict(_list_added_logs(repairs))
+        for part, local in {**self.data.logs, **added}.items():
+            if is_internal(local.topic):
+                repairs += self._compare_internal_log(part, local)
+            elif part.topic_id not in self._deleted:
+                repairs += self._compare_log(part, local, is_added=part in added)
+        repairs += self._compare_groups()
+        repairs += self._compare_access()
+        return repairs
+
+    # --- topics ------------------------------------------------------------------------------------------------------
+    @cached_property
+    def _deleted(self) -> set[Uuid]:
+        topics = (*self.state.topics, *self.state.cached_topics.values(), *self._bucket_topics.values())
+        return {topic.topic_id for topic in topics if topic.deleted_ms is not None}
+
+    @cached_property
+    def _bucket_topics(self) -> dict[Uuid, TopicState]:
+        return {} if self.bucket is None else {topic.topic_id: topic for topic in self.bucket.topics}
+
+    @cached_property
+    def _claimed_topics(self) -> set[Uuid]:
+        claims = () if self.bucket is None else self.bucket.claims
+        return {topic.topic_id for claim in claims for topic in claim.topics}
+
+    def _compare_topic(self, local: TopicState) -> Iterator[Repair]:
+        topic_id = local.topic_id
+        if topic_id in self._deleted:
+            if local.deleted_ms is None:
+                yield Repair(RepairKind.DELETE_TOPIC, local.topic, topic_id)
+            return
+        merged = local
+        if (cached := self.state.cached_topics.get(topic_id)) is not None:
+            merged = merge_topic(merged, cached, self.start.defaults)
+        if self.bucket is not None and (file := self.bucket.files.get(topic_id)) is not None:
+            is_later = self.state.epoch is None or file.epoch > self.state.epoch
+            merged = merge_topic(merged, file.state, self.start.defaults, is_other_later=is_later)
+        if merged != local:
+            yield Repair(RepairKind.TAKE_SETTINGS, local.topic, topic_id, state=merged)
+        count = max(merged.partitions, self._bucket_topics.get(topic_id, merged).partitions)
+        if count > local.partitions:
+            yield Repair(RepairKind.RESTORE_PARTITIONS, local.topic, topic_id, start=local.partitions, stop=count)
+
+    def _compare_topic_files(self) -> Iterator[Repair]:
+        """Find the files that have gone back to an earlier state since the catalog wrote them."""
+        if self.bucket is None:
+            return
+        registered = {topic.topic_id for topic in self.state.topics}
+        with_objects = {part.topic_id for part in self.state.archived}
+        for topic_id, cached in self.state.cached_topics.items():
+            file = self.bucket.files.get(topic_id)
+            if topic_id in self.state.unpublished:
+                continue
+            if cached.deleted_ms is not None:
+                is_outdated = topic_id in with_objects if file is None else file.state.deleted_ms is None
+            elif file is None:
+                is_outdated = topic_id in registered
+            else:
+                merged = merge_topic(file.state, cached, self.start.defaults)
+                is_outdated = merged.settings != file.state.settings or file.state.partitions < cached.partitions
+            if is_outdated:
+                yield Repair(RepairKind.REWRITE_TOPIC_FILE, cached.topic, topic_id)
+
+    def _find_missing_topics(self) -> Iterator[Repair]:
+        """Find the bucket's topics that are not local. Of several with one name, only the newest counts."""
+        registered = {topic.topic_id for topic in self.state.topics}
+        by_name = {topic.topic: topic for topic in self.state.topics if topic.topic_id not in self._deleted}
+        unknown = {topic.topic_id for topic in by_name.values() if self._is_unknown_to_bucket(topic.topic_id)}
+        candidates = (topic for topic in self._bucket_topics.values() if topic.topic_id not in unknown)
+        by_age = sorted(candidates, key=lambda topic: (topic.created_ms, topic.topic_id not in self._deleted))
+        for topic in {topic.topic: topic for topic in by_age}.values():
+            if topic.topic_id in registered or not self._is_restorable(topic):
+                continue
+            if (local := by_name.get(topic.topic)) is None:
+                yield Repair(RepairKind.RESTORE_TOPIC, topic.topic, topic.topic_id, state=topic)
+            elif local.topic_id in unknown and not (self.start.is_mirror or self.start.is_takeover):
+                yield from self._report_hidden(topic, local)
+
+    def _is_unknown_to_bucket(self, topic_id: Uuid) -> bool:
+        return self.bucket is not None and topic_id not in self.bucket.files and topic_id not in self._claimed_topics
+
+    def _is_restorable(self, topic: TopicState) -> bool:
+        assert self.bucket is not None
+        topic_id = topic.topic_id
+        if topic_id in self._deleted or is_internal(topic.topic) or topic.topic in self.data.unidentified:
+            return False
+        if topic_id == placeholder_topic_id(topic.topic):  # release 0.1.0 wrote files for topics without an id
+            return False
+        if topic_id in self.bucket.files or self.start.is_takeover:
+            return True
+        # The last run has uploaded it, but not written its file. Other folders without a file are those of the plugin.
+        has_records = any(self._find_archived(topic, number).end for number in range(topic.partitions))
+        return has_records and bool(self.bucket.claims) and topic_id not in self._claimed_topics
+
+    def _find_archived(self, topic: TopicState, number: int) -> LogBounds:
+        return self.state.archived.get(PartitionId(topic.topic_id, number), _EMPTY)
+
+    def _report_hidden(self, hidden: TopicState, local: TopicState) -> Iterator[Repair]:
+        for number in range(hidden.partitions):
+            bounds = self._find_archived(hidden, number)
+            if bounds.start < bounds.end:
+                kind = RepairKind.REPORT_HIDDEN_TOPIC
+                yield Repair(kind, local.topic, local.topic_id, number, bounds.start, bounds.end, hidden)
+
+    # --- logs --------------------------------------------------------------------------------------------------------
+    @cached_property
+    def _own_claims(self) -> list[OwnerClaim]:
+        """The claims of this data directory and its copies since the last one of any other, newest first.
+
+        A recovery or a restore continues at the remote end offset by request, so earlier claims say nothing about it.
+        """
+        found: list[OwnerClaim] = []
+        for claim in reversed(() if self.bucket is None else self.bucket.claims):
+            if not self._is_own(claim):
+                break
+            if claim.topics:
+                found.append(claim)
+        return found
+
+    @cached_property
+    def _backed_up_ends(self) -> Mapping[PartitionId, int]:
+        """The log end offsets in the group file, if the last run wrote it in this data directory or a copy."""
+        if self.bucket is None or (backup := self.bucket.groups) is None:
+            return {}
+        last = next((one for one in reversed(self.bucket.claims) if one.topics or one.epoch == backup.epoch), None)
+        return backup.log_ends if last is not None and last.epoch == backup.epoch and self._is_own(last) else {}
+
+    def _is_own(self, claim: OwnerClaim) -> bool:
+        return self.start.holder is not None and claim.holder.directory_id == self.start.holder.directory_id
+
+    def _find_assigned_in_bucket(self, part: PartitionId) -> int:
+        """Return the end of the offsets that the bucket knows, including those that were never uploaded."""
+        first_append: int | None = None
+        for claim in self._own_claims:
+            if (first_append := claim.first_append(part)) != NEVER:
+                break
+        begun = 0 if first_append is None or first_append == NEVER else first_append
+        return max(self.state.archived.get(part, _EMPTY).end, begun, self._backed_up_ends.get(part, 0))
+
+    def _compare_log(self, part: PartitionId, local: LocalLog, *, is_added: bool) -> Iterator[Repair]:
+        def repair(kind: RepairKind, start: int, stop: int) -> Repair:
+            return Repair(kind, local.topic, part.topic_id, part.partition, start, stop)
+
+        archived = self.state.archived.get(part, _EMPTY)
+        known = archived.merge(self.state.recorded.get(part, _EMPTY))
+        in_bucket = self._find_assigned_in_bucket(part)
+        assigned = max(known.end, in_bucket, local.bounds.end, local.reserved_end)
+        skipped_to = 0 if self.start.is_mirror else local.reserved_end
+        available = max(local.bounds.end, skipped_to, archived.end, known.start)
+        if known.start > local.bounds.start and not is_added:
+            yield repair(RepairKind.RAISE_LOG_START, local.bounds.start, known.start)
+        if self.bucket is not None and (diverged := self.bucket.diverged.get(part)) is not None:
+            yield repair(RepairKind.DISCARD_LOG, diverged, archived.end)
+            available = max(archived.end, known.start, local.bounds.start)
+            if self.start.is_takeover:  # the operator has chosen the bucket's history
+                assigned = in_bucket
+        elif archived.end > local.bounds.end and not is_added:
+            yield repair(RepairKind.ADVANCE_LOG, local.bounds.end, archived.end)
+        if assigned > available:
+            kind = RepairKind.REFETCH_OFFSETS if self.start.is_mirror else RepairKind.SKIP_OFFSETS
+            yield repair(kind, available, assigned)
+        first = self.state.unclaimed.get(part)
+        may_reuse = self.bucket is not None and not self.start.is_mirror and not self.start.is_takeover
+        if may_reuse and first is not None and first < (stop := min(local.bounds.end, in_bucket)):
+            yield repair(RepairKind.REPORT_REUSED_OFFSETS, first, stop)
+
+    # --- groups, ACLs and quotas -------------------------------------------------------------------------------------
+    def _compare_internal_log(self, part: PartitionId, local: LocalLog) -> Iterator[Repair]:
+        assigned = self.state.recorded.get(part, _EMPTY).end
+        if assigned <= local.bounds.end:
+            return
+        kind = RepairKind.REPORT_RECENT_STATE_LOST
+        if local.topic == _OFFSETS_TOPIC and not self.start.is_mirror:
+            backup = None if self.bucket is None else self.bucket.groups
+            if backup is not None and backup.log_ends.get(part, 0) >= assigned:
+                return
+            may_have_backup = self.bucket is None and self.start.holder is not None
+            if backup is None and not may_have_backup:
+                kind = RepairKind.REPORT_GROUPS_LOST
+        yield Repair(kind, local.topic, part.topic_id, part.partition, local.bounds.end, assigned)
+
+    def _compare_groups(self) -> Iterator[Repair]:
+        baseline = self.data.groups
+        backup = None if self.bucket is None else self.bucket.groups
+        if baseline is None or backup is None:
+            return
+        logs = {part: local for part, local in self.data.logs.items() if local.topic == _OFFSETS_TOPIC}
+        if not logs and backup.has_offsets:
+            yield Repair(RepairKind.RESTORE_GROUPS, _OFFSETS_TOPIC)
+        for part, local in logs.items():
+            end = min(baseline.ends.get(part.partition, 0), local.bounds.end)
+            backed_up = backup.log_ends.get(part)
+            shared: int | None
+            if backup.epoch > baseline.epoch:
+                shared = end
+            elif backed_up is None:  # from an earlier release, or another `__consumer_offsets`
+                shared = end if part.partition in baseline.damaged or not baseline.ends else None
+            else:
+                lacks_records = backed_up > end or (backed_up > 0 and part.partition in baseline.damaged)
+                shared = min(end, backed_up) if lacks_records else None
+            if shared is not None:
+                yield Repair(RepairKind.RESTORE_GROUPS, _OFFSETS_TOPIC, part.topic_id, part.partition, start=shared)
+
+    def _compare_access(self) -> Iterator[Repair]:
+        baseline = self.state.access
+        backup = None if self.bucket is None else self.bucket.access
+        if baseline is None or backup is None:
+            return
+        if baseline.epoch is None or backup.epoch > baseline.epoch or backup.revision > baseline.revision:
+            yield Repair(RepairKind.RESTORE_ACCESS)
+
+
+def _list_added_logs(repairs: Sequence[Repair]) -> Iterator[tuple[PartitionId, LocalLog]]:
+    """Yield the empty logs that *repairs* create."""
+    for repair in repairs:
+        if repair.kind is RepairKind.RESTORE_TOPIC and repair.state is not None:
+            numbers = range(repair.state.partitions)
+        elif repair.kind is RepairKind.RESTORE_PARTITIONS:
+            numbers = range(repair.start, repair.stop)
+        else:
+            continue
+        assert repair.topic is not None
+        assert repair.topic_id is not None
+        yield from ((PartitionId(repair.topic_id, number), LocalLog(repair.topic, _EMPTY)) for number in numbers)

@@ -31,6 +31,8 @@ class Claim:
     epoch: int
     detail: str = ""
     """Why the claim is pending or lost."""
+    is_outdated: bool = False
+    """Whether it is lost only because the bucket has later state than this host. The next startup repairs that."""
     awaits_bucket: bool = field(default=False, compare=False)
     """Whether it is pending because the bucket is unavailable."""
 

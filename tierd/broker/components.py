@@ -176,7 +176,7 @@ class BrokerComponents:
         access = AccessBackup(registry, backup_tier, self._clock, every_ms, enforced=enforced)
         if mode_of(self.settings).mirrors_cluster:  # The bucket holds the source's groups.
             return (access,)
-        return OffsetBackup(self.coordinator, self.offsets, backup_tier, every_ms), access
+        return OffsetBackup(self.coordinator, self.offsets, backup_tier, every_ms, self.partitions.list_ends), access
 
     def _expiry(self) -> OffsetExpiration:
         groups = self.settings.groups

@@ -6,6 +6,7 @@ import os
 import signal
 from collections.abc import Sequence
 from pathlib import Path
+from typing import Any
 
 from tierd.base import fd_limits
 from tierd.base.errors import TierdError
@@ -27,6 +28,7 @@ from tierd.daemon.split_group_warning import warn_of_split_groups
 from tierd.daemon.stall_detector import EventLoopStallDetector
 from tierd.daemon.startup.assembly import LocalStorage, assemble_own_mode, assemble_read_only
 from tierd.daemon.startup.data_directories import with_adopted_node_id
+from tierd.daemon.startup.host_repair import maintain_records, save_log_bounds
 from tierd.daemon.startup.progress import StartupProgress
 from tierd.daemon.status.excluded_topics import find_excluded_topics
 from tierd.daemon.status.health_monitor import HealthMonitor
@@ -64,15 +66,21 @@ def run(
     *load_settings* is called for each reload. The boolean arguments are the flags of `tierd serve`. *lost* has the
     absolute paths of permanently lost data directories.
 
+    If a startup without the bucket later finds that the bucket is ahead of this host, the startup is repeated.
+
     Raise StartRefused, or the error of a background task that failed, so that the service manager restarts tierd.
     """
     fd_limits.raise_limit()
-    settings = with_adopted_node_id(settings)
-    return asyncio.run(
-        _Daemon(
-            settings, lambda: with_adopted_node_id(load_settings()), take_over, recover, apply_retention, promote, lost
-        ).main()
-    )
+
+    def reload() -> Settings:
+        return with_adopted_node_id(load_settings())
+
+    daemon = _Daemon(with_adopted_node_id(settings), reload, take_over, recover, apply_retention, promote, lost)
+    while True:
+        code = asyncio.run(daemon.main())
+        if daemon.restart_settings is None:
+            return code
+        daemon = _Daemon(daemon.restart_settings, reload, False, False, False, False, ())
 
 
 class _Daemon:
@@ -97,6 +105,8 @@ class _Daemon:
         )
         self._stop = asyncio.Event()
         self._force_stop = asyncio.Event()
+        self._outdated = asyncio.Event()
+        self._is_restarting = False
         self._reload_requested = asyncio.Event()
         self._terminal = os.isatty(_STDERR)
         self._ballast: asyncio.Future[None] | None = None
@@ -104,6 +114,11 @@ class _Daemon:
         self._exclusion_log = ExclusionLog()
         self._source = create_source_client(settings) if mode_of(settings).mirrors_cluster else None
         self._mirroring: Mirroring | None = None
+
+    @property
+    def restart_settings(self) -> Settings | None:
+        """After `main`, the settings with which to start again, or None to exit."""
+        return self._settings if self._is_restarting and not self._stop.is_set() else None
 
     async def main(self) -> int:
         loop = asyncio.get_running_loop()
@@ -183,6 +198,8 @@ class _Daemon:
             self._notifier.ready(monitor.summary())
             await self._until_stopped(broker, tierer, monitor, reloader, erase, clock_monitor)
         finally:
+            self._is_restarting = self._outdated.is_set() and not self._stop.is_set()
+            self._settings = broker.settings
             await erase.close()
             await self._shut_down(broker, tierer, control, http)
             await clock_monitor.close()
@@ -199,6 +216,7 @@ class _Daemon:
                 apply_retention=self._apply_retention,
                 begin_phase=progress.begin_phase,
                 scan_context=progress.interruptible_scan,
+                on_outdated=self._outdated.set,
             )
         )
         try:
@@ -236,8 +254,12 @@ class _Daemon:
         assert broker.housekeeping_task is not None
         interval_s = min(_STATUS_INTERVAL_S, self._notifier.watchdog_interval_s or _STATUS_INTERVAL_S)
         stopped = asyncio.ensure_future(self._stop.wait())
-        tasks = [asyncio.ensure_future(reloader.run(self._reload_requested)), asyncio.ensure_future(erase.resume())]
+        tasks: list[asyncio.Future[Any]] = [asyncio.ensure_future(reloader.run(self._reload_requested))]
+        tasks.append(asyncio.ensure_future(erase.resume()))
         tasks.append(asyncio.ensure_future(monitor.log_changes()))
+        tasks.append(asyncio.ensure_future(self._outdated.wait()))
+        if mode_of(self._settings).owns_logs:
+            tasks.append(asyncio.ensure_future(maintain_records(broker, self._storage.log_bounds)))
         tasks.append(asyncio.ensure_future(clock_monitor.run()))
         if tierer is not None and mode_of(self._settings).follows_cluster:
             tasks.append(asyncio.ensure_future(warn_of_split_groups(broker, tierer)))
@@ -247,7 +269,7 @@ class _Daemon:
         elif tierer is not None and mode_of(self._settings).owns_logs:
             tasks.append(asyncio.ensure_future(CoverageReporter(broker, tierer).run()))
         try:
-            while not stopped.done():
+            while not stopped.done() and not self._outdated.is_set():
                 done, _ = await asyncio.wait(
                     {stopped, *tasks, broker.housekeeping_task},
                     timeout=interval_s,
@@ -297,9 +319,15 @@ class _Daemon:
         self, broker: Broker, tierer: TiererClient | None, control: ControlServer, http: HttpServer | None
     ) -> None:
         """Stop the broker, then the tierer, then the control and HTTP servers. Never wait for the bucket."""
-        self._notifier.stopping("stopping")
+        if self._is_restarting:  # systemd would terminate a service that is stopping
+            self._notifier.status("restarting")
+            self._notifier.watchdog()
+        else:
+            self._notifier.stopping("stopping")
         log.info("stopping")
         await self._stop_broker(broker)
+        if mode_of(self._settings).owns_logs:
+            await save_log_bounds(broker.partitions, self._storage.log_bounds)
         if tierer is not None:
             await tierer.close()
         await control.stop()

@@ -28,6 +28,7 @@ from tierd.tiering.model.command_results import CommandProgress, CommandResult, 
 from tierd.tiering.model.erasure import ErasePlan, EraseResult, EraseTarget, Erasure, LocalSegments
 from tierd.tiering.model.mirror_options import SourceState
 from tierd.tiering.model.options import OpenReport, OpenRequest, TiererOptions
+from tierd.tiering.model.repairs import Repair
 from tierd.tiering.repair.gap_manager import GapRow
 from tierd.tiering.retention.change_preview import ChangedLog, ChangePreview
 from tierd.tiering.retention.preview import RetentionPreview
@@ -484,6 +485,13 @@ class TopicIsNewer(Notification):
     topic_id: Uuid
     settings: RevisedConfig
     origin: TopicOrigin | None = None
+
+
+@dataclass(frozen=True)
+class RepairsApplied(Notification):
+    """A notice to the broker of what was repaired when a pending claim succeeded."""
+
+    repairs: tuple[Repair, ...]
 
 
 @dataclass(frozen=True)

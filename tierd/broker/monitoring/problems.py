@@ -35,6 +35,8 @@ async def scan_problems(partitions: PartitionManager) -> list[Problem]:
 
 
 def _complete_problems(partitions: PartitionManager, found: list[Problem]) -> list[Problem]:
+    if partitions.repair_log.has_losses:
+        found += partitions.repair_log.list_problems(partitions.list_topic_ids())
     return sorted((*found, *_availability_problems(partitions)), key=lambda problem: (problem.where, problem.kind))
 
 

@@ -6,9 +6,11 @@ The tierer keeps the gaps of archived partitions in the bucket. Those of other p
 from collections.abc import Iterable
 from dataclasses import asdict
 
+from tierd.base.errors import UsageError
 from tierd.base.offset_ranges import uncovered
 from tierd.broker.partitions.partition import Partition
 from tierd.daemon.commands.context import CommandContext
+from tierd.daemon.commands.reported_losses import accept_reported_losses, list_reported_losses
 from tierd.storage.state.offset_gaps import AcceptedGap
 from tierd.tierer import messages as m
 from tierd.tiering.repair.gap_manager import GapRow, MissingRange, select_ranges, unaccepted_row
@@ -27,16 +29,26 @@ async def list_gaps(context: CommandContext, request: Request, progress: Progres
                 unaccepted_row(partition.name.topic, partition.name.partition, lost)
                 for lost in _list_unaccepted(partition)
             )
-    return _gap_rows(rows)
+    return _gap_rows([*rows, *list_reported_losses(context.broker.partitions)])
 
 
 async def accept_gap(context: CommandContext, request: Request, progress: Progress) -> Response:
+    reported = await accept_reported_losses(context.broker.partitions, request)
+    try:
+        return _gap_rows([*reported, *await _accept_missing(context, request)])
+    except UsageError:
+        if not reported:
+            raise
+    return _gap_rows(reported)
+
+
+async def _accept_missing(context: CommandContext, request: Request) -> Iterable[GapRow]:
     partition = context.broker.partitions.get(request["topic"], request["partition"])
     if partition is not None and _is_local_only(context, partition):
-        return _gap_rows(_accept_locally(context, partition, request))
+        return _accept_locally(context, partition, request)
     names = ("topic", "partition", "start", "stop", "who", "why")
     fields = {name: request[name] for name in names}
-    return _gap_rows(await context.call_tierer(m.AcceptGap(**fields, dry=bool(request.get("dry_run")))))
+    return await context.call_tierer(m.AcceptGap(**fields, dry=bool(request.get("dry_run"))))
 
 
 def _is_local_only(context: CommandContext, partition: Partition) -> bool:

@@ -12,12 +12,14 @@ from tierd.archive.catalog.refused_deletes import RefusedDeletes
 from tierd.archive.catalog.status_queries import list_accepted_gaps, list_deleted_topics
 from tierd.archive.inventory.bucket_inventory import NameCandidate, assign_names
 from tierd.archive.verify.last_failure import read_failure
+from tierd.base.clock import SystemClock
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import PartitionId, Uuid
 from tierd.base.offset_ranges import Span, merge_spans
 from tierd.broker.monitoring.source import describe_fetch_state
 from tierd.broker.monitoring.status import build_waiting_row, list_remote_gaps, untiered
 from tierd.broker.partitions.registry import Registry, TopicRow
+from tierd.broker.partitions.repair_log import RepairLog
 from tierd.config.model import Settings
 from tierd.config.modes import Mode
 from tierd.config.state_files import ARCHIVE_DATA, CATALOG, COPIES, PAUSED, REGISTRY, SET_ASIDE
@@ -68,6 +70,11 @@ def offline_status(settings: Settings) -> StatusDocument:
         deleted = list_deleted_topics(catalog) if catalog is not None and mode.owns_logs else ()
     problems += _list_stopped(settings, partitions) if mode.mirrors_cluster else ()
     problems += _list_unidentified(partitions)
+    with Registry.open_read_only(settings.state_dir / REGISTRY) as registry:
+        if registry is not None:
+            repair_log = RepairLog(registry)
+            problems += repair_log.list_problems({str(row.id) for row in registry.topics()})
+            document["warnings"] = repair_log.list_notes(SystemClock().now_ms()) or None
     pause = read_pause(settings.state_dir / PAUSED)
     document["mode"] = mode.name
     document["conditions"] = _list_conditions(settings)

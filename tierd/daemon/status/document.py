@@ -68,7 +68,11 @@ async def collect_status(
         "health": {"status": health.state.value, "reasons": list(health.reasons)},
         "conditions": [*failing, *degraded],
         "tierer_error": None if tierer is None else tierer.unavailable_reason,
-        "warnings": [*warnings, *filter(None, [clock_note])],
+        "warnings": [
+            *warnings,
+            *filter(None, [clock_note]),
+            *broker.partitions.repair_log.list_notes(broker.partitions.clock.now_ms()),
+        ],
         "trouble": _describe_trouble(broker, tierer, warnings),
         "pin_space": [] if tierer is None else [space.row() for space in tierer.heartbeat.health.pin_space],
     }

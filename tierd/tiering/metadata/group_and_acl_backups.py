@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from tierd.base.clock_guard import ClockGuard
 from tierd.base.errors import CorruptFile, TierdError
 from tierd.remote import crc
-from tierd.remote.errors import NotFound
+from tierd.remote.errors import NotFound, ObjectArchived
 from tierd.remote.metadata.acl_quota_files import parse_access
 from tierd.remote.metadata.claims import list_claimed_epochs, read_claim
 from tierd.remote.metadata.group_offset_files import parse_groups
@@ -19,6 +19,7 @@ from tierd.remote.metadata.json_document import NewerFormat
 from tierd.remote.object_keys import NumberedKey, Series
 from tierd.remote.status.failures import BUCKET_ERRORS
 from tierd.remote.store_factory import Bucket
+from tierd.tiering.startup.witnesses import AccessBackup, GroupBackup
 
 log = logging.getLogger(__name__)
 
@@ -118,6 +119,31 @@ def is_promoted(bucket: Bucket) -> bool:
     with suppress(CorruptFile):
         return any(claim is not None and claim.mirror for claim in first)
     return False
+
+
+def describe_groups_backup(bucket: Bucket) -> GroupBackup | None:
+    """Describe the newest readable backup of group offsets, without parsing all of it. Raises RemoteUnavailable."""
+    for file in reversed(list_files(bucket, Series.GROUPS)):
+        key = bucket.keys.numbered(Series.GROUPS, file.epoch, file.sequence)
+        try:
+            parsed = parse_groups(bucket.store.get(key), key, max_groups=1)
+        except (NewerFormat, ObjectArchived):
+            return None
+        except (NotFound, CorruptFile):
+            continue
+        return GroupBackup(file.epoch, parsed.log_ends, has_offsets=bool(parsed.groups))
+    return None
+
+
+def describe_access_backup(bucket: Bucket) -> AccessBackup | None:
+    """Describe the newest backup of ACLs and quotas, unless it is unreadable. Raises RemoteUnavailable."""
+    for file in list_files(bucket, Series.ACCESS)[-1:]:
+        key = bucket.keys.numbered(Series.ACCESS, file.epoch, file.sequence)
+        try:
+            return AccessBackup(file.epoch, parse_access(bucket.store.get(key), key).revision)
+        except (NotFound, CorruptFile, ObjectArchived) as error:
+            log.error("cannot compare the ACLs and quotas with their newest backup: %s", error)
+    return None
 
 
 def read_groups_backup(bucket: Bucket) -> bytes | None:

@@ -12,7 +12,9 @@ from tierd.config.topic_settings import DAY_MS
 from tierd.remote.metadata.claims import ClaimHolder
 from tierd.remote.status.views import Claim, RemotePartition
 from tierd.storage.view import PartitionView
+from tierd.tiering.model.host_state import HostState
 from tierd.tiering.model.mirror_options import MirrorOptions
+from tierd.tiering.model.repairs import Repair, RepairKind
 from tierd.tiering.model.watch_options import WatchOptions
 
 OWNER_CHECK_INTERVAL_MS = 10_000
@@ -104,6 +106,7 @@ class OpenRequest:
     is_mirror: bool = False
     promotes: bool = False
     """This run continues a mirror's archive in own mode (`--promote`)."""
+    host: HostState = field(default_factory=HostState)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -116,9 +119,14 @@ class OpenReport:
     """The bucket's topics, including deleted ones. Empty while the claim is pending."""
     waiting: tuple[PartitionId, ...] = ()
     """Partitions that must reject appends until the claim is held, because the bucket may be ahead of the disk."""
-    diverged: tuple[PartitionId, ...] = ()
-    """After a takeover: partitions whose local log diverged and must be reset to the remote end offset."""
+    repairs: tuple[Repair, ...] = ()
+    """The tierer has applied those that concern topic settings, tombstones and the bucket's objects."""
     archive_id: Uuid | None = None
     """None until the bucket has responded."""
     claimed_ms: int | None = None
     """The time of the latest earlier claim, by its holder's clock. None if there is none or it is unknown."""
+
+    @property
+    def diverged(self) -> set[PartitionId]:
+        """The partitions whose local log must be reset to the remote end offset."""
+        return {repair.part for repair in self.repairs if repair.kind is RepairKind.DISCARD_LOG}

@@ -14,6 +14,7 @@ from simulation.kernel import Violation, kernel
 from simulation.ledger import Entry
 from simulation.mirror_ledger import MirrorLedger
 from simulation.programs import Node
+from simulation.reports import copy_everything
 from simulation.source_client import Network, connect_source, list_history_ids
 from simulation.watch_ledger import qualify, read_values
 
@@ -120,7 +121,7 @@ class Scenario(ClusterHosts):
             for partition in self.cluster.partitions
         ]
         is_current = not (self.network.reaches_isolated and self._has_isolated_broker())
-        code, result = node.command("copy", "--roll", "--wait", "--timeout", "30s")
+        code, result = copy_everything(node, "30s")
         if code == 0 and is_current and node.observe():
             for partition, epoch, stop, stable_to in ends:
                 if partition.state.epoch == epoch and not partition.topic.is_deleted:
@@ -307,7 +308,7 @@ class Scenario(ClusterHosts):
         kernel.sleep(2)
         kept = {row["topic_id"] for row in node.observe()["partitions"]}
         written = [self._write_after_promotion(row) for row in ends if row["topic_id"] in kept]
-        code, result = node.command("copy", "--roll", "--wait", "--timeout", "60s")
+        code, result = copy_everything(node, "60s")
         if code != 0:
             raise Violation(f"3: the promoted mirror does not archive everything: {result}")
         self.ledger.report_archived(written, "`tierd copy` after the promotion")

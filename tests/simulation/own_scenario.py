@@ -12,6 +12,7 @@ from simulation.kafka.formats import Batch, Record
 from simulation.kernel import Violation, kernel
 from simulation.ledger import Entry, Ledger
 from simulation.programs import Node
+from simulation.reports import copy_everything
 
 
 class Owner(Node):
@@ -84,7 +85,7 @@ class Owner(Node):
     def copy(self, committed=()):
         """Run `copy --roll --wait`. *committed* has the entries whose commit this daemon has acknowledged."""
         daemon, held, committed = self.daemon, list(self.held.values()), list(committed)
-        code, result = self.command("copy", "--roll", "--wait", "--timeout", "30s")
+        code, result = copy_everything(self, "30s")
         if code == 0 and self.daemon is daemon:
             self.ledger.report_archived(held, f"`tierd copy` on {self.name}")
             for entry in [*committed, *(entry for entry in held if not entry.is_transactional)]:

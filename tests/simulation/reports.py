@@ -53,3 +53,18 @@ class Reports:
     def _add(self, row, start, stop, source):
         topic = self._topic_of(row["topic"], row.get("topic_id"))
         self._ranges[topic, row["partition"]].add((start or 0, math.inf if stop is None else stop, source))
+
+
+def copy_everything(node, timeout):
+    """Run `copy --roll --wait`. Count it as a success if it fails only because of gaps that `status` reports: all that
+    the node still has is then uploaded, and the checker judges the gaps."""
+    code, result = node.command("copy", "--roll", "--wait", "--timeout", timeout)
+    if code != 3 or not result.get("left") or result["failures"] or result["detail"] != result["left"][0]["detail"]:
+        return code, result
+    problems = (node.observe() or {}).get("problems", ())
+    kinds = defaultdict(set)
+    for problem in problems:
+        kinds[problem["topic"], problem["partition"]].add(problem["kind"])
+    rows = result["left"]
+    has_only_gaps = all(row["reason"] == "lost" and kinds[row["topic"], row["partition"]] == {"lost"} for row in rows)
+    return 0 if has_only_gaps else code, result

@@ -417,10 +417,13 @@ def tierer_options(settings: Settings, running: TiererOptions | None = None) -> 
 
 
 def _cache_headroom_bytes(settings: Settings) -> int:
-    """Return twice the highest threshold on the read cache's file system, so that the cache triggers none of them."""
+    """Return twice the highest threshold on the read cache's file system, so that the cache triggers none of them.
+
+    If the data shares that file system, a large batch must also fit above the reserve.
+    """
     limits: list[int | None] = [settings.disk_reserve_bytes]
     if stat_nearest(settings.state_dir)[1].st_dev in {stat_nearest(path)[1].st_dev for path in settings.data_dirs}:
-        limits += [settings.disk_evict_bytes, settings.disk_slow_bytes, settings.disk_drop_bytes]
+        limits += [ballast.BALLAST_BYTES, settings.disk_evict_bytes, settings.disk_slow_bytes, settings.disk_drop_bytes]
     return 2 * max(limit or 0 for limit in limits)
 
 

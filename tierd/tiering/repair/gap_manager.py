@@ -131,6 +131,7 @@ class GapManager:
         """
         row = await self._find_with_gap(topic, partition, start, stop) or self._find_partition(topic, partition)
         name = f"{topic}-{partition}"
+        await self._read_accepted(row)  # the head may record losses that this host has forgotten
         inside = self._inside_segments(row, start, stop) or await self._unknown_outcomes(row, start, stop)
         found = select_ranges(self._missing(row) + inside, start, stop, name)
         if (lost := next((lost for lost in found if self._is_repairable(row.part, lost)), None)) is not None:

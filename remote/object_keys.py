@@ -90,6 +90,14 @@ class IndexKey:
 
 
 @dataclass(frozen=True, slots=True)
+class NoticeKey:
+    topic: str
+    topic_id: Uuid
+    partition: int
+    notice_id: Uuid
+
+
+@dataclass(frozen=True, slots=True)
 class _CoverageKey:
     """The key of the report in which the bucket's owner says through which time its partitions are archived."""
 
@@ -154,6 +162,7 @@ Key = (
     | HeadKey
     | PageKey
     | IndexKey
+    | NoticeKey
     | ArchiveKey
     | _CoverageKey
     | OwnerKey
@@ -251,6 +260,17 @@ class Keys:
         return self.index_prefix(key.topic, key.topic_id, key.partition) + name
 
     @property
+    def notices_folder(self) -> str:
+        return f"{self.own_folder}notices/"
+
+    def notices_prefix(self, topic: str, topic_id: Uuid, partition: int | None = None) -> str:
+        """Return the key prefix of the notices of a topic, or of one partition."""
+        return f"{self.notices_folder}{topic}-{topic_id}/" + ("" if partition is None else f"{partition}-")
+
+    def notice(self, key: NoticeKey) -> str:
+        return f"{self.notices_prefix(key.topic, key.topic_id, key.partition)}{key.notice_id}.json"
+
+    @property
     def owner_folder(self) -> str:
         return f"{self.own_folder}owner/"
 
@@ -289,11 +309,12 @@ class Keys:
         parts = path.split("/")
         return _parse_segment(*parts) if len(parts) == 3 else None
 
-    def parse_topic_folder(self, folder: str) -> tuple[str, Uuid] | None:
-        """Reverse `topic_folder`. Return None for any other folder."""
-        if not folder.startswith(self.prefix) or not folder.endswith("/"):
+    def parse_topic_folder(self, folder: str, parent: str | None = None) -> tuple[str, Uuid] | None:
+        """Reverse `topic_folder`, or parse a folder of that name in *parent*. Return None for any other folder."""
+        parent = self.prefix if parent is None else parent
+        if not folder.startswith(parent) or not folder.endswith("/"):
             return None
-        return _parse_topic(folder[len(self.prefix) : -1])
+        return _parse_topic(folder[len(parent) : -1])
 
 
 def _parse_id(text: str) -> Uuid | None:
@@ -355,12 +376,22 @@ def _parse_own(parts: list[str]) -> Key | None:
         case ["kafka", folder, name] if folder in list(KafkaSeries) and name.endswith(".zst"):
             sequence = _parse_digits(name.removesuffix(".zst"), SEQUENCE_DIGITS)
             return None if sequence is None else KafkaSnapshotKey(KafkaSeries(folder), sequence)
-        case ["partitions", folder, name] if name.endswith(".json"):
-            topic, partition = _parse_topic(folder), _parse_number(name.removesuffix(".json"))
-            return None if topic is None or partition is None else HeadKey(*topic, partition)
+        case ["partitions" | "notices" as kind, folder, name] if name.endswith(".json"):
+            return (_parse_notice if kind == "notices" else _parse_head)(folder, name.removesuffix(".json"))
         case ["partitions" | "index" as kind, folder, raw_partition, name]:
             return (_parse_index if kind == "index" else _parse_page)(folder, raw_partition, name)
     return None
+
+
+def _parse_head(folder: str, name: str) -> HeadKey | None:
+    topic, partition = _parse_topic(folder), _parse_number(name)
+    return None if topic is None or partition is None else HeadKey(*topic, partition)
+
+
+def _parse_notice(folder: str, name: str) -> NoticeKey | None:
+    raw_partition, _, raw_id = name.partition("-")
+    topic, partition, notice_id = _parse_topic(folder), _parse_number(raw_partition), _parse_id(raw_id)
+    return None if topic is None or partition is None or notice_id is None else NoticeKey(*topic, partition, notice_id)
 
 
 def _parse_owner(name: str) -> OwnerKey | None:

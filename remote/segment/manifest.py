@@ -103,6 +103,16 @@ def replace_data_key(raw: bytes, data_key: str) -> bytes:
     return _encode(document)
 
 
+def replace_topic(raw: bytes, where: str, topic: str, topic_id: Uuid) -> bytes:
+    """Return the manifest *raw* for a copy of its segment in another topic. Raise CorruptFile."""
+    parse_manifest(raw, where)
+    document = json.loads(raw)
+    identity = document["remoteLogSegmentMetadata"]["remoteLogSegmentId"]["topicIdPartition"]
+    identity["topicId"] = str(topic_id)
+    identity["topicPartition"]["topic"] = topic
+    return _encode(document)
+
+
 def _encode(document: dict[str, Any]) -> bytes:
     raw = json.dumps(document, separators=(",", ":"), ensure_ascii=False).encode()
     check_json_limits(raw, "cannot write a manifest", MAX_MANIFEST_BYTES)

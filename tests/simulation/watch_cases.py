@@ -215,6 +215,7 @@ def election_reuses_expired_offsets(rng, root):
     case.pass_day()
     kernel.sleep(12)
     assert json.loads(case.bucket.store.get(*case.bucket.keys("/0.json")))["log_start"] == 2
+    case.displaced.record_expiry()
     archive, _ = case.start_archive()
     case.cluster.replace_replica(case.partition, case.new.broker)
     case.elect()
@@ -224,7 +225,42 @@ def election_reuses_expired_offsets(rng, root):
     assert len(readers.fetch(archive, {"t": 1}).records) == 4
 
 
+def leader_comes_back_empty(rng, root):
+    """The next leader completes the copy of the displaced records, which the first one has begun."""
+    case = Case(rng, root)
+
+    def take_over():
+        case.old.freeze(20)
+        case.cluster.fetch(case.partition, case.new.broker.id)
+        case.elect()
+
+    case.before(case.old, "put", ".rsm-manifest", take_over)
+    case.cluster.lose_disk(case.old.broker)
+    kernel.sleep(30)
+    case.produce(1)
+    case.finish()
+    assert len(case.bucket.keys(".rsm-manifest")) == 3, "two displaced segments and a new one"
+
+
+def election_splits_a_segment_that_kafka_has_compacted(rng, root):
+    """The valid records come back from the bucket, because the new leader has only the last of them."""
+    case = Case(rng, root, is_compacted=True)
+    case.produce(2, roll_bytes=2**20)
+    case.stall_follower()
+    case.produce(1, roll_bytes=2**20)
+    case.archive(case.old)
+    case.new.stop()
+    shutil.rmtree(case.new.pins)
+    case.elect()
+    case.produce(2)
+    case.cluster.fetch(case.partition, case.old.broker.id)
+    case.cluster.clean(case.partition, case.new.broker.id, segment_bytes=2**20)
+    case.finish()
+
+
 CASES = {
+    "election_splits_a_segment_that_kafka_has_compacted": election_splits_a_segment_that_kafka_has_compacted,
+    "leader_comes_back_empty": leader_comes_back_empty,
     "partition_is_released_during_an_upload": partition_is_released_during_an_upload,
     "election_reuses_expired_offsets": election_reuses_expired_offsets,
     "late_manifest_overlaps_a_longer_segment": late_manifest_overlaps_a_longer_segment,

@@ -12,7 +12,9 @@ _REWINDING = "an unclean election, until the new leader's tierd has uploaded the
 
 
 def qualify(name, topic_id):
-    """Return the ledger's name of a topic, which is unambiguous after a re-creation."""
+    """Return the ledger's name of a topic, which is unambiguous after a re-creation. None for displaced records."""
+    if ".displaced-" in name:
+        return None
     return f"{name.partition('.')[0]}.{topic_id}"
 
 

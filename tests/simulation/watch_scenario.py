@@ -12,6 +12,7 @@ from simulation.kafka.cluster import Removal
 from simulation.kafka.workload import Workload
 from simulation.kernel import START_US, Violation, kernel
 from simulation.programs import Node, command
+from simulation.watch_displaced import DisplacedChecker
 from simulation.watch_ledger import WatchLedger, qualify, read_values
 
 _MAX_BATCH_RECORDS = 3
@@ -69,6 +70,7 @@ class Scenario(ClusterHosts):
         super().__init__(rng, root, brokers)
         self.ledger = WatchLedger(self.cluster, self.bucket)
         self.checker = Checker(self.ledger, self.bucket, qualify)
+        self.displaced = DisplacedChecker(self.ledger, self.bucket)
         settings = {
             **self.choose_index_settings(),
             "watch.compacted": "true",
@@ -113,6 +115,7 @@ class Scenario(ClusterHosts):
             rng.choice(events)(self, rng.choice(self.nodes))
             if rng.random() < 0.1:
                 self.checker.check_snapshot()
+                self.displaced.check()
         kernel.sleep(rng.uniform(0, 10))
         self._settle(actors)
         self._converge()
@@ -148,7 +151,8 @@ class Scenario(ClusterHosts):
     def _fetch_from_archive(self):
         """A watch node would serve much of the log from Kafka's files instead."""
         node, topics = self.start_archive()
-        return self._fetch(node, {row["name"]: one["partition"] + 1 for row in topics for one in row["partitions"]})
+        rows = [row for row in topics if qualify(row["name"], "") is not None]
+        return self._fetch(node, {row["name"]: one["partition"] + 1 for row in rows for one in row["partitions"]})
 
     def _fetch(self, node, topics):
         """A daemon serves one topic under its plain name, so its id is taken from each record."""
@@ -200,16 +204,32 @@ class Scenario(ClusterHosts):
             shutil.rmtree(path) if path.is_dir() else path.unlink()
         self.restart(node)
 
+    def lose_disk(self, node):
+        """The broker's replicas come back empty, while tierd runs or not, and with or without its pins."""
+        if not node.broker.is_connected:
+            return
+        is_stopped, loses_pins = self.rng.choice([(False, False), (True, False), (True, True)])
+        kernel.record("kafka", f"broker {node.broker.id} loses its disk")
+        if is_stopped:
+            node.crash()
+        if loses_pins:
+            shutil.rmtree(node.pins, ignore_errors=True)
+        self.workload.emptied.append(node.broker)
+        if is_stopped:
+            kernel.sleep(self.rng.choice([1, 5]))
+            node.start()
+
     def erase(self, node):
         if not node.is_ready:
             return
         ledger, name = self.ledger, self.rng.choice(self.cluster.topics).name
         ledger.erasing.append(name)
-        indexes = self.bucket.keys(".keys")
+        indexes, listed = self.bucket.keys(".keys"), self.displaced.list_archived(name)
         code, result = node.command("erase", name, "--yes", timeout_s=30)
         if code == 0:  # otherwise the daemon may complete it later, up to offsets that it has not reported
             ledger.erasing.remove(name)
-            for row in result["partitions"]:
+            self.displaced.record_erasure(name, result["partitions"], listed)
+            for row in (row for row in result["partitions"] if row["topic"] == name):
                 self.checker.check_index_erased(indexes, row)
                 place = qualify(name, row["topic_id"]), row["partition"]
                 for entry in ledger.of(*place):
@@ -275,6 +295,7 @@ class Scenario(ClusterHosts):
             other.command("sweep")
         kernel.sleep(10)
         self.checker.check_agreement(self._fetch_from_archive, is_expected=self._is_unavoidable)
+        self.displaced.check({qualify(topic.name, topic.id) for topic in self.cluster.topics if not topic.is_deleted})
 
     def _is_unavoidable(self, error):
         """Whether Kafka may have removed the missing records, or their marker, before any node could pin them."""
@@ -299,6 +320,7 @@ EVENTS = (
     *[Scenario.freeze] * 2,
     *[Scenario.disconnect] * 2,
     Scenario.lose_state,
+    Scenario.lose_disk,
     Scenario.kill_tierer,
     Scenario.pass_day,
     Scenario.erase,

@@ -2,17 +2,20 @@
 
 import asyncio
 import logging
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 
 from tierd.archive.inventory.bucket_poller import BucketPoller
 from tierd.base.backoff import Backoff
+from tierd.base.errors import TierdError
 from tierd.ipc.rpc import Call
 from tierd.kafka_client.admin import ClusterUnavailable
 from tierd.remote.status.failures import BUCKET_ERRORS, Operation
+from tierd.remote.status.notices import OpenNotice
 from tierd.tierer import messages as m
 from tierd.tierer.process import TiererProcess
-from tierd.tiering.model.command_results import CommandResult
+from tierd.tiering.model.command_results import CommandResult, Outcome
 from tierd.tiering.startup.encryption_key_check import require_keys_decrypt
 from tierd.watch.commands.copy_command import WatchCopy
 from tierd.watch.commands.retention_preview import preview_cluster
@@ -29,6 +32,7 @@ class WatchModeHandlers:
         self._tierer = tierer
         self._poller = poller
         self._pipeline = tierer.pipeline
+        self._rescanning = asyncio.Lock()
 
     def register(self) -> None:
         self._process.health_hooks.append(self._add_health)
@@ -41,6 +45,7 @@ class WatchModeHandlers:
             m.Copy.handled_by(self._copy),
             m.PlanCopy.handled_by(self._plan_copy),
             m.PreviewRetention.handled_by(self._preview_retention),
+            m.Acknowledge.handled_by(self._acknowledge),
         )
 
     async def _open(self, request: m.OpenWatch, _: Call) -> None:
@@ -67,6 +72,7 @@ class WatchModeHandlers:
             try:
                 await tierer.join_archive()
                 await poller.initial_scan()
+                await tierer.notices.tick()
                 await tierer.context.blocking(partial(require_keys_decrypt, catalog, poller.bucket))
             except (*BUCKET_ERRORS, ClusterUnavailable) as error:
                 log.warning("cannot open the archive; retrying", extra={"why": error})
@@ -76,8 +82,26 @@ class WatchModeHandlers:
                 break
         tierer.context.failures.succeeded(Operation.CLAIM)
         self._process.spawn(poller.run(incremental=True))
+        self._process.spawn(self._follow_rearranged())
         self._process.spawn(tierer.kafka_metadata.run())
         self._pipeline.polled.set()
+
+    async def _follow_rearranged(self) -> None:
+        while True:
+            await self._tierer.leadership.rearranged.wait()
+            await self._rescan_if_rearranged()
+
+    async def _rescan_if_rearranged(self) -> None:
+        """Show a gap or a truncation without waiting for the scheduled head write and scan."""
+        tierer = self._tierer
+        async with self._rescanning:
+            if not tierer.leadership.rearranged.is_set():
+                return
+            tierer.leadership.rearranged.clear()
+            with suppress(TierdError):  # the scheduled ones repeat this, and report the error
+                await tierer.publisher.flush()
+                await self._poller.rescan()
+                await tierer.notices.tick()
 
     async def _poll_replicas(self, request: m.PollReplicas, _: Call) -> m.ReplicaChanges:
         return m.ReplicaChanges(*await self._pipeline.updates.next_changes())
@@ -91,13 +115,19 @@ class WatchModeHandlers:
         previews = await preview_cluster(self._tierer, self._poller.topics, request.within_ms, request.topic)
         return m.RetentionPreviews(self._tierer.retention.blocking_reason(), previews)
 
+    async def _acknowledge(self, request: m.Acknowledge, _: Call) -> tuple[OpenNotice, ...]:
+        return await self._tierer.notices.acknowledge(request.topic, who=request.who, why=request.why, dry=request.dry)
+
     async def _plan_copy(self, request: m.PlanCopy, _: Call) -> CommandResult:
         return await WatchCopy(self._tierer).plan(roll=request.roll)
 
     async def _copy(self, request: m.Copy, call: Call) -> CommandResult:
-        return await WatchCopy(self._tierer).run(
+        result = await WatchCopy(self._tierer).run(
             wait=request.wait, roll=request.roll, timeout_ms=request.timeout_ms, report=call.send_progress
         )
+        if result.outcome is Outcome.DONE:
+            await self._rescan_if_rearranged()
+        return result
 
     def _add_health(self, health: m.Health) -> m.Health:
         pipeline = self._pipeline
@@ -106,4 +136,5 @@ class WatchModeHandlers:
             blocking_conditions=tuple(pipeline.health_problems()),
             pinned_bytes=pipeline.pin_manager.sole_copy_bytes,
             pin_space=self._tierer.pin_space.forecasts,
+            notices=self._tierer.notices.open,
         )

@@ -52,6 +52,7 @@ from tierd.watch.repair.cluster_gaps import ClusterGaps
 from tierd.watch.repair.gap_filler import GapFiller, GapFillScheduler
 from tierd.watch.reports.backlog_estimate import PartitionBacklog, UploadRate, describe_backlog
 from tierd.watch.reports.node_reporter import NodeReporter
+from tierd.watch.reports.notice_tracker import NoticeTracker
 from tierd.watch.reports.stopped_topics import StoppedTopicTracker
 from tierd.watch.reports.topic_exclusions import TopicExclusions
 from tierd.watch.reports.unacquired_status import UnacquiredStatus
@@ -116,6 +117,8 @@ class WatchTierer(BaseTierer):
         self.pin_manager, self.leadership = self.pipeline.pin_manager, self.pipeline.leadership
         self.context.failures.add_source(self.pipeline.unarchived.list_failures)
         self.gaps = ClusterGaps(self.context, self.scheduler, self.publisher, inventory, self._create_gap_filler)
+        self.notices = NoticeTracker(self.context, inventory)
+        self.leadership.displaced.on_kept = self.notices.refresh
         for row in catalog.partitions():  # other brokers may have led these partitions since the last run
             catalog.reset_partition(row.part)
         self._with_segments: set[PartitionId] = set()
@@ -204,7 +207,8 @@ class WatchTierer(BaseTierer):
             self._spawn(report_capabilities(context))
 
     def schedule(self, *extra_jobs: tuple[Job, int]) -> None:
-        super().schedule((self._monitor, _MONITOR_INTERVAL_MS), *extra_jobs)
+        refresh_ms = self.context.options.remote.refresh_interval_ms
+        super().schedule((self._monitor, _MONITOR_INTERVAL_MS), (self.notices.tick, refresh_ms), *extra_jobs)
 
     async def _monitor(self) -> None:
         """Log newly excluded topics and update the pin forecast. This must continue while the bucket is unreachable."""

@@ -2,6 +2,7 @@
 
 import base64
 import random
+import shutil
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from enum import Enum
@@ -164,6 +165,19 @@ class Cluster:
         self._remove_replica(partition, broker)
         self.shrink_in_sync(partition, broker.id)
         self._propagate()
+
+    def lose_disk(self, broker: Broker) -> None:
+        """Restart a connected broker with empty logs. It still leads the partitions that it led, as if uncleanly."""
+        for partition, replica in self._list_replicas(broker):
+            shutil.rmtree(replica.directory)
+            partition.replicas[broker.id] = Replica(broker.files, str(partition), partition.topic.id)
+            partition.lineages[broker.id] = []
+            partition.state = partition.state._replace(in_sync=partition.state.in_sync - {broker.id})
+        for partition in self.partitions:
+            if partition.state.leader == broker.id:
+                self.elect(partition, broker.id)
+        self._propagate()
+        self.checkpoint(broker)
 
     def stop(self, broker: Broker, *, is_clean: bool) -> None:
         broker.is_running = False

@@ -29,6 +29,8 @@ class Workload:
         self._checkpointed_ms = 0
         self.demoted: list[Broker] = []
         """The brokers that lose their leaderships in the next step."""
+        self.emptied: list[Broker] = []
+        """The brokers that lose their logs in the next step."""
         self._weights = {self._produce: 6, self._end_transaction: 5, self._fetch: 6, self._recover: 2}
         for operation, weight, share_of_seeds in (
             (self._produce_in_transaction, 12, 0.85),
@@ -48,6 +50,10 @@ class Workload:
     def step(self) -> None:
         while self.demoted:
             self._demote(self.demoted.pop().id)
+        while self.emptied:
+            if (broker := self.emptied.pop()).is_connected:
+                self._log(f"broker {broker.id} comes back with empty logs")
+                self.cluster.lose_disk(broker)
         (operation,) = self._rng.choices(list(self._weights), list(self._weights.values()))
         operation(partition := self._rng.choice(self.cluster.partitions))
         if not partition.topic.is_deleted and not (self._is_lagging and self._rng.random() < 0.7):

@@ -24,19 +24,20 @@ def create_eraser(watched):
     return WatchEraser(watched.tierer, lambda: asyncio.to_thread(watched.harness.inventory.scan, incremental=True))
 
 
-async def record(watched, before_ms=None):
+async def record(watched, before_ms=None, target=EraseTarget("orders")):  # noqa: B008 - immutable
     eraser = create_eraser(watched)
-    plan = await eraser.plan(EraseTarget("orders"), before_ms)
-    erasure = Erasure(topic="orders", before_ms=before_ms, requested_ms=0, partitions=plan.partitions)
+    plan = await eraser.plan(target, before_ms)
+    erasure = Erasure(topic=target.topic, before_ms=before_ms, requested_ms=0, partitions=plan.partitions)
     await eraser.record(erasure)
     return erasure, plan
 
 
-async def erase(watched, before_ms=None):
+async def erase(watched, before_ms=None, target=EraseTarget("orders")):  # noqa: B008 - immutable
     """Return the kind of each remainder, and whether it is a failure."""
-    erasure, plan = await record(watched, before_ms)
+    erasure, plan = await record(watched, before_ms, target)
     result = await create_eraser(watched).erase(erasure, lambda _: None)
-    return {(str(remainder.kind), remainder.failed) for remainder in (*plan.remainders, *result.remainders)}
+    found = {(str(remainder.kind), remainder.failed) for remainder in (*plan.remainders, *result.remainders)}
+    return found.union(*[await erase(watched, before_ms, displaced) for displaced in plan.displaced])
 
 
 async def apply_observed(watched):

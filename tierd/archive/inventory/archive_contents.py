@@ -27,6 +27,7 @@ from tierd.base.clock import SystemClock
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import PartitionId, Uuid
 from tierd.base.offset_ranges import Span
+from tierd.remote.metadata.displaced_topics import is_displaced, is_displaced_from
 from tierd.remote.metadata.heads import ALL_OFFSETS
 from tierd.remote.metadata.topic_files import TopicFile
 from tierd.remote.metadata.topic_histories import next_history_id
@@ -67,7 +68,10 @@ class ArchiveContents:
         """Scan the bucket, completely if deletions are included. Blocking. Raises like `BucketInventory.scan`."""
         self.inventory, self.include_deleted, self._names = inventory, include_deleted, names
         inventory.scans_deleted = inventory.reads_coverage = True
-        topics = inventory.scan(names=names, depth=None if include_deleted else depth)
+        depth = None if include_deleted else depth
+        topics = inventory.scan(names=names, depth=depth)
+        if names is not None and inventory.unscanned_displaced:  # a read of their origin names them
+            topics = inventory.scan(names={*names, *inventory.unscanned_displaced}, depth=depth)
         self.live = {topic.name: topic for topic in topics.values()}
         self._live_ids = frozenset(topics)
         self._lists: dict[PartitionId, SegmentList] = {}
@@ -91,6 +95,14 @@ class ArchiveContents:
     def is_refetched(self, topic: ArchivedTopic) -> bool:
         """Return whether *topic* is a mirror's history that `tierd refetch` has replaced."""
         return next_history_id(topic.topic_id) in self._live_ids
+
+    def find_displaced(self, origin: ArchivedTopic) -> list[ArchivedTopic]:
+        """Return the topics that keep records which a truncation in Kafka displaced from a topic of this name."""
+        return [item for item in self._displaced if is_displaced_from(origin.name, item.original_name, item.topic_id)]
+
+    @cached_property
+    def _displaced(self) -> list[ArchivedTopic]:
+        return [topic for topic in self.live.values() if is_displaced(topic.original_name, topic.topic_id)]
 
     def explain_deleted(self, name: str) -> str | None:
         """If *name* refers to a deleted topic, return a message that says so, and whether it is recoverable."""
@@ -187,6 +199,8 @@ class ArchiveContents:
     ) -> DeletedSegments:
         view, tombstone = topic.partitions[number], self.tombstones.get(topic.topic_id)
         stop = view.log_start if tombstone is None else view.log_end
+        if stop == head.begun_at and not self.include_deleted and is_displaced(head.topic, head.topic_id):
+            return DeletedSegments(number)  # the earlier records of its first segment were not displaced
         segments = [
             row.remote
             for row in rows

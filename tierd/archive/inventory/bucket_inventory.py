@@ -32,6 +32,7 @@ from tierd.config.topic_precedence import is_internal
 from tierd.config.topic_settings import MAX_PARTITIONS
 from tierd.remote.metadata.archive_id import Archive, check_archive, read_archive
 from tierd.remote.metadata.claims import OwnerClaim
+from tierd.remote.metadata.displaced_topics import displaced_prefix, is_displaced_from
 from tierd.remote.metadata.topic_files import TOPIC, TopicFile
 from tierd.remote.object_keys import HeadKey, Keys, ObjectKind, OwnerKey, SegmentName, TopicFileKey
 from tierd.remote.status.views import ArchivedPartition, ArchivedTopic, RemotePartition
@@ -132,6 +133,8 @@ class BucketInventory:
     """From the node reports, which a scan reads only if a partition has missing offsets that are not accepted."""
     damaged: set[PartitionId] = field(default_factory=set)
     """The partitions in which a read has failed. The next scan lists them completely, unless it is incremental."""
+    unscanned_displaced: frozenset[str] = frozenset()
+    """The names that the last scan has left out, although they keep displaced records of its topics."""
     _claims: ClaimCache = field(init=False)
     _is_lazy: bool = False
     _files: DocumentCache[TopicFile] = field(init=False)
@@ -313,7 +316,7 @@ class BucketInventory:
         keys = self.bucket.keys
         archive = group.submit(read_archive, self.bucket.store, keys)
         claims = group.submit(self._listed, keys.owner_folder, OwnerKey, self._claims.documents)
-        files = group.submit(self._listed, keys.topics_folder, TopicFileKey, self._files, names)
+        files = group.submit(self._list_topic_files, names)
         heads = group.submit(self._listed, keys.partitions_folder, HeadKey, self._heads, names)
         self._check_archive(archive.result())
         read_claims = group.submit(self._claims.refresh, claims.result(), is_lazy=self._is_lazy)
@@ -338,8 +341,26 @@ class BucketInventory:
             info
             for name in names
             for info in store.list(keys.name_prefix(folder, name))
-            if isinstance(key := keys.parse(info.key), TopicFileKey | HeadKey) and key.topic == name
+            if isinstance(key := keys.parse(info.key), HeadKey) and key.topic == name
         ]
+
+    def _list_topic_files(self, names: Collection[str] | None) -> list[ObjectInfo]:
+        """The same requests show whether the named topics have displaced records, and set `unscanned_displaced`."""
+        store, keys = self.bucket.store, self.bucket.keys
+        if names is None:
+            self.unscanned_displaced = frozenset()
+            return self._listed(keys.topics_folder, TopicFileKey, self._files)
+        files, displaced = [], set()
+        for name in names:
+            for info in store.list(keys.topics_folder + displaced_prefix(name)):
+                if not isinstance(key := keys.parse(info.key), TopicFileKey):
+                    continue
+                if key.topic == name:
+                    files.append(info)
+                elif key.topic not in names and is_displaced_from(name, key.topic, key.topic_id):
+                    displaced.add(key.topic)
+        self.unscanned_displaced = frozenset(displaced)
+        return files
 
     def _take_damaged(self) -> set[PartitionId]:
         """Return the partitions to list completely. Lost objects can be put back without a change of the head."""

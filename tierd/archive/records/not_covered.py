@@ -17,6 +17,7 @@ from tierd.archive.records.selection import Selection
 from tierd.base.clock import format_timestamp
 from tierd.base.ids import PartitionId, Uuid
 from tierd.base.text import counted
+from tierd.remote.metadata.displaced_topics import is_displaced
 from tierd.remote.metadata.heads import ALL_OFFSETS
 from tierd.remote.status.failures import printable
 from tierd.remote.status.views import ArchivedTopic
@@ -75,7 +76,10 @@ def find_not_covered(
     found: list[NotCovered | None] = []
     for topic in topics:
         found += (_describe_namesake(contents, topic, other, selection) for other in others.get(topic.name, ()))
-        found.append(_describe_end(contents, topic, selection, bounded))
+        displaced = (other for other in contents.find_displaced(topic) if other.topic_id not in known_ids)
+        found += (_describe_namesake(contents, topic, other, selection) for other in displaced)
+        if not is_displaced(topic.original_name, topic.topic_id):  # nothing is ever appended to it
+            found.append(_describe_end(contents, topic, selection, bounded))
     return list(filter(None, found))
 
 
@@ -129,6 +133,8 @@ def _describe_namesake(
     message = f"an earlier topic named {topic.name} {state}; read it as {other.name}{flag}"
     if contents.is_refetched(other):
         message = _describe_refetch(topic, other, numbers)
+    elif is_displaced(other.original_name, other.topic_id):
+        message = f"Kafka has truncated archived records of topic {topic.name}; read them as {other.name}"
     return NotCovered(kind=NotCoveredKind.EARLIER_TOPIC, topic=other.name, partitions=tuple(numbers), message=message)
 
 

@@ -40,9 +40,9 @@ def erase(
 ) -> int:
     """Permanently delete the records of TOPIC now: local segments, cache, quarantine, pins, objects and old versions.
 
-    A name covers the live topic and all deleted topics of that name; NAME.TOPIC_ID covers only that one. A live topic
-    is kept and accepts new records. The command ends with a list of what remains where. If it is interrupted, the
-    daemon completes the erasure.
+    A name covers the live topic and all deleted topics of that name; NAME.TOPIC_ID covers only that one. Both cover
+    the records that a truncation in Kafka displaced. A live topic is kept and accepts new records. The command ends
+    with a list of what remains where. If it is interrupted, the daemon completes the erasure.
 
     Exits with 1 if data that should have been erased remains, and with 5 if the bucket is unavailable.
     """
@@ -80,7 +80,7 @@ def _print_report(result: Mapping[str, Any], *, to_stderr: bool) -> None:
     has_several_ids = len({row["topic_id"] for row in result["partitions"]}) > 1
     for row in rows:
         topic_id = f" (topic id {row['topic_id']})" if has_several_ids else ""
-        where = f"{result['topic']}-{row['partition']}{topic_id}"
+        where = f"{_name_topic(result, row)}-{row['partition']}{topic_id}"
         echo(f"{where}: offsets below {row['erased_to']}: found {_format_sizes(row)}")
     totals = {name: sum(row[name] for row in rows) for name in ("segments", "bucket_bytes", "local_bytes")}
     label = "would be erased" if result["dry_run"] else "erased" if result["complete"] else "NOT completely erased"
@@ -97,11 +97,21 @@ def _print_report(result: Mapping[str, Any], *, to_stderr: bool) -> None:
 def _describe_topics(result: Mapping[str, Any]) -> Iterator[str]:
     """Name each topic that the erasure covers, the live one first."""
     states = {row["topic_id"]: row["topic_state"] for row in result["partitions"]}
-    labels = {TopicLiveness.LIVE: "the LIVE topic", TopicLiveness.DELETED: "the deleted topic"}
+    names = {row["topic_id"]: _name_topic(result, row) for row in result["partitions"]}
+    labels = {
+        TopicLiveness.LIVE: "the LIVE topic",
+        TopicLiveness.DELETED: "the deleted topic",
+        TopicLiveness.DISPLACED: "the displaced records in",
+    }
     for topic_id in sorted(states, key=lambda topic_id: states[topic_id] != TopicLiveness.LIVE):
-        yield f"covers {labels.get(states[topic_id], 'the possibly LIVE topic')} {result['topic']}.{topic_id}"
+        yield f"covers {labels.get(states[topic_id], 'the possibly LIVE topic')} {names[topic_id]}.{topic_id}"
     if result["dry_run"] and len(states) > 1:
         yield f"to erase only one of these {len(states)} topics, pass its name as shown above"
+
+
+def _name_topic(result: Mapping[str, Any], row: Mapping[str, Any]) -> str:
+    """A daemon of an earlier release names only the whole result."""
+    return str(row.get("topic", result["topic"]))
 
 
 def _format_outcome(result: Mapping[str, Any], segments: int) -> str:

@@ -1,4 +1,4 @@
-"""`tierd gaps list|accept`: lists offset ranges that are missing from the bucket, and accepts their loss."""
+"""`tierd gaps`: lists offset ranges that are missing from the bucket, accepts their loss, and acknowledges notices."""
 
 import getpass
 import os
@@ -19,7 +19,7 @@ from tierd.remote.status.gap_holders import GapHolder, HoldState, describe_holde
 
 @click.group("gaps", epilog="Example: tierd gaps list --data data")
 def gaps() -> None:
-    """List offset ranges that are missing from the bucket, or accept their loss."""
+    """List offset ranges that are missing from the bucket, accept their loss, or acknowledge a truncation."""
 
 
 @gaps.command("list", epilog="Example: tierd gaps list --data data")
@@ -72,6 +72,35 @@ def accept(
         dry_run=dry_run,
     )
     _print_gaps(reply, as_json=as_json, label="would be accepted" if dry_run else "accepted")
+    return reply.exit
+
+
+@gaps.command("acknowledge", epilog="Example: tierd gaps acknowledge orders --data data --why 'replayed'")
+@click.argument("topic")
+@location_options
+@click.option("--why", metavar="TEXT", required=True, help="What was done about it; stored in the bucket.")
+@click.option("--who", metavar="NAME", help="Who acknowledges it. Default: USER@HOST.")
+@dry_run_option
+@json_option
+def acknowledge(
+    options: CommandLineOptions, topic: str, why: str, who: str | None, dry_run: bool, as_json: bool
+) -> int:
+    """Stop `tierd status` from reporting the records that a truncation in Kafka displaced from TOPIC.
+
+    The records stay in the archive. TOPIC may have been deleted. The name under which records are kept selects only
+    those. Run it on any watch mode node; the others follow within remote.refresh.interval.ms.
+    """
+    if not why.strip():
+        raise click.UsageError("--why must not be empty")
+    socket_path = load(options).control_socket
+    reply = send_request(socket_path, "acknowledge", topic=topic, why=why, who=who or _user_at_host(), dry_run=dry_run)
+    if as_json:
+        print_json(reply.result)
+        return reply.exit
+    label = "would be acknowledged" if dry_run else "acknowledged"
+    for row in reply.result:
+        offsets = format_offsets(row["start"], row["stop"])
+        click.echo(printable(f"{row['topic']}-{row['partition']}: {offsets}, kept as {row['kept_as']}: {label}"))
     return reply.exit
 
 

@@ -15,6 +15,7 @@ _EVENTS = {
     "evict": ("evict", ()),
     "sweep": ("sweep", ("purge",)),
     "accept_gap": ("accept gap", ("topic", "partition", "start", "stop", "who", "why")),
+    "acknowledge": ("acknowledge", ("topic", "who", "why")),
     "refetch": ("refetch", ("topic",)),
     "look_into": ("heal", ("topic_id", "partition")),
     "rotate keys": ("rotate keys", ()),

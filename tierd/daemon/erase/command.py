@@ -7,8 +7,8 @@ nothing of it is left to retry.
 
 import asyncio
 import logging
-from collections.abc import Iterable
-from dataclasses import asdict
+from collections.abc import Iterable, Mapping
+from dataclasses import asdict, replace
 
 from tierd.base.backoff import Backoff
 from tierd.base.disk import Disk
@@ -76,9 +76,9 @@ class EraseCommand:
         if self._local is not None and is_internal(target.topic):
             raise UsageError(f"{target.topic} is an internal topic, which the broker needs; it cannot be erased")
         if request.get("dry_run"):
-            plan = await self._plan(target, before_ms, dry_run=True)
+            plans = await self._plan_with_displaced(target, before_ms, dry_run=True)
             unreachable = () if self._local is None else self._local.find_unreachable(target)
-            return self._respond(target, before_ms, plan, unreachable, dry_run=True)
+            return self._respond(target, before_ms, plans, unreachable, dry_run=True)
         work = self._erase(target, before_ms, lambda update: progress(asdict(update) | {"detail": ""}))
         return await self._tasks.run_shielded(work)
 
@@ -107,31 +107,46 @@ class EraseCommand:
             try:
                 self._update_hold(topic, is_planning=True)
                 requested_ms = self._broker.partitions.clock.now_ms()
-                plan = await self._plan(target, before_ms, dry_run=False)
-                erasure = Erasure(
-                    topic=topic,
-                    topic_id=target.topic_id,
-                    before_ms=before_ms,
-                    requested_ms=requested_ms,
-                    partitions=plan.partitions,
-                )
-                await asyncio.to_thread(self._journal.add, erasure)
-                self._unrecorded = {erasure, *self._unrecorded.intersection(self._journal.pending)}
+                plans = await self._plan_with_displaced(target, before_ms, dry_run=False)
+                erasures = [
+                    Erasure(
+                        topic=planned.topic,
+                        topic_id=planned.topic_id,
+                        before_ms=before_ms,
+                        requested_ms=requested_ms,
+                        partitions=plan.partitions,
+                    )
+                    for planned, plan in plans.items()
+                ]
+                await asyncio.to_thread(self._journal.add, *erasures)
+                self._unrecorded = {*erasures, *self._unrecorded.intersection(self._journal.pending)}
             except OSError as error:
                 raise TierdError(f"cannot begin the erasure of topic {topic}: {error}; repeat the command") from error
             finally:
                 self._update_hold(topic)
-            self._audit("erase", erasure)
+            for erasure in erasures:
+                self._audit("erase", erasure)
             try:
-                remainders = await self._complete(erasure, report)
+                results = [await self._complete(erasure, report) for erasure in erasures]
             except (TierdError, OSError) as error:
                 detail = f"the erasure was interrupted, and the daemon will retry it: {printable(str(error))}"
                 failure = Remainder(kind=RemainderKind.UNCHECKED, where=str(target), detail=detail, failed=True)
-                response = self._respond(target, before_ms, plan, [failure], dry_run=False)
+                response = self._respond(target, before_ms, plans, [failure], dry_run=False)
                 return Response(response.result, exit_code_for(error) if isinstance(error, TierdError) else Exit.FAILED)
             finally:
                 self._has_pending.set()
-            return self._respond(target, before_ms, plan, remainders, dry_run=False)
+            remainders = [remainder for result in results for remainder in result.remainders]
+            remainders += (_describe_newly_displaced(item) for item in results[0].displaced if item not in plans)
+            return self._respond(target, before_ms, plans, remainders, dry_run=False)
+
+    async def _plan_with_displaced(
+        self, target: EraseTarget, before_ms: int | None, *, dry_run: bool
+    ) -> dict[EraseTarget, ErasePlan]:
+        """Plan the erasure of *target*, and of each topic that keeps records which were displaced from it."""
+        plans = {target: await self._plan(target, before_ms, dry_run=dry_run)}
+        for displaced in plans[target].displaced:
+            plans[displaced] = await self._plan(displaced, before_ms, dry_run=dry_run)
+        return plans
 
     async def _plan(self, target: EraseTarget, before_ms: int | None, *, dry_run: bool) -> ErasePlan:
         local = () if self._local is None else await self._local.prepare(target, before_ms, dry_run=dry_run)
@@ -143,7 +158,7 @@ class EraseCommand:
             raise UsageError(f"tierd has no data of a topic named {target}; check the name with `tierd ls`")
         return plan if self._local is None else self._local.with_live_topic(with_local_bytes(plan, local), target.topic)
 
-    async def _complete(self, erasure: Erasure, report: ProgressCallback) -> list[Remainder]:
+    async def _complete(self, erasure: Erasure, report: ProgressCallback) -> EraseResult:
         """Run all steps of a journaled erasure, and return what remains. Raises TierdError, OSError."""
         tierer, result = self._tierer, EraseResult()
         if tierer is not None:
@@ -159,7 +174,7 @@ class EraseCommand:
         if result.is_settled and not any(r.failed and r.kind is not RemainderKind.STRADDLING for r in remainders):
             await asyncio.to_thread(self._journal.remove, erasure)
             self._audit("erase finished", erasure)
-        return remainders
+        return replace(result, remainders=tuple(remainders))
 
     async def resume(self) -> None:
         """Retry the journal's erasures until cancelled, with a backoff of up to an hour."""
@@ -181,7 +196,8 @@ class EraseCommand:
             if erasure not in self._journal.pending:
                 return
             try:
-                reasons = [f"{r.where}: {r.detail}" for r in await self._complete(erasure, lambda _: None) if r.failed]
+                result = await self._complete(erasure, lambda _: None)
+                reasons = [f"{r.where}: {r.detail}" for r in result.remainders if r.failed]
             except (TierdError, OSError) as error:
                 reasons = [str(error)]
             if reasons:
@@ -205,15 +221,24 @@ class EraseCommand:
             audit.control_command(event, details)
 
     def _respond(
-        self, target: EraseTarget, before_ms: int | None, plan: ErasePlan, found: Iterable[Remainder], *, dry_run: bool
+        self,
+        target: EraseTarget,
+        before_ms: int | None,
+        plans: Mapping[EraseTarget, ErasePlan],
+        found: Iterable[Remainder],
+        *,
+        dry_run: bool,
     ) -> Response:
-        others = *_describe_other_topics(target, plan), *self._describe_other_copies()
-        remainders = list(dict.fromkeys((*found, *plan.remainders, *others)))
+        others = *_describe_other_topics(target, plans[target]), *self._describe_other_copies()
+        planned_remainders = (remainder for plan in plans.values() for remainder in plan.remainders)
+        remainders = list(dict.fromkeys((*found, *planned_remainders, *others)))
         remainders.sort(key=lambda remainder: not remainder.failed)
         is_complete = not any(remainder.failed for remainder in remainders)
         partitions = [
             {"topic_id": str(p.topic_id), "partition": p.partition, "erased_to": p.stop, "segments": p.segments}
             | {"bucket_bytes": p.bucket_bytes, "local_bytes": p.local_bytes, "topic_state": plan.topics[p.topic_id]}
+            | {"topic": planned.topic}
+            for planned, plan in plans.items()
             for p in plan.partitions
         ]
         result: dict[str, object] = {
@@ -240,6 +265,11 @@ class EraseCommand:
             detail = "the source cluster keeps its records, and those that are not fetched yet will be archived"
             found.insert(0, Remainder(kind=RemainderKind.OTHER_HOSTS, where="source", detail=detail))
         return found
+
+
+def _describe_newly_displaced(displaced: EraseTarget) -> Remainder:
+    detail = "Kafka has truncated the topic during the erasure, and these records were kept; repeat the command"
+    return Remainder(kind=RemainderKind.OTHER_TOPIC, where=displaced.topic, detail=detail, failed=True)
 
 
 def _describe_other_topics(target: EraseTarget, plan: ErasePlan) -> list[Remainder]:

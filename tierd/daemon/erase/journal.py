@@ -29,9 +29,10 @@ class EraseJournal:
         except CorruptFile as error:
             raise StartRefused(f"{error}; delete the file, start tierd, and repeat `tierd erase`") from error
 
-    def add(self, erasure: Erasure) -> None:
-        """Durably add *erasure* in place of those that it includes. Raises DiskFull, OSError."""
-        self._save([*(earlier for earlier in self.pending if not erasure.includes(earlier)), erasure])
+    def add(self, *erasures: Erasure) -> None:
+        """Durably add all *erasures* at once, in place of those that they include. Raises DiskFull, OSError."""
+        kept = (earlier for earlier in self.pending if not any(erasure.includes(earlier) for erasure in erasures))
+        self._save([*kept, *erasures])
 
     def remove(self, erasure: Erasure) -> None:
         self._save([other for other in self.pending if other is not erasure])

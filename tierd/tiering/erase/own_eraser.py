@@ -15,7 +15,7 @@ from tierd.base.ids import PartitionId
 from tierd.remote.transfer.priority import Priority
 from tierd.tiering.core.context import TiererContext
 from tierd.tiering.erase.progress import EraseProgress
-from tierd.tiering.erase.topic_objects import TopicObjects, find_partitions
+from tierd.tiering.erase.topic_objects import TopicObjects, find_displaced_topics, find_partitions
 from tierd.tiering.metadata.publisher import MetadataPublisher
 from tierd.tiering.model.command_results import ProgressCallback
 from tierd.tiering.model.erasure import (
@@ -70,7 +70,8 @@ class OwnEraser:
         await context.bucket.transfers.for_each(parts, plan)
         results = [planned[part] for part in sorted(parts)]
         remainders = [*objects.remainders, *(remainder for _, found in results for remainder in found)]
-        return ErasePlan(tuple(erased for erased, _ in results), tuple(remainders), topics)
+        displaced = await context.blocking(partial(find_displaced_topics, context.bucket, target))
+        return ErasePlan(tuple(erased for erased, _ in results), tuple(remainders), topics, displaced)
 
     def _plan_partition(
         self, objects: TopicObjects, topic: str, part: PartitionId, before_ms: int | None, local: LocalSegments | None

@@ -16,12 +16,14 @@ from tierd.remote.errors import AccessRefused, RequestRefused
 from tierd.remote.features.protection import as_protected_store
 from tierd.remote.features.versioning import VersionedStore, as_versioned_store
 from tierd.remote.file.store import FileStore
+from tierd.remote.metadata.displaced_topics import displaced_name, displaced_prefix, is_displaced_from
+from tierd.remote.metadata.notices import list_notices
 from tierd.remote.metadata.topic_files import read_topic
-from tierd.remote.object_keys import HeadKey, IndexKey, ObjectKind, SegmentName, SegmentObject, TopicFileKey
+from tierd.remote.object_keys import HeadKey, IndexKey, NoticeKey, ObjectKind, SegmentName, SegmentObject, TopicFileKey
 from tierd.remote.status.failures import printable
 from tierd.remote.store import DeleteOutcome, UploadInfo
 from tierd.remote.store_factory import Bucket
-from tierd.tiering.model.erasure import Remainder, RemainderKind
+from tierd.tiering.model.erasure import EraseTarget, Remainder, RemainderKind
 from tierd.tiering.sweep.old_versions import OldVersions, purge_versions
 
 _MAX_PASSES = 3
@@ -73,6 +75,21 @@ def find_partitions(bucket: Bucket, topic: str) -> set[PartitionId]:
             numbers = (child[len(folder) : -1] for child in store.list_folders(folder))
             found.update(PartitionId(named[1], int(n)) for n in numbers if n.isascii() and n.isdigit() and len(n) < 10)
     return found
+
+
+def find_displaced_topics(bucket: Bucket, target: EraseTarget) -> tuple[EraseTarget, ...]:
+    """Return the topics that keep records which a truncation in Kafka displaced from *target*."""
+    store, keys = bucket.store, bucket.keys
+    if target.topic_id is None:
+        folders = store.list_folders(keys.partitions_folder + displaced_prefix(target.topic))
+        named = filter(None, (keys.parse_topic_folder(folder, keys.partitions_folder) for folder in folders))
+        found = {(topic, topic_id) for topic, topic_id in named if is_displaced_from(target.topic, topic, topic_id)}
+    else:  # only the notices name the origin's id, and nothing is copied before there is one
+        listed = list_notices(store, keys, keys.notices_prefix(target.topic, target.topic_id))
+        ids = (key.notice_id for info in listed if isinstance(key := keys.parse(info.key), NoticeKey))
+        found = {(displaced_name(target.topic, topic_id), topic_id) for topic_id in ids}
+        found = {item for item in found if any(store.list(keys.heads_folder(*item)))}
+    return tuple(EraseTarget(*item) for item in sorted(found))
 
 
 def _count_partitions(bucket: Bucket, key: TopicFileKey) -> int:

@@ -36,6 +36,8 @@ class TopicLiveness(StrEnum):
     LIVE = "live"
     DELETED = "deleted"
     UNKNOWN = "unknown"
+    DISPLACED = "displaced"
+    """It keeps records that a truncation in Kafka displaced from another topic."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -129,6 +131,8 @@ class ErasePlan:
     remainders: tuple[Remainder, ...]
     topics: Mapping[Uuid, TopicLiveness] = field(default_factory=dict)
     """The known topics that have had the name, including those that are not erased."""
+    displaced: tuple[EraseTarget, ...] = ()
+    """The topics that keep records which were displaced from the target. Each needs an erasure of its own."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -136,6 +140,8 @@ class EraseResult:
     remainders: tuple[Remainder, ...] = ()
     is_settled: bool = True
     """False while a request of a failed upload may still take effect, so that the erasure must be repeated."""
+    displaced: tuple[EraseTarget, ...] = ()
+    """Like `ErasePlan.displaced`, but as of the time after the erasure was recorded."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -21,7 +21,7 @@ from tierd.remote.metadata.heads import Head, HeadFields, read_head, update_head
 from tierd.remote.transfer.priority import Priority
 from tierd.storage.format.file_names import parse_segment_file
 from tierd.tiering.erase.progress import EraseProgress
-from tierd.tiering.erase.topic_objects import TopicObjects
+from tierd.tiering.erase.topic_objects import TopicObjects, find_displaced_topics
 from tierd.tiering.model.command_results import ProgressCallback
 from tierd.tiering.model.erasure import (
     ErasedPartition,
@@ -110,7 +110,10 @@ class WatchEraser:
         self._require_open()
         remainders = await self._apply(erasure, report)
         await self.rescan()
-        return EraseResult(tuple(remainders))
+        await self.tierer.notices.tick()
+        context = self.tierer.context
+        displaced = await context.blocking(partial(find_displaced_topics, context.bucket, erasure.target))
+        return EraseResult(tuple(remainders), displaced=displaced)
 
     def _require_open(self) -> None:
         context = self.tierer.context

@@ -7,6 +7,7 @@ from pathlib import Path
 
 from tierd.base.ids import NO_ID, PartitionId, TopicPartition, Uuid
 from tierd.kafka_client.admin import ClusterUnavailable
+from tierd.remote.metadata.displaced_topics import is_displaced
 from tierd.remote.metadata.head_pages import HeadEntry
 from tierd.remote.metadata.heads import Head, load_head
 from tierd.remote.metadata.node_reports import read_nodes
@@ -16,7 +17,7 @@ from tierd.remote.store_factory import Bucket
 from tierd.storage.format.file_names import log_file
 from tierd.storage.view import SegmentView
 from tierd.tiering.erase.batch_times import has_only_older_batches
-from tierd.tiering.erase.topic_objects import ListedObjects, TopicObjects, find_partitions
+from tierd.tiering.erase.topic_objects import ListedObjects, TopicObjects, find_displaced_topics, find_partitions
 from tierd.tiering.model.erasure import (
     ErasedPartition,
     ErasePlan,
@@ -53,6 +54,8 @@ class _ClusterState:
     def state_of(self, topic_id: Uuid) -> TopicLiveness:
         if topic_id == self.topic_id:
             return TopicLiveness.LIVE
+        if is_displaced(self.assigned.topic, topic_id):
+            return TopicLiveness.DISPLACED
         return TopicLiveness.DELETED if is_deleted(topic_id, self.assigned, self.lookup) else TopicLiveness.UNKNOWN
 
 
@@ -90,10 +93,13 @@ class ErasurePlanner:
         remainders = [remainder for _, found in planned for remainder in found]
         remainders = [*self._remainders, *objects.remainders, *remainders]
         remainders += self._describe_other_copies(cluster, {topics[part.topic_id] for part in parts})
-        return ErasePlan(tuple(erased for erased, _ in planned), tuple(remainders), topics)
+        displaced = find_displaced_topics(self.bucket, self.target)
+        return ErasePlan(tuple(erased for erased, _ in planned), tuple(remainders), topics, displaced)
 
     def _query_cluster(self) -> _ClusterState:
         assigned, _ = read_topic_ids(self.bucket.store, self.bucket.keys, self.topic)
+        if self.target.topic_id is not None and is_displaced(self.topic, self.target.topic_id):
+            return _ClusterState(TopicLookup("", {self.topic: None}, {}), assigned)  # Kafka has never had it
         try:
             lookup = self.pipeline.poller.cluster.look_up_topics([self.topic])
         except ClusterUnavailable as unavailable:
@@ -211,6 +217,8 @@ class ErasurePlanner:
 
     def _describe_other_copies(self, cluster: _ClusterState, states: set[TopicLiveness]) -> list[Remainder]:
         """*states* are those of the erased topics."""
+        if states == {TopicLiveness.DISPLACED}:
+            return []
         is_absent = cluster.error is None and cluster.lookup.topic_ids[self.topic] is None
         details = []
         if not is_absent and (self.target.topic_id is None or states != {TopicLiveness.DELETED}):

@@ -1,4 +1,7 @@
-"""`watch.deleted.topics.retention`: applies tierd's retention to topics that Kafka has deleted. Event loop only."""
+"""Applies tierd's retention to the partitions that have no leader. Event loop only.
+
+These are displaced records and, with `watch.deleted.topics.retention`, the topics that Kafka has deleted.
+"""
 
 import asyncio
 import logging
@@ -13,8 +16,9 @@ from tierd.archive.inventory.head_summary import HeadSummary
 from tierd.base.errors import TierdError
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.base.log_output import FailureLogThrottle
-from tierd.config.topic_settings import TopicSettings
+from tierd.config.topic_settings import DAY_MS, TopicSettings
 from tierd.remote.metadata.archive_id import read_archive
+from tierd.remote.metadata.notices import Notice
 from tierd.remote.metadata.topic_ids import read_topic_ids
 from tierd.remote.status.failures import Failure, Operation, error_text
 from tierd.remote.transfer.priority import Priority
@@ -45,11 +49,22 @@ class _Schedule:
         return now_ms >= self.not_before_ms and (has_changed or (self.next_ms is not None and self.next_ms <= now_ms))
 
 
+@dataclass(frozen=True, slots=True)
+class _Candidate:
+    """The limits of a partition, and the Kafka topic that its records are from."""
+
+    settings: TopicSettings
+    origin: str
+    origin_id: Uuid
+    is_origin_led: bool = False
+
+
 class DeletedTopicRetention:
     """Finds the archived topics that Kafka has deleted, and applies the retention that is configured for them.
 
     Nothing is changed unless the cluster has confirmed the deletion in this check and in the one before it, because a
-    broker that has just started may not know every topic yet.
+    broker that has just started may not know every topic yet. Displaced records expire as long as their origin
+    does: on the node that leads its partition, or once it is confirmed as deleted.
     """
 
     def __init__(
@@ -60,8 +75,13 @@ class DeletedTopicRetention:
         broker: BrokerState,
         look_up: Callable[[Collection[str]], TopicLookup],
         blocking_reason: Callable[[], str | None],
+        notices: Callable[[], Collection[Notice]] = tuple,
+        *,
+        includes_deleted: bool = True,
     ) -> None:
         """*catalog* is used for nothing else. *look_up* queries the cluster, and blocks."""
+        self._notices = notices
+        self._includes_deleted = includes_deleted
         self._context = context
         self._catalog = catalog
         self._inventory = inventory
@@ -104,8 +124,9 @@ class DeletedTopicRetention:
 
     async def _check(self) -> None:
         context, heads = self._context, self._inventory.heads
-        settings = self._find_candidates(heads)
-        self._failures.retain(Operation.RETENTION, {None, *settings, *(part.topic_id for part in settings)})
+        candidates = self._find_candidates(heads)
+        settings = {part: candidate.settings for part, candidate in candidates.items()}
+        self._failures.retain(Operation.RETENTION, {None, *settings, *(c.origin_id for c in candidates.values())})
         for row in self._catalog.partitions() if heads else ():
             if row.part not in settings:
                 self._schedules.pop(row.part, None)
@@ -116,31 +137,45 @@ class DeletedTopicRetention:
             for part in settings
             if part not in self._schedules or self._schedules[part].is_due(heads[part], settings[part], now_ms)
         ]
-        names = {part.topic_id: heads[part].topic for part in due}
+        names = {c.origin_id: c.origin for c in map(candidates.__getitem__, due) if not c.is_origin_led}
         before, deleted = self._deleted, await self._find_deleted(names) if names else set()
         self._deleted = (before - names.keys()) | deleted
+        confirmed = before & deleted
         await context.bucket.transfers.for_each(
-            [part for part in due if part.topic_id in before and part.topic_id in deleted],
-            lambda part: self._apply(TopicPartition(names[part.topic_id], part.partition), part, settings[part]),
+            [part for part in due if candidates[part].is_origin_led or candidates[part].origin_id in confirmed],
+            lambda part: self._apply(TopicPartition(heads[part].topic, part.partition), part, settings[part]),
         )
 
-    def _find_candidates(self, heads: Mapping[PartitionId, HeadSummary]) -> dict[PartitionId, TopicSettings]:
-        """Return the partitions that watch mode archived and that have a retention limit, unless this broker has them.
+    def _find_candidates(self, heads: Mapping[PartitionId, HeadSummary]) -> dict[PartitionId, _Candidate]:
+        """Return the partitions with a retention limit that may have no leader, and that this instance may expire.
 
         The topic file's `config` is not consulted, so the limits can only come from tierd's own configuration.
         """
         topics = self._context.options.topics
         if self._settings[0] is not topics:
             self._settings = topics, cache(topics.resolve_watched)
-        names = {head.topic for head in heads.values()} if topics.topics else ()
+        notices = [notice for notice in self._notices() if notice.displaced is not None]
+        names = {notice.topic for notice in notices}
+        if self._includes_deleted and topics.topics:
+            names.update(head.topic for head in heads.values())
         settings = {name: self._settings[1](name) for name in names if self._broker.is_selected(name)}
         limited = {name: found for name, found in settings.items() if found.lets_go and found.remote_storage_enable}
         local = {part.topic_id for part in self._broker.replicas} if limited else set()
-        return {
-            part: limited[head.topic]
-            for part, head in (heads.items() if limited else ())
+        candidates = {
+            part: _Candidate(limited[head.topic], head.topic, part.topic_id)
+            for part, head in (heads.items() if limited and self._includes_deleted and topics.topics else ())
             if head.topic in limited and head.node is not None and part.topic_id not in local
         }
+        for notice in notices:
+            assert notice.displaced is not None
+            part = PartitionId(notice.displaced.topic_id, notice.partition)
+            is_led = self._context.ownership.owns(notice.part)
+            if part in heads and notice.topic in limited and (is_led or notice.part in candidates):
+                found = limited[notice.topic]
+                if is_led:  # the delete delay of a live topic cannot be changed in watch mode
+                    found = replace(found, tierd_delete_delay_ms=DAY_MS)
+                candidates[part] = _Candidate(found, notice.topic, notice.topic_id, is_led)
+        return candidates
 
     async def _find_deleted(self, names: Mapping[Uuid, str]) -> set[Uuid]:
         """Return those of the topics that the archived cluster states are deleted. Raises TierdError."""
@@ -207,8 +242,13 @@ class DeletedTopicRetention:
         self._failures.failed(Operation.RETENTION, error, key, topic=topic, partition=partition)
         if (times := self._log_throttle.failed(topic)) is not None:
             fields = {"topic": topic, "times": times}
-            log.warning("cannot apply retention to deleted topics: %s", error_text(error), extra=fields)
+            log.warning(
+                "cannot apply retention to deleted topics or displaced records: %s", error_text(error), extra=fields
+            )
 
     def _list_failures(self) -> Iterator[Failure]:
+        displaced = {notice.displaced.topic for notice in self._notices() if notice.displaced is not None}
         for failure in self._failures.current():
-            yield replace(failure, error=f"watch.deleted.topics.retention: {failure.error}")
+            is_of_displaced = failure.topic in displaced or not self._includes_deleted
+            subject = "displaced records" if is_of_displaced else "watch.deleted.topics.retention"
+            yield replace(failure, error=f"{subject}: {failure.error}")

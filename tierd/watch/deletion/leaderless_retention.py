@@ -21,6 +21,7 @@ from tierd.archive.catalog.segment_loader import ListedSegment, list_segments, l
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.config.topic_settings import TopicSettings
 from tierd.remote.errors import ClaimLost
+from tierd.remote.metadata.displaced_topics import is_displaced
 from tierd.remote.metadata.head_pages import HeadEntry
 from tierd.remote.metadata.heads import Head, StoredHead, read_head, update_head
 from tierd.remote.object_keys import ObjectKind
@@ -64,7 +65,7 @@ class LeaderlessRetention:
         store, keys = self.bucket.store, self.bucket.keys
         self.catalog.use_prefix(keys)
         stored = read_head(store, keys, name.topic, part.topic_id, part.partition)
-        if stored is None or stored.head.node is None:
+        if stored is None or (stored.head.node is None and not is_displaced(name.topic, part.topic_id)):
             return RetentionPass(None if stored is None else stored.head)
         listed = list_segments(store, keys, keys.partition_folder(name.topic, part.topic_id, part.partition))
         if not stored.head.released_to:  # anything below the log start offset is a gap fill since the head was read
@@ -112,7 +113,7 @@ class LeaderlessRetention:
         self.catalog.set_log_start(part, log_start)
         self.catalog.release(part, log_start, self.now_ms())
         fields = {"partition": f"{stored.head.topic}-{part.partition}", "log_start": log_start}
-        log.info("log start of a deleted topic moved by retention", extra=fields)
+        log.info("log start of a partition without a leader moved by retention", extra=fields)
         return stored
 
     def _find_leftovers(

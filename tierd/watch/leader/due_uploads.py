@@ -8,7 +8,7 @@ once the oldest has reached `tierd.archive.max.age.ms`.
 import asyncio
 import logging
 import shutil
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import NamedTuple
@@ -134,6 +134,8 @@ class UploadViewBuilder:
     """The slice that the last view lacks."""
     due_ms: int | None = None
     """The monotonic time at which further records reach the age limit."""
+    on_gap: Callable[[], None] = lambda: None
+    """Called when offsets are skipped."""
     _settings: tuple[TopicDefaults, TopicSettings] | None = None
     _prepared: tuple[SliceRequest, SegmentSlice | None] | None = None
     _last_slice: SegmentSlice | None = None
@@ -160,7 +162,7 @@ class UploadViewBuilder:
             if self._checked_boundary < end < ends.high_watermark:
                 end = await self._align_to_batch(pinned, tail, end, is_first=row.copied_to is None)
                 log_start = max(min(log_start, end), context.catalog.erased.of(replica.id))
-            downloaded = await self._download_diverged(pinned, end)
+            downloaded = await self._download_diverged(pinned, end, kafka_log)
             uploadable = downloaded or uploadable_prefix(pinned, end)
             local_start = pinned.contiguous_from if pinned.closed else kafka_start
             held = [*uploadable.spans, *pinned.stable.spans, (local_start, ends.high_watermark + 1)]
@@ -281,6 +283,7 @@ class UploadViewBuilder:
         log.warning("uploads skip offsets that neither the bucket nor this broker has", extra=fields)
         self.context.catalog.set_copied_to(self.replica.id, stop)
         self.context.catalog.mark_head_dirty(self.replica.id)
+        self.on_gap()
 
     async def _align_to_batch(self, pinned: PinnedSegments, tail: PinnedTail, end: int, *, is_first: bool) -> int:
         """Return the offset at which uploads continue, given that the archive ends at *end*.
@@ -312,13 +315,17 @@ class UploadViewBuilder:
             catalog.set_log_start(part, header.next_offset)
         return header.next_offset
 
-    async def _download_diverged(self, pinned: PinnedSegments, copied_to: int) -> PinnedSegments | None:
-        """Return the valid prefix of the diverged segment until it is uploaded, unless this broker has the records."""
+    async def _download_diverged(
+        self, pinned: PinnedSegments, copied_to: int, kafka_log: KafkaLog
+    ) -> PinnedSegments | None:
+        """Return the valid prefix of the diverged segment until it is uploaded, unless this broker has all of it."""
         if self._downloaded is not None and self._downloaded.next_base <= copied_to:
             await asyncio.to_thread(shutil.rmtree, self.folder, ignore_errors=True)
             self._downloaded = None
         if (diverged := self.diverged) is not None:
-            if self.replica.bases[0] > diverged.segment.base and not segment_spanning(pinned.stable.closed, copied_to):
+            is_deleted = self.replica.bases[0] > diverged.segment.base
+            is_pinned = segment_spanning(pinned.stable.closed, copied_to) is not None
+            if kafka_log.may_be_compacted or (is_deleted and not is_pinned):
                 self._downloaded = await self.context.blocking(lambda: self._download_prefix(diverged), Priority.BULK)
             self.diverged, self.flush_to = None, max(self.flush_to, diverged.stop)  # these had been archived
         return None if self._downloaded is None else PinnedSegments(self.folder, (self._downloaded,))

@@ -1,7 +1,8 @@
 """Loads a partition from the bucket when this broker becomes its leader, and compares it with the local epochs.
 
 Blocking (remote/LAYOUT.md, "Watch mode"). After an unclean election, the bucket can have records that no
-replica has. Their segments stop being authoritative, and the new leader's segments replace them.
+replica has. Their segments stop being authoritative, and the new leader's segments replace them. The caller must keep
+the displaced records before it writes the head.
 """
 
 import logging
@@ -11,6 +12,7 @@ from dataclasses import dataclass, field, replace
 from tierd.archive.catalog.catalog import Catalog
 from tierd.archive.catalog.partition_loader import PartitionLoader
 from tierd.archive.catalog.remote_segment import RemoteSegment
+from tierd.archive.catalog.segment_lifecycle import CopyState
 from tierd.archive.catalog.segment_loader import ListedSegment, list_segments
 from tierd.archive.segments.epoch_checkpoint import read_epoch_checkpoint
 from tierd.base.errors import CorruptFile
@@ -23,6 +25,7 @@ from tierd.remote.segment.manifest import EpochStart
 from tierd.remote.store_factory import Bucket
 from tierd.tiering.startup.log_divergence import first_divergent_offset, since_last_shared_epoch
 from tierd.watch.bucket_owner_check import SharedUnclaimedCheck
+from tierd.watch.leader.displaced_records import DisplacedKeeper, DisplacedRecords, find_displaced
 from tierd.watch.model.head_coverage import find_reused_start
 
 log = logging.getLogger(__name__)
@@ -49,6 +52,8 @@ class TakeoverResult:
 
     It then needs no `reload`: every writer creates the head before it uploads, so none can have been uploading.
     """
+    displaced: DisplacedRecords | None = None
+    """The records that this call has dropped from the catalog, because Kafka has truncated them."""
 
     @property
     def head(self) -> Head | None:
@@ -107,8 +112,9 @@ class LeaderTakeover:
         if self.catalog.partition(part) is not None or self.catalog.segments(part):
             self.catalog.reset_partition(part)
         listed = [] if is_vacant else self._list(name, part)
-        diverged = self._load_segments(name, part, listed, head, epochs, is_head_corrupt=is_corrupt)
-        return TakeoverResult(stored, diverged, is_corrupt, is_vacant=head is None and not is_corrupt and not listed)
+        diverged, displaced = self._load_segments(name, part, listed, head, epochs, is_head_corrupt=is_corrupt)
+        is_vacant = head is None and not is_corrupt and not listed
+        return TakeoverResult(stored, diverged, is_corrupt, is_vacant, displaced)
 
     def reload(
         self, name: TopicPartition, part: PartitionId, previous: TakeoverResult, epochs: Sequence[EpochStart]
@@ -117,8 +123,20 @@ class LeaderTakeover:
         # The remote end offset may have been rewound, so the head's value is ignored.
         head = None if previous.head is None else replace(previous.head, copied_to=None)
         listed = self._list(name, part)
-        diverged = self._load_segments(name, part, listed, head, epochs, is_head_corrupt=previous.is_head_corrupt)
-        return previous if diverged is None else replace(previous, diverged=diverged)
+        is_corrupt = previous.is_head_corrupt
+        diverged, displaced = self._load_segments(name, part, listed, head, epochs, is_head_corrupt=is_corrupt)
+        return replace(previous, diverged=diverged or previous.diverged, displaced=displaced)
+
+    def release_displaced(self, name: TopicPartition, part: PartitionId, epochs: Sequence[EpochStart]) -> None:
+        """Let the superseded segments go that a displaced topic has copied, even if no others ever have their offsets.
+
+        Call it once the head omits them. Raises RemoteUnavailable.
+        """
+        superseded = self.catalog.segments(part, CopyState.DELETE_STARTED)
+        kept = DisplacedKeeper(self.bucket, self.now_ms).find_kept(name, part, superseded, epochs)
+        now_ms = self.now_ms()
+        released = (replace(row, released_ms=now_ms) for row in superseded if row.remote.segment_id in kept)
+        self.catalog.mark_delete_started(*released, due_ms=now_ms + self.keep_ms)
 
     def _list(self, name: TopicPartition, part: PartitionId) -> Sequence[ListedSegment]:
         store, keys = self.bucket.store, self.bucket.keys
@@ -145,29 +163,34 @@ class LeaderTakeover:
         epochs: Sequence[EpochStart],
         *,
         is_head_corrupt: bool,
-    ) -> DivergedSegment | None:
+    ) -> tuple[DivergedSegment | None, DisplacedRecords | None]:
         bucket, catalog = self.bucket, self.catalog
         loader = PartitionLoader(bucket, catalog, self.now_ms, read_epoch_checkpoint)
         reused_start = None if head is None else find_reused_start(head, epochs)
-        if head is not None and reused_start is not None:
-            head = replace(head, log_start=reused_start)
-        found = loader.load(part, listed, head, is_head_corrupt=is_head_corrupt)
+        lowered = head if head is None or reused_start is None else replace(head, log_start=reused_start)
+        found = loader.load(part, listed, lowered, is_head_corrupt=is_head_corrupt)
         catalog.ensure_partition(part, name.topic)
-        rows, remote = found.authoritative, [row.remote for row in found.authoritative]
+        keeper = DisplacedKeeper(bucket, self.now_ms)
+        unrestored = None if head is None else keeper.find_unrestored_prefix(head, found)
+        rows = found.authoritative if unrestored is None else (*found.authoritative, unrestored[0])
+        remote = [row.remote for row in rows]
         diverges_at = reused_start
         if diverges_at is None:
             diverges_at = first_divergent_offset(since_last_shared_epoch(epochs, remote), remote, _END)
+        pending = None
+        if unrestored is not None and (diverges_at is None or diverges_at >= unrestored[1]):
+            pending = DivergedSegment(unrestored[0].remote, unrestored[1])
+            diverges_at = None  # the rest of that segment is kept already
         divergent = [] if diverges_at is None else [row for row in rows if row.remote.next_base > diverges_at]
-        if found.superseded or divergent:
-            catalog.mark_delete_started(*found.superseded, *divergent, due_ms=self.now_ms() + self.keep_ms)
+        now_ms = self.now_ms()
+        expired_to = 0 if head is None else head.log_start
+        dropped = (replace(row, released_ms=now_ms) if row.remote.next_base <= expired_to else row for row in divergent)
+        catalog.mark_delete_started(*found.superseded, *dropped, due_ms=now_ms + self.keep_ms)
         if diverges_at is None:
-            return None
-        log.warning(
-            "an unclean leader election discarded records that are already in the bucket",
-            extra={"partition": str(name), "from": diverges_at, "segments": len(divergent)},
-        )
+            return pending, None
+        displaced = find_displaced(name, part, head, divergent, diverges_at, epochs)
         if reused_start is None and (first := divergent[0].remote).base < diverges_at:
             catalog.rewind(part, first.base)
-            return DivergedSegment(first, diverges_at)
+            return DivergedSegment(first, diverges_at), displaced
         catalog.rewind(part, diverges_at)
-        return None
+        return None, displaced

@@ -6,12 +6,13 @@ Event loop only.
 import asyncio
 import logging
 import os
-from collections.abc import Callable, Coroutine, Iterable, Mapping
+from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, NamedTuple
 
+from tierd.archive.catalog.segment_lifecycle import CopyState
 from tierd.archive.catalog.topic_state import TopicState
 from tierd.archive.inventory.bucket_inventory import BucketInventory
 from tierd.base.errors import TierdError
@@ -31,6 +32,7 @@ from tierd.tiering.metadata.publisher import MetadataPublisher
 from tierd.tiering.topic_ids.fingerprints import FingerprintReader
 from tierd.tiering.upload.scheduler import UploadScheduler
 from tierd.watch.broker_state import BrokerState
+from tierd.watch.leader.displaced_copies import DisplacedCopies
 from tierd.watch.leader.due_uploads import UploadViewBuilder, uploadable_prefix
 from tierd.watch.leader.leader_ownership import LeaderOwnership, Term, head_version
 from tierd.watch.leader.leader_takeover import LeaderTakeover, TakeoverResult
@@ -89,12 +91,17 @@ class LeadershipManager:
     blockers: dict[PartitionId, Blocker] = field(default_factory=dict)
     reused_erased: dict[PartitionId, Span] = field(default_factory=dict)
     """The erased offsets under which Kafka stores new records, for the acquired partitions that have any."""
+    rearranged: asyncio.Event = field(default_factory=asyncio.Event)
+    """Set when a partition gets a gap or is truncated. Status and consumers learn of both from a scan of the bucket."""
+    displaced: DisplacedCopies = field(init=False)
     _view_builders: dict[PartitionId, UploadViewBuilder] = field(default_factory=dict)
     _log_throttle: FailureLogThrottle = field(default_factory=FailureLogThrottle)
     _lock: asyncio.Lock = field(default_factory=asyncio.Lock)
     _changes: Subscription = field(init=False)
     _unacquired: set[PartitionId] = field(default_factory=set)
     """The partitions that the broker leads and that have something to upload, but are not acquired yet."""
+    _empty: set[PartitionId] = field(default_factory=set)
+    """The led partitions whose log is empty. One that has a head has lost its records, and is acquired."""
     _changed: set[PartitionId] = field(default_factory=set)
     """The led partitions that have changed since the last `acquire_led`."""
     _observed_heads: object = None
@@ -109,6 +116,7 @@ class LeadershipManager:
 
     def __post_init__(self) -> None:
         self._changes = self.broker.changes.subscribe()
+        self.displaced = DisplacedCopies(self.context, self.spawn)
         self.ownership.on_fenced = self.broker.changes.mark
 
     def partitions_to_poll(self) -> set[PartitionId]:
@@ -157,7 +165,9 @@ class LeadershipManager:
                 term, ends = self.ownership.terms.get(part), self.ends.get(part)
                 if part in self._view_builders and not (is_led and term and ends and ends.leader_epoch == term.epoch):
                     self._release(part)
-                is_due = is_led and replica is not None and _has_uploads(replica, ends)
+                is_archived = part in self.inventory.heads
+                is_due = is_led and replica is not None and (is_archived or _has_uploads(replica, ends))
+                (self._empty.add if is_led and not is_due else self._empty.discard)(part)
                 if not is_due:
                     self._set_blocker(part, None)
                 (self._unacquired.add if is_due and part not in self._view_builders else self._unacquired.discard)(part)
@@ -170,6 +180,8 @@ class LeadershipManager:
         With *retry*, also attempt those that could not be acquired or refreshed earlier.
         """
         async with self._lock:
+            for part in self._empty & self.inventory.heads.keys() if retry else ():
+                self.broker.changes.mark(part)
             self.release_lost()
             self._mark_due()
             if not self.context.held:
@@ -271,7 +283,8 @@ class LeadershipManager:
     def _can_acquire(self, replica: Replica) -> bool:
         """Return False while pins may be from a truncated log, or an earlier term's upload may still commit."""
         part, ends = replica.id, self.ends.get(replica.id)
-        is_ready = ends is not None and self.is_checked(part, ends) and not self.scheduler.is_busy(part)
+        is_busy = self.scheduler.is_busy(part) or self.displaced.is_running(part)
+        is_ready = ends is not None and self.is_checked(part, ends) and not is_busy
         return is_ready and self.broker.leads(replica) and self.is_confirmed(replica)
 
     async def _find_vacant(self, takeover: LeaderTakeover, replicas: Iterable[Replica]) -> set[PartitionId]:
@@ -305,7 +318,14 @@ class LeadershipManager:
         folder = self.context.options.state_dir / CUTS / str(part)
         created_ms = earliest_append_ms(replica, epoch)
         self._view_builders[part] = UploadViewBuilder(
-            self.context, self.pins, self.history, folder, replica, taken.diverged, created_ms
+            self.context,
+            self.pins,
+            self.history,
+            folder,
+            replica,
+            taken.diverged,
+            created_ms,
+            on_gap=self.rearranged.set,
         )
         self._unacquired.discard(part)
         self.ownership.observe_head(part, self.inventory.heads.get(part))
@@ -328,6 +348,8 @@ class LeadershipManager:
 
         await self.publisher.forget(part)
         epochs, result = await context.blocking(load)
+        if result.displaced is not None:
+            await self.displaced.require_kept(result.displaced)
         head = result.head
         self.ownership.terms[part] = Term(epoch, tuple(epochs), head_version(head))
         if head is not None and (reused := find_reused_erased(head, epochs)) is not None:
@@ -337,15 +359,30 @@ class LeadershipManager:
         if not result.is_head_corrupt:
             pinned = self.pins.segments(part)
             self.publisher.remember(part, result.stored, pinned.closed[0].base if pinned and pinned.closed else None)
-        if head is not None and (head.epoch, head.node) == (epoch, context.node):
-            return result  # no other leader has written since
-        if not await self.publisher.write_heads([part]):
+        has_led_since = head is not None and (head.epoch, head.node) == (epoch, context.node)
+        is_truncated = result.displaced is not None
+        if is_truncated or not has_led_since:
+            result = await self._write_first_head(takeover, replica, result, epochs)
+        if is_truncated:
+            self.rearranged.set()
+        if context.catalog.segments(part, CopyState.DELETE_STARTED):
+            await context.blocking(partial(takeover.release_displaced, name, part, epochs))
+        return result
+
+    async def _write_first_head(
+        self, takeover: LeaderTakeover, replica: Replica, result: TakeoverResult, epochs: Sequence[EpochStart]
+    ) -> TakeoverResult:
+        """Fence the previous leader's tierd, and load what it has committed meanwhile."""
+        if not await self.publisher.write_heads([replica.id]):
             raise ClaimLost(
                 f"cannot write the partition head: {self.publisher.last_error or 'another writer changed it'}"
             )
-        return (
-            result if result.is_vacant else await context.blocking(lambda: takeover.reload(name, part, result, epochs))
-        )
+        if result.is_vacant:
+            return result
+        reloaded = await self.context.blocking(partial(takeover.reload, replica.name, replica.id, result, epochs))
+        if reloaded.displaced is not None:
+            await self.displaced.keep(reloaded.displaced)
+        return reloaded
 
     def _first_offset(self, replica: Replica) -> int:
         """Return the log start offset for a partition that has no head yet."""

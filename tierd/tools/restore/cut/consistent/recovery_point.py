@@ -11,6 +11,7 @@ from tierd.base.errors import StartRefused, UsageError
 from tierd.base.ids import TopicPartition, Uuid
 from tierd.base.text import counted
 from tierd.config.topic_settings import DAY_MS
+from tierd.remote.metadata.displaced_topics import is_displaced
 from tierd.remote.metadata.kafka_topic_settings import KafkaTopicFile, KafkaTopicSettings
 from tierd.remote.metadata.node_reports import NodeReport, RecoveryPoint, find_latest_times
 from tierd.storage.format.file_names import is_topic
@@ -34,9 +35,9 @@ def choose_time(
 ) -> ConsistentTime:
     """Return the latest time through which the bucket has all planned partitions, or the requested one if earlier.
 
-    *reports* must have been read before the segments were listed. Deleted topics do not count. Raises StartRefused if
-    that time is unknown, or if it would discard more than `MAX_LAG_MS` of other partitions without having been
-    requested. Raises UsageError.
+    *reports* must have been read before the segments were listed. Deleted and displaced topics do not count. Raises
+    StartRefused if that time is unknown, or if it would discard more than `MAX_LAG_MS` of other partitions without
+    having been requested. Raises UsageError.
     """
     if unknown := set(request.assumed_archived) - {planned.topic.name for planned in plan.topics}:
         raise UsageError(f"--assume-archived: {min(unknown)!r} is not among the selected topics")
@@ -44,14 +45,15 @@ def choose_time(
     # Partitions that the bucket does not have yet count too, because a transaction may have written to them.
     times, described = find_latest_times(reported), {} if settings is None else settings.by_id()
     deleted = list(_find_deleted(plan, reported, described))
-    ignored = {*request.assumed_archived, *(planned.topic.name for planned in deleted)}
+    displaced = [item for item in plan.topics if is_displaced(item.topic.original_name, item.topic.topic_id)]
+    ignored = {*request.assumed_archived, *(planned.topic.name for planned in (*deleted, *displaced))}
     live = {planned.topic.topic_id: planned for planned in plan.topics if planned.topic.name not in ignored}
     points = sorted(
         (time_ms, TopicPartition(live[part.topic_id].topic.name, part.partition))
         for part, time_ms in times.items()
         if part.topic_id in live
     )
-    if deleted and not live and reported:  # any time after the deletions will do
+    if (deleted or displaced) and not live and reported:  # any time after the deletions will do
         newest = max(reported, key=lambda point: point.time_ms)
         points = [(newest.time_ms, TopicPartition(newest.topic, newest.partitions[0]))]
     if not points:

@@ -1,0 +1,48 @@
+"""The names and ids of the topics that keep displaced records (LAYOUT.md, "Displaced records"). No I/O.
+
+Records are displaced when Kafka truncates a log below the end of its archive. They move to a topic of another name, so
+that no release takes them for Kafka's log. That name ends with a part of the topic's id, by which it is recognized.
+"""
+
+import hashlib
+
+from tierd.base.ids import Uuid
+from tierd.remote.metadata.topic_histories import hash_id
+
+_MARKER = ".displaced-"
+_HEX_CHARS = 8
+_MAX_STEM_CHARS = 208
+"""Keeps the name within 227 characters, which every server accepts in a key."""
+_SHARED_CHARS = _MAX_STEM_CHARS - _HEX_CHARS - 1
+
+
+def displaced_id(origin_id: Uuid, election_epoch: int, attempt: int) -> Uuid:
+    """Partitions that are truncated in the same leader epoch, as by the loss of a disk, share one displaced topic."""
+    return hash_id(origin_id.raw + f"displaced {election_epoch} {attempt}".encode())
+
+
+def displaced_name(origin: str, topic_id: Uuid) -> str:
+    """Return the name of the topic *topic_id*, which keeps records that were displaced from the topic *origin*."""
+    stem = origin
+    if len(origin) > _MAX_STEM_CHARS:
+        stem = f"{origin[:_SHARED_CHARS]}-{hashlib.sha256(origin.encode()).hexdigest()[:_HEX_CHARS]}"
+    return stem + _suffix(topic_id)
+
+
+def displaced_prefix(origin: str) -> str:
+    """Return a prefix of both the name *origin* and the names of its displaced topics."""
+    return origin[:_SHARED_CHARS]
+
+
+def is_displaced(topic: str, topic_id: Uuid) -> bool:
+    """Return whether the topic keeps displaced records. A Kafka topic that was given the same name has another id."""
+    return _MARKER in topic and topic.endswith(_suffix(topic_id))
+
+
+def is_displaced_from(origin: str, topic: str, topic_id: Uuid) -> bool:
+    """Return whether the topic keeps records that were displaced from a topic named *origin*."""
+    return _MARKER in topic and topic == displaced_name(origin, topic_id)
+
+
+def _suffix(topic_id: Uuid) -> str:
+    return _MARKER + topic_id.raw.hex()[:_HEX_CHARS]

@@ -1,0 +1,111 @@
+"""Guarantee 7: a truncation in Kafka removes nothing from the archive. It imports nothing of tierd.
+
+Each record that a head has ever listed is in its topic, or in a displaced topic that `status --remote` reports. Only
+retention and erasures remove it, and then also from the displaced topics.
+"""
+
+import json
+from typing import NamedTuple
+
+from simulation import readers
+from simulation.kernel import Violation, kernel
+from simulation.programs import command
+from simulation.watch_ledger import qualify, read_values
+
+
+class _Listed(NamedTuple):
+    name: str
+    topic: str
+    """The ledger's name."""
+    partition: int
+    offset: int
+
+
+class DisplacedChecker:
+    def __init__(self, ledger, bucket):
+        self._ledger, self._bucket = ledger, bucket
+        self._listed = {}
+        """By value."""
+        self._segments = set()
+        self._erased = set()
+        bucket.store.after = self._follow_head
+
+    def _follow_head(self, operation, key):
+        store = self._bucket.store
+        if operation != "put" or not key.startswith("tierd/partitions/") or ".displaced-" in key:
+            return
+        head = json.loads(store.get(key))
+        for row in head["entries"]:
+            log = f"{head['topic']}-{head['topic_id']}/{head['partition']}/{row['base']:020}-{row['segment_id']}.log"
+            if log not in self._segments and row["next_base"] > head["log_start"] and [*store.list(log)]:
+                self._segments.add(log)
+                place = head["topic"], qualify(head["topic"], head["topic_id"]), head["partition"]
+                for offset, value in read_values(store.get(log)):
+                    if offset >= head["log_start"]:
+                        self._listed[value] = _Listed(*place, offset)
+
+    def list_archived(self, name):
+        """Return the values that the topics of this name have had in the archive so far."""
+        return {value for value, listed in self._listed.items() if listed.name == name}
+
+    def record_expiry(self):
+        """Record that everything archived so far has expired, so that no displaced topic may have it."""
+        self._erased |= self._listed.keys()
+
+    def record_erasure(self, name, rows, archived_before):
+        """Record a completed erasure of *name*, whose result has these *rows*."""
+        self._erased |= archived_before
+        kept_as = [row["topic"] for row in rows if row["topic"] != name]
+        snapshot = self._bucket.snapshot()
+        for key in (key for key in snapshot.keys(".log") if key.startswith(tuple(kept_as))):
+            self._erased.update(value for _, value in read_values(snapshot.store.get(key)))
+
+    def check(self, settled=()):
+        """Check the bucket as it is now. The leaders of the *settled* topics have caught up with their elections.
+
+        In other topics, the valid part of a split segment may be only in its displaced copy, with --include-deleted.
+        """
+        listed, erased, snapshot = dict(self._listed), set(self._erased), self._bucket.snapshot()
+        kept_as = sorted({json.loads(snapshot.store.get(key))["topic"] for key in _list_displaced(snapshot)})
+        live = _read(snapshot, sorted({item.topic for item in listed.values()}))
+        displaced = _read(snapshot, kept_as)
+        hidden = _read(snapshot, kept_as, "--include-deleted")
+        reported = _list_reported(snapshot) if displaced else {}
+        if found := erased & hidden.keys():
+            raise Violation(
+                f"2: {min(found).decode()} was erased or has expired, but {hidden[min(found)]} still has it"
+            )
+        for value, item in listed.items():
+            if value in live or self._may_be_removed(value, item):
+                continue
+            if value not in displaced and (item.topic in settled or value not in hidden):
+                raise Violation(f"7: {value.decode()} was archived as {item}, and is in no topic now")
+            spans = reported.get((item.name, item.partition), ())
+            if value in displaced and not any(start <= item.offset < stop for start, stop in spans):
+                raise Violation(f"7: status does not report {value.decode()}, which was displaced from {item}")
+
+    def _may_be_removed(self, value, item):
+        ledger = self._ledger
+        if value in self._erased or item.name in ledger.erasing or item.offset < ledger.deleted_below[item[1:3]]:
+            return True
+        retention_ms, entry = ledger.retention_ms.get(item.topic), ledger.entries.get(value)
+        return retention_ms is not None and (entry is None or entry.timestamp_ms + retention_ms < kernel.now_ms)
+
+
+def _list_displaced(snapshot):
+    return [key for key in snapshot.keys(".json") if key.startswith("tierd/topics/") and ".displaced-" in key]
+
+
+def _read(snapshot, topics, *flags):
+    """Return the topic of each value."""
+    reading = readers.cat(snapshot, topics, "--isolation", "read_uncommitted", *flags)
+    return {value: place[0] for place, value in reading.records.items()}
+
+
+def _list_reported(snapshot):
+    """Return the displaced offsets by topic name and partition."""
+    reported = {}
+    for row in json.loads(command("reader/status", "status", "--remote", snapshot.url, "--json").out)["problems"]:
+        if row["kind"] == "displaced":
+            reported.setdefault((row["topic"], row["partition"]), []).append(row["offsets"])
+    return reported

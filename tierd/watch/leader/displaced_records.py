@@ -1,0 +1,325 @@
+"""Keeps the archived records that a truncation in Kafka has displaced (remote/LAYOUT.md, "Displaced records").
+
+They are copied to a topic of their own before the partition's head drops them. All progress is in the bucket, so any
+later leader resumes an interrupted copy. Blocking.
+"""
+
+import logging
+import os
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, replace
+from itertools import count
+
+from tierd.archive.catalog.partition_loader import LoadedPartition
+from tierd.archive.catalog.schema import CatalogSegment
+from tierd.archive.catalog.segment_loader import to_head_entry
+from tierd.base.errors import CorruptFile, TierdError
+from tierd.base.ids import PartitionId, TopicPartition, Uuid
+from tierd.base.offset_ranges import uncovered
+from tierd.config.topic_settings import MIB
+from tierd.remote.errors import ClaimLost, ObjectArchived
+from tierd.remote.metadata.displaced_topics import displaced_id, displaced_name
+from tierd.remote.metadata.heads import Gap, Head, load_head, load_head_as, update_head, with_erased_to
+from tierd.remote.metadata.notices import Displacement, Notice, create_notice, list_notices, read_notices
+from tierd.remote.metadata.topic_files import TopicFile, put_topic, read_topic
+from tierd.remote.object_keys import NoticeKey
+from tierd.remote.segment.manifest import EpochStart
+from tierd.remote.store_factory import Bucket
+from tierd.remote.transfer.priority import Priority
+from tierd.tiering.erase.topic_objects import TopicObjects
+from tierd.watch.leader.segment_copy import copy_segment
+from tierd.watch.model.head_coverage import is_divergent
+
+log = logging.getLogger(__name__)
+
+_MAX_BATCH_SEGMENTS = 64
+_MAX_BATCH_BYTES = 1024 * MIB
+"""The limits for one head update, and so for the work that an interruption repeats."""
+_NEVER_ARCHIVED = "not in the bucket when Kafka truncated its log"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class DisplacedRecords:
+    """The unexpired records of a partition's archive that Kafka's log no longer has."""
+
+    name: TopicPartition
+    part: PartitionId
+    start: int
+    """The first displaced offset. The first segment may also have earlier ones, which are valid or expired."""
+    rows: tuple[CatalogSegment, ...]
+    """Ascending, and not empty."""
+    election_epoch: int
+    """The first leader epoch that the archive did not know."""
+    head: Head | None
+    """The partition's head before the takeover."""
+
+    @property
+    def stop(self) -> int:
+        return self.rows[-1].remote.next_base
+
+    @property
+    def last_segment_id(self) -> Uuid:
+        return self.rows[-1].remote.segment_id
+
+    @property
+    def size_bytes(self) -> int:
+        return sum(row.remote.log_bytes for row in self.rows)
+
+
+def find_displaced(
+    name: TopicPartition,
+    part: PartitionId,
+    head: Head | None,
+    divergent: Sequence[CatalogSegment],
+    diverges_at: int,
+    epochs: Sequence[EpochStart],
+) -> DisplacedRecords | None:
+    """Return the unexpired records of the *divergent* segments from *diverges_at* on, or None if there are none.
+
+    *head* must have the stored log start offset. *epochs* are the new leader's.
+    """
+    start = max(diverges_at, 0 if head is None else head.log_start)
+    rows = tuple(row for row in divergent if row.remote.next_base > start)
+    if not any(row.remote.size_bytes for row in rows):
+        return None
+    history = head.lineage if head is not None and head.lineage else rows[-1].remote.epochs
+    known_epoch = history[-1].epoch if history else -1
+    return DisplacedRecords(
+        name=name,
+        part=part,
+        start=max(start, rows[0].remote.base),
+        rows=rows,
+        election_epoch=next((entry.epoch for entry in epochs if entry.epoch > known_epoch), epochs[-1].epoch),
+        head=head,
+    )
+
+
+@dataclass(frozen=True, slots=True)
+class DisplacedKeeper:
+    """Copies displaced records to their topic. Usable from any thread.
+
+    *now_ms* returns the bucket's time. *check_stop* raises a TierdError if nothing may be uploaded any more.
+    """
+
+    bucket: Bucket
+    now_ms: Callable[[], int]
+    check_stop: Callable[[], None] = lambda: None
+
+    def keep(self, records: DisplacedRecords) -> None:
+        """Return once a displaced topic has the *records*, or they have expired or been erased there.
+
+        Raises RemoteUnavailable, ClaimLost and other TierdErrors. A repeated call resumes.
+        """
+        kept = self._find_earlier_attempt(records) or self._begin(records)
+        head = self._update_head(records, kept, ())
+        listed = {entry.segment_id for entry in head.entries}
+        missing = [row for row in records.rows if row.remote.segment_id not in listed]
+        for batch in _split_into_batches(missing):
+            if not (wanted := [row for row in batch if row.remote.next_base > max(head.log_start, head.erased_end)]):
+                continue
+            self._copy(wanted, kept)
+            head = self._update_head(records, kept, wanted)
+            if wanted[0].remote.base < head.erased_end:  # the erasure may have listed the folder before the copy
+                spared = {entry.segment_id for entry in head.entries}
+                part = PartitionId(kept.topic_id, head.partition)
+                TopicObjects(self.bucket, kept.topic).erase(part, head.erased_end, (), spared)
+
+    def find_kept(
+        self,
+        name: TopicPartition,
+        part: PartitionId,
+        superseded: Sequence[CatalogSegment],
+        epochs: Sequence[EpochStart],
+    ) -> set[Uuid]:
+        """Return the ids of the *superseded* segments whose records are all displaced, and were copied.
+
+        *epochs* are the leader's. Raises RemoteUnavailable.
+        """
+        remotes = (row.remote for row in superseded if row.remote.epochs)
+        discarded = [remote for remote in remotes if is_divergent(epochs, remote.base, remote.epochs[0].epoch)]
+        found: set[Uuid] = set()
+        for notice, head in self._read_displacements(name, part) if discarded else ():
+            copied = {entry.segment_id for entry in head.entries}
+            expired_to = min(head.log_start, notice.stop)
+            found.update(
+                remote.segment_id
+                for remote in discarded
+                if remote.segment_id in copied or notice.start < remote.next_base <= expired_to
+            )
+        return found
+
+    def find_unrestored_prefix(self, head: Head, loaded: LoadedPartition) -> tuple[CatalogSegment, int] | None:
+        """Return the segment that the last truncation has split and the end of its valid records, unless they are back.
+
+        *head* is the partition's. Its leader may have crashed or been replaced before it uploaded them again.
+        """
+        end = max([head.log_start, head.copied_to or 0, *(row.remote.next_base for row in loaded.authoritative[-1:])])
+        if not (following := {row.remote.segment_id: row for row in loaded.superseded if row.remote.base == end}):
+            return None
+        found = self._read_displacements(
+            TopicPartition(head.topic, head.partition), PartitionId(head.topic_id, head.partition)
+        )
+        applied = [(notice, kept) for notice, kept in found if kept.epoch <= head.epoch and kept.entries]
+        if not applied:
+            return None
+        notice, kept = max(applied, key=lambda item: (item[1].epoch, -item[0].start))
+        row = following.get(kept.entries[0].segment_id)
+        return None if row is None or row.remote.base >= notice.start else (row, notice.start)
+
+    def _read_displacements(self, name: TopicPartition, part: PartitionId) -> Iterator[tuple[Notice, Head]]:
+        """Yield the partition's notices, each with the head of its displaced topic."""
+        for notice in read_notices(self.bucket.store, self.bucket.keys, name.topic, part):
+            if notice.displaced is not None and (head := self._read_head(notice.displaced, part)) is not None:
+                yield notice, head
+
+    def _find_earlier_attempt(self, records: DisplacedRecords) -> Displacement | None:
+        for notice in read_notices(self.bucket.store, self.bucket.keys, records.name.topic, records.part):
+            kept = notice.displaced
+            if kept is not None and kept.last_segment_id == records.last_segment_id and notice.start <= records.start:
+                return kept
+        return None
+
+    def _begin(self, records: DisplacedRecords) -> Displacement:
+        """Create the displaced topic, its head and the notice, in this order."""
+        name, part = records.name, records.part
+        kept = self._choose_topic(records)
+        self._write_topic_file(records, kept)
+        self._update_head(records, kept, (), is_new=True)
+        notice = Notice(
+            topic=name.topic,
+            topic_id=part.topic_id,
+            partition=part.partition,
+            notice_id=kept.topic_id,
+            start=records.start,
+            stop=records.stop,
+            noticed_ms=self.now_ms(),
+            displaced=kept,
+        )
+        create_notice(self.bucket.store, self.bucket.keys, notice)
+        fields = {"partition": str(name), "start": records.start, "stop": records.stop, "kept_as": kept.topic}
+        log.warning("Kafka has truncated archived records; keeping them as another topic", extra=fields)
+        return kept
+
+    def _choose_topic(self, records: DisplacedRecords) -> Displacement:
+        """Return the first displaced topic of this election in which the partition is unused."""
+        store, keys, name, part = self.bucket.store, self.bucket.keys, records.name, records.part
+        listed = list_notices(store, keys, keys.notices_prefix(name.topic, part.topic_id, part.partition))
+        used = {key.notice_id for info in listed if isinstance(key := keys.parse(info.key), NoticeKey)}
+        for attempt in count():
+            topic_id = displaced_id(part.topic_id, records.election_epoch, attempt)
+            topic = displaced_name(name.topic, topic_id)
+            kept = Displacement(topic=topic, topic_id=topic_id, last_segment_id=records.last_segment_id)
+            if topic_id not in used and _is_unused(self._read_head(kept, part)):
+                break
+        return kept
+
+    def _write_topic_file(self, records: DisplacedRecords, kept: Displacement) -> None:
+        store, keys = self.bucket.store, self.bucket.keys
+        try:
+            origin = read_topic(store, keys, records.name.topic, records.part.topic_id)
+        except CorruptFile:
+            origin = None
+        file = TopicFile(
+            topic=kept.topic,
+            topic_id=kept.topic_id,
+            partitions=records.part.partition + 1,
+            config={} if origin is None else origin.config,
+            created_ms=records.rows[0].remote.append_ms if origin is None else origin.created_ms,
+            epoch=0,
+            adopted=True,
+        )
+        put_topic(store, keys, file, on_rotten=lambda raw, why: None)
+
+    def _copy(self, rows: Sequence[CatalogSegment], kept: Displacement) -> None:
+        def copy(row: CatalogSegment) -> None:
+            target = replace(row.remote.name, topic=kept.topic, topic_id=kept.topic_id)
+            copy_segment(self.bucket, row.remote, target, self.check_stop)
+
+        try:
+            with self.bucket.transfers.group(Priority.BULK) as group:
+                list(group.imap_unordered(copy, (row for row in rows if row.remote.size_bytes)))
+        except ObjectArchived as error:
+            raise TierdError(
+                f"cannot keep the records that a truncation in Kafka displaced, because {error.key} is in an archive "
+                f"storage class; run `tierd restore --thaw`, or give them up with `tierd erase {kept.topic}`"
+            ) from error
+
+    def _update_head(
+        self, records: DisplacedRecords, kept: Displacement, copied: Sequence[CatalogSegment], *, is_new: bool = False
+    ) -> Head:
+        """Add the *copied* segments to the displaced topic's head, and apply any new erasure of the origin.
+
+        An erasure finds every head that exists once it is recorded. If it was recorded earlier, it is seen here.
+        """
+        store, keys, part = self.bucket.store, self.bucket.keys, records.part
+        origin_key = keys.head(records.name.topic, part.topic_id, part.partition)
+        erased_to, _ = load_head_as(store, origin_key, lambda head: head.erased_end, lambda raw, why: None)
+
+        def change(current: Head | None) -> Head:
+            if is_new and not _is_unused(current):
+                raise ClaimLost(f"{records.name}: another instance is keeping the displaced records")
+            head = _first_head(records, kept) if current is None or is_new else current
+            head = _with_segments(with_erased_to(head, min(erased_to or 0, records.stop)), copied)
+            if head == current:
+                return head
+            return replace(head, incarnation=Uuid(os.urandom(16)), updated_ms=self.now_ms())
+
+        return update_head(
+            store,
+            keys,
+            change,
+            topic=kept.topic,
+            topic_id=kept.topic_id,
+            partition=part.partition,
+            on_rotten=lambda raw, why: None,
+        ).head
+
+    def _read_head(self, kept: Displacement, part: PartitionId) -> Head | None:
+        key = self.bucket.keys.head(kept.topic, kept.topic_id, part.partition)
+        return load_head(self.bucket.store, self.bucket.keys, key, lambda raw, why: None)[0]
+
+
+def _is_unused(head: Head | None) -> bool:
+    return head is None or (head.copied_to is None and not head.erased_all)
+
+
+def _first_head(records: DisplacedRecords, kept: Displacement) -> Head:
+    """Return a head without segments. It has no node, so that no release takes it for a topic that Kafka deleted."""
+    origin = records.head
+    accepted = [] if origin is None else [gap for gap in origin.gaps if gap.stop > records.start]
+    present = [(row.remote.base, row.remote.next_base) for row in records.rows]
+    holes = uncovered([*present, *((gap.start, gap.stop) for gap in accepted)], records.start, records.stop)
+    unfillable = [Gap(start=start, stop=stop, reason=_NEVER_ARCHIVED) for start, stop in holes]
+    return Head(
+        topic=kept.topic,
+        topic_id=kept.topic_id,
+        partition=records.part.partition,
+        epoch=records.election_epoch,
+        incarnation=Uuid(bytes(16)),
+        updated_ms=0,
+        lineage=() if origin is None else origin.lineage,
+        log_start=records.start,
+        begun_at=records.start,
+        gaps=tuple(sorted((*accepted, *unfillable), key=lambda gap: gap.start)),
+        lost=() if origin is None else tuple(span for span in origin.lost if span[1] > records.start),
+        compacted_below=None if origin is None else origin.compacted_below,
+    )
+
+
+def _with_segments(head: Head, rows: Sequence[CatalogSegment]) -> Head:
+    if not rows:
+        return head
+    by_base = {entry.base: entry for entry in (*map(to_head_entry, rows), *head.entries)}
+    entries = (entry for _, entry in sorted(by_base.items()) if entry.next_base > head.erased_end)
+    return replace(head, entries=tuple(entries), copied_to=max(head.copied_to or 0, rows[-1].remote.next_base))
+
+
+def _split_into_batches(rows: Sequence[CatalogSegment]) -> Iterator[list[CatalogSegment]]:
+    batch: list[CatalogSegment] = []
+    for row in rows:
+        batch.append(row)
+        if len(batch) == _MAX_BATCH_SEGMENTS or sum(item.remote.log_bytes for item in batch) >= _MAX_BATCH_BYTES:
+            yield batch
+            batch = []
+    if batch:
+        yield batch

@@ -70,7 +70,7 @@ def _has_no_archive(process):
 def restore(bucket, topic_of=lambda name, topic_id: name):
     """Restore everything, and read the files as a broker and a `read_committed` consumer would.
 
-    *topic_of* returns the ledger's name for a restored topic and its id in the bucket.
+    *topic_of* returns the ledger's name for a restored topic and its id in the bucket, or None to ignore it.
     """
     reading, target = Reading("restore"), bucket.root / f"restored-{next(kernel.ids):08d}"
     where = "--to", target / "data", "--zookeeper-broker", 1  # for Kafka, the restore aborts open transactions itself
@@ -89,6 +89,8 @@ def restore(bucket, topic_of=lambda name, topic_id: name):
             topic_of(row["topic"], row["source_id"]),
             target / "data" / f"{row['topic']}-{row['partition']}",
         )
+        if topic is None:
+            continue
         dropped = [
             one for one in report["dropped_transactions"] if f"{one['topic']}-{one['partition']}" == directory.name
         ]

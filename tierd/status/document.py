@@ -66,6 +66,7 @@ class ProblemRow(TypedDict):
     partition: int | None
     offsets: list[int] | None
     operation: str | None
+    command: str | None
 
 
 class DirectoryRow(TypedDict):

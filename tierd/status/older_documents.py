@@ -12,7 +12,8 @@ def load_document(received: Row) -> StatusDocument:
     document["partitions"] = [_load_partition(row) for row in document["partitions"]]
     topics = {row["topic"] for row in document["partitions"]}
     document["problems"] = [
-        {"offsets": None, "operation": None, **_with_place(row, topics)} for row in document["problems"] or ()
+        {"offsets": None, "operation": None, "command": None, **_with_place(row, topics)}
+        for row in document["problems"] or ()
     ]
     if (bucket := document["bucket"]) is not None:
         refused = [_with_place(row, topics) for row in bucket.get("delete_refused") or ()]

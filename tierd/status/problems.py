@@ -6,6 +6,7 @@ from enum import StrEnum
 from tierd.base.ids import TopicPartition
 from tierd.base.offset_ranges import Span
 from tierd.remote.status.failures import Failure, Operation, describe_place
+from tierd.remote.status.notices import OpenNotice
 from tierd.status.document import ProblemRow
 from tierd.status.outage import Outage, describe_detail
 
@@ -24,6 +25,7 @@ class ProblemKind(StrEnum):
     REFUSED = "refused"
     UNCLEANABLE = "uncleanable"
     UNIDENTIFIED = "unidentified"
+    DISPLACED = "displaced"
     UNARCHIVED = "unarchived"
     """This kind and the next come from archiving failures, which the daemon adds."""
     FAILING = "failing"
@@ -46,6 +48,8 @@ class Problem:
     """The directory or object key, if that identifies the problem better than the partition does."""
     operation: Operation | None = field(default=None, kw_only=True)
     """The bucket operation that is failing."""
+    command: str | None = field(default=None, kw_only=True)
+    """A complete shell command that gets the records back."""
     awaits_bucket: bool = field(default=False, kw_only=True)
     """See `Failure.awaits_bucket`."""
 
@@ -67,6 +71,17 @@ class Problem:
             awaits_bucket=failure.awaits_bucket,
         )
 
+    @classmethod
+    def of_notice(cls, notice: OpenNotice) -> "Problem":
+        return cls(
+            ProblemKind.DISPLACED,
+            str(notice),
+            topic=notice.topic,
+            partition=notice.partition,
+            offsets=(notice.start, notice.stop),
+            command=notice.restore_command,
+        )
+
     @property
     def where(self) -> str:
         return self.path or describe_place(self.topic, self.partition)
@@ -81,6 +96,7 @@ class Problem:
             "partition": self.partition,
             "offsets": None if self.offsets is None else list(self.offsets),
             "operation": None if self.operation is None else str(self.operation),
+            "command": self.command,
         }
 
     def __str__(self) -> str:

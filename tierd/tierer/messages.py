@@ -17,6 +17,7 @@ from tierd.remote.metadata.kafka_topic_settings import KafkaTopicFile
 from tierd.remote.metadata.node_reports import NodeReport
 from tierd.remote.object_keys import KafkaSeries, Series
 from tierd.remote.status.failures import Failure
+from tierd.remote.status.notices import OpenNotice
 from tierd.remote.status.views import ArchivedTopic, Claim, RemotePartition, RemoteStatus, TopicOrigin
 from tierd.remote.wrappers.latency import Latencies
 from tierd.status.outage import Outage
@@ -74,6 +75,8 @@ class Health:
     """Watch mode: size of the segments that Kafka has deleted and that are not uploaded yet."""
     pin_space: tuple[PinSpace, ...] = ()
     """Watch mode: the forecast for each file system that has a log directory."""
+    notices: tuple[OpenNotice, ...] = ()
+    """Watch mode: the displaced records of the whole bucket that are not acknowledged."""
     outage: Outage | None = None
     failures: tuple[str, ...] = ()
     """A summary of the archiving failures that `outage` does not explain, of bounded size."""
@@ -291,6 +294,16 @@ class AcceptGap(Request[tuple[GapRow, ...]]):
     partition: int
     start: int | None
     stop: int | None
+    who: str
+    why: str
+    dry: bool
+
+
+@dataclass(frozen=True)
+class Acknowledge(Request[tuple[OpenNotice, ...]]):
+    """Watch mode: a request to acknowledge the open notices of a topic. The reply lists them."""
+
+    topic: str
     who: str
     why: str
     dry: bool

@@ -100,8 +100,7 @@ async def assemble_watch_mode(process: TiererProcess, options: TiererOptions) ->
         drop_cached=reader.forget,
         fatal=process.fatal,
     )
-    if options.watch.deleted_topics_retention:
-        _start_deleted_topic_retention(process, tierer, inventory)
+    _start_leaderless_retention(process, tierer, inventory, includes_deleted=options.watch.deleted_topics_retention)
     process.cleanup.push_async_callback(tierer.close)  # writes the pending heads, then closes the store
     register_uploader_handlers(process, tierer)
     _connect_outages(resources, tierer)
@@ -131,12 +130,24 @@ def _register_erase_handlers(process: TiererProcess, eraser: OwnEraser | WatchEr
     )
 
 
-def _start_deleted_topic_retention(process: TiererProcess, tierer: WatchTierer, inventory: BucketInventory) -> None:
+def _start_leaderless_retention(
+    process: TiererProcess, tierer: WatchTierer, inventory: BucketInventory, *, includes_deleted: bool
+) -> None:
     context, pipeline = tierer.context, tierer.pipeline
     catalog = open_catalog(context.options.state_dir / DELETED_TOPICS)
     process.cleanup.callback(catalog.close)
     look_up, blocking_reason = pipeline.poller.cluster.look_up_topics, tierer.retention.blocking_reason
-    process.spawn(DeletedTopicRetention(context, catalog, inventory, pipeline.broker, look_up, blocking_reason).run())
+    retention = DeletedTopicRetention(
+        context,
+        catalog,
+        inventory,
+        pipeline.broker,
+        look_up,
+        blocking_reason,
+        lambda: tierer.notices.notices,
+        includes_deleted=includes_deleted,
+    )
+    process.spawn(retention.run())
 
 
 async def assemble_archive_mode(process: TiererProcess, options: TiererOptions) -> None:

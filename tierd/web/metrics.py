@@ -53,6 +53,7 @@ _PROBLEMS_DOC = (
     "the partition's metadata object in the bucket is corrupt and will be rewritten. `refused`: remote reads are "
     "rejected because the bucket is unresponsive. `uncleanable`: compaction failed. `unidentified`: a partition "
     "directory has no topic id. `unarchived`: a partition cannot be uploaded. `failing`: an operation keeps failing. "
+    "`displaced`: Kafka has truncated archived records, and that is not acknowledged. "
     "In mirror mode, `not fetched`: a topic or partition cannot be fetched at present. `stopped`: fetching has ended "
     "until an operator acts. `expiring`: offsets may expire in the source before they are fetched."
 )

@@ -13,6 +13,7 @@ from tierd.remote.metadata.group_offset_files import parse_groups
 from tierd.remote.metadata.kafka_group_offsets import parse_kafka_groups
 from tierd.remote.metadata.kafka_topic_settings import parse_kafka_topics
 from tierd.remote.metadata.node_reports import NODE
+from tierd.remote.metadata.notices import NOTICE
 from tierd.remote.metadata.topic_ids import TOPIC_IDS
 from tierd.remote.object_keys import KafkaSeries, Keys, Series
 from tierd.remote.store_factory import Bucket
@@ -43,6 +44,7 @@ def metadata_folders(keys: Keys) -> tuple[MetadataFolder, ...]:
         MetadataFolder(keys.numbered_folder(Series.ACCESS), parse_access, is_series=True),
         MetadataFolder(keys.topic_ids_folder, TOPIC_IDS.parse, is_series=False),
         MetadataFolder(keys.nodes_folder, NODE.parse, is_series=False),
+        MetadataFolder(keys.notices_folder, NOTICE.parse, is_series=False),
     )
 
 

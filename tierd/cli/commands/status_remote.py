@@ -14,6 +14,7 @@ from tierd.archive.inventory.temporary_inventory import open_inventory
 from tierd.base.clock import SystemClock
 from tierd.base.errors import TierdError
 from tierd.base.text import counted
+from tierd.cli.commands.status_text import format_commands
 from tierd.cli.common.fleet_output import format_fleet
 from tierd.cli.common.options import require_bucket_url
 from tierd.config.load import CommandLineOptions, load
@@ -73,3 +74,5 @@ def print_remote_status(document: Mapping[str, Any]) -> None:
         click.echo("\nProblems:")
     for problem in document["problems"]:
         click.echo(sanitize(f"  {problem['where']}: {problem['detail']}"))
+    for line in format_commands(document["problems"]):
+        click.echo(line)

@@ -11,7 +11,7 @@ from tierd.cli.common.fleet_output import format_fleet
 from tierd.cli.common.output import plain_table
 from tierd.config.modes import describe_mode
 from tierd.remote.status.views import ClaimState, WaitReason
-from tierd.status.document import PartitionRow, Row
+from tierd.status.document import PartitionRow, ProblemRow, Row
 from tierd.status.summary import Cause, Summary, TopicSummary, Totals, describe_deleted_topic, omit_repeated
 from tierd.status.text import abbreviate_names, cut_middle, format_lag, format_wait, sanitize, shorten, size
 from tierd.watch.model.excluded_topics import ExcludedTopic, summarize_exclusions
@@ -22,6 +22,7 @@ _SCREEN_COLUMNS = 80
 _MIN_MESSAGE_LINES = 10
 _MAX_WRAPPED_LINES = 5
 _MAX_DELETED_TOPICS = 3
+_MAX_COMMANDS = 2
 _MIN_TEXT_WIDTH = 12
 _CLAUSE_END = re.compile(r"(?<=[:;,]) ")
 _REQUEST_CLAUSE = re.compile(r": (?:\S*/\S*|the request to the bucket failed)(?=: )")
@@ -52,9 +53,10 @@ def format_overview(summary: Summary, layout: Layout) -> list[str]:
     width = layout.width or _SCREEN_COLUMNS
     lines = [*_format_banner(summary, width), "", *_format_topics(summary, layout, width)]
     sections = _list_sections(summary, map(str, summary.problems.values()), map(str, summary.blocked.values()))
-    max_lines = max(_MIN_MESSAGE_LINES, _SCREEN_LINES - len(lines))
+    commands = format_commands(summary.document["problems"], _MAX_COMMANDS)
+    max_lines = max(_MIN_MESSAGE_LINES, _SCREEN_LINES - len(lines) - len(commands))
     is_grouped = any(cause.count for cause in (*summary.problems.values(), *summary.blocked.values()))
-    return lines + _fit_sections(sections, max_lines, width, is_grouped=is_grouped)
+    return lines + _fit_sections(sections, max_lines, width, is_grouped=is_grouped) + commands
 
 
 def format_details(summary: Summary, layout: Layout) -> Iterator[str]:
@@ -74,6 +76,18 @@ def format_details(summary: Summary, layout: Layout) -> Iterator[str]:
             yield from _format_heading(section)
             for message in section.messages:
                 yield from _wrap_message(section, message, layout.width)
+    yield from format_commands(
+        row for row in summary.document["problems"] if not layout.topics or row["topic"] in layout.topics
+    )
+
+
+def format_commands(problems: Iterable[ProblemRow], limit: int | None = None) -> list[str]:
+    """Return the commands that get records back. They are never wrapped or shortened, so that they can be pasted."""
+    commands = list(dict.fromkeys(filter(None, (row["command"] for row in problems))))
+    shown = [f"  {sanitize(command)}" for command in commands[:limit]]
+    if omitted := len(commands) - len(shown):
+        shown.append(f"({omitted} more not shown; --partitions shows everything)")
+    return ["", "To get the records back:", *shown] if shown else []
 
 
 def _format_banner(summary: Summary, width: int | None) -> Iterator[str]:

@@ -51,6 +51,13 @@ async def _accept_missing(context: CommandContext, request: Request) -> Iterable
     return await context.call_tierer(m.AcceptGap(**fields, dry=bool(request.get("dry_run"))))
 
 
+async def acknowledge(context: CommandContext, request: Request, progress: Progress) -> Response:
+    if not context.mode.reads_broker_files:
+        raise UsageError("only watch mode reports displaced records; run this on one of its nodes")
+    message = m.Acknowledge(request["topic"], request["who"], request["why"], dry=bool(request.get("dry_run")))
+    return Response([asdict(notice) for notice in await context.call_tierer(message)])
+
+
 def _is_local_only(context: CommandContext, partition: Partition) -> bool:
     return context.mode.owns_logs and (context.tierer is None or not (partition.tiered or partition.copied_to))
 

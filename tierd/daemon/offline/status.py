@@ -11,6 +11,7 @@ from tierd.archive.catalog.catalog import Catalog
 from tierd.archive.catalog.refused_deletes import RefusedDeletes
 from tierd.archive.catalog.status_queries import list_accepted_gaps, list_deleted_topics
 from tierd.archive.inventory.bucket_inventory import NameCandidate, assign_names
+from tierd.archive.inventory.open_notices import load_open_notices
 from tierd.archive.verify.last_failure import read_failure
 from tierd.base.clock import SystemClock
 from tierd.base.errors import CorruptFile
@@ -67,6 +68,8 @@ def offline_status(settings: Settings) -> StatusDocument:
             accepted = () if catalog is None or stored.remote is None else list_accepted_gaps(catalog, stored.remote.id)
             document["partitions"].append(_partition_row(stored, offsets, accepted, state.defaults))
             problems += find_stored_problems(offsets)
+        if catalog is not None and mode.reads_broker_files:
+            problems += map(Problem.of_notice, load_open_notices(catalog))
         deleted = list_deleted_topics(catalog) if catalog is not None and mode.owns_logs else ()
     problems += _list_stopped(settings, partitions) if mode.mirrors_cluster else ()
     problems += _list_unidentified(partitions)

@@ -29,6 +29,11 @@ async def query_outage(tierer: TiererClient | None) -> Outage | None:
     return tierer.heartbeat.health.outage
 
 
+def list_notice_problems(tierer: TiererClient | None) -> list[Problem]:
+    """Return the open notices as of the last heartbeat."""
+    return [] if tierer is None else list(map(Problem.of_notice, tierer.heartbeat.health.notices))
+
+
 def export_failures(broker: Broker) -> list[Failure]:
     """Return the broker's failures to build the backups of consumer group offsets and ACLs.
 

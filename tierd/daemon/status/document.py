@@ -10,7 +10,7 @@ from tierd.broker.common.tasks import iter_yielding
 from tierd.broker.monitoring.problems import PARTITIONS_PER_TURN, scan_problems
 from tierd.broker.monitoring.status import build_status
 from tierd.config.modes import mode_of
-from tierd.daemon.status.archiving_failures import all_failures, query_outage
+from tierd.daemon.status.archiving_failures import all_failures, list_notice_problems, query_outage
 from tierd.daemon.status.excluded_topics import list_excluded_topics
 from tierd.daemon.status.health_monitor import HealthMonitor
 from tierd.status.clock import describe_clock_note
@@ -42,7 +42,9 @@ async def collect_status(
     )
     if uploader is not None and conditions is None:
         of_broker["tierer_responding"] = False
-    of_broker["problems"] += await _build_rows(failure_problems, lambda problem: problem.row(outage))
+    of_broker["problems"] += await _build_rows(
+        [*failure_problems, *list_notice_problems(tierer)], lambda problem: problem.row(outage)
+    )
     failure_rows = await _build_rows(failures, lambda failure: build_failure_row(failure, outage))
     excluded_rows = None if excluded is None else await _build_rows(excluded, lambda topic: topic.row())
     bucket: BucketRow | None = None

@@ -14,7 +14,7 @@ from tierd.broker.monitoring.problems import list_problems, scan_problems
 from tierd.broker.monitoring.status import build_status
 from tierd.broker.partitions.data_dirs import DataDir
 from tierd.config.modes import mode_of
-from tierd.daemon.status.archiving_failures import all_failures, export_failures
+from tierd.daemon.status.archiving_failures import all_failures, export_failures, list_notice_problems
 from tierd.remote.status.failures import Failure, Operation
 from tierd.remote.status.views import ClaimState
 from tierd.remote.wrappers.latency import BOUNDS_MS
@@ -112,14 +112,15 @@ class HealthMonitor:
         if self._tierer is not None:
             degraded += [*self._tierer.heartbeat.health.failures, *map(str, export_failures(self._broker))]
         self._problems = list_problems(self._broker.partitions) if problems is None else problems
-        degraded += _summarize([*self._problems, *self._list_source_problems()])
+        degraded += _summarize([*self._problems, *self._list_other_problems()])
         state = HealthState.FAILING if failing else HealthState.DEGRADED if degraded else HealthState.OK
         claim = None if self._tierer is None else str(self._tierer.claim.state)
         details = {"version": __version__, "epoch": self._broker.partitions.epoch, "claim": claim}
         return Health(state, (*failing, *degraded), details)
 
-    def _list_source_problems(self) -> Iterable[Problem]:
-        return () if self._broker.source is None else self._broker.source.list_problems()
+    def _list_other_problems(self) -> Iterable[Problem]:
+        of_source = () if self._broker.source is None else self._broker.source.list_problems()
+        return [*of_source, *list_notice_problems(self._tierer)]
 
     def list_conditions(self) -> tuple[list[str], list[str]]:
         """Return the reasons for FAILING and for DEGRADED, except the problems and archiving failures."""
@@ -175,7 +176,7 @@ class HealthMonitor:
         per_partition = (sample for row in document["partitions"] for sample in partition_samples(row))
         return [
             *self._process_samples(),
-            *self._problem_samples([*failure_problems, *self._list_source_problems()]),
+            *self._problem_samples([*failure_problems, *self._list_other_problems()]),
             *self._failure_samples(failures),
             *await self._bucket_samples(),
             *await self._archiving_samples(),

@@ -58,7 +58,9 @@ def state_of(daemon):
             return json.load(error)["status"]
 
 
-@pytest.mark.parametrize("while_running", [False, True], ids=["stopped", "running"])
+@pytest.mark.parametrize(
+    "while_running", [False, pytest.param(True, marks=pytest.mark.full)], ids=["stopped", "running"]
+)
 def test_lost_segments_come_from_the_bucket_or_are_gaps(tmp_path, while_running):
     expected = {("first", 0, 10), ("middle", 10, 20), ("only-log", 20, 30), ("several", 10, 30), ("partly", 20, 30)}
     bucket = tmp_path / "bucket"

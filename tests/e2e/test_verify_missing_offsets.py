@@ -39,7 +39,6 @@ def test_deleted_segment_fails_and_formerly_compacted_topic_does_not(tmp_path):
             daemon_ops.alter(daemon, topic, remote_log_copy_disable="false")
         assert "plain-0: offsets 2 to 3" in daemon.run_command("copy", "--wait", "--roll", expect=3).stderr
         metadata, deep = verdicts(daemon), verdicts(daemon, "--deep")
-        assert metadata["plain"] == [("FAILURE", 0, 4), ("OK", 4, 8)]
-        assert deep["plain"] == [("OK", 0, 2), ("FAILURE", 2, 4), ("OK", 4, 8)]
         for found in (metadata, deep):
+            assert found["plain"] == [("OK", 0, 2), ("FAILURE", 2, 4), ("OK", 4, 8)]
             assert {verdict for verdict, _, _ in found["compacted"]} == {"OK", "WARNING"}

@@ -123,7 +123,7 @@ def print_result(case_id, result, arguments):
 def main(root):
     arguments = parse_arguments()
     cases = {case.id: case for case in table.list_cases(arguments.mode)}
-    selected = [case_id for case_id in cases if any(fnmatchcase(case_id, word) for word in arguments.cases)]
+    selected = dict.fromkeys(name for word in arguments.cases for name in cases if fnmatchcase(name, word))
     if arguments.cases and not selected:
         sys.exit("no case matches; see tests/mishaps/table.py")
     install()

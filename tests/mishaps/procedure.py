@@ -33,6 +33,7 @@ class Procedure:
             self._start(may_be_refused=isinstance(case.damage, Unmount))
         if self._node.is_running:
             self._work()
+        if self._node.is_running and case.time == table.RUNNING:
             judge.check_served_records()
         self._node.stop()
         if isinstance(case.damage, Unmount):

@@ -314,6 +314,7 @@ REMEDIES = {
     "write-ahead-*.registry/*": remedies.remove_registry,
     "catalog/*": remedies.start_again,
     "write-ahead-*.catalog/*": remedies.start_again,
+    "claim/*": remedies.remove_file,
     "erasures/*": remedies.remove_file,
     "partition-metadata/alter*": remedies.remove_partition,
     "meta-properties/alter/*": remedies.declare_lost,

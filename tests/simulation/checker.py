@@ -154,10 +154,12 @@ class Checker:
     def check_agreement(self, *reads, is_expected=lambda error: False):
         """Check that `cat`, `restore`, `verify` and all of *reads* have the same records. Nothing may be changing.
 
-        If `cat` has only errors that are expected, the readers may differ in how far they get.
+        If `cat` has only errors that are expected, or `verify` has found a damaged manifest, the readers may differ in
+        how far they get.
         """
         reference, report = self.check_snapshot()
-        if reference.errors and all(map(is_expected, reference.errors)):
+        has_damage = self.ledger.damaged_objects and report["verdict"] == "FAILURE"
+        if (reference.errors or has_damage) and all(map(is_expected, reference.errors)):
             for reading in map(self.check, reads):
                 _require_same_prefix(reference, reading)
             return self.check(lambda: readers.restore(self.bucket, self._topic_of))

@@ -9,6 +9,9 @@ class Scenario(MishapEvents, mirror_scenario.Scenario):
         super().__init__(rng, root)
         self.mirror.settings["defaults.retention.ms"] = RETENTION_MS
 
+    def choose_events(self):
+        return self.choose_among(EVENTS)
+
     def start_faults(self):
         self.take_snapshot(self.mirror)
         super().start_faults()
@@ -49,4 +52,4 @@ EVENTS = (
 
 
 def run(rng, root):
-    Scenario(rng, root).run(EVENTS)
+    Scenario(rng, root).run()

@@ -87,7 +87,7 @@ class Scenario(ClusterHosts):
         connect_source(self.cluster, self.network, rng)
         kafka_hosts.connect(self.cluster, self._delay_kafka_request, has_inotify=False)
 
-    def run(self, all_events):
+    def run(self):
         rng, mirror = self.rng, self.mirror
         self.ledger.follow_cluster()
         for _ in range(rng.choice([0, 0, 40])):
@@ -95,18 +95,24 @@ class Scenario(ClusterHosts):
         mirror.start_mirror()
         mirror.wait_until_ready()
         self.start_faults()
-        events = [event for event in all_events if rng.random() < 0.6] or all_events
         actors = [self.repeat(rng.choice([0.2, 0.4]), self._step_kafka), self.repeat(40, self.read)]
         actors += [self.repeat(2, self.supervise), self.repeat(3, Mirror.observe, mirror)]
         actors.append(self.repeat(rng.choice([5, 20]), self.operate, mirror))
-        for _ in range(rng.randint(3, 9)):
+        for event in self.choose_events():
             kernel.sleep(rng.choice([1, 3, 10, 15]) * rng.random())
-            rng.choice(events)(self, mirror)
+            event(self, mirror)
             if rng.random() < 0.1:
                 self.check_archive()
         kernel.sleep(rng.uniform(0, 10))
         self.settle(actors)
         self.promote() if rng.random() < 0.25 else self.converge()
+
+    def choose_events(self):
+        return self.choose_among(EVENTS)
+
+    def choose_among(self, all_events):
+        events = [event for event in all_events if self.rng.random() < 0.6] or all_events
+        return self.rng.choices(events, k=self.rng.randint(3, 9))
 
     # --- operators and readers ---------------------------------------------------------------------------------------
     def supervise(self):
@@ -346,4 +352,4 @@ EVENTS = (
 
 
 def run(rng, root):
-    Scenario(rng, root).run(EVENTS)
+    Scenario(rng, root).run()

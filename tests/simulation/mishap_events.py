@@ -68,7 +68,7 @@ class MishapEvents(ABC):
     def _remove(self, node, paths):
         self.note_local_loss(node, paths)
         for path in paths:
-            kernel.record(node.name, f"loses {path}")
+            kernel.record(node.name, f"the {'directory' if path.is_dir() else 'file'} {path} is lost")
             snapshots.remove(path)
 
     def unmount(self, node):
@@ -92,7 +92,7 @@ class MishapEvents(ABC):
 
     def restore_snapshot(self, node, name=Path()):
         number = self.rng.randrange(len(self._snapshots))
-        kernel.record(node.name, f"{node.data.parent / name} is rolled back to snapshot {number}")
+        kernel.record(node.name, f"its {name.name or 'host'} is rolled back to snapshot {number}")
         self._snapshots[number].restore(name)
 
     def damage_manifest(self, node, *, must_be_local=False):
@@ -146,9 +146,9 @@ class MishapEvents(ABC):
                 kernel.record("", f"an older {key} is put back")
                 store.keep(key, self._topic_files[key], store.head(key).metadata)
 
-    def jump_clock(self, node):
+    def jump_clock(self, node, jump_s=None):
         """The clock is wrong for a while. It jumps, and is corrected, while the daemon runs or between two runs."""
-        for offset_s in (self.rng.choice(_CLOCK_JUMPS_S), 0):
+        for offset_s in (jump_s or self.rng.choice(_CLOCK_JUMPS_S), 0):
             if self.rng.random() < 0.5:
                 kernel.set_clock(node.name, offset_s)
             else:

@@ -49,20 +49,23 @@ class Scenario(MishapEvents, own_scenario.Scenario):
         node.copy()
         self.take_snapshot(node)
         self.start_faults()
-        events = [event for event in EVENTS if rng.random() < 0.5] or EVENTS
         actors = [self.repeat(rng.choice([0.3, 0.6]), self._write_with(self.produce), node)]
         actors += [self.repeat(2, self._write_with(self.transact), node)] if rng.random() < 0.4 else []
         actors += [self.repeat(10, self._write_with(self.commit), node), self.repeat(1, self.supervise)]
         actors += [self.repeat(rng.choice([2, 8, 20]), self.operate, node), self.repeat(25, self.read)]
-        for _ in range(rng.randint(4, 10)):
+        for event in self.choose_events():
             kernel.sleep(rng.choice([3, 6, 12]) * rng.random())
-            rng.choice(events)(self, node)
+            event(self, node)
             if rng.random() < 0.15:
                 self.checker.check_snapshot()
         kernel.sleep(rng.uniform(0, 10))
         self._settle(actors)
         self.converge(is_expected=lambda error: error.split(": ")[1] in self._damaged)
         self._check_ledger()
+
+    def choose_events(self):
+        events = [event for event in EVENTS if self.rng.random() < 0.5] or EVENTS
+        return self.rng.choices(events, k=self.rng.randint(4, 10))
 
     def supervise(self):
         if not self.owner.is_running and not self.owner.is_down:

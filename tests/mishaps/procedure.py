@@ -38,7 +38,7 @@ class Procedure:
         self._node.stop()
         if isinstance(case.damage, Unmount):
             installation.move_back()
-        self._start()
+        self._start(*case.flags_of_restart(self._path))
         refused = installation.write()
         self._work()
         judge.check_everything(refused)
@@ -83,10 +83,10 @@ class Procedure:
             raise Violation(f"the installation has no file that matches {pattern}")
         return installation.root / max(found)
 
-    def _start(self, *, may_be_refused=False):
+    def _start(self, *flags, may_be_refused=False):
         """Start the daemon. If it refuses, the operator applies the remedy that the table allows."""
         installation = self._installation
-        if installation.start() or may_be_refused:
+        if installation.start(*flags) or may_be_refused:
             return
         refusal = self._node.daemon.err
         if self._case.remedy is None:

@@ -25,7 +25,3 @@ def declare_lost(path):
 def start_again(_):
     """As systemd does after an exit code other than that of a refusal."""
     return []
-
-
-def take_over(_):
-    return ["--take-over"]

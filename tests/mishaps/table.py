@@ -321,6 +321,8 @@ REMEDIES = {
 }
 """The cases in which tierd may refuse to start, by pattern. The judge still applies after the remedy."""
 
+_LOST_DISK_CASES = ("data-directory.*/remove/*", "data-directory.*/empty/*")
+"""The directory is offline at first. The operator then gives it up."""
 _KILLING_CASES = ("host/*", "write-ahead-index.*/truncate/*", "write-ahead-*/stopped")
 """A host is reset when it is rolled back. Truncating a mapped file raises SIGBUS. Only a crash leaves a WAL."""
 
@@ -349,6 +351,9 @@ class Case:
     @property
     def remedy(self):
         return next((remedy for pattern, remedy in REMEDIES.items() if self.matches([pattern])), None)
+
+    def flags_of_restart(self, path):
+        return remedies.declare_lost(path) if self.matches(_LOST_DISK_CASES) else []
 
     def matches(self, patterns):
         return any(fnmatchcase(self.id, pattern) for pattern in patterns)

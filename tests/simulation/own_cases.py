@@ -396,6 +396,20 @@ def scheduled_index_reports_a_failure_and_recovers(case):
     assert not case.bucket.keys(".keys")
 
 
+def recovery_point_precedes_the_records_from_before_a_crash(case):
+    """The files show only when the last of them was appended."""
+    case.produce(case.a, ("t", 0))
+    kernel.sleep(5)
+    case.produce(case.a, ("t", 0))
+    case.a.crash()
+    kernel.sleep(5)
+    for path in case.a.data.glob("t-0/*.snapshot"):
+        path.touch()  # as when recovery writes it again
+    case.start(case.a)
+    kernel.sleep(65)
+    case.checker.check_snapshot()
+
+
 def _during_scheduled_index(case, *words):
     """Run a command while the indexer waits for a segment."""
 

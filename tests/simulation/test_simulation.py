@@ -69,6 +69,16 @@ def test_fixed_seeds_pass_and_repeat_their_runs():
 
 
 @pytest.mark.slow
+def test_fixed_seeds_with_mishaps_pass():
+    assert_passed(simulate("own_mishaps:1-2", "mirror_mishaps:1"))
+
+
+@pytest.mark.full
+def test_more_seeds_with_mishaps_pass():
+    assert_passed(simulate("own_mishaps:3-12", "mirror_mishaps:2-8"))
+
+
+@pytest.mark.slow
 def test_checker_notices_the_loss_in_a_takeover_without_a_fence():
     (result,) = simulate("case:owner_evicts_during_takeover", "--disable", "own-fence")
     assert result["failure"].startswith("1: ")

@@ -73,4 +73,8 @@ def _find_recovery_point_ms(partition: Partition, now_ms: int) -> int | None:
     if end >= local_log.log_end:
         return now_ms
     active = local_log.active_view()
-    return local_log.active_first_append_ms if active is not None and end >= active.base else None
+    if active is None or end < active.base:
+        return None
+    # For a segment of an earlier run, the time of the first append is an estimate that may be too late.
+    is_from_this_run = local_log.epoch_at(active.base) == local_log.leader_epoch
+    return local_log.active_first_append_ms if is_from_this_run else None

@@ -507,6 +507,9 @@ class Log:
 
     def _continue_at(self, offset: int) -> None:
         """Start a segment at *offset*, which is above the log end offset."""
+        active = self._segments.active
+        if not active.size_bytes:  # It stands for the skipped offsets, so retention must count their age from now.
+            active.append_ms = self._context.clock.now_ms()
         self._roll_to(offset)
         self.log_end = offset
         self._update_last_stable()

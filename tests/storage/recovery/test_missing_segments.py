@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from kit.builders.logs import SMALL, T0, TP, DataDirectory, batch, fill, log_bytes
+from kit.builders.logs import SMALL, T0, TOPIC_ID, TP, DataDirectory, batch, fill, log_bytes
 from kit.harnesses import compaction
 from tierd.storage.errors import StorageFailed
 from tierd.storage.format.batch import iter_batches
@@ -240,3 +240,15 @@ def test_outdated_leader_epoch_checkpoint_is_completed_from_the_batches(tmp_path
     written.stop()
     path.write_bytes(outdated)
     assert [(entry.epoch, entry.start_offset) for entry in written.start().epochs] == [(0, 0), (3, END), (4, END + 40)]
+
+
+def test_gap_of_a_log_without_records_ages_from_its_discovery(tmp_path):
+    """Retention would otherwise remove it at once, and with it the report of the loss."""
+    data_dir = DataDirectory(tmp_path)
+    directory = data_dir.open()
+    directory.create(TP, TOPIC_ID, SMALL).begin(0, 0, assigned_end=10)
+    for _ in ("now", "after a restart"):
+        assert [segment.age_anchor_ms for segment in directory.logs[TP].closed()] == [data_dir.clock.now_ms()]
+        directory.close(clean=True)
+        directory = data_dir.open()
+    directory.close(clean=True)

@@ -39,6 +39,8 @@ type conditions struct {
 	MBPerS     float64 `json:"mb_per_s"`
 	StallEvery int     `json:"stall_every"`
 	StallMs    float64 `json:"stall_ms"`
+	// All downloads share this rate.
+	TotalDownloadMBPerS float64 `json:"total_download_mb_per_s"`
 }
 
 type traffic struct {
@@ -54,6 +56,27 @@ type network struct {
 	conditions conditions
 	traffic    traffic
 	inFlight   int
+	// linkFree is the time until which the shared download rate is reserved.
+	linkFree time.Time
+}
+
+// shareLink waits for a download's turn at the shared rate, and returns how much of step it may copy.
+func (n *network) shareLink(step int64) int64 {
+	n.Lock()
+	bytesPerS := n.conditions.TotalDownloadMBPerS * 1e6
+	if bytesPerS == 0 {
+		n.Unlock()
+		return step
+	}
+	step = min(step, minStepBytes)
+	if earliest := time.Now().Add(-minPacingDelay); n.linkFree.Before(earliest) {
+		n.linkFree = earliest
+	}
+	n.linkFree = n.linkFree.Add(time.Duration(float64(step) / bytesPerS * float64(time.Second)))
+	due := n.linkFree
+	n.Unlock()
+	time.Sleep(time.Until(due))
+	return step
 }
 
 // begin counts a request, and returns its delay and the rate limit of its bodies in bytes per second.
@@ -203,6 +226,9 @@ func (b *bodyRelay) copyBytes(remaining int64) error {
 		var source io.Reader = b.from.Conn
 		if buffered := int64(b.from.reader.Buffered()); buffered > 0 {
 			source, step = b.from.reader, min(step, buffered)
+		}
+		if !b.upload {
+			step = b.network.shareLink(step)
 		}
 		copied, err := io.CopyN(b.to.Conn, source, step)
 		b.network.countBytes(b.upload, copied)

@@ -25,6 +25,8 @@ class Network:
     stall_every: int = 0
     """Every Nth GET is delayed by *stall_ms* more."""
     stall_ms: float = 1000
+    total_download_mb_per_s: float = 0
+    """The rate that all downloads share."""
 
 
 LOOPBACK = Network()

@@ -69,13 +69,15 @@ class Figure:
     measure: str
     value: float
     target: float | None = None
-    """The highest acceptable value."""
+    """The highest acceptable value, or the lowest if *is_minimum*."""
     details: str = ""
+    is_minimum: bool = False
 
     def format_cells(self) -> list[str]:
         digits = 0 if isinstance(self.value, int) or self.value >= 20 else 2
-        value = _mark_miss(f"{self.value:.{digits}f}", self.value, self.target)
-        return [self.row, self.case, self.measure, value, f"{self.target:g}" if self.target else "", self.details]
+        value = _mark_miss(f"{self.value:.{digits}f}", self.value, self.target, is_minimum=self.is_minimum)
+        target = "" if self.target is None else f"{self.target:g}"
+        return [self.row, self.case, self.measure, value, target, self.details]
 
 
 Result = Comparison | Figure
@@ -101,8 +103,9 @@ def format_requests(traffic: Traffic) -> str:
     return ", ".join(f"{count} {kind}" for kind, count in counts)
 
 
-def _mark_miss(text: str, value: float, target: float | None) -> str:
-    return f"**{text}**" if target is not None and value > target else text
+def _mark_miss(text: str, value: float, target: float | None, *, is_minimum: bool = False) -> str:
+    is_missed = target is not None and (value < target if is_minimum else value > target)
+    return f"**{text}**" if is_missed else text
 
 
 def _format_row(cells: list[str]) -> str:

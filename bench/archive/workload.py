@@ -53,6 +53,8 @@ class Payload(Enum):
 
     RANDOM = "random"
     """64 incompressible records in 64 KiB."""
+    RANDOM_50_KB = "random in 50 KB batches"
+    """49 incompressible records."""
     TEXT = "text"
     """64 JSON records in 64 KiB."""
     SMALL_EVENTS = "200 B"
@@ -120,7 +122,7 @@ def _encode_templates(payload: Payload) -> list[bytes]:
     rng = random.Random(1)
     if payload in EVENT_BATCHES:
         return [encode_batch(make_events(rng, *EVENT_BATCHES[payload])) for _ in range(_DISTINCT_BATCHES)]
-    count, value_bytes = 64, 1002
+    count, value_bytes = 49 if payload is Payload.RANDOM_50_KB else 64, 1002
 
     def make_value() -> bytes:
         return _make_text(rng, value_bytes) if payload is Payload.TEXT else rng.randbytes(value_bytes)

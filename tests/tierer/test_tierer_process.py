@@ -125,11 +125,15 @@ def test_uploads_evicts_and_reads_back(tmp_path: Path) -> None:
         assert evicted.segments == sum(len(view.closed) for view in views)
         assert all(not daemon.local.views[view.id].closed for view in views)
 
+        await daemon.client.heartbeat.refresh()
+        assert daemon.client.last_download_ms == 0
         for view in views:
             assert await read_closed_segments(daemon.client, view) == logs[view.id]
             seed = await daemon.client.seed(view.id)
             assert seed.snapshot[:2] == b"\0\1"
             assert seed.leader_epochs.startswith(b"0\n")
+        await daemon.client._ping()
+        assert daemon.client.last_download_ms > 0
         rows = await daemon.client.status()
         assert {row.waiting.reason if row.waiting else None for row in rows.values()} <= {"active", None}
         await daemon.client.close()

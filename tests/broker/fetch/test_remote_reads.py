@@ -126,3 +126,22 @@ def test_cancelled_waiter_passes_its_wakeup_on(monkeypatch: pytest.MonkeyPatch) 
         assert reads.descriptor_budget.used == 0
 
     asyncio.run(run())
+
+
+def test_result_that_expired_unclaimed_is_kept_longer_when_it_is_read_again(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A client whose fetches return at once with local records may come back only after minutes."""
+    partition: Any = FakePartition()
+
+    async def run() -> None:
+        tier, loop, timers = GatedTier(), asyncio.get_running_loop(), list[tuple[Any, ...]]()
+        tier.gate.set()
+        reads = RemoteReadManager(tier, FakeClock(), Counters())  # type: ignore[arg-type]
+        monkeypatch.setattr(loop, "call_later", lambda *timer: timers.append(timer))
+        for _ in range(5):
+            await reads.begin(RemoteReadRequest(partition, 0, 1000, 700, False)).task
+            _, expire, *arguments = timers[-1]
+            expire(*arguments)
+            assert tier.open_slices == 0
+        assert [delay_s for delay_s, *_ in timers] == [5, 20, 80, 320, 320]
+
+    asyncio.run(run())

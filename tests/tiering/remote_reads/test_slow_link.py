@@ -54,6 +54,7 @@ def test_budget_follows_the_rate_and_ignores_idle_time() -> None:
     assert 8 * MIB <= rate.budget_bytes(now_ms) < 9 * MIB
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("bytes_per_s", "is_slow"), [(MIB, True), (1000 * MIB, False)])
 def test_range_size_follows_the_rate(tmp_path: Path, bytes_per_s: int, is_slow: bool) -> None:
     log, clock = synthetic(1, 240, value_bytes=50_000, per_batch=1), FakeClock()

@@ -221,11 +221,7 @@ class FetchHandler:
 
 
 def _worth_waiting_for(reads: list[RemoteRead], read_pass: ReadPass) -> list[RemoteRead]:
-    """Return the *reads* for which a complete response waits briefly.
-
-    Local records wait only for reads that are likely to be quick. Without that wait, a client that fetches less often
-    than results expire would never get remote records beside a busy local partition.
-    """
+    """Return the *reads* for which a complete response waits briefly. Local records wait only for quick ones."""
     if not read_pass.has_local_records:
         return reads
     return [read for read in reads if not read.request.partition.was_remote_read_slow]

@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from tierd.base import fd_limits
 from tierd.base.clock import Clock
 from tierd.base.errors import Archived, CorruptFile, DiskFull, RemoteUnavailable, TierdError
+from tierd.base.ids import PartitionId
 from tierd.base.log_output import FailureLogThrottle
 from tierd.broker.common.counters import Counters
 from tierd.broker.common.ports import RemoteTier
@@ -25,6 +26,11 @@ log = logging.getLogger(__name__)
 
 KEEP_S = 5.0
 """How long an unclaimed result is kept."""
+_KEEP_GROWTH = 4
+_MAX_KEEP_S = 320.0
+"""A result that is read again after it has expired is kept longer, up to Kafka's default `max.poll.interval.ms`. A
+client that fetches rarely would otherwise never get it beside a busy local partition."""
+_MAX_EXPIRED_KEYS = 4096
 QUICK_READ_MS = 50
 """A read from the cache or from a nearby bucket takes less than this."""
 
@@ -79,6 +85,8 @@ class RemoteReadManager:
         self._clock = clock
         self._counters = counters
         self._reads: dict[Key, RemoteRead] = {}
+        self._expired_after_s: dict[tuple[PartitionId, int], float] = {}
+        """How long the results were kept that no response included, by partition and offset, oldest first."""
         self._tasks: set[asyncio.Task[None]] = set()
         self._buffer = ResponseBuffer()
         self._failure_log = FailureLogThrottle()
@@ -166,8 +174,16 @@ class RemoteReadManager:
             if not read.is_finished:
                 self.discard(read)
         if read.is_finished:
-            read.expiry = asyncio.get_running_loop().call_later(KEEP_S, self.discard, read)
+            earlier_s = self._expired_after_s.pop((read.request.partition.id, read.request.offset), 0)
+            keep_s = min(max(KEEP_S, _KEEP_GROWTH * earlier_s), _MAX_KEEP_S)
+            read.expiry = asyncio.get_running_loop().call_later(keep_s, self._expire, read, keep_s)
             self._discard_if_scarce(read)
+
+    def _expire(self, read: RemoteRead, kept_s: float) -> None:
+        self.discard(read)
+        self._expired_after_s[read.request.partition.id, read.request.offset] = kept_s
+        if len(self._expired_after_s) > _MAX_EXPIRED_KEYS:
+            del self._expired_after_s[next(iter(self._expired_after_s))]
 
     def _discard_if_scarce(self, read: RemoteRead) -> None:
         if read.is_finished and not read.claims and self.descriptor_budget.has_waiters:

@@ -27,7 +27,7 @@ SECTIONS = {
             "bench.archive busy",
         ],
     ),
-    "remote-reads": ("Remote reads at a low rate", ["bench.remote_reads"]),
+    "slow": ("Remote reads at a low rate", ["bench.remote_reads"]),
     "replay": ("Replay", ["bench.replay batches"]),
     "mirror": ("Mirror mode", ["bench.mirror catch-up delay"]),
     "reading": ("Reading without a broker", ["bench.reading select key cpu kcat", "bench.reading cpu --codec lz4"]),

@@ -6,6 +6,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import dataclass, replace
 from itertools import pairwise
+from statistics import median
 
 from confluent_kafka import Consumer, TopicPartition
 
@@ -58,7 +59,10 @@ def measure_rate(testbed: Testbed, row: str, clients: Sequence[str], seconds: in
 
 
 def measure_live_delay(testbed: Testbed, seconds: int) -> Iterator[Figure]:
-    """One consumer reads the evicted partitions and a local one, which gets a record every 10 ms."""
+    """One consumer reads the evicted partitions and a local one, which gets a record every 10 ms.
+
+    The first local record is reported separately, because its delay includes the startup of the client.
+    """
     cold_cache.archive_and_evict(testbed, PREFIX)
     for number, (cause, client) in enumerate((cause, client) for cause in _CAUSES for client in CLIENTS):
         topic = f"{_LIVE}{number}"
@@ -67,10 +71,14 @@ def measure_live_delay(testbed: Testbed, seconds: int) -> Iterator[Figure]:
             with java_consumer.keep_busy(run.daemon.address, topic):
                 start_ms, records = _consume(testbed, client, run.daemon, [TOPIC, topic], seconds)
         live = [record for record in records if record.topic == topic]
-        delays_ms = sorted(record.time_ms - max(record.timestamp_ms, start_ms) for record in live) or [1000 * seconds]
-        stalled_ms = start_ms + 1000 * seconds - (live[-1].time_ms if live else start_ms)
-        longest_ms = max(delays_ms[-1], stalled_ms)
-        details = f"median {delays_ms[len(delays_ms) // 2]} ms; {len(records) - len(live)} remote records"
+        end_ms = start_ms + 1000 * seconds
+        first_ms, last_ms = (live[0].time_ms, live[-1].time_ms) if live else (end_ms, start_ms)
+        delays_ms = [record.time_ms - record.timestamp_ms for record in live if record.timestamp_ms >= first_ms]
+        longest_ms = max([*delays_ms, end_ms - last_ms])
+        details = (
+            f"median {median(delays_ms or [longest_ms]):.0f} ms; first record after {first_ms - start_ms} ms; "
+            f"{len(records) - len(live)} remote records"
+        )
         case = f"{cause}, {client}"
         yield testbed.figure("live", f"{case}: longest local delay, ms", longest_ms, _MAX_LIVE_DELAY_MS, details)
         yield testbed.figure("live", f"{case}: errors", run.errors, 0)

@@ -221,7 +221,7 @@ def test_offsets_that_only_a_claim_or_a_group_file_knows_are_not_reused(tierd: D
     write(tierd, "t", 15, 20)
 
 
-@pytest.mark.parametrize("catalog", ["kept", "lost"])
+@pytest.mark.parametrize("catalog", ["kept", "lost", pytest.param("rebuilt", marks=pytest.mark.full)])
 def test_contradicted_head_deletes_nothing(tierd: Daemon, tmp_path: Path, catalog: str) -> None:
     sent = write(tierd, "t", 0, 10)
     daemon_ops.copy(tierd, roll=True)
@@ -231,10 +231,32 @@ def test_contradicted_head_deletes_nothing(tierd: Daemon, tmp_path: Path, catalo
     head.write_bytes(head.read_bytes().replace(b'"log_start":0', b'"log_start":10'))
     for path in (tmp_path / STATE).glob("catalog.sqlite*") if catalog == "lost" else ():
         path.unlink()
+    if catalog == "rebuilt":
+        tierd.run_command("rebuild")
     tierd.start()
     daemon_ops.copy(tierd)
     assert daemon_ops.head(tmp_path / "bucket", "t")["log_start"] == 0
     assert "rewrote the head of t-0" in notes(tierd)
+    daemon_ops.read_back(tierd, "t", sent)
+
+
+def test_altered_checkpoint_and_identity_objects_are_restored(tierd: Daemon, tmp_path: Path) -> None:
+    sent = write(tierd, "t", 0, 10)
+    daemon_ops.copy(tierd, roll=True)
+    assert tierd.stop() == 0
+    checkpoint = tmp_path / DATA / "log-start-offset-checkpoint"
+    checkpoint.write_text(checkpoint.read_text().replace("t 0 0", "t 0 10"))
+    archive = tmp_path / "bucket" / "tierd" / "archive.json"
+    content = archive.read_bytes()
+    archive.unlink()
+    tierd.start()
+    assert archive.read_bytes() == content
+    assert "restored the log start offset of t-0" in notes(tierd)
+    assert tierd.stop() == 0
+    claim = max(archive.parent.glob("owner/*.json"))
+    claim.write_bytes(b"{")
+    tierd.start()
+    assert claim.name in notes(tierd)
     daemon_ops.read_back(tierd, "t", sent)
 
 

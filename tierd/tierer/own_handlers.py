@@ -16,6 +16,7 @@ from tierd.tierer.process import TiererProcess
 from tierd.tiering.engine.own_tierer import OwnTierer
 from tierd.tiering.model.command_results import CommandResult
 from tierd.tiering.model.options import OpenReport
+from tierd.tiering.startup.identity_objects import save_archive
 from tierd.tiering.startup.owner_check import bind_source_cluster
 
 log = logging.getLogger(__name__)
@@ -102,7 +103,9 @@ class OwnModeHandlers:
         context = self._tierer.context
         if not await context.ownership.verify():
             raise RemoteUnavailable(f"cannot record the source's cluster id: {context.claim_status.why_not_owned}")
-        await context.blocking(lambda: bind_source_cluster(context.bucket, request.cluster_id))
+        await context.blocking(
+            lambda: save_archive(context.catalog, bind_source_cluster(context.bucket, request.cluster_id))
+        )
 
     async def _flush_metadata(self, request: m.FlushMetadata, _: Call) -> None:
         if (error := await self._tierer.publisher.flush()) is not None:

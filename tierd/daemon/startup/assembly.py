@@ -18,6 +18,7 @@ from tierd.broker.maintenance.tierer_callbacks import TiererCallbacks
 from tierd.broker.partitions.data_dirs import DataDir
 from tierd.broker.partitions.manager import PartitionManager
 from tierd.broker.partitions.registry import Registry, settings_for, topic_id_for
+from tierd.broker.partitions.repair_log import RepairLog
 from tierd.broker.topics.archive_mode import ArchivedTopics, remote_only_log_factory
 from tierd.broker.topics.watch_mode import WatchedTopics
 from tierd.broker.transactions.producer_ids import skip_earlier_ids
@@ -33,6 +34,7 @@ from tierd.daemon.startup.data_directories import DataDirectories, open_registry
 from tierd.daemon.startup.host_repair import HostRepair, delete_replaced_topics, list_corrections
 from tierd.daemon.startup.log_bounds import LogBoundsRecord
 from tierd.daemon.startup.promotion import Promotion, require_all_online
+from tierd.daemon.startup.repair_reports import report_repairs
 from tierd.daemon.startup.startup_marker import mark_starting
 from tierd.daemon.startup.topic_id_lookup import (
     TopicIdLookup,
@@ -86,7 +88,7 @@ class LocalStorage:
     is_clean: bool = field(default=False, init=False)
     """Whether `open` found that every data directory was shut down cleanly."""
     log_bounds: LogBoundsRecord = field(init=False)
-    """Set by `open` in own and mirror mode."""
+    """Set by `open`."""
     _directories: DataDirectories = field(init=False)
     _registry: Registry | None = None
 
@@ -141,6 +143,10 @@ class LocalStorage:
             directory.load(settings_for=settings_of, topic_id_for=topic_ids, on_progress=self.on_progress)
 
         self.is_clean = all((directory.path / CLEAN_SHUTDOWN).exists() for directory in self.directories)
+        self.log_bounds = LogBoundsRecord(self.registry)
+        if self.is_clean and mode_of(self.settings).owns_logs:
+            repairs = self.log_bounds.correct_log_starts(self.disk, self.directories)
+            report_repairs(RepairLog(self.registry), repairs, self.clock.now_ms())
         self._directories.load(load)
         if mode_of(self.settings).owns_logs:
             self._prepare_comparison()
@@ -151,7 +157,6 @@ class LocalStorage:
         open_remote = None if remote.url is None else partial(open_bucket, remote.url, remote, self.disk, self.clock)
         lookup = partial(find_deletion, self.settings.state_dir / CATALOG, open_remote)
         delete_replaced_topics(self.registry, self.directories, lookup, self.clock.now_ms())
-        self.log_bounds = LogBoundsRecord(self.registry)
         self.log_bounds.add_missing_directories(self.directories)
 
     def _check_mode(self) -> None:

@@ -5,6 +5,7 @@ import asyncio
 import logging
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
+from functools import partial
 
 from tierd.base.errors import DiskFull
 from tierd.base.ids import PartitionId, Uuid
@@ -106,7 +107,7 @@ class HostRepair:
 
     def record_bounds(self) -> None:
         """Call this once the logs have begun. A discarded log may now end below its recorded end."""
-        _try_save(self._bounds, self._bounds.capture(self._partitions))
+        _try_save(partial(self._bounds.save, self._bounds.capture(self._partitions)))
 
 
 def _select(report: OpenReport, kind: RepairKind) -> list[Repair]:
@@ -161,7 +162,8 @@ async def maintain_records(broker: Broker, bounds: LogBoundsRecord) -> None:
     has_baselines = broker.tier is not None
     while True:
         await asyncio.sleep(RECORD_INTERVAL_S)
-        await save_log_bounds(broker.partitions, bounds)
+        if (current := bounds.capture(broker.partitions)) != bounds.bounds:
+            await asyncio.to_thread(_try_save, partial(bounds.save, current))
         if has_baselines and broker.tier is not None and broker.tier.claim.state is ClaimState.HELD:
             try:
                 await asyncio.to_thread(acl_recovery.release_baseline, broker.partitions.registry)
@@ -170,14 +172,14 @@ async def maintain_records(broker: Broker, bounds: LogBoundsRecord) -> None:
                 log.warning("cannot record that the bucket has the consumer groups, will retry: %s", error)
 
 
-async def save_log_bounds(partitions: PartitionManager, bounds: LogBoundsRecord) -> None:
-    if (current := bounds.capture(partitions)) != bounds.bounds:
-        await asyncio.to_thread(_try_save, bounds, current)
+async def save_final_bounds(partitions: PartitionManager, bounds: LogBoundsRecord) -> None:
+    """Call this after the broker and the tierer have stopped."""
+    await asyncio.to_thread(_try_save, partial(bounds.save_final, bounds.capture(partitions), partitions.epoch))
 
 
-def _try_save(bounds: LogBoundsRecord, current: dict[PartitionId, LogBounds]) -> None:
+def _try_save(save: Callable[[], None]) -> None:
     """A full state disk must not stop the daemon. The record then stays behind, which raises no alarm."""
     try:
-        bounds.save(current)
+        save()
     except (DiskFull, OSError) as error:
         log.debug("cannot record the log end offsets in the registry: %s", error)

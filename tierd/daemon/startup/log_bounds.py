@@ -3,17 +3,27 @@
 import json
 from collections.abc import Mapping, Sequence
 
+from tierd.base.disk import Disk, write_atomically
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.broker.partitions.manager import PartitionManager
 from tierd.broker.partitions.offline import NO_DIRECTORY
 from tierd.broker.partitions.registry import Registry
-from tierd.storage.format.checkpoint_files import read_checkpoint
-from tierd.storage.format.file_names import LOG_START_CHECKPOINT, RECOVERY_POINT_CHECKPOINT, REPLICATION_CHECKPOINT
+from tierd.storage.format.checkpoint_files import encode_checkpoint, parse_epochs, read_checkpoint
+from tierd.storage.format.file_names import (
+    LEADER_EPOCH_CHECKPOINT,
+    LOG_START_CHECKPOINT,
+    RECOVERY_POINT_CHECKPOINT,
+    REPLICATION_CHECKPOINT,
+    partition_directory,
+)
 from tierd.storage.logdir.log_directory import LogDirectory
 from tierd.tiering.model.host_state import LogBounds
+from tierd.tiering.model.repairs import Repair, RepairKind
 
 _KEY = "log_bounds"
+_CLOSED_EPOCH = "log_bounds.closed_epoch"
+"""The epoch of the last run that recorded its final bounds."""
 _EMPTY = LogBounds()
 
 
@@ -23,6 +33,33 @@ class LogBoundsRecord:
     def __init__(self, registry: Registry) -> None:
         self._registry = registry
         self.bounds: Mapping[PartitionId, LogBounds] = _parse(registry.get(_KEY) or "{}")
+
+    def correct_log_starts(self, disk: Disk, directories: Sequence[LogDirectory]) -> list[Repair]:
+        """Undo each increase of a log start offset since the clean shutdown that wrote this record.
+
+        Call this before the logs are loaded, and only if their directories were shut down cleanly.
+        """
+        closed_epoch = self._registry.get(_CLOSED_EPOCH)
+        ids = {row.name: row.id for row in self._registry.topics()}
+        repairs = []
+        for directory in directories:
+            starts = dict(_read_checkpoint(directory, LOG_START_CHECKPOINT))
+            corrected = []
+            for name, start in starts.items():
+                if not start or name.topic not in ids:
+                    continue
+                part = PartitionId(ids[name.topic], name.partition)
+                recorded = self.bounds.get(part)
+                if recorded is None or start <= recorded.start:
+                    continue
+                if str(_read_last_epoch(directory, name)) == closed_epoch:
+                    starts[name] = recorded.start
+                    kind = RepairKind.LOWER_LOG_START
+                    corrected.append(Repair(kind, name.topic, part.topic_id, name.partition, recorded.start, start))
+            if corrected:
+                write_atomically(disk, directory.path / LOG_START_CHECKPOINT, encode_checkpoint(starts))
+            repairs += corrected
+        return repairs
 
     def add_missing_directories(self, directories: Sequence[LogDirectory]) -> None:
         """Record what the checkpoints say about the partitions whose directory has disappeared.
@@ -73,11 +110,24 @@ class LogBoundsRecord:
             self._registry.put(_KEY, _encode(bounds))
             self.bounds = bounds
 
+    def save_final(self, bounds: Mapping[PartitionId, LogBounds], epoch: int) -> None:
+        """Save the bounds after the last change of the run with this *epoch*."""
+        self.save(bounds)
+        self._registry.put(_CLOSED_EPOCH, str(epoch))
+
+
+def _read_last_epoch(directory: LogDirectory, name: TopicPartition) -> int:
+    try:
+        raw = (directory.path / partition_directory(name) / LEADER_EPOCH_CHECKPOINT).read_bytes()
+        return max((entry.epoch for entry in parse_epochs(raw, LEADER_EPOCH_CHECKPOINT)), default=-1)
+    except (OSError, CorruptFile):
+        return -1
+
 
 def _read_checkpoint(directory: LogDirectory, file: str) -> Mapping[TopicPartition, int]:
     try:
         return read_checkpoint(directory.path / file) or {}
-    except CorruptFile:
+    except (OSError, CorruptFile):  # loading the directory reports it
         return {}
 
 

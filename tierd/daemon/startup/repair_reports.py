@@ -21,6 +21,8 @@ _NOTES = {
     RepairKind.REFETCH_OFFSETS: "the disk had lost records of {}: they are fetched again if the source has them",
     RepairKind.RAISE_LOG_START: "the data directory was outdated: repeated the deletion of records in {}",
     RepairKind.REWRITE_HEAD: "rewrote the head of {}, which had offsets that tierd did not write",
+    RepairKind.REWRITE_OBJECT: "rewrote the missing or corrupt object {}",
+    RepairKind.LOWER_LOG_START: "restored the log start offset of {}, which was altered in its checkpoint",
     RepairKind.REPORT_RECENT_STATE_LOST: "the disk has lost the latest changes in {}; only backed up offsets return",
 }
 """A gap is reported by its log, and the restore of a backup by what it changes."""

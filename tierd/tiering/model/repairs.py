@@ -26,10 +26,14 @@ class RepairKind(Enum):
     """The offsets were assigned, but their records are neither local nor in the bucket. They become a gap."""
     REFETCH_OFFSETS = auto()
     """Like SKIP_OFFSETS in a mirror, which records a gap only for what its source no longer has."""
+    LOWER_LOG_START = auto()
+    """The checkpoint has a log start offset that tierd did not write."""
     RAISE_LOG_START = auto()
     """The offsets were deleted, but the log still has them."""
     REWRITE_HEAD = auto()
     """The head has offsets that tierd did not write."""
+    REWRITE_OBJECT = auto()
+    """The archive object or the newest claim, whose key is in `topic`, was missing or corrupt."""
     RESTORE_GROUPS = auto()
     """The newest group file is later than the records below `start` in a partition of `__consumer_offsets`. Without a
     partition, that topic is missing."""

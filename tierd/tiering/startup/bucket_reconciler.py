@@ -29,6 +29,7 @@ from tierd.archive.catalog.topic_state import TopicState
 from tierd.archive.listing.folders import list_partitions, list_topics
 from tierd.archive.listing.request_plan import is_small_topic
 from tierd.archive.segments.epoch_checkpoint import read_epoch_checkpoint
+from tierd.base.bounded_input import LimitExceeded
 from tierd.base.clock import Clock
 from tierd.base.errors import CorruptFile, StartRefused
 from tierd.base.ids import PartitionId, Uuid
@@ -50,6 +51,7 @@ from tierd.tiering.model.repairs import Repair, RepairKind
 from tierd.tiering.startup.comparison import compare, correct_head
 from tierd.tiering.startup.encryption_key_check import require_keys_decrypt
 from tierd.tiering.startup.head_check import HeadListing, HeadPlan, find_unchanged, plan_heads
+from tierd.tiering.startup.identity_objects import restore_identity_object, save_archive
 from tierd.tiering.startup.log_divergence import (
     find_diverged,
     find_reused_below_log_start,
@@ -137,11 +139,16 @@ class BucketReconciler:
     read_access_backup: Callable[[], AccessBackup | None] = lambda: None
     _correct_head: Callable[[Head], Head] = lambda head: head
     _corrected_heads: dict[PartitionId, StoredHead] = field(default_factory=dict)
+    _restored_objects: list[Repair] = field(default_factory=list)
     _retired: dict[Uuid, int] = field(default_factory=dict)
     _corrupt_heads: dict[PartitionId, str] = field(default_factory=dict)
 
-    def load_all(self, archive_id: Uuid | None) -> None:
-        """Load the whole bucket, regardless of its owner. Raise WrongBucket if it holds another archive."""
+    def load_all(self, archive_id: Uuid | None, written: Mapping[PartitionId, StoredHead] | None = None) -> None:
+        """Load the whole bucket, regardless of its owner. Raise WrongBucket if it holds another archive.
+
+        *written* are the heads that an earlier catalog has recorded.
+        """
+        self._correct_head = partial(self._check_head, written or {}, {})
         check_archive(read_archive(self.bucket.store, self.bucket.keys), archive_id, self.bucket.url)
         if archive_id is not None:
             self.catalog.put(ARCHIVE_ID, str(archive_id))
@@ -153,15 +160,20 @@ class BucketReconciler:
 
         Raise StartRefused if the bucket has another owner or holds another archive. Raises RemoteUnavailable.
         """
-        with self.bucket.transfers.group() as group:
-            reading_claims = group.submit(self._read_claims)
-            found = self._read_archive(request)
-            claims = reading_claims.result()
+        try:
+            found, claims = self._read_identity(request)
+        except (ArchiveMissing, CorruptFile):
+            if (key := restore_identity_object(self.bucket, self.catalog, request.identity.holder)) is None:
+                raise
+            self._restored_objects.append(Repair(RepairKind.REWRITE_OBJECT, key))
+            found, claims = self._read_identity(request)
         newest = claims[-1] if claims else None
         check_mode(self.bucket, found, claims, request)
         check_owner(self.bucket, newest, request, self._server_ms)
         if self.catalog.get(ARCHIVE_ID) is None:
-            self._load_archive_id(found, request)
+            found = self._load_archive_id(found, request)
+        if found is not None:
+            save_archive(self.catalog, found)
         forget_claimed(self.catalog, {str(claim.incarnation) for claim in claims if claim.topics})
         with self.bucket.transfers.group() as group:
             listing_heads = group.submit(self._list_heads)
@@ -186,10 +198,19 @@ class BucketReconciler:
             groups=groups,
             access=access,
         )
-        repairs = (*self._compare(request, bucket), *map(_to_head_repair, self._corrected_heads.values()))
+        repairs = (
+            *self._compare(request, bucket),
+            *map(_to_head_repair, self._corrected_heads.values()),
+            *self._restored_objects,
+        )
         return Reconciliation(
             tuple(claims), superseded, repairs, faulty, self._corrupt_heads, heads, counts, self._retired
         )
+
+    def _read_identity(self, request: OpenRequest) -> tuple[Archive | None, list[OwnerClaim]]:
+        with self.bucket.transfers.group() as group:
+            reading_claims = group.submit(self._read_claims)
+            return self._read_archive(request), reading_claims.result()
 
     def compare_locally(self, request: OpenRequest) -> tuple[Repair, ...]:
         """Return the repairs that need no access to the bucket."""
@@ -272,7 +293,7 @@ class BucketReconciler:
         return found
 
     # --- archive and claims ------------------------------------------------------------------------------------------
-    def _load_archive_id(self, found: Archive | None, request: OpenRequest) -> None:
+    def _load_archive_id(self, found: Archive | None, request: OpenRequest) -> Archive:
         """For a new catalog: adopt the bucket's archive id, or create one."""
         offered = self.catalog.get(_OFFERED)
         known = request.archive_id is not None  # the registry's id has matched; only the catalog was lost
@@ -282,6 +303,7 @@ class BucketReconciler:
             self._check_foreign_segments()
             found = self._create_archive(offered)
         self.catalog.put(ARCHIVE_ID, str(found.archive_id))
+        return found
 
     def _check_foreign_segments(self) -> None:
         """Raise StartRefused if existing segments cannot be continued, before the bucket or the catalog is changed."""
@@ -299,8 +321,16 @@ class BucketReconciler:
     def _read_claims(self) -> list[OwnerClaim]:
         epochs = list_claimed_epochs(self.bucket.store, self.bucket.keys)
         self.timer.reset()
-        claims = self._map_parallel(lambda epoch: read_claim(self.bucket.store, self.bucket.keys, epoch), epochs)
-        return [claim for claim in claims if claim is not None]
+        return [claim for claim in self._map_parallel(self._read_claim, epochs) if claim is not None]
+
+    def _read_claim(self, epoch: int) -> OwnerClaim | None:
+        try:
+            return read_claim(self.bucket.store, self.bucket.keys, epoch)
+        except (NewerFormat, LimitExceeded):
+            raise
+        except CorruptFile as error:
+            remedy = "restore this object, or make sure that no other tierd uses the bucket and delete it"
+            raise CorruptFile(error.where, error.position, f"{error.reason}; {remedy}") from error
 
     # --- topics and segments -----------------------------------------------------------------------------------------
     def _list_heads(self) -> HeadListing:
@@ -313,10 +343,11 @@ class BucketReconciler:
         tiered = [view for view in request.views if view.settings.remote_storage_enable]
         written = catalog.heads.written()
         unchanged = find_unchanged(self.bucket.keys, listing, written.values())
-        self._correct_head = partial(self._check_head, written, self._find_latest_starts(request, claims))
+        latest_starts = self._find_latest_starts(request, claims)
+        self._correct_head = partial(self._check_head, written, latest_starts)
         self._corrected_heads = {}
         if self._is_last_writer(claims, request, listing, unchanged):
-            changed = written.keys() - unchanged.keys()
+            changed = {*written, *latest_starts} - unchanged.keys()
             self._map_parallel(self._read_head, [key for key in listing.heads if _part_of(key) in changed])
             parts = self._load_new_segments(claims, {view.id: view.name.topic for view in tiered})
             must_fence = catalog.get(HEADS_EPOCH) != catalog.get(HELD_EPOCH)

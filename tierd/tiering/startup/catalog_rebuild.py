@@ -1,7 +1,7 @@
 """Rebuilds the catalog from the bucket (`tierd rebuild`) while the daemon is stopped. Blocking."""
 
 from collections.abc import Callable, Iterator
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -13,6 +13,7 @@ from tierd.archive.catalog.segment_lifecycle import CopyState
 from tierd.base.clock import Clock
 from tierd.base.disk import Disk
 from tierd.base.ids import PartitionId, Uuid
+from tierd.remote.metadata.heads import StoredHead
 from tierd.remote.store_factory import Bucket
 from tierd.storage.fs.database import DatabaseDamaged, quarantine_database
 from tierd.tiering.startup.bucket_reconciler import BucketReconciler, ResponseTimer
@@ -59,7 +60,7 @@ def rebuild_catalog(
         reconciler = BucketReconciler(
             bucket, catalog, clock, ResponseTimer(clock), settle_ms=0, on_progress=on_progress, is_read_only=True
         )
-        reconciler.load_all(archive_id)
+        reconciler.load_all(archive_id, _read_written_heads(old))
         old_catalog, old_state = _open_old(old)
         differences: tuple[Difference, ...] = ()
         if old_catalog is not None:
@@ -79,6 +80,14 @@ def _open_old(old: Path) -> tuple[Catalog | None, str]:
         return Catalog.open(old), "used"
     except DatabaseDamaged:
         return None, "damaged"
+
+
+def _read_written_heads(old: Path) -> dict[PartitionId, StoredHead]:
+    if (catalog := _open_old(old)[0]) is None:
+        return {}
+    with closing(catalog), suppress(DatabaseDamaged):
+        return catalog.heads.written()
+    return {}
 
 
 def _differences(old: Catalog, new: Catalog) -> Iterator[Difference]:

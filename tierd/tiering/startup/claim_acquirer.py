@@ -33,6 +33,7 @@ from tierd.remote.status.views import Claim, ClaimState
 from tierd.tiering.model.options import OpenRequest
 from tierd.tiering.model.repairs import Repair, RepairKind
 from tierd.tiering.startup.bucket_reconciler import HEADS_EPOCH, ArchiveMissing, BucketReconciler, Reconciliation
+from tierd.tiering.startup.identity_objects import save_claim
 from tierd.tiering.startup.run_record import (
     Run,
     build_claim,
@@ -62,6 +63,7 @@ _APPLIED_WHILE_SERVING = (
     RepairKind.REWRITE_TOPIC_FILE,
     RepairKind.DELETE_TOPIC,
     RepairKind.REWRITE_HEAD,
+    RepairKind.REWRITE_OBJECT,
 )
 _APPLIED_WHILE_WAITING = (RepairKind.ADVANCE_LOG, RepairKind.RAISE_LOG_START)
 
@@ -189,6 +191,8 @@ class ClaimAcquirer:
         catalog = self._reconciler.catalog
         catalog.heads.mark_dirty(reconciliation.heads.outdated)  # first: the next startup trusts a run that is held
         catalog.put(HEADS_EPOCH, str(run.epoch))
+        if not run.held:
+            save_claim(catalog, build_claim(run, self._request, self._reconciler.clock.now_ms()))
         save_run(catalog, held)
         return ClaimResult(Claim(state=ClaimState.HELD, epoch=run.epoch), held, reconciliation, reconciliation.repairs)
 

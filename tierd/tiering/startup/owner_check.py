@@ -64,13 +64,14 @@ def require_no_mirror(bucket: Bucket, made: Sequence[OwnerClaim]) -> None:
         )
 
 
-def bind_source_cluster(bucket: Bucket, cluster_id: str) -> None:
+def bind_source_cluster(bucket: Bucket, cluster_id: str) -> Archive:
     """Record the cluster of a mirror that holds the claim, or raise StartRefused if the archive has another one."""
     found, _ = ARCHIVE.get(bucket.store, bucket.keys.archive)
     if found.kafka_cluster is None:
         ARCHIVE.put(bucket.store, bucket.keys.archive, replace(found, kafka_cluster=cluster_id))
     else:
         require_source_cluster(bucket.url, found.kafka_cluster, cluster_id)
+    return replace(found, kafka_cluster=cluster_id)
 
 
 def require_source_cluster(where: str, known_id: str, cluster_id: str) -> None:

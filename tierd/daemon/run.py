@@ -28,7 +28,7 @@ from tierd.daemon.split_group_warning import warn_of_split_groups
 from tierd.daemon.stall_detector import EventLoopStallDetector
 from tierd.daemon.startup.assembly import LocalStorage, assemble_own_mode, assemble_read_only
 from tierd.daemon.startup.data_directories import with_adopted_node_id
-from tierd.daemon.startup.host_repair import maintain_records, save_log_bounds
+from tierd.daemon.startup.host_repair import maintain_records, save_final_bounds
 from tierd.daemon.startup.progress import StartupProgress
 from tierd.daemon.status.excluded_topics import find_excluded_topics
 from tierd.daemon.status.health_monitor import HealthMonitor
@@ -326,10 +326,10 @@ class _Daemon:
             self._notifier.stopping("stopping")
         log.info("stopping")
         await self._stop_broker(broker)
-        if mode_of(self._settings).owns_logs:
-            await save_log_bounds(broker.partitions, self._storage.log_bounds)
         if tierer is not None:
             await tierer.close()
+        if mode_of(self._settings).owns_logs:
+            await save_final_bounds(broker.partitions, self._storage.log_bounds)
         await control.stop()
         if http is not None:
             await http.stop()

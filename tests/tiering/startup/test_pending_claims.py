@@ -90,14 +90,16 @@ def test_error_while_pending_does_not_lose_the_claim(tmp_path, error):
 
     async def work():
         async with archived(tmp_path, restart=True) as (harness, _):
-            raw = harness.store.get(KEYS.archive)
-            harness.store.delete([KEYS.archive])
+            keys = [KEYS.archive, *(info.key for info in harness.store.list(KEYS.owner_folder))]
+            objects = {key: harness.store.get(key) for key in keys}
+            harness.store.delete(keys)
             fail_all(harness, RemoteUnavailable("down"))
             await harness.open(run_identity())
             recover(harness.store) if error is None else fail_all(harness, error)
             await until_claim(harness, lambda claim: "down" not in claim.detail)
             assert harness.tierer.context.claim.state is ClaimState.PENDING
-            harness.store.keep(KEYS.archive, raw, None)
+            for key, raw in objects.items():
+                harness.store.keep(key, raw, None)
             recover(harness.store)
             await until_claim(harness, lambda claim: claim.state is not ClaimState.PENDING)
             assert harness.tierer.context.claim.state is ClaimState.HELD

@@ -38,7 +38,7 @@ class Procedure:
         self._node.stop()
         if isinstance(case.damage, Unmount):
             installation.move_back()
-        self._start(*case.flags_of_restart(self._path))
+        self._start(*case.flags_of_restart(installation, self._path))
         refused = installation.write()
         self._work()
         judge.check_everything(refused)
@@ -92,7 +92,7 @@ class Procedure:
         if self._case.remedy is None:
             raise Violation(f"the daemon does not start: {refusal}")
         self._remedies.append(refusal)
-        if not installation.start(*self._case.remedy(self._path)):
+        if not installation.start(*self._case.remedy(installation, self._path)):
             raise Violation(f"the daemon does not start after the remedy: {self._node.daemon.err} Before it: {refusal}")
 
     def _work(self):

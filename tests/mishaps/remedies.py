@@ -1,27 +1,32 @@
-"""What an operator does when a refused start says so. Each takes the damaged path, and returns the flags of `serve`."""
+"""What an operator does after a refused start. Each takes the installation and the damaged path, and returns flags."""
 
 from simulation.snapshots import remove
 
 
-def remove_file(path):
+def remove_file(_, path):
     remove(path)
     return []
 
 
-def remove_partition(path):
-    return remove_file(path.parent)
+def remove_partition(installation, path):
+    return remove_file(installation, path.parent)
 
 
-def remove_registry(path):
+def remove_registry(_, path):
     for file in path.parent.glob("registry.sqlite*"):
         remove(file)
     return []
 
 
-def declare_lost(path):
-    return ["--lost", path if path.name.startswith("data") else path.parent]
+def restore_backup(installation, path):
+    installation.snapshots["final"].restore(path.relative_to(installation.root))
+    return []
 
 
-def start_again(_):
+def declare_lost(installation, path):
+    return ["--lost", path if path in installation.node.data_dirs else path.parent]
+
+
+def start_again(*_):
     """As systemd does after an exit code other than that of a refusal."""
     return []

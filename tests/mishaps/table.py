@@ -298,7 +298,7 @@ NO_TRACE = (
         lambda record: not record.is_known_to_bucket,
     ),
     NoTrace(
-        ("log-starts/raise-start/*",),
+        ("log-starts/raise-start/running",),
         "A raised log start offset in the checkpoint is exactly what DeleteRecords leaves.",
         lambda record: record.place == ("orders", 0) and record.offset < 6,
     ),
@@ -314,7 +314,7 @@ REMEDIES = {
     "write-ahead-*.registry/*": remedies.remove_registry,
     "catalog/*": remedies.start_again,
     "write-ahead-*.catalog/*": remedies.start_again,
-    "claim/*": remedies.remove_file,
+    "bucket.metadata/remove/*": remedies.restore_backup,
     "erasures/*": remedies.remove_file,
     "partition-metadata/alter*": remedies.remove_partition,
     "meta-properties/alter/*": remedies.declare_lost,
@@ -352,8 +352,8 @@ class Case:
     def remedy(self):
         return next((remedy for pattern, remedy in REMEDIES.items() if self.matches([pattern])), None)
 
-    def flags_of_restart(self, path):
-        return remedies.declare_lost(path) if self.matches(_LOST_DISK_CASES) else []
+    def flags_of_restart(self, installation, path):
+        return remedies.declare_lost(installation, path) if self.matches(_LOST_DISK_CASES) else []
 
     def matches(self, patterns):
         return any(fnmatchcase(self.id, pattern) for pattern in patterns)

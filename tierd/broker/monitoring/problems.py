@@ -44,6 +44,9 @@ def _partition_problems(partitions: PartitionManager, partition: Partition, now_
     yield from find_stored_problems(collect_stored_offsets(partition, is_mirrored=partitions.defaults.mirrored))
     for kind, detail in _runtime_problems(partition, now_ms):
         yield Problem.of_partition(kind, partition.name, detail)
+    for load_error in partition.load_errors:
+        replayed = (partition.log.log_start, partition.log.log_end)
+        yield Problem.of_partition(ProblemKind.UNREADABLE, partition.name, load_error, replayed)
 
 
 def collect_stored_offsets(partition: Partition, *, is_mirrored: bool = False) -> StoredOffsets:
@@ -71,8 +74,6 @@ def _runtime_problems(partition: Partition, now_ms: int) -> Iterator[tuple[Probl
         yield ProblemKind.FAILED, f"rejects writes: {local_log.failed}; restart tierd to recover the log"
     if partition.unreadable is not None and partition.unreadable[0] >= local_log.log_start:
         yield ProblemKind.UNREADABLE, f"offset {partition.unreadable[0]}: {partition.unreadable[1]}"
-    for load_error in partition.load_errors:
-        yield ProblemKind.UNREADABLE, load_error
     if partition.is_remote_unavailable(now_ms):
         yield ProblemKind.REFUSED, "remote reads have gone unanswered for 30 s, so fetches fail"
     if (reason := local_log.compaction.problem) is not None:

@@ -8,6 +8,7 @@ from itertools import count
 
 import pytest
 
+from kit.builders.kafka_log_dirs import remove_segment
 from kit.harnesses.records import open_reader
 from kit.harnesses.truncation import (
     archive,
@@ -18,7 +19,7 @@ from kit.harnesses.truncation import (
     values,
     verify_deep,
 )
-from kit.harnesses.watched_replica import MAX_AGE_MS, WatchedReplica, with_watched_replica
+from kit.harnesses.watched_replica import MAX_AGE_MS, WatchedReplica, fail_uploads, with_watched_replica
 from tierd.archive.catalog.catalog import Catalog
 from tierd.archive.inventory.open_notices import load_open_notices
 from tierd.archive.records.selection import Selection
@@ -215,6 +216,23 @@ def test_copy_survives_a_crash_with_a_lost_state_directory_at_each_write(tmp_pat
 
     last = next(step for step in count() if not asyncio.run(crash_at(step)))
     assert last > 11
+
+
+@with_watched_replica()
+async def test_copy_is_completed_after_kafka_has_deleted_the_start_of_the_new_log(watched):
+    await archive(watched, 2, 2)
+    watched.store.before = fail_uploads
+    await restart_with_empty_log(watched)
+    await watched.stop()
+    watched.store.before = lambda operation, key: None
+    watched.replica.append(2)
+    watched.replica.roll()
+    remove_segment(watched.replica.directory, 0)
+    (watched.replica.directory / "leader-epoch-checkpoint").write_text("0\n1\n1 2\n")
+    watched.report_ends()
+    await watched.start()
+    assert (watched.spans, list_ranges(watched)) == ([], [(0, 4)])
+    assert await verify_deep(watched) == ("FAILURE", [(0, 2)]), "only the new records that Kafka deleted are missing"
 
 
 @with_watched_replica()

@@ -48,6 +48,8 @@ class DisplacedRecords:
     """The first displaced offset. The first segment may also have earlier ones, which are valid or expired."""
     rows: tuple[CatalogSegment, ...]
     """Ascending, and not empty."""
+    preceding: tuple[CatalogSegment, ...]
+    """The unexpired segments before them."""
     election_epoch: int
     """The first leader epoch that the archive did not know."""
     head: Head | None
@@ -70,16 +72,17 @@ def find_displaced(
     name: TopicPartition,
     part: PartitionId,
     head: Head | None,
-    divergent: Sequence[CatalogSegment],
+    archived: Sequence[CatalogSegment],
     diverges_at: int,
     epochs: Sequence[EpochStart],
 ) -> DisplacedRecords | None:
-    """Return the unexpired records of the *divergent* segments from *diverges_at* on, or None if there are none.
+    """Return the unexpired records of the *archived* segments from *diverges_at* on, or None if there are none.
 
     *head* must have the stored log start offset. *epochs* are the new leader's.
     """
-    start = max(diverges_at, 0 if head is None else head.log_start)
-    rows = tuple(row for row in divergent if row.remote.next_base > start)
+    log_start = 0 if head is None else head.log_start
+    start = max(diverges_at, log_start)
+    rows = tuple(row for row in archived if row.remote.next_base > start)
     if not any(row.remote.size_bytes for row in rows):
         return None
     history = head.lineage if head is not None and head.lineage else rows[-1].remote.epochs
@@ -89,6 +92,7 @@ def find_displaced(
         part=part,
         start=max(start, rows[0].remote.base),
         rows=rows,
+        preceding=tuple(row for row in archived if log_start < row.remote.next_base <= start),
         election_epoch=next((entry.epoch for entry in epochs if entry.epoch > known_epoch), epochs[-1].epoch),
         head=head,
     )
@@ -110,12 +114,14 @@ class DisplacedKeeper:
 
         Raises RemoteUnavailable, ClaimLost and other TierdErrors. A repeated call resumes.
         """
-        kept = self._find_earlier_attempt(records) or self._begin(records)
+        earlier = self.find_earlier_attempt(records)
+        kept = (earlier and earlier.displaced) or self._begin(records)
         head = self._update_head(records, kept, ())
         listed = {entry.segment_id for entry in head.entries}
-        missing = [row for row in records.rows if row.remote.segment_id not in listed]
-        for batch in _split_into_batches(missing):
-            if not (wanted := [row for row in batch if row.remote.next_base > max(head.log_start, head.erased_end)]):
+        # An earlier leader may have begun at a lower offset, because its log differed from this one's.
+        missing = [row for row in (*records.preceding, *records.rows) if row.remote.segment_id not in listed]
+        for batch in _split_into_batches([row for row in missing if row.remote.next_base > head.log_start]):
+            if not (wanted := [row for row in batch if row.remote.next_base > head.erased_end]):
                 continue
             self._copy(wanted, kept)
             head = self._update_head(records, kept, wanted)
@@ -172,11 +178,12 @@ class DisplacedKeeper:
             if notice.displaced is not None and (head := self._read_head(notice.displaced, part)) is not None:
                 yield notice, head
 
-    def _find_earlier_attempt(self, records: DisplacedRecords) -> Displacement | None:
+    def find_earlier_attempt(self, records: DisplacedRecords) -> Notice | None:
+        """Return the notice of a copy that was begun for the same log, and that includes the *records*."""
         for notice in read_notices(self.bucket.store, self.bucket.keys, records.name.topic, records.part):
             kept = notice.displaced
             if kept is not None and kept.last_segment_id == records.last_segment_id and notice.start <= records.start:
-                return kept
+                return notice
         return None
 
     def _begin(self, records: DisplacedRecords) -> Displacement:

@@ -174,8 +174,9 @@ class FetchHandler:
             self.limiter.mark_idle(waiter.expire)
         while not waiter.is_expired and self._needs_more(read_pass, context):
             waiter.start_reads(read_pass)
-            if waiter.watch(read_pass.local) and is_large:
-                waiter.wake()  # Something may have been appended during the long pass.
+            was_unwatched = waiter.watch(read_pass.local) and is_large
+            if was_unwatched and (read_pass.has_missed_appends or not waiter.has_running_reads):
+                waiter.wake()  # Something may have changed during the long pass. A remote read ends in another one.
             wait_ms = max(request.max_wait_ms, REMOTE_WAIT_MS if waiter.has_running_reads else 0)
             deadline_s = started_s + wait_ms / 1000
             read_pass.release()

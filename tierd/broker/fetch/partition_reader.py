@@ -47,6 +47,8 @@ class ReadPass:
     """The finished remote reads whose outcome is in `rows`."""
     local: list[Partition] = field(default_factory=list)
     """The partitions whose next records do not depend on a remote read."""
+    local_ends: int = 0
+    """The sum of their log end offsets at the time of the pass."""
     probes: int = 0
     """Reads started although the bucket is unavailable, to detect its recovery."""
     read_bytes: int = 0
@@ -61,6 +63,14 @@ class ReadPass:
     @property
     def has_local_records(self) -> bool:
         return self.read_bytes > self.remote_bytes
+
+    @property
+    def has_missed_appends(self) -> bool:
+        return self.local_ends != sum([partition.log.log_end for partition in self.local])
+
+    def add_local(self, partition: Partition) -> None:
+        self.local.append(partition)
+        self.local_ends += partition.log.log_end
 
     def put(self, slot: tuple[int, int], row: PartitionFetched, records: LogSlice) -> None:
         topic, index = slot
@@ -164,7 +174,7 @@ class PartitionReader:
         local_log = partition.log
         if want.offset < local_log.local_start and self._reads is not None:
             return self._read_remote(state, slot, partition, want, committed)
-        state.local.append(partition)
+        state.add_local(partition)
         if state.remaining_bytes <= 0 and state.read_bytes > 0:
             return _row(partition, want, committed, None)
         try:
@@ -228,7 +238,7 @@ class PartitionReader:
         stop = partition.log.remote_end(want.offset, committed=committed)
         if want.offset >= stop:
             # Another broker has yet to upload this range. The waiters are woken when it has.
-            state.local.append(partition)
+            state.add_local(partition)
             return _row(partition, want, committed, None)
         if self._reads.is_unavailable(partition):
             # Start a read anyway, to detect when the bucket is available again.
@@ -250,7 +260,7 @@ class PartitionReader:
             records.release()
         elif read is not None and not read.is_finished:
             state.running.append(read)
-        else:
+        elif len(state.planned) + len(state.running) < state.max_remote_reads:
             _plan_read(state, RemoteReadRequest(partition, want.offset, limit, stop, committed))
         return _row(partition, want, committed, None)  # Records that do not fit are kept for the next fetch.
 
@@ -274,7 +284,7 @@ class PartitionReader:
                 add_local_aborts(records, partition, want.offset)
             except RepairInProgress:
                 records.release()
-                state.local.append(partition)
+                state.add_local(partition)
                 return _row(partition, want, committed, None)
             except (TierdError, OSError) as error:
                 records.release()
@@ -298,10 +308,10 @@ def _is_usable(read: RemoteRead, max_bytes: int) -> bool:
 
 
 def _plan_read(state: ReadPass, request: RemoteReadRequest) -> None:
-    """Plan *request* within the bytes that earlier plans have left, unless the fetch has enough remote reads."""
+    """Plan *request* within the bytes that earlier plans have left, if there are any."""
     max_bytes = min(request.max_bytes, state.remaining_bytes - state.planned_bytes)
     may_be_first = not (state.read_bytes or state.planned)
-    if len(state.planned) + len(state.running) >= state.max_remote_reads or (max_bytes <= 0 and not may_be_first):
+    if max_bytes <= 0 and not may_be_first:
         return
     max_bytes = max(max_bytes, 0)
     remote = request.partition.remote

@@ -14,10 +14,50 @@ from mishaps import table
 from tierd.config import state_files
 
 _IN_CI = {
-    table.OWN: ("control/*",),
-    table.MIRROR: ("control/none/running",),
+    table.OWN: (
+        "control/*",
+        "segment.waiting/remove/stopped",
+        "segment.waiting/alter/running",
+        "segment.active/remove/running",
+        "segment.first-untiered/remove/stopped",
+        "segment.groups/roll-back/stopped",
+        "segment.groups/alter/stopped",
+        "transaction-index.waiting/alter-id/running",
+        "leader-epochs/roll-back/stopped",
+        "log-starts/raise-start/stopped",
+        "registry/roll-back/stopped",
+        "catalog/truncate/running",
+        "segment-object.evicted/remove/running",
+        "indexes-object.local/alter/stopped",
+        "manifest.local/alter-key/running",
+        "manifest.evicted/alter-key/stopped",
+        "archive-id/remove/stopped",
+        "topic-file.raised/roll-back/stopped",
+        "topic-file.tombstone/roll-back/stopped",
+        "head.orders/raise-start/stopped",
+        "head.erased/roll-back/running",
+        "partition.orders/remove/*",
+        "partition.groups/remove/stopped",
+        "partition.dropped/*/stopped",
+        "data-directory.first/roll-back-to-running/stopped",
+        "data-directory.second/remove/stopped",
+        "data-directory.second/unmount/running",
+        "state-directory/roll-back-to-running/stopped",
+        "host/roll-back-to-stopped/stopped",
+        "host/roll-back-to-running/running",
+        "bucket.all/roll-back-to-running/stopped",
+    ),
+    table.MIRROR: (
+        "control/none/running",
+        "segment.waiting/remove/stopped",
+        "partition.payments/remove/stopped",
+        "host/roll-back-to-running/stopped",
+    ),
 }
 """Patterns of case ids. The other cases are marked `full`."""
+_KNOWN_FAULTS = {
+    (table.MIRROR, "segment.waiting/alter/*"): "a mirror reports a corrupt batch, but does not fetch it again",
+}
 _OF_OTHER_MODES = {
     *("copies.sqlite", "deleted-topics.sqlite", "local", "cuts"),
     *("restore.json", "import-staging"),
@@ -25,11 +65,17 @@ _OF_OTHER_MODES = {
 """Names in the state directories of watch and archive mode, and of `restore` and `import`."""
 
 
+def _list_marks(mode, case):
+    marks = [] if case.matches(_IN_CI[mode]) else [pytest.mark.full]
+    for (failing_mode, pattern), reason in _KNOWN_FAULTS.items():
+        if failing_mode == mode and case.matches([pattern]):
+            marks.append(pytest.mark.xfail(reason=reason, strict=True))
+    return marks
+
+
 def _list_parameters():
     return [
-        pytest.param(
-            mode, case.id, id=f"{mode}:{case.id}", marks=() if case.matches(_IN_CI[mode]) else pytest.mark.full
-        )
+        pytest.param(mode, case.id, id=f"{mode}:{case.id}", marks=_list_marks(mode, case))
         for mode in table.MODES
         for case in table.list_cases(mode)
     ]

@@ -315,6 +315,7 @@ REMEDIES = {
     "catalog/*": remedies.start_again,
     "write-ahead-*.catalog/*": remedies.start_again,
     "bucket.metadata/remove/*": remedies.restore_backup,
+    "mirror-marker.data1/remove/*": remedies.restore_backup,
     "erasures/*": remedies.remove_file,
     "partition-metadata/alter*": remedies.remove_partition,
     "meta-properties/alter/*": remedies.declare_lost,

@@ -1,6 +1,7 @@
 """Compares what a daemon serves and reports with the ledger. It imports nothing of tierd.
 
-1. Every acknowledged record is readable or reported, and so is every group's offset.
+1. Every acknowledged record is readable or reported, and so is every group's offset. A report of a lost commit
+   marker covers its transaction.
 2. No reader returns a deleted or aborted record, or one at a wrong offset. Deleted topics and groups stay deleted.
 3. No acknowledged offset is assigned again without a report.
 4. If a partition refuses writes, the health says so.
@@ -84,10 +85,14 @@ class Judge:
     def _check_losses(self, served):
         for record in self._ledger.records:
             if record.must_be_readable and record not in served:
-                self._require_report("1: records are lost without a report", record)
+                if not self._is_marker_reported(record):
+                    self._require_report("1: records are lost without a report", record)
                 if self._has_other_copy(record) and not self.reports.is_offline(*record.place):
                     where = f"{record.topic}-{record.partition}"
                     self._add_fault("5: records are unreadable although the mishap left a copy", where, record.offset)
+
+    def _is_marker_reported(self, record):
+        return record.marker_offset is not None and self.reports.covers(*record.place, record.marker_offset)
 
     def _check_reuse(self):
         first = {}

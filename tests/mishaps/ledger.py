@@ -13,6 +13,8 @@ class Record:
     """Unique in the ledger."""
     acknowledged_us: int
     is_aborted: bool = False
+    marker_offset: int | None = None
+    """Of its transaction. Without the marker, no reader can tell that it was committed."""
     deleted_by: str | None = None
     """The request after which no reader may return it."""
     may_be_removed: bool = False

@@ -110,5 +110,6 @@ class MirrorInstallation(Installation):
             offset, _, key, value = item.record
             record = Record(topic, partition.number, offset, key, value, kernel.now_us, is_in_source=True)
             record.is_aborted = not item.is_committed
+            record.marker_offset = None if transaction is None else partition.leader.end - 1
             record.may_be_removed = topic == "expiring"
             self.ledger.records.append(record)

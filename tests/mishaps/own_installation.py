@@ -130,8 +130,10 @@ class OwnInstallation(Installation):
         producer = kafka_client.init_producer(node, name)
         kafka_client.add_partition(node, name, producer, "payments", 0)
         fields = {"producer_id": producer[0], "producer_epoch": producer[1], "sequence": 0, "is_transactional": True}
-        for record in self._produce("payments", 0, name, **fields):
+        records = self._produce("payments", 0, name, **fields)
+        for record in records:
             record.is_aborted = not commit
+            record.marker_offset = records[-1].offset + 1
         kafka_client.end_transaction(node, name, producer, commit=commit)
 
     def _produce(self, topic, partition, transactional_id=None, **fields):

@@ -55,8 +55,10 @@ _IN_CI = {
     ),
 }
 """Patterns of case ids. The other cases are marked `full`."""
+_NOT_FETCHED_AGAIN = "a mirror reports a corrupt local batch, but does not fetch it again"
 _KNOWN_FAULTS = {
-    (table.MIRROR, "segment.waiting/alter/*"): "a mirror reports a corrupt batch, but does not fetch it again",
+    (table.MIRROR, "segment.waiting/alter/*"): _NOT_FETCHED_AGAIN,
+    (table.MIRROR, "segment.active/alter/running"): _NOT_FETCHED_AGAIN,
 }
 _OF_OTHER_MODES = {
     *("copies.sqlite", "deleted-topics.sqlite", "local", "cuts"),

@@ -24,7 +24,8 @@ def check_markers(settings: Settings, paths: Iterable[Path]) -> None:
         if is_mirror and not is_marked and any(parse_partition_directory(entry.name) for entry in path.iterdir()):
             raise StartRefused(
                 f"{path} has partitions that are not a mirror's: pass an empty directory as --data (to archive a "
-                "Kafka broker's own directory, use --mode watch)"
+                "Kafka broker's own directory, use --mode watch). If they are this mirror's, create the empty file "
+                f"{path / MIRROR_MARKER} again"
             )
 
 

@@ -59,7 +59,9 @@ class RemotePartition:
     holders: tuple[GapHolder, ...] = ()
     """In a bucket of watch mode, the nodes whose pins have offsets that are in `lost`."""
     accepted: tuple[tuple[int, int], ...] = ()
-    """In mirror mode, the gaps that an operator has accepted."""
+    """The gaps that an operator has accepted."""
+    never_uploaded: tuple[tuple[int, int], ...] = ()
+    """The ranges that the head records as lost before their upload. The host may have forgotten them."""
 
 
 class WaitReason(StrEnum):

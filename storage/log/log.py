@@ -323,6 +323,11 @@ class Log:
         """The losses that an operator has accepted on this host. Those of an archived log are in the bucket instead."""
         return self._gaps.accepted
 
+    @property
+    def undecided_ranges(self) -> tuple[Gap, ...]:
+        """See `RecordedGaps.undecided`."""
+        return self._gaps.undecided
+
     def accept_gaps(self, gaps: Iterable[AcceptedGap]) -> None:
         """Durably add to `accepted_gaps`. Raises DiskFull, OSError."""
         self._gaps.accept(gaps)

@@ -70,7 +70,7 @@ def reload_segment(context: LogContext, segments: SegmentList, gaps: GapTracker,
     has_txn_index = old.has_txn_index
     if size_bytes is None:
         if has_txn_index and not old.path(Suffix.TXN_INDEX).exists():
-            has_txn_index = abort_undecided(context.disk, old.directory, old.base, stop)
+            has_txn_index = abort_undecided(context.disk, old.directory, old.base, stop, gaps.add_undecided)
         create_empty_log(context.disk, old.directory, old.base, old.append_ms)
     fresh = Segment(old.directory, old.base, context.fds, size_bytes or 0, old.append_ms)
     fresh.has_txn_index = has_txn_index

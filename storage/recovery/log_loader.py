@@ -249,7 +249,7 @@ class _Loader:
 
     def _replace_lost_txn_index(self, files: PartitionFiles, base: int, stop: int) -> None:
         is_lost = base in self._txn_inventory.bases and base not in files.of[Suffix.TXN_INDEX]
-        if is_lost and abort_undecided(self._disk, self._directory, base, stop):
+        if is_lost and abort_undecided(self._disk, self._directory, base, stop, self._gaps.add_undecided):
             files.of[Suffix.TXN_INDEX].add(base)
 
     def _record_loss_after(self, files: PartitionFiles, previous_base: int, lost: Gap) -> None:

@@ -3,11 +3,12 @@ offset come from the newest earlier producer snapshot and the batches after that
 
 import logging
 import os
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 from tierd.base.disk import Disk, write_atomically
 from tierd.base.errors import CorruptFile
+from tierd.base.offset_ranges import Span
 from tierd.storage.format.batch_header import HEADER_BYTES, parse_header
 from tierd.storage.format.file_names import Mark, Suffix, parse_partition_directory, parse_segment_file, segment_file
 from tierd.storage.format.snapshot_file import open_transactions, parse_snapshot
@@ -29,11 +30,11 @@ def find_aborted(directory: Path, base: int, size_bytes: int) -> list[AbortedEnt
     return list(_replay(producers, directory / segment_file(base, Suffix.LOG), size_bytes, base))
 
 
-def abort_undecided(disk: Disk, directory: Path, base: int, stop: int) -> bool:
+def abort_undecided(disk: Disk, directory: Path, base: int, stop: int, report: Callable[[Span], None]) -> bool:
     """Replace the `.txnindex` that was lost with the segment [base, stop), and return whether the new one has entries.
 
     Any transaction that ended in that segment may have been aborted, so all of them are taken as aborted, as
-    `tierd restore` does. Raises DiskFull, OSError.
+    `tierd restore` does. *report* first receives the offsets before *base* that this affects. Raises DiskFull, OSError.
     """
     try:
         before = open_transactions(load_producers_at(directory, base).entries())
@@ -52,6 +53,7 @@ def abort_undecided(disk: Disk, directory: Path, base: int, stop: int) -> bool:
         fields = {"directory": str(directory), "producer": entry.producer_id, "first": entry.first_offset}
         log.error("a transaction whose outcome was lost is taken as aborted", extra=fields)
     if entries:
+        report((min(entry.first_offset for entry in entries), base))
         write_atomically(disk, directory / segment_file(base, Suffix.TXN_INDEX), encode_txn_index(entries))
     return bool(entries)
 

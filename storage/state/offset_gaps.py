@@ -44,14 +44,23 @@ class RecordedGaps:
     reserved_end: int = 0
     """Offsets below this were assigned before the log lost its end. Appends must not start below it."""
     accepted: tuple[AcceptedGap, ...] = ()
+    undecided: tuple[Gap, ...] = ()
+    """Each range is from the first offset of a transaction to the gap in which its outcome was lost."""
 
     def within(self, log_start: int, log_end: int) -> "RecordedGaps":
         """Return a copy without the gaps that are entirely outside the log."""
         reserved_end = self.reserved_end if self.reserved_end > log_end else 0
         accepted = tuple(gap for gap in self.accepted if gap.stop > log_start and gap.start < log_end)
         return RecordedGaps(
-            _within(self.found, log_start, log_end), _within(self.lost, log_start, log_end), reserved_end, accepted
+            _within(self.found, log_start, log_end),
+            _within(self.lost, log_start, log_end),
+            reserved_end,
+            accepted,
+            _within(self.undecided, log_start, log_end),
         )
+
+    def with_undecided(self, span: Gap) -> "RecordedGaps":
+        return self if span in self.undecided else replace(self, undecided=(*self.undecided, span))
 
     def is_lost(self, gap: Gap) -> bool:
         return any(start <= gap[0] and gap[1] <= stop for start, stop in self.lost)
@@ -83,6 +92,7 @@ class GapFile:
                 _pairs(document["lost"]),
                 int(document.get("reserved_end", 0)),
                 tuple(AcceptedGap(int(start), int(stop), *rest) for start, stop, *rest in document.get("accepted", ())),
+                _pairs(document.get("undecided", [])),
             )
         except FileNotFoundError:
             return RecordedGaps()
@@ -102,16 +112,18 @@ class GapFile:
         if end > recorded.reserved_end:
             self.save(replace(recorded, reserved_end=end))
 
+    def add_undecided(self, span: Gap) -> None:
+        """Durably add to `RecordedGaps.undecided`. Raises DiskFull, OSError."""
+        self.save(self.load().with_undecided(span))
+
     def take_over(self, other: "GapFile") -> None:
         """Merge the gaps of *other* into this file and delete *other*. Raises DiskFull, OSError."""
         if other._path.exists():
             mine, theirs = self.load(), other.load()
             found, lost = _merge_overlapping((*mine.found, *theirs.found)), merge_gaps((*mine.lost, *theirs.lost))
-            self.save(
-                RecordedGaps(
-                    found, lost, max(mine.reserved_end, theirs.reserved_end), (*mine.accepted, *theirs.accepted)
-                )
-            )
+            reserved_end = max(mine.reserved_end, theirs.reserved_end)
+            accepted = (*mine.accepted, *theirs.accepted)
+            self.save(RecordedGaps(found, lost, reserved_end, accepted, (*mine.undecided, *theirs.undecided)))
             other.forget()
 
     def forget(self) -> None:
@@ -127,6 +139,7 @@ class GapFile:
             "lost": gaps.lost,
             "reserved_end": gaps.reserved_end,
             "accepted": gaps.accepted,
+            "undecided": gaps.undecided,
         }
         write_atomically(self.disk, self._path, json.dumps(document).encode())
 
@@ -206,6 +219,14 @@ class GapTracker:
     def accept(self, gaps: Iterable[AcceptedGap]) -> None:
         """Durably record that an operator has accepted *gaps*."""
         self._replace(replace(self._current, accepted=(*self._current.accepted, *gaps)))
+
+    @property
+    def undecided(self) -> tuple[Gap, ...]:
+        return self._current.undecided
+
+    def add_undecided(self, span: Gap) -> None:
+        """Durably add to `undecided`."""
+        self._replace(self._current.with_undecided(span))
 
     def keep(self) -> None:
         """Durably save the gaps added by `note`. Safe in any thread. Raises DiskFull, OSError."""

@@ -100,7 +100,10 @@ def test_lost_segments_come_from_the_bucket_or_are_gaps(tmp_path, while_running)
         assert daemon.stop() == 0
         assert losses(daemon) == expected
 
+        shutil.rmtree(tmp_path / "state")  # only the bucket knows of the gaps now
         daemon.start()
+        assert losses(daemon) == expected
+        daemon.run_command("copy", "--wait", expect=BLOCKED)
         for topic, _, _ in expected:
             daemon.run_command("gaps", "accept", f"{topic}-0", "--why", "removed by mistake")
         assert listed(daemon, accepted=True) == expected

@@ -7,7 +7,7 @@ from collections.abc import Container, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 
 from tierd.base.ids import TopicPartition
-from tierd.base.offset_ranges import Span, covers
+from tierd.base.offset_ranges import Span, covers, merge_spans
 from tierd.remote.status.gap_holders import describe_holders
 from tierd.remote.status.views import RemotePartition
 from tierd.status.problems import Problem, ProblemKind
@@ -24,6 +24,8 @@ class StoredOffsets:
     """The offsets that are missing from the local log."""
     unresolved: Sequence[Span] = ()
     """Those of `gaps` that have not been compared with the bucket yet."""
+    undecided: Sequence[Span] = ()
+    """Each range is from the first offset of a transaction to the gap in which its outcome was lost."""
     accepted_locally: Sequence[Span] = ()
     """Those of `gaps` whose acceptance is not in the bucket, because the partition was not archived."""
     is_mirrored: bool = False
@@ -38,10 +40,12 @@ def find_stored_problems(stored: StoredOffsets) -> Iterator[Problem]:
     name = stored.name
     remote = stored.remote
     accepted = (*stored.accepted_locally, *(() if remote is None else remote.accepted))
-    for span in permanent_gaps(stored.gaps, stored.unresolved):
+    gaps = merge_spans((*stored.gaps, *(() if remote is None else remote.never_uploaded)))
+    for span in permanent_gaps(gaps, stored.unresolved):
         if not covers(accepted, *span):
             detail = describe_lost_offsets(*span, is_mirrored=stored.is_mirrored)
             yield Problem.of_partition(ProblemKind.LOST, name, detail, span)
+            yield from _list_undecided(span, stored)
     for span in stored.unresolved:
         yield Problem.of_partition(ProblemKind.UNDECIDED, name, _describe_unresolved(*span, stored), span)
     if remote is None:
@@ -51,6 +55,16 @@ def find_stored_problems(stored: StoredOffsets) -> Iterator[Problem]:
     if remote.rotten_head is not None:
         detail = f"cannot read its metadata in the bucket: {remote.rotten_head}; rewriting it"
         yield Problem.of_partition(ProblemKind.ROTTEN_HEAD, name, detail)
+
+
+def _list_undecided(gap: Span, stored: StoredOffsets) -> Iterator[Problem]:
+    for first, stop in stored.undecided:
+        if gap[0] <= stop < gap[1]:
+            detail = (
+                f"the outcome of a transaction in offsets {first} to {stop - 1} was lost with the offsets after them, "
+                "so it counts as aborted; read_uncommitted consumers still get its records"
+            )
+            yield Problem.of_partition(ProblemKind.LOST, stored.name, detail, (first, stop))
 
 
 def permanent_gaps(gaps: Iterable[Span], found: Iterable[Span]) -> Iterator[Span]:

@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 
 from kit.builders.logs import SMALL, T0, TP, DataDirectory, batch, slice_bytes
+from tierd.status.stored_problems import StoredOffsets, find_stored_problems
 from tierd.storage.format.batch import ControlType, iter_batches, parse_control
 from tierd.storage.format.file_names import CLEAN_SHUTDOWN, RECOVERY_POINT_CHECKPOINT, Suffix, segment_file
 from tierd.storage.format.records import iter_records
@@ -160,7 +161,11 @@ def test_outcome_survives_the_loss_of_all_files_of_the_markers_segment(
     for _ in range(2):
         directory = data_dir.open()
         directory.logs[TP].begin(1, 0)
-        assert seen(directory.logs[TP], 0) == expected
+        again = directory.logs[TP]
+        assert seen(again, 0) == expected
+        stored = StoredOffsets(name=TP, remote=None, local_start=0, gaps=again.gaps, undecided=again.undecided_ranges)
+        hidden = [] if commit else [(undecided, undecided + 1)]
+        assert [problem.offsets for problem in find_stored_problems(stored)] == [(undecided + 1, after), *hidden]
         directory.close(clean=True)
 
 

@@ -11,7 +11,7 @@ import pytest
 from kit.fakes.clock import FakeClock
 from kit.harnesses.own_tierer import KEYS, TiererHarness, no_report, run_identity, run_with_tierer
 from kit.harnesses.verify import verdicts
-from tierd.archive.catalog.gap_records import AcceptedGaps
+from tierd.archive.catalog.gap_records import OffsetRanges
 from tierd.archive.catalog.remote_segment import RemoteSegment
 from tierd.archive.catalog.segment_lifecycle import CopyState
 from tierd.archive.verify.checkpoint import VerifyCheckpoint
@@ -166,7 +166,7 @@ def test_accepted_gap_survives_a_restart_and_a_lost_catalog(tmp_path: Path, whol
         if whole:  # the right size, but corrupt
             raw = bytes(lost.size_bytes)
             harness.store.put(lost.log_key, raw, crc32c=crc32c(raw))
-        again = AcceptedGaps(harness.catalog.get("accepted_gaps"), lambda _: None)
+        again = OffsetRanges(harness.catalog.get("accepted_gaps"), lambda _: None)
         assert again.covers(view.id, lost.base, lost.next_base)
         assert not again.covers(view.id, lost.base - 1, lost.next_base)
         fresh = TiererHarness(tmp_path, harness.store, harness.clock, state="fresh")

@@ -15,7 +15,7 @@ from typing import Any, Self
 
 from tierd.archive.catalog import segment_lifecycle
 from tierd.archive.catalog.erased_offsets import ErasedOffsets
-from tierd.archive.catalog.gap_records import AcceptedGaps, DroppedOffsets
+from tierd.archive.catalog.gap_records import DroppedOffsets, OffsetRanges
 from tierd.archive.catalog.group_commit import SqliteGroupCommitter
 from tierd.archive.catalog.head_states import KEY_PREFIX, HeadStates, forget_written_head
 from tierd.archive.catalog.partition_cache import PartitionCache
@@ -54,6 +54,7 @@ HEADS_MS = "heads_ms"
 the catalog has a smaller value than any head written since."""
 GAPS = "accepted_gaps"
 _DROPPED = "dropped"
+_NEVER_UPLOADED = "never_uploaded"
 _PREFIX = "key_prefix"
 IN_MEMORY = Path(":memory:")
 """A database with this path is private to its connection."""
@@ -90,7 +91,10 @@ class Catalog:
         self._committer = SqliteGroupCommitter(connection, path, self._partition_cache.on_transaction_end)
         self._reader = None if path == IN_MEMORY else _open_reader(path)
         self._read_lock = threading.Lock()
-        self.gaps = AcceptedGaps(self.get(GAPS), lambda text: self.put(GAPS, text))
+        self.gaps = OffsetRanges(self.get(GAPS), lambda text: self.put(GAPS, text))
+        """The accepted gaps, as also recorded in the heads."""
+        self.never_uploaded = OffsetRanges(self.get(_NEVER_UPLOADED), lambda text: self.put(_NEVER_UPLOADED, text))
+        """The `lost` ranges of the heads that were loaded. They outlive the local log that recorded them."""
         self.dropped = DroppedOffsets(self.get(_DROPPED))
         self.heads = HeadStates(self._rows, self._commit)
         self.erased = ErasedOffsets(self._rows, self._commit)
@@ -467,6 +471,7 @@ class Catalog:
     def drop_partition(self, *parts: PartitionId) -> None:
         for part in parts:
             self.gaps.drop(part)
+            self.never_uploaded.drop(part)
             if self.dropped.of(part):
                 text = self.dropped.json_without(part)
                 self.put(_DROPPED, text)

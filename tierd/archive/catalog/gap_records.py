@@ -13,8 +13,8 @@ from tierd.base.offset_ranges import Span, merge_spans, uncovered
 from tierd.remote.metadata.heads import Gap
 
 
-class AcceptedGaps:
-    """The accepted gaps of all partitions, ascending, as also recorded in their heads. Thread-safe."""
+class OffsetRanges:
+    """Ascending offset ranges of all partitions, stored as one value of the catalog. Thread-safe."""
 
     def __init__(self, stored_json: str | None, save: Callable[[str], None]) -> None:
         self._save = save
@@ -24,7 +24,7 @@ class AcceptedGaps:
         }
 
     def add(self, part: PartitionId, spans: Iterable[Span], save_with: Callable[[str], None] | None = None) -> None:
-        """Add gaps; duplicates are ignored. If given, *save_with* is always called and replaces the normal save, so
+        """Add ranges; duplicates are ignored. If given, *save_with* is always called and replaces the normal save, so
         that the caller can commit other changes in the same transaction."""
         with self._lock:
             old = self._spans.get(str(part), [])

@@ -42,8 +42,13 @@ def list_deleted_topics(catalog: Catalog) -> tuple[DeletedTopic, ...]:
 
 def read_uploaded_partition(catalog: Catalog, losses: LostSegments, part: PartitionId) -> RemotePartition:
     """Return the remote state of a partition from the catalog of its uploader, with the losses that it records."""
-    accepted = list_accepted_gaps(catalog, part)
-    return replace(catalog.remote_partition(part), lost=losses.ranges(part), accepted=accepted)
+    remote = catalog.remote_partition(part)
+    return replace(
+        remote,
+        lost=losses.ranges(part),
+        accepted=list_accepted_gaps(catalog, part),
+        never_uploaded=tuple(span for span in catalog.never_uploaded.spans(part) if span[1] > (remote.log_start or 0)),
+    )
 
 
 def read_scanned_partition(catalog: Catalog, part: PartitionId) -> RemotePartition:

@@ -38,14 +38,13 @@ def scan_recorded_problems(inventory: BucketInventory) -> Iterator[Problem]:
 def _collect_offsets(inventory: BucketInventory, name: TopicPartition, partition: ArchivedPartition) -> StoredOffsets:
     head = inventory.heads.get(partition.remote.id)
     accepted = () if head is None else tuple((gap.start, gap.stop) for gap in head.gaps)
-    never_uploaded = () if head is None else [span for span in head.lost if span[1] > partition.log_start]
+    never_uploaded = () if head is None else tuple(span for span in head.lost if span[1] > partition.log_start)
     reported = (*accepted, *never_uploaded)
     lost = tuple(span for missing in partition.remote.lost for span in uncovered(reported, *missing))
     return StoredOffsets(
         name=name,
-        remote=replace(partition.remote, lost=lost, accepted=accepted),
+        remote=replace(partition.remote, lost=lost, accepted=accepted, never_uploaded=never_uploaded),
         local_start=partition.log_end,
-        gaps=never_uploaded,
         is_bucket_only=True,
         awaited_starts=[gap.start for gap in partition.awaited],
     )

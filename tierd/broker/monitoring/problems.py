@@ -59,6 +59,7 @@ def collect_stored_offsets(partition: Partition, *, is_mirrored: bool = False) -
         local_start=local_log.local_start,
         gaps=local_log.gaps,
         unresolved=local_log.found_gaps,
+        undecided=local_log.undecided_ranges,
         accepted_locally=[(gap.start, gap.stop) for gap in local_log.accepted_gaps],
         is_mirrored=is_mirrored,
         is_bucket_only=partition.archived,

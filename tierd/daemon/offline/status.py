@@ -102,6 +102,7 @@ def _read_stored_offsets(stored: StoredPartition, quarantine: Path, mode: Mode) 
         local_start=stored.local_start or 0,
         gaps=merge_spans((*gaps.found, *gaps.lost)),
         unresolved=gaps.found,
+        undecided=gaps.undecided,
         accepted_locally=[(gap.start, gap.stop) for gap in gaps.accepted],
         is_mirrored=mode.mirrors_cluster,
         is_bucket_only=not mode.owns_logs,

@@ -78,8 +78,9 @@ class BacklogReports:
         if view.unresolved:
             start, stop = view.unresolved[0]
             return Waiting(WaitReason.LOST, f"the disk has lost offsets {start} to {stop - 1}; see `tierd status`")
-        for start, stop in view.lost:
-            if not self._context.catalog.is_known_gap(view.id, max(start, view.log_start), stop):
+        catalog = self._context.catalog
+        for start, stop in (*view.lost, *catalog.never_uploaded.spans(view.id)):
+            if stop > view.log_start and not catalog.is_known_gap(view.id, max(start, view.log_start), stop):
                 detail = f"offsets {start} to {stop - 1} were lost before they were uploaded; see `tierd gaps list`"
                 return Waiting(WaitReason.LOST, detail)
         return None

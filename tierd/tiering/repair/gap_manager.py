@@ -91,8 +91,6 @@ class GapManager:
         self._context = context
         self._scheduler = scheduler
         self._publisher = publisher
-        self._recorded_losses: dict[PartitionId, Sequence[Span]] = {}
-        """The losses in each head that was read. They outlive the local log that recorded them."""
         publisher.on_gaps = self.apply_accepted
 
     async def list_gaps(self) -> tuple[GapRow, ...]:
@@ -203,7 +201,7 @@ class GapManager:
         lost = [MissingRange(loss.base, loss.next_base, loss.fault.why) for loss in context.losses.of(row.part)]
         end, expired = row.copied_to or 0, list[Span]()
         if context.node is None:
-            recorded = merge_spans([*self._recorded_losses.get(row.part, ()), *(view.lost if view else ())])
+            recorded = merge_spans([*context.catalog.never_uploaded.spans(row.part), *(view.lost if view else ())])
             taken = [(gap.start, gap.stop) for gap in lost]
             expired = [span for gap in recorded for span in uncovered(taken, *gap)]
         why = LOST_LOCALLY if context.options.mirror is None else NOT_FETCHED
@@ -287,7 +285,7 @@ class GapManager:
         except CorruptFile:
             return ()
         if stored is not None:
-            self._recorded_losses[row.part] = stored.head.lost
+            self._context.catalog.never_uploaded.add(row.part, stored.head.lost)
         return () if stored is None else stored.head.gaps
 
 

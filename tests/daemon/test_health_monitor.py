@@ -23,6 +23,7 @@ from tierd.config.location_types import HostPort
 from tierd.daemon.status.health_monitor import HealthMonitor
 from tierd.remote.status.views import Claim, ClaimState
 from tierd.status.outage import Outage
+from tierd.storage.fs import ballast
 from tierd.storage.fs.posix_disk import PosixDisk
 from tierd.tierer import messages
 from tierd.tierer.counters import TiererCounters
@@ -217,6 +218,16 @@ def test_outage_does_not_hide_a_local_disk_error_with_the_same_text(broker, clie
     outage = Outage(endpoint="file:/bucket", since_ms=0, cause="Input/output error")
     (problem,) = broker.run(build_status(broker.broker.partitions, None, outage=outage))["problems"]
     assert problem["detail"] == "rejects writes: [Errno 5] Input/output error; restart tierd to recover the log"
+
+
+def test_full_state_directory_degrades_the_health(broker, monkeypatch):
+    state_dir = broker.broker.settings.state_dir
+    monkeypatch.setattr(ballast, "is_full", lambda path: path == state_dir)
+    health = broker.call(HealthMonitor(broker.broker, None).health)
+    assert (health.state, [reason.partition(":")[0] for reason in health.reasons]) == (
+        "degraded",
+        [f"{state_dir} is full"],
+    )
 
 
 def test_changes_are_logged_without_a_request(broker, client, caplog, monkeypatch):

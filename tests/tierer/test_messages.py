@@ -30,6 +30,7 @@ from tierd.remote.metadata.node_reports import NodeReport, StoppedTopic
 from tierd.remote.object_keys import KafkaSeries, Series
 from tierd.remote.segment.manifest import EpochStart
 from tierd.remote.status.failures import Failure, Operation
+from tierd.remote.status.notices import OpenNotice
 from tierd.remote.status.views import (
     ArchivedPartition,
     ArchivedTopic,
@@ -113,6 +114,17 @@ FOLLOWED = FollowedPartition(
 GAP = GapRow(topic="t", partition=4, start=5, stop=6, accepted=True, why="w", who="ada@host")
 RESULT = CommandResult(outcome=Outcome.PINNED, left=(UnfinishedPartition(PART, "t", 4, WAITING),))
 PROGRESS = CommandProgress(1, 2, 3, 4)
+NOTICE = OpenNotice(
+    topic="t",
+    topic_id="a",
+    partition=0,
+    notice_id="b",
+    start=1,
+    stop=3,
+    kept_as="t.displaced-1",
+    kept_to=2,
+    url="s3://b/",
+)
 FAILURE = Failure(operation=Operation.HEAD, error="denied", topic="orders", partition=0, attempts=2)
 WHY = Explanation(reason="pinned", detail="x", start=1, stop=2, bytes=3)
 PAUSED = PauseResult(before=None, after=Pause(since_ms=4, why=""), segments=5, bytes=6, in_progress=7)
@@ -177,6 +189,7 @@ def samples() -> list[tuple[Any, ...]]:
         (m.RecheckRange(PART, 4, 5), 1),
         (m.GetGaps(), (GAP,)),
         (m.AcceptGap("t", 4, 5, None, "ada@host", "why", False), (GAP,)),
+        (m.Acknowledge("t", "ada@host", "why", False), (NOTICE,)),
         (m.SetPause(Pause(since_ms=4, why="x"), True), PAUSED),
         (m.PreviewRetention(4, "t"), m.RetentionPreviews("why", (OUTLOOK,))),
         (m.PreviewChange((ChangedLog(view, STAYING.segment),), False), (ChangePreview(REMOVED, None),)),

@@ -4,6 +4,8 @@ import asyncio
 import logging
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
+from pathlib import Path
 
 from tierd import __version__
 from tierd.archive.verify.last_failure import read_failure
@@ -22,6 +24,7 @@ from tierd.status.clock import describe_clock_alarm
 from tierd.status.outage import Outage
 from tierd.status.problems import Problem, ProblemKind
 from tierd.status.text import sanitize
+from tierd.storage.fs import ballast
 from tierd.tierer import messages as m
 from tierd.tierer.client import TiererClient
 from tierd.tiering.core.bucket_usage import UsageRow
@@ -130,6 +133,8 @@ class HealthMonitor:
             failing += _describe_refusals(directories, "Produce requests are rejected")
         else:  # A restart by a liveness probe would only delay the uploads that free the space.
             degraded += filter(None, (source.error, *_describe_refusals(directories, "fetching is paused")))
+        if not any(directory.find_refusal() for directory in directories):
+            degraded += _describe_full_state_directory(self._broker.settings.state_dir)
         degraded += [
             f"{directory.path} is offline: {directory.reason}" for directory in directories if not directory.online
         ]
@@ -279,6 +284,12 @@ def _describe_refusals(directories: Iterable[DataDir], effect: str) -> Iterator[
     for directory in directories:
         if (refusal := directory.find_refusal()) is not None:
             yield f"{directory.path} {'is full' if refusal.is_full else 'refuses writes'}: {effect}: {refusal.detail}"
+
+
+def _describe_full_state_directory(path: Path) -> Iterator[str]:
+    with suppress(OSError):  # the daemon exits if the directory is gone
+        if ballast.is_full(path):
+            yield f"{path} is full: changes of topics are refused, and uploads cannot be recorded"
 
 
 def _pin_space_samples(space: PinSpace) -> Iterator[Sample]:

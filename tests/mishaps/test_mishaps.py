@@ -56,9 +56,13 @@ _IN_CI = {
 }
 """Patterns of case ids. The other cases are marked `full`."""
 _NOT_FETCHED_AGAIN = "a mirror reports a corrupt local batch, but does not fetch it again"
+_WRONG_BASE_OFFSET = "no checksum covers the base offset of a batch, so Fetch serves the changed one"
 _KNOWN_FAULTS = {
     (table.MIRROR, "segment.waiting/alter/*"): _NOT_FETCHED_AGAIN,
     (table.MIRROR, "segment.active/alter/running"): _NOT_FETCHED_AGAIN,
+    (table.OWN, "segment.active/alter-offset/running"): _WRONG_BASE_OFFSET,
+    (table.MIRROR, "segment.active/alter-offset/running"): f"{_WRONG_BASE_OFFSET}, and the partition stops fetching",
+    (table.MIRROR, "catalog/roll-back/running"): "segments that the overwritten catalog lacks are reported as a gap",
 }
 _OF_OTHER_MODES = {
     *("copies.sqlite", "deleted-topics.sqlite", "local", "cuts"),

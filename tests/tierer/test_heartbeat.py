@@ -68,7 +68,7 @@ def test_bucket_problems_are_reported_and_a_stuck_request_kills_the_tierer() -> 
     outage, pause = Outage(endpoint="http://s3:9000", since_ms=0, cause="no response"), Pause(since_ms=0, why="")
     replies = [
         Health(0, 0),
-        Health(999, 999, pause, outage=outage),
+        Health(999, 999, pause=pause, outage=outage),
         Health(5_000, 5_000, outage=outage),
         Health(0, 9_000),
     ]

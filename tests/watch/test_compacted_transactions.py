@@ -143,8 +143,8 @@ class Table(FakeClusterClient):
         return [record.offset for record in records], missing
 
     def failures(self):
-        (report,) = VerifyHarness(self.bucket)().checkpoint.reports
-        return [(item.start, item.stop, item.reasons[-1]) for item in report.ranges if item.verdict is Verdict.FAILURE]
+        ranges = [item for report in VerifyHarness(self.bucket)().checkpoint.reports for item in report.ranges]
+        return [(item.start, item.stop, item.reasons[-1]) for item in ranges if item.verdict is Verdict.FAILURE]
 
     def fetch_aborted(self, offset):
         return self.fetch(offset)[0]

@@ -15,6 +15,7 @@ from kit.fakes.clock import FakeClock
 from kit.harnesses.daemon_ops import until
 from tierd.base.clock import SystemClock
 from tierd.broker.maintenance import housekeeping
+from tierd.storage.state.segment_inventory import INVENTORY_FILE
 from tierd.tiering.core.retention_policy import log_start_target
 from tierd.wire.api_versions import ApiKey
 from tierd.wire.errors import ErrorCode
@@ -40,6 +41,7 @@ def broker(tmp_path: Path, disk: BlockingDisk) -> Iterator[RunningBroker]:
     with_disk.stop()
     log = first_log(tmp_path)
     os.truncate(log, log.stat().st_size - 100)
+    (log.parent / INVENTORY_FILE).unlink()  # as in a directory of Kafka, so that only a read finds the damage
     damaged = start_broker(tmp_path, disk)
     try:
         yield damaged

@@ -114,7 +114,10 @@ def test_state_directory_longer_than_a_socket_address_works(capsys: pytest.Captu
 def test_problems_are_printed_once_and_in_plain_words(
     capsys: pytest.CaptureFixture[str], tmp_path: Path, outcome: str, detail: str, first_lines: list[str]
 ) -> None:
-    reply, failure = response(3, LEFT), {"where": "u-1", "detail": "not archived: stranded; see the manual"}
+    reply, failure = (
+        response(3, LEFT),
+        {"where": "u-1", "partition": 1, "detail": "not archived: stranded; see the manual"},
+    )
     reply["result"] |= {"outcome": outcome, "detail": detail, "failures": [failure]}
     with fake_daemon(tmp_path / "s", reply):
         lines = tierd(capsys, "copy", "--state", tmp_path / "s", "--wait").err.splitlines()
@@ -128,7 +131,9 @@ def test_problems_are_printed_once_and_in_plain_words(
 def test_partitions_with_the_same_cause_share_a_line(capsys, tmp_path):
     left = [{"topic": "u", "partition": n, "reason": "retrying", "detail": f"u/{n}.log: refused"} for n in range(100)]
     reply = response(5, [*left, *LEFT])
-    reply["result"]["failures"] = [{"where": f"u-{n}", "detail": f"u/{n}.log: refused"} for n in range(100)]
+    reply["result"]["failures"] = [
+        {"where": f"u-{n}", "partition": n, "detail": f"u/{n}.log: refused"} for n in range(100)
+    ]
     with fake_daemon(tmp_path / "s", reply):
         result = tierd(capsys, "copy", "--state", tmp_path / "s", "--wait")
     assert result.code == 5

@@ -14,6 +14,7 @@ from tierd.storage.format.batch import iter_batches
 from tierd.storage.format.file_names import index_file, log_file, snapshot_file, txn_index_file
 from tierd.storage.format.metadata_files import encode_partition_metadata
 from tierd.storage.fs.posix_disk import PosixDisk
+from tierd.storage.state.segment_inventory import INVENTORY_FILE
 from tierd.watch.partition_updates import describe_replica
 from tierd.watch.pins.pin_directory import DescriptorHolder, HardLinkHolder, PinHolder
 from tierd.watch.pins.pin_store import oldest
@@ -148,6 +149,7 @@ def truncate_log(watched: WatchedLogDir, base: int) -> None:
     path = watched.directory / log_file(base)
     with path.open("r+b") as file:
         file.truncate(path.stat().st_size // 2)
+    (watched.directory / INVENTORY_FILE).unlink()  # tierd's log plays Kafka's, which has no such file
     (watched.log_dir / "recovery-point-offset-checkpoint").unlink(missing_ok=True)
     (watched.log_dir / ".kafka_cleanshutdown").unlink(missing_ok=True)
 

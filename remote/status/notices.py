@@ -3,6 +3,8 @@
 import shlex
 from dataclasses import dataclass
 
+from tierd.config.model import RemoteSettings
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class OpenNotice:
@@ -23,11 +25,18 @@ class OpenNotice:
     """Less than `stop` until the copy is complete."""
     url: str
 
-    @property
-    def restore_command(self) -> str:
-        return shlex.join(
-            ["tierd", "restore", "--remote", self.url, f"--topic={self.kept_as}", "--to", f"./{self.kept_as}"]
-        )
+    def format_restore_command(self, remote: RemoteSettings) -> str:
+        """Return a command that needs no configuration file, only the credentials of the bucket."""
+        settings = {
+            "remote.s3.endpoint": remote.s3.endpoint,
+            "remote.s3.region": remote.s3.region,
+            "remote.s3.ca.bundle": remote.s3.ca_bundle,
+            "remote.azure.account.url": remote.azure.account_url,
+            "remote.encryption.key.files": ",".join(map(str, remote.encryption.key_files)),
+        }
+        options = [word for name, value in settings.items() if value for word in ("--set", f"{name}={value}")]
+        target = [f"--topic={self.kept_as}", "--to", f"./{self.kept_as}"]
+        return shlex.join(["tierd", "restore", "--remote", self.url, *options, *target])
 
     def __str__(self) -> str:
         state = "they are kept" if self.kept_to >= self.stop else f"those below {self.kept_to} are kept so far"

@@ -5,6 +5,7 @@ from enum import StrEnum
 
 from tierd.base.ids import TopicPartition
 from tierd.base.offset_ranges import Span
+from tierd.config.model import RemoteSettings
 from tierd.remote.status.failures import Failure, Operation, describe_place
 from tierd.remote.status.notices import OpenNotice
 from tierd.status.document import ProblemRow
@@ -72,14 +73,14 @@ class Problem:
         )
 
     @classmethod
-    def of_notice(cls, notice: OpenNotice) -> "Problem":
+    def of_notice(cls, notice: OpenNotice, remote: RemoteSettings) -> "Problem":
         return cls(
             ProblemKind.DISPLACED,
             str(notice),
             topic=notice.topic,
             partition=notice.partition,
             offsets=(notice.start, notice.stop),
-            command=notice.restore_command,
+            command=notice.format_restore_command(remote),
         )
 
     @property

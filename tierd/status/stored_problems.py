@@ -99,7 +99,7 @@ def _describe_unresolved(start: int, stop: int, stored: StoredOffsets) -> str:
 
 
 def describe_lost_offsets(start: int, stop: int, *, is_mirrored: bool = False) -> str:
-    cause = ", probably because the source deleted them before they were fetched; `tierd gaps accept` records that"
+    cause = ", probably because the source deleted them before they were fetched; see `tierd gaps accept`"
     return f"offsets {start} to {stop - 1} are lost{cause if is_mirrored else ''}"
 
 

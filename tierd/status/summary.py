@@ -28,7 +28,7 @@ _PENDING_CLAIM = "the claim on the bucket is pending"
 _ROWS_PER_STEP = 25
 _BLOCKING_REASONS = frozenset(
     {
-        *(WaitReason.OPEN_TRANSACTION, WaitReason.HUNG, WaitReason.RETRYING, WaitReason.CLAIM, WaitReason.CLOCK),
+        *(WaitReason.OPEN_TRANSACTION, WaitReason.HUNG, WaitReason.RETRYING, WaitReason.CLAIM),
         *(WaitReason.PAUSED, WaitReason.UNKNOWN, WaitReason.LOST, WaitReason.READ_ONLY, WaitReason.SOURCE),
     }
 )

@@ -139,7 +139,7 @@ def test_outage_of_500_partitions_fits_one_screen_without_a_terminal(capsys, tmp
 def test_many_different_problems_are_capped_unless_asked_for(capsys, tmp_path):
     problems = [{"kind": "failed", "where": "orders-3", "detail": "x" * 10 + chr(256 + n)} for n in range(100)]
     lines = print_status(capsys, tmp_path, problems=problems, health=DEGRADED)
-    assert (len(lines), lines[-1]) == (23, "(84 more not shown; --partitions shows everything)")
+    assert (len(lines), lines[-1]) == (23, "(84 more not shown, including 84 problems; --partitions shows everything)")
     lines = print_status(capsys, tmp_path, "--partitions", problems=problems, health=DEGRADED)
     assert sum(line.startswith("  orders-3: x") for line in lines) == 100
 

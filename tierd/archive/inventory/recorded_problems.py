@@ -8,13 +8,14 @@ from tierd.archive.inventory.open_notices import read_open_notices
 from tierd.archive.inventory.scan_depth import FOR_LISTING
 from tierd.base.ids import TopicPartition
 from tierd.base.offset_ranges import uncovered
+from tierd.config.model import RemoteSettings
 from tierd.remote.object_keys import HeadKey, TopicFileKey
 from tierd.remote.status.views import ArchivedPartition
 from tierd.status.problems import Problem, ProblemKind
 from tierd.status.stored_problems import StoredOffsets, find_stored_problems
 
 
-def scan_recorded_problems(inventory: BucketInventory) -> Iterator[Problem]:
+def scan_recorded_problems(inventory: BucketInventory, remote: RemoteSettings) -> Iterator[Problem]:
     """Yield the losses that are not accepted, open notices and corrupt metadata objects. Raises RemoteUnavailable.
 
     Like `tierd ls`, it lists only the newest objects of a long partition.
@@ -23,7 +24,7 @@ def scan_recorded_problems(inventory: BucketInventory) -> Iterator[Problem]:
     for topic in sorted(inventory.scan(depth=FOR_LISTING).values(), key=lambda topic: topic.name):
         for number, partition in enumerate(topic.partitions):
             yield from find_stored_problems(_collect_offsets(inventory, TopicPartition(topic.name, number), partition))
-    yield from map(Problem.of_notice, read_open_notices(inventory))
+    yield from (Problem.of_notice(notice, remote) for notice in read_open_notices(inventory))
     for key in inventory.unreadable:
         parsed = inventory.bucket.keys.parse(key)
         yield Problem(

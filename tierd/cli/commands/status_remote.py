@@ -43,7 +43,7 @@ def read_remote_status(options: CommandLineOptions) -> dict[str, object]:
         archive = asyncio.run(bucket.transfers.run(lambda: read_archive(store, bucket.keys)))
         if archive is None and not reports and not unreadable:
             raise TierdError(describe_unused_bucket(url))
-        problems = [problem.row() for problem in scan_recorded_problems(inventory)]
+        problems = [problem.row() for problem in scan_recorded_problems(inventory, settings.remote)]
     return {
         "version": __version__,
         "url": url,

@@ -24,6 +24,7 @@ _MAX_WRAPPED_LINES = 5
 _MAX_DELETED_TOPICS = 3
 _MAX_COMMANDS = 2
 _MIN_TEXT_WIDTH = 12
+_PROBLEMS = "Problems"
 _CLAUSE_END = re.compile(r"(?<=[:;,]) ")
 _REQUEST_CLAUSE = re.compile(r": (?:\S*/\S*|the request to the bucket failed)(?=: )")
 _OPERATION_CLAUSE = re.compile(r": cannot [^:;]*(?=: )")
@@ -178,7 +179,7 @@ def _list_sections(summary: Summary, problems: Iterable[str], blocked: Iterable[
     problems, blocked = list(problems), list(blocked)
     notes = [*omit_repeated(summary.notes, [*problems, *blocked]), *summarize_exclusions(excluded)]
     return [
-        _Section("Problems", problems),
+        _Section(_PROBLEMS, problems),
         _Section("Blocked uploads", blocked),
         _Section("Nodes", list(format_fleet({**document, "fleet_error": summary.fleet_error}, [*problems, *notes]))),
         _Section(None, [f"note: {note}" for note in notes]),
@@ -190,6 +191,7 @@ def _fit_sections(sections: Sequence[_Section], max_lines: int, width: int, *, i
     sections = [section for section in sections if section.messages]
     shown: list[list[str]] = [[] for _ in sections]
     left, omitted, is_shortened = max_lines - 1, sum(len(section.messages) for section in sections), False
+    omitted_problems = sum(len(section.messages) for section in sections if section.title == _PROBLEMS)
     for messages in zip_longest(*(section.messages[:max_lines] for section in sections)):
         for section, lines, message in zip(sections, shown, messages, strict=True):
             heading = [] if lines else _format_heading(section)
@@ -201,9 +203,11 @@ def _fit_sections(sections: Sequence[_Section], max_lines: int, width: int, *, i
             lines += [*heading, *wrapped]
             left -= len(heading) + len(wrapped)
             omitted -= 1
+            omitted_problems -= section.title == _PROBLEMS
     result = list(chain.from_iterable(shown))
     if omitted:
-        result.append(f"({omitted} more not shown; --partitions shows everything)")
+        problems = f", including {counted(omitted_problems, 'problem')}" if omitted_problems else ""
+        result.append(f"({omitted} more not shown{problems}; --partitions shows everything)")
     elif is_shortened or is_grouped:
         result.append("(--partitions or --topic NAME shows every message in full)")
     return result

@@ -69,7 +69,9 @@ def offline_status(settings: Settings) -> StatusDocument:
             document["partitions"].append(_partition_row(stored, offsets, accepted, state.defaults))
             problems += find_stored_problems(offsets)
         if catalog is not None and mode.reads_broker_files:
-            problems += map(Problem.of_notice, load_open_notices(catalog))
+            problems += (
+                Problem.of_notice(notice, with_stored_remote(settings).remote) for notice in load_open_notices(catalog)
+            )
         deleted = list_deleted_topics(catalog) if catalog is not None and mode.owns_logs else ()
     problems += _list_stopped(settings, partitions) if mode.mirrors_cluster else ()
     problems += _list_unidentified(partitions)

@@ -31,7 +31,9 @@ async def query_outage(tierer: TiererClient | None) -> Outage | None:
 
 def list_notice_problems(tierer: TiererClient | None) -> list[Problem]:
     """Return the open notices as of the last heartbeat."""
-    return [] if tierer is None else list(map(Problem.of_notice, tierer.heartbeat.health.notices))
+    if tierer is None:
+        return []
+    return [Problem.of_notice(notice, tierer.options.remote) for notice in tierer.heartbeat.health.notices]
 
 
 def export_failures(broker: Broker) -> list[Failure]:

@@ -7,8 +7,8 @@ import pytest
 from broker.client import batch
 from tierd.base.errors import StartRefused
 from tierd.base.ids import Uuid
-from tierd.daemon.erase.journal import EraseJournal
 from tierd.daemon.erase.local_files import erase_state_files, find_unserved_directories
+from tierd.daemon.erase_journal import EraseJournal
 from tierd.storage.fs.posix_disk import PosixDisk
 from tierd.tiering.model.erasure import EraseTarget, Erasure
 

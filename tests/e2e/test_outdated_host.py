@@ -260,6 +260,30 @@ def test_altered_checkpoint_and_identity_objects_are_restored(tierd: Daemon, tmp
     daemon_ops.read_back(tierd, "t", sent)
 
 
+@pytest.mark.parametrize("end", [20, 30], ids=["same end", "behind"])
+def test_erasure_is_repeated_after_a_rollback(tierd: Daemon, tmp_path: Path, end: int) -> None:
+    erased = write(tierd, "t", 0, 10)
+    daemon_ops.copy(tierd, roll=True)
+    erased += write(tierd, "t", 10, 20)
+    assert tierd.stop() == 0
+    take_snapshot(tmp_path)
+    tierd.start()
+    erased += write(tierd, "t", 20, end)
+    tierd.run_command("erase", "t", "--yes")
+    assert tierd.stop() == 0
+
+    roll_back(tmp_path, DATA, STATE)
+    tierd.start()
+    later = write(tierd, "t", end, end + 5)
+    daemon_ops.until("the erasure", lambda: not (tmp_path / STATE / "erasures.json").exists())
+    daemon_ops.copy(tierd, roll=True)
+    daemon_ops.read_back(tierd, "t", later)
+    assert (list_losses(tierd), "repeated the erasure" in notes(tierd)) == ([], True)
+    assert tierd.stop() == 0
+    files = [path for name in (DATA, STATE, "bucket") for path in (tmp_path / name).rglob("*") if path.is_file()]
+    assert [path for path in files if any(message.value in path.read_bytes() for message in erased)] == []
+
+
 @pytest.mark.s3
 def test_outdated_host_serves_without_the_bucket_and_is_repaired_later(
     tmp_path: Path, weed_server: SeaweedServer, s3_link: TcpProxy
@@ -271,10 +295,12 @@ def test_outdated_host_serves_without_the_bucket_and_is_repaired_later(
         for group in ("moved", "rewound", "deleted"):
             commit(tierd, group, 3)
         change_acls(tierd, "revoked")
+        write(tierd, "gone", 0, 4)
         daemon_ops.copy(tierd, roll=True)
         assert tierd.stop() == 0
         take_snapshot(tmp_path)
         tierd.start()
+        daemon_ops.delete(tierd, "gone")
         sent += write(tierd, "t", 10, 20)
         new = write(tierd, "new", 0, 5)
         write(tierd, "hidden", 0, 6)
@@ -289,6 +315,7 @@ def test_outdated_host_serves_without_the_bucket_and_is_repaired_later(
         tierd.start()
         traffic.produce_confluent(tierd.address, "t", traffic.stream("other", 10, 25, 100))
         write(tierd, "hidden", 0, 2)
+        orphaned = write(tierd, "gone", 4, 7)
         commit(tierd, "rewound", 1)
         delete_group(tierd, "deleted")
         change_acls(tierd, "offline")
@@ -302,10 +329,14 @@ def test_outdated_host_serves_without_the_bucket_and_is_repaired_later(
         daemon_ops.read_back(tierd, "t", sent)
         assert list((tmp_path / STATE / "set-aside" / "t-0").glob("*.log"))
         write(tierd, "t", 25, 30)
-        assert sorted(list_losses(tierd)) == [("hidden-0", [0, 6]), ("t-0", [10, 20]), ("t-0", [20, 25])]
+        reused = [("hidden-0", [0, 6]), ("t-0", [10, 20]), ("t-0", [20, 25])]
+        assert sorted(list_losses(tierd)) == [("gone-0", [4, 7]), *reused]
+        assert "gone" not in daemon_ops.topics(tierd)
+        (kept,) = (tmp_path / STATE / "set-aside" / "gone-0").glob("*.log*")
+        assert all(message.value in kept.read_bytes() for message in orphaned)
         (hidden,) = (problem["detail"] for problem in tierd.status()["problems"] if problem["topic"] == "hidden")
         assert len(tierd.run_command(*hidden.split("`")[1].split()[1:]).stdout.splitlines()) >= 6
-        for topic in ("t", "hidden"):
+        for topic in ("t", "hidden", "gone"):
             tierd.run_command("gaps", "accept", f"{topic}-0", "--why", "rolled back")
         restart(tierd)
         assert list_losses(tierd) == []

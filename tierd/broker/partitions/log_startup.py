@@ -26,6 +26,8 @@ class LogCorrection:
 
     start: int = 0
     """The offsets below this were deleted."""
+    erased_end: int = 0
+    """The log's records below this were erased, so they must be neither quarantined nor uploaded."""
     assigned_end: int = 0
     """The offsets below this were assigned. Those without a record become a gap."""
     is_refetched: bool = False
@@ -50,6 +52,7 @@ async def begin_partition(
     OSError.
     """
     local_log, copied_to = partition.log, partition.copied_to
+    await _remove_erased(partition, correction.erased_end)
     first, seed = local_log.log_end, None
     if copied_to is not None and (copied_to > first or diverged):
         assert tier is not None
@@ -74,6 +77,16 @@ async def begin_partition(
     await flush_to_log_end(partition)
     resolve_log_start(partition, known=start_known, deleted_to=correction.start)
     partition.notify_tierer(tier)
+
+
+async def _remove_erased(partition: Partition, erased_end: int) -> None:
+    local_log = partition.log
+    if erased_end <= local_log.log_start:
+        return
+    if erased_end == local_log.log_end:
+        local_log.roll()
+    await flush_to_log_end(partition)
+    local_log.move_log_start(erased_end)
 
 
 async def _fetch_seed(partition: Partition, tier: RemoteTier, *, retry: bool) -> LogSeed:

@@ -13,6 +13,8 @@ from tierd.status.problems import Problem, ProblemKind
 _KEY = "repair_log"
 _NOTE_MS = 7 * DAY_MS
 _MAX_NOTES = 20
+DELETED_TOPIC = ""
+"""The topic id of a loss that is reported although its topic no longer exists."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,7 +72,7 @@ class RepairLog:
         return [f"{note.message} (at {format_utc(note.time_ms)})" for note in recent]
 
     def list_losses(self, live_topic_ids: Container[str]) -> list[ReportedLoss]:
-        return [loss for loss in self._losses if loss.topic_id in live_topic_ids]
+        return [loss for loss in self._losses if loss.topic_id == DELETED_TOPIC or loss.topic_id in live_topic_ids]
 
     def list_problems(self, live_topic_ids: Container[str]) -> list[Problem]:
         return [_to_problem(loss) for loss in self.list_losses(live_topic_ids) if loss.accepted_ms is None]
@@ -85,6 +87,6 @@ def _identify(loss: ReportedLoss) -> ReportedLoss:
 
 
 def _to_problem(loss: ReportedLoss) -> Problem:
-    detail = f"{loss.why}; `tierd gaps accept` records that"
+    detail = f"{loss.why}; to end this report, run `tierd gaps accept`"
     name = TopicPartition(loss.topic, loss.partition)
     return Problem.of_partition(ProblemKind.LOST, name, detail, (loss.start, loss.stop))

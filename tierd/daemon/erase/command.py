@@ -19,8 +19,8 @@ from tierd.broker.common.tasks import BackgroundTasks
 from tierd.config.modes import mode_of
 from tierd.config.state_files import ERASURES
 from tierd.config.topic_precedence import is_internal
-from tierd.daemon.erase.journal import EraseJournal
 from tierd.daemon.erase.local_logs import LocalLogs, plan_without_bucket, with_local_bytes
+from tierd.daemon.erase_journal import EraseJournal
 from tierd.remote.status.failures import printable
 from tierd.storage.format.file_names import is_topic
 from tierd.tierer import messages as m

@@ -93,12 +93,13 @@ def erase_state_files(disk: Disk, state_dir: Path, erasure: Erasure, stops: Mapp
             is_later = path.stat().st_mtime_ns // 1_000_000 > erasure.requested_ms
             if is_later and int(path.name[:_OFFSET_DIGITS]) >= stops.get(number, 0):
                 continue  # appended after the request
-            if erasure.topic_id is not None:
+            has_records = path.name[_OFFSET_DIGITS:].startswith(Suffix.LOG)
+            if erasure.topic_id is None and erasure.before_ms is None:
+                disk.unlink(path)
+            elif has_records and erasure.topic_id is not None:
                 detail = "this quarantined file may be from any topic of this name; review it, and delete or move it"
                 found.append(Remainder(kind=RemainderKind.LOCAL_FILE, where=str(path), detail=detail, failed=True))
-            elif erasure.before_ms is None:
-                disk.unlink(path)
-            elif path.name[_OFFSET_DIGITS:].startswith(Suffix.LOG):
+            elif has_records and erasure.before_ms is not None:
                 if has_only_older_batches(path, erasure.before_ms):
                     disk.unlink(path)
                 else:

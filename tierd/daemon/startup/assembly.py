@@ -25,9 +25,10 @@ from tierd.broker.transactions.producer_ids import skip_earlier_ids
 from tierd.config.file_access import stat_nearest
 from tierd.config.model import Settings
 from tierd.config.modes import mode_of
-from tierd.config.state_files import CATALOG, REGISTRY, SET_ASIDE
+from tierd.config.state_files import CATALOG, ERASURES, REGISTRY, SET_ASIDE
 from tierd.daemon import registry_state, remote_binding
 from tierd.daemon.claim_identity import new_identity
+from tierd.daemon.erase_journal import EraseJournal
 from tierd.daemon.metadata_backups import MetadataBackupClient
 from tierd.daemon.startup import acl_recovery, disaster_recovery, mirror_marker
 from tierd.daemon.startup.data_directories import DataDirectories, open_registry
@@ -35,6 +36,7 @@ from tierd.daemon.startup.host_repair import HostRepair, delete_replaced_topics,
 from tierd.daemon.startup.log_bounds import LogBoundsRecord
 from tierd.daemon.startup.promotion import Promotion, require_all_online
 from tierd.daemon.startup.repair_reports import report_repairs
+from tierd.daemon.startup.repeated_deletions import journal_repeated_erasures, keep_orphaned_records
 from tierd.daemon.startup.startup_marker import mark_starting
 from tierd.daemon.startup.topic_id_lookup import (
     TopicIdLookup,
@@ -278,6 +280,8 @@ async def assemble_own_mode(
     remote_binding.record_remote(registry, settings.remote, claimed=report.claim.state is ClaimState.HELD)
     try:
         repair.record_findings(report, is_expected=recovering is not None)
+        journal_repeated_erasures(EraseJournal(settings.state_dir / ERASURES, storage.disk), report.repairs)
+        keep_orphaned_records(partitions, report.repairs, callbacks.tombstone_written)
         await _record_bucket_state(registry, partitions, report)
         await repair.restore_access(report, MetadataBackupClient(tierer), settings.access)
         if recovering is not None:

@@ -118,6 +118,7 @@ def list_corrections(repairs: Iterable[Repair]) -> dict[PartitionId, LogCorrecti
     """Return how *repairs* change the logs. A log that is behind the bucket needs no correction to follow it."""
     changes: dict[RepairKind, Callable[[LogCorrection, Repair], LogCorrection]] = {
         RepairKind.RAISE_LOG_START: lambda old, repair: replace(old, start=repair.stop),
+        RepairKind.REPEAT_ERASURE: lambda old, repair: replace(old, erased_end=repair.start),
         RepairKind.SKIP_OFFSETS: lambda old, repair: replace(old, assigned_end=repair.stop),
         RepairKind.REFETCH_OFFSETS: lambda old, _: replace(old, is_refetched=True),
     }

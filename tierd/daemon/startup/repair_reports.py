@@ -4,7 +4,7 @@ import logging
 from collections.abc import Iterable, Sequence
 
 from tierd.base.text import counted
-from tierd.broker.partitions.repair_log import RepairLog, RepairNote, ReportedLoss
+from tierd.broker.partitions.repair_log import DELETED_TOPIC, RepairLog, RepairNote, ReportedLoss
 from tierd.tiering.model.repairs import Repair, RepairKind
 
 log = logging.getLogger(__name__)
@@ -16,10 +16,11 @@ _NOTES = {
     RepairKind.DELETE_TOPIC: "this host was outdated: repeated the deletion of {}",
     RepairKind.RESTORE_TOPIC: "this host was outdated: restored {} from the bucket",
     RepairKind.RESTORE_PARTITIONS: "this host was outdated: restored partitions of {} from the bucket",
-    RepairKind.ADVANCE_LOG: "the disk had lost records of {}: they are read from the bucket",
-    RepairKind.DISCARD_LOG: "the disk had other records of {} than the bucket: moved them to set-aside/",
+    RepairKind.ADVANCE_LOG: "the disk was behind the bucket in {}: the uploaded records are read from there",
+    RepairKind.DISCARD_LOG: "the local log of {} may differ from the bucket's: moved it to set-aside/",
     RepairKind.REFETCH_OFFSETS: "the disk had lost records of {}: they are fetched again if the source has them",
     RepairKind.RAISE_LOG_START: "the data directory was outdated: repeated the deletion of records in {}",
+    RepairKind.REPEAT_ERASURE: "the data directory was outdated: repeated the erasure of records in {}",
     RepairKind.REWRITE_HEAD: "rewrote the head of {}, which had offsets that tierd did not write",
     RepairKind.REWRITE_OBJECT: "rewrote the missing or corrupt object {}",
     RepairKind.LOWER_LOG_START: "restored the log start offset of {}, which was altered in its checkpoint",
@@ -64,6 +65,11 @@ def _describe_loss(repair: Repair) -> str | None:
             f"{offsets} are assigned again, because an outdated host created the topic without the bucket; read the "
             f"earlier records with `tierd cat {repair.topic}.{repair.state.topic_id}`"
         )
+    if repair.kind is RepairKind.KEEP_ORPHANED_RECORDS:
+        return (
+            f"{offsets} were written to a topic that had been deleted, because an outdated host started without the "
+            "bucket; they are in set-aside/"
+        )
     if repair.kind is RepairKind.REPORT_GROUPS_LOST:
         return f"{offsets} are lost and have no backup, so consumer groups have lost committed offsets"
     return None
@@ -71,4 +77,5 @@ def _describe_loss(repair: Repair) -> str | None:
 
 def _to_loss(repair: Repair, why: str) -> ReportedLoss:
     assert repair.topic is not None
-    return ReportedLoss(repair.topic, str(repair.topic_id), repair.part.partition, repair.start, repair.stop, why)
+    topic_id = DELETED_TOPIC if repair.kind is RepairKind.KEEP_ORPHANED_RECORDS else str(repair.topic_id)
+    return ReportedLoss(repair.topic, topic_id, repair.part.partition, repair.start, repair.stop, why)

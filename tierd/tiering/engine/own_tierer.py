@@ -156,10 +156,12 @@ class OwnTierer(BaseTierer):
             for part in result.run.waiting:
                 context.notify_broker(part)
         context.claim_status.update(result.claim)
+        orphaned = {repair.topic_id for repair in _select(result.repairs, RepairKind.KEEP_ORPHANED_RECORDS)}
         for repair in _select(result.repairs, RepairKind.DELETE_TOPIC):
             assert repair.topic_id is not None
             self._drop_views(repair.topic_id)
-            context.local.tombstone_written(repair.topic_id)
+            if repair.topic_id not in orphaned:  # otherwise the broker deletes it after the quarantine
+                context.local.tombstone_written(repair.topic_id)
         if result.claim.state is not ClaimState.HELD:
             return
         if result.reconciliation is not None:

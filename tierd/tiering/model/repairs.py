@@ -14,6 +14,8 @@ class RepairKind(Enum):
     """The topic file is older than the one that this catalog wrote, or is missing."""
     DELETE_TOPIC = auto()
     """A local topic has a tombstone."""
+    KEEP_ORPHANED_RECORDS = auto()
+    """A run without the bucket appended the offsets to a topic that had been deleted. They are quarantined first."""
     RESTORE_TOPIC = auto()
     """The topic `state` is not local."""
     RESTORE_PARTITIONS = auto()
@@ -30,6 +32,8 @@ class RepairKind(Enum):
     """The checkpoint has a log start offset that tierd did not write."""
     RAISE_LOG_START = auto()
     """The offsets were deleted, but the log still has them."""
+    REPEAT_ERASURE = auto()
+    """The offsets below `stop` were erased. The log has such records below `start`, and perhaps later ones after it."""
     REWRITE_HEAD = auto()
     """The head has offsets that tierd did not write."""
     REWRITE_OBJECT = auto()

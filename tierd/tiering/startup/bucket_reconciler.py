@@ -238,6 +238,7 @@ class BucketReconciler:
             cached_topics={topic.topic_id: topic for topic in catalog.topics()},
             unpublished={topic.topic_id for topic in catalog.topics(dirty=True)},
             archived={row.part: LogBounds(row.log_start or 0, row.copied_to or 0) for row in catalog.partitions()},
+            erased=catalog.erased.to_dict(),
             unclaimed=unclaimed_first_appends(catalog),
         )
         start = StartKind(

@@ -61,7 +61,6 @@ _NO_EVIDENCE_OF_OWNER = (*BUCKET_ERRORS, EpochTaken, ArchiveMissing, Conditional
 _APPLIED_WHILE_SERVING = (
     RepairKind.TAKE_SETTINGS,
     RepairKind.REWRITE_TOPIC_FILE,
-    RepairKind.DELETE_TOPIC,
     RepairKind.REWRITE_HEAD,
     RepairKind.REWRITE_OBJECT,
 )

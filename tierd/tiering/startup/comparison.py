@@ -90,6 +90,7 @@ class _Comparison:
         if topic_id in self._deleted:
             if local.deleted_ms is None:
                 yield Repair(RepairKind.DELETE_TOPIC, local.topic, topic_id)
+                yield from self._find_orphaned_records(local)
             return
         merged = local
         if (cached := self.state.cached_topics.get(topic_id)) is not None:
@@ -102,6 +103,16 @@ class _Comparison:
         count = max(merged.partitions, self._bucket_topics.get(topic_id, merged).partitions)
         if count > local.partitions:
             yield Repair(RepairKind.RESTORE_PARTITIONS, local.topic, topic_id, start=local.partitions, stop=count)
+
+    def _find_orphaned_records(self, deleted: TopicState) -> Iterator[Repair]:
+        """Find the records that were acknowledged after the deletion, which therefore did not ask to delete them."""
+        for number in () if self.start.is_mirror else range(deleted.partitions):
+            part = PartitionId(deleted.topic_id, number)
+            local = self.data.logs.get(part)
+            first = self.state.unclaimed.get(part)
+            if local is not None and first is not None and first < local.bounds.end:
+                kind = RepairKind.KEEP_ORPHANED_RECORDS
+                yield Repair(kind, deleted.topic, deleted.topic_id, number, first, local.bounds.end)
 
     def _compare_topic_files(self) -> Iterator[Repair]:
         """Find the files that have gone back to an earlier state since the catalog wrote them."""
@@ -211,6 +222,9 @@ class _Comparison:
         available = max(local.bounds.end, skipped_to, archived.end, known.start)
         if known.start > local.bounds.start and not is_added:
             yield repair(RepairKind.RAISE_LOG_START, local.bounds.start, known.start)
+        if (erased := self.state.erased.get(part, 0)) > local.bounds.start and not is_added:
+            written_before = min(local.bounds.end, self.state.unclaimed.get(part, NEVER))
+            yield repair(RepairKind.REPEAT_ERASURE, min(erased, written_before), erased)
         if self.bucket is not None and (diverged := self.bucket.diverged.get(part)) is not None:
             yield repair(RepairKind.DISCARD_LOG, diverged, archived.end)
             available = max(archived.end, known.start, local.bounds.start)

@@ -43,6 +43,8 @@ class StateWitness:
     """The topics whose file the catalog has yet to write."""
     archived: Mapping[PartitionId, LogBounds] = field(default_factory=dict)
     """The catalog's log start offsets and remote end offsets. If the bucket was read, they include its own."""
+    erased: Mapping[PartitionId, int] = field(default_factory=dict)
+    """The offsets below which `tierd erase` has erased, from the same sources."""
     unclaimed: Mapping[PartitionId, int] = field(default_factory=dict)
     """The first appends of the runs that never held their claim."""
 

@@ -1,0 +1,58 @@
+"""Prepares the deletions that a startup repeats on an outdated host. Blocking. Raises DiskFull or OSError."""
+
+from collections import defaultdict
+from collections.abc import Callable, Iterable
+
+from tierd.base.ids import Uuid
+from tierd.broker.partitions.manager import PartitionManager
+from tierd.daemon.erase_journal import EraseJournal
+from tierd.storage.format.file_names import log_file
+from tierd.storage.log.log import Log
+from tierd.storage.segment.log_reader import iter_batch_positions
+from tierd.storage.state.quarantine import Quarantine
+from tierd.tiering.model.erasure import ErasedPartition, Erasure
+from tierd.tiering.model.repairs import Repair, RepairKind
+
+
+def keep_orphaned_records(
+    partitions: PartitionManager, repairs: Iterable[Repair], delete_topic: Callable[[Uuid], None]
+) -> None:
+    """Quarantine the records that were appended to topics after their deletion, and then delete those topics."""
+    topic_ids = set()
+    for repair in repairs:
+        if repair.kind is RepairKind.KEEP_ORPHANED_RECORDS and (partition := partitions.by_id(repair.part)):
+            directory = partitions.data_dirs.of(partition.log).directory
+            assert directory is not None
+            _quarantine_from(partition.log, repair.start, directory.set_aside)
+            topic_ids.add(repair.part.topic_id)
+    for topic_id in sorted(topic_ids):
+        delete_topic(topic_id)
+
+
+def _quarantine_from(local_log: Log, offset: int, quarantine: Quarantine) -> None:
+    """Copy the batches from *offset* on. Earlier ones were deleted on request, and may have been erased."""
+    for segment in filter(None, (*local_log.closed(), local_log.active_view())):
+        if segment.next_base <= offset:
+            continue
+        path = local_log.directory / log_file(segment.base)
+        with path.open("rb") as file:
+            batches = iter_batch_positions(file.fileno(), 0, segment.size_bytes, str(path))
+            position = next((at for at, _, base, _ in batches if base >= offset), segment.size_bytes)
+        quarantine.cut(local_log.name, path, position, segment.size_bytes)
+
+
+def journal_repeated_erasures(journal: EraseJournal, repairs: Iterable[Repair]) -> None:
+    """Have the daemon complete the erasures whose records are back, unless the journal still has them."""
+    pending = {erasure.topic for erasure in journal.pending}
+    by_topic: dict[tuple[str, Uuid], list[ErasedPartition]] = defaultdict(list)
+    for repair in repairs:
+        if repair.kind is RepairKind.REPEAT_ERASURE and repair.topic is not None and repair.topic not in pending:
+            part = repair.part
+            erased = ErasedPartition(topic_id=part.topic_id, partition=part.partition, stop=repair.stop)
+            by_topic[repair.topic, part.topic_id].append(erased)
+    erasures = [
+        Erasure(topic=topic, topic_id=topic_id, before_ms=None, requested_ms=0, partitions=tuple(partitions))
+        for (topic, topic_id), partitions in by_topic.items()
+    ]
+    if erasures:
+        journal.add(*erasures)

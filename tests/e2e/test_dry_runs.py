@@ -132,6 +132,8 @@ def test_dry_runs_write_nothing(tmp_path, capsys):
         daemon.stop()
         rounds.append(run_all(capsys, tmp_path))
 
-    for command in rounds[0].keys() - {"refetch"}:  # It needs a stopped partition of a mirror; see tests/mirror.
+    # `refetch` needs a stopped partition of a mirror (see tests/mirror), and `gaps acknowledge` needs displaced records
+    # (see test_watch_lost_log_directory.py).
+    for command in rounds[0].keys() - {"refetch", "gaps acknowledge"}:
         results = [result for round_results in rounds for result in round_results[command]]
         assert any(result.code == Exit.DONE for result in results), (command, results)

@@ -96,6 +96,8 @@ def test_archive_outlives_the_loss_of_its_log_directory(tmp_path, capsys, monkey
         assert list_problems(*node.location_args) == reported
         node.start()
         acknowledge = "gaps", "acknowledge", topic, "--why", "replayed", *node.location_args
+        assert "would be acknowledged" in tierd(capsys, *acknowledge, "--dry-run").out
+        assert list_problems(*remote) == reported
         assert "offsets 0 to 99" in tierd(capsys, *acknowledge).out
         assert (list_problems(*node.location_args), list_problems(*remote), count(kept_as)) == ([], [], 100)
 

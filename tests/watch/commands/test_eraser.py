@@ -198,7 +198,8 @@ async def test_offsets_reused_after_an_unclean_election_are_reported(watched, ca
     await watched.commit(MAX_AGE_MS)
     await watched.cycle(MAX_AGE_MS)
     assert (watched.spans, watched.failures) == ([(resumed_at, watched.replica.end)], [])
-    assert (get_head(watched).log_start, get_head(watched).gaps) == (resumed_at, ())
+    head = get_head(watched)  # the rest of a batch that starts at an erased offset is a gap, not an erasure
+    assert (head.log_start, head.erased_to, head.gaps) == (9, 9, ())
 
 
 @with_watched_replica()

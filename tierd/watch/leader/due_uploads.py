@@ -289,7 +289,7 @@ class UploadViewBuilder:
         """Return the offset at which uploads continue, given that the archive ends at *end*.
 
         No upload can start within a batch. If Kafka's log starts inside one, the first upload includes all of it. After
-        an unclean election, a new batch can span the end too. Its rest then extends an erased range, or else is a gap.
+        an unclean election, a new batch can span the end too. Its rest is then a gap.
         """
         segment = next((s for s in (*pinned.closed, tail.active) if s and s.base < end < s.next_base), None)
         if segment is None:
@@ -308,11 +308,6 @@ class UploadViewBuilder:
             return header.base_offset
         self._checked_boundary = end
         self._skip_gap(end, header.next_offset)
-        if end == catalog.erased.of(part):
-            fields = {"partition": str(self.replica.name), "start": end, "stop": header.next_offset}
-            log.error("records are not archived because their batch starts at an erased offset", extra=fields)
-            catalog.erased.advance({part: header.next_offset})
-            catalog.set_log_start(part, header.next_offset)
         return header.next_offset
 
     async def _download_diverged(

@@ -115,3 +115,35 @@ def test_archive_outlives_the_loss_of_its_log_directory(tmp_path, capsys, monkey
         node.start()
         gap = [("lost in bucket", topic, [8, 12])]
         until("status shows the gap before the next scan", lambda: list_problems(*node.location_args) == gap)
+
+
+def test_pins_outlive_the_loss_of_their_replica(tmp_path, capsys):
+    with kafka.running(tmp_path / "kafka", {}) as broker, watching(broker, tmp_path) as node:
+        remote, pins = ("--remote", node.remote), tmp_path / "kafka/data.tierd-pins"
+        create(broker, "orders")
+        traffic.produce_confluent(broker.address, "orders", traffic.stream("old", 0, 30, 100))
+        until("the confirmation", lambda: any(" 30 " in path.read_text() for path in pins.glob("orders/*/confirmed")))
+        broker.stop()
+        shutil.rmtree(broker.data / "orders-0")
+        broker.start()
+        traffic.produce_confluent(broker.address, "orders", traffic.stream("new", 0, 4, 100))
+
+        def status():
+            return tierd(capsys, "status", *node.location_args, "--json").out
+
+        def count(*words):
+            return len(tierd(capsys, "cat", *words, *remote, "--json").out.splitlines())
+
+        until("status reports it", lambda: "offsets 0 to 29 are kept in" in status(), timeout_s=WAIT_S)
+        assert node.run_command("copy", "--wait", "--roll", expect=None).returncode == 3
+        (kept,) = {path.name[:22] for path in pins.glob("orders/*")} - {
+            path.name[-22:] for path in (tmp_path / "bucket").glob("orders-*")
+        }
+
+        node.stop()
+        node.extra = [*node.extra, "--set=watch.pin.vouched=orders"]
+        node.start()
+        until("the upload", lambda: node.run_command("copy", "--wait", expect=None).returncode == 0, timeout_s=WAIT_S)
+        until("the pins are released", lambda: not any(pins.glob("orders/*")), timeout_s=WAIT_S)
+        assert (count("orders"), count(f"orders.{kept}", "--include-deleted")) == (4, 30)
+        assert tierd(capsys, "verify", "--deep", *remote).code == 0

@@ -323,12 +323,38 @@ def test_compacted_segment_extends_to_the_next_one(watched: WatchedLogDir) -> No
     assert pinned_segments(watched.pins()).stable.spans[0] == (bases[0], bases[2])
 
 
-def test_stable_pins_are_removed_if_an_election_discarded_their_records(watched: WatchedLogDir) -> None:
+def test_stable_pins_leave_the_partition_if_an_election_discarded_their_records(watched: WatchedLogDir) -> None:
     pins, replica = watched.pins(), watched.scan()
     pins.pin(replica, ends=stable_to(replica.bases[-1]))
     (watched.directory / "leader-epoch-checkpoint").write_text(f"0\n1\n99 {replica.bases[2]}\n")
     pins.pin(replace(replica, bases=replica.bases[:3]))
     assert bases_of(pins) == list(replica.bases[:2])
+
+
+@pytest.mark.parametrize("is_seen_empty", [False, True])
+def test_confirmed_pins_are_stranded_if_the_replica_comes_back_empty(
+    watched: WatchedLogDir, holder: PinHolder, is_seen_empty: bool
+) -> None:
+    pins, replica = watched.pins(holder=holder), watched.scan()
+    pins.pin(replica, ends=stable_to(0))
+    end = pins.active_pins[PART].view.next_base
+    pins.pin(replica, ends=stable_to(end))
+    written = contents(replica.directory, *replica.bases)
+    watched.delete(*replica.bases)
+    (watched.directory / log_file(0)).touch()
+    if is_seen_empty:
+        (watched.directory / "leader-epoch-checkpoint").write_text("0\n0\n")
+        pins.pin(watched.scan())
+    (watched.directory / "leader-epoch-checkpoint").write_text("0\n1\n99 0\n")
+    pins.pin(watched.scan())
+    restarted = watched.pins()
+    for part in restarted.active_pins:
+        restarted.mark_log_removed(part)
+    for store in (pins, restarted):
+        (stranded,) = store.stranded()
+        assert (stranded.start, stranded.stop, store.has_pins(PART)) == (0, end, False)
+        assert contents(stranded.folder, *replica.bases) == written
+        assert store.of_topic(replica.name.topic) == {stranded.part}  # so that `tierd erase` finds them
 
 
 def test_pin_is_truncated_where_the_replica_restarted_its_log(watched: WatchedLogDir) -> None:

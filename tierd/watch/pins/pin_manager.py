@@ -347,8 +347,8 @@ class PinManager:
         for stranded in filter(self._is_at_risk, self._stranded):
             offsets = f"offsets {stranded.start} to {stranded.stop - 1}"
             reason = (
-                f"{offsets} are kept in {stranded.folder}: Kafka removed them, and the cluster never confirmed them as "
-                "committed. To archive them anyway, restart tierd once with this topic in watch.pin.vouched"
+                f"{offsets} are kept in {stranded.folder}: Kafka removed them in a truncation, or before the cluster "
+                "confirmed them. To archive them anyway, restart tierd once with this topic in watch.pin.vouched"
             )
             yield _make_failure(reason, TopicPartition(stranded.folder.parent.name, stranded.part.partition))
 

@@ -14,12 +14,13 @@ different partitions.
 import os
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from functools import cached_property
+from functools import cached_property, partial
 from pathlib import Path
 
 from tierd.base.disk import Disk
 from tierd.base.ids import PartitionId, TopicPartition
 from tierd.base.offset_ranges import Span, covers
+from tierd.remote.metadata.topic_histories import hash_id
 from tierd.storage.format import file_names
 from tierd.storage.view import SegmentView
 from tierd.tiering.upload.segment_slice import ConfirmedPrefix, LogBoundary
@@ -69,7 +70,7 @@ class SoleCopy:
 
 @dataclass(frozen=True, slots=True)
 class StrandedRecords:
-    """Pinned offsets [start, stop) that the cluster has not confirmed, and that this broker's log no longer has."""
+    """Pinned offsets [start, stop) that this broker's log no longer has, and that are unconfirmed or discarded."""
 
     part: PartitionId
     folder: Path
@@ -270,7 +271,14 @@ class PinStore:
             before = self._move_pins(before, empty, needed)
             self._store(replica.id, before)
         pinner = ReplicaPinner(
-            self.disk, self.holder, replica, before.folder, dict(before.pins), before.active, dict(before.prefixes)
+            self.disk,
+            self.holder,
+            replica,
+            before.folder,
+            dict(before.pins),
+            keep_discarded=partial(self._strand, replica.id, before),
+            active=before.active,
+            prefixes=dict(before.prefixes),
         )
         failure = pinner.run(durable, ends)
         after = _PartitionPins(before.folder, pinner.pins, replica.bases, pinner.active, pinner.prefixes)
@@ -290,6 +298,18 @@ class PinStore:
             self.first_starts.save(self.disk, replica.id, after.folder)
         if failure is not None:
             raise failure
+
+    def _strand(self, part: PartitionId, source: _PartitionPins, discarded: Mapping[int, tuple[int, int]]) -> None:
+        """Keep the segments that an election discarded as unconfirmed pins of another topic id, which no leader has.
+
+        Their last record determines that id, so a repeated call continues an interrupted one.
+        """
+        offset, epoch = max(discarded.values())
+        kept_as = PartitionId(hash_id(part.topic_id.raw + f"discarded {offset} {epoch}".encode()), part.partition)
+        folder = source.folder.with_name(str(kept_as))
+        transfer_segments(self.disk, source.folder, folder, discarded.keys(), source.ends, link=True)
+        closed, active = load_pins(folder, {})
+        self._set(kept_as, _PartitionPins(folder, closed, active=active).without_log())
 
     def transfer(self, old: PartitionId, replica: Replica) -> None:
         """Move the pins that *replica* had under the id *old* to its current id. Raises DiskFull, OSError. Unconfirmed

@@ -1,14 +1,14 @@
 """Updates the pins (hard links) of one replica: adds new ones, marks them stable and removes invalid ones. Blocking.
 
-A stable pin has records that the cluster acknowledged. This module removes it only if an election discarded them, or to
-replace it with a longer segment of the same name. Nothing else that Kafka does to its files affects it. The active
-segment is pinned while it has records that the bucket lacks. Of the segment that contains the last stable offset, only
-a prefix is confirmed.
+A stable pin has records that the cluster acknowledged. This module removes it only to replace it with a longer segment
+of the same name, or if an election discarded them, in which case `keep_discarded` receives it first. Nothing else that
+Kafka does to its files affects it. The active segment is pinned while it has records that the bucket lacks. Of the
+segment that contains the last stable offset, only a prefix is confirmed.
 """
 
 import logging
 import os
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from itertools import filterfalse, pairwise
@@ -137,6 +137,9 @@ class ReplicaPinner:
     folder: Path
     pins: dict[int, Pin]
     """By base offset. Modified by `run`."""
+    keep_discarded: Callable[[Mapping[int, tuple[int, int]]], None]
+    """Preserves segments of the folder elsewhere. It gets the offset and leader epoch of the last confirmed record of
+    each, by base offset."""
     active: ActivePin | None = None
     prefixes: dict[int, LogBoundary] = field(default_factory=dict)
     """The end of each confirmed prefix, by the base offset of its segment."""
@@ -153,9 +156,11 @@ class ReplicaPinner:
         failure, known = None, {base: pin.file_version[0] for base, pin in self.pins.items()}
         known |= {} if self.active is None else {self.active.base: self.active.inode}
         try:
+            epochs = read_epochs(self.replica.directory) if self.pins or self.prefixes else []
+            if discarded := self._find_discarded(epochs, durable):
+                self.keep_discarded(discarded)
             self._keep_confirmed(durable)
             self._follow_active()
-            epochs = read_epochs(self.replica.directory) if self.pins else []
             self._truncate_diverged(epochs)
             self._forget(self._find_invalid(epochs))
             missing = self._find_unpinned(durable)
@@ -177,6 +182,26 @@ class ReplicaPinner:
         elif self._added:
             self.disk.fsync_dir(self.folder)
         return failure
+
+    def _find_discarded(self, epochs: Sequence[EpochStart], durable: Sequence[Span]) -> dict[int, tuple[int, int]]:
+        """Return the segments whose files still have confirmed records that an election discarded.
+
+        The later steps of `run` remove or truncate these pins, which may be the last copy. A prefix before the start of
+        the replica's log stays where it is.
+        """
+        prefixes = {
+            base: end
+            for base, end in self.prefixes.items()
+            if base >= self.replica.bases[0] and is_divergent(epochs, end.offset - 1, end.leader_epoch)
+        }
+        found = {
+            base: (end.offset - 1, end.leader_epoch) for base, end in keep_valid_prefixes(self.folder, prefixes).items()
+        }
+        for base, pin in self.pins.items():
+            if pin.stable and pin.last is not None and pin.is_divergent(epochs) and not pin.is_resized(self.folder):
+                found[base] = pin.last
+        found = {base: last for base, last in found.items() if not covers(durable, base, last[0] + 1)}
+        return found if found and self._is_same_topic() else {}
 
     def _keep_confirmed(self, durable: Sequence[Span]) -> None:
         """Turn a confirmed prefix into a stable pin if the replica has started again and not yet reached its end.

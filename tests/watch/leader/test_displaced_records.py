@@ -102,6 +102,25 @@ async def test_archive_of_a_lost_log_is_kept(watched, is_running):
     assert (list_ranges(watched), await verify_deep(watched)) == ([(0, 8)], ("OK", []))
 
 
+@pytest.mark.parametrize(("later_records", "stranded"), [(0, []), (3, [(0, 7)])])
+@with_watched_replica()
+async def test_pins_of_a_lost_log_stay_unless_the_displaced_topic_has_their_records(watched, later_records, stranded):
+    watched.replica.append(4)
+    watched.report_ends()
+    await watched.cycle()
+    await watched.copy(roll=True)  # the pin is released only after the next bucket scan
+    if later_records:
+        watched.replica.append(later_records)
+        watched.report_ends()
+        await watched.harness.pin()
+    await restart_with_empty_log(watched)
+    await watched.cycle()
+    await watched.cycle()
+    assert read_topics(watched) == ([], [values(0, 4)])
+    assert [(found.start, found.stop) for found in watched.tierer.pin_manager.pins.stranded()] == stranded
+    assert len(watched.failures) == len(stranded)
+
+
 def test_empty_partition_other_than_the_first_is_noticed(tmp_path):
     async def main():
         watched = WatchedReplica(tmp_path)

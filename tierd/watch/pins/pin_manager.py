@@ -23,6 +23,7 @@ from tierd.watch.model.change_feed import Subscription
 from tierd.watch.model.head_coverage import divergence_start, find_skipped
 from tierd.watch.model.replicas import EndOffsets, Replica
 from tierd.watch.model.rounds import FULL_ROUND, Depth, Round
+from tierd.watch.pins.discarded_pins import discarded_id, find_displaced_copy
 from tierd.watch.pins.pin_limits import DroppedPins, enforce_limits
 from tierd.watch.pins.pin_store import PinStore, SoleCopy, StrandedRecords
 from tierd.watch.pins.release_check import PinReleaseCheck
@@ -191,8 +192,9 @@ class PinManager:
         unconfirmed: dict[tuple[PartitionId, Span], HeadSummary] = {}
         for part in self.pins.parts:
             with self._recording_errors("cannot unpin uploaded segments", failures):
-                unneeded = self._unneeded_ranges(part)
-                waiting = self._find_unconfirmed(part, unneeded)
+                archived_as = self._find_displaced_copy(part) or part
+                unneeded = self._unneeded_ranges(archived_as)
+                waiting = self._find_unconfirmed(part, archived_as, unneeded)
                 unconfirmed |= waiting
                 kept = [span for _, span in waiting]
                 self.pins.unpin(part, [rest for span in merge_spans(unneeded) for rest in uncovered(kept, *span)])
@@ -202,17 +204,30 @@ class PinManager:
                 with self._recording_errors("cannot mark the pins in watch.pin.vouched as stable", failures):
                     self.pins.vouch(part)
 
+    def _find_displaced_copy(self, part: PartitionId) -> PartitionId | None:
+        """If *part* keeps discarded pins, return the partition of a displaced topic that has all their records."""
+        if part in self.broker.replicas:
+            return None
+        name, pinned, last = self.pins.name_of(part), self.pins.segments(part), self.pins.last_record(part)
+        if name is None or pinned is None or last is None:
+            return None
+        for origin in self.broker.last_scan.replicas.by_topic.get(name.topic, ()):
+            is_origin = origin.partition == part.partition and discarded_id(origin, last) == part
+            if is_origin and (epochs := read_epochs(self.broker.replicas[origin].directory)):
+                return find_displaced_copy(origin, last, pinned.spans, epochs[-1].epoch, self.durable_ranges)
+        return None
+
     def _find_unconfirmed(
-        self, part: PartitionId, unneeded: Sequence[Span]
+        self, part: PartitionId, archived_as: PartitionId, unneeded: Sequence[Span]
     ) -> dict[tuple[PartitionId, Span], HeadSummary]:
         """Return the *unneeded* pins that Kafka has deleted and whose objects are not confirmed yet, with the head."""
-        head, _ = self.durable_ranges(part)
+        head, _ = self.durable_ranges(archived_as)
         if head is None or not unneeded:
             return {}
-        deleted_to = max(head.released_to, self.context.catalog.erased.of(part))
+        deleted_to = max(head.released_to, self.context.catalog.erased.of(archived_as))
         spans = ((copy.view.base, copy.view.next_base) for copy in self.pins.sole_copies(part))
         needed = (span for span in spans if span[1] > deleted_to and covers(unneeded, *span))
-        return {(part, span): head for span in needed if not self.release_check.is_confirmed(part, span)}
+        return {(archived_as, span): head for span in needed if not self.release_check.is_confirmed(archived_as, span)}
 
     def _transfer_pins(self, failures: _Failures) -> None:
         """Move pins from a provisional id, or from Kafka's id, to the id under which the replica is archived."""

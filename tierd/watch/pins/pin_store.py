@@ -20,7 +20,6 @@ from pathlib import Path
 from tierd.base.disk import Disk
 from tierd.base.ids import PartitionId, TopicPartition
 from tierd.base.offset_ranges import Span, covers
-from tierd.remote.metadata.topic_histories import hash_id
 from tierd.storage.format import file_names
 from tierd.storage.view import SegmentView
 from tierd.tiering.upload.segment_slice import ConfirmedPrefix, LogBoundary
@@ -31,6 +30,7 @@ from tierd.watch.model.replicas import (
     Replica,
 )
 from tierd.watch.pins.active_pin import ActivePin, keep_valid_prefixes, read_prefixes, write_prefixes
+from tierd.watch.pins.discarded_pins import discarded_id
 from tierd.watch.pins.first_start_offsets import FirstStartOffsets
 from tierd.watch.pins.pin_directory import (
     PinHolder,
@@ -250,6 +250,11 @@ class PinStore:
         pinned = self._with_closed.get(part)
         return None if pinned is None else pinned.segments
 
+    def last_record(self, part: PartitionId) -> tuple[int, int] | None:
+        """Return the offset and leader epoch of the last record in the closed segments of *part*."""
+        pinned = self._with_closed.get(part)
+        return None if pinned is None else pinned.pins[max(pinned.pins)].last
+
     def tail(self, part: PartitionId) -> PinnedTail | None:
         """Return the active segment and the confirmed prefixes of *part*, or None if it has no pins at all."""
         pinned = self._parts.get(part)
@@ -304,8 +309,7 @@ class PinStore:
 
         Their last record determines that id, so a repeated call continues an interrupted one.
         """
-        offset, epoch = max(discarded.values())
-        kept_as = PartitionId(hash_id(part.topic_id.raw + f"discarded {offset} {epoch}".encode()), part.partition)
+        kept_as = discarded_id(part, max(discarded.values()))
         folder = source.folder.with_name(str(kept_as))
         transfer_segments(self.disk, source.folder, folder, discarded.keys(), source.ends, link=True)
         closed, active = load_pins(folder, {})

@@ -1,0 +1,41 @@
+"""The id under which the pins that an election discarded are kept, and the displaced topic that has their records.
+
+A node can stop between an upload and the release of the pins. It then strands records that the archive has too.
+"""
+
+from collections.abc import Callable, Sequence
+
+from tierd.archive.catalog.epoch_history import epoch_at
+from tierd.archive.inventory.head_summary import HeadSummary
+from tierd.base.ids import PartitionId
+from tierd.base.offset_ranges import Span, covers
+from tierd.remote.metadata.displaced_topics import displaced_id
+from tierd.remote.metadata.topic_histories import hash_id
+
+
+def discarded_id(origin: PartitionId, last: tuple[int, int]) -> PartitionId:
+    """*last* is the offset and leader epoch of the last discarded record, which identify the history before it."""
+    offset, epoch = last
+    return PartitionId(hash_id(origin.topic_id.raw + f"discarded {offset} {epoch}".encode()), origin.partition)
+
+
+def find_displaced_copy(
+    origin: PartitionId,
+    last: tuple[int, int],
+    spans: Sequence[Span],
+    leader_epoch: int,
+    durable_ranges: Callable[[PartitionId], tuple[HeadSummary | None, Sequence[Span]]],
+) -> PartitionId | None:
+    """Return the partition of a displaced topic that has all *spans* of the history that ends with the record *last*.
+
+    *leader_epoch* is the current one of *origin*. Blocking.
+    """
+    offset, epoch = last
+    for election_epoch in range(epoch + 1, leader_epoch + 1):
+        part = PartitionId(displaced_id(origin.topic_id, election_epoch, 0), origin.partition)
+        head, durable = durable_ranges(part)
+        if head is None or not all(covers(durable, *span) for span in spans):
+            continue
+        if any(epoch_at(entry.epochs, offset) == epoch for entry in head.read_between(offset, offset + 1)):
+            return part
+    return None

@@ -15,7 +15,7 @@ from tierd.base.clock_verdict import ClockCorrection, ClockVerdict
 CLOCK_LIMIT_MS = 300_000
 """The clock may differ from the bucket's, or step while tierd runs, by this much."""
 DOWNTIME_LIMIT_MS = 3_600_000
-"""A longer time between two runs counts as a jump, because the two cannot be told apart."""
+"""Longer downtime is treated as a clock jump, because the local clock cannot distinguish them."""
 MAX_WAIT_MS = 86_400_000
 """A jump is accepted after this much running time, or after its own length if that is less."""
 SAVE_INTERVAL_MS = 600_000

@@ -33,7 +33,7 @@ NEWER_T = replace(T, topic_id=Uuid(b"n" * 16), created_ms=9)
 REVISED_T = replace(T, config={"retention.ms": "1"}, revisions={"retention.ms": 1})
 P, G = PartitionId(T.topic_id, 0), PartitionId(Uuid(b"g" * 16), 0)
 HOLDER = ClaimHolder(directory_id="d", machine_id="m", inode=1)
-COPY, STRANGER = replace(HOLDER, inode=2), replace(HOLDER, directory_id="e")
+COPY, OTHER_DIRECTORY = replace(HOLDER, inode=2), replace(HOLDER, directory_id="e")
 NO_BUCKET = None
 
 
@@ -108,7 +108,7 @@ CASES = {
         "SKIP_OFFSETS 30 40", bucket={"claims": (claim(4, 40), claim(5, NEVER))}
     ),
     "a recovery has continued at the remote end": case(
-        data=logs(20), bucket={"claims": (claim(3, 40, STRANGER), claim(4, 0, topics=()))}
+        data=logs(20), bucket={"claims": (claim(3, 40, OTHER_DIRECTORY), claim(4, 0, topics=()))}
     ),
     "the bucket has recorded a deletion": case("RAISE_LOG_START 0 15", state=archived(start=15)),
     "the registry has recorded a deletion": case("RAISE_LOG_START 0 25", state={"recorded": {P: LogBounds(25, 30)}}),

@@ -29,7 +29,7 @@ KEEP_S = 5.0
 _KEEP_GROWTH = 4
 _MAX_KEEP_S = 320.0
 """A result that is read again after it has expired is kept longer, up to Kafka's default `max.poll.interval.ms`. A
-client that fetches rarely would otherwise never get it beside a busy local partition."""
+client that fetches rarely would otherwise never get it while it also reads a busy local partition."""
 _MAX_EXPIRED_KEYS = 4096
 QUICK_READ_MS = 50
 """A read from the cache or from a nearby bucket takes less than this."""

@@ -14,7 +14,7 @@ def list_reported_losses(partitions: PartitionManager) -> list[GapRow]:
 
 
 async def accept_reported_losses(partitions: PartitionManager, request: Request) -> list[GapRow]:
-    """Accept the unaccepted losses that lie in the range of *request*, and return them. Raise DiskFull or OSError."""
+    """Accept the unaccepted losses within the range of *request*, and return them. Raise DiskFull or OSError."""
     start, stop = request["start"], request["stop"]
     async with partitions.changes.lock:
         accepted = [

@@ -68,11 +68,11 @@ class LogBoundsRecord:
         """
         present = {name for directory in directories for name in (*directory.logs, *directory.unidentified)}
         names = {row.id: row.name for row in self._registry.topics()}
-        placed = (part for part in self._registry.placements() if part.topic_id in names)
+        placements = self._registry.placements()
+        placed = (part for part in placements if part.topic_id in names)
         by_name = {TopicPartition(names[part.topic_id], part.partition): part for part in placed}
         if not (missing := by_name.keys() - present):
             return
-        placements = self._registry.placements()
         found: dict[PartitionId, LogBounds] = {}
         for directory in directories:
             starts = _read_checkpoint(directory, LOG_START_CHECKPOINT)

@@ -42,7 +42,7 @@ class DirectoryHealth:
         """*is_in_place* returns whether *path* still leads to the directory that was opened."""
         self.path = path
         self._is_in_place = is_in_place or path.is_dir
-        self.is_displaced = False
+        self.has_vanished = False
         """Whether `check_identity` has taken the directory offline."""
         self.reason: str | None = None
         """Why the directory is offline, or None if it is online."""
@@ -60,7 +60,7 @@ class DirectoryHealth:
 
     def check_identity(self) -> bool:
         """Return whether the path still leads to the directory that was opened. If not, take it offline."""
-        if self.is_displaced:
+        if self.has_vanished:
             return False
         try:
             if self._is_in_place():
@@ -68,7 +68,7 @@ class DirectoryHealth:
         except OSError as error:
             self.fail(str(error))
             return False
-        self.is_displaced = True
+        self.has_vanished = True
         self.fail(NOT_IN_PLACE)
         return False
 

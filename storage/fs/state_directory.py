@@ -28,6 +28,6 @@ class StateDirectoryHealth(DirectoryHealth):
         """Do nothing: the state directory cannot go offline."""
 
     def require_identity(self) -> None:
-        if not self.check_identity() and self.is_displaced:
+        if not self.check_identity() and self.has_vanished:
             problem = "was unmounted, removed or replaced while tierd was running; restore it if possible, and restart"
             raise OSError(errno.ENODEV, f"the state directory or its registry {problem}", str(self.path))

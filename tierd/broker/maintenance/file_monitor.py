@@ -30,7 +30,7 @@ class FileMonitor:
         self._stopped = asyncio.Event()
         self._queue: deque[Partition] = deque()
         self._budget_files = 0
-        self._displaced: set[LogDirectory] = set()
+        self._vanished: set[LogDirectory] = set()
 
     def stop(self) -> None:
         """Make `run` return."""
@@ -66,8 +66,8 @@ class FileMonitor:
         health, reserve = directory.health, directory.context.reserve
         if health.reason is None and await asyncio.to_thread(health.check_identity) and reserve.needs_probe:
             await asyncio.to_thread(reserve.probe)
-        if health.is_displaced and directory not in self._displaced:
-            self._displaced.add(directory)
+        if health.has_vanished and directory not in self._vanished:
+            self._vanished.add(directory)
             await asyncio.to_thread(directory.reserve_assigned_offsets)
 
     def _take_turn(self) -> list[Partition]:

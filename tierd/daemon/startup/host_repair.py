@@ -23,7 +23,7 @@ from tierd.remote.status.views import ClaimState
 from tierd.storage.logdir.log_directory import LogDirectory
 from tierd.tiering.model.host_state import HostState, LogBounds
 from tierd.tiering.model.options import OpenReport
-from tierd.tiering.model.repairs import Repair, RepairKind
+from tierd.tiering.model.repairs import Repair, RepairKind, select_repairs
 from tierd.tiering.startup.comparison import compare
 from tierd.tiering.startup.witnesses import DataWitness, LocalLog, StartKind, StateWitness
 
@@ -76,9 +76,9 @@ class HostRepair:
         if not is_expected:
             report_repairs(self._partitions.repair_log, report.repairs, self._partitions.clock.now_ms())
         is_compared = report.claim.state is ClaimState.HELD
-        if self._groups is not None and (not is_compared or _select(report, RepairKind.RESTORE_GROUPS)):
+        if self._groups is not None and (not is_compared or select_repairs(report.repairs, RepairKind.RESTORE_GROUPS)):
             group_recovery.save_baseline(self._registry, self._groups)
-        if not is_compared or _select(report, RepairKind.RESTORE_ACCESS):
+        if not is_compared or select_repairs(report.repairs, RepairKind.RESTORE_ACCESS):
             acl_recovery.save_baseline(self._registry, self._access)
 
     def report_later(self, repairs: Sequence[Repair]) -> None:
@@ -95,23 +95,19 @@ class HostRepair:
     async def restore_access(self, report: OpenReport, backups: MetadataBackupClient, settings: AccessSettings) -> None:
         if self._access.baseline.epoch is None:
             await acl_recovery.restore_pending(self._registry, backups, settings)
-        elif _select(report, RepairKind.RESTORE_ACCESS):
+        elif select_repairs(report.repairs, RepairKind.RESTORE_ACCESS):
             note = await acl_recovery.restore_later(self._registry, backups, self._access)
             report_notes(self._partitions.repair_log, [note] if note else [], self._partitions.clock.now_ms())
         if report.claim.state is ClaimState.HELD:
             acl_recovery.release_baseline(self._registry)
 
     async def restore_groups(self, report: OpenReport, backups: MetadataBackupClient, broker: Broker) -> None:
-        if repairs := _select(report, RepairKind.RESTORE_GROUPS):
+        if repairs := select_repairs(report.repairs, RepairKind.RESTORE_GROUPS):
             await group_recovery.restore_later_groups(broker, backups, repairs)
 
     def record_bounds(self) -> None:
         """Call this once the logs have begun. A discarded log may now end below its recorded end."""
         _try_save(partial(self._bounds.save, self._bounds.capture(self._partitions)))
-
-
-def _select(report: OpenReport, kind: RepairKind) -> list[Repair]:
-    return [repair for repair in report.repairs if repair.kind is kind]
 
 
 def list_corrections(repairs: Iterable[Repair]) -> dict[PartitionId, LogCorrection]:

@@ -5,7 +5,7 @@ from collections.abc import Iterable, Sequence
 
 from tierd.base.text import counted
 from tierd.broker.partitions.repair_log import DELETED_TOPIC, RepairLog, RepairNote, ReportedLoss
-from tierd.tiering.model.repairs import Repair, RepairKind
+from tierd.tiering.model.repairs import Repair, RepairKind, select_repairs
 
 log = logging.getLogger(__name__)
 
@@ -33,7 +33,7 @@ def report_repairs(repair_log: RepairLog, repairs: Sequence[Repair], now_ms: int
     """Log and durably record *repairs*. Call this first, because applying them removes the evidence."""
     notes = []
     for kind, text in _NOTES.items():
-        if selected := [repair for repair in repairs if repair.kind is kind]:
+        if selected := select_repairs(repairs, kind):
             notes.append(text.format(_list_names(selected)))
     losses = [_to_loss(repair, why) for repair in repairs if (why := _describe_loss(repair)) is not None]
     for loss in losses:

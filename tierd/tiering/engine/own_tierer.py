@@ -1,7 +1,7 @@
 """Uploads the logs of tierd's own broker (own mode), after fencing the bucket's earlier writers. Event loop only."""
 
 import logging
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import replace
 from functools import cached_property, partial
 
@@ -30,7 +30,7 @@ from tierd.tiering.metadata.group_and_acl_backups import (
 )
 from tierd.tiering.metadata.kafka_snapshot_series import read_newest_snapshot
 from tierd.tiering.model.options import OpenReport, OpenRequest
-from tierd.tiering.model.repairs import Repair, RepairKind
+from tierd.tiering.model.repairs import Repair, RepairKind, select_repairs
 from tierd.tiering.startup.bucket_reconciler import BucketReconciler, Reconciliation, ResponseTimer, recover_topics
 from tierd.tiering.startup.claim_acquirer import ClaimAcquirer, ClaimResult
 from tierd.tiering.startup.encryption_key_check import require_key_ids
@@ -85,7 +85,9 @@ class OwnTierer(BaseTierer):
         # The catalog is about to get the registry's topics, so it must first contribute its own settings.
         registered = {topic.topic_id: topic for topic in request.topics}
         of_topics = reconciler.compare_locally(replace(request, views=()))
-        from_catalog = _select(of_topics, RepairKind.TAKE_SETTINGS) + _select(of_topics, RepairKind.RESTORE_PARTITIONS)
+        from_catalog = select_repairs(of_topics, RepairKind.TAKE_SETTINGS) + select_repairs(
+            of_topics, RepairKind.RESTORE_PARTITIONS
+        )
         merged = {repair.state.topic_id: repair.state for repair in from_catalog if repair.state is not None}
         request = replace(request, topics=tuple((registered | merged).values()))
         for topic in request.topics:
@@ -156,8 +158,8 @@ class OwnTierer(BaseTierer):
             for part in result.run.waiting:
                 context.notify_broker(part)
         context.claim_status.update(result.claim)
-        orphaned = {repair.topic_id for repair in _select(result.repairs, RepairKind.KEEP_ORPHANED_RECORDS)}
-        for repair in _select(result.repairs, RepairKind.DELETE_TOPIC):
+        orphaned = {repair.topic_id for repair in select_repairs(result.repairs, RepairKind.KEEP_ORPHANED_RECORDS)}
+        for repair in select_repairs(result.repairs, RepairKind.DELETE_TOPIC):
             assert repair.topic_id is not None
             self._drop_views(repair.topic_id)
             if repair.topic_id not in orphaned:  # otherwise the broker deletes it after the quarantine
@@ -180,17 +182,19 @@ class OwnTierer(BaseTierer):
             context.catalog.mark_delete_started(*reconciliation.superseded, due_ms=due_ms)
         self._record_losses(reconciliation)
         self._retired.update(reconciliation.retired)
-        self._diverged = frozenset(repair.part for repair in _select(reconciliation.repairs, RepairKind.DISCARD_LOG))
+        self._diverged = frozenset(
+            repair.part for repair in select_repairs(reconciliation.repairs, RepairKind.DISCARD_LOG)
+        )
         for view in [view for view in context.views.values() if self._awaits_reset(view)]:
             log.warning("quarantining local records that diverge from the bucket", extra={"partition": str(view.name)})
             context.views.remove(view.id)
         context.corrupt_heads.update(reconciliation.corrupt_heads)
         for part, stored in reconciliation.heads.known.items():
             self.publisher.remember(part, stored)
-        for repair in _select(reconciliation.repairs, RepairKind.REWRITE_TOPIC_FILE):
+        for repair in select_repairs(reconciliation.repairs, RepairKind.REWRITE_TOPIC_FILE):
             assert repair.topic_id is not None
             context.catalog.mark_topic_dirty(repair.topic_id)
-        for repair in _select(reconciliation.repairs, RepairKind.TAKE_SETTINGS):
+        for repair in select_repairs(reconciliation.repairs, RepairKind.TAKE_SETTINGS):
             assert repair.state is not None
             self._take_settings(repair.state)
 
@@ -336,7 +340,3 @@ class OwnTierer(BaseTierer):
             if files.delete_error is not None:
                 error = files.delete_error
                 yield Failure(operation=Operation.DELETE, error=str(error), awaits_bucket=is_unavailability(error))
-
-
-def _select(repairs: Iterable[Repair], kind: RepairKind) -> list[Repair]:
-    return [repair for repair in repairs if repair.kind is kind]

@@ -1,5 +1,6 @@
 """The results of the comparison at startup (`startup.comparison`): what to repair, and what to report."""
 
+from collections.abc import Iterable
 from dataclasses import dataclass
 from enum import Enum, auto
 
@@ -70,3 +71,7 @@ class Repair:
         assert self.topic_id is not None
         assert self.partition is not None
         return PartitionId(self.topic_id, self.partition)
+
+
+def select_repairs(repairs: Iterable[Repair], kind: RepairKind) -> list[Repair]:
+    return [repair for repair in repairs if repair.kind is kind]

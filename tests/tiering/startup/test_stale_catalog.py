@@ -69,7 +69,8 @@ def test_lost_catalog_of_an_empty_archive_is_rebuilt(tmp_path: Path) -> None:
     asyncio.run(run())
 
 
-def test_manifest_written_after_a_takeover_is_ignored_by_its_writer_too(tmp_path: Path) -> None:
+@pytest.mark.parametrize("is_reused", [True, False], ids=["offsets reused", "offsets skipped"])
+def test_manifest_written_after_a_takeover_counts_only_if_it_fills_a_hole(tmp_path: Path, is_reused: bool) -> None:
     """The manifest was in flight when another run claimed the bucket. Its writer later takes the archive back."""
 
     async def run() -> None:
@@ -78,6 +79,8 @@ def test_manifest_written_after_a_takeover_is_ignored_by_its_writer_too(tmp_path
         old, view = await copied(tmp_path, store, clock)
         *counted, late = old.catalog.segments(view.id)
         old.catalog.mark_copy_started(replace(late, state=CopyState.COPY_STARTED))
+        if is_reused:
+            old.catalog.rewind(view.id, late.remote.base)
         await old.close()
         info, manifest = store.get_with_info(late.remote.manifest_key)
         store.delete([late.remote.manifest_key])
@@ -92,7 +95,7 @@ def test_manifest_written_after_a_takeover_is_ignored_by_its_writer_too(tmp_path
         back.local.views[view.id] = view
         await back.open(run_identity(), recover=True)
         assert [row.remote.base for row in back.catalog.segments(view.id, CopyState.COPY_FINISHED)] == [
-            row.remote.base for row in counted
+            row.remote.base for row in (counted if is_reused else [*counted, late])
         ]
         await back.close()
 

@@ -40,7 +40,7 @@ from tierd.base.offset_ranges import Span, covers
 from tierd.remote.metadata.heads import Gap
 from tierd.remote.object_keys import Keys, ObjectKind, SegmentName
 from tierd.remote.status.views import RemotePartition
-from tierd.storage.fs.database import BUSY_TIMEOUT_S, open_database, translate_errors
+from tierd.storage.fs.database import BUSY_TIMEOUT_S, DatabaseDamaged, open_database, translate_errors
 from tierd.storage.view import SegmentView
 
 MAX_OFFSET = 2**63 - 1
@@ -114,6 +114,11 @@ class Catalog:
             with self._read_lock:
                 self._reader.close()
         self._committer.close()
+
+    def check_integrity(self) -> None:
+        """Read the whole database. Raises DatabaseDamaged."""
+        if (result := self._rows("PRAGMA integrity_check(1)")[0][0]) != "ok":
+            raise DatabaseDamaged(f"{self._path} is corrupt ({result})")
 
     def _commit(self, *, durable: bool = True) -> AbstractContextManager[sqlite3.Connection]:
         return self._committer.write(durable=durable)
@@ -268,6 +273,15 @@ class Catalog:
             f" FROM segments WHERE state <> {int(CopyState.COPY_STARTED)} AND size_bytes > 0 GROUP BY topic"
         )
         return sorted(self._rows(query))
+
+    def list_contiguous_ranges(self) -> dict[PartitionId, Span]:
+        """Return the offsets of each partition whose committed segments follow each other without a hole."""
+        query = (
+            "SELECT topic_id, partition, min(base), max(next_base) FROM segments WHERE state = ? "
+            "GROUP BY topic_id, partition HAVING sum(next_base - base) = max(next_base) - min(base)"
+        )
+        rows = self._rows(query, (int(CopyState.COPY_FINISHED),))
+        return {PartitionId(Uuid(topic_id), number): (start, stop) for topic_id, number, start, stop in rows}
 
     def deleted_topics_with_segments(self, default_delay_ms: int) -> list[tuple[str, Uuid, int, int, int, int]]:
         """Return (topic, id, partitions, time of deletion, bytes, delete delay) for each, latest deletion first."""

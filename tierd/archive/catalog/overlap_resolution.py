@@ -72,6 +72,8 @@ class OverlapCriteria:
     """The accepted gaps."""
     log_start: int | None = None
     copied_to: int | None = None
+    fills_holes: bool = False
+    """Whether `runs` has every claim of own or mirror mode, so that rule 1 alone excludes other histories."""
 
     @classmethod
     def of(cls, head: Head | None, runs: Sequence[RunStart], faulty: Iterable[Uuid] = ()) -> "OverlapCriteria":
@@ -155,14 +157,31 @@ def _select_by_history(
 
 def _select_by_rules(segments: Sequence[CatalogSegment], criteria: OverlapCriteria) -> list[CatalogSegment]:
     winners: list[CatalogSegment] = []  # ascending, without overlap
-    for segment in sorted(segments, key=lambda candidate: rank_segment(candidate, criteria)):
+    ranked = sorted(segments, key=lambda candidate: rank_segment(candidate, criteria))
+    for segment in ranked:
         if not (
             extends_into_later_run(segment, criteria)
             or is_unlisted_and_older_than_head(segment, criteria)
             or is_erased(segment, criteria)
         ) and _fits_between(winners, segment):
             insort(winners, segment, key=_base)
+    for segment in ranked if criteria.fills_holes else ():
+        if _may_fill_hole(segment, criteria) and _fits_between(winners, segment):
+            insort(winners, segment, key=_base)
     return winners
+
+
+def _may_fill_hole(segment: CatalogSegment, criteria: OverlapCriteria) -> bool:
+    """The exception to rule 2: a head that was built from a damaged catalog omits segments without a reason."""
+    base, stop = _span(segment)
+    return (
+        is_unlisted_and_older_than_head(segment, criteria)
+        and (criteria.log_start or 0) < stop <= (criteria.copied_to or 0)
+        and base >= criteria.erased_to
+        and uncovered(criteria.accepted, base, stop) == [(base, stop)]
+        and segment.remote.segment_id not in criteria.faulty
+        and not extends_into_later_run(segment, criteria)
+    )
 
 
 def extends_into_later_run(segment: CatalogSegment, criteria: OverlapCriteria) -> bool:

@@ -68,7 +68,7 @@ class PartitionLoader:
     ) -> LoadedPartition:
         """Add the partition's new segments to the catalog and resolve overlaps.
 
-        *runs* comes from the claims. *faults* are the known faults, if this catalog was the last writer. Otherwise
+        *runs* comes from all claims. *faults* are the known faults, if this catalog was the last writer. Otherwise
         *listed* must be the complete listing. *is_head_corrupt* means that the head cannot be parsed.
         Raises StartRefused, before it changes the catalog, if a head would change what readers of the partition see.
         """
@@ -91,7 +91,9 @@ class PartitionLoader:
                 in_head=frozenset(row.remote.segment_id for row in finished),
                 interrupted=frozenset(rows.keys() - known),
             )
-        elif head is None:  # a row that was built from a head has no owner epoch
+        elif head is not None:
+            criteria = replace(criteria, fills_holes=bool(runs) and not criteria.prefer_head)
+        else:  # a row that was built from a head has no owner epoch
             from_heads = frozenset(row.remote.segment_id for row in finished if row.owner_epoch is None)
             criteria = replace(criteria, confirmed=from_heads, has_owner=criteria.has_owner or is_head_corrupt)
         selection = self._select([*finished, *new], criteria)

@@ -25,6 +25,7 @@ from tierd.archive.catalog.partition_loader import FaultySegment, LoadedPartitio
 from tierd.archive.catalog.schema import CatalogSegment
 from tierd.archive.catalog.segment_lifecycle import CopyState
 from tierd.archive.catalog.segment_loader import ListedSegment, group_segments
+from tierd.archive.catalog.status_queries import list_accepted_gaps
 from tierd.archive.catalog.topic_state import TopicState
 from tierd.archive.listing.folders import list_partitions, list_topics
 from tierd.archive.listing.request_plan import is_small_topic
@@ -33,6 +34,7 @@ from tierd.base.bounded_input import LimitExceeded
 from tierd.base.clock import Clock
 from tierd.base.errors import CorruptFile, StartRefused
 from tierd.base.ids import PartitionId, Uuid
+from tierd.base.offset_ranges import uncovered
 from tierd.config.topic_precedence import TopicDefaults
 from tierd.config.topic_settings import MAX_PARTITIONS
 from tierd.remote.errors import WrongBucket
@@ -45,6 +47,7 @@ from tierd.remote.object_keys import HeadKey, SegmentObject, TopicFileKey
 from tierd.remote.status.views import ClaimState
 from tierd.remote.store import ObjectInfo
 from tierd.remote.store_factory import Bucket
+from tierd.storage.view import PartitionView
 from tierd.tiering.model.host_state import LogBounds
 from tierd.tiering.model.options import OpenRequest
 from tierd.tiering.model.repairs import Repair, RepairKind
@@ -347,7 +350,9 @@ class BucketReconciler:
         latest_starts = self._find_latest_starts(request, claims)
         self._correct_head = partial(self._check_head, written, latest_starts)
         self._corrected_heads = {}
-        if self._is_last_writer(claims, request, listing, unchanged):
+        if has_holes := _has_holes(catalog, tiered):
+            catalog.check_integrity()
+        if not has_holes and self._is_last_writer(claims, request, listing, unchanged):
             changed = {*written, *latest_starts} - unchanged.keys()
             self._map_parallel(self._read_head, [key for key in listing.heads if _part_of(key) in changed])
             parts = self._load_new_segments(claims, {view.id: view.name.topic for view in tiered})
@@ -581,6 +586,24 @@ class BucketReconciler:
                 results.append(result)
                 on_done(len(results))
         return results
+
+
+def _has_holes(catalog: Catalog, views: Iterable[PartitionView]) -> bool:
+    """Return whether the catalog lacks uploaded offsets that no gap explains. The bucket may have their segments."""
+    contiguous = catalog.list_contiguous_ranges()
+    rows = {row.part: row for row in catalog.partitions()}
+    for view in views:
+        if (row := rows.get(view.id)) is None:
+            continue
+        expected = max(view.log_start, row.log_start or 0), row.copied_to or 0
+        if view.id in contiguous:
+            segments = [contiguous[view.id]]
+        else:
+            segments = [(segment.base, segment.next_base) for segment in catalog.views(view.id)]
+        gaps = (*list_accepted_gaps(catalog, view.id), *catalog.never_uploaded.spans(view.id), *view.lost)
+        if uncovered([*segments, *gaps], *expected):
+            return True
+    return False
 
 
 def _part_of(key: HeadKey) -> PartitionId:

@@ -53,17 +53,27 @@ class GroupFile:
     """Sorted by group id. A large group is split into several elements."""
     log_ends: Mapping[PartitionId, int] = field(default_factory=dict)
     """In own mode, the end offset of each log at the time of the snapshot, including `__consumer_offsets`."""
+    log_starts: Mapping[PartitionId, int] = field(default_factory=dict)
+    """In own mode, the log start offsets above 0 of the logs that have no head."""
 
 
 def encode_groups(
-    taken_ms: int, groups: Iterable[GroupOffsets], log_ends: Mapping[PartitionId, int] | None = None
+    taken_ms: int,
+    groups: Iterable[GroupOffsets],
+    log_ends: Mapping[PartitionId, int] | None = None,
+    log_starts: Mapping[PartitionId, int] | None = None,
 ) -> bytes:
     """Encode a backup of committed consumer offsets, consuming *groups* lazily. Thread-safe."""
-    by_topic: dict[Uuid, list[tuple[int, int]]] = {}
-    for part, end in (log_ends or {}).items():
-        by_topic.setdefault(part.topic_id, []).append((part.partition, end))
-    header = {"log_ends": {str(topic_id): ends for topic_id, ends in by_topic.items()}} if by_topic else {}
+    bounds = {"log_ends": log_ends, "log_starts": log_starts}
+    header = {name: _encode_offsets(offsets) for name, offsets in bounds.items() if offsets}
     return write_lines(to_lines(taken_ms, groups, **header))
+
+
+def _encode_offsets(offsets: Mapping[PartitionId, int]) -> dict[str, list[tuple[int, int]]]:
+    by_topic: dict[Uuid, list[tuple[int, int]]] = {}
+    for part, offset in offsets.items():
+        by_topic.setdefault(part.topic_id, []).append((part.partition, offset))
+    return {str(topic_id): rows for topic_id, rows in by_topic.items()}
 
 
 def to_lines(taken_ms: int, groups: Iterable[GroupOffsets], **header: object) -> Iterator[object]:
@@ -96,14 +106,15 @@ def parse_groups(raw: bytes, where: str, *, max_groups: int | None = None) -> Gr
         head = next(lines)
         check_version(head["version"], where)
         taken_ms, groups, count = int(head["taken_ms"]), list[GroupOffsets](), 0
-        log_ends = _parse_log_ends(head.get("log_ends") or {})
+        log_ends = _parse_offsets(head.get("log_ends") or {})
+        log_starts = _parse_offsets(head.get("log_starts") or {})
         for line in lines:
             if len(groups) == max_groups:
-                return GroupFile(taken_ms, tuple(groups), log_ends)
+                return GroupFile(taken_ms, tuple(groups), log_ends, log_starts)
             if "group" not in line:
                 if line["offsets"] != count or next(lines, None) is not None:
                     raise CorruptFile(where, 0, f"found {counted(count, 'offset')}, expected {line['offsets']}")
-                return GroupFile(taken_ms, tuple(groups), log_ends)
+                return GroupFile(taken_ms, tuple(groups), log_ends, log_starts)
             rows = zip(line["offsets"], line.get("log_epochs") or [None] * len(line["offsets"]), strict=True)
             groups.append(GroupOffsets(str(line["group"]), tuple(_parse_row(*row) for row in rows)))
             count += len(groups[-1].offsets)
@@ -112,9 +123,9 @@ def parse_groups(raw: bytes, where: str, *, max_groups: int | None = None) -> Gr
     raise CorruptFile(where, 0, "the file is truncated: its last line is missing")
 
 
-def _parse_log_ends(by_topic: Any) -> dict[PartitionId, int]:
-    parsed = {Uuid.parse(topic_id): ends for topic_id, ends in dict(by_topic).items()}
-    return {PartitionId(topic_id, int(number)): int(end) for topic_id, ends in parsed.items() for number, end in ends}
+def _parse_offsets(by_topic: Any) -> dict[PartitionId, int]:
+    parsed = {Uuid.parse(topic_id): rows for topic_id, rows in dict(by_topic).items()}
+    return {PartitionId(topic_id, int(number)): int(at) for topic_id, rows in parsed.items() for number, at in rows}
 
 
 def _parse_row(row: list[Any], log_epoch: int | None) -> GroupOffset:

@@ -99,9 +99,9 @@ class OwnInstallation(Installation):
         self._create_topic("later", 1, {})
         self._commit("later-group", "orders")
 
-        below = ledger.of("trimmed", 0)[-3].offset
-        kafka_client.delete_records(self.node, "trimmed", 0, below)
-        ledger.delete_records("trimmed", "DeleteRecords", below)
+        for name, record in ("trimmed", ledger.of("trimmed", 0)[-3]), ("untiered", ledger.of("untiered", 0)[2]):
+            kafka_client.delete_records(self.node, name, 0, record.offset)
+            ledger.delete_records(name, "DeleteRecords", record.offset)
         self.require("erase", "erased", "--yes")
         ledger.delete_records("erased", "an erasure")
         self.require("topics", "delete", "dropped", "--yes")

@@ -176,7 +176,8 @@ class BrokerComponents:
         access = AccessBackup(registry, backup_tier, self._clock, every_ms, enforced=enforced)
         if mode_of(self.settings).mirrors_cluster:  # The bucket holds the source's groups.
             return (access,)
-        return OffsetBackup(self.coordinator, self.offsets, backup_tier, every_ms, self.partitions.list_ends), access
+        bounds = self.partitions.list_ends, self.partitions.list_untiered_starts
+        return OffsetBackup(self.coordinator, self.offsets, backup_tier, every_ms, *bounds), access
 
     def _expiry(self) -> OffsetExpiration:
         groups = self.settings.groups

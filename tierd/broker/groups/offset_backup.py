@@ -49,8 +49,12 @@ class OffsetBackup:
         tier: OffsetBackupStore,
         every_ms: int,
         list_log_ends: Callable[[], Mapping[PartitionId, int]] = dict,
+        list_log_starts: Callable[[], Mapping[PartitionId, int]] = dict,
     ) -> None:
+        """A change of the log start offsets also causes an upload, so that a DeleteRecords request is recorded."""
         self._list_log_ends = list_log_ends
+        self._list_log_starts = list_log_starts
+        self._exported_starts: Mapping[PartitionId, int] = {}
         self._coordinator = coordinator
         self._offsets = offsets
         self._tier = tier
@@ -81,12 +85,13 @@ class OffsetBackup:
         return None
 
     async def _export(self) -> None:
-        if self._end_offsets() == self._exported_ends:
+        starts = self._list_log_starts()
+        if self._end_offsets() == self._exported_ends and starts == self._exported_starts:
             return
         shards = await self._coordinator.load_all()
         ends, snapshot = self._end_offsets(), snapshot_offsets(shards)
         taken_ms = self._coordinator.wall_ms()
-        raw = await asyncio.to_thread(encode_groups, taken_ms, _groups(snapshot), self._list_log_ends())
+        raw = await asyncio.to_thread(encode_groups, taken_ms, _groups(snapshot), self._list_log_ends(), starts)
         if len(raw) > MAX_BYTES:
             log.error("committed offsets are too large to back up", extra={"bytes": len(raw)})
             error = f"the offsets take {len(raw)} bytes and the limit is {MAX_BYTES}; delete unused consumer groups"
@@ -95,6 +100,7 @@ class OffsetBackup:
             await self._tier.save_groups(raw)
             self.failure = None
         self._exported_ends = ends
+        self._exported_starts = starts
 
     def _end_offsets(self) -> tuple[int, ...]:
         """Return the log end offsets, which change with every write. May raise TierdError."""

@@ -159,6 +159,11 @@ class PartitionManager:
         ends = {one.id: one.log.log_end for one in self._by_id.values() if one.internal}
         return {one.id: end for one in self._by_id.values() if (end := one.log.high_watermark)} | ends
 
+    def list_untiered_starts(self) -> dict[PartitionId, int]:
+        """Return the log start offsets above 0 of the users' logs without remote storage."""
+        untiered = (one for one in self._by_id.values() if not one.internal and not one.tiered)
+        return {one.id: one.log.log_start for one in untiered if one.log.log_start}
+
     @property
     def directories(self) -> tuple[LogDirectory, ...]:
         """The online data directories."""

@@ -4,7 +4,7 @@ Each of them may be outdated or incomplete. What one lacks is restored from anot
 deletion wins, and an offset that any of them knows is not assigned again. See docs/disks.md.
 """
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
 
@@ -17,7 +17,7 @@ from tierd.storage.fs.node_and_topic_ids import placeholder_topic_id
 from tierd.tiering.model.host_state import LogBounds
 from tierd.tiering.model.repairs import Repair, RepairKind
 from tierd.tiering.startup.topic_merge import merge_topic
-from tierd.tiering.startup.witnesses import BucketWitness, DataWitness, LocalLog, StartKind, StateWitness
+from tierd.tiering.startup.witnesses import BucketWitness, DataWitness, GroupBackup, LocalLog, StartKind, StateWitness
 
 NEVER = 2**63 - 1
 """The first append to an offline partition. It supersedes nothing, so all its records stay valid when it returns."""
@@ -191,12 +191,17 @@ class _Comparison:
         return found
 
     @cached_property
-    def _backed_up_ends(self) -> Mapping[PartitionId, int]:
-        """The log end offsets in the group file, if the last run wrote it in this data directory or a copy."""
+    def _own_backup(self) -> GroupBackup | None:
+        """The group file, if the last run wrote it in this data directory or a copy."""
         if self.bucket is None or (backup := self.bucket.groups) is None:
-            return {}
+            return None
         last = next((one for one in reversed(self.bucket.claims) if one.topics or one.epoch == backup.epoch), None)
-        return backup.log_ends if last is not None and last.epoch == backup.epoch and self._is_own(last) else {}
+        return backup if last is not None and last.epoch == backup.epoch and self._is_own(last) else None
+
+    def _find_backed_up(self, part: PartitionId) -> LogBounds:
+        if (backup := self._own_backup) is None:
+            return _EMPTY
+        return LogBounds(backup.log_starts.get(part, 0), backup.log_ends.get(part, 0))
 
     def _is_own(self, claim: OwnerClaim) -> bool:
         return self.start.holder is not None and claim.holder.directory_id == self.start.holder.directory_id
@@ -208,14 +213,14 @@ class _Comparison:
             if (first_append := claim.first_append(part)) != NEVER:
                 break
         begun = 0 if first_append is None or first_append == NEVER else first_append
-        return max(self.state.archived.get(part, _EMPTY).end, begun, self._backed_up_ends.get(part, 0))
+        return max(self.state.archived.get(part, _EMPTY).end, begun, self._find_backed_up(part).end)
 
     def _compare_log(self, part: PartitionId, local: LocalLog, *, is_added: bool) -> Iterator[Repair]:
         def repair(kind: RepairKind, start: int, stop: int) -> Repair:
             return Repair(kind, local.topic, part.topic_id, part.partition, start, stop)
 
         archived = self.state.archived.get(part, _EMPTY)
-        known = archived.merge(self.state.recorded.get(part, _EMPTY))
+        known = archived.merge(self.state.recorded.get(part, _EMPTY)).merge(self._find_backed_up(part))
         in_bucket = self._find_assigned_in_bucket(part)
         assigned = max(known.end, in_bucket, local.bounds.end, local.reserved_end)
         skipped_to = 0 if self.start.is_mirror else local.reserved_end

@@ -65,6 +65,7 @@ class GroupBackup:
     log_ends: Mapping[PartitionId, int]
     """Empty if an earlier release wrote it."""
     has_offsets: bool = True
+    log_starts: Mapping[PartitionId, int] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)

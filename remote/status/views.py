@@ -37,6 +37,15 @@ class Claim:
     """Whether it is pending because the bucket is unavailable."""
 
 
+@dataclass(frozen=True, slots=True)
+class CorruptSegment:
+    """A local segment that cannot be uploaded because it is corrupt."""
+
+    base: int
+    is_misnumbered: bool
+    """Whether a batch has a wrong base offset. Consumers detect any other corruption by its CRC."""
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RemotePartition:
     """A partition's state in the bucket. Its committed segments cover offsets [start, copied_to)."""
@@ -62,6 +71,7 @@ class RemotePartition:
     """The gaps that an operator has accepted."""
     never_uploaded: tuple[tuple[int, int], ...] = ()
     """The ranges that the head records as lost before their upload. The host may have forgotten them."""
+    corrupt_segment: CorruptSegment | None = None
 
 
 class WaitReason(StrEnum):

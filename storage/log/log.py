@@ -413,6 +413,11 @@ class Log:
         self._validate_now([segment.base for segment in changed if segment.size_bytes])
         return bool(changed)
 
+    def refuse_reads(self, base: int | None) -> None:
+        """Refuse to read the segment at *base*, which has a batch with a wrong base offset. None ends that."""
+        segment = None if base is None else self._segments[self._segments.find(base)]
+        self._reader.misnumbered = segment if segment is not None and segment.base == base else None
+
     def _validate_now(self, bases: Iterable[int]) -> None:
         for base in bases:
             with suppress(TierdError):  # The repair continues in a thread, or the first read reports the error.
@@ -479,16 +484,15 @@ class Log:
 
         *first_append* is the remote end offset. If the local log ends below it, or has diverged from the bucket
         (*over*), its segments are quarantined and it restarts empty there with the state in *seed*. Offsets that were
-        assigned but are neither local nor remote become a gap; that includes those below *assigned_end*, except in a
-        mirrored log, which fetches them again. Raises EpochRefused, DiskFull, OSError.
+        assigned but are neither local nor remote become a gap, including those below *assigned_end*. Raises
+        EpochRefused, DiskFull, OSError.
         """
-        skips_lost_end = not is_internal(self.name.topic) and not (assigned_end and is_mirrored(self.directory))
         first_append = max(first_append, self.log_start)
         if over or is_internal(self.name.topic):  # no client keeps positions in an internal topic
             self._gaps.cancel_reserved()
         if over or first_append > self.log_end:
             self._reset_to(first_append, seed, over=over)
-        if skips_lost_end and assigned_end > self.log_end:
+        if assigned_end > self.log_end and not is_internal(self.name.topic):
             self._gaps.reserve(assigned_end)
         if self._is_inventory_stale:
             write_inventory(self._context.disk, self.directory, self._segments.ranges())

@@ -56,6 +56,8 @@ class LogReader:
         self._segments = segments
         self._indexes = indexes
         self._validate = settle
+        self.misnumbered: Segment | None = None
+        """A segment that is not served. No CRC covers a base offset, so a consumer would accept the wrong one."""
 
     def read(self, offset: int, max_bytes: int, stop: int, log_end: int, *, committed: bool) -> LogSlice:
         """Return complete batches below *stop*, starting with the one that contains or follows *offset*.
@@ -68,7 +70,8 @@ class LogReader:
         at = self._segments.find(offset)
         segment = self._segments[at]
         start = segment.hints.get(offset)
-        if start is not None and segment.checked and start + max_bytes < segment.size_bytes:
+        is_readable = segment.checked and segment is not self.misnumbered
+        if start is not None and is_readable and start + max_bytes < segment.size_bytes:
             next_base = self._segments.next_base(at)
             if stop >= (log_end if next_base is None else next_base):
                 return self._read_sequential(segment, at, offset, start, max_bytes, log_end, committed=committed)
@@ -117,7 +120,7 @@ class LogReader:
         at = last = segments.find(offset)
         while True:
             segment, next_base = segments[at], segments.next_base(at)
-            if not segment.checked and not self._is_ready(at, must=not spans):
+            if (not segment.checked or segment is self.misnumbered) and not self._is_ready(at, must=not spans):
                 return spans, last
             is_fully_readable = stop >= (log_end if next_base is None else next_base)
             if segment.size_bytes:
@@ -143,8 +146,8 @@ class LogReader:
             at += 1
 
     def _is_ready(self, at: int, *, must: bool) -> bool:
-        """Return whether segment *at* can be read. During a repair, raise RepairInProgress if *must* is set, and
-        otherwise return False. Raises SegmentsChanged."""
+        """Return whether segment *at* can be read. If not and *must* is set, raise RepairInProgress or CorruptFile.
+        Raises SegmentsChanged."""
         try:
             unchanged = self.is_settled(at)
         except RepairInProgress:
@@ -153,7 +156,10 @@ class LogReader:
             return False
         if not unchanged:
             raise SegmentsChanged(f"{self._segments[at].where} was repaired during the read")
-        return True
+        is_misnumbered = self._segments[at] is self.misnumbered
+        if is_misnumbered and must:
+            raise CorruptFile(self._segments[at].where, 0, "the segment has a batch with a wrong base offset")
+        return not is_misnumbered
 
     def is_settled(self, at: int) -> bool:
         """Validate segment *at* if needed, and return False if that changed the segments."""

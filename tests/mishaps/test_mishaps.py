@@ -19,6 +19,7 @@ _IN_CI = {
         "segment.waiting/remove/stopped",
         "segment.waiting/alter/running",
         "segment.active/remove/running",
+        "segment.active/alter-offset/running",
         "segment.first-untiered/remove/stopped",
         "segment.groups/roll-back/stopped",
         "segment.groups/alter/stopped",
@@ -50,20 +51,13 @@ _IN_CI = {
     table.MIRROR: (
         "control/none/running",
         "segment.waiting/remove/stopped",
+        "segment.waiting/alter/running",
+        "catalog/roll-back/running",
         "partition.payments/remove/stopped",
         "host/roll-back-to-running/stopped",
     ),
 }
 """Patterns of case ids. The other cases are marked `full`."""
-_NOT_FETCHED_AGAIN = "a mirror reports a corrupt local batch, but does not fetch it again"
-_WRONG_BASE_OFFSET = "no checksum covers the base offset of a batch, so Fetch serves the changed one"
-_KNOWN_FAULTS = {
-    (table.MIRROR, "segment.waiting/alter/*"): _NOT_FETCHED_AGAIN,
-    (table.MIRROR, "segment.active/alter/running"): _NOT_FETCHED_AGAIN,
-    (table.OWN, "segment.active/alter-offset/running"): _WRONG_BASE_OFFSET,
-    (table.MIRROR, "segment.active/alter-offset/running"): f"{_WRONG_BASE_OFFSET}, and the partition stops fetching",
-    (table.MIRROR, "catalog/roll-back/running"): "segments that the overwritten catalog lacks are reported as a gap",
-}
 _OF_OTHER_MODES = {
     *("copies.sqlite", "deleted-topics.sqlite", "local", "cuts"),
     *("restore.json", "import-staging"),
@@ -71,17 +65,11 @@ _OF_OTHER_MODES = {
 """Names in the state directories of watch and archive mode, and of `restore` and `import`."""
 
 
-def _list_marks(mode, case):
-    marks = [] if case.matches(_IN_CI[mode]) else [pytest.mark.full]
-    for (failing_mode, pattern), reason in _KNOWN_FAULTS.items():
-        if failing_mode == mode and case.matches([pattern]):
-            marks.append(pytest.mark.xfail(reason=reason, strict=True))
-    return marks
-
-
 def _list_parameters():
     return [
-        pytest.param(mode, case.id, id=f"{mode}:{case.id}", marks=_list_marks(mode, case))
+        pytest.param(
+            mode, case.id, id=f"{mode}:{case.id}", marks=() if case.matches(_IN_CI[mode]) else pytest.mark.full
+        )
         for mode in table.MODES
         for case in table.list_cases(mode)
     ]

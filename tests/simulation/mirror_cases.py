@@ -3,6 +3,7 @@
 from simulation.kafka.cluster import Transaction
 from simulation.kernel import kernel
 from simulation.mirror_scenario import Scenario
+from simulation.snapshots import remove
 from simulation.source_client import Network
 
 _SETTINGS = {"defaults.internal.segment.bytes": 300, "defaults.tierd.archive.max.age.ms": 3_600_000}
@@ -139,12 +140,54 @@ def _lose_the_disk_with_a_marker(rng, root, *, commit):
     case.converge()
 
 
+def _lose_a_partition_directory(rng, root):
+    """The mirror has uploaded offsets 0 and 1, and loses 2 and 3. It then runs once without its source."""
+    case = Case(rng, root)
+    case.produce("ab")
+    case.wait_for_mirror()
+    case.copy(case.mirror)
+    case.mirror.command("pause")
+    case.produce("cd")
+    row = case.wait_for_mirror()
+    assert (row["copied_to"], row["log_end"]) == (2, 4)
+    case.mirror.stop()
+    remove(case.mirror.data / "t-0")
+    case.network.is_down = True
+    case.start()
+    case.mirror.command("resume")
+    kernel.sleep(10)
+    case.mirror.stop()
+    case.network.is_down = False
+    return case
+
+
+def _list_gaps(node):
+    kernel.sleep(15)
+    return [(row["topic"], row["start"], row["stop"]) for row in node.command("gaps", "list")[1]]
+
+
+def mirror_loses_records_of_a_deleted_topic(rng, root):
+    case = _lose_a_partition_directory(rng, root)
+    case.cluster.delete_topic(case.partition.topic)
+    case.start()
+    assert _list_gaps(case.mirror) == [("t", 2, 4)]
+
+
+def mirror_loses_records_before_its_promotion(rng, root):
+    case = _lose_a_partition_directory(rng, root)
+    case.mirror.start("--promote")
+    assert case.mirror.wait_until_ready(), case.mirror.daemon.err
+    assert _list_gaps(case.mirror) == [("t", 2, 4)]
+
+
 CASES = {
     "mirror_misses_an_unclean_election": mirror_misses_an_unclean_election,
     "mirror_has_an_open_transaction_before_a_gap": mirror_has_an_open_transaction_before_a_gap,
     "mirror_misses_a_compacted_marker": mirror_misses_a_compacted_marker,
     "mirror_waits_for_a_transaction_that_hides_a_commit": mirror_waits_for_a_transaction_that_hides_a_commit,
     "mirror_has_records_of_a_deleted_topic": mirror_has_records_of_a_deleted_topic,
+    "mirror_loses_records_of_a_deleted_topic": mirror_loses_records_of_a_deleted_topic,
+    "mirror_loses_records_before_its_promotion": mirror_loses_records_before_its_promotion,
     "mirror_loses_an_abort_marker": lambda rng, root: _lose_the_disk_with_a_marker(rng, root, commit=False),
     "mirror_loses_a_commit_marker": lambda rng, root: _lose_the_disk_with_a_marker(rng, root, commit=True),
 }

@@ -164,7 +164,7 @@ class PartitionTask:
         if not logs.can_append(partition.local):
             raise NotFetchable("the local log takes no appends: the bucket is not claimed, or the disk has failed")
         position = await check.find_position()
-        if await logs.refetch_gaps(partition.local, partition.log_start or 0):
+        if await logs.refetch(partition.local, partition.log_start or 0):
             partition.tail = None
             position = await check.find_position()
         await logs.find_unknown_transactions(partition.local, partition.log_start or 0, check.read_source)

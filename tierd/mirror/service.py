@@ -5,10 +5,9 @@ import logging
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import suppress
 
-from tierd.base.errors import DiskFull, TierdError, UsageError
+from tierd.base.errors import TierdError, UsageError
 from tierd.base.ids import NO_ID, PartitionId
 from tierd.broker.broker import Broker
-from tierd.broker.partitions.gap_resolver import list_refetchable_gaps
 from tierd.broker.partitions.manager import Topic
 from tierd.kafka_client.source_cluster import (
     OffsetKind,
@@ -87,15 +86,19 @@ class Mirror:
 
     def _handle_local_gaps(self) -> None:
         """Have lost offsets fetched again. Where nothing is fetched, record the loss, so that uploads continue."""
-        for local in filter(list_refetchable_gaps, self._broker.partitions):
+        logs = self._broker.components.mirrored_logs
+        for local in self._broker.partitions:
             task = self._partitions.get(local.name.topic, {}).get(local.name.partition)
+            needs_refetch = logs.needs_refetch(local, 0 if task is None else task.partition.log_start or 0)
+            if not needs_refetch and local.fetched_end <= local.log.log_end:
+                continue
             is_stopped = task is not None and task.partition.is_stopped
             if is_stopped or not self._broker.settings.mirror.wants(local.name.topic):
                 try:
-                    self._broker.components.mirrored_logs.give_up_gaps(local)
-                except (DiskFull, OSError) as error:
+                    logs.give_up(local)
+                except (TierdError, OSError) as error:
                     self._broker.partitions.handle_error(local, error, "cannot record lost offsets")
-            elif task is not None:
+            elif task is not None and needs_refetch:
                 task.interrupt("the disk has lost offsets that the source may still have")
 
     def _apply_metadata(self) -> None:

@@ -114,6 +114,8 @@ class TiererCallbacks:
         partition = self._partitions.by_id(remote.id)
         if partition is not None:
             partition.remote = remote
+            corrupt = remote.corrupt_segment
+            partition.log.refuse_reads(corrupt.base if corrupt is not None and corrupt.is_misnumbered else None)
 
     def claim_changed(self, claim: Claim) -> None:
         if claim.is_outdated:

@@ -30,8 +30,8 @@ class LogCorrection:
     """The log's records below this were erased, so they must be neither quarantined nor uploaded."""
     assigned_end: int = 0
     """The offsets below this were assigned. Those without a record become a gap."""
-    is_refetched: bool = False
-    """A mirror had fetched records beyond the log end."""
+    fetched_end: int = 0
+    """A mirror had fetched the offsets below this, which is beyond the log end."""
 
 
 UNCORRECTED = LogCorrection()
@@ -70,8 +70,9 @@ async def begin_partition(
     gaps = GapResolver(partition, tier)
     await gaps.resolve()
     first = max(first, correction.start)
-    if correction.is_refetched:
+    if correction.fetched_end:
         local_log.mark_mirrored()
+        partition.fetched_end = correction.fetched_end
     local_log.begin(epoch, first, seed, over=diverged, assigned_end=correction.assigned_end)
     gaps.start_watching()
     await flush_to_log_end(partition)

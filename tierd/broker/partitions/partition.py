@@ -32,6 +32,7 @@ class Partition:
         "archived",
         "are_uploads_held",
         "deleted",
+        "fetched_end",
         "id",
         "internal",
         "load_errors",
@@ -70,6 +71,8 @@ class Partition:
         """Served read-only, in archive mode or watch mode."""
         self.restored = False
         """Created empty by disaster recovery, so being behind the bucket does not indicate local data loss."""
+        self.fetched_end = 0
+        """A mirror has fetched the offsets below this. It exceeds the log end offset while lost ones are missing."""
         self.are_uploads_held = False
         """An erasure is about to delete the closed segments. As during compaction, no upload may start."""
         self._reported: PartitionView | None = None

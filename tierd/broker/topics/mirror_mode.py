@@ -43,6 +43,8 @@ class MirroredLogs:
         self._appended = appended
         self._flush = flush
         self._appenders: dict[Partition, MirrorAppender] = {}
+        self._replaced_bases: dict[Partition, int] = {}
+        """The last corrupt segment that was fetched again. If its new copy is corrupt too, that is not repeated."""
 
     def _appender(self, partition: Partition) -> MirrorAppender:
         if (appender := self._appenders.get(partition)) is None:
@@ -64,32 +66,58 @@ class MirroredLogs:
         """Return False while the partition waits for the bucket, is fenced, has failed, or its disk is full."""
         return self._is_writable(partition) and self.has_space(partition)
 
-    async def refetch_gaps(self, partition: Partition, source_start: int) -> bool:
-        """End the log before the first offsets that the disk has lost and the source still has, and return whether it
-        did. Earlier gaps are lost. The caller has checked that the source continues the log.
+    def needs_refetch(self, partition: Partition, source_start: int) -> bool:
+        """Return whether `refetch` has anything to do."""
+        return bool(list_refetchable_gaps(partition)) or self._find_corrupt_base(partition, source_start) is not None
+
+    async def refetch(self, partition: Partition, source_start: int) -> bool:
+        """End the log before the first offsets that the disk has lost or corrupted and the source still has, and return
+        whether it did. Earlier gaps are lost. The caller has checked that the source continues the log.
 
         Raise TierdError or OSError.
         """
-        first = next((gap for gap in list_refetchable_gaps(partition) if source_start < gap[1]), None)
-        if first is None:
-            self.give_up_gaps(partition)
+        if (offset := self._find_refetch_start(partition, source_start)) is None:
+            self._give_up_gaps(partition)
             return False
-        offset, seed = first[0], None
+        seed = None
         if self._tier is not None and offset == partition.copied_to == partition.log.local_start:
             seed = await self._tier.seed(partition.id)  # its snapshot may have been lost with the segment
-        if not self._is_writable(partition) or partition.log.repairing or first not in list_refetchable_gaps(partition):
+        has_changed = self._find_refetch_start(partition, source_start) != offset
+        if has_changed or not self._is_writable(partition) or partition.log.repairing:
             raise StorageFailed(f"{partition} cannot fetch its lost offsets again yet")
+        if (corrupt_base := self._find_corrupt_base(partition, source_start)) is not None:
+            self._replaced_bases[partition] = corrupt_base
+        partition.fetched_end = max(partition.fetched_end, partition.log.log_end)
         rewind_log(partition.log, offset, seed)
         self._appenders.pop(partition, None)
-        self.give_up_gaps(partition)
+        self._give_up_gaps(partition)
         directory = self._partitions.data_dirs.of(partition.log).directory
         assert directory is not None
         directory.write_checkpoints()  # the old flushed offset must not apply to the new batches
         partition.notify_tierer(self._tier)
         return True
 
-    def give_up_gaps(self, partition: Partition) -> None:
-        """Record the offsets that wait for `refetch_gaps` as lost. Raise DiskFull or OSError."""
+    def _find_refetch_start(self, partition: Partition, source_start: int) -> int | None:
+        starts = [start for start, stop in list_refetchable_gaps(partition) if source_start < stop]
+        if (corrupt_base := self._find_corrupt_base(partition, source_start)) is not None:
+            starts.append(corrupt_base)
+        return min(starts, default=None)
+
+    def _find_corrupt_base(self, partition: Partition, source_start: int) -> int | None:
+        """Return the base offset of the corrupt segment that blocks the uploads, if the source has all of it."""
+        corrupt = None if partition.remote is None else partition.remote.corrupt_segment
+        if corrupt is None or corrupt.base == self._replaced_bases.get(partition):
+            return None
+        floor = max(source_start, partition.copied_to or 0, partition.log.local_start)
+        return corrupt.base if floor <= corrupt.base < partition.log.log_end else None
+
+    def give_up(self, partition: Partition) -> None:
+        """Record all offsets that wait to be fetched again as lost. Raise TierdError or OSError."""
+        self._give_up_gaps(partition)
+        if (end := partition.fetched_end) > partition.log.log_end and self._is_writable(partition):
+            self.append(partition, memoryview(b""), (), fetch_offset=end, high_watermark=end)
+
+    def _give_up_gaps(self, partition: Partition) -> None:
         if gaps := list_refetchable_gaps(partition):
             partition.log.judge_gaps(0, 0, gaps)
             log.error("offsets are lost", extra={"partition": str(partition), "gaps": gaps})
@@ -168,6 +196,7 @@ class MirroredLogs:
         await self._topics.retire(topic)
         for partition in topic.partitions.values():
             self._appenders.pop(partition, None)
+            self._replaced_bases.pop(partition, None)
 
     async def _close_for_upload(self, topic: Topic) -> bool:
         """End the transactions, roll and flush. Return whether the bucket has everything."""
@@ -175,7 +204,7 @@ class MirroredLogs:
         if topic.offline or not all(map(self._is_writable, partitions)):
             return False
         for partition in partitions:
-            self.give_up_gaps(partition)
+            self.give_up(partition)
             self._appender(partition).end_transactions()
             if partition.log.roll():
                 self._appended(partition)

@@ -116,7 +116,7 @@ def list_corrections(repairs: Iterable[Repair]) -> dict[PartitionId, LogCorrecti
         RepairKind.RAISE_LOG_START: lambda old, repair: replace(old, start=repair.stop),
         RepairKind.REPEAT_ERASURE: lambda old, repair: replace(old, erased_end=repair.start),
         RepairKind.SKIP_OFFSETS: lambda old, repair: replace(old, assigned_end=repair.stop),
-        RepairKind.REFETCH_OFFSETS: lambda old, _: replace(old, is_refetched=True),
+        RepairKind.REFETCH_OFFSETS: lambda old, repair: replace(old, fetched_end=repair.stop),
     }
     corrections: dict[PartitionId, LogCorrection] = {}
     for repair in repairs:

@@ -99,9 +99,9 @@ class LogBoundsRecord:
         """Return the current bounds. Offline partitions and those that have not begun keep the recorded ones."""
         unavailable = (*partitions.waiting, *(part for part, _ in partitions.offline_partitions))
         current = {
-            partition.id: LogBounds(partition.log.log_start, partition.log.high_watermark)
+            partition.id: LogBounds(partition.log.log_start, max(partition.log.high_watermark, partition.fetched_end))
             for partition in partitions
-            if partition.log.log_end and partition.id not in partitions.waiting
+            if (partition.log.log_end or partition.fetched_end) and partition.id not in partitions.waiting
         }
         return current | {part: self.bounds[part] for part in unavailable if part in self.bounds}
 

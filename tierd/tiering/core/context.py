@@ -17,7 +17,7 @@ from tierd.base.errors import TierdError
 from tierd.base.ids import PartitionId, Uuid
 from tierd.config.state_files import PAUSED
 from tierd.remote.status.failures import Failure, Operation
-from tierd.remote.status.views import Claim, ClaimState, RemotePartition
+from tierd.remote.status.views import Claim, ClaimState, CorruptSegment, RemotePartition
 from tierd.remote.store_factory import Bucket
 from tierd.remote.transfer.priority import Priority
 from tierd.tiering.core.failure_tracker import FailureTracker
@@ -64,6 +64,8 @@ class TiererContext:
     """In mirror mode, the topics that the source compacts."""
     corrupt_heads: dict[PartitionId, str] = field(default_factory=dict)
     """The parse error of each partition whose head is corrupt."""
+    corrupt_segments: dict[PartitionId, CorruptSegment] = field(default_factory=dict)
+    """The local segment of each partition whose last upload failed because it is corrupt."""
     probe_warnings: tuple[str, ...] = ()
     """Warnings about features that the bucket's server lacks."""
     probe_error: TierdError | None = None
@@ -121,4 +123,6 @@ class TiererContext:
 
     def remote(self, part: PartitionId) -> RemotePartition:
         remote = read_uploaded_partition(self.catalog, self.losses, part)
-        return replace(remote, rotten_head=self.corrupt_heads.get(part))
+        return replace(
+            remote, rotten_head=self.corrupt_heads.get(part), corrupt_segment=self.corrupt_segments.get(part)
+        )

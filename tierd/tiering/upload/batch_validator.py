@@ -44,6 +44,10 @@ _SCAN_LOCK = threading.Lock()
 """Without the C module, one thread at a time scans timestamps. More would make consumers' reads wait for the GIL."""
 
 
+class MisnumberedBatch(CorruptFile):
+    """A batch has offsets that overlap its predecessor's or are outside its segment."""
+
+
 class BatchValidator:
     """Checks the headers, CRCs and offset order of a segment's batches as the segment is streamed.
 
@@ -204,9 +208,10 @@ class BatchValidator:
             self.controls.extend((base, position))
             self.has_cleaned_marker |= bool(attributes & DELETE_HORIZON)
 
-    def _offset_error(self, position: int, base: int, delta: int, next_offset: int) -> CorruptFile:
+    def _offset_error(self, position: int, base: int, delta: int, next_offset: int) -> MisnumberedBatch:
         found, expected = f"[{base}, {base + delta + 1})", f"[{next_offset}, {self._end})"
-        return CorruptFile(self._where, position, f"batch offsets {found} are outside the expected range {expected}")
+        reason = f"batch offsets {found} are outside the expected range {expected}"
+        return MisnumberedBatch(self._where, position, reason)
 
 
 STEP_BYTES = 4 * 1024 * 1024

@@ -20,7 +20,7 @@ from tierd.base.ids import PartitionId, TopicPartition
 from tierd.base.log_output import FailureLogThrottle
 from tierd.remote.errors import ClaimLost
 from tierd.remote.status.failures import Failure, Operation, error_text, is_permanent, is_unavailability, printable
-from tierd.remote.status.views import Waiting, WaitReason
+from tierd.remote.status.views import CorruptSegment, Waiting, WaitReason
 from tierd.remote.transfer.priority import Priority
 from tierd.remote.wrappers.availability import MonitoredStore
 from tierd.storage.view import PartitionView, SegmentView
@@ -36,6 +36,7 @@ from tierd.tiering.core.upload_policy import (
     uncopied,
     why_waiting,
 )
+from tierd.tiering.upload.batch_validator import MisnumberedBatch
 from tierd.tiering.upload.runner import StagedUpload, UploadRunner
 from tierd.tiering.upload.segment_uploader import UploadCancelled
 
@@ -142,6 +143,14 @@ class UploadScheduler:
         if all(segment.base != attempt.failed_base for segment in view.closed):
             self._end_backoff(part, attempt)
             attempt.failures, attempt.error, attempt.failed_base = 0, None, None
+            self._report_corruption(part, None)
+
+    def _report_corruption(self, part: PartitionId, segment: CorruptSegment | None) -> None:
+        if segment is not None:
+            self._context.corrupt_segments[part] = segment
+        elif self._context.corrupt_segments.pop(part, None) is None:
+            return
+        self._context.notify_broker(part)
 
     def _end_backoff(self, part: PartitionId, attempt: PartitionUploadState) -> None:
         """Cancel the retry timer, if there is one, and queue the partition in its place."""
@@ -492,6 +501,8 @@ class UploadScheduler:
                 self._queue[part] = None
         else:
             self._schedule_retry(part, attempt, upload.segment, _without_tracebacks(error))
+            if isinstance(error, CorruptFile):
+                self._report_corruption(part, CorruptSegment(upload.segment.base, isinstance(error, MisnumberedBatch)))
             self._reset_backoff_if_segment_deleted(part)
 
     def _on_commit(self, upload: _Upload, attempt: PartitionUploadState, replaced: list[CatalogSegment]) -> None:
@@ -508,6 +519,7 @@ class UploadScheduler:
         for row in replaced:
             context.drop_cached(row.remote.segment_id)
         context.losses.clear(part, replaced)
+        context.corrupt_segments.pop(part, None)
         context.notify_broker(part)
         self._on_copied(part)
         self._queue[part] = None

@@ -79,9 +79,9 @@ def test_manifest_written_after_a_takeover_counts_only_if_it_fills_a_hole(tmp_pa
         old, view = await copied(tmp_path, store, clock)
         *counted, late = old.catalog.segments(view.id)
         old.catalog.mark_copy_started(replace(late, state=CopyState.COPY_STARTED))
-        if is_reused:
-            old.catalog.rewind(view.id, late.remote.base)
         await old.close()
+        if is_reused:  # the head has the end offset of the late segment
+            store.delete([info.key for info in store.list(KEYS.partitions_folder)])
         info, manifest = store.get_with_info(late.remote.manifest_key)
         store.delete([late.remote.manifest_key])
         new = TiererHarness(tmp_path, store, clock, "new")

@@ -296,6 +296,8 @@ def test_upload_committed_despite_a_lost_response_is_not_a_gap(tmp_path: Path) -
         restore_bucket(harness)
         await harness.tierer.publish_head(view.id)
         assert gaps_in_the_bucket(harness, view) == []
+        assert await harness.tierer.gaps.list_gaps() == ()
+        assert describe_dropped(harness.tierer.context, view.id) is None
         assert harness.catalog.covering(view.id, second.base) is not None
         assert not_ok(harness) == []
 

@@ -15,7 +15,7 @@ from typing import Any, Self
 
 from tierd.archive.catalog import segment_lifecycle
 from tierd.archive.catalog.erased_offsets import ErasedOffsets
-from tierd.archive.catalog.gap_records import DroppedOffsets, OffsetRanges
+from tierd.archive.catalog.gap_records import DroppedOffsets, OffsetRanges, subtract_committed
 from tierd.archive.catalog.group_commit import SqliteGroupCommitter
 from tierd.archive.catalog.head_states import KEY_PREFIX, HeadStates, forget_written_head
 from tierd.archive.catalog.partition_cache import PartitionCache
@@ -468,6 +468,12 @@ class Catalog:
             db.execute("INSERT OR REPLACE INTO meta VALUES (?, ?)", (_DROPPED, text))
             _advance_copied_to(db, part, topic, gap.stop)
         self.dropped.load(text)
+
+    def list_dropped(self, part: PartitionId) -> tuple[Gap, ...]:
+        """Return the dropped ranges, except for uploads that seemed to fail and were committed after all."""
+        if not (gaps := self.dropped.of(part)):
+            return ()
+        return subtract_committed(gaps, [(segment.base, segment.next_base) for segment in self.views(part)])
 
     def is_known_gap(self, part: PartitionId, start: int, stop: int) -> bool:
         """Return whether all of [start, stop) is accepted as lost or was dropped, so that readers may skip it."""

@@ -60,4 +60,4 @@ def read_scanned_partition(catalog: Catalog, part: PartitionId) -> RemotePartiti
 
 def list_accepted_gaps(catalog: Catalog, part: PartitionId) -> tuple[tuple[int, int], ...]:
     """Return the value of `RemoteStatus.accepted_gaps`."""
-    return (*catalog.gaps.spans(part), *((gap.start, gap.stop) for gap in catalog.dropped.of(part)))
+    return (*catalog.gaps.spans(part), *((gap.start, gap.stop) for gap in catalog.list_dropped(part)))

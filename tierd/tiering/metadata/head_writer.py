@@ -8,7 +8,6 @@ from dataclasses import replace
 from functools import partial
 
 from tierd.archive.catalog.catalog import MAX_OFFSET, Catalog
-from tierd.archive.catalog.gap_records import subtract_committed
 from tierd.archive.catalog.overlap_resolution import limit_to_own_run, list_run_starts
 from tierd.archive.catalog.schema import CatalogSegment
 from tierd.archive.catalog.segment_lifecycle import CopyState
@@ -111,14 +110,14 @@ class HeadWriter:
         return stored
 
     def _dropped_gaps(self, part: PartitionId) -> tuple[Gap, ...]:
-        """Return the dropped ranges, except for uploads that were committed after all. Raises RemoteUnavailable."""
+        """Resolve the interrupted uploads among the dropped ranges, and return those. Raises RemoteUnavailable."""
         context, catalog = self._context, self._context.catalog
         if not (gaps := catalog.dropped.of(part)):
             return ()
         for row in catalog.segments(part, CopyState.COPY_STARTED):
             if row.remote.next_base <= gaps[-1].stop:  # not in progress: uploads continue after the gap
                 context.resolve_upload(row)
-        return subtract_committed(gaps, [(segment.base, segment.next_base) for segment in catalog.views(part)])
+        return catalog.list_dropped(part)
 
     def _on_corrupt_head(self, name: TopicPartition, part: PartitionId, raw: bytes, why: str) -> None:
         """Record that the partition's head is corrupt, and report it.

@@ -151,7 +151,7 @@ class GapManager:
 
     def _all_accepted(self, part: PartitionId, in_head: Sequence[Gap] = ()) -> tuple[Gap, ...]:
         """Return the gaps *in_head*, or else those in the catalog, plus the offsets dropped for lack of disk space."""
-        return merge_gaps(in_head or self._publisher.known_gaps(part), self._context.catalog.dropped.of(part))
+        return merge_gaps(in_head or self._publisher.known_gaps(part), self._context.catalog.list_dropped(part))
 
     def _not_yet_accepted(self, part: PartitionId, missing: Sequence[MissingRange]) -> list[MissingRange]:
         """Subtract the accepted gaps from *missing*.

@@ -188,7 +188,7 @@ def describe_dropped(context: TiererContext, part: PartitionId) -> str | None:
     """Return a status line about the partition's dropped offsets that are not yet below the log start offset."""
     view = context.views.get(part)
     log_start = 0 if view is None else view.log_start
-    gaps = [gap for gap in context.catalog.dropped.of(part) if gap.stop > log_start]
+    gaps = [gap for gap in context.catalog.list_dropped(part) if gap.stop > log_start]
     spans = ", ".join(f"{gap.start} to {gap.stop - 1}" for gap in gaps)
     return f"offsets {spans} were dropped before upload because of {DROP_SETTING}" if gaps else None
 

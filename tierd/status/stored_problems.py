@@ -3,11 +3,11 @@
 A running daemon, a stopped one and `tierd status --remote` all use `find_stored_problems`, so they agree.
 """
 
-from collections.abc import Container, Iterable, Iterator, Sequence
+from collections.abc import Container, Iterator, Sequence
 from dataclasses import dataclass
 
 from tierd.base.ids import TopicPartition
-from tierd.base.offset_ranges import Span, covers, merge_spans
+from tierd.base.offset_ranges import Span, covers, merge_spans, uncovered
 from tierd.remote.status.gap_holders import describe_holders
 from tierd.remote.status.views import RemotePartition
 from tierd.status.problems import Problem, ProblemKind
@@ -41,7 +41,7 @@ def find_stored_problems(stored: StoredOffsets) -> Iterator[Problem]:
     remote = stored.remote
     accepted = (*stored.accepted_locally, *(() if remote is None else remote.accepted))
     gaps = merge_spans((*stored.gaps, *(() if remote is None else remote.never_uploaded)))
-    for span in permanent_gaps(gaps, stored.unresolved):
+    for span in (lost for gap in gaps for lost in uncovered(stored.unresolved, *gap)):
         if not covers(accepted, *span):
             detail = describe_lost_offsets(*span, is_mirrored=stored.is_mirrored)
             yield Problem.of_partition(ProblemKind.LOST, name, detail, span)
@@ -65,18 +65,6 @@ def _list_undecided(gap: Span, stored: StoredOffsets) -> Iterator[Problem]:
                 "so it counts as aborted; read_uncommitted consumers still get its records"
             )
             yield Problem.of_partition(ProblemKind.LOST, stored.name, detail, (first, stop))
-
-
-def permanent_gaps(gaps: Iterable[Span], found: Iterable[Span]) -> Iterator[Span]:
-    """Yield the lost offset ranges in *gaps*, minus the unresolved ranges *found*, which the bucket may still have."""
-    for start, stop in gaps:
-        for begin, end in sorted(found):
-            if start <= begin < stop:
-                if start < begin:
-                    yield start, begin
-                start = end
-        if start < stop:
-            yield start, stop
 
 
 def _describe_unresolved(start: int, stop: int, stored: StoredOffsets) -> str:

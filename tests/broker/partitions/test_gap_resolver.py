@@ -18,7 +18,7 @@ from tierd.broker.partitions.log_startup import begin_partition, defer_startup
 from tierd.broker.partitions.partition import Partition
 from tierd.remote.status.views import RemotePartition
 from tierd.status.problems import ProblemKind
-from tierd.status.stored_problems import find_stored_problems, permanent_gaps
+from tierd.status.stored_problems import find_stored_problems
 from tierd.storage.errors import RepairInProgress
 from tierd.storage.format.file_names import CLEAN_SHUTDOWN, RECOVERY_POINT_CHECKPOINT, Suffix, segment_file
 from tierd.storage.segment.repair_queue import RepairTask
@@ -288,8 +288,3 @@ def test_unresolved_gap_problem_explains_the_wait(tmp_path: Path) -> None:
     assert "has lost offsets 0 to 9; they will be uploaded again" in detail()
     local_log.settings = replace(local_log.settings, remote_log_copy_disable=True)
     assert detail().endswith("not uploaded again as long as remote.log.copy.disable=true")
-
-
-def test_permanent_gaps_exclude_unresolved_ranges() -> None:
-    assert list(permanent_gaps([(0, 10), (20, 30)], [])) == [(0, 10), (20, 30)]
-    assert list(permanent_gaps([(0, 10), (20, 30)], [(8, 10), (2, 4), (20, 30)])) == [(0, 2), (4, 8)]

@@ -5,6 +5,8 @@ that no release takes them for Kafka's log. That name ends with a part of the to
 """
 
 import hashlib
+from collections.abc import Iterator
+from itertools import count
 
 from tierd.base.ids import Uuid
 from tierd.remote.metadata.topic_histories import hash_id
@@ -19,6 +21,11 @@ _SHARED_CHARS = _MAX_STEM_CHARS - _HEX_CHARS - 1
 def displaced_id(origin_id: Uuid, election_epoch: int, attempt: int) -> Uuid:
     """Partitions that are truncated in the same leader epoch, as by the loss of a disk, share one displaced topic."""
     return hash_id(origin_id.raw + f"displaced {election_epoch} {attempt}".encode())
+
+
+def reused_ids(origin_id: Uuid, epoch: int) -> Iterator[Uuid]:
+    """Yield the ids of the displaced topics for the records that Kafka has written at erased offsets in *epoch*."""
+    return (hash_id(origin_id.raw + f"reused {epoch} {attempt}".encode()) for attempt in count())
 
 
 def displaced_name(origin: str, topic_id: Uuid) -> str:

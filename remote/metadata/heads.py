@@ -85,6 +85,10 @@ class HeadFields:
     """
     erased_epoch: int | None = None
     """In watch mode, Kafka's leader epoch at the erasure. A later one that starts below `erased_to` reuses offsets."""
+    erased_epoch_end: int | None = None
+    """The records of `erased_epoch` and earlier epochs are erased only below this offset. None: below `erased_to`."""
+    erased_before_epoch: int = 0
+    """In watch mode, the records of earlier leader epochs are erased at any offset, as in discarded pins."""
     erased_all: bool = False
     """Kafka has deleted the erased topic, so the offsets from `erased_to` on, which pins may have, are erased too.
 

@@ -27,8 +27,10 @@ class Displacement:
 
     topic: str
     topic_id: Id
-    last_segment_id: Id
-    """Identifies the displaced log, because later ones can have the same offsets."""
+    last_segment_id: Id | None = None
+    """Identifies the displaced log, because later ones can have the same offsets. None if the records are from pins."""
+    is_reuse: bool = False
+    """Whether these are new records at erased offsets. The topic then grows while Kafka appends them."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

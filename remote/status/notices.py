@@ -24,6 +24,8 @@ class OpenNotice:
     kept_to: int
     """Less than `stop` until the copy is complete."""
     url: str
+    is_reuse: bool = False
+    """Whether these are instead new records to which Kafka gave erased offsets after a truncation."""
 
     def format_restore_command(self, remote: RemoteSettings) -> str:
         """Return a command that needs no configuration file, only the credentials of the bucket."""
@@ -40,7 +42,8 @@ class OpenNotice:
 
     def __str__(self) -> str:
         state = "they are kept" if self.kept_to >= self.stop else f"those below {self.kept_to} are kept so far"
+        event = "written new records at the erased" if self.is_reuse else "truncated the archived"
         return (
-            f"Kafka has truncated the archived offsets {self.start} to {self.stop - 1}; {state} as topic "
+            f"Kafka has {event} offsets {self.start} to {self.stop - 1}; {state} as topic "
             f"{self.kept_as}; restore or replay it, then run `tierd gaps acknowledge {self.topic} --why TEXT`"
         )

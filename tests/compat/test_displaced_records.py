@@ -9,6 +9,7 @@ import pytest
 
 from compat.installation import check_out
 from kit.harnesses.truncation import archive, list_open_notices, read_topics, restart_with_empty_log, values
+from kit.harnesses.watch_erasure import erase
 from kit.harnesses.watched_replica import WatchedReplica
 
 OLD_NODE = """
@@ -20,6 +21,7 @@ import tierd
 from kit.harnesses.watched_replica import WatchedReplica
 from tierd.archive.catalog.catalog import Catalog
 from tierd.tiering.core.clock_guard import ClockGuard
+from tierd.watch.commands.eraser import WatchEraser
 from tierd.watch.deletion.deleted_topics import DeletedTopicRetention
 
 assert Path(tierd.__file__).is_relative_to(Path.cwd()), tierd.__file__
@@ -44,7 +46,10 @@ async def main(root):
     watched.cluster.topic_ids["orders"] = watched.part.topic_id
     catalog, look_up = Catalog.open(root / "deleted.sqlite"), watched.cluster.look_up_topics
     deleted = DeletedTopicRetention(context, catalog, inventory, tierer.pipeline.broker, look_up, lambda: None)
+    eraser = WatchEraser(tierer, None)
     for _ in range(5):
+        eraser.observe(inventory.erased_heads)
+        await eraser.apply_pending()
         await watched.cycle(2 * 86_400_000)
         await tierer.retention.tick()
         await deleted.run_once()
@@ -62,7 +67,8 @@ asyncio.run(main(Path(sys.argv[1])))
 
 
 @pytest.mark.slow
-def test_release_0_2_0_deletes_nothing_that_is_kept(tmp_path):
+@pytest.mark.parametrize("is_erased", [False, True])
+def test_release_0_2_0_deletes_nothing_that_is_kept(tmp_path, is_erased):
     environment = check_out("df63c4b3", tmp_path / "release")
     watched, exchanged = WatchedReplica(tmp_path / "new"), tmp_path / "old/objects"
     store = watched.store
@@ -70,7 +76,11 @@ def test_release_0_2_0_deletes_nothing_that_is_kept(tmp_path):
     async def displace():
         await watched.start()
         await archive(watched, 2, 2)
+        if is_erased:
+            await erase(watched)
         await restart_with_empty_log(watched)
+        if is_erased:
+            await archive(watched, 4)
         await watched.stop()
 
     asyncio.run(displace())
@@ -85,6 +95,9 @@ def test_release_0_2_0_deletes_nothing_that_is_kept(tmp_path):
         store.keep(key, data, metadata)
 
     deleted = before - {info.key for info in store.list("")}
-    assert (len(deleted), {key[:9] for key in deleted}) == (6, {"p/orders-"}), "only the two superseded originals"
-    assert read_topics(watched) == (values(0, 6, 2), [values(0, 4)])
+    if is_erased:
+        assert (deleted, read_topics(watched)) == (set(), (values(4, 6, 2), [values(0, 4, 1)]))
+    else:
+        assert (len(deleted), {key[:9] for key in deleted}) == (6, {"p/orders-"}), "only the two superseded originals"
+        assert read_topics(watched) == (values(0, 6, 2), [values(0, 4)])
     assert [(notice.start, notice.stop) for notice in list_open_notices(watched)] == [(0, 4)]

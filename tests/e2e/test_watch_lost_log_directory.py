@@ -117,15 +117,36 @@ def test_archive_outlives_the_loss_of_its_log_directory(tmp_path, capsys, monkey
         until("status shows the gap before the next scan", lambda: list_problems(*node.location_args) == gap)
 
 
-def test_pins_outlive_the_loss_of_their_replica(tmp_path, capsys):
+def test_pins_and_records_at_erased_offsets_outlive_the_loss_of_their_replica(tmp_path, capsys, monkeypatch):
     with kafka.running(tmp_path / "kafka", {}) as broker, watching(broker, tmp_path) as node:
         remote, pins = ("--remote", node.remote), tmp_path / "kafka/data.tierd-pins"
         create(broker, "orders")
-        traffic.produce_confluent(broker.address, "orders", traffic.stream("old", 0, 30, 100))
+        sent = list(traffic.stream("old", 0, 30, 100))
+        old = [message.value for message in sent]
+        traffic.produce_confluent(broker.address, "orders", sent)
         until("the confirmation", lambda: any(" 30 " in path.read_text() for path in pins.glob("orders/*/confirmed")))
-        broker.stop()
-        shutil.rmtree(broker.data / "orders-0")
-        broker.start()
+
+        def lose_replica():
+            broker.stop()
+            shutil.rmtree(broker.data / "orders-0")
+            broker.start()
+
+        def restore_displaced():
+            """Run the commands that `status` prints, and return the records of each."""
+
+            def list_commands():
+                lines = tierd(capsys, "status", *node.location_args).out.splitlines()
+                return [shlex.split(line) for line in lines if line.startswith("  tierd restore")]
+
+            monkeypatch.chdir(tmp_path)
+            found = []
+            for command in until("status prints a command", list_commands, timeout_s=WAIT_S):
+                assert tierd(capsys, *command[1:]).code == 0
+                logs = sorted((tmp_path / command[-1]).glob("*-0/*.log"))
+                found.append(records_in(b"".join(path.read_bytes() for path in logs)))
+            return found
+
+        lose_replica()
         traffic.produce_confluent(broker.address, "orders", traffic.stream("new", 0, 4, 100))
 
         def status():
@@ -136,14 +157,25 @@ def test_pins_outlive_the_loss_of_their_replica(tmp_path, capsys):
 
         until("status reports it", lambda: "offsets 0 to 29 are kept in" in status(), timeout_s=WAIT_S)
         assert node.run_command("copy", "--wait", "--roll", expect=None).returncode == 3
-        (kept,) = {path.name[:22] for path in pins.glob("orders/*")} - {
-            path.name[-22:] for path in (tmp_path / "bucket").glob("orders-*")
-        }
 
         node.stop()
         node.extra = [*node.extra, "--set=watch.pin.vouched=orders"]
         node.start()
         until("the upload", lambda: node.run_command("copy", "--wait", expect=None).returncode == 0, timeout_s=WAIT_S)
         until("the pins are released", lambda: not any(pins.glob("orders/*")), timeout_s=WAIT_S)
-        assert (count("orders"), count(f"orders.{kept}", "--include-deleted")) == (4, 30)
+        assert (count("orders"), restore_displaced()) == (4, [list(enumerate(old))])
         assert tierd(capsys, "verify", "--deep", *remote).code == 0
+
+        assert tierd(capsys, "erase", "orders", "--yes", *node.location_args).code == 0  # offsets 0 to 3
+        lose_replica()
+        producer = confluent_kafka.Producer({"bootstrap.servers": broker.address, "linger.ms": 1000, "log_level": 0})
+        producer.list_topics("orders", WAIT_S)
+        for value in old[::-1]:
+            producer.produce("orders", value, partition=0)
+        assert producer.flush(WAIT_S) == 0
+        until("the upload", lambda: node.run_command("copy", "--wait", "--roll", expect=None).returncode == 0)
+        (restored,) = restore_displaced()
+        assert (len(restored) >= 4, restored) == (True, list(enumerate(old[::-1]))[: len(restored)])
+        assert len(restored) + count("orders") == 30
+        assert tierd(capsys, "verify", "--deep", *remote).code == 0
+        assert [row["kind"] for row in json.loads(status())["problems"]] == ["displaced"]

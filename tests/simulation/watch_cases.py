@@ -242,6 +242,30 @@ def leader_comes_back_empty(rng, root):
     assert len(case.bucket.keys(".rsm-manifest")) == 3, "two displaced segments and a new one"
 
 
+def election_reuses_erased_offsets(rng, root):
+    case = Case(rng, root)
+    case.erase(case.new)
+    case.cluster.lose_disk(case.old.broker)
+    case.produce(4)
+    case.finish()
+    assert len(case.bucket.keys(".rsm-manifest")) == 4
+
+
+def replica_is_lost_during_a_bucket_outage(rng, root):
+    case = Case(rng, root)
+    case.bucket.unreachable = {node.name for node in case.nodes}
+    case.stall_follower()
+    case.produce(3)
+    kernel.sleep(12)
+    case.workload.before_disk_loss(case.old.broker)
+    assert len(case.old.sole_values) >= 3
+    case.cluster.lose_disk(case.old.broker)
+    case.produce(1)
+    kernel.sleep(12)
+    case.bucket.unreachable.clear()
+    case.finish()
+
+
 def election_splits_a_segment_that_kafka_has_compacted(rng, root):
     """The valid records come back from the bucket, because the new leader has only the last of them."""
     case = Case(rng, root, is_compacted=True)
@@ -260,6 +284,8 @@ def election_splits_a_segment_that_kafka_has_compacted(rng, root):
 
 CASES = {
     "election_splits_a_segment_that_kafka_has_compacted": election_splits_a_segment_that_kafka_has_compacted,
+    "election_reuses_erased_offsets": election_reuses_erased_offsets,
+    "replica_is_lost_during_a_bucket_outage": replica_is_lost_during_a_bucket_outage,
     "leader_comes_back_empty": leader_comes_back_empty,
     "partition_is_released_during_an_upload": partition_is_released_during_an_upload,
     "election_reuses_expired_offsets": election_reuses_expired_offsets,

@@ -1,7 +1,8 @@
 """Guarantee 7: a truncation in Kafka removes nothing from the archive. It imports nothing of tierd.
 
 Each record that a head has ever listed is in its topic, or in a displaced topic that `status --remote` reports. Only
-retention and erasures remove it, and then also from the displaced topics.
+retention and erasures remove it, and then also from the displaced topics. The same holds for new records at erased
+offsets, and for confirmed pins of a lost replica, which may instead be stranded and reported.
 """
 
 import json
@@ -28,6 +29,8 @@ class DisplacedChecker:
         """By value."""
         self._segments = set()
         self._erased = set()
+        self._maybe_erased = set()
+        """The values that were written before an erasure of their topic's name had completed."""
         bucket.store.after = self._follow_head
 
     def _follow_head(self, operation, key):
@@ -52,8 +55,12 @@ class DisplacedChecker:
         """Record that everything archived so far has expired, so that no displaced topic may have it."""
         self._erased |= self._listed.keys()
 
-    def record_erasure(self, name, rows, archived_before):
+    def record_erasure(self, name, rows, archived_before, written_before):
         """Record a completed erasure of *name*, whose result has these *rows*."""
+        self._ledger.follow_cluster()
+        self._maybe_erased.update(value for value, entry in self._ledger.entries.items() if _name_of(entry) == name)
+        stops = {(qualify(row["topic"], row["topic_id"]), row["partition"]): row["erased_to"] for row in rows}
+        self._erased.update(e.value for e in written_before if e.offset < stops.get((e.topic, e.partition), 0))
         self._erased |= archived_before
         kept_as = [row["topic"] for row in rows if row["topic"] != name]
         snapshot = self._bucket.snapshot()
@@ -84,12 +91,34 @@ class DisplacedChecker:
             if value in displaced and not any(start <= item.offset < stop for start, stop in spans):
                 raise Violation(f"7: status does not report {value.decode()}, which was displaced from {item}")
 
+    def check_reused(self, values):
+        """Check those of the *values* in Kafka's log that have erased offsets."""
+        entries = filter(None, map(self._ledger.entries.get, values))
+        reused = {e.value for e in entries if e.offset < self._ledger.deleted_below[e.topic, e.partition]}
+        self.check_kept(reused, "was written at an erased offset after the erasure")
+
+    def check_kept(self, values, why):
+        """Check that some topic has each of the *values* that has not expired or been erased."""
+        ledger, snapshot = self._ledger, self._bucket.snapshot()
+        entries = filter(None, map(ledger.entries.get, sorted(values - self._maybe_erased)))
+        required = [e for e in entries if _name_of(e) not in ledger.erasing and e.topic not in ledger.retention_ms]
+        if not required:
+            return
+        kept_as = {json.loads(snapshot.store.get(key))["topic"] for key in _list_displaced(snapshot)}
+        found = _read(snapshot, sorted(kept_as | {entry.topic for entry in required}))
+        if missing := [entry for entry in required if entry.value not in found]:
+            raise Violation(f"7: {missing[0]} {why}, and is in no topic now")
+
     def _may_be_removed(self, value, item):
         ledger = self._ledger
         if value in self._erased or item.name in ledger.erasing or item.offset < ledger.deleted_below[item[1:3]]:
             return True
         retention_ms, entry = ledger.retention_ms.get(item.topic), ledger.entries.get(value)
         return retention_ms is not None and (entry is None or entry.timestamp_ms + retention_ms < kernel.now_ms)
+
+
+def _name_of(entry):
+    return entry.topic.partition(".")[0]
 
 
 def _list_displaced(snapshot):

@@ -25,6 +25,8 @@ class Watcher(Node):
         super().__init__(f"w{broker.id}", root, bucket, settings)
         self.broker, self.data = broker, broker.files.path
         self.pins = self.data.with_name(f"{self.data.name}.tierd-pins")
+        self.sole_values = set()
+        """The confirmed records that were pinned when the broker lost its disk, unless the pins were lost too."""
 
     def start(self):
         super().start("--mode", "watch", "--bootstrap", f"127.0.0.1:{self.broker.id}")
@@ -50,6 +52,7 @@ class Watcher(Node):
 
     def remove_pins(self, remove):
         self.stop()
+        self.sole_values.clear()
         remove()
         self.start()
         self.wait_until_ready()
@@ -62,6 +65,28 @@ class Watcher(Node):
             for line in path.read_text().splitlines()
             if (log := path.with_name(f"{int(line.split()[0]):020}.log")).exists()
             for _, value in read_values(log.read_bytes())
+        ]
+
+    def read_confirmed_prefixes(self):
+        """Return the values that the cluster has confirmed in the other pins."""
+        return [
+            value
+            for path in sorted(self.pins.glob("*/*/confirmed"))
+            for base, stop in re.findall(r"(?m)^(\d+) (\d+) ", path.read_text())
+            if (log := path.with_name(f"{int(base):020}.log")).exists()
+            for offset, value in read_values(log.read_bytes())
+            if offset < int(stop)
+        ]
+
+    def read_reported_pins(self):
+        """Return the values in the stranded pins that `status` reports."""
+        self.command("status")
+        return [
+            value
+            for start, last, folder in re.findall(r"offsets (\d+) to (\d+) are kept in (/[^:]+):", self.last_output)
+            for log in sorted(Path(folder).glob("*.log"))
+            for offset, value in read_values(log.read_bytes())
+            if int(start) <= offset <= int(last)
         ]
 
 
@@ -85,6 +110,7 @@ class Scenario(ClusterHosts):
         self.create_topics(settings)
         self.workload = Workload(self.cluster, rng, lambda text: kernel.record("kafka", text), self._pause_kafka)
         self.nodes = [Watcher(broker, root, self.bucket, settings) for broker in self.cluster.brokers.values()]
+        self.workload.before_disk_loss = self._record_sole_values
         self._stopped_ms = None
         self._slow_kafka_rate = rng.choice([0, 0.02])
         kafka_hosts.connect(self.cluster, self._delay_kafka_request, has_inotify=rng.random() < 0.8)
@@ -200,6 +226,8 @@ class Scenario(ClusterHosts):
         node.crash()
         pattern = self.rng.choice(["*", "catalog.sqlite*", "copies.sqlite*", None])
         kernel.record(node.name, "loses its pins" if pattern is None else f"loses state/{pattern}")
+        if pattern is None:
+            node.sole_values.clear()
         for path in node.pins.glob("*") if pattern is None else node.state.glob(pattern):
             shutil.rmtree(path) if path.is_dir() else path.unlink()
         self.restart(node)
@@ -213,11 +241,17 @@ class Scenario(ClusterHosts):
         if is_stopped:
             node.crash()
         if loses_pins:
+            node.sole_values.clear()
             shutil.rmtree(node.pins, ignore_errors=True)
         self.workload.emptied.append(node.broker)
         if is_stopped:
             kernel.sleep(self.rng.choice([1, 5]))
             node.start()
+
+    def _record_sole_values(self, broker):
+        (node,) = (node for node in self.nodes if node.broker is broker)
+        if node.settings["watch.pin"] == "links":
+            node.sole_values.update(node.read_stable_pins(), node.read_confirmed_prefixes())
 
     def erase(self, node):
         if not node.is_ready:
@@ -225,16 +259,17 @@ class Scenario(ClusterHosts):
         ledger, name = self.ledger, self.rng.choice(self.cluster.topics).name
         ledger.erasing.append(name)
         indexes, listed = self.bucket.keys(".keys"), self.displaced.list_archived(name)
+        written = list(ledger.entries.values())
         code, result = node.command("erase", name, "--yes", timeout_s=30)
         if code == 0:  # otherwise the daemon may complete it later, up to offsets that it has not reported
             ledger.erasing.remove(name)
-            self.displaced.record_erasure(name, result["partitions"], listed)
+            self.displaced.record_erasure(name, result["partitions"], listed, written)
             for row in (row for row in result["partitions"] if row["topic"] == name):
                 self.checker.check_index_erased(indexes, row)
                 place = qualify(name, row["topic_id"]), row["partition"]
                 for entry in ledger.of(*place):
                     entry.is_erased |= entry.offset < row["erased_to"]
-                # After an unclean election, the erasure also covers a batch that spans its offset.
+                # After a truncation, a batch that spans the offset is in a displaced topic.
                 ledger.deleted_below[place] = max(
                     ledger.deleted_below[place], row["erased_to"] + _MAX_BATCH_RECORDS - 1
                 )
@@ -296,6 +331,15 @@ class Scenario(ClusterHosts):
         kernel.sleep(10)
         self.checker.check_agreement(self._fetch_from_archive, is_expected=self._is_unavoidable)
         self.displaced.check({qualify(topic.name, topic.id) for topic in self.cluster.topics if not topic.is_deleted})
+        items = [(partition, item) for partition in self.cluster.partitions for item in partition.written]
+        self.displaced.check_reused(
+            [item.record.value for at, item in items if at.is_current(item) and not item.removed_by]
+        )
+        truncated = {item.record.value for at, item in items if not at.is_current(item)}
+        truncated -= {item.record.value for _, item in items if Removal.COMPACTION in item.removed_by}
+        if pinned := truncated & {value for other in self.nodes for value in other.sole_values}:
+            reported = {value for other in self.nodes for value in other.read_reported_pins()}
+            self.displaced.check_kept(pinned - reported, "was in a confirmed pin when Kafka lost its replica")
 
     def _is_unavoidable(self, error):
         """Whether Kafka may have removed the missing records, or their marker, before any node could pin them."""
@@ -307,11 +351,11 @@ class Scenario(ClusterHosts):
 
 
 def _is_stated_limit(result):
-    """Whether `copy` has failed only because of stranded pins, or of new records at erased offsets."""
+    """Whether `copy` has failed only because of stranded pins."""
     if result is None or result["outcome"] != "pinned":
         return False
     errors = [failure["error"] for failure in result["failures"] if failure["operation"] == "archive"]
-    return bool(errors) and all("watch.pin.vouched" in error or "erased" in error for error in errors)
+    return bool(errors) and all("watch.pin.vouched" in error for error in errors)
 
 
 EVENTS = (

@@ -33,6 +33,12 @@ def covers(spans: Iterable[Span], start: int, stop: int) -> bool:
     return any(begin <= start and stop <= end for begin, end in merge_spans(spans))
 
 
+def intersect(spans: Iterable[Span], start: int, stop: int) -> list[Span]:
+    """Return the parts of *spans* within [start, stop)."""
+    clipped = ((max(begin, start), min(end, stop)) for begin, end in spans)
+    return [(begin, end) for begin, end in clipped if begin < end]
+
+
 def uncovered(spans: Iterable[Span], start: int, stop: int) -> list[Span]:
     """Return the parts of [start, stop) that none of *spans* contains, in ascending order."""
     gaps: list[Span] = []

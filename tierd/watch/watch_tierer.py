@@ -179,7 +179,9 @@ class WatchTierer(BaseTierer):
             self._spawn,
         )
         unarchived = UnarchivedPartitions(context.clock, broker, pin_manager, poller, ids, leadership)
-        gap_filler = GapFillScheduler(context, broker, pin_manager.pins, dropped, inventory, self._create_gap_filler)
+        gap_filler = GapFillScheduler(
+            context, broker, pin_manager.pins, pin_manager.erased, dropped, inventory, self._create_gap_filler
+        )
         return WatchPipeline(broker, pin_manager, poller, leadership, gap_filler, ids, unarchived)
 
     async def join_archive(self) -> None:

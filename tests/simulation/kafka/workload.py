@@ -31,6 +31,7 @@ class Workload:
         """The brokers that lose their leaderships in the next step."""
         self.emptied: list[Broker] = []
         """The brokers that lose their logs in the next step."""
+        self.before_disk_loss: Callable[[Broker], None] = lambda broker: None
         self._weights = {self._produce: 6, self._end_transaction: 5, self._fetch: 6, self._recover: 2}
         for operation, weight, share_of_seeds in (
             (self._produce_in_transaction, 12, 0.85),
@@ -53,6 +54,7 @@ class Workload:
         while self.emptied:
             if (broker := self.emptied.pop()).is_connected:
                 self._log(f"broker {broker.id} comes back with empty logs")
+                self.before_disk_loss(broker)
                 self.cluster.lose_disk(broker)
         (operation,) = self._rng.choices(list(self._weights), list(self._weights.values()))
         operation(partition := self._rng.choice(self.cluster.partitions))

@@ -8,53 +8,13 @@ from itertools import count
 import pytest
 
 from kit.checkers.marker_search import MARKER, search_files
+from kit.harnesses.watch_erasure import apply_observed, create_eraser, erase, get_head, record, search
 from kit.harnesses.watched_replica import MAX_AGE_MS, WatchedReplica, create_fleet, fail_uploads, with_watched_replica
 from kit.servers.archive_daemon import tree
 from tierd.base.errors import RemoteUnavailable
 from tierd.base.ids import Uuid
-from tierd.remote.metadata.heads import read_head
 from tierd.tiering.model.erasure import ErasedPartition, EraseTarget, Erasure
-from tierd.watch.commands.eraser import WatchEraser
 from tierd.watch.leader.unarchived_partitions import GRACE_MS
-
-
-def create_eraser(watched):
-    watched.cluster.cluster_id = watched.tierer.pin_manager.log_dirs.cluster_id
-    watched.cluster.topic_ids["orders"] = watched.part.topic_id
-    return WatchEraser(watched.tierer, lambda: asyncio.to_thread(watched.harness.inventory.scan, incremental=True))
-
-
-async def record(watched, before_ms=None, target=EraseTarget("orders")):  # noqa: B008 - immutable
-    eraser = create_eraser(watched)
-    plan = await eraser.plan(target, before_ms)
-    erasure = Erasure(topic=target.topic, before_ms=before_ms, requested_ms=0, partitions=plan.partitions)
-    await eraser.record(erasure)
-    return erasure, plan
-
-
-async def erase(watched, before_ms=None, target=EraseTarget("orders")):  # noqa: B008 - immutable
-    """Return the kind of each remainder, and whether it is a failure."""
-    erasure, plan = await record(watched, before_ms, target)
-    result = await create_eraser(watched).erase(erasure, lambda _: None)
-    found = {(str(remainder.kind), remainder.failed) for remainder in (*plan.remainders, *result.remainders)}
-    return found.union(*[await erase(watched, before_ms, displaced) for displaced in plan.displaced])
-
-
-async def apply_observed(watched):
-    """Do what a node does when its bucket scan finds an erasure."""
-    eraser = create_eraser(watched)
-    await eraser.rescan()
-    eraser.observe(watched.harness.inventory.erased_heads)
-    await eraser.apply_pending()
-
-
-def search(watched):
-    objects = [info.key for info in watched.store.list("") if MARKER in watched.store.get(info.key)]
-    return objects + search_files(watched.root / f"pins-{watched.node}", watched.root / f"state-{watched.node}")
-
-
-def get_head(watched):
-    return read_head(watched.store, watched.harness.bucket.keys, "orders", watched.part.topic_id, 0).head
 
 
 async def populate(watched):
@@ -180,26 +140,6 @@ async def test_unknown_end_offset_is_a_failure(watched):
     watched.cluster.end_offsets.clear()
     assert ("not_checked", True) in await erase(watched)
     assert search(watched) == []
-
-
-@pytest.mark.parametrize(("batch_records", "resumed_at"), [(1, 9), (3, 11)])
-@with_watched_replica()
-async def test_offsets_reused_after_an_unclean_election_are_reported(watched, caplog, batch_records, resumed_at):
-    await populate(watched)
-    await erase(watched)
-    watched.replica.elect(truncate_to=7)
-    watched.replica.append(value=b"later")
-    await watched.commit(MAX_AGE_MS)
-    await watched.restart()
-    (failure,) = watched.failures
-    assert "offsets 7 to 8" in failure
-    assert "offsets 7 to 8" in caplog.text
-    watched.replica.append(3, value=b"later", records=batch_records)
-    await watched.commit(MAX_AGE_MS)
-    await watched.cycle(MAX_AGE_MS)
-    assert (watched.spans, watched.failures) == ([(resumed_at, watched.replica.end)], [])
-    head = get_head(watched)  # the rest of a batch that starts at an erased offset is a gap, not an erasure
-    assert (head.log_start, head.erased_to, head.gaps) == (9, 9, ())
 
 
 @with_watched_replica()

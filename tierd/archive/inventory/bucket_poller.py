@@ -47,6 +47,14 @@ class PendingTopicChanges:
         return topics, removed
 
 
+_ErasureVersion = tuple[int, int | None, int | None]
+
+
+def _get_erasure_version(head: HeadFields) -> _ErasureVersion:
+    """After a truncation in Kafka, an erasure can change only the epoch or its end."""
+    return head.erased_end, head.erased_epoch, head.erased_epoch_end
+
+
 class BucketPoller:
     """Rescans the bucket periodically, and queues the topic changes that it finds for the broker.
 
@@ -71,7 +79,7 @@ class BucketPoller:
         self._purge_cache = purge_cache
         self.on_erased: Callable[[Mapping[PartitionId, HeadFields]], None] = lambda _: None
         """Receives the heads whose erased offset is new to this run."""
-        self._erased: dict[PartitionId, int] = {}
+        self._erased: dict[PartitionId, _ErasureVersion] = {}
         self._scanning = asyncio.Lock()
         self._topics: dict[Uuid, ArchivedTopic] = {}
         self._pending = PendingTopicChanges()
@@ -188,11 +196,12 @@ class BucketPoller:
         async with self._scanning:
             await self._scan_inventory(priority, partial(self._inventory.scan, incremental=incremental, depth=depth))
             heads = self._inventory.erased_heads
-            if erased := {part: head for part, head in heads.items() if head.erased_end > self._erased.get(part, 0)}:
+            versions = {part: _get_erasure_version(head) for part, head in heads.items()}
+            if erased := {part: head for part, head in heads.items() if versions[part] != self._erased.get(part)}:
                 self.on_erased(erased)
                 if self._purge_cache is not None:
                     await self._purge_cache()
-                self._erased.update((part, head.erased_end) for part, head in erased.items())
+                self._erased.update(versions)
 
     async def _scan_inventory(self, priority: Priority, scan: Callable[[], dict[Uuid, ArchivedTopic]]) -> None:
         try:

@@ -38,7 +38,9 @@ def find_open_notices(
             continue
         head = heads.get(PartitionId(kept.topic_id, notice.partition))
         start = notice.start if head is None else max(notice.start, head.log_start, head.erased_end)
-        if start >= notice.stop:
+        kept_to = notice.stop if head is None else max(start, head.copied_to or 0)
+        stop = kept_to if kept.is_reuse else notice.stop
+        if start >= stop:
             continue
         # A replay under its own name creates a newer topic, to which the plain name then passes.
         is_name_taken = any(name == kept.topic and topic_id != kept.topic_id for name, topic_id in topics)
@@ -49,10 +51,11 @@ def find_open_notices(
                 partition=notice.partition,
                 notice_id=str(notice.notice_id),
                 start=start,
-                stop=notice.stop,
+                stop=stop,
                 kept_as=f"{kept.topic}.{kept.topic_id}" if is_name_taken else kept.topic,
-                kept_to=notice.stop if head is None else max(start, head.copied_to or 0),
+                kept_to=kept_to,
                 url=url,
+                is_reuse=kept.is_reuse,
             )
         )
     return tuple(found)

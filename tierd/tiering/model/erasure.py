@@ -88,7 +88,7 @@ class ErasedPartition:
     stop: int
     """The offsets below this one are erased."""
     leader_epoch: int | None = None
-    """In watch mode, the leader epoch in which Kafka reported the end offset."""
+    """In watch mode, the leader epoch in which Kafka reported the end offset, or that of the last erased record."""
     erases_all: bool = False
     """Kafka has deleted the topic, so any later offsets in the pins of other nodes are erased too."""
     strays: tuple[Id, ...] = ()

@@ -9,7 +9,7 @@ import asyncio
 import logging
 import os
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -17,7 +17,7 @@ from functools import partial
 from tierd.base.errors import RemoteUnavailable, TierdError
 from tierd.base.ids import PartitionId, Uuid
 from tierd.config.state_files import CUTS
-from tierd.remote.metadata.heads import Head, HeadFields, read_head, update_head, with_erased_to
+from tierd.remote.metadata.heads import Head, HeadFields, read_head, update_head
 from tierd.remote.transfer.priority import Priority
 from tierd.storage.format.file_names import parse_segment_file
 from tierd.tiering.erase.progress import EraseProgress
@@ -35,12 +35,19 @@ from tierd.tiering.model.erasure import (
 )
 from tierd.watch.bucket_owner_check import require_unclaimed
 from tierd.watch.commands.erasure_planner import ErasurePlanner
+from tierd.watch.model.erased_records import with_erasure
 from tierd.watch.model.rounds import FULL_ROUND
 from tierd.watch.watch_tierer import WatchTierer
 
 log = logging.getLogger(__name__)
 
 _RETRY_MS = 30_000
+
+
+def _must_record(erasure: Erasure, erased: ErasedPartition) -> bool:
+    """An empty log may have replaced one whose records are still in the pins of some node."""
+    may_be_truncated = erasure.before_ms is None and bool(erased.leader_epoch)
+    return bool(erased.stop) or erased.erases_all or may_be_truncated
 
 
 @dataclass(slots=True)
@@ -68,7 +75,7 @@ class WatchEraser:
         self._require_open()
         await context.blocking(partial(require_unclaimed, context.bucket))
         await context.bucket.transfers.for_each(
-            (erased for erased in erasure.partitions if erased.stop or erased.erases_all),
+            (erased for erased in erasure.partitions if _must_record(erasure, erased)),
             lambda erased: context.blocking(partial(self._write_head, erasure, erased)),
         )
 
@@ -87,9 +94,7 @@ class WatchEraser:
         )
 
         def change(current: Head | None) -> Head:
-            head = with_erased_to(current or first, erased.stop, erased_all=erased.erases_all)
-            if head.erased_to > (current or first).erased_to:
-                head = replace(head, erased_epoch=erased.leader_epoch)
+            head = with_erasure(current or first, erased, is_complete=erasure.before_ms is None)
             head = replace(head, entries=tuple(entry for entry in head.entries if entry.next_base > head.erased_end))
             if head == current:
                 return head
@@ -173,6 +178,7 @@ class WatchEraser:
                 stop = stored.head.erased_end
                 straddling = tuple(entry for entry in stored.head.entries if entry.base < stop < entry.next_base)
                 heads[erased.part] = replace(stored.head, entries=straddling)
+                self.tierer.leadership.ownership.release_if_replaced(erased.part, stored.head)
                 if stop < erased.stop:
                     raise TierdError(
                         f"the bucket's metadata of {erasure.topic}-{erased.partition} has lost the erased offset; "
@@ -183,7 +189,8 @@ class WatchEraser:
             head = heads.get(erased.part)
             stop, kept = (0, ()) if head is None else (head.erased_end, head.entries)
             work = partial(objects.erase, erased.part, stop, set(erased.strays), {entry.segment_id for entry in kept})
-            found[erased.part] = await context.blocking(work, Priority.BULK) + self._describe_pins(erased.part, stop)
+            found[erased.part] = await context.blocking(work, Priority.BULK) + self._describe_pins(erased.part)
+            found[erased.part] += self._describe_discarded_pins(erasure, erased.part)
             for entry in kept:
                 detail = f"{describe_offsets(entry.base, stop)} are in one object with later records"
                 where, failed = f"{erasure.topic}-{erased.partition}", erasure.before_ms is None
@@ -194,16 +201,18 @@ class WatchEraser:
 
         async with self._lock:
             await bucket.transfers.for_each(erasure.partitions, read)
-            await self._drop_local_copies({part: head.erased_end for part, head in heads.items()})
+            await self._drop_local_copies(heads)
             await context.blocking(partial(require_unclaimed, bucket))
             objects = await context.blocking(partial(TopicObjects, bucket, erasure.topic))
             await bucket.transfers.for_each(erasure.partitions, erase)
             await context.blocking(objects.remove_temporary_files)
         return [*objects.remainders, *(remainder for part in sorted(found) for remainder in found[part])]
 
-    async def _drop_local_copies(self, stops: Mapping[PartitionId, int]) -> None:
-        """End this node's uploads of the offsets below *stops*, and unlink their pins."""
+    async def _drop_local_copies(self, heads: Mapping[PartitionId, Head]) -> None:
+        """End this node's uploads of the erased records, and unlink their pins."""
         tierer, pipeline = self.tierer, self.tierer.pipeline
+        stops = {part: head.erased_end for part, head in heads.items()}
+        await asyncio.to_thread(tierer.pin_manager.erased.record, heads)
         await tierer.leadership.skip_erased(stops)
         for part, stop in stops.items():
             await tierer.scheduler.wait_for_uploads_below(part, stop)
@@ -220,11 +229,21 @@ class WatchEraser:
                     if (file := parse_segment_file(path.name)) is None or file.offset < stop:
                         self.tierer.pin_manager.pins.disk.unlink(path)
 
-    def _describe_pins(self, part: PartitionId, stop: int) -> list[Remainder]:
+    def _describe_discarded_pins(self, erasure: Erasure, origin: PartitionId) -> Iterator[Remainder]:
+        pins = self.tierer.pin_manager.pins
+        for part in pins.parts:
+            if pins.origin_of(part) == origin and (pinned := pins.segments(part)) is not None:
+                offsets = describe_offsets(pinned.closed[0].base, pinned.closed[-1].next_base)
+                detail = f"the pins of {offsets}, which Kafka has truncated, are kept"
+                failed = erasure.before_ms is None
+                yield Remainder(kind=RemainderKind.PIN, where=str(pinned.directory), detail=detail, failed=failed)
+
+    def _describe_pins(self, part: PartitionId) -> list[Remainder]:
         pins = self.tierer.pin_manager.pins
         pinned, tail = pins.segments(part), pins.tail(part)
         if tail is None:
             return []
+        stop = self.tierer.pin_manager.erased.find_erased_end(part, self.tierer.pipeline.broker.replicas.get(part))
         found = []
         for segment in filter(None, (*(pinned.closed if pinned else ()), tail.active)):
             if segment.base < stop and segment.size_bytes:

@@ -131,7 +131,8 @@ class ErasurePlanner:
     def _find_partitions(self, cluster: _ClusterState) -> set[PartitionId]:
         broker, pins = self.pipeline.broker, self.pipeline.pin_manager.pins
         provisional = {part for part, replica in broker.replicas.items() if replica.is_provisional}
-        parts = find_partitions(self.bucket, self.topic) | (pins.of_topic(self.topic) - provisional)
+        pinned = {pins.origin_of(part) or part for part in pins.of_topic(self.topic)}
+        parts = find_partitions(self.bucket, self.topic) | (pinned - provisional)
         known = broker.topics.get(self.topic)
         is_archived = broker.is_selected(self.topic) and not broker.skips_as_compacted(self.topic, known)
         if cluster.topic_id is not None and (is_archived or any(part.topic_id == cluster.topic_id for part in parts)):
@@ -193,7 +194,7 @@ class ErasurePlanner:
         else:
             checked = tuple(_check_age(pinned.directory, s, self.before_ms) for s in stable) if pinned else ()
             stop, remainders = _plan_before(where, head, checked, end, self.before_ms)
-            erased = replace(erased, stop=stop)
+            erased = replace(erased, stop=stop, leader_epoch=_find_last_epoch(head, stop, epoch))
             remainders += objects.describe_unlisted(part, found, stop, in_head)
         count, size_bytes = found.measure(lambda name: name.base < erased.stop or name.segment_id in erased.strays)
         local_bytes = sum(segment.size_bytes for segment in local if segment.next_base <= erased.stop)
@@ -256,6 +257,12 @@ def _plan_before(
         detail = f"{describe_offsets(known_to, end)} are not archived yet; any older records among them are kept"
         remainders.append(Remainder(kind=RemainderKind.UNARCHIVED, where=where, detail=detail))
     return stop, remainders
+
+
+def _find_last_epoch(head: Head | None, stop: int, current: int | None) -> int | None:
+    """Return the leader epoch of the record before *stop*. It may be from a log that Kafka has since truncated."""
+    ending = (entry for entry in (head.entries if head else ()) if entry.next_base == stop and entry.epochs)
+    return next((entry.epochs[-1].epoch for entry in ending), current)
 
 
 def _check_age(directory: Path, segment: SegmentView, before_ms: int) -> SegmentView:

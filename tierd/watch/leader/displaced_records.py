@@ -173,9 +173,12 @@ class DisplacedKeeper:
         return None if row is None or row.remote.base >= notice.start else (row, notice.start)
 
     def _read_displacements(self, name: TopicPartition, part: PartitionId) -> Iterator[tuple[Notice, Head]]:
-        """Yield the partition's notices, each with the head of its displaced topic."""
+        """Yield the partition's notices of displaced segments, each with the head of its displaced topic."""
         for notice in read_notices(self.bucket.store, self.bucket.keys, name.topic, part):
-            if notice.displaced is not None and (head := self._read_head(notice.displaced, part)) is not None:
+            kept = notice.displaced
+            if kept is None or kept.last_segment_id is None:
+                continue
+            if (head := self._read_head(kept, part)) is not None:
                 yield notice, head
 
     def find_earlier_attempt(self, records: DisplacedRecords) -> Notice | None:
@@ -190,7 +193,7 @@ class DisplacedKeeper:
         """Create the displaced topic, its head and the notice, in this order."""
         name, part = records.name, records.part
         kept = self._choose_topic(records)
-        self._write_topic_file(records, kept)
+        write_displaced_topic_file(self.bucket, name.topic, part, kept, records.rows[0].remote.append_ms)
         self._update_head(records, kept, (), is_new=True)
         notice = Notice(
             topic=name.topic,
@@ -219,23 +222,6 @@ class DisplacedKeeper:
             if topic_id not in used and _is_unused(self._read_head(kept, part)):
                 break
         return kept
-
-    def _write_topic_file(self, records: DisplacedRecords, kept: Displacement) -> None:
-        store, keys = self.bucket.store, self.bucket.keys
-        try:
-            origin = read_topic(store, keys, records.name.topic, records.part.topic_id)
-        except CorruptFile:
-            origin = None
-        file = TopicFile(
-            topic=kept.topic,
-            topic_id=kept.topic_id,
-            partitions=records.part.partition + 1,
-            config={} if origin is None else origin.config,
-            created_ms=records.rows[0].remote.append_ms if origin is None else origin.created_ms,
-            epoch=0,
-            adopted=True,
-        )
-        put_topic(store, keys, file, on_rotten=lambda raw, why: None)
 
     def _copy(self, rows: Sequence[CatalogSegment], kept: Displacement) -> None:
         def copy(row: CatalogSegment) -> None:
@@ -284,6 +270,26 @@ class DisplacedKeeper:
     def _read_head(self, kept: Displacement, part: PartitionId) -> Head | None:
         key = self.bucket.keys.head(kept.topic, kept.topic_id, part.partition)
         return load_head(self.bucket.store, self.bucket.keys, key, lambda raw, why: None)[0]
+
+
+def write_displaced_topic_file(
+    bucket: Bucket, topic: str, part: PartitionId, kept: Displacement, created_ms: int
+) -> None:
+    """Give the topic *kept* the settings of its origin and a partition for *part*. *created_ms* is a fallback."""
+    try:
+        origin = read_topic(bucket.store, bucket.keys, topic, part.topic_id)
+    except CorruptFile:
+        origin = None
+    file = TopicFile(
+        topic=kept.topic,
+        topic_id=kept.topic_id,
+        partitions=part.partition + 1,
+        config={} if origin is None else origin.config,
+        created_ms=created_ms if origin is None else origin.created_ms,
+        epoch=0,
+        adopted=True,
+    )
+    put_topic(bucket.store, bucket.keys, file, on_rotten=lambda raw, why: None)
 
 
 def _is_unused(head: Head | None) -> bool:

@@ -30,6 +30,7 @@ from tierd.tiering.upload.log_boundaries import open_log
 from tierd.tiering.upload.segment_slice import ConfirmedPrefix, SegmentSlice
 from tierd.tiering.upload.segment_slicer import SegmentSlicer
 from tierd.watch.leader.leader_takeover import DivergedSegment
+from tierd.watch.model.erased_records import ErasedRecords
 from tierd.watch.model.replicas import EndOffsets, PinnedSegments, PinnedTail, Replica
 from tierd.watch.pins.diverged_segments import download_valid_prefix
 from tierd.watch.pins.pin_store import PinStore
@@ -128,6 +129,8 @@ class UploadViewBuilder:
     """A remote segment whose valid prefix must still be uploaded again."""
     created_ms: int
     """A time before which no record was appended."""
+    erased: ErasedRecords = field(default_factory=ErasedRecords)
+    """As of the takeover, which an erasure repeats."""
     flush_to: int = 0
     """Stable records below this offset are uploaded regardless of their age."""
     request: SliceRequest | None = None
@@ -289,7 +292,8 @@ class UploadViewBuilder:
         """Return the offset at which uploads continue, given that the archive ends at *end*.
 
         No upload can start within a batch. If Kafka's log starts inside one, the first upload includes all of it. After
-        an unclean election, a new batch can span the end too. Its rest is then a gap.
+        an unclean election, a new batch can span the end too. Its rest is then a gap, unless the batch is archived
+        with the other new records at erased offsets.
         """
         segment = next((s for s in (*pinned.closed, tail.active) if s and s.base < end < s.next_base), None)
         if segment is None:
@@ -307,7 +311,13 @@ class UploadViewBuilder:
             self.flush_to = max(self.flush_to, header.next_offset)  # so that other instances see an aligned end soon
             return header.base_offset
         self._checked_boundary = end
-        self._skip_gap(end, header.next_offset)
+        if end == self.erased.hidden_to and self.erased.end_in(header.leader_epoch) <= header.base_offset:
+            catalog.erased.advance({part: header.next_offset})
+            catalog.set_log_start(part, header.next_offset)
+            catalog.set_copied_to(part, header.next_offset)
+            catalog.mark_head_dirty(part)
+        else:
+            self._skip_gap(end, header.next_offset)
         return header.next_offset
 
     async def _download_diverged(

@@ -73,7 +73,10 @@ class LeaderOwnership(Ownership):
         # The old head's epoch history is not merged in: leaders in between may have written no head, so their epochs
         # would be missing.
         new = replace(new, lineage=term.epoch_history, begun_at=old.begun_at if old else new.log_start)
-        if old is None or (start := find_reused_start(old, term.epoch_history)) is None:
+        if old is None:
+            return new
+        new = replace(new, erased_epoch_end=old.erased_epoch_end, erased_before_epoch=old.erased_before_epoch)
+        if (start := find_reused_start(old, term.epoch_history)) is None:
             return new
         return replace(new, log_start=start, begun_at=old.begun_at and min(old.begun_at, start))
 
@@ -106,6 +109,11 @@ class LeaderOwnership(Ownership):
         if term is not None and self._is_foreign(term, head) and head_version(head) != term.observed_head:
             term.observed_head = head_version(head)
             self.context.catalog.mark_head_dirty(part)
+
+    def release_if_replaced(self, part: PartitionId, head: Head) -> None:
+        """Release the partition if another writer has stored *head* since it was acquired."""
+        if part in self.terms and self._is_foreign(self.terms[part], head):
+            self.mark_fenced(part, "its head was changed")
 
     def _is_foreign(self, term: Term, head: Head | HeadSummary | None) -> bool:
         return head is not None and head.incarnation != self.incarnation and head_version(head) != term.loaded_head

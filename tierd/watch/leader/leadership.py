@@ -18,7 +18,6 @@ from tierd.archive.inventory.bucket_inventory import BucketInventory
 from tierd.base.errors import TierdError
 from tierd.base.ids import PartitionId, Uuid
 from tierd.base.log_output import FailureLogThrottle
-from tierd.base.offset_ranges import Span
 from tierd.config.state_files import CUTS
 from tierd.config.topic_names import SCHEMAS_TOPIC
 from tierd.remote.errors import ClaimLost
@@ -38,7 +37,7 @@ from tierd.watch.leader.leader_ownership import LeaderOwnership, Term, head_vers
 from tierd.watch.leader.leader_takeover import LeaderTakeover, TakeoverResult
 from tierd.watch.log_dirs.kafka_checkpoints import read_epochs
 from tierd.watch.model.change_feed import Subscription
-from tierd.watch.model.head_coverage import describe_reused_erased, find_reused_erased
+from tierd.watch.model.erased_records import ErasedRecords
 from tierd.watch.model.replicas import EndOffsets, Replica
 from tierd.watch.pins.pin_store import PinStore
 
@@ -89,8 +88,6 @@ class LeadershipManager:
     spawn: Callable[[Coroutine[Any, Any, None]], None]
     """Starts a background task that ends with the tierer."""
     blockers: dict[PartitionId, Blocker] = field(default_factory=dict)
-    reused_erased: dict[PartitionId, Span] = field(default_factory=dict)
-    """The erased offsets under which Kafka stores new records, for the acquired partitions that have any."""
     rearranged: asyncio.Event = field(default_factory=asyncio.Event)
     """Set when a partition gets a gap or is truncated. Status and consumers learn of both from a scan of the bucket."""
     displaced: DisplacedCopies = field(init=False)
@@ -325,6 +322,7 @@ class LeadershipManager:
             replica,
             taken.diverged,
             created_ms,
+            erased=ErasedRecords.of(taken.head),
             on_gap=self.rearranged.set,
         )
         self._unacquired.discard(part)
@@ -352,10 +350,6 @@ class LeadershipManager:
             await self.displaced.require_kept(result.displaced)
         head = result.head
         self.ownership.terms[part] = Term(epoch, tuple(epochs), head_version(head))
-        if head is not None and (reused := find_reused_erased(head, epochs)) is not None:
-            self.reused_erased[part] = reused
-            if not head.erased_all:  # the broker may only be late in deleting its replica
-                log.error(describe_reused_erased(*reused), extra={"partition": str(name)})
         if not result.is_head_corrupt:
             pinned = self.pins.segments(part)
             self.publisher.remember(part, result.stored, pinned.closed[0].base if pinned and pinned.closed else None)
@@ -397,7 +391,6 @@ class LeadershipManager:
         self.ownership.terms.pop(part, None)
         self.context.views.remove(part)
         self._view_builders.pop(part, None)
-        self.reused_erased.pop(part, None)
         self._due_ms.pop(part, None)
         self._slice_again_ms.pop(part, None)
         self.scheduler.forget(part)

@@ -17,7 +17,6 @@ from tierd.watch.cluster.cluster_poller import ClusterPoller
 from tierd.watch.cluster.topic_id_resolver import TopicIdResolver
 from tierd.watch.leader.leadership import LeadershipManager
 from tierd.watch.model.change_feed import Subscription
-from tierd.watch.model.head_coverage import describe_reused_erased
 from tierd.watch.model.replicas import Replica
 from tierd.watch.pins.pin_manager import PinManager
 
@@ -138,9 +137,8 @@ class UnarchivedPartitions:
     def _check_led(self, replica: Replica) -> _Finding | None:
         if (blocker := self.leadership.blockers.get(replica.id)) is not None:
             return _Finding(replica.name, blocker.reason, blocker.is_transient, blocker.awaits_bucket)
-        reused, ends = self.leadership.reused_erased.get(replica.id), self.leadership.ends.get(replica.id)
-        if reused is not None and ends is not None and ends.high_watermark < reused[1]:
-            return _Finding(replica.name, describe_reused_erased(*reused), is_transient=reused[1] == ALL_OFFSETS)
+        if (reason := self._explain_erased(replica)) is not None:
+            return _Finding(replica.name, reason, is_transient=True)
         view = self.leadership.context.views.get(replica.id)
         if view is not None and view.lost:
             offsets = ", ".join(f"{start} to {stop - 1}" for start, stop in view.lost)
@@ -155,6 +153,18 @@ class UnarchivedPartitions:
             return _Finding(replica.name, "this instance has not taken over the partition yet", is_transient=True)
         reason = "the broker has not reported its end offsets and leader epoch, which requires Kafka 2.1 or later"
         return _Finding(replica.name, self.poller.error or reason, is_transient=True)
+
+    def _explain_erased(self, replica: Replica) -> str | None:
+        """Why the records that Kafka appends next count as erased. None if they do not."""
+        erased, ends = self.pin_manager.erased.of(replica.id), self.leadership.ends.get(replica.id)
+        if ends is None or ends.high_watermark >= (end := min(erased.hidden_to, erased.end_in(ends.leader_epoch))):
+            return None
+        if end == ALL_OFFSETS:
+            return "the topic was erased as a deleted topic, so its records are not archived; create it again in Kafka"
+        return (
+            f"Kafka reuses the erased offsets below {end}, and no leader epoch distinguishes its new records from the "
+            "erased ones, so they are not archived"
+        )
 
     def _explain_missing_leader(self, replica: Replica) -> str | None:
         """Why no instance is known to archive the replica's records. None if another broker leads it."""

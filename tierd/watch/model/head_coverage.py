@@ -95,23 +95,6 @@ def find_reused_start(head: Head | HeadSummary, epochs: Sequence[EpochStart]) ->
     return start if start < head.log_start else None
 
 
-def find_reused_erased(head: Head, epochs: Sequence[EpochStart]) -> Span | None:
-    """Return the erased offsets under which a log with these *epochs* stores new records, or None."""
-    if head.erased_all:
-        return head.erased_to, head.erased_end
-    later = [entry.start for entry in epochs if head.erased_epoch is not None and entry.epoch > head.erased_epoch]
-    return (later[0], head.erased_to) if later and later[0] < head.erased_to else None
-
-
-def describe_reused_erased(start: int, stop: int) -> str:
-    if stop == ALL_OFFSETS:
-        return "the topic was erased as a deleted topic, so its records are not archived; create it again in Kafka"
-    return (
-        f"an unclean leader election made Kafka reuse the erased offsets {start} to {stop - 1}, "
-        "so the new records at these offsets are not archived"
-    )
-
-
 def with_lower_log_start(head: Head, start: int) -> Head:
     """Lower the log start offset to *start*, unless remote retention has released that offset."""
     if not head.released_to <= start < head.log_start:

@@ -24,6 +24,7 @@ from tierd.watch.model.replicas import Replica
 
 FIRST_START = "first-start"
 _DETACHED = "detached"
+_ORIGIN = "origin"
 _PROBE_NAME = "link-try"
 _TOPIC_FOLDERS = threading.Lock()
 """Prevents the removal of an empty topic folder while a partition folder is being created in it."""
@@ -228,6 +229,19 @@ def write_detached(disk: Disk, folder: Path, bases: Iterable[int]) -> None:
     write_atomically(disk, folder / _DETACHED, b"".join(b"%d\n" % base for base in sorted(bases)))
 
 
+def read_origin(folder: Path) -> Uuid | None:
+    """Return the id of the topic from which an election discarded the folder's pins, or None. Raises OSError."""
+    try:
+        return Uuid.parse((folder / _ORIGIN).read_text())
+    except (FileNotFoundError, ValueError):
+        return None
+
+
+def write_origin(disk: Disk, folder: Path, topic_id: Uuid) -> None:
+    create_partition_folder(disk, folder)
+    write_atomically(disk, folder / _ORIGIN, str(topic_id).encode())
+
+
 def transfer_segments(
     disk: Disk, source: Path, target: Path, bases: Collection[int], ends: Collection[int], *, link: bool
 ) -> None:
@@ -293,7 +307,8 @@ def remove_if_empty(disk: Disk, topic: Path) -> None:
 def _belongs(name: str, bases: Collection[int], ends: Collection[int]) -> bool:
     file = file_names.parse_segment_file(name)
     if file is None:
-        return name in (file_names.LEADER_EPOCH_CHECKPOINT, _STABLE, CONFIRMED, FIRST_START, _DETACHED) and bool(bases)
+        shared = (file_names.LEADER_EPOCH_CHECKPOINT, _STABLE, CONFIRMED, FIRST_START, _DETACHED, _ORIGIN)
+        return name in shared and bool(bases)
     return file.offset in bases or (file.suffix is Suffix.SNAPSHOT and file.offset in ends)
 
 

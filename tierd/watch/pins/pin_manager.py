@@ -5,7 +5,7 @@ import threading
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cache
 from itertools import chain
 
@@ -23,7 +23,8 @@ from tierd.watch.model.change_feed import Subscription
 from tierd.watch.model.head_coverage import divergence_start, find_skipped
 from tierd.watch.model.replicas import EndOffsets, Replica
 from tierd.watch.model.rounds import FULL_ROUND, Depth, Round
-from tierd.watch.pins.discarded_pins import discarded_id, find_displaced_copy
+from tierd.watch.pins.discarded_pins import find_displaced_copy
+from tierd.watch.pins.erased_pins import ErasedPins
 from tierd.watch.pins.pin_limits import DroppedPins, enforce_limits
 from tierd.watch.pins.pin_store import PinStore, SoleCopy, StrandedRecords
 from tierd.watch.pins.release_check import PinReleaseCheck
@@ -56,6 +57,7 @@ class PinManager:
     is_vouched_for: Callable[[str], bool]
     """Whether `watch.pin.vouched` names a topic."""
     release_check: PinReleaseCheck = field(init=False)
+    erased: ErasedPins = field(init=False)
     scanned_ms: int = 0
     """The monotonic time at which the last scan of all directories began."""
     _sole_copies: list[SoleCopy] = field(default_factory=list)
@@ -78,6 +80,7 @@ class PinManager:
 
     def __post_init__(self) -> None:
         self.release_check = PinReleaseCheck(self.context)
+        self.erased = ErasedPins(self.context.catalog, self.pins, self.durable_ranges)
         self.pins.on_change = self.broker.changes.mark
         self._changes = self.broker.changes.subscribe()
 
@@ -114,9 +117,16 @@ class PinManager:
                     self._sole_copies = enforce_limits(
                         self.context, self.pins, self._sole_copies, self.dropped, self.max_bytes
                     )
-                self._stranded = self.pins.stranded()
+                with self._recording_errors("cannot read stranded pins", failures):
+                    self._stranded = list(self._find_stranded())
             self._failures = failures if scope.depth is Depth.ALL else self._failures | failures
             return changed
+
+    def _find_stranded(self) -> Iterator[StrandedRecords]:
+        for found in self.pins.stranded():
+            start = max(found.start, self.erased.find_erased_end(found.part, self.broker.replicas.get(found.part)))
+            if start < found.stop:
+                yield replace(found, start=start)
 
     def _rescan(self, directories: Collection[str]) -> bool:
         """Scan *directories* and those of the replicas that are due. Return False if a full scan is needed instead."""
@@ -184,6 +194,8 @@ class PinManager:
         if ends is not None and not self.pins.has_pins(replica.id):
             stop = max(stop, ends.high_watermark)
         head, spans = self.durable_ranges(replica.id)
+        if head is not None and start < head.erased_to:
+            return False  # Kafka may have reused the erased offsets
         is_same_epoch = head is not None and ends is not None and ends.leader_epoch == head.epoch
         return start == stop or (is_same_epoch and covers(spans, start, stop))
 
@@ -195,6 +207,8 @@ class PinManager:
                 archived_as = self._find_displaced_copy(part) or part
                 unneeded = self._unneeded_ranges(archived_as)
                 waiting = self._find_unconfirmed(part, archived_as, unneeded)
+                for kept_as, _ in self.erased.find_reused(part, self.broker.replicas.get(part)):
+                    waiting |= self._find_unconfirmed(part, kept_as, unneeded)
                 unconfirmed |= waiting
                 kept = [span for _, span in waiting]
                 self.pins.unpin(part, [rest for span in merge_spans(unneeded) for rest in uncovered(kept, *span)])
@@ -206,16 +220,10 @@ class PinManager:
 
     def _find_displaced_copy(self, part: PartitionId) -> PartitionId | None:
         """If *part* keeps discarded pins, return the partition of a displaced topic that has all their records."""
-        if part in self.broker.replicas:
+        origin, pinned, last = self.pins.origin_of(part), self.pins.segments(part), self.pins.last_record(part)
+        if origin is None or pinned is None or last is None or (head := self.durable_ranges(origin)[0]) is None:
             return None
-        name, pinned, last = self.pins.name_of(part), self.pins.segments(part), self.pins.last_record(part)
-        if name is None or pinned is None or last is None:
-            return None
-        for origin in self.broker.last_scan.replicas.by_topic.get(name.topic, ()):
-            is_origin = origin.partition == part.partition and discarded_id(origin, last) == part
-            if is_origin and (epochs := read_epochs(self.broker.replicas[origin].directory)):
-                return find_displaced_copy(origin, last, pinned.spans, epochs[-1].epoch, self.durable_ranges)
-        return None
+        return find_displaced_copy(origin, last, pinned.spans, head.epoch, self.durable_ranges)
 
     def _find_unconfirmed(
         self, part: PartitionId, archived_as: PartitionId, unneeded: Sequence[Span]
@@ -313,7 +321,7 @@ class PinManager:
         if not (is_archived and self._needs_pins(replica)) and not self.pins.has_pins(replica.id):
             return
         try:
-            self.pins.pin(replica, [(0, self.context.catalog.erased.of(replica.id)), *durable], ends)
+            self.pins.pin(replica, self.erased.correct_durable(replica.id, replica, durable), ends)
         finally:
             self.pins.mark_log_removed(replica.id)
         self._rescued.add(replica)
@@ -332,8 +340,7 @@ class PinManager:
         if head is not None and (first_start := self.pins.first_starts.of(part)):
             spans = merge_spans([find_skipped(head, first_start), *spans])
         spans = spans if end is None else [(start, min(stop, end)) for start, stop in spans if start < end]
-        # The catalog knows of an erasure before the first bucket scan does.
-        return merge_spans([(0, erased_to), *spans]) if (erased_to := self.context.catalog.erased.of(part)) else spans
+        return self.erased.correct_durable(part, replica, spans)
 
     @property
     def sole_copies(self) -> Sequence[SoleCopy]:

@@ -18,7 +18,7 @@ from functools import cached_property, partial
 from pathlib import Path
 
 from tierd.base.disk import Disk
-from tierd.base.ids import PartitionId, TopicPartition
+from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.base.offset_ranges import Span, covers
 from tierd.storage.format import file_names
 from tierd.storage.view import SegmentView
@@ -37,10 +37,12 @@ from tierd.watch.pins.pin_directory import (
     list_partition_folders,
     list_topic_folders,
     partition_folder,
+    read_origin,
     remove_if_empty,
     remove_unused_files,
     transfer_segments,
     write_detached,
+    write_origin,
     write_stable,
 )
 from tierd.watch.pins.replica_pinner import (
@@ -101,6 +103,8 @@ class _PartitionPins:
     active: ActivePin | None = None
     prefixes: Mapping[int, LogBoundary] = field(default_factory=dict)
     """The end of each confirmed prefix, by the base offset of its segment."""
+    origin: Uuid | None = None
+    """The topic from whose log an election discarded these segments."""
 
     @property
     def log_bases(self) -> set[int]:
@@ -194,7 +198,7 @@ class PinStore:
             for part, folder in list_partition_folders(topic) if topic.exists() else ():
                 prefixes = read_prefixes(folder)
                 closed, active = load_pins(folder, prefixes)
-                found = _PartitionPins(folder, closed, active=active, prefixes=prefixes)
+                found = _PartitionPins(folder, closed, active=active, prefixes=prefixes, origin=read_origin(folder))
                 if part in self._parts:  # a move between log directories was interrupted
                     other = self._parts[part].without_log()
                     found = self._move_pins(other, found, other.pins)
@@ -249,6 +253,11 @@ class PinStore:
         """Return the pinned closed segments of *part*, or None if there are none."""
         pinned = self._with_closed.get(part)
         return None if pinned is None else pinned.segments
+
+    def origin_of(self, part: PartitionId) -> PartitionId | None:
+        """If *part* keeps the pins that an election discarded, return the partition whose log had them."""
+        pinned = self._parts.get(part)
+        return None if pinned is None or pinned.origin is None else PartitionId(pinned.origin, part.partition)
 
     def last_record(self, part: PartitionId) -> tuple[int, int] | None:
         """Return the offset and leader epoch of the last record in the closed segments of *part*."""
@@ -311,9 +320,10 @@ class PinStore:
         """
         kept_as = discarded_id(part, max(discarded.values()))
         folder = source.folder.with_name(str(kept_as))
+        write_origin(self.disk, folder, part.topic_id)
         transfer_segments(self.disk, source.folder, folder, discarded.keys(), source.ends, link=True)
         closed, active = load_pins(folder, {})
-        self._set(kept_as, _PartitionPins(folder, closed, active=active).without_log())
+        self._set(kept_as, _PartitionPins(folder, closed, active=active, origin=part.topic_id).without_log())
 
     def transfer(self, old: PartitionId, replica: Replica) -> None:
         """Move the pins that *replica* had under the id *old* to its current id. Raises DiskFull, OSError. Unconfirmed

@@ -157,7 +157,7 @@ class ReplicaPinner:
         known |= {} if self.active is None else {self.active.base: self.active.inode}
         try:
             epochs = read_epochs(self.replica.directory) if self.pins or self.prefixes else []
-            if discarded := self._find_discarded(epochs, durable):
+            if discarded := self._find_discarded(epochs):
                 self.keep_discarded(discarded)
             self._keep_confirmed(durable)
             self._follow_active()
@@ -183,7 +183,7 @@ class ReplicaPinner:
             self.disk.fsync_dir(self.folder)
         return failure
 
-    def _find_discarded(self, epochs: Sequence[EpochStart], durable: Sequence[Span]) -> dict[int, tuple[int, int]]:
+    def _find_discarded(self, epochs: Sequence[EpochStart]) -> dict[int, tuple[int, int]]:
         """Return the segments whose files still have confirmed records that an election discarded.
 
         The later steps of `run` remove or truncate these pins, which may be the last copy. A prefix before the start of
@@ -200,7 +200,6 @@ class ReplicaPinner:
         for base, pin in self.pins.items():
             if pin.stable and pin.last is not None and pin.is_divergent(epochs) and not pin.is_resized(self.folder):
                 found[base] = pin.last
-        found = {base: last for base, last in found.items() if not covers(durable, base, last[0] + 1)}
         return found if found and self._is_same_topic() else {}
 
     def _keep_confirmed(self, durable: Sequence[Span]) -> None:

@@ -23,12 +23,13 @@ from tierd.archive.inventory.bucket_inventory import BucketInventory
 from tierd.archive.inventory.head_summary import HeadSummary
 from tierd.base.errors import TierdError
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
-from tierd.base.offset_ranges import Span, merge_spans, uncovered
+from tierd.base.offset_ranges import Span, intersect, merge_spans, uncovered
 from tierd.base.text import counted
 from tierd.config.topic_settings import MIB
 from tierd.remote.errors import ClaimLost
+from tierd.remote.metadata.displaced_topics import is_displaced
 from tierd.remote.metadata.head_pages import HeadEntry
-from tierd.remote.metadata.heads import Gap, Head, read_head, update_head
+from tierd.remote.metadata.heads import ALL_OFFSETS, Gap, Head, read_head, update_head
 from tierd.remote.object_keys import SegmentName
 from tierd.remote.status.failures import Operation
 from tierd.remote.transfer.priority import Priority
@@ -55,9 +56,11 @@ from tierd.watch.model.head_coverage import (
     with_gaps,
     with_lower_log_start,
 )
-from tierd.watch.model.replicas import EndOffsets, PinnedSegments
+from tierd.watch.model.replicas import EndOffsets, PinnedSegments, Replica
+from tierd.watch.pins.erased_pins import ErasedPins, ReusedArchive
 from tierd.watch.pins.pin_limits import DroppedPins
 from tierd.watch.pins.pin_store import PinStore
+from tierd.watch.repair.pin_destinations import Destination, PinDestinations
 
 log = logging.getLogger(__name__)
 
@@ -82,19 +85,27 @@ class GapFiller:
     first_start: int = 0
     """See `FirstStartOffsets`."""
 
-    def fill(self, pinned: PinnedSegments, *, beyond_end: bool) -> None:
-        """Upload the offsets of *pinned* that the bucket lacks (see `missing_ranges`).
+    def fill(self, pinned: PinnedSegments, *, beyond_end: bool, within: Span = (0, ALL_OFFSETS)) -> None:
+        """Upload the batches of *pinned* that start *within* a range and that the bucket lacks (see `missing_ranges`).
 
         It may only have stable segments and confirmed prefixes.
         """
         bucket, part = self.context.bucket, self.part
+        if not (held := intersect(pinned.spans, *(_find_next_batch(pinned, offset) for offset in within))):
+            return
         stored = read_head(bucket.store, bucket.keys, self.name.topic, part.topic_id, part.partition)
-        head = self._first_head(max(pinned.closed[0].base, self.first_start)) if stored is None else stored.head
-        find_missing = partial(missing_ranges, held=pinned.spans, beyond_end=beyond_end, first_start=self.first_start)
-        if head.node is None and find_missing(head):
+        head = self._first_head(max(held[0][0], self.first_start)) if stored is None else stored.head
+        find_missing = partial(missing_ranges, held=held, beyond_end=beyond_end, first_start=self.first_start)
+        if self._is_foreign(head) and find_missing(head):
             head = self._adopt_imported(head)
         while missing := find_missing(head):
             head = self._fill_batch(head, pinned, missing[0])
+
+    def fill_displaced(self, destination: Destination | None, pinned: PinnedSegments) -> None:
+        """Like `fill`, but to a displaced topic."""
+        if destination is not None:
+            filler = replace(self, name=destination.name, part=destination.part, first_start=0)
+            filler.fill(pinned, beyond_end=True, within=destination.span)
 
     def record(self, dropped: Sequence[Gap]) -> None:
         """Record in the head why the *dropped* offsets are missing, to the extent that they still are."""
@@ -203,6 +214,10 @@ class GapFiller:
         )
         return self._update_head(head, lambda current: current)
 
+    def _is_foreign(self, head: Head) -> bool:
+        """Return whether the head was written outside watch mode. That of a displaced topic never has a node."""
+        return head.node is None and not is_displaced(head.topic, head.topic_id)
+
     def _adopt_imported(self, head: Head) -> Head:
         """Continue the head of an import, which no leader has replaced, like a first head. Raises StartRefused."""
         require_unclaimed(self.context.bucket)  # `serve --recover` also writes heads without a node
@@ -213,7 +228,7 @@ class GapFiller:
         """Apply *change* to the current head, or to *head* if there is none. The new incarnation alerts the leader."""
 
         def changed(current: Head | None) -> Head:
-            if current is not None and current.node is None and current != imported:
+            if current is not None and self._is_foreign(current) and current != imported:
                 raise ClaimLost(f"{self.name}: the partition's head was not written in watch mode")
             if (old := current or head) is None:
                 raise TierdError(f"{self.name}: the partition's head has been deleted from the bucket")
@@ -226,6 +241,19 @@ class GapFiller:
         ).head
 
 
+def _without_prefixes(pinned: PinnedSegments) -> PinnedSegments:
+    return replace(pinned, closed=tuple(item for item in pinned.closed if not isinstance(item, ConfirmedPrefix)))
+
+
+def _find_next_batch(pinned: PinnedSegments, offset: int) -> int:
+    """Return *offset*, or the end of the pinned batch that spans it."""
+    if (segment := segment_spanning(pinned.closed, offset)) is None:
+        return offset
+    with open_log(pinned.directory, segment.base) as file:
+        header = file.read_header(file.find_position(offset))
+    return header.next_offset if header is not None and header.base_offset < offset else offset
+
+
 class _Delay(Enum):
     """The minimum and maximum delay before acting on a gap, in rounds of head write and bucket scan.
 
@@ -233,6 +261,7 @@ class _Delay(Enum):
     recording a loss, so that an instance that has the records acts before one that dropped them.
     """
 
+    AS_LEADER = (0, 0)
     TO_FILL = (1, 3)
     TO_RECORD = (4, 5)
 
@@ -249,6 +278,7 @@ class GapFillScheduler:
     context: TiererContext
     broker: BrokerState
     pins: PinStore
+    erased: ErasedPins
     dropped: DroppedPins
     inventory: BucketInventory
     filler: Callable[[TopicPartition, PartitionId], GapFiller]
@@ -258,12 +288,15 @@ class GapFillScheduler:
     _changes: Subscription = field(init=False)
     _leaderless: set[PartitionId] = field(default_factory=set)
     """The partitions that have pins and no known leader. The active pins of all others are left to their leaders."""
+    _reused_since_ms: dict[PartitionId, int] = field(default_factory=dict)
+    """By displaced topic, the monotonic time since which an active pin has had unarchived records for it."""
 
     def __post_init__(self) -> None:
         self._changes = self.broker.changes.subscribe()
 
     async def run_once(self) -> None:
         remote, found = self.context.options.remote, self._to_fill() | self._to_record()
+        found |= self._to_keep(flush=False)
         now_ms, exchange_ms = self.context.clock.monotonic_ms(), remote.head_interval_ms + remote.refresh_interval_ms
         self._due_ms = {
             gap_key: self._due_ms.get(gap_key, now_ms + exchange_ms * self.random_between(*gap_key[2].value))
@@ -296,7 +329,8 @@ class GapFillScheduler:
 
     async def fill_now(self) -> None:
         """Fill the gaps that the last bucket scan found, without the delay. Raises TierdError, OSError."""
-        await self._fill_without_delay(self._to_fill() if self.context.held else {})
+        if self.context.held:
+            await self._fill_without_delay(self._to_fill() | self._to_keep(flush=True))
 
     async def fill_owned_now(self, parts: Iterable[PartitionId]) -> None:
         """Fill the gaps that the catalog shows in *parts*, which this instance owns. Raises TierdError, OSError.
@@ -363,27 +397,84 @@ class GapFillScheduler:
                 continue
             if (pinned := self._find_confirmed(name, part, head)) is None:
                 continue
-            is_leaderless = self.broker.is_leaderless(part)
+            is_leaderless, origin = self.broker.is_leaderless(part), self.pins.origin_of(part)
+            held = intersect(
+                pinned.spans, 0 if origin is None else self.erased.find_erased_end(part, None), ALL_OFFSETS
+            )
             if head is None:
-                missing = pinned.spans if is_leaderless else []
+                missing = held if is_leaderless else []
             else:
                 first_start = self.pins.first_starts.of(part)
-                missing = missing_ranges(head, pinned.spans, beyond_end=is_leaderless, first_start=first_start)
-            if missing:
-                fill = partial(self.filler(name, part).fill, pinned, beyond_end=is_leaderless)
-                found[part, missing[0][0], _Delay.TO_FILL] = fill
+                missing = missing_ranges(head, held, beyond_end=is_leaderless, first_start=first_start)
+            if not missing:
+                continue
+            filler = self.filler(name, part)
+            if origin is None:
+                found[part, missing[0][0], _Delay.TO_FILL] = partial(filler.fill, pinned, beyond_end=is_leaderless)
+            else:
+                found[part, missing[0][0], _Delay.TO_FILL] = partial(self._fill_discarded, filler, origin, pinned)
         return found
+
+    def _fill_discarded(self, filler: GapFiller, origin: PartitionId, pinned: PinnedSegments) -> None:
+        """Upload vouched pins that an election discarded from *origin*, except what was erased there. Blocking."""
+        epochs = self.erased.read_epochs(filler.part, None)
+        destinations = PinDestinations(self.context.bucket, filler.name, origin, epochs, self.context.now_ms())
+        filler.fill_displaced(destinations.prepare_discarded(filler.part, pinned.closed[-1].next_base), pinned)
+
+    def _to_keep(self, *, flush: bool) -> dict[_GapKey, _Work]:
+        """Find the unarchived records at erased offsets. With *flush*, those of an active segment are due at once."""
+        found: dict[_GapKey, _Work] = {}
+        before, self._reused_since_ms = self._reused_since_ms, {}
+        now_ms = self.context.clock.monotonic_ms()
+        for part in self.inventory.erased_heads:
+            name, replica = self.pins.name_of(part), self.broker.replicas.get(part)
+            if name is None or not self.broker.is_selected(name.topic):
+                continue
+            max_age_ms = self.context.options.topics.resolve_watched(name.topic).tierd_archive_max_age_ms
+            is_leader = replica is not None and self.broker.leads(replica)
+            for archive in self.erased.find_reused(part, replica):
+                if (pinned := self._list_confirmed(part)) is None or self._find_unkept(archive, pinned) is None:
+                    continue
+                since_ms = self._reused_since_ms[archive.part] = before.get(archive.part, now_ms)
+                is_old = max_age_ms is not None and now_ms >= since_ms + max_age_ms
+                is_complete = pinned.closed[-1].next_base >= archive.reused.stop or self.broker.is_leaderless(part)
+                due = pinned if flush or is_old or is_complete else _without_prefixes(pinned)
+                if (start := self._find_unkept(archive, due)) is not None:
+                    filler = self.filler(name, part)
+                    work = partial(self._keep_reused, filler, replica, archive, due)
+                    found[archive.part, start, _Delay.AS_LEADER if is_leader else _Delay.TO_FILL] = work
+        return found
+
+    def _find_unkept(self, archive: ReusedArchive, pinned: PinnedSegments) -> int | None:
+        """Return the first offset of *pinned* that the *archive* lacks."""
+        head = self.inventory.heads.get(archive.part)
+        held = intersect(pinned.spans, archive.reused.start, archive.reused.stop)
+        missing = held if head is None else missing_ranges(head, held, beyond_end=True)
+        return missing[0][0] if missing else None
+
+    def _keep_reused(
+        self, origin: GapFiller, replica: Replica | None, expected: ReusedArchive, pinned: PinnedSegments
+    ) -> None:
+        """Upload the new records at erased offsets that *expected* describes, unless they were erased too. Blocking."""
+        epochs = self.erased.read_epochs(origin.part, replica)
+        destinations = PinDestinations(self.context.bucket, origin.name, origin.part, epochs, self.context.now_ms())
+        origin.fill_displaced(destinations.prepare_reused(expected.reused.epoch), pinned)
+        self._reused_since_ms.pop(expected.part, None)
 
     def _find_confirmed(
         self, name: TopicPartition, part: PartitionId, head: HeadSummary | None
     ) -> PinnedSegments | None:
         """Return the stable segments and the confirmed prefixes, except those that a leader has yet to reach."""
+        if self.broker.is_led_elsewhere(name.topic, part):
+            return self._list_confirmed(part, 0 if head is None else head.copied_to or 0)
+        return self._list_confirmed(part)
+
+    def _list_confirmed(self, part: PartitionId, prefixes_to: int = ALL_OFFSETS) -> PinnedSegments | None:
+        """Return the stable segments, and the confirmed prefixes that end at or below *prefixes_to*."""
         closed, tail = self.pins.segments(part), self.pins.tail(part)
         if tail is None:
             return None
-        prefixes = tail.prefixes
-        if self.broker.is_led_elsewhere(name.topic, part):
-            prefixes = tuple(prefix for prefix in prefixes if head and prefix.next_base <= (head.copied_to or 0))
+        prefixes = (prefix for prefix in tail.prefixes if prefix.next_base <= prefixes_to)
         segments = [*(() if closed is None else closed.stable.closed), *prefixes]
         return PinnedSegments(tail.directory, tuple(sorted(segments, key=lambda segment: segment.base)))
 

@@ -33,7 +33,8 @@ from tierd.remote.metadata.topic_histories import hash_id
 from tierd.tiering.erase.topic_objects import find_displaced_topics
 from tierd.tiering.model.erasure import EraseTarget
 from tierd.watch.deletion.deleted_topics import DeletedTopicRetention
-from tierd.watch.leader import displaced_copies, displaced_records, segment_copy
+from tierd.watch.leader import displaced_copies, segment_copy
+from tierd.watch.model import upload_batches
 
 
 def list_logs(watched, prefix):
@@ -205,7 +206,7 @@ async def test_election_that_displaces_nothing_archived_raises_no_alarm(watched)
 
 @pytest.mark.slow
 def test_copy_survives_a_crash_with_a_lost_state_directory_at_each_write(tmp_path, monkeypatch):
-    monkeypatch.setattr(displaced_records, "_MAX_BATCH_SEGMENTS", 1)
+    monkeypatch.setattr(upload_batches, "_MAX_SEGMENTS", 1)
 
     async def crash_at(step):
         watched, writes = WatchedReplica(tmp_path / str(step)), count()

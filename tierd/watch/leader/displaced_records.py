@@ -16,7 +16,6 @@ from tierd.archive.catalog.segment_loader import to_head_entry
 from tierd.base.errors import CorruptFile, TierdError
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.base.offset_ranges import uncovered
-from tierd.config.topic_settings import MIB
 from tierd.remote.errors import ClaimLost, ObjectArchived
 from tierd.remote.metadata.displaced_topics import displaced_id, displaced_name
 from tierd.remote.metadata.heads import Gap, Head, load_head, load_head_as, update_head, with_erased_to
@@ -29,12 +28,10 @@ from tierd.remote.transfer.priority import Priority
 from tierd.tiering.erase.topic_objects import TopicObjects
 from tierd.watch.leader.segment_copy import copy_segment
 from tierd.watch.model.head_coverage import is_divergent
+from tierd.watch.model.upload_batches import is_batch_full
 
 log = logging.getLogger(__name__)
 
-_MAX_BATCH_SEGMENTS = 64
-_MAX_BATCH_BYTES = 1024 * MIB
-"""The limits for one head update, and so for the work that an interruption repeats."""
 _NEVER_ARCHIVED = "not in the bucket when Kafka truncated its log"
 
 
@@ -331,7 +328,7 @@ def _split_into_batches(rows: Sequence[CatalogSegment]) -> Iterator[list[Catalog
     batch: list[CatalogSegment] = []
     for row in rows:
         batch.append(row)
-        if len(batch) == _MAX_BATCH_SEGMENTS or sum(item.remote.log_bytes for item in batch) >= _MAX_BATCH_BYTES:
+        if is_batch_full([item.remote.log_bytes for item in batch]):
             yield batch
             batch = []
     if batch:

@@ -25,7 +25,6 @@ from tierd.base.errors import TierdError
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.base.offset_ranges import Span, intersect, merge_spans, uncovered
 from tierd.base.text import counted
-from tierd.config.topic_settings import MIB
 from tierd.remote.errors import ClaimLost
 from tierd.remote.metadata.displaced_topics import is_displaced
 from tierd.remote.metadata.head_pages import HeadEntry
@@ -57,15 +56,13 @@ from tierd.watch.model.head_coverage import (
     with_lower_log_start,
 )
 from tierd.watch.model.replicas import EndOffsets, PinnedSegments, Replica
+from tierd.watch.model.upload_batches import is_batch_full
 from tierd.watch.pins.erased_pins import ErasedPins, ReusedArchive
 from tierd.watch.pins.pin_limits import DroppedPins
 from tierd.watch.pins.pin_store import PinStore
 from tierd.watch.repair.pin_destinations import Destination, PinDestinations
 
 log = logging.getLogger(__name__)
-
-_MAX_BATCH_SEGMENTS, _MAX_BATCH_BYTES = 64, 256 * MIB
-"""The limits for one head update. The leader lists the partition again after each update."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -131,7 +128,7 @@ class GapFiller:
                 )
             entries.append(self._upload(pinned.directory, piece, head, entries))
             self.on_copied(entries[-1].size_bytes)
-            if len(entries) == _MAX_BATCH_SEGMENTS or sum(entry.size_bytes for entry in entries) >= _MAX_BATCH_BYTES:
+            if is_batch_full([entry.size_bytes for entry in entries]):
                 break
         fields = {"partition": str(self.name), "start": span[0], "stop": entries[-1].next_base}
         log.info("uploaded pinned records that the leader does not have", extra=fields)

@@ -278,7 +278,7 @@ def test_import_archive_mode_and_the_archive_tier(
 
 @pytest.mark.full
 @pytest.mark.kafka
-def test_watch_mode(url, start, command, tmp_path):
+def test_watch_mode(url, start, command, tmp_path, capsys):
     with kafka.running(tmp_path / "kafka") as broker:
         daemon_ops.create(broker, "t")
         sent = daemon_ops.fill(broker, "t", 1)
@@ -291,4 +291,21 @@ def test_watch_mode(url, start, command, tmp_path):
         daemon_ops.until("the records are archived", is_archived, timeout_s=180)
         assert offsets(url, "t") == [record.offset for record in sent]
         assert command("verify", "--deep", "--remote", url)["verdict"] == "OK"
+
+        broker.stop()
+        shutil.rmtree(broker.data / "t-0")
+        broker.start()
+
+        def list_displaced():
+            problems = json.loads(cli.tierd(capsys, "status", "--remote", url, "--json").out)["problems"]
+            return [row for row in problems if row["kind"] == "displaced"] or None
+
+        (problem,) = daemon_ops.until("the displacement is reported", list_displaced, timeout_s=180)
+        assert problem["offsets"] == [0, len(sent)]
+        daemon_ops.until("the takeover", lambda: not watcher.run_command("copy", "--wait", expect=None).returncode)
+        (kept_as,) = {row["name"] for row in command("ls", "--remote", url)["topics"]} - {"t"}
+        with library.open_archive(url) as archive:
+            assert [record.value for record in archive.read(kept_as)] == [record.value for record in sent]
+        assert command("verify", "--deep", "--remote", url)["verdict"] == "OK"
         assert command("erase", "t", "--yes", *watcher.location_args)["complete"]
+        assert (offsets(url, kept_as), list_displaced()) == ([], None)

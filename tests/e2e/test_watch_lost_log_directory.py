@@ -136,7 +136,7 @@ def test_pins_and_records_at_erased_offsets_outlive_the_loss_of_their_replica(tm
 
             def list_commands():
                 lines = tierd(capsys, "status", *node.location_args).out.splitlines()
-                return [shlex.split(line) for line in lines if line.startswith("  tierd restore")]
+                return [shlex.split(line) for line in lines if line.startswith("  tierd restore")] or None
 
             monkeypatch.chdir(tmp_path)
             found = []

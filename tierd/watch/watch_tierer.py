@@ -50,6 +50,7 @@ from tierd.watch.pins.pin_space_warnings import PinSpaceMonitor
 from tierd.watch.pipeline import WatchPipeline
 from tierd.watch.repair.cluster_gaps import ClusterGaps
 from tierd.watch.repair.gap_filler import GapFiller, GapFillScheduler
+from tierd.watch.repair.key_rotation import WatchKeyRotation
 from tierd.watch.reports.backlog_estimate import PartitionBacklog, UploadRate, describe_backlog
 from tierd.watch.reports.node_reporter import NodeReporter
 from tierd.watch.reports.notice_tracker import NoticeTracker
@@ -117,6 +118,7 @@ class WatchTierer(BaseTierer):
         self.pin_manager, self.leadership = self.pipeline.pin_manager, self.pipeline.leadership
         self.context.failures.add_source(self.pipeline.unarchived.list_failures)
         self.gaps = ClusterGaps(self.context, self.scheduler, self.publisher, inventory, self._create_gap_filler)
+        self.rotation = WatchKeyRotation(self.context, inventory)
         self.notices = NoticeTracker(self.context, inventory)
         self.leadership.displaced.on_kept = self.notices.refresh
         for row in catalog.partitions():  # other brokers may have led these partitions since the last run

@@ -18,6 +18,7 @@ from tierd.config.model import RemoteSettings
 from tierd.config.topic_precedence import TopicDefaults
 from tierd.remote.memory_store import MemoryStore
 from tierd.remote.object_keys import Keys
+from tierd.remote.segment.keyring import NO_KEYS
 from tierd.remote.store_factory import Bucket
 from tierd.storage.format.batch import iter_batches
 from tierd.storage.format.records import iter_records
@@ -34,7 +35,7 @@ KEYS = Keys("p/")
 class WatchTiererHarness:
     """Archives one topic's records only, and fills gaps at once instead of waiting for other nodes."""
 
-    def __init__(self, root, store, log_dir, node, bootstrap, topic, *, clock=None, defaults=None):
+    def __init__(self, root, store, log_dir, node, bootstrap, topic, *, clock=None, defaults=None, ring=NO_KEYS):
         state = root / f"state-{node}"
         state.mkdir(parents=True, exist_ok=True)
         watch = WatchOptions(
@@ -52,7 +53,7 @@ class WatchTiererHarness:
         if defaults is not None:
             options = replace(options, topics=TopicDefaults(tiering=True, defaults=defaults))
         self.store = store
-        self.bucket = Bucket(store, KEYS, "memory:")
+        self.bucket = Bucket(store, KEYS, "memory:", ring=ring)
         self.inventory_catalog = Catalog.open(state / "catalog.sqlite")
         self.inventory = BucketInventory(self.bucket, self.inventory_catalog)
         disk, clock = PosixDisk(), clock or SystemClock()

@@ -13,6 +13,7 @@ from tierd.archive.catalog.segment_lifecycle import CopyState
 from tierd.base.errors import RemoteUnavailable
 from tierd.remote.memory_store import MemoryStore
 from tierd.remote.metadata.node_reports import read_node
+from tierd.remote.segment.keyring import NO_KEYS
 from tierd.watch.commands.copy_command import WatchCopy
 
 MAX_AGE_MS = 60_000
@@ -27,6 +28,7 @@ def fail_uploads(operation, key):
 class WatchedReplica:
     def __init__(self, root, max_age_ms=MAX_AGE_MS, node=1):
         self.node = node
+        self.ring = NO_KEYS
         self.root, self.clock, self.cluster = root, FakeClock(int(time.time() * 1000) - 3_600_000), FakeClusterClient()
         self.store, self.defaults = MemoryStore(self.clock), {"tierd.archive.max.age.ms": str(max_age_ms)}
         self.replica = KafkaReplica(root / "data", self.clock)
@@ -35,7 +37,15 @@ class WatchedReplica:
     def create_harness(self):
         log_dir = self.root / "data"
         harness = WatchTiererHarness(
-            self.root, self.store, log_dir, self.node, "127.0.0.1:1", "*", clock=self.clock, defaults=self.defaults
+            self.root,
+            self.store,
+            log_dir,
+            self.node,
+            "127.0.0.1:1",
+            "*",
+            clock=self.clock,
+            defaults=self.defaults,
+            ring=self.ring,
         )
         harness.tierer.pipeline.poller.cluster = self.cluster
         return harness

@@ -6,7 +6,7 @@ later. An interrupted rotation resumes with the segments that remain.
 
 import asyncio
 import logging
-from collections.abc import Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from dataclasses import replace
 from functools import partial
 from itertools import chain, takewhile
@@ -52,7 +52,7 @@ class KeyRotation:
         The counts are complete only while this process owns the bucket. In watch mode other nodes write segments too.
         """
         files = {path.stem: str(path) for path in self._context.options.remote.encryption.key_files}
-        uses, ring = self._context.catalog.key_uses(), self._context.bucket.ring
+        uses, ring = self._count_uses(), self._context.bucket.ring
         return tuple(
             KeyUsage(
                 key_id=key_id,
@@ -67,9 +67,24 @@ class KeyRotation:
 
     async def plan(self) -> CommandResult:
         """Return what `rotate` would do, without changing anything."""
+        return await self._run(self._plan)
+
+    async def rotate(self, report: ProgressCallback) -> CommandResult:
+        """Rewrap all data keys that are not wrapped with the active key."""
+        async with self._running:
+            return await self._run(partial(self._rotate, report=report))
+
+    async def _run(self, work: Callable[[str], Awaitable[CommandResult]]) -> CommandResult:
         active, refusal = self._check_preconditions()
         if refusal is not None:
             return refusal
+        try:
+            await self._begin(active)
+            return await work(active)
+        except RemoteUnavailable as error:
+            return CommandResult(outcome=Outcome.UNAVAILABLE, detail=str(error))
+
+    async def _plan(self, active: str) -> CommandResult:
         planned: list[PlannedRow] = []
         missing: dict[PartitionId, tuple[int, CorruptFile]] = {}
         errors: list[TierdError] = []
@@ -94,12 +109,6 @@ class KeyRotation:
             bytes=sum(row.bytes for row in planned),
             planned=tuple(sorted(planned, key=lambda row: row.part)),
         )
-
-    async def rotate(self, report: ProgressCallback) -> CommandResult:
-        """Rewrap all data keys that are not wrapped with the active key."""
-        async with self._running:
-            active, refused = self._check_preconditions()
-            return await self._rotate(active, report) if refused is None else refused
 
     async def _rotate(self, active: str, report: ProgressCallback) -> CommandResult:
         context = self._context
@@ -128,11 +137,22 @@ class KeyRotation:
         await fan_out.for_each(rows, rewrap, lambda _, error: errors.append(error))
         report(CommandProgress(segments, max(segments, total_segments), size, max(size, total_bytes)))
         result = self._failure(fan_out, errors) or CommandResult(outcome=Outcome.DONE)
+        if result.outcome is Outcome.DONE:
+            await self._finish(active)
         if unusable and result.outcome is Outcome.DONE:
             detail = f"the old key remains on {counted(len(unusable), 'segment')}: {unusable[0]}"
             result = CommandResult(outcome=Outcome.FAILED, detail=detail)
         log.info("rewrapped data keys", extra={"key": active, "segments": segments, "of": total_segments})
         return replace(result, segments=segments, bytes=size)
+
+    def _count_uses(self) -> dict[str, tuple[int, int]]:
+        return self._context.catalog.key_uses()
+
+    async def _begin(self, active: str) -> None:
+        """Load what `_pending` needs apart from the catalog. Raises TierdError."""
+
+    async def _finish(self, active: str) -> None:
+        """Store what `_record_rewrap` has deferred. Raises TierdError."""
 
     def _pending(self, active: str) -> Iterator[list[CatalogSegment]]:
         """Yield the segments whose data key is wrapped with another key than *active*, one partition at a time."""
@@ -187,11 +207,14 @@ class KeyRotation:
                     continue  # deleted concurrently, or already rewrapped by a request whose response was lost
                 if was_intact:
                     self._context.catalog.record_manifest(row.remote, info.etag or None, crc32c(raw))
-            self._context.catalog.record_rewrap(row, active, len(raw))
+            self._record_rewrap(row, active, len(raw))
             return
         raise RemoteUnavailable(
             f"{key}: the server rejected {_MAX_ATTEMPTS} conditional writes in a row; repeat the command"
         )
+
+    def _record_rewrap(self, row: CatalogSegment, active: str, manifest_bytes: int) -> None:
+        self._context.catalog.record_rewrap(row, active, manifest_bytes)
 
     def _find_missing_manifests(self, rows: Sequence[CatalogSegment]) -> list[CorruptFile]:
         """Return an error for each of *rows* (one partition, in offset order) whose manifest is not in the bucket."""

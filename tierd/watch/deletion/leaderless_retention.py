@@ -9,7 +9,6 @@ import logging
 import os
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
-from functools import partial
 from pathlib import Path
 
 from tierd.archive.catalog.catalog import Catalog
@@ -30,6 +29,7 @@ from tierd.storage.retention import plan_total_retention
 from tierd.storage.view import PartitionView
 from tierd.tiering.retention.remote_deleter import delete_segments
 from tierd.watch.bucket_owner_check import require_unclaimed
+from tierd.watch.model.head_coverage import list_replaced_pages
 
 log = logging.getLogger(__name__)
 
@@ -149,9 +149,8 @@ class LeaderlessRetention:
         updated = self._update_head(
             stored, lambda head: replace(head, entries=tuple(e for e in head.entries if e.segment_id not in deleted))
         )
-        page_key = partial(self.bucket.keys.page, stored.head.topic, stored.head.topic_id, stored.head.partition)
-        if replaced := set(stored.head.pages) - set(updated.head.pages):  # only a leader sweeps them otherwise
-            self.bucket.store.delete([page_key(page.start, page.stop - 1, page.page_id) for page in replaced])
+        if replaced := list_replaced_pages(self.bucket.keys, stored.head.pages, updated.head):
+            self.bucket.store.delete(replaced)
         return updated
 
     def _update_head(self, stored: StoredHead, change: Callable[[Head], Head]) -> StoredHead:

@@ -12,8 +12,9 @@ from tierd.archive.catalog.gap_records import subtract_committed
 from tierd.archive.catalog.remote_segment import RemoteSegment
 from tierd.archive.inventory.head_summary import HeadSummary
 from tierd.base.offset_ranges import Span, merge_spans, uncovered
-from tierd.remote.metadata.head_pages import HeadEntry
+from tierd.remote.metadata.head_pages import HeadEntry, Page
 from tierd.remote.metadata.heads import ALL_OFFSETS, Gap, Head
+from tierd.remote.object_keys import Keys
 from tierd.remote.segment.manifest import EpochStart
 from tierd.tiering.metadata.head_writer import merge_gaps
 from tierd.tiering.startup.log_divergence import first_divergent_offset, since_last_shared_epoch
@@ -93,6 +94,12 @@ def find_reused_start(head: Head | HeadSummary, epochs: Sequence[EpochStart]) ->
     later = (entry.start for entry in epochs if head.lineage and entry.epoch > head.lineage[-1].epoch)
     start = max(next(later, head.log_start), head.erased_end)
     return start if start < head.log_start else None
+
+
+def list_replaced_pages(keys: Keys, old_pages: Iterable[Page], head: Head) -> list[str]:
+    """Return the keys of those *old_pages* that *head* no longer has. Without a leader, no sweep deletes them."""
+    place = head.topic, head.topic_id, head.partition
+    return [keys.page(*place, page.start, page.stop - 1, page.page_id) for page in set(old_pages) - set(head.pages)]
 
 
 def with_lower_log_start(head: Head, start: int) -> Head:

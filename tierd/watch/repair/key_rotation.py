@@ -1,0 +1,106 @@
+"""`tierd keys` in watch mode, which also covers the displaced topics. They have no leader, so any node rotates them."""
+
+import os
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from functools import partial
+
+from tierd.archive.catalog.schema import CatalogSegment
+from tierd.archive.catalog.segment_loader import rows_from_head
+from tierd.archive.inventory.bucket_inventory import BucketInventory
+from tierd.base.ids import PartitionId, Uuid
+from tierd.remote.errors import ClaimLost
+from tierd.remote.metadata.displaced_topics import is_displaced
+from tierd.remote.metadata.head_pages import Page
+from tierd.remote.metadata.heads import Head, list_heads, read_head, update_head
+from tierd.remote.transfer.priority import Priority
+from tierd.tiering.admin.key_rotation import KeyRotation
+from tierd.tiering.core.context import TiererContext
+from tierd.watch.model.head_coverage import list_replaced_pages
+
+
+class WatchKeyRotation(KeyRotation):
+    """The displaced segments are not in this node's catalog, so their heads are read and written directly."""
+
+    def __init__(self, context: TiererContext, inventory: BucketInventory) -> None:
+        super().__init__(context)
+        self._inventory = inventory
+        self._displaced: list[list[CatalogSegment]] = []
+        self._rewrapped: list[CatalogSegment] = []
+        """The displaced segments whose heads still name the old key."""
+
+    def _count_uses(self) -> dict[str, tuple[int, int]]:
+        uses = super()._count_uses()
+        for head in self._inventory.heads.values():
+            if not is_displaced(head.topic, head.topic_id):
+                continue
+            for entry in head.read_newest_first():
+                if (key_id := entry.key_id) is not None:
+                    segments, size_bytes = uses.get(key_id, (0, 0))
+                    uses[key_id] = segments + 1, size_bytes + (entry.stored_bytes or 0)
+        return uses
+
+    async def _begin(self, active: str) -> None:
+        self._displaced = await self._context.blocking(partial(self._read_displaced, active), Priority.BACKGROUND)
+
+    async def _finish(self, active: str) -> None:
+        by_partition: dict[PartitionId, list[CatalogSegment]] = {}
+        while self._rewrapped:
+            row = self._rewrapped.pop()
+            by_partition.setdefault(row.remote.part, []).append(row)
+        await self._context.bucket.transfers.for_each(
+            by_partition.values(),
+            lambda rows: self._context.blocking(partial(self._update_head, rows, active), Priority.BACKGROUND),
+        )
+
+    def _pending(self, active: str) -> Iterator[list[CatalogSegment]]:
+        yield from super()._pending(active)
+        yield from self._displaced
+
+    # --- blocking ----------------------------------------------------------------------------------------------------
+    def _read_displaced(self, active: str) -> list[list[CatalogSegment]]:
+        store, keys, found = self._context.bucket.store, self._context.bucket.keys, []
+        for key in list_heads(store, keys):
+            if not is_displaced(key.topic, key.topic_id):
+                continue
+            if (stored := read_head(store, keys, key.topic, key.topic_id, key.partition)) is not None:
+                rows = rows_from_head(keys, stored.head, except_for=())
+                found.append([row for row in rows if row.remote.key_id not in (None, active)])
+        return list(filter(None, found))
+
+    def _record_rewrap(self, row: CatalogSegment, active: str, manifest_bytes: int) -> None:
+        if _is_of_displaced_topic(row):
+            self._rewrapped.append(row)
+        else:
+            super()._record_rewrap(row, active, manifest_bytes)
+
+    def _is_deleted(self, row: CatalogSegment) -> bool:
+        if not _is_of_displaced_topic(row):
+            return super()._is_deleted(row)
+        bucket, remote = self._context.bucket, row.remote
+        stored = read_head(bucket.store, bucket.keys, remote.topic, remote.part.topic_id, remote.part.partition)
+        return stored is None or not stored.head.names(remote.segment_id) or remote.next_base <= stored.head.released_to
+
+    def _update_head(self, rows: Sequence[CatalogSegment], active: str) -> None:
+        """Record the new key of *rows*, which are of one partition."""
+        store, keys = self._context.bucket.store, self._context.bucket.keys
+        topic, part = rows[0].remote.topic, rows[0].remote.part
+        rewrapped = {row.remote.segment_id for row in rows}
+        old_pages: set[Page] = set()
+
+        def change(current: Head | None) -> Head:
+            if current is None:
+                raise ClaimLost(f"{topic}-{part.partition}: the partition's head has been deleted from the bucket")
+            old_pages.update(current.pages)
+            entries = tuple(replace(e, key_id=active) if e.segment_id in rewrapped else e for e in current.entries)
+            return replace(
+                current, entries=entries, incarnation=Uuid(os.urandom(16)), updated_ms=self._context.now_ms()
+            )
+
+        stored = update_head(store, keys, change, topic=topic, topic_id=part.topic_id, partition=part.partition)
+        if replaced := list_replaced_pages(keys, old_pages, stored.head):
+            store.delete(replaced)
+
+
+def _is_of_displaced_topic(row: CatalogSegment) -> bool:
+    return is_displaced(row.remote.topic, row.remote.part.topic_id)

@@ -184,6 +184,19 @@ async def test_valid_part_of_a_split_segment_outlives_the_leader_that_dropped_it
 
 
 @with_watched_replica()
+async def test_split_segment_is_kept_whole_if_kafka_no_longer_shows_where_it_truncated(watched):
+    await archive(watched, 6)
+    await watched.stop()
+    lose_disk(watched)
+    watched.replica.append(8)
+    (watched.replica.directory / "leader-epoch-checkpoint").write_text("0\n1\n1 3\n")  # after DeleteRecords
+    watched.report_ends()
+    await watched.start()
+    await watched.copy(roll=True)
+    assert read_topics(watched) == (values(0, 8, 1), [values(0, 6)])
+
+
+@with_watched_replica()
 async def test_each_truncation_is_kept_apart(watched):
     for size in (4, 2):
         await archive(watched, size)

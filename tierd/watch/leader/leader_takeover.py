@@ -181,11 +181,13 @@ class LeaderTakeover:
         if unrestored is not None and (diverges_at is None or diverges_at >= unrestored[1]):
             pending = DivergedSegment(unrestored[0].remote, unrestored[1])
             diverges_at = None  # the rest of that segment is kept already
-        if diverges_at is not None and reused_start is None and diverges_at <= epochs[0].start:
+        may_diverge_earlier = diverges_at is not None and reused_start is None and diverges_at <= epochs[0].start
+        if diverges_at is not None and may_diverge_earlier:
             # Kafka has deleted the earlier epochs, but an interrupted takeover may have recorded what they showed.
             visible = find_displaced(name, part, head, rows, diverges_at, epochs)
             if visible is not None and (earlier := keeper.find_earlier_attempt(visible)) is not None:
                 diverges_at = min(diverges_at, earlier.start)
+                may_diverge_earlier = False
         divergent = [] if diverges_at is None else [row for row in rows if row.remote.next_base > diverges_at]
         now_ms = self.now_ms()
         expired_to = 0 if head is None else head.log_start
@@ -193,7 +195,9 @@ class LeaderTakeover:
         catalog.mark_delete_started(*found.superseded, *dropped, due_ms=now_ms + self.keep_ms)
         if diverges_at is None:
             return pending, None
-        displaced = find_displaced(name, part, head, rows, diverges_at, epochs)
+        # Other records may replace the start of the split segment, so its copy must not hide them.
+        kept_from = min(diverges_at, divergent[0].remote.base) if may_diverge_earlier else diverges_at
+        displaced = find_displaced(name, part, head, rows, kept_from, epochs)
         if reused_start is None and (first := divergent[0].remote).base < diverges_at:
             catalog.rewind(part, first.base)
             return DivergedSegment(first, diverges_at), displaced

@@ -11,7 +11,7 @@ from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, C
 
 from kit.harnesses.daemon_ops import until
 from kit.servers import kafka as real_kafka
-from simulation.kafka.cluster import Cluster, Removal
+from simulation.kafka.cluster import Cluster, Removal, Transaction
 from simulation.kafka.formats import decode_aborted, decode_batches
 from simulation.kafka.workload import Workload
 from tierd.storage.format.snapshot_file import parse_snapshot
@@ -139,3 +139,21 @@ def test_the_cleaner_matches_a_real_broker(tmp_path):
         for name, segments in expected.items():
             assert read_segments(kafka.data / f"{name}-0", started_ms) == segments, name
         assert kafka.recovered_nothing(len(stops))
+
+
+def test_transaction_ends_in_a_replica_that_could_not_truncate_it(tmp_path):
+    cluster = Cluster(random.Random(0), lambda: 1_800_000_000_000, tmp_path, brokers=2)
+    (partition,) = cluster.create_topic("events", 1).partitions
+    old = partition.state.leader
+    (new,) = cluster.brokers.keys() - {old}
+    cluster.produce(partition, [b"k"], transaction := Transaction(100, 0))
+    cluster.elect(partition, new)
+    cluster.shrink_in_sync(partition, old)
+    cluster.end_transaction(transaction, commit=False)
+    cluster.produce(partition, [b"k"], None)
+    cluster.delete_records(partition, 1)
+    cluster.fetch(partition, old)
+    cluster.elect(partition, old)
+    for _ in range(2):
+        cluster.fetch(partition, new)
+    assert partition.leader.last_stable == partition.leader.end

@@ -345,12 +345,21 @@ class Cluster:
                 self._write_marker(partition, transaction)
 
     def _write_markers(self, partition: Partition) -> None:
-        """End the transactions that are decided, but open in the new leader's log."""
-        for state in list(partition.leader.producers.values()):
-            for item in partition.written if state.open_since >= 0 else ():
-                is_first = item.record.offset == state.open_since and partition.is_current(item)
-                if is_first and item.transaction is not None and item.transaction.is_committed is not None:
-                    self._write_marker(partition, item.transaction)
+        """End the transactions that are decided, but open in the new leader's log.
+
+        A replica keeps records that an election discarded if their epoch ends at or before the leader's log start.
+        """
+        for producer_id, state in list(partition.leader.producers.items()):
+            items = [
+                item
+                for item in partition.written
+                if item.transaction is not None
+                and item.transaction.producer_id == producer_id
+                and 0 <= state.open_since <= item.record.offset <= state.last_offset
+            ]
+            first = next(filter(partition.is_current, items), items[-1] if items else None)
+            if first is not None and first.transaction is not None and first.transaction.is_committed is not None:
+                self._write_marker(partition, first.transaction)
 
     def _write_marker(self, partition: Partition, transaction: Transaction) -> None:
         replica, now_ms = partition.leader, self.now_ms()

@@ -6,6 +6,8 @@ import pytest
 
 from kit.harnesses.verify import flip, replaced
 from kit.harnesses.watched_replica import create_fleet, with_watched_replica
+from tierd.archive.catalog.segment_lifecycle import CopyState
+from tierd.base.errors import RemoteUnavailable
 from tierd.storage.format import file_names
 
 DAMAGE = {
@@ -64,5 +66,39 @@ def test_follower_keeps_and_reports_the_last_good_copy(tmp_path, suffix):
             assert any("the bucket's copy is damaged" in failure for failure in follower.failures) == is_pinned
         finally:
             await follower.stop()
+
+    asyncio.run(main())
+
+
+def test_upload_whose_response_was_lost_is_not_taken_for_damage(tmp_path):
+    def fail(operation, key):
+        if key.endswith(".rsm-manifest"):
+            raise RemoteUnavailable("the response was lost")
+
+    async def main():
+        former, leader = nodes = create_fleet(tmp_path, 2)
+        await former.start()
+        for node in nodes:
+            node.replica.append(3)
+            node.replica.roll()
+            node.report_ends()
+        working, former.store.after = former.store.after, fail
+        await former.tierer.pipeline.run_once()
+        await former.tierer.copy_command.copy(wait=False, timeout_ms=None, report=lambda _: None)
+        await former.wait_for_upload_attempt()
+        (row,) = former.tierer.context.catalog.segments(former.part, CopyState.COPY_STARTED)
+        former.store.after = working
+        former.report_ends(leader=2)
+        for node in nodes:
+            node.replica.elect()
+            node.report_ends(leader=2)
+        await former.harness.pin()
+        await leader.start()
+        await leader.stop()
+        delete_first_segment(former.replica)
+        assert [segment.stem for segment in former.segments] == [row.remote.stem]
+        await former.cycle()
+        await former.stop()
+        assert (former.failures, former.pinned_logs) == ([], [])
 
     asyncio.run(main())

@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from functools import partial
 
 from tierd.archive.catalog.schema import CatalogSegment
+from tierd.archive.catalog.segment_lifecycle import CopyState
 from tierd.archive.catalog.segment_loader import rows_from_head
 from tierd.archive.inventory.head_summary import HeadSummary
 from tierd.archive.listing.known_segments import list_pages
@@ -116,7 +117,12 @@ class PinReleaseCheck:
         start, stop = span
         entries = tuple(entry for entry in head.read_between(start, stop) if entry.next_base > head.released_to)
         rows = rows_from_head(self.context.bucket.keys, head.with_entries(entries), except_for=())
-        return [self.context.catalog.segment(part, row.remote.base, row.remote.segment_id) or row for row in rows]
+        return [self._find_finished(row) or row for row in rows]
+
+    def _find_finished(self, row: CatalogSegment) -> CatalogSegment | None:
+        """The row of an upload whose last response was lost lacks the sizes of its objects."""
+        known = self.context.catalog.segment(row.remote.part, row.remote.base, row.remote.segment_id)
+        return known if known is not None and known.state is CopyState.COPY_FINISHED else None
 
 
 def _describe_fault(head: HeadSummary, span: Span, why: str) -> Failure:

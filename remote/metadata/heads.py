@@ -79,7 +79,7 @@ class HeadFields:
     compacted_below: int | None = None
     """Compaction may have removed records below this offset, and none at or above it. None: unknown."""
     erased_to: int = 0
-    """`tierd erase` has erased the offsets below this one. They are never read or uploaded again.
+    """`tierd erase` has erased the offsets below this one. This partition never serves or stores them again.
 
     Every write keeps it, and keeps `log_start` at or above it.
     """

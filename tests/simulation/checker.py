@@ -112,6 +112,7 @@ class Checker:
         self._require(expected[False], everything)
         self._require(expected[True], committed)
         report, accepted = readers.verify(snapshot), self.ledger.accepted_losses
+        committed.errors += _read_failed_displaced(snapshot, report)
         errors = [line for line in everything.errors + committed.errors if line.split(": ")[1] not in accepted]
         if report is not None and (report["verdict"] == "FAILURE") != bool(errors):
             failures = [
@@ -179,6 +180,13 @@ class Checker:
             if not any(found["start"] <= offset < found["stop"] for found in verified.get((topic, partition), ())):
                 raise Violation(f"3: verify did not check offset {offset} of {topic}-{partition}, which cat returns")
         return reference
+
+
+def _read_failed_displaced(snapshot, report):
+    """Return the errors of `cat` in the displaced topics that fail verification. The ledger does not name them."""
+    rows = (row for row in (report["partitions"] if report else ()) if ".displaced-" in row["topic"])
+    failed = {row["topic"] for row in rows if any(found["verdict"] == "FAILURE" for found in row["ranges"])}
+    return readers.cat(snapshot, sorted(failed)).errors if failed else []
 
 
 def _require_same_prefix(reference, reading):

@@ -58,12 +58,13 @@ class Watcher(Node):
         self.wait_until_ready()
 
     def read_stable_pins(self):
-        """Return the values in the pins that the cluster has confirmed."""
+        """Return the values in the pins that the cluster has confirmed. A line counts only for a log of its size."""
         return [
             value
             for path in sorted(self.pins.glob("*/*/stable"))
             for line in path.read_text().splitlines()
             if (log := path.with_name(f"{int(line.split()[0]):020}.log")).exists()
+            and log.stat().st_size == int(line.split()[2])
             for _, value in read_values(log.read_bytes())
         ]
 

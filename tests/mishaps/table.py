@@ -314,6 +314,7 @@ REMEDIES = {
     "write-ahead-*.registry/*": remedies.remove_registry,
     "catalog/*": remedies.start_again,
     "write-ahead-*.catalog/*": remedies.start_again,
+    "state-directory/roll-back-*/running": remedies.start_again,
     "bucket.metadata/remove/*": remedies.restore_backup,
     "mirror-marker.data1/remove/*": remedies.restore_backup,
     "erasures/*": remedies.remove_file,

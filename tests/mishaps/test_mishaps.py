@@ -20,6 +20,7 @@ _IN_CI = {
         "segment.waiting/alter/running",
         "segment.active/remove/running",
         "segment.active/alter-offset/running",
+        "segment.transactions/truncate/stopped",
         "segment.first-untiered/remove/stopped",
         "segment.groups/roll-back/stopped",
         "segment.groups/alter/stopped",

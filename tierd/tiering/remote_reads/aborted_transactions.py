@@ -6,19 +6,20 @@ read until an entry shows that no transaction from before the end of the data wa
 transactions that end after the last remote segment. A transaction that is open at a gap is treated as aborted.
 
 A client ignores a listed producer's batches up to its next ABORT marker in the same response. A response must therefore
-end with the last record of a listed transaction that has no marker.
+end with the last record of a listed transaction that has no marker, or before the hole in which its marker was lost.
 """
 
 import asyncio
 from array import array
 from bisect import bisect_left
 from collections import OrderedDict
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 
 from tierd.archive.catalog.remote_segment import RemoteSegment, SegmentSource
 from tierd.archive.segments.transaction_history import is_markerless
 from tierd.base.ids import PartitionId
+from tierd.base.offset_ranges import Span
 from tierd.storage.format.txn_index import AbortedEntry
 from tierd.storage.view import AbortedTxn
 from tierd.tiering.remote_reads.index_cache import RemoteIndexCache
@@ -37,6 +38,8 @@ class AbortedTxnCollector:
     found: list[AbortedTxn] = field(default_factory=list)
     limit: int = 2**63
     """The offset at which a response that lists these transactions must end."""
+    holes: Sequence[Span] = ()
+    """The ranges without a batch between the segments of the response."""
 
     @property
     def aborted(self) -> tuple[AbortedTxn, ...]:
@@ -49,6 +52,9 @@ class AbortedTxnCollector:
                 self.found.append(AbortedTxn(entry.producer_id, entry.first_offset))
                 if is_markerless(entry):
                     self.limit = min(self.limit, entry.marker_offset + 1)
+                for start, stop in self.holes:
+                    if start <= entry.marker_offset < stop:
+                        self.limit = min(self.limit, start)
             if entry.last_stable >= self.stop:
                 return True
         return False
@@ -122,9 +128,10 @@ async def collect_aborted(
     locator: TxnIndexLocator,
     source: SegmentSource,
     indexes: RemoteIndexCache,
+    holes: Sequence[Span] = (),
 ) -> AbortedTxnCollector:
     """Collect the aborted transactions for offsets [start, stop), which begin in segment *first*."""
-    collected, load = AbortedTxnCollector(start, stop), indexes.aborted
+    collected, load = AbortedTxnCollector(start, stop, holes=holes), indexes.aborted
     if first.layout.transaction is not None and collected.add(await load(first)):
         return collected
     bases = await locator.bases_from(first.part, first.base)

@@ -12,6 +12,7 @@ from tierd.archive.catalog.remote_segment import RemoteSegment, SegmentSource
 from tierd.base.clock import Clock
 from tierd.base.errors import CorruptFile, TierdError
 from tierd.base.ids import PartitionId, Uuid
+from tierd.base.offset_ranges import Span
 from tierd.remote.segment.keyring import NO_KEYS, KeyRing
 from tierd.remote.store import ObjectStore
 from tierd.remote.transfer.scheduler import TransferScheduler
@@ -63,6 +64,8 @@ class _Response:
     spans: list[FileSpan] = field(default_factory=list)
     files: list[CacheFile] = field(default_factory=list)
     aborted: tuple[AbortedTxn, ...] = ()
+    holes: list[Span] = field(default_factory=list)
+    """The offset ranges without a batch between its spans."""
 
     def to_slice(self) -> LogSlice:
         return LogSlice(tuple(self.spans), self.length, self.aborted, self.next_offset)
@@ -283,8 +286,9 @@ class RemoteReader:
         """
 
         async def collect(first: _Response, start: int, stop: int) -> AbortedTxnCollector:
-            segment = first.start.segment
-            return await collect_aborted(segment, start, stop, self._txn_segments, self._source, self._indexes)
+            start = max(start, first.start.table.base_offset(first.start.number))  # a marker before it is lost
+            sources = self._txn_segments, self._source, self._indexes
+            return await collect_aborted(first.start.segment, start, stop, *sources, first.holes)
 
         if len(responses) > 1:
             try:
@@ -314,6 +318,8 @@ class RemoteReader:
             file = slot.file
             if (fd := self._cache.acquire_if_exists(file)) is None:
                 break
+            if not first and response.next_offset < table.base_offset(number):
+                response.holes.append((response.next_offset, table.base_offset(number)))
             response.spans.append(FileSpan(fd, batches.position, batches.length))
             response.files.append(file)
             response.length += batches.length

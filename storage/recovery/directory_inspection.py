@@ -193,7 +193,8 @@ class _Resolver:
                 self._logs[base] = Mark.DELETED
             else:
                 self._remove(base, INDEX_SUFFIXES)  # first, because indexes without any log indicate a loss
-        for file in self._marked[Mark.DELETED]:
+        # Newest first: after another crash, a marked segment must still have the marked file of its predecessor.
+        for file in sorted(self._marked[Mark.DELETED], key=lambda file: -file.offset):
             if file.offset in restored:
                 self._restore(file)
             else:

@@ -15,7 +15,7 @@ from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.base.offset_ranges import uncovered
 from tierd.config.topic_precedence import is_internal
 from tierd.config.topic_settings import TopicSettings
-from tierd.storage.errors import OffsetOutOfRange, ReadOnly, StorageFailed, TransactionRefused
+from tierd.storage.errors import OffsetOutOfRange, ReadOnly, RepairInProgress, StorageFailed, TransactionRefused
 from tierd.storage.format.batch import BatchHeader, ControlType, assign_offset_and_epoch, encode_control_batch
 from tierd.storage.format.batch_header import CONTROL, TRANSACTIONAL
 from tierd.storage.format.checkpoint_files import EpochEntry
@@ -24,6 +24,7 @@ from tierd.storage.log.append import AppendResult, apply_timestamp_type, write_b
 from tierd.storage.log.batch_validation import check_batch
 from tierd.storage.log.flush import FlushJob, FlushState, flush_due
 from tierd.storage.log.log_compaction import LogCompaction
+from tierd.storage.log.lost_markers import write_lost_markers
 from tierd.storage.log.record_validation import RecordValidator, validate_records
 from tierd.storage.log.remote_seed import (
     SeedFiles,
@@ -464,9 +465,9 @@ class Log:
     def judge_gaps(self, start: int, stop: int, asked: Collection[Gap] | None = None) -> tuple[Gap, ...]:
         """Compare the gaps in *asked* (default: `found_gaps`) with the remote offset range [start, stop).
 
-        Return the gaps that the bucket covers; `local_start` moves past them. The others are recorded as lost. Call it
-        before `begin` and promptly after `on_loss`, because later the truncated segment itself may have been uploaded.
-        Raises DiskFull, OSError.
+        Return the gaps that the bucket covers; `local_start` moves past them. The others are recorded as lost, or stay
+        in `found_gaps` while their segment is being repaired. Call it before `begin` and promptly after `on_loss`,
+        because later the truncated segment itself may have been uploaded. Raises DiskFull, OSError.
         """
         asked = self._gaps.found if asked is None else asked
         within = self._gaps.found_within(start, stop) if start <= self.local_start else ()
@@ -474,8 +475,27 @@ class Log:
         if healed and healed[-1][1] > self.local_start:
             self._checkpoint_log_start()
             self._delete_segments_below(healed[-1][1])
-        self._gaps.judge(asked, healed)
+        self._gaps.judge([gap for gap in asked if gap in healed or self._try_write_markers(gap)], healed)
         return healed
+
+    def _try_write_markers(self, gap: Gap) -> bool:
+        """Write the abort markers that were lost in *gap*. Return False if a repair must finish first."""
+        if is_internal(self.name.topic) or self.read_only is not None:
+            return True
+        ranges = self._segments.ranges()
+        bases = [one.base for one, stop in ranges if one.has_txn_index and one.base < gap[1] and gap[0] < stop]
+        try:
+            for base in bases:
+                self.settled(base)
+                at = self._segments.find(base)
+                if (stop := self._segments.next_base(at)) is not None:
+                    write_lost_markers(self._context, self._segments, self._segments[at], stop, self.epoch_at)
+                    self.settled(base)
+        except RepairInProgress:
+            return False
+        except CorruptFile as error:
+            log.error("cannot write lost abort markers: %s", error, extra={"partition": self._where})
+        return True
 
     def begin(
         self, epoch: int, first_append: int, seed: SeedFiles | None = None, *, over: bool = False, assigned_end: int = 0

@@ -72,8 +72,15 @@ def reload_segment(context: LogContext, segments: SegmentList, gaps: GapTracker,
         if has_txn_index and not old.path(Suffix.TXN_INDEX).exists():
             has_txn_index = abort_undecided(context.disk, old.directory, old.base, stop, gaps.add_undecided)
         create_empty_log(context.disk, old.directory, old.base, old.append_ms)
-    fresh = Segment(old.directory, old.base, context.fds, size_bytes or 0, old.append_ms)
+    reopen_segment(context, segments, old, size_bytes or 0, has_txn_index=has_txn_index)
+
+
+def reopen_segment(
+    context: LogContext, segments: SegmentList, old: Segment, size_bytes: int, *, has_txn_index: bool
+) -> None:
+    """Replace the closed segment *old*, whose file has changed, with one that is validated on first use."""
+    fresh = Segment(old.directory, old.base, context.fds, size_bytes, old.append_ms)
     fresh.has_txn_index = has_txn_index
-    segments.replace(at, 1, fresh)
+    segments.replace(segments.find(old.base), 1, fresh)
     context.indexes.forget(old)
     old.handle.drop()

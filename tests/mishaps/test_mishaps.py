@@ -21,6 +21,7 @@ _IN_CI = {
         "segment.active/remove/running",
         "segment.active/alter-offset/running",
         "segment.transactions/truncate/stopped",
+        "segment.abort-marker/tear/running",
         "segment.first-untiered/remove/stopped",
         "segment.groups/roll-back/stopped",
         "segment.groups/alter/stopped",

@@ -151,6 +151,30 @@ def test_markers_are_returned_and_found_by_timestamp(tmp_path: Path) -> None:
     run(work)
 
 
+def test_response_does_not_list_a_transaction_across_its_lost_marker(tmp_path: Path) -> None:
+    """Release 0.2.0 uploaded truncated segments without their abort markers."""
+    log = RemoteLog()
+    add_plain_segment(log, 0)
+    raw = encode_batch(
+        [Record(10, 5, b"k", b"v")], base_offset=10, producer_id=3, producer_epoch=0, attributes=TRANSACTIONAL
+    )
+    txn = encode_txn_index([AbortedEntry(3, 10, 15, 16)])
+    log.add(
+        raw, 10, 20, IndexFiles(offset=b"", timestamp=b"", producer_snapshot=b"", leader_epoch=b"", transaction=txn)
+    )
+    add_plain_segment(log, 20)
+
+    async def work() -> None:
+        async with reader_of(log, tmp_path) as reader:
+            await read_all(reader, 0, 1 << 20)  # a response includes only cached segments
+            for offset, stop, aborted in (0, 11, [(3, 10)]), (11, 30, []):
+                slice = await reader.read(PART, offset, max_bytes=1 << 20, stop=FAR, committed=True)
+                content(slice)
+                assert (slice.stop, list(slice.aborted)) == (stop, aborted)
+
+    run(work)
+
+
 def test_recorded_partitions_include_transactions() -> None:
     assert TRANSACTIONAL_PARTITIONS
     assert (golden("kafka") / "final" / "txn-0") in TRANSACTIONAL_PARTITIONS

@@ -50,7 +50,7 @@ class GapResolver:
             self._decide([gap], *gap)  # The range was already evicted, with everything below it.
             candidates.remove(gap)
         if not candidates:
-            return True
+            return self._is_done
         assert self._tier is not None
         stop = candidates[-1][1]
         try:
@@ -63,8 +63,11 @@ class GapResolver:
         else:
             fields = {"partition": str(partition), "start": local_log.local_start, "stop": stop}
             log.error("lost offsets stay unresolved until the bucket has an intact copy of the range", extra=fields)
-        # More gaps may have been found during the LIST.
-        return local_log.found_gaps == list_refetchable_gaps(partition)
+        return self._is_done  # More gaps may have been found during the LIST.
+
+    @property
+    def _is_done(self) -> bool:
+        return self._partition.log.found_gaps == list_refetchable_gaps(self._partition)
 
     def _may_be_remote(self, gap: Gap) -> bool:
         remote = self._partition.remote
@@ -87,7 +90,7 @@ class GapResolver:
             fields = {"partition": str(partition), "gap": gap, "local_start": local_log.local_start}
             if gap in recovered:
                 log.warning("lost offsets are in the bucket and will be read from there", extra=fields)
-            else:
+            elif gap not in local_log.found_gaps:
                 log.error("offsets are lost", extra=fields)
 
     def start_watching(self) -> None:
@@ -106,7 +109,9 @@ class GapResolver:
         """
         if self._tier is None or self._partition.remote is None:
             self._lose(self._partition.log.found_gaps)
-        elif self._task is None or self._task.done():
+            if self._is_done:
+                return
+        if self._task is None or self._task.done():
             self._task = self._tasks.spawn(self._resolve_with_retries())
 
     async def _resolve_with_retries(self) -> None:

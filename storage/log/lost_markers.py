@@ -1,0 +1,50 @@
+"""Writes the abort markers again that a closed segment has lost (ENGINE.md, "Lost files"). Event loop thread only.
+
+The transaction index still has their entries, but that is not enough. A consumer needs the marker to see where the
+aborted records end, and a segment without batches is uploaded without its indexes.
+"""
+
+from collections.abc import Callable
+from contextlib import closing, suppress
+
+from tierd.base.errors import CorruptFile
+from tierd.storage.format.batch import ControlType, encode_control_batch
+from tierd.storage.format.snapshot_file import ProducerEntry
+from tierd.storage.recovery.changed_files import reopen_segment
+from tierd.storage.recovery.directory_inspection import SegmentFiles, measure_segment
+from tierd.storage.recovery.txn_index_rebuild import load_producers_at
+from tierd.storage.segment.segment import Segment
+from tierd.storage.segment.segment_list import SegmentList
+from tierd.storage.state.log_context import LogContext
+
+
+def write_lost_markers(
+    context: LogContext, segments: SegmentList, segment: Segment, stop: int, epoch_at: Callable[[int], int | None]
+) -> None:
+    """Durably append the indexed markers that follow the last batch of *segment*, which is validated and ends at
+    *stop*. The call can be repeated. Raises CorruptFile, RepairInProgress, DiskFull, OSError."""
+    end = measure_segment(SegmentFiles(segment.directory, segment.base)).next_offset
+    entries = list(context.indexes.aborted(segment, stop).since(end))
+    if not entries:
+        return
+    producers: dict[int, ProducerEntry] = {}
+    with suppress(CorruptFile):  # no reader compares the epochs of a stored marker
+        producers = {entry.producer_id: entry for entry in load_producers_at(segment.directory, stop).entries()}
+    largest = segment.largest_timestamp()
+    markers = bytearray()
+    for entry in entries:
+        producer = producers.get(entry.producer_id)
+        markers += encode_control_batch(
+            entry.marker_offset,
+            ControlType.ABORT,
+            producer_id=entry.producer_id,
+            producer_epoch=0 if producer is None else producer.epoch,
+            timestamp_ms=segment.append_ms if largest is None else largest[0],
+            coordinator_epoch=0 if producer is None else producer.coordinator_epoch or 0,
+            leader_epoch=epoch_at(entry.marker_offset) or 0,
+        )
+    with closing(context.disk.open(segment.handle.path)) as file:
+        file.pwrite(markers, segment.size_bytes)
+        file.fsync()
+    context.disk.set_mtime(segment.handle.path, segment.append_ms)
+    reopen_segment(context, segments, segment, segment.size_bytes + len(markers), has_txn_index=True)

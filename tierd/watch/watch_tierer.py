@@ -251,7 +251,7 @@ class WatchTierer(BaseTierer):
 
     async def _report_progress(self) -> None:
         self.exclusions.refresh()  # so that the log lists them at startup
-        self._upload_rate.record(self.context.clock.monotonic_ms(), self.scheduler.totals.bytes)
+        self._upload_rate.record(self.context.clock.monotonic_ms(), self.scheduler.totals.sent_bytes)
         await self.reporter.write_if_due()
 
     def _waiting_segments(self) -> dict[PartitionId, Sequence[SegmentView]]:

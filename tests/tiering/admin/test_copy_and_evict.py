@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+import threading
 from dataclasses import replace
 from pathlib import Path
 
@@ -196,6 +197,26 @@ def test_evict_during_an_upload_succeeds_and_lists_the_remaining_segments(tmp_pa
         assert [row.waiting.reason for row in during_upload.left] == ["copying"]
         await harness.copy()
         assert (await harness.tierer.evict_command.evict(no_report)).outcome is Outcome.DONE
+
+    run_with_tierer(tmp_path, work)
+
+
+def test_copy_reports_the_size_of_a_segment_whose_data_was_sent_before_it_started(tmp_path: Path) -> None:
+    async def work(harness: TiererHarness) -> None:
+        view = harness.adopt("codec-none-0")
+        loop, is_sent, may_commit = asyncio.get_running_loop(), asyncio.Event(), threading.Event()
+
+        def hold_manifest(operation: str, key: str) -> None:
+            if operation == "put" and key.endswith("manifest"):
+                loop.call_soon_threadsafe(is_sent.set)
+                may_commit.wait()
+
+        await harness.open(run_identity())
+        harness.store.before = hold_manifest
+        harness.tierer.partition_changed(view)
+        await is_sent.wait()
+        result = await harness.tierer.copy_command.copy(wait=True, timeout_ms=None, report=lambda _: may_commit.set())
+        assert (result.segments, result.bytes) == (len(view.closed), sum(segment.size_bytes for segment in view.closed))
 
     run_with_tierer(tmp_path, work)
 

@@ -1,6 +1,7 @@
 """Runs `tierd copy`, which uploads all eligible segments now, and its dry run. Event loop thread only."""
 
 import asyncio
+from dataclasses import replace
 
 from tierd.base.errors import RemoteUnavailable
 from tierd.base.ids import PartitionId
@@ -23,7 +24,7 @@ from tierd.tiering.model.command_results import (
     result_if_unclaimed,
     with_failures,
 )
-from tierd.tiering.upload.scheduler import UploadScheduler
+from tierd.tiering.upload.scheduler import UploadScheduler, UploadTotals
 
 _MAX_ATTEMPTS = 3
 """`copy` gives up on a partition after this many consecutive failures, at least one of them during the command."""
@@ -68,7 +69,7 @@ class CopyCommand:
         if roll:
             self._scheduler.end_compaction_waits()
         initial_failures = {part: self._scheduler.failures(part) for part in self._context.views}
-        initial_totals = self._scheduler.totals.segments, self._scheduler.totals.bytes
+        initial_totals = replace(self._scheduler.totals)
         self._scheduler.retry_now()
         if not wait:
             return CommandResult(outcome=Outcome.DONE)
@@ -88,8 +89,8 @@ class CopyCommand:
         result = CommandResult(
             outcome=outcome,
             detail=detail,
-            segments=totals.segments - initial_totals[0],
-            bytes=totals.bytes - initial_totals[1],
+            segments=totals.segments - initial_totals.segments,
+            bytes=totals.bytes - initial_totals.bytes,
             left=tuple(left),
         )
         return with_failures(result, self._context.failures.current())
@@ -112,7 +113,7 @@ class CopyCommand:
         self,
         backlog: CopyBacklog,
         initial_failures: dict[PartitionId, int],
-        initial_totals: tuple[int, int],
+        initial_totals: UploadTotals,
         report: ProgressCallback,
     ) -> tuple[Outcome, str]:
         while True:
@@ -152,7 +153,8 @@ class CopyCommand:
         error = self._scheduler.error(part)
         return outcome_of(error), printable(str(error))
 
-    def _report_progress(self, backlog: CopyBacklog, initial_totals: tuple[int, int], report: ProgressCallback) -> None:
+    def _report_progress(self, backlog: CopyBacklog, initial_totals: UploadTotals, report: ProgressCallback) -> None:
         totals = self._scheduler.totals
-        segments, size = totals.segments - initial_totals[0], totals.bytes - initial_totals[1]
+        segments = totals.segments - initial_totals.segments
+        size = max(totals.sent_bytes - initial_totals.sent_bytes, totals.bytes - initial_totals.bytes)
         report(CommandProgress(segments, segments + backlog.segments, size, size + backlog.size_bytes))

@@ -85,6 +85,9 @@ class UploadTotals:
 
     segments: int = 0
     bytes: int = 0
+    """The size of these segments. Each counts when it is committed."""
+    sent_bytes: int = 0
+    """For progress and rates. It includes the uploads in progress and failed attempts."""
 
 
 class UploadScheduler:
@@ -513,6 +516,7 @@ class UploadScheduler:
         attempt.streak = attempt.streak + 1 if segment.size_bytes and not replaced else 0
         with self._totals_lock:
             self.totals.segments += 1
+            self.totals.bytes += segment.size_bytes
         took_ms = context.clock.monotonic_ms() - upload.started_ms
         fields = {"partition": str(upload.view.name), "base": segment.base, "bytes": segment.size_bytes}
         log.info("segment uploaded again" if replaced else "segment uploaded", extra={**fields, "took_ms": took_ms})
@@ -529,11 +533,12 @@ class UploadScheduler:
         with self._totals_lock:
             self.totals.segments += 1
             self.totals.bytes += size_bytes
+            self.totals.sent_bytes += size_bytes
 
     def _count_bytes(self, length: int) -> None:
         """Called by the upload threads."""
         with self._totals_lock:
-            self.totals.bytes += length
+            self.totals.sent_bytes += length
 
     def _schedule_retry(
         self, part: PartitionId, attempt: PartitionUploadState, segment: SegmentView, error: TierdError | OSError

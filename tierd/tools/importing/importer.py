@@ -155,7 +155,8 @@ class _Importer:
             pending = [upload for uploads in self._pending.values() for upload in uploads]
             done, done_bytes = self.report.segments, self.report.size_bytes
             total_bytes = done_bytes + sum(upload.size_bytes for upload in pending)
-            on_progress(CommandProgress(done, done + len(pending), self._tierer.scheduler.totals.bytes, total_bytes))
+            sent_bytes = self._tierer.scheduler.totals.sent_bytes
+            on_progress(CommandProgress(done, done + len(pending), sent_bytes, total_bytes))
             await asyncio.sleep(_PROGRESS_S)
 
     async def run(self, topics: list[SourceTopic], offsets: SourceOffsets, identity: RunIdentity) -> None:

@@ -61,6 +61,18 @@ def is_divergent(history: Sequence[EpochStart], offset: int, epoch: int) -> bool
     return epoch_at(history, offset) not in (None, epoch) and epoch <= history[-1].epoch
 
 
+def has_other_record(head: HeadSummary, offset: int, epoch: int) -> bool:
+    """Return whether the head's segments are from another history than the record at *offset* in *epoch*. Blocking."""
+    entry = head.last_entry
+    if entry is None or epoch < 0:
+        return False
+    if offset < entry.base and (entry := next(head.read_backwards(offset + 1), None)) is None:
+        return False
+    if (archived := epoch_at(entry.epochs, offset)) is None:
+        return False
+    return archived > epoch or (archived < epoch and offset < entry.next_base)
+
+
 def has_other_history(head: Head, archived: Sequence[RemoteSegment], epochs: Sequence[EpochStart], stop: int) -> bool:
     """Return whether an unclean election separates the *archived* segments from a replica's records below *stop*.
 

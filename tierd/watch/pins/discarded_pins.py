@@ -1,4 +1,4 @@
-"""The id under which the pins that an election discarded are kept, and the displaced topic that has their records.
+"""The id under which the pins that an election discarded are kept, and the archived topic that has their records.
 
 A node can stop between an upload and the release of the pins. It then strands records that the archive has too.
 """
@@ -19,20 +19,22 @@ def discarded_id(origin: PartitionId, last: tuple[int, int]) -> PartitionId:
     return PartitionId(hash_id(origin.topic_id.raw + f"discarded {offset} {epoch}".encode()), origin.partition)
 
 
-def find_displaced_copy(
+def find_archived_copy(
     origin: PartitionId,
     last: tuple[int, int],
     spans: Sequence[Span],
     leader_epoch: int,
     durable_ranges: Callable[[PartitionId], tuple[HeadSummary | None, Sequence[Span]]],
 ) -> PartitionId | None:
-    """Return the partition of a displaced topic that has all *spans* of the history that ends with the record *last*.
+    """Return the partition that has all *spans* of the history that ends with the record *last*. Blocking.
 
-    *leader_epoch* is the current one of *origin*. Blocking.
+    It is a displaced topic's, or *origin* if a further election has brought that history back. *leader_epoch* is the
+    current one of *origin*.
     """
     offset, epoch = last
-    for election_epoch in range(epoch + 1, leader_epoch + 1):
-        part = PartitionId(displaced_id(origin.topic_id, election_epoch, 0), origin.partition)
+    displaced_ids = (displaced_id(origin.topic_id, later, 0) for later in range(epoch + 1, leader_epoch + 1))
+    for topic_id in (*displaced_ids, origin.topic_id):
+        part = PartitionId(topic_id, origin.partition)
         head, durable = durable_ranges(part)
         if head is None or not all(covers(durable, *span) for span in spans):
             continue

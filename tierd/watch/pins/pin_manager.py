@@ -20,10 +20,10 @@ from tierd.watch.broker_state import BrokerState
 from tierd.watch.log_dirs.kafka_checkpoints import read_epochs
 from tierd.watch.log_dirs.log_dir_scanner import partition_of, rescan_directories, scan_log_dirs
 from tierd.watch.model.change_feed import Subscription
-from tierd.watch.model.head_coverage import divergence_start, find_skipped
+from tierd.watch.model.head_coverage import divergence_start, find_skipped, has_other_record
 from tierd.watch.model.replicas import EndOffsets, Replica
 from tierd.watch.model.rounds import FULL_ROUND, Depth, Round
-from tierd.watch.pins.discarded_pins import find_displaced_copy
+from tierd.watch.pins.discarded_pins import find_archived_copy
 from tierd.watch.pins.erased_pins import ErasedPins
 from tierd.watch.pins.pin_limits import DroppedPins, enforce_limits
 from tierd.watch.pins.pin_store import PinStore, SoleCopy, StrandedRecords
@@ -69,6 +69,8 @@ class PinManager:
     """Replicas that the last run skipped because their topic is compacted or not tiered."""
     _rescued: set[Replica] = field(default_factory=set)
     """Removed replicas whose closed segments have been pinned."""
+    _contradicted: dict[PartitionId, dict[int, tuple[int, int]]] = field(default_factory=dict)
+    """What `_strand_contradicted` has kept in this run, so that it does not return after its release."""
     _applied: dict[PartitionId, EndOffsets] = field(default_factory=dict)
     """The end offsets with which each replica was last pinned."""
     _full_check_at_ms: int = 0
@@ -173,13 +175,16 @@ class PinManager:
             self._full_check_at_ms = clock.monotonic_ms() + _FULL_CHECK_INTERVAL_MS
 
     def _check_active_pins(self, failures: _Failures) -> None:
-        """Close the active pins of logs that are gone, and have those that the bucket covers examined again."""
+        """Close the active pins of logs that are gone, and recheck those that the bucket covers or may contradict."""
         replicas = self.broker.replicas
         for part, active in self.pins.active_pins.items():
             if part in replicas:
-                _, spans = self.durable_ranges(part)
+                head, spans = self.durable_ranges(part)
                 end = active.base if active.end is None else active.end.offset
-                if spans and spans[-1][1] >= end and covers(spans, active.base, end):
+                is_covered = bool(spans) and spans[-1][1] >= end and covers(spans, active.base, end)
+                last = None if head is None else head.last_entry
+                archived_epoch = last.epochs[-1].epoch if last is not None and last.epochs else -1
+                if is_covered or (active.end is not None and active.end.leader_epoch < archived_epoch):
                     self._due.add(part)
             elif (name := self.pins.name_of(part)) is not None:
                 with self._recording_errors(_CANNOT_PIN, failures, name):
@@ -204,8 +209,9 @@ class PinManager:
         unconfirmed: dict[tuple[PartitionId, Span], HeadSummary] = {}
         for part in self.pins.parts:
             with self._recording_errors("cannot unpin uploaded segments", failures):
-                archived_as = self._find_displaced_copy(part) or part
+                archived_as = self._find_archived_copy(part) or part
                 unneeded = self._unneeded_ranges(archived_as)
+                self._strand_contradicted(part, self.broker.replicas.get(part))
                 waiting = self._find_unconfirmed(part, archived_as, unneeded)
                 for kept_as, _ in self.erased.find_reused(part, self.broker.replicas.get(part)):
                     waiting |= self._find_unconfirmed(part, kept_as, unneeded)
@@ -218,12 +224,28 @@ class PinManager:
                 with self._recording_errors("cannot mark the pins in watch.pin.vouched as stable", failures):
                     self.pins.vouch(part)
 
-    def _find_displaced_copy(self, part: PartitionId) -> PartitionId | None:
-        """If *part* keeps discarded pins, return the partition of a displaced topic that has all their records."""
+    def _strand_contradicted(self, part: PartitionId, replica: Replica | None) -> None:
+        """Keep the confirmed pins at whose offsets the archive has other records. Their replica may be down or gone.
+
+        Call it between reading the durable ranges and releasing pins by them. Raises DiskFull, OSError.
+        """
+        if (head := self.durable_ranges(part)[0]) is None or self.pins.origin_of(part) is not None:
+            return
+        found = {base: last for base, last in self.pins.last_confirmed(part).items() if has_other_record(head, *last)}
+        if found.items() <= self._contradicted.get(part, {}).items():
+            return
+        # If the replica's history is the newer one, its pins stay for the leader that will replace those segments.
+        if replica is not None and (start := divergence_start(head, read_epochs(replica.directory))) is not None:
+            found = {base: last for base, last in found.items() if last[0] < start}
+        self.pins.strand(part, found, replica)
+        self._contradicted[part] = found
+
+    def _find_archived_copy(self, part: PartitionId) -> PartitionId | None:
+        """If *part* keeps discarded pins, return the archived partition that has all their records."""
         origin, pinned, last = self.pins.origin_of(part), self.pins.segments(part), self.pins.last_record(part)
         if origin is None or pinned is None or last is None or (head := self.durable_ranges(origin)[0]) is None:
             return None
-        return find_displaced_copy(origin, last, pinned.spans, head.epoch, self.durable_ranges)
+        return find_archived_copy(origin, last, pinned.spans, head.epoch, self.durable_ranges)
 
     def _find_unconfirmed(
         self, part: PartitionId, archived_as: PartitionId, unneeded: Sequence[Span]
@@ -305,7 +327,9 @@ class PinManager:
         if part in self._skipped:
             self.pins.unpin_active(part)
         else:
-            self.pins.pin(self.broker.replicas[part], self._matching_durable_ranges(part), ends)
+            replica, durable = self.broker.replicas[part], self._matching_durable_ranges(part)
+            self._strand_contradicted(part, replica)
+            self.pins.pin(replica, durable, ends)
         if ends is not None:
             self._applied[part] = ends
         self._due.discard(part)
@@ -321,6 +345,7 @@ class PinManager:
         if not (is_archived and self._needs_pins(replica)) and not self.pins.has_pins(replica.id):
             return
         try:
+            self._strand_contradicted(replica.id, None)
             self.pins.pin(replica, self.erased.correct_durable(replica.id, replica, durable), ends)
         finally:
             self.pins.mark_log_removed(replica.id)
@@ -377,6 +402,8 @@ class PinManager:
     def _is_at_risk(self, stranded: StrandedRecords) -> bool:
         """Return False while a leader can be expected to upload these offsets, as after a reassignment."""
         part, (head, _) = stranded.part, self.durable_ranges(stranded.part)
+        if self.pins.origin_of(part) is not None:
+            return True
         has_leader = not self.broker.is_leaderless(part) or self.broker.is_led_elsewhere(
             stranded.folder.parent.name, part
         )

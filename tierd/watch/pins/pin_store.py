@@ -264,6 +264,14 @@ class PinStore:
         pinned = self._with_closed.get(part)
         return None if pinned is None else pinned.pins[max(pinned.pins)].last
 
+    def last_confirmed(self, part: PartitionId) -> dict[int, tuple[int, int]]:
+        """Return the offset and leader epoch of the last confirmed record of each segment, by its base offset."""
+        if (pinned := self._parts.get(part)) is None:
+            return {}
+        found = {base: (end.offset - 1, end.leader_epoch) for base, end in pinned.prefixes.items()}
+        found |= {base: pin.last for base, pin in pinned.pins.items() if pin.stable and pin.last is not None}
+        return {base: found[base] for base in found.keys() & pinned.log_bases}
+
     def tail(self, part: PartitionId) -> PinnedTail | None:
         """Return the active segment and the confirmed prefixes of *part*, or None if it has no pins at all."""
         pinned = self._parts.get(part)
@@ -313,14 +321,35 @@ class PinStore:
         if failure is not None:
             raise failure
 
-    def _strand(self, part: PartitionId, source: _PartitionPins, discarded: Mapping[int, tuple[int, int]]) -> None:
+    def strand(self, part: PartitionId, discarded: Mapping[int, tuple[int, int]], replica: Replica | None) -> None:
+        """Keep those of `last_confirmed` that an election discarded, whether or not the *replica* knows of it yet.
+
+        The first segment is copied, because Kafka will truncate that file in place. Raises DiskFull, OSError.
+        """
+        source = self._parts[part]
+        intact = {base for base, pin in source.pins.items() if pin.stable and not pin.is_resized(source.folder)}
+        intact.update(keep_valid_prefixes(source.folder, source.prefixes))
+        if found := {base: last for base, last in discarded.items() if base in intact}:
+            is_shared = replica is not None and min(found) in replica.bases
+            self._strand(part, source, found, copied=[min(found)] if is_shared else [])
+
+    def _strand(
+        self,
+        part: PartitionId,
+        source: _PartitionPins,
+        discarded: Mapping[int, tuple[int, int]],
+        copied: Collection[int] = (),
+    ) -> None:
         """Keep the segments that an election discarded as unconfirmed pins of another topic id, which no leader has.
 
-        Their last record determines that id, so a repeated call continues an interrupted one.
+        Their last record determines that id, so a repeated call continues an interrupted one. All but the *copied* ones
+        are linked.
         """
         kept_as = discarded_id(part, max(discarded.values()))
         folder = source.folder.with_name(str(kept_as))
         write_origin(self.disk, folder, part.topic_id)
+        if copied:
+            transfer_segments(self.disk, source.folder, folder, copied, (), link=False)
         transfer_segments(self.disk, source.folder, folder, discarded.keys(), source.ends, link=True)
         closed, active = load_pins(folder, {})
         self._set(kept_as, _PartitionPins(folder, closed, active=active, origin=part.topic_id).without_log())

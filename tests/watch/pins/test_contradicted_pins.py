@@ -1,0 +1,76 @@
+"""A confirmed pin is kept if the archive has other records at its offsets, even if the replica has not truncated."""
+
+import asyncio
+import os
+import shutil
+
+import pytest
+
+from kit.harnesses.truncation import archive, list_open_notices, lose_disk, read_topics, values
+from kit.harnesses.watched_replica import create_fleet
+from tierd.storage.format import file_names
+
+
+async def miss_election(root, *, is_closed, new_records=6):
+    """Return two stopped nodes. The second has pinned offsets 0 to 3, at which the first has archived other records."""
+    leader, former = create_fleet(root, 2)
+    former.replica.append(4)
+    if is_closed:
+        former.replica.roll()
+    former.report_ends()
+    await former.start()
+    await former.stop()
+    former.cluster.in_sync = frozenset({1})
+    lose_disk(leader)
+    await leader.start()
+    await archive(leader, new_records)
+    await leader.stop()
+    return leader, former
+
+
+def list_stranded(node):
+    return [(found.start, found.stop) for found in node.tierer.pin_manager.pins.stranded()]
+
+
+@pytest.mark.parametrize("is_closed", [True, False])
+@pytest.mark.parametrize(("is_replica_gone", "new_records"), [(True, 6), (False, 6), (False, 2)])
+def test_pins_that_the_archive_contradicts_are_stranded(tmp_path, is_closed, is_replica_gone, new_records):
+    async def main():
+        _, former = await miss_election(tmp_path, is_closed=is_closed, new_records=new_records)
+        if is_replica_gone:
+            shutil.rmtree(former.replica.directory)
+        await former.start()
+        await former.cycle()
+        assert list_stranded(former) == [(0, 4)]
+        assert any("offsets 0 to 3 are kept in" in failure for failure in former.failures)
+        await former.stop()
+        if not is_replica_gone:  # the broker returns, and truncates the file in place
+            os.truncate(former.replica.directory / file_names.log_file(0), 0)
+            lose_disk(former)
+        await former.start()
+        former.tierer.pin_manager.is_vouched_for = lambda topic: True
+        await former.cycle()
+        await former.cycle()
+        await former.stop()
+        assert read_topics(former) == (values(0, new_records, 1), [values(0, 4)])
+        assert (len(list_open_notices(former)), former.pinned_logs) == (1, [])
+
+    asyncio.run(main())
+
+
+def test_stranded_pins_are_released_if_another_election_brings_their_records_back(tmp_path):
+    async def main():
+        _, former = await miss_election(tmp_path, is_closed=True)
+        await former.start()
+        assert list_stranded(former) == [(0, 4)]
+        former.replica.epochs.append((2, 4))
+        (former.replica.directory / file_names.LEADER_EPOCH_CHECKPOINT).write_text("0\n2\n0 0\n2 4\n")
+        former.cluster.in_sync = frozenset({2})
+        former.report_ends(leader=2)
+        for _ in range(2):
+            await former.cycle(300_000)
+        await former.stop()
+        assert read_topics(former) == (values(0, 4), [values(0, 6, 1)])
+        assert (former.failures, former.pinned_logs) == ([], [])
+
+    asyncio.run(main())

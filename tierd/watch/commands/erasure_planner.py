@@ -1,15 +1,16 @@
 """Chooses the offsets that `tierd erase` erases in watch mode, also for partitions of other brokers. Blocking."""
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
+from tierd.archive.catalog.epoch_history import epoch_at
 from tierd.base.ids import NO_ID, PartitionId, TopicPartition, Uuid
 from tierd.kafka_client.admin import ClusterUnavailable
 from tierd.remote.metadata.displaced_topics import is_displaced
 from tierd.remote.metadata.head_pages import HeadEntry
-from tierd.remote.metadata.heads import Head, load_head
+from tierd.remote.metadata.heads import ALL_OFFSETS, Head, load_head
 from tierd.remote.metadata.node_reports import read_nodes
 from tierd.remote.metadata.topic_ids import TopicIdFile, read_topic_ids
 from tierd.remote.status.failures import printable
@@ -170,13 +171,14 @@ class ErasurePlanner:
         stable = pinned.stable.closed if pinned else ()
         in_head = {entry.segment_id for entry in head.entries} if head else set()
         erased = ErasedPartition(topic_id=part.topic_id, partition=part.partition, stop=0, leader_epoch=epoch)
+        confirmed = pins.last_confirmed(part).values()
         if self.before_ms is None:
             erases_all, bases = self._is_gone(part.topic_id, cluster), [name.base for name in found.names.values()]
             ends = [0] if head is None else [head.copied_to or 0, head.log_start]
             strays, remainders = set(), objects.describe_unknown(part, found)
             if end is None and cluster.may_be_current(part.topic_id):
                 # Archiving must be able to continue there, so only a confirmed batch boundary will do.
-                end = max([*ends, *(segment.next_base for segment in (*stable, *(tail.prefixes if tail else ())))])
+                end, epoch = _find_confirmed_end(head, confirmed)
             elif end is None:
                 end = max([*ends, *(segment.next_base for segment in local), *(base + 1 for base in bases)])
             else:
@@ -190,10 +192,12 @@ class ErasurePlanner:
                         Remainder(kind=RemainderKind.LATER_SEGMENTS, where=where, detail=detail, failed=True)
                     )
                 strays -= in_head
-            erased = replace(erased, stop=end, erases_all=erases_all, strays=tuple(sorted(strays)))
+            erased = replace(erased, stop=end, leader_epoch=epoch, erases_all=erases_all, strays=tuple(sorted(strays)))
         else:
             checked = tuple(_check_age(pinned.directory, s, self.before_ms) for s in stable) if pinned else ()
             stop, remainders = _plan_before(where, head, checked, end, self.before_ms)
+            if epoch is None:
+                epoch = _find_confirmed_end(head, confirmed, stop)[1]
             erased = replace(erased, stop=stop, leader_epoch=_find_last_epoch(head, stop, epoch))
             remainders += objects.describe_unlisted(part, found, stop, in_head)
         count, size_bytes = found.measure(lambda name: name.base < erased.stop or name.segment_id in erased.strays)
@@ -257,6 +261,28 @@ def _plan_before(
         detail = f"{describe_offsets(known_to, end)} are not archived yet; any older records among them are kept"
         remainders.append(Remainder(kind=RemainderKind.UNARCHIVED, where=where, detail=detail))
     return stop, remainders
+
+
+def _find_confirmed_end(
+    head: Head | None, pinned: Iterable[tuple[int, int]], limit: int = ALL_OFFSETS
+) -> tuple[int, int | None]:
+    """Return where the archived and confirmed records below *limit* end, and the leader epoch of the last one.
+
+    *pinned* has the offsets and epochs of confirmed records. Those of an earlier epoch than the archive's were
+    truncated. The epoch is None if the end is that of an earlier erasure, whose own epoch must stay.
+    """
+    end, epoch = 0, None
+    if head is not None:
+        end = min(limit, max(head.copied_to or 0, head.log_start))
+        epochs = [start.epoch for entry in head.entries for start in entry.epochs if start.start < end]
+        if end > head.erased_to and head.lineage:
+            epochs.append(epoch_at(head.lineage, end - 1) or head.lineage[0].epoch)
+        epoch = max(epochs, default=None)
+    for offset, pinned_epoch in sorted(pinned):
+        if end <= offset < limit and pinned_epoch >= (epoch or 0):
+            end = offset + 1
+            epoch = pinned_epoch
+    return end, epoch
 
 
 def _find_last_epoch(head: Head | None, stop: int, current: int | None) -> int | None:

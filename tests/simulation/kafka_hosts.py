@@ -1,5 +1,7 @@
 """Connects tierd's watch mode to the Kafka model, in place of librdkafka and inotify."""
 
+import re
+
 from watchdog.events import DirCreatedEvent, FileCreatedEvent
 
 from simulation.kafka.admin import AdminClient
@@ -13,7 +15,9 @@ def connect(cluster, wait, *, has_inotify):
     """The bootstrap address `127.0.0.1:N` stands for broker N. *wait* delays each request and response."""
 
     def create_client(properties):
-        return AdminClient(cluster, int(properties["bootstrap.servers"].rpartition(":")[2]), wait)
+        servers = properties["bootstrap.servers"]
+        bootstrap = [int(node) for node in re.findall(r"broker-(\d+)", servers)]
+        return AdminClient(cluster, int(servers.rpartition(":")[2]), wait, bootstrap)
 
     admin.AdminClient = create_client
     GroupOffsetClient.fetch = lambda *_: {}

@@ -149,6 +149,16 @@ def archive_ends_before_the_last_record(rng, root):
     case.checker.check_snapshot()
 
 
+def isolated_leader_is_replaced(rng, root):
+    """Its broker still reports itself as the leader of an idle partition."""
+    case = Case(rng, root)
+    case.new.stop()
+    case.workload.disconnect(case.old.broker, "isolated")
+    case.produce(1, roll_bytes=2**20)
+    kernel.sleep(70)
+    case.checker.check_snapshot()
+
+
 def partition_is_released_during_an_upload(rng, root):
     """The archive has an aborted record that Kafka has compacted away. The empty catalog no longer shows that."""
     case, first, second = Case(rng, root, is_compacted=True), Transaction(100, 0), Transaction(101, 0)
@@ -283,6 +293,7 @@ def election_splits_a_segment_that_kafka_has_compacted(rng, root):
 
 
 CASES = {
+    "isolated_leader_is_replaced": isolated_leader_is_replaced,
     "election_splits_a_segment_that_kafka_has_compacted": election_splits_a_segment_that_kafka_has_compacted,
     "election_reuses_erased_offsets": election_reuses_erased_offsets,
     "replica_is_lost_during_a_bucket_outage": replica_is_lost_during_a_bucket_outage,

@@ -15,6 +15,7 @@ from functools import partial
 from tierd.base.errors import DiskFull
 from tierd.base.ids import PartitionId
 from tierd.storage.view import FollowedPartition
+from tierd.tiering.reports.recovery_points import find_archived_end
 from tierd.watch.broker_state import BrokerState
 from tierd.watch.cluster.cluster_poller import ClusterPoller
 from tierd.watch.cluster.topic_id_resolver import TopicIdResolver
@@ -183,6 +184,20 @@ class WatchPipeline:
         moved = await self.poller.poll_changed_ends(parts)
         self.updates.update_ends(moved)
         return moved
+
+    def find_archived_end(self, part: PartitionId) -> int:
+        """Return the offset below which the records of a partition that this broker leads are archived.
+
+        The partition's own folder skips erased offsets, but new records at these go to a displaced topic.
+        """
+        end, replica = find_archived_end(self.leadership.context.catalog, part), self.broker.replicas.get(part)
+        if not end or replica is None:
+            return end
+        try:
+            reused_end = self.gap_filler.find_reused_end(replica, self.leadership.get_erased(part))
+        except OSError:
+            return 0  # pinning reports the unreadable directory
+        return end if reused_end is None else min(end, reused_end)
 
     def _update_followed(self) -> None:
         with self._changes.take() as parts:

@@ -37,6 +37,9 @@ class FakeClusterClient:
             for topic, partitions in placements.items()
         }
 
+    def confirm_led(self, node: int | None) -> frozenset[TopicPartition]:
+        return frozenset(name for name, leader in self.leaders.items() if leader == node)
+
     def ends(self, partitions: Collection[TopicPartition]) -> dict[TopicPartition, EndOffsets]:
         self.queried += partitions
         return {name: self.end_offsets[name] for name in partitions if name in self.end_offsets}

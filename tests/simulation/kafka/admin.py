@@ -2,7 +2,7 @@
 
 import base64
 import struct
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from types import SimpleNamespace
 from typing import Any
 
@@ -36,11 +36,16 @@ class AdminClient:
     """A client on the host of broker *host*. If that broker is isolated, the client reaches no other.
     With any other number, it has a host of its own.
 
-    *wait* is called before each request takes effect and before its response arrives.
+    *wait* is called before each request takes effect and before its response arrives. With *bootstrap*, only these
+    brokers respond with metadata. It names broker N `broker-N`, and gives *host* as its port.
     """
 
-    def __init__(self, cluster: Cluster, host: int, wait: Callable[[], None] = lambda: None) -> None:
+    def __init__(
+        self, cluster: Cluster, host: int, wait: Callable[[], None] = lambda: None, bootstrap: Collection[int] = ()
+    ) -> None:
         self._cluster, self._host, self._wait = cluster, cluster.brokers.get(host), wait
+        self._bootstrap = bootstrap or cluster.brokers.keys()
+        self._addresses = {node: SimpleNamespace(host=f"broker-{node}", port=host) for node in cluster.brokers}
 
     def poll(self, timeout: float) -> None:
         pass
@@ -77,7 +82,7 @@ class AdminClient:
         return [broker for broker in self._cluster.brokers.values() if broker.is_connected]
 
     def _connect(self) -> Broker:
-        if not (reachable := self._list_reachable()):
+        if not (reachable := [broker for broker in self._list_reachable() if broker.id in self._bootstrap]):
             raise KafkaException(KafkaError(KafkaError._TRANSPORT))
         return reachable[0]
 
@@ -94,7 +99,9 @@ class AdminClient:
                 leader, _, in_sync = partition.known[broker.id]
                 leader = leader if brokers[leader].is_running or broker.is_isolated else -1
                 topics[topic.name].partitions[partition.number] = SimpleNamespace(leader=leader, isrs=sorted(in_sync))
-        return SimpleNamespace(cluster_id=self._cluster.id, brokers=dict.fromkeys(brokers), topics=topics)
+        return SimpleNamespace(
+            cluster_id=self._cluster.id, orig_broker_id=broker.id, brokers=self._addresses, topics=topics
+        )
 
     def _describe_cluster(self) -> Any:
         self._connect()

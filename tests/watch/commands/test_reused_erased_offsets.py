@@ -1,6 +1,9 @@
 """After a truncation in Kafka, erased records stay erased, and the new records at their offsets are archived."""
 
 import asyncio
+import shutil
+import struct
+from dataclasses import replace
 
 import pytest
 
@@ -18,6 +21,7 @@ from kit.harnesses.truncation import (
 from kit.harnesses.watch_erasure import apply_observed, create_eraser, erase, get_head, record, search
 from kit.harnesses.watched_replica import MAX_AGE_MS, create_fleet, fail_uploads, with_watched_replica
 from tierd.base.errors import RemoteUnavailable
+from tierd.remote.metadata.heads import HEAD
 from tierd.storage.format import file_names
 from tierd.tiering.model.command_results import Outcome
 from tierd.tiering.model.erasure import EraseTarget
@@ -77,6 +81,44 @@ async def test_active_segment_is_uploaded_by_age_or_on_request(watched):
     watched.report_ends()
     assert (await watched.copy(roll=True)).outcome is Outcome.DONE
     assert read_topics(watched) == ([], [values(0, 5, 1)])
+
+
+@with_watched_replica()
+async def test_recovery_point_waits_for_new_records_at_erased_offsets(watched):
+    await erase_and_truncate(watched)
+    await watched.cycle(1_000)
+    empty_ms = watched.clock.now_ms()
+    watched.clock.advance(1_000)
+    watched.replica.append(2)
+    await watched.commit()
+    await watched.cycle(5_000)
+    assert await watched.recovery_point_ms() - empty_ms == 0
+    assert (await watched.copy(roll=True)).outcome is Outcome.DONE
+    assert await watched.recovery_point_ms() == watched.clock.now_ms()
+
+
+@pytest.mark.slow
+@with_watched_replica()
+async def test_copy_fails_while_new_records_at_erased_offsets_are_not_stable(watched):
+    await erase_and_truncate(watched)
+    watched.replica.append(2)
+    watched.cluster.end_offsets[watched.replica.name] = replace(watched.replica.ends(), last_stable=0)
+    result = await watched.copy(roll=True)
+    assert (result.outcome, "offsets 0 to 1 wait for an open" in result.detail) == (Outcome.PINNED, True)
+
+
+@with_watched_replica()
+async def test_erasure_by_another_node_holds_the_recovery_point_before_the_next_bucket_scan(watched):
+    await archive(watched, 4, 4)
+    await record(watched)
+    lose_disk(watched)
+    watched.clock.advance(1_000)
+    written_ms = watched.clock.now_ms()
+    watched.replica.append(2)
+    watched.report_ends()
+    watched.clock.advance(1_000)
+    await watched.tierer.pipeline.run_once()
+    assert (await watched.recovery_point_ms() or 0) < written_ms
 
 
 @with_watched_replica()
@@ -165,12 +207,42 @@ async def test_erasure_by_time_of_a_truncated_log_spares_the_new_records(watched
     assert (read_topics(watched), search(watched)) == ((values(4, 6, 1), [values(0, 4, 1)]), [])
 
 
+@pytest.mark.parametrize("before_ms", [None, 2_000])
+@pytest.mark.parametrize("is_archived", [True, False])
 @with_watched_replica()
-async def test_records_are_refused_and_reported_if_the_epoch_of_the_erasure_is_unknown(watched):
-    await archive(watched, 4, value=MARKER)
+async def test_new_records_are_archived_although_the_leader_gave_the_erasure_no_epoch(watched, is_archived, before_ms):
+    watched.replica.elect()
+    (watched.replica.directory / file_names.time_index_file(0)).write_bytes(struct.pack(">qi", 1_000, 3))
+    await (archive if is_archived else pin_only)(watched, 4, value=MARKER, timestamp_ms=1_000)
+    watched.cluster.end_offsets.clear()
+    await erase(watched, before_ms)
+    await watched.commit()
+    assert (get_head(watched).erased_epoch, search(watched)) == (1, [])
+    await restart_with_empty_log(watched)
+    await archive(watched, 6)
+    await watched.cycle(GRACE_MS)
+    assert (read_topics(watched), watched.failures) == ((values(4, 6, 2), [values(0, 4, 2)]), [])
+
+
+@with_watched_replica()
+async def test_repeated_erasure_without_a_leader_does_not_cover_future_records(watched):
+    await erase_and_truncate(watched)
     watched.cluster.end_offsets.clear()
     await erase(watched)
-    await restart_with_empty_log(watched)
+    await archive(watched, 2)
+    assert read_topics(watched) == ([], [values(0, 2, 1)])
+
+
+@with_watched_replica()
+async def test_records_are_refused_and_reported_if_the_erasure_has_no_epoch(watched):
+    await archive(watched, 4, value=MARKER)
+    await erase(watched)
+    key = watched.harness.bucket.keys.head("orders", watched.part.topic_id, 0)
+    await watched.stop()
+    HEAD.put(watched.store, key, replace(get_head(watched), erased_epoch=None, erased_before_epoch=0))
+    shutil.rmtree(watched.root / "state-1")
+    lose_disk(watched)
+    await watched.start()
     await archive(watched, 2)
     await watched.cycle(GRACE_MS)
     (failure,) = watched.failures

@@ -30,6 +30,21 @@ async def test_recovery_point_follows_the_archive_and_advances_while_idle(watche
 
 
 @with_watched_replica()
+async def test_recovery_point_ends_where_another_broker_last_confirmed_the_leader(watched):
+    watched.replica.append(5)
+    await watched.commit(5_000)
+    await watched.cycle(5_000)
+    confirmed_ms = watched.clock.now_ms()
+    assert (await watched.recovery_point_ms() or 0) < confirmed_ms
+    watched.cluster.confirm_led = lambda node: frozenset()
+    await watched.cycle(MAX_AGE_MS)
+    assert await watched.recovery_point_ms() == confirmed_ms
+    watched.cluster.in_sync = frozenset({1})
+    await watched.cycle(MAX_AGE_MS)
+    assert await watched.recovery_point_ms() == watched.clock.now_ms()
+
+
+@with_watched_replica()
 async def test_recovery_point_stops_while_the_directory_is_unreadable(watched, monkeypatch):
     watched.replica.append(2)
     await watched.commit(MAX_AGE_MS)

@@ -1,7 +1,7 @@
 """Determines through which time each partition is archived, for `restore --consistent`. Event loop only."""
 
 from collections import deque
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 
 from tierd.archive.catalog.catalog import Catalog
@@ -43,10 +43,16 @@ class RecoveryPointTracker:
             for number in point.partitions:
                 self._points.setdefault(PartitionId(point.topic_id, number), (point.topic, point.time_ms))
 
-    def collect(self, topics: Mapping[PartitionId, str]) -> tuple[RecoveryPoint, ...]:
+    def collect(
+        self,
+        topics: Mapping[PartitionId, str],
+        find_end: Callable[[PartitionId], int] | None = None,
+        until_ms: Mapping[PartitionId, int] | None = None,
+    ) -> tuple[RecoveryPoint, ...]:
         """Return the current points, given the topic name of each partition that this instance uploads.
 
-        Idle partitions of a topic have the same time, and share one point.
+        Idle partitions of a topic have the same time, and share one point. *find_end* returns the offset below which a
+        partition is archived, if the catalog does not show that. *until_ms* has monotonic times that limit the points.
         """
         clock = self.context.clock
         now_ms, monotonic_ms = clock.now_ms(), clock.monotonic_ms()
@@ -54,8 +60,10 @@ class RecoveryPointTracker:
             self._clock_offsets.append((monotonic_ms, self._clock_offset_ms))
             self._clock_offset_ms = now_ms - monotonic_ms
         for part, topic in topics.items():
-            if (time_ms := self.history.last_time_at(part, find_archived_end(self.context.catalog, part))) is not None:
-                self._points[part] = topic, self._to_wall_clock(time_ms)
+            end = find_archived_end(self.context.catalog, part) if find_end is None else find_end(part)
+            if (time_ms := self.history.last_time_at(part, end)) is not None:
+                limit_ms = time_ms if until_ms is None else until_ms[part]
+                self._points[part] = topic, self._to_wall_clock(min(time_ms, limit_ms))
         for part in self._points.keys() - topics.keys():
             if self._points[part][1] < now_ms - _KEEP_MS:
                 del self._points[part]

@@ -10,12 +10,13 @@ from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
 from confluent_kafka import IsolationLevel, KafkaError, KafkaException
-from confluent_kafka.admin import ConfigEntry, OffsetSpec, TopicMetadata
+from confluent_kafka.admin import BrokerMetadata, ConfigEntry, OffsetSpec, TopicMetadata
 
 from tierd.base.clock import Clock
 from tierd.base.ids import NO_ID, TopicPartition, Uuid
 from tierd.kafka_client.admin import TIMEOUT_S, create_admin, describe_names, omit_errors, require
 from tierd.watch.cluster.deletion_evidence import TopicLookup
+from tierd.watch.cluster.peer_client import PeerClient
 from tierd.watch.model.replicas import ClusterTopic, EndOffsets, Placement
 
 TOPIC_DETAILS_TTL_MS: Final = 5 * 60_000
@@ -51,6 +52,8 @@ class ClusterClient:
         self._admin = create_admin(properties, timeout_s)
         with suppress(KafkaException):  # missing credentials are an outage, which each request reports
             self._admin.open()
+        self._peers = PeerClient(properties, timeout_s)
+        self._addresses: Mapping[int, str] = {}
         self._clock = clock
         self.led_by: Mapping[int | None, frozenset[TopicPartition]] = {}
         """All partitions of the cluster by leader, as of the last successful call of `topics`."""
@@ -62,12 +65,14 @@ class ClusterClient:
         """Return the topics of *on_disk* that exist in the cluster. Raises ClusterUnavailable. Ids and settings are
         refreshed after TOPIC_DETAILS_TTL_MS, or at once if a topic is in *stale* or its id on disk differs."""
         try:
-            metadata = self._admin.fetch_metadata().topics
+            cluster = self._admin.fetch_metadata()
+            metadata = cluster.topics
             existing = {name: metadata[name] for name in on_disk if name in metadata and metadata[name].error is None}
             due = [name for name in existing if name in stale or self._needs_refresh(name, on_disk[name])]
             self._fetch_details(due)
         except KafkaException as error:
             raise self._admin.explain_unavailable(error.args[0]) from error
+        self._addresses = {node: _format_address(broker) for node, broker in cluster.brokers.items()}
         self._update_placements(metadata)
         self._details = {name: details for name, details in self._details.items() if name in existing}
         for name in self._details.keys() - self._placements.keys():
@@ -94,6 +99,14 @@ class ClusterClient:
                 for name, placements in self._placements.items()
                 if self._assignments.get(name) == before[name]
             }
+
+    def confirm_led(self, node: int | None) -> frozenset[TopicPartition]:
+        """Return the partitions that *node* leads according to another broker, or none if no other responds.
+
+        Call `topics` first. Calls must not overlap.
+        """
+        metadata = self._peers.fetch_metadata(node, self._addresses)
+        return frozenset() if metadata is None else _group_by_leader(metadata.topics).get(node, frozenset())
 
     def fetch_cluster_id(self) -> str:
         """Raises ClusterUnavailable."""
@@ -183,6 +196,10 @@ class ClusterClient:
         except KafkaException:
             return False
         return True
+
+
+def _format_address(broker: BrokerMetadata) -> str:
+    return f"[{broker.host}]:{broker.port}" if ":" in str(broker.host) else f"{broker.host}:{broker.port}"
 
 
 def _read_settings(response: Mapping[str, ConfigEntry] | KafkaError) -> tuple[str | None, int | None, int | None]:

@@ -154,6 +154,7 @@ class ClusterPoller:
     _checkpoints: list[bytes] | None = None
     _doubtful: dict[PartitionId, str] = field(default_factory=dict)
     """The topic of each replica that suggests that the cached topic settings are out of date."""
+    _led_ms: Mapping[PartitionId, int] = field(default_factory=dict)
     _replicas_at_refresh: object = None
     _refreshed_ms: int = 0
     """The monotonic time at which the current metadata was requested."""
@@ -240,6 +241,21 @@ class ClusterPoller:
                 # Without a topic id, only a new directory shows that a topic was created again with other settings.
                 if (replica.expired and not self.broker.is_wanted(replica)) or replica.is_provisional:
                     self._doubtful[part] = replica.name.topic
+
+    async def confirm_led(self) -> Mapping[PartitionId, int]:
+        """Return the last monotonic time at which the broker is known to have led each of its partitions.
+
+        If one has in-sync followers, another broker must agree, because a follower may have taken over. Calls must not
+        overlap.
+        """
+        broker, led, started_ms = self.broker, self.broker.find_led(), self.clock.monotonic_ms()
+        placements = ((replica.name, broker.get_placement(replica)) for replica in led)
+        doubtful = {name for name, placement in placements if placement and placement.in_sync - {broker.node}}
+        if doubtful and self.error is None:
+            doubtful -= await self.run_in_thread(lambda: self.cluster.confirm_led(broker.node))
+        times_ms = {item.id: self._led_ms.get(item.id) if item.name in doubtful else started_ms for item in led}
+        self._led_ms = {part: time_ms for part, time_ms in times_ms.items() if time_ms is not None}
+        return self._led_ms
 
     async def poll_changed_ends(self, parts: Iterable[PartitionId]) -> dict[PartitionId, EndOffsets]:
         """Query the end offsets of *parts*, and return those that have advanced."""

@@ -138,7 +138,7 @@ class WatchCopy:
             view, row = context.views.get(part), context.catalog.partition(part)
             if view is None or row is None or not view.settings.remote_storage_enable:
                 continue
-            if (end := max(row.copied_to or 0, row.log_start or 0)) < target:
+            if (end := self.tierer.pipeline.find_archived_end(part)) < target:
                 behind[part] = end
         return behind
 

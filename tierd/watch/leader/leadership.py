@@ -121,6 +121,11 @@ class LeadershipManager:
         self.release_lost()
         return self._unacquired | {part for part in self.pins.parts if part in self._view_builders}
 
+    def get_erased(self, part: PartitionId) -> ErasedRecords | None:
+        """Return the erasures as of the takeover, or None if the partition is not acquired."""
+        builder = self._view_builders.get(part)
+        return None if builder is None else builder.erased
+
     def seconds_until_due(self) -> float | None:
         """Return when `acquire_led` must run because a record reaches its age limit, or None if none will."""
         due_ms = min(self._due_ms.values(), default=None)

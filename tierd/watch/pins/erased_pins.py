@@ -79,9 +79,14 @@ class ErasedPins:
         offset = self._catalog.erased.of(part)  # an earlier release saved no epochs
         return max(ErasedRecords.of(head), ErasedRecords(offset, end=offset))
 
-    def find_reused(self, part: PartitionId, replica: Replica | None) -> list[ReusedArchive]:
-        """Return the new records at erased offsets, in the *replica* or else in the pins."""
-        erased = self.of(part)
+    def find_reused(
+        self, part: PartitionId, replica: Replica | None, known: ErasedRecords | None = None
+    ) -> list[ReusedArchive]:
+        """Return the new records at erased offsets, in the *replica* or else in the pins.
+
+        *known* is from a head that may be newer than the last bucket scan.
+        """
+        erased = self.of(part) if known is None else max(known, self.of(part))
         if not erased.hidden_to or not erased.has_epoch:
             return []
         reused = erased.find_reused(self.read_epochs(part, replica, erased.hidden_to))

@@ -46,6 +46,7 @@ from tierd.watch.bucket_owner_check import require_unclaimed
 from tierd.watch.leader.due_uploads import build_view, segment_spanning
 from tierd.watch.log_dirs.kafka_checkpoints import read_epochs
 from tierd.watch.model.change_feed import Subscription
+from tierd.watch.model.erased_records import ErasedRecords
 from tierd.watch.model.head_coverage import (
     has_other_history,
     is_divergent,
@@ -287,6 +288,8 @@ class GapFillScheduler:
     """The partitions that have pins and no known leader. The active pins of all others are left to their leaders."""
     _reused_since_ms: dict[PartitionId, int] = field(default_factory=dict)
     """By displaced topic, the monotonic time since which an active pin has had unarchived records for it."""
+    _kept_to: dict[PartitionId, int] = field(default_factory=dict)
+    """By displaced topic, the end of this run's uploads of reused offsets, which the last bucket scan may not show."""
 
     def __post_init__(self) -> None:
         self._changes = self.broker.changes.subscribe()
@@ -442,6 +445,15 @@ class GapFillScheduler:
                     found[archive.part, start, _Delay.AS_LEADER if is_leader else _Delay.TO_FILL] = work
         return found
 
+    def find_reused_end(self, replica: Replica, known: ErasedRecords | None) -> int | None:
+        """Return the erased offset from which the replica's new records are not archived, or None if there is none."""
+        for part, reused in self.erased.find_reused(replica.id, replica, known):
+            head = self.inventory.heads.get(part)
+            end = max(reused.start, self._kept_to.get(part, 0), 0 if head is None else head.copied_to or 0)
+            if end < reused.stop:
+                return end
+        return None
+
     def _find_unkept(self, archive: ReusedArchive, pinned: PinnedSegments) -> int | None:
         """Return the first offset of *pinned* that the *archive* lacks."""
         head = self.inventory.heads.get(archive.part)
@@ -455,7 +467,9 @@ class GapFillScheduler:
         """Upload the new records at erased offsets that *expected* describes, unless they were erased too. Blocking."""
         epochs = self.erased.read_epochs(origin.part, replica)
         destinations = PinDestinations(self.context.bucket, origin.name, origin.part, epochs, self.context.now_ms())
-        origin.fill_displaced(destinations.prepare_reused(expected.reused.epoch), pinned)
+        if (destination := destinations.prepare_reused(expected.reused.epoch)) is not None:
+            origin.fill_displaced(destination, pinned)
+            self._kept_to[destination.part] = min(pinned.closed[-1].next_base, destination.span[1])
         self._reused_since_ms.pop(expected.part, None)
 
     def _find_confirmed(

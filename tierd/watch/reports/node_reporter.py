@@ -64,9 +64,10 @@ class NodeReporter(NodeReportWriter):
         )
 
     async def _collect(self) -> NodeReport:
+        led_ms = await self.pipeline.poller.confirm_led()
         await self.unacquired.refresh()
-        led = {replica.id: replica.name.topic for replica in self.pipeline.broker.find_led()}
-        self._points = self._recovery_points.collect(led)
+        led = {replica.id: replica.name.topic for replica in self.pipeline.broker.find_led() if replica.id in led_ms}
+        self._points = self._recovery_points.collect(led, self.pipeline.find_archived_end, led_ms)
         return replace(self.build_report(), recovery_points=self._points)
 
     def _load(self, previous: NodeReport) -> None:

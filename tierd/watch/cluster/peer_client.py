@@ -1,0 +1,39 @@
+"""Asks the other brokers which partitions the watched broker leads. Blocking, and not thread-safe.
+
+A broker that is cut off from its cluster keeps reporting itself as the leader, with its last end offsets.
+"""
+
+from collections.abc import Mapping
+from typing import Final
+
+from confluent_kafka import KafkaException
+from confluent_kafka.admin import ClusterMetadata
+
+from tierd.kafka_client.admin import KafkaAdmin, create_admin
+
+_ATTEMPTS: Final = 3
+"""librdkafka chooses the broker that responds. A new client starts with one of its bootstrap servers."""
+
+
+class PeerClient:
+    def __init__(self, properties: Mapping[str, str], timeout_s: float) -> None:
+        self._properties = properties
+        self._timeout_s = timeout_s
+        self._admin: KafkaAdmin | None = None
+
+    def fetch_metadata(self, node: int | None, addresses: Mapping[int, str]) -> ClusterMetadata | None:
+        """Return the metadata of a broker other than *node*, or None if none responds. *addresses* are by broker id."""
+        servers = ",".join(address for broker, address in sorted(addresses.items()) if broker != node)
+        if not servers:
+            return None
+        if self._admin is None or self._admin.properties["bootstrap.servers"] != servers:
+            self._admin = create_admin({**self._properties, "bootstrap.servers": servers}, self._timeout_s)
+        for _ in range(_ATTEMPTS):
+            try:
+                metadata = self._admin.fetch_metadata()
+            except KafkaException:
+                return None
+            if metadata.orig_broker_id != node:
+                return metadata
+            self._admin.close()
+        return None

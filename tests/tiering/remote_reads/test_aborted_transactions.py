@@ -170,7 +170,7 @@ def test_response_does_not_list_a_transaction_across_its_lost_marker(tmp_path: P
             for offset, stop, aborted in (0, 11, [(3, 10)]), (11, 30, []):
                 slice = await reader.read(PART, offset, max_bytes=1 << 20, stop=FAR, committed=True)
                 content(slice)
-                assert (slice.stop, list(slice.aborted)) == (stop, aborted)
+                assert (slice.stop, [(txn.producer_id, txn.first_offset) for txn in slice.aborted]) == (stop, aborted)
 
     run(work)
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from kit.harnesses.own_tierer import KEYS, SETTINGS, TiererHarness, no_report, run_identity, run_with_tierer
+from kit.harnesses.own_tierer import KEYS, REMOTE, SETTINGS, TiererHarness, no_report, run_identity, run_with_tierer
 from tierd.archive.catalog.segment_lifecycle import CopyState
 from tierd.archive.catalog.topic_state import TopicState
 from tierd.base.errors import RemoteUnavailable
@@ -219,6 +219,17 @@ def test_copy_reports_the_size_of_a_segment_whose_data_was_sent_before_it_starte
         assert (result.segments, result.bytes) == (len(view.closed), sum(segment.size_bytes for segment in view.closed))
 
     run_with_tierer(tmp_path, work)
+
+
+def test_copy_reports_the_compressed_size(tmp_path: Path) -> None:
+    async def work(harness: TiererHarness) -> None:
+        view = harness.adopt("codec-none-0")
+        await harness.open(run_identity())
+        result = await harness.copy()
+        stored_bytes = sum(len(harness.store.get(key)) for key in harness.objects() if key.endswith(".log"))
+        assert result.bytes == stored_bytes < sum(segment.size_bytes for segment in view.closed)
+
+    run_with_tierer(tmp_path, work, REMOTE.model_copy(update={"compression": "zstd"}))
 
 
 def test_copy_times_out_and_a_later_copy_completes(tmp_path: Path) -> None:

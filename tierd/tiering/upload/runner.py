@@ -32,6 +32,10 @@ class StagedUpload:
     def depends_on_previous(self) -> bool:
         return self._uploader is not None and self._uploader.depends_on_previous
 
+    @property
+    def stored_bytes(self) -> int:
+        return 0 if self._uploader is None else self._uploader.stored_bytes
+
     def commit(self) -> list[CatalogSegment]:
         """Skip `confirm`. This is for an import, which verifies its ownership once, before it reports its result."""
         self.write_manifest()

@@ -85,7 +85,7 @@ class UploadTotals:
 
     segments: int = 0
     bytes: int = 0
-    """The size of these segments. Each counts when it is committed."""
+    """The stored size of these segments. Each counts when it is committed."""
     sent_bytes: int = 0
     """For progress and rates. It includes the uploads in progress and failed attempts."""
 
@@ -440,7 +440,7 @@ class UploadScheduler:
         except (TierdError, OSError) as error:
             self._on_failure(upload, attempt, error)
         else:
-            self._on_commit(upload, attempt, replaced)
+            self._on_commit(upload, attempt, replaced, staged.stored_bytes)
 
     async def _commit(self, upload: _Upload, previous: _Upload | None, attempt: PartitionUploadState) -> StagedUpload:
         """Upload the data and the manifest, confirm the ownership, and wait for *previous* to end.
@@ -508,7 +508,9 @@ class UploadScheduler:
                 self._report_corruption(part, CorruptSegment(upload.segment.base, isinstance(error, MisnumberedBatch)))
             self._reset_backoff_if_segment_deleted(part)
 
-    def _on_commit(self, upload: _Upload, attempt: PartitionUploadState, replaced: list[CatalogSegment]) -> None:
+    def _on_commit(
+        self, upload: _Upload, attempt: PartitionUploadState, replaced: list[CatalogSegment], stored_bytes: int
+    ) -> None:
         context, part, segment = self._context, upload.view.id, upload.segment
         upload.committed = True
         self._log_throttle.well(RemoteUnavailable)
@@ -516,7 +518,7 @@ class UploadScheduler:
         attempt.streak = attempt.streak + 1 if segment.size_bytes and not replaced else 0
         with self._totals_lock:
             self.totals.segments += 1
-            self.totals.bytes += segment.size_bytes
+            self.totals.bytes += stored_bytes
         took_ms = context.clock.monotonic_ms() - upload.started_ms
         fields = {"partition": str(upload.view.name), "base": segment.base, "bytes": segment.size_bytes}
         log.info("segment uploaded again" if replaced else "segment uploaded", extra={**fields, "took_ms": took_ms})

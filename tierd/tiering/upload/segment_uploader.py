@@ -132,6 +132,11 @@ class SegmentUploader:
         self._stem = resources.keys.stem(name)
         self._row = self._initial_row()
 
+    @property
+    def stored_bytes(self) -> int:
+        """The size of the `.log` object, once the manifest is written."""
+        return self._row.remote.log_bytes
+
     def run(self) -> CatalogSegment:
         """Return the committed row.
 

@@ -68,9 +68,10 @@ def reload_segment(context: LogContext, segments: SegmentList, gaps: GapTracker,
         gaps.note((end, stop))
         gaps.keep()
     has_txn_index = old.has_txn_index
+    if has_txn_index and not old.path(Suffix.TXN_INDEX).exists():
+        is_replaced = abort_undecided(context.disk, old.directory, old.base, stop, gaps.add_undecided)
+        has_txn_index = is_replaced or size_bytes is not None  # the remaining batches rebuild it
     if size_bytes is None:
-        if has_txn_index and not old.path(Suffix.TXN_INDEX).exists():
-            has_txn_index = abort_undecided(context.disk, old.directory, old.base, stop, gaps.add_undecided)
         create_empty_log(context.disk, old.directory, old.base, old.append_ms)
     reopen_segment(context, segments, old, size_bytes or 0, has_txn_index=has_txn_index)
 

@@ -234,7 +234,7 @@ class _Loader:
         for base, stop in sorted(stops.items()):
             log.error("a segment is missing or was changed", extra={"partition": str(self._name), "base": base})
             at = bisect_right(logs, base)
-            if at < len(logs) and base not in files.logs:
+            if at < len(logs):
                 self._replace_lost_txn_index(files, base, min(stop, logs[at]))
             if at == len(logs):
                 if base in listed:

@@ -13,6 +13,7 @@ from tierd.storage.format.batch_header import HEADER_BYTES, parse_header
 from tierd.storage.format.file_names import Mark, Suffix, parse_partition_directory, parse_segment_file, segment_file
 from tierd.storage.format.snapshot_file import open_transactions, parse_snapshot
 from tierd.storage.format.txn_index import AbortedEntry, encode_txn_index
+from tierd.storage.recovery.directory_inspection import SegmentFiles, measure_segment
 from tierd.storage.segment.aborted_transactions import AbortedTransactions
 from tierd.storage.segment.index_rebuild import RebuiltTxnIndex, stage_files
 from tierd.storage.segment.log_reader import iter_batch_positions
@@ -31,15 +32,20 @@ def find_aborted(directory: Path, base: int, size_bytes: int) -> list[AbortedEnt
 
 
 def abort_undecided(disk: Disk, directory: Path, base: int, stop: int, report: Callable[[Span], None]) -> bool:
-    """Replace the `.txnindex` that was lost with the segment [base, stop), and return whether the new one has entries.
+    """Replace the `.txnindex` that was lost with all or the end of the segment [base, stop), and return whether it did.
 
-    Any transaction that ended in that segment may have been aborted, so all of them are taken as aborted, as
-    `tierd restore` does. *report* first receives the offsets before *base* that this affects. Raises DiskFull, OSError.
+    Any transaction that ended in the lost offsets may have been aborted, so all of them are taken as aborted, as
+    `tierd restore` does. *report* first receives the remaining offsets that this affects. Raises DiskFull, OSError.
     """
+    path = directory / segment_file(base, Suffix.LOG)
+    extent = measure_segment(SegmentFiles(directory, base)) if path.exists() else None
+    lost_start = base if extent is None else extent.next_offset
     try:
-        before = open_transactions(load_producers_at(directory, base).entries())
+        producers = load_producers_at(directory, base)
+        known = [] if extent is None else list(_replay(producers, path, extent.valid_bytes, base))
     except CorruptFile:
         return False  # the segments before it are not local either
+    before = open_transactions(producers.entries())
     files = filter(None, map(parse_segment_file, os.listdir(directory)))
     later = [file.offset for file in files if file.suffix is Suffix.SNAPSHOT and file.offset >= stop]
     _, after = _load_newest_snapshot(directory, sorted(later)[:1], max(later, default=0))
@@ -47,14 +53,14 @@ def abort_undecided(disk: Disk, directory: Path, base: int, stop: int, report: C
     ended = [transaction for transaction in before if transaction not in still_open]
     entries = [
         AbortedEntry(producer_id, first, marker_offset, before[0][0])
-        for marker_offset, (first, producer_id) in zip(range(base, stop), ended, strict=False)
+        for marker_offset, (first, producer_id) in zip(range(lost_start, stop), ended, strict=False)
     ]
     for entry in entries:
         fields = {"directory": str(directory), "producer": entry.producer_id, "first": entry.first_offset}
         log.error("a transaction whose outcome was lost is taken as aborted", extra=fields)
     if entries:
-        report((min(entry.first_offset for entry in entries), base))
-        write_atomically(disk, directory / segment_file(base, Suffix.TXN_INDEX), encode_txn_index(entries))
+        report((min(entry.first_offset for entry in entries), lost_start))
+        write_atomically(disk, directory / segment_file(base, Suffix.TXN_INDEX), encode_txn_index([*known, *entries]))
     return bool(entries)
 
 

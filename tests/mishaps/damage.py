@@ -41,6 +41,17 @@ class Truncate:
 
 
 @dataclass(frozen=True)
+class TearAndRemoveIndex:
+    """Cut a segment within its first batch, and remove its transaction index."""
+
+    name = "tear-without-index"
+
+    def apply(self, installation, path):
+        Truncate(share=0.1).apply(installation, path)
+        path.with_suffix(".txnindex").unlink()
+
+
+@dataclass(frozen=True)
 class Alter:
     """Change the lowest bit of the byte at *position*, by default in the middle. An empty file gets one byte."""
 

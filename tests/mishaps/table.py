@@ -11,7 +11,7 @@ from fnmatch import fnmatchcase
 from functools import cache
 
 from mishaps import remedies
-from mishaps.damage import Alter, AlterPages, Edit, Remove, RollBack, Truncate, Unmount
+from mishaps.damage import Alter, AlterPages, Edit, Remove, RollBack, TearAndRemoveIndex, Truncate, Unmount
 
 MODES = OWN, MIRROR = "own", "mirror"
 TIMES = RUNNING, STOPPED = "running", "stopped"
@@ -68,7 +68,7 @@ _DATA_ROWS = (
             "waiting": Target(f"{_ORDERS}/*036.log", (*_IMMUTABLE, Truncate("tear", 0.8)), MODES),
             "active": Target(f"{_ORDERS}/*042.log", (*_MUTABLE, Alter("alter-offset", 6)), MODES),
             "transactions": Target(f"{_PAYMENTS}/*050.log", _IMMUTABLE),
-            "abort-marker": Target(f"{_PAYMENTS}/*059.log", (*_IMMUTABLE, Truncate("tear", 0.1))),
+            "abort-marker": Target(f"{_PAYMENTS}/*059.log", (*_IMMUTABLE, Truncate("tear", 0.1), TearAndRemoveIndex())),
             "compacted": Target(f"{_DATA}/profiles-0/*036.log", _IMMUTABLE),
             "untiered": Target(f"{_DATA}/untiered-0/*006.log", _IMMUTABLE),
             "first-untiered": Target(f"{_DATA}/untiered-0/*000.log", (Remove(),)),

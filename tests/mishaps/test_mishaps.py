@@ -22,6 +22,7 @@ _IN_CI = {
         "segment.active/alter-offset/running",
         "segment.transactions/truncate/stopped",
         "segment.abort-marker/tear/running",
+        "segment.abort-marker/tear-without-index/stopped",
         "segment.first-untiered/remove/stopped",
         "segment.groups/roll-back/stopped",
         "segment.groups/alter/stopped",

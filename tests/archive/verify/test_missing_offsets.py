@@ -10,6 +10,7 @@ from dataclasses import replace
 import pytest
 
 from kit.builders import legacy
+from kit.builders.plugin_bucket import PartitionBuilder
 from kit.builders.remote_log import content
 from kit.fakes.local_tier import view_of
 from kit.harnesses.cli import tierd
@@ -22,7 +23,10 @@ from tierd.remote.crc import crc32c
 from tierd.remote.metadata.heads import ALL_OFFSETS, HEAD, read_head
 from tierd.remote.store_factory import Bucket
 from tierd.storage.format.batch import encode_batch
+from tierd.storage.format.batch_header import parse_header
 from tierd.storage.format.records import Record
+from tierd.storage.format.snapshot_file import encode_snapshot
+from tierd.storage.state.producer_state import ProducerStateManager, apply_batch
 from tierd.tiering.remote_reads import ReaderOptions, RemoteReader
 from tierd.tiering.repair.content_check import verify_content
 
@@ -253,5 +257,30 @@ def test_unknown_format_is_a_failure(tmp_path):
         report = VerifyHarness(Bucket(harness.store, KEYS, "memory:"))()
         assert verdicts(report) == [(OK, 0, 10), (FAILURE, 10, 20), (OK, 20, 30)]
         assert "format" in reasons(report)
+
+    run_with_tierer(tmp_path, work)
+
+
+def test_accepting_a_gap_accepts_the_transaction_whose_commit_marker_it_had(tmp_path):
+    part = PartitionBuilder("t")
+    part.data(100, producer=(1, 0))
+    part.data(101)
+    part.marker(102, (1, 0))
+    part.data(103, producer=(1, 0), sequence=1)
+    part.marker(104, (1, 0))
+    while part.end < 30:
+        part.data(105)
+    directory = write_partition(tmp_path, {0: part.log(0, 1), 1: part.log(1, 2), 3: part.log(3, 30)})
+    producers = ProducerStateManager()
+    for offset in range(3):
+        batch = part.log(offset, offset + 1)
+        apply_batch(producers, parse_header(batch), batch, 0)
+        (directory / f"{offset + 1:020}.snapshot").write_bytes(encode_snapshot(producers.entries()))
+
+    async def work(harness):
+        await archive(harness, directory, lost=((2, 3),), adopted=False)
+        assert problems(harness, DEEP) == [(FAILURE, 0, 1), (FAILURE, 2, 3)]
+        await harness.tierer.gaps.accept("t", 0, None, None, who="w", why="y", dry=False)
+        assert problems(harness, DEEP) == [(WARNING, 0, 1), (WARNING, 2, 3)]
 
     run_with_tierer(tmp_path, work)

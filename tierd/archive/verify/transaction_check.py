@@ -25,7 +25,7 @@ from tierd.archive.verify.missing_offsets import LossEvidence
 from tierd.archive.verify.partition_check import PartitionCheck
 from tierd.archive.verify.request_budget import Cost
 from tierd.base.errors import CorruptFile
-from tierd.base.offset_ranges import covers
+from tierd.base.offset_ranges import Span, covers
 from tierd.remote.errors import KeyMissing, NotFound, RequestRefused
 from tierd.remote.store_factory import Bucket
 from tierd.storage.format.snapshot_file import HEAD_BYTES
@@ -75,6 +75,8 @@ class TransactionCheck:
     partition: PartitionCheck
     may_disagree: bool
     """Whether the segments may be from different replicas, or from different passes of the cleaner."""
+    lost: Sequence[Span] = ()
+    """The recorded losses, unless compaction can explain a missing marker too."""
 
     @classmethod
     def of(cls, partition: PartitionCheck, evidence: LossEvidence) -> "TransactionCheck":
@@ -82,7 +84,9 @@ class TransactionCheck:
         lacks_records = any(row.records is not None and not row.has_all_records for row in rows)
         epochs = {entry.epoch for row in rows for entry in row.remote.epochs}
         may_disagree = lacks_records or bool(evidence.compacted_below) or len(epochs) > 1
-        return cls([row.remote for row in rows], partition, may_disagree)
+        return cls(
+            [row.remote for row in rows], partition, may_disagree, () if evidence.compacted_below else evidence.lost
+        )
 
     def estimate_cost(self, segment: RemoteSegment) -> Cost:
         """Return the cost of `run` if no transaction is open after *segment*."""
@@ -104,23 +108,29 @@ class TransactionCheck:
         accepted = [(gap.start, gap.stop) for gap in self.partition.gaps]
         findings = []
         for (producer_id, first, last), decision in found.items():
-            if (start := max(first, self.partition.log_start or 0)) <= last:
-                is_accepted = (
-                    covers(accepted, end, end + 1)
-                    if decision is None
-                    else decision.is_indexed and covers(accepted, start, last + 1)
-                )
-                verdict = Verdict.WARNING if is_accepted else Verdict.FAILURE
-                reason = f"a transaction of producer {producer_id} {_describe(decision)}"
-                is_unindexed = decision is not None and not decision.is_indexed
-                kind = FindingKind.UNINDEXED_TRANSACTION if is_unindexed else FindingKind.OTHER
-                findings.append(Finding(verdict, start, last + 1, reason, segment.segment_id, kind))
+            if (start := max(first, self.partition.log_start or 0)) > last:
+                continue
+            gap_start = end if decision is None else self._find_loss_of_marker(decision, last)
+            if decision is None or gap_start is not None:
+                is_accepted = gap_start is not None and covers(accepted, gap_start, gap_start + 1)
+                outcome, kind = f"has an unknown outcome: {_IN_GAP}", FindingKind.OTHER
+            else:
+                is_accepted = decision.is_indexed and covers(accepted, start, last + 1)
+                outcome = _describe(decision)
+                kind = FindingKind.OTHER if decision.is_indexed else FindingKind.UNINDEXED_TRANSACTION
+            verdict = Verdict.WARNING if is_accepted else Verdict.FAILURE
+            reason = f"a transaction of producer {producer_id} {outcome}"
+            findings.append(Finding(verdict, start, last + 1, reason, segment.segment_id, kind))
         return findings
 
+    def _find_loss_of_marker(self, decision: Decision, last_offset: int) -> int | None:
+        """Return the start of the recorded loss that explains why a transaction has no marker."""
+        if decision.is_indexed or decision.outcome is not Outcome.UNKNOWN:
+            return None
+        return next((start for start, _ in self.lost if start > last_offset), None)
 
-def _describe(decision: Decision | None) -> str:
-    if decision is None:
-        return f"has an unknown outcome: {_IN_GAP}"
+
+def _describe(decision: Decision) -> str:
     if decision.is_indexed:
         return f"has an unknown outcome: {UNKNOWN}; `tierd gaps accept --offsets` accepts the loss"
     return f"{'was aborted' if decision.outcome is Outcome.ABORTED else 'may have been aborted'}, but {_UNINDEXED}"

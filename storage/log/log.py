@@ -6,7 +6,7 @@ older segments exist only in the bucket. The high watermark lags if the topic ex
 
 import logging
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
-from contextlib import suppress
+from contextlib import closing, suppress
 from itertools import islice
 from pathlib import Path
 
@@ -29,6 +29,7 @@ from tierd.storage.log.record_validation import RecordValidator, validate_record
 from tierd.storage.log.remote_seed import (
     SeedFiles,
     load_seed,
+    quarantine_from,
     quarantine_segments,
     replay_from_seed,
     reset_to_empty_segment,
@@ -523,6 +524,19 @@ class Log:
         self._epoch_cache.enter(epoch, self.log_end)
         self.leader_epoch = epoch
         self._begun = True
+
+    def discard_erased(self, erased_end: int) -> None:
+        """Keep the records below *erased_end* out of the quarantine, before `begin` moves the whole log there.
+
+        The segment that has later records too is emptied, after those are copied. Raises DiskFull, OSError.
+        """
+        segment = self._segments.first
+        if segment.base < erased_end and segment.size_bytes:
+            quarantine_from(self._context.set_aside, self.name, segment.handle.path, segment.size_bytes, erased_end)
+            with closing(self._context.disk.open(segment.handle.path)) as file:
+                file.truncate(0)
+                file.fsync()
+            segment.size_bytes = 0
 
     def _skip_lost_offsets(self) -> None:
         """Start a segment after the lost offsets. Consumers may have seen them, so they are never assigned again."""

@@ -1,20 +1,23 @@
 """Resets a local log to the end of its uploaded segments, or restores its producer state and leader epochs from them,
 before its first append (ENGINE.md, "Recovery")."""
 
+from pathlib import Path
 from typing import Protocol
 
 from tierd.base.ids import TopicPartition
 from tierd.config.topic_settings import TopicSettings
 from tierd.storage.format.checkpoint_files import parse_epochs
-from tierd.storage.format.file_names import Suffix
+from tierd.storage.format.file_names import Suffix, log_file
 from tierd.storage.format.snapshot_file import parse_snapshot
 from tierd.storage.log.roll import new_segment
 from tierd.storage.recovery.segment_recovery import SegmentRecovery
+from tierd.storage.segment.log_reader import iter_batch_positions
 from tierd.storage.segment.segment_list import SegmentList
 from tierd.storage.state.leader_epoch_cache import LeaderEpochCache
 from tierd.storage.state.log_context import LogContext
 from tierd.storage.state.producer_snapshots import ProducerSnapshots
 from tierd.storage.state.producer_state import ProducerStateManager
+from tierd.storage.state.quarantine import Quarantine
 from tierd.storage.state.segment_inventory import write_inventory
 
 _CREATED_WITH_SEGMENT = frozenset({Suffix.LOG, Suffix.INDEX, Suffix.TIME_INDEX})
@@ -70,6 +73,15 @@ def replay_from_seed(
         recovery.replay(segment, at)
     snapshots.sweep(kept)
     return producers
+
+
+def quarantine_from(quarantine: Quarantine, name: TopicPartition, path: Path, size_bytes: int, offset: int) -> None:
+    """Copy the batches of a segment from *offset* on. Erasures go by the copy's name, its first offset."""
+    with path.open("rb") as file:
+        batches = iter_batch_positions(file.fileno(), 0, size_bytes, str(path))
+        first = next(((position, base) for position, base, last, _ in batches if last >= offset), None)
+    if first is not None:
+        quarantine.cut(name, path, first[0], size_bytes, name=log_file(first[1]))
 
 
 def quarantine_segments(

@@ -31,12 +31,15 @@ class Quarantine:
         self.count = 0
         """The number of files quarantined since startup."""
 
-    def cut(self, tp: TopicPartition, path: Path, position: int, size_bytes: int) -> Path | None:
-        """Durably copy bytes [position, size_bytes) of *path*. Return None if they are all zeros."""
+    def cut(
+        self, tp: TopicPartition, path: Path, position: int, size_bytes: int, name: str | None = None
+    ) -> Path | None:
+        """Durably copy bytes [position, size_bytes) of *path*, under its name or *name*. Return None if they are all
+        zeros."""
         with path.open("rb") as source:
             if _only_zeros(source.fileno(), position, size_bytes):
                 return None
-            return self._copy(tp, f"{path.name}.{position}-{size_bytes}", source.fileno(), position, size_bytes)
+            return self._copy(tp, f"{name or path.name}.{position}-{size_bytes}", source.fileno(), position, size_bytes)
 
     def holds(self, path: Path) -> bool:
         """Return whether *path* contains any non-zero byte. Raises OSError."""

@@ -285,6 +285,40 @@ def test_erasure_is_repeated_after_a_rollback(tierd: Daemon, tmp_path: Path, end
 
 
 @pytest.mark.s3
+@pytest.mark.parametrize("names", [(DATA,), (DATA, STATE)], ids=["data", "host"])
+def test_erased_records_do_not_outlast_a_start_without_the_bucket(
+    tmp_path: Path, weed_server: SeaweedServer, s3_link: TcpProxy, names: tuple[str, ...]
+) -> None:
+    remote = bucket.in_s3(weed_server, f"outdated-erasure-{len(names)}")
+    sets = ("--set", "remote.s3.region=us-east-1", "--set", f"remote.s3.endpoint={s3_link.endpoint}")
+    with running(tmp_path / DATA, remote.url, *sets, env=remote.env) as tierd:
+        erased = write(tierd, "t", 0, 3)
+        assert tierd.stop() == 0
+        take_snapshot(tmp_path)
+        tierd.start()
+        tierd.run_command("erase", "t", "--yes")
+        write(tierd, "t", 3, 6)
+        daemon_ops.copy(tierd, roll=True)
+        assert tierd.stop() == 0
+
+        roll_back(tmp_path, *names)
+        s3_link.cut()
+        tierd.start()
+        if STATE in names:
+            write(tierd, "t", 3, 5)  # into the segment of the erased records
+        else:
+            assert tierd.partition("t")["log_start"] == 3
+        s3_link.restore()
+        daemon_ops.until("the repair", lambda: "repeated the erasure" in tierd.log.read_text())
+        daemon_ops.until("the reset", lambda: "resetting the local log" in tierd.log.read_text())
+        daemon_ops.until("the erasure", lambda: not (tmp_path / STATE / "erasures.json").exists())
+        assert tierd.stop() == 0
+    contents = [path.read_bytes() for name in (DATA, STATE) for path in (tmp_path / name).rglob("*") if path.is_file()]
+    assert not any(message.value in content for message in erased for content in contents)
+    assert len(list((tmp_path / STATE).glob("set-aside/t-0/*.log*"))) == len(names) - 1
+
+
+@pytest.mark.s3
 def test_outdated_host_serves_without_the_bucket_and_is_repaired_later(
     tmp_path: Path, weed_server: SeaweedServer, s3_link: TcpProxy
 ) -> None:

@@ -14,7 +14,7 @@ from tierd.base.errors import RemoteUnavailable
 from tierd.base.ids import PartitionId
 from tierd.broker.monitoring.problems import collect_stored_offsets
 from tierd.broker.partitions import gap_resolver
-from tierd.broker.partitions.log_startup import begin_partition, defer_startup
+from tierd.broker.partitions.log_startup import UNCORRECTED, begin_partition, defer_startup
 from tierd.broker.partitions.partition import Partition
 from tierd.remote.status.views import RemotePartition
 from tierd.status.problems import ProblemKind
@@ -212,7 +212,7 @@ def test_evicted_gap_is_resolved_without_the_bucket(tmp_path: Path, fast_retries
 
 def test_gap_is_not_skipped_while_the_partition_waits_for_the_bucket(tmp_path: Path) -> None:
     partition, (first, _) = _two_torn(tmp_path)
-    defer_startup(partition)
+    asyncio.run(defer_startup(partition, UNCORRECTED))
     assert slice_bytes(partition.log, first[0]) == b""
     assert slice_bytes(partition.log, first[0]) == b""
 

@@ -73,6 +73,8 @@ async def begin_partition(
     if correction.fetched_end:
         local_log.mark_mirrored()
         partition.fetched_end = correction.fetched_end
+    if diverged or first > local_log.log_end:
+        local_log.discard_erased(correction.erased_end)
     local_log.begin(epoch, first, seed, over=diverged, assigned_end=correction.assigned_end)
     gaps.start_watching()
     await flush_to_log_end(partition)
@@ -111,8 +113,11 @@ def is_behind_remote(partition: Partition) -> bool:
     return partition.copied_to is not None and partition.copied_to > partition.log.log_end
 
 
-def defer_startup(partition: Partition) -> None:
-    """Keep the partition read-only until `begin_partition`. Readers do not skip gaps that the bucket may fill."""
+async def defer_startup(partition: Partition, correction: LogCorrection) -> None:
+    """Keep the partition read-only until `begin_partition`. Readers do not skip gaps that the bucket may fill, and do
+    not get deleted records. Raise DiskFull or OSError."""
+    await _remove_erased(partition, correction.erased_end)
+    partition.log.move_log_start(correction.start)
     partition.log.on_loss = lambda: None  # Gaps that reads find are resolved when the log begins.
     log.warning(
         "partition rejects writes until the bucket is reachable, because it may hold newer records than the disk",

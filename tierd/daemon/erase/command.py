@@ -40,6 +40,7 @@ from tierd.web.control_socket import Progress, Request, Response
 
 log = logging.getLogger(__name__)
 
+_SEE_ERASE = "`tierd erase` shows what remains"
 _BACKOFF = Backoff(1_000, 3_600_000)
 
 
@@ -57,12 +58,14 @@ class EraseCommand:
         self._lock = asyncio.Lock()
         self._tasks = BackgroundTasks()
         self._has_pending = asyncio.Event()
+        self._reasons: dict[Erasure, str] = {}
+        """What the last retry of each erasure has left."""
         for erasure in self._unrecorded:
             self._update_hold(erasure.topic)
 
     def list_warnings(self) -> list[str]:
-        topics = sorted({str(erasure.target) for erasure in self._journal.pending})
-        return [f"the erasure of topic {topic} is not complete; `tierd erase` shows what remains" for topic in topics]
+        reasons = {str(one.target): self._reasons.get(one, _SEE_ERASE) for one in self._journal.pending}
+        return [f"the erasure of topic {topic} is not complete; {why}" for topic, why in sorted(reasons.items())]
 
     async def handle_request(self, request: Request, progress: Progress) -> Response:
         """Handle {topic, before_ms, dry_run}. The erasure continues if the client disconnects."""
@@ -201,6 +204,7 @@ class EraseCommand:
             except (TierdError, OSError) as error:
                 reasons = [str(error)]
             if reasons:
+                self._reasons[erasure] = printable(reasons[0])
                 log.warning("an erasure is not complete: %s", reasons[0], extra={"topic": erasure.topic})
 
     async def close(self) -> None:

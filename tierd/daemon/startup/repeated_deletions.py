@@ -8,7 +8,7 @@ from tierd.broker.partitions.manager import PartitionManager
 from tierd.daemon.erase_journal import EraseJournal
 from tierd.storage.format.file_names import log_file
 from tierd.storage.log.log import Log
-from tierd.storage.segment.log_reader import iter_batch_positions
+from tierd.storage.log.remote_seed import quarantine_from
 from tierd.storage.state.quarantine import Quarantine
 from tierd.tiering.model.erasure import ErasedPartition, Erasure
 from tierd.tiering.model.repairs import Repair, RepairKind
@@ -32,13 +32,9 @@ def keep_orphaned_records(
 def _quarantine_from(local_log: Log, offset: int, quarantine: Quarantine) -> None:
     """Copy the batches from *offset* on. Earlier ones were deleted on request, and may have been erased."""
     for segment in filter(None, (*local_log.closed(), local_log.active_view())):
-        if segment.next_base <= offset:
-            continue
-        path = local_log.directory / log_file(segment.base)
-        with path.open("rb") as file:
-            batches = iter_batch_positions(file.fileno(), 0, segment.size_bytes, str(path))
-            position = next((at for at, _, base, _ in batches if base >= offset), segment.size_bytes)
-        quarantine.cut(local_log.name, path, position, segment.size_bytes)
+        if segment.next_base > offset:
+            path = local_log.directory / log_file(segment.base)
+            quarantine_from(quarantine, local_log.name, path, segment.size_bytes, offset)
 
 
 def journal_repeated_erasures(journal: EraseJournal, repairs: Iterable[Repair]) -> None:

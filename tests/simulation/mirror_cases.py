@@ -1,9 +1,12 @@
 """Scripted runs of mirror mode, for faults that few seeds reach. Unlike a seed, they outlast code changes."""
 
+from functools import partial
+
+from simulation import kafka_client
 from simulation.kafka.cluster import Transaction
 from simulation.kernel import kernel
 from simulation.mirror_scenario import Scenario
-from simulation.snapshots import remove
+from simulation.snapshots import Snapshot, remove
 from simulation.source_client import Network
 
 _SETTINGS = {"defaults.internal.segment.bytes": 300, "defaults.tierd.archive.max.age.ms": 3_600_000}
@@ -171,6 +174,12 @@ def mirror_loses_records_of_a_deleted_topic(rng, root):
     case.cluster.delete_topic(case.partition.topic)
     case.start()
     assert _list_gaps(case.mirror) == [("t", 2, 4)]
+    for is_running in (True, False):
+        assert [row["offsets"] for row in case.mirror.command("status")[1]["problems"]] == [[2, 4]], is_running
+        case.mirror.stop()
+    case.start()
+    assert len(case.mirror.command("gaps", "accept", "t-0", "--why", "deleted")[1]) == 1
+    assert case.mirror.command("status")[1]["problems"] == []
 
 
 def mirror_loses_records_before_its_promotion(rng, root):
@@ -178,6 +187,36 @@ def mirror_loses_records_before_its_promotion(rng, root):
     case.mirror.start("--promote")
     assert case.mirror.wait_until_ready(), case.mirror.daemon.err
     assert _list_gaps(case.mirror) == [("t", 2, 4)]
+
+
+def _roll_back_across_a_new_topic(rng, root, *, directory, flags=None):
+    """The snapshot has topic `t`, which the source then creates again. The source has expired the new records."""
+    case = Case(rng, root)
+    node = case.mirror
+    case.produce("abcde")
+    case.wait_for_mirror()
+    node.stop()
+    snapshot = Snapshot(getattr(node, directory) if directory else node.data.parent)
+    case.start()
+    case.cluster.delete_topic(case.partition.topic)
+    (case.partition,) = case.cluster.create_topic("t", 1).partitions
+    case.produce("xyz")
+    case.wait_for_mirror()
+    case.copy(node)
+    new_id = case.wait_for_mirror()["topic_id"]
+    node.stop()
+    case.cluster.delete_records(case.partition, 2)
+    snapshot.restore()
+    if flags is None:
+        node.start_mirror()
+    else:
+        node.start(*flags)
+    assert node.wait_until_ready(), node.daemon.err
+    kernel.sleep(30)
+    status = node.command("status")[1]
+    (row,) = (row for row in status["partitions"] if row["topic"] == "t")
+    assert (row["topic_id"], row["log_start"], row["log_end"], status["problems"]) == (new_id, 0, 3, [])
+    assert [record.key for record in kafka_client.fetch_committed(node, "t", 0, 0)[0]][:1] == [b"x"]
 
 
 CASES = {
@@ -188,6 +227,10 @@ CASES = {
     "mirror_has_records_of_a_deleted_topic": mirror_has_records_of_a_deleted_topic,
     "mirror_loses_records_of_a_deleted_topic": mirror_loses_records_of_a_deleted_topic,
     "mirror_loses_records_before_its_promotion": mirror_loses_records_before_its_promotion,
+    "mirror_host_has_an_earlier_topic": partial(_roll_back_across_a_new_topic, directory=None),
+    "mirror_data_has_an_earlier_topic": partial(_roll_back_across_a_new_topic, directory="data"),
+    "mirror_state_has_an_earlier_topic": partial(_roll_back_across_a_new_topic, directory="state"),
+    "promoted_host_has_an_earlier_topic": partial(_roll_back_across_a_new_topic, directory=None, flags=["--promote"]),
     "mirror_loses_an_abort_marker": lambda rng, root: _lose_the_disk_with_a_marker(rng, root, commit=False),
     "mirror_loses_a_commit_marker": lambda rng, root: _lose_the_disk_with_a_marker(rng, root, commit=True),
 }

@@ -20,6 +20,5 @@ def register_mirror_handlers(process: TiererProcess, tierer: MirrorTierer) -> No
         m.ReportSource.handled_by(report_source),
         m.ArchiveSourceMetadata.handled_by(archive_metadata),
         m.RetireTopic.handled_by(lambda request, _: tierer.retire_topic(request.topic_id)),
-        m.TopicRemoved.handled_by(lambda notice: tierer.topic_removed(notice.topic_id)),
     )
     process.spawn(tierer.archive_metadata())

@@ -63,6 +63,7 @@ class OwnModeHandlers:
             m.Open.handled_by(self._open),
             m.PartitionChanged.handled_by(self._on_partition_changed),
             m.TopicChanged.handled_by(self._on_topic_changed),
+            m.TopicRemoved.handled_by(lambda notice: tierer.topic_removed(notice.topic_id)),
             m.Copy.handled_by(self._copy),
             m.PlanCopy.handled_by(lambda request, _: tierer.copy_command.plan_copy(roll=request.roll)),
             m.Evict.handled_by(self._evict),

@@ -38,6 +38,7 @@ from tierd.config.setting_revisions import RevisedConfig
 from tierd.config.topic_precedence import TopicDefaults, is_internal
 from tierd.config.topic_settings import TopicSettings
 from tierd.remote.status.views import ClaimState, RemotePartition
+from tierd.storage.errors import StorageFailed
 from tierd.storage.format.file_names import LOG_START_CHECKPOINT
 from tierd.storage.log.log import Log
 from tierd.storage.logdir.log_directory import LogDirectory
@@ -288,7 +289,7 @@ class PartitionManager:
                 if partition.id not in self.waiting:
                     await self._begin_now(partition, tier, diverged=partition.id in diverged)
                 if partition.id in self.waiting:
-                    defer_startup(partition)
+                    await defer_startup(partition, self._corrections.get(partition.id, UNCORRECTED))
                     partition.notify_tierer(tier)
 
     async def _begin_now(self, partition: Partition, tier: RemoteTier | None, *, diverged: bool) -> None:
@@ -395,6 +396,15 @@ class PartitionManager:
         for number in topic.offline:
             self.offline_partitions.forget(PartitionId(topic.id, number))
         return plan_removal(removed)
+
+    async def retire(self, topic: Topic) -> None:
+        """Remove *topic* from the disk and the registry, without a tombstone. Hold the lock of `changes` if clients are
+        served. Raise StorageFailed, DiskFull or OSError."""
+        removed = await self.changes.in_thread(self.withdraw(topic).run)
+        if len(removed) < len(topic.partitions) + len(topic.offline):
+            raise StorageFailed(f"cannot remove all partitions of topic {topic.name}; restart to try again")
+        await self.changes.in_thread(self.registry.remove, topic.id)
+        log.info("topic retired; it stays in the bucket", extra={"topic": topic.name, "topic_id": str(topic.id)})
 
     def check_disk_error(self, partition: Partition, error: BaseException) -> None:
         """Take the partition's data directory offline if *error* indicates a disk failure."""

@@ -22,7 +22,6 @@ from tierd.config.topic_names import collision_key, find_name_error
 from tierd.config.topic_precedence import is_internal
 from tierd.config.topic_settings import MAX_PARTITIONS
 from tierd.remote.key_length_limit import MAX_PORTABLE_TOPIC_CHARS
-from tierd.storage.errors import StorageFailed
 from tierd.storage.log.log import Log
 from tierd.wire.errors import ErrorCode
 
@@ -222,13 +221,9 @@ class TopicManager:
         async with self._changes.lock:
             if self._partitions.topic(topic.name) is not topic:
                 return
-            removed = await self._changes.in_thread(self._partitions.withdraw(topic).run)
-            if len(removed) < len(topic.partitions) + len(topic.offline):
-                raise StorageFailed(f"cannot remove all partitions of topic {topic.name}; restart to try again")
-            await self._changes.in_thread(self._partitions.registry.remove, topic.id)
+            await self._partitions.retire(topic)
             if self._tier is not None:
                 self._tier.topic_removed(topic.id)
-            log.info("topic retired; it stays in the bucket", extra={"topic": topic.name, "topic_id": str(topic.id)})
 
     async def add_partitions(self, name: str, partitions: int, *, check_only: bool = False) -> None:
         """Increase the partition count. Raise TopicError, DiskFull or OSError, keeping the partitions already

@@ -6,10 +6,12 @@ from collections.abc import Awaitable, Callable, Iterable
 
 from tierd.base.errors import DiskFull, RemoteUnavailable
 from tierd.base.ids import Uuid
+from tierd.base.offset_ranges import covers
 from tierd.broker.common.ports import RemoteTier, is_fenced
 from tierd.broker.partitions.gap_resolver import list_refetchable_gaps
 from tierd.broker.partitions.manager import PartitionManager, Topic
 from tierd.broker.partitions.partition import Partition
+from tierd.broker.partitions.repair_log import DELETED_TOPIC, ReportedLoss
 from tierd.broker.topics.manager import TopicError, TopicManager
 from tierd.storage.errors import StorageFailed
 from tierd.storage.format.batch_header import BatchHeader
@@ -193,10 +195,22 @@ class MirroredLogs:
             except (DiskFull, RemoteUnavailable) as error:
                 log.debug("cannot retire a topic yet", extra={"topic": topic.name, "why": str(error)})
             await asyncio.sleep(RETIRE_POLL_S)
+        await self._report_losses(topic)
         await self._topics.retire(topic)
         for partition in topic.partitions.values():
             self._appenders.pop(partition, None)
             self._replaced_bases.pop(partition, None)
+
+    async def _report_losses(self, topic: Topic) -> None:
+        """Keep the gaps that are not accepted in the status, which has no partitions of a retired topic."""
+        losses = []
+        for number, partition in topic.partitions.items():
+            accepted = () if partition.remote is None else partition.remote.accepted
+            for start, stop in (gap for gap in partition.log.gaps if not covers(accepted, *gap)):
+                why = f"offsets {start} to {stop - 1} are lost from `{topic.name}.{topic.id}`, whose history has ended"
+                losses.append(ReportedLoss(topic.name, DELETED_TOPIC, number, start, stop, why))
+        async with self._partitions.changes.lock:
+            await self._partitions.changes.in_thread(self._partitions.repair_log.add, (), losses)
 
     async def _close_for_upload(self, topic: Topic) -> bool:
         """End the transactions, roll and flush. Return whether the bucket has everything."""

@@ -29,17 +29,26 @@ async def list_gaps(context: CommandContext, request: Request, progress: Progres
                 unaccepted_row(partition.name.topic, partition.name.partition, lost)
                 for lost in _list_unaccepted(partition)
             )
-    return _gap_rows([*rows, *list_reported_losses(context.broker.partitions)])
+    return _gap_rows(_add_reported(rows, list_reported_losses(context.broker.partitions)))
 
 
 async def accept_gap(context: CommandContext, request: Request, progress: Progress) -> Response:
     reported = await accept_reported_losses(context.broker.partitions, request)
     try:
-        return _gap_rows([*reported, *await _accept_missing(context, request)])
+        return _gap_rows(_add_reported(list(await _accept_missing(context, request)), reported))
     except UsageError:
         if not reported:
             raise
     return _gap_rows(reported)
+
+
+def _add_reported(gaps: list[GapRow], reported: Iterable[GapRow]) -> list[GapRow]:
+    """The loss of a retired topic is both a gap in the bucket and a reported loss."""
+    known = {(gap.topic, gap.partition, gap.start, gap.stop, gap.accepted) for gap in gaps}
+    return [
+        *gaps,
+        *(one for one in reported if (one.topic, one.partition, one.start, one.stop, one.accepted) not in known),
+    ]
 
 
 async def _accept_missing(context: CommandContext, request: Request) -> Iterable[GapRow]:

@@ -43,6 +43,7 @@ from tierd.daemon.startup.topic_id_lookup import (
     bucket_source,
     catalog_source,
     find_deletion,
+    is_retired,
     sibling_source,
 )
 from tierd.remote.open_bucket import open_bucket
@@ -158,7 +159,9 @@ class LocalStorage:
         remote = self.settings.remote
         open_remote = None if remote.url is None else partial(open_bucket, remote.url, remote, self.disk, self.clock)
         lookup = partial(find_deletion, self.settings.state_dir / CATALOG, open_remote)
-        delete_replaced_topics(self.registry, self.directories, lookup, self.clock.now_ms())
+        delete_replaced_topics(
+            self.registry, self.directories, lookup, partial(is_retired, open_remote), self.clock.now_ms()
+        )
         self.log_bounds.add_missing_directories(self.directories)
 
     def _check_mode(self) -> None:

@@ -82,9 +82,14 @@ async def restore_archived_groups(broker: Broker, tierer: TiererClient, own: Gro
 
 
 async def create_missing_topics(partitions: PartitionManager, repairs: Iterable[Repair], tierer: TiererClient) -> None:
-    """Create the topics and partitions that only the bucket has. Raise DiskFull or OSError."""
+    """Create the topics and partitions that only the bucket has, in place of any that a mirror has retired. Raise
+    StorageFailed, DiskFull or OSError."""
     for repair in repairs:
-        if repair.kind is RepairKind.RESTORE_TOPIC and repair.state is not None:
+        if repair.kind is RepairKind.RETIRE_TOPIC and repair.topic_id is not None:
+            if (retired := partitions.topic_by_id(repair.topic_id)) is not None:
+                await partitions.retire(retired)
+                tierer.topic_removed(retired.id)
+        elif repair.kind is RepairKind.RESTORE_TOPIC and repair.state is not None:
             await restore_topics(partitions, _live_topics([repair.state]))
         elif repair.kind is RepairKind.RESTORE_PARTITIONS and repair.topic_id is not None:
             topic = partitions.topic_by_id(repair.topic_id)

@@ -19,6 +19,7 @@ from tierd.daemon.metadata_backups import MetadataBackupClient
 from tierd.daemon.startup import acl_recovery, group_recovery
 from tierd.daemon.startup.log_bounds import LogBoundsRecord
 from tierd.daemon.startup.repair_reports import report_notes, report_repairs
+from tierd.mirror.saved_state import SavedState
 from tierd.remote.status.views import ClaimState
 from tierd.storage.logdir.log_directory import LogDirectory
 from tierd.tiering.model.host_state import HostState, LogBounds
@@ -129,9 +130,11 @@ def delete_replaced_topics(
     registry: Registry,
     directories: Sequence[LogDirectory],
     find_deletion: Callable[[str, Uuid], int | None],
+    is_retired: Callable[[str, Uuid], bool],
     now_ms: int,
 ) -> None:
-    """Where a name has several ids in the registry and the directories, mark those with a tombstone as deleted.
+    """Where a name has several ids in the registry and the directories, mark those with a tombstone as deleted, and
+    remove those that a mirror has retired.
 
     *find_deletion* returns the time in a topic's tombstone. Blocking; any thread.
     """
@@ -145,6 +148,9 @@ def delete_replaced_topics(
     for topic, candidates in ids.items():
         for topic_id in sorted(candidates - deleted) if len(candidates - deleted) > 1 else ():
             if (deleted_ms := find_deletion(topic, topic_id)) is None:
+                if topic_id in SavedState(registry).retired - rows.keys() or is_retired(topic, topic_id):
+                    _remove_retired(registry, directories, topic_id)
+                    repairs.append(Repair(RepairKind.RETIRE_TOPIC, topic, topic_id))
                 continue
             if topic_id in rows:
                 registry.mark_deleted(topic_id, deleted_ms)
@@ -152,6 +158,13 @@ def delete_replaced_topics(
                 registry.add(TopicRow(id=topic_id, name=topic, partitions=1, created_ms=0, deleted_ms=deleted_ms))
             repairs.append(Repair(RepairKind.DELETE_TOPIC, f"an earlier topic {topic}", topic_id))
     report_repairs(RepairLog(registry), repairs, now_ms)
+
+
+def _remove_retired(registry: Registry, directories: Sequence[LogDirectory], topic_id: Uuid) -> None:
+    for directory in directories:
+        for name in [name for name, local_log in directory.logs.items() if local_log.topic_id == topic_id]:
+            directory.remove(name)
+    registry.remove(topic_id)
 
 
 async def maintain_records(broker: Broker, bounds: LogBoundsRecord) -> None:

@@ -14,6 +14,7 @@ _NOTES = {
     RepairKind.TAKE_SETTINGS: "the registry was outdated: restored the settings of {}",
     RepairKind.REWRITE_TOPIC_FILE: "rewrote the missing or outdated topic file of {}",
     RepairKind.DELETE_TOPIC: "this host was outdated: repeated the deletion of {}",
+    RepairKind.RETIRE_TOPIC: "this host was outdated: removed an ended history of {}, which stays in the bucket",
     RepairKind.RESTORE_TOPIC: "this host was outdated: restored {} from the bucket",
     RepairKind.RESTORE_PARTITIONS: "this host was outdated: restored partitions of {} from the bucket",
     RepairKind.ADVANCE_LOG: "the disk was behind the bucket in {}: the uploaded records are read from there",

@@ -16,7 +16,7 @@ from tierd.base.disk import Disk
 from tierd.base.errors import TierdError
 from tierd.base.ids import TopicPartition, Uuid
 from tierd.config.model import RemoteSettings
-from tierd.remote.metadata.topic_files import read_topic
+from tierd.remote.metadata.topic_files import TopicFile, read_topic
 from tierd.remote.metadata.topic_ids import read_topic_ids
 from tierd.remote.object_keys import TopicFileKey
 from tierd.remote.open_bucket import open_bucket
@@ -124,6 +124,12 @@ def _live_topic_ids(bucket: Bucket, topic: str) -> Iterator[Uuid]:
                 yield key.topic_id
 
 
+def is_retired(open_remote: Callable[[], AbstractContextManager[Bucket]] | None, topic: str, topic_id: Uuid) -> bool:
+    """Return whether the bucket says that a mirror has ended this history of a topic. Blocking."""
+    file = _read_topic_file(open_remote, topic, topic_id)
+    return file is not None and file.retired_ms is not None
+
+
 def find_deletion(
     catalog_path: Path, open_remote: Callable[[], AbstractContextManager[Bucket]] | None, topic: str, topic_id: Uuid
 ) -> int | None:
@@ -135,12 +141,18 @@ def find_deletion(
                     return known[0].deleted_ms
     except (TierdError, OSError) as error:
         log.warning("cannot look for a tombstone in the catalog", extra={"topic": topic, "why": str(error)})
+    file = _read_topic_file(open_remote, topic, topic_id)
+    return None if file is None else file.deleted_ms
+
+
+def _read_topic_file(
+    open_remote: Callable[[], AbstractContextManager[Bucket]] | None, topic: str, topic_id: Uuid
+) -> TopicFile | None:
     if open_remote is None:
         return None
     try:
         with open_remote() as bucket:
-            file = read_topic(bucket.store, bucket.keys, topic, topic_id)
+            return read_topic(bucket.store, bucket.keys, topic, topic_id)
     except (TierdError, OSError) as error:
         log.warning("cannot look for a tombstone in the bucket", extra={"topic": topic, "why": str(error)})
         return None
-    return None if file is None else file.deleted_ms

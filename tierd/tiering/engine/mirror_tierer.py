@@ -157,7 +157,7 @@ class MirrorTierer(OwnTierer):
         for part in self.context.views:
             if part.topic_id == topic_id:
                 self.reporter.forget(part)
-        self._drop_views(topic_id)
+        super().topic_removed(topic_id)
 
     def topic_changed(self, topic: TopicState) -> None:
         if self._retired.pop(topic.topic_id, None) is not None:  # the source has it after all

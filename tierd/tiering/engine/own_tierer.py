@@ -182,6 +182,9 @@ class OwnTierer(BaseTierer):
             context.catalog.mark_delete_started(*reconciliation.superseded, due_ms=due_ms)
         self._record_losses(reconciliation)
         self._retired.update(reconciliation.retired)
+        for repair in select_repairs(reconciliation.repairs, RepairKind.RETIRE_TOPIC):
+            assert repair.topic_id is not None
+            self._drop_views(repair.topic_id)
         self._diverged = frozenset(
             repair.part for repair in select_repairs(reconciliation.repairs, RepairKind.DISCARD_LOG)
         )
@@ -235,6 +238,10 @@ class OwnTierer(BaseTierer):
                 losses.record_listing(
                     part, self.context.views.name_of(part), [segment.row], {segment_id: segment.fault}
                 )
+
+    def topic_removed(self, topic_id: Uuid) -> None:
+        """Forget the local logs of a retired topic, which stays in the bucket."""
+        self._drop_views(topic_id)
 
     def _drop_views(self, topic_id: Uuid) -> None:
         for part in [part for part in self.context.views if part.topic_id == topic_id]:

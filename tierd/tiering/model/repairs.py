@@ -15,6 +15,8 @@ class RepairKind(Enum):
     """The topic file is older than the one that this catalog wrote, or is missing."""
     DELETE_TOPIC = auto()
     """A local topic has a tombstone."""
+    RETIRE_TOPIC = auto()
+    """A mirror has ended the history of a local topic. It is removed from the disk, and stays in the bucket."""
     KEEP_ORPHANED_RECORDS = auto()
     """A run without the bucket appended the offsets to a topic that had been deleted. They are quarantined first."""
     RESTORE_TOPIC = auto()

@@ -51,7 +51,7 @@ from tierd.storage.view import PartitionView
 from tierd.tiering.model.host_state import LogBounds
 from tierd.tiering.model.options import OpenRequest
 from tierd.tiering.model.repairs import Repair, RepairKind
-from tierd.tiering.startup.comparison import compare, correct_head
+from tierd.tiering.startup.comparison import compare, correct_head, find_retired
 from tierd.tiering.startup.encryption_key_check import require_keys_decrypt
 from tierd.tiering.startup.head_check import HeadListing, HeadPlan, find_unchanged, plan_heads
 from tierd.tiering.startup.identity_objects import restore_identity_object, save_archive
@@ -182,7 +182,7 @@ class BucketReconciler:
             listing_heads = group.submit(self._list_heads)
             reading_groups = group.submit(self.read_group_backup) if request.host.groups else None
             reading_access = group.submit(self.read_access_backup) if request.host.access else None
-            files = self._load_topics(local={topic.topic_id for topic in request.topics})
+            files = self._load_topics(local={topic.topic_id for topic in request.topics}, promotes=request.promotes)
             listing = listing_heads.result()
             groups = None if reading_groups is None else reading_groups.result()
             access = None if reading_access is None else reading_access.result()
@@ -195,6 +195,7 @@ class BucketReconciler:
         counts = {topic_id: file.state.partitions for topic_id, file in files.items()}
         bucket = BucketWitness(
             topics=[topic for topic in recover_topics(self.catalog, counts) if topic.topic_id not in self._retired],
+            retired=set(self._retired),
             files=files,
             claims=[claim for claim in claims if claim.incarnation != request.identity.incarnation],
             diverged=self._check_divergence(request),
@@ -269,7 +270,8 @@ class BucketReconciler:
         """Return the diverged logs. Raise StartRefused unless it is clear that the bucket has the right records."""
         claimed = request.claimed
         held_epoch = claimed.epoch if claimed is not None and claimed.state is ClaimState.HELD else None
-        found = find_diverged(self.catalog, (view for view in request.views if view.leader_epoch != held_epoch))
+        current = (view for view in request.views if view.id.topic_id not in self._retired)
+        found = find_diverged(self.catalog, (view for view in current if view.leader_epoch != held_epoch))
         names = {view.id: f"{view.name} from offset {found[view.id]}" for view in request.views if view.id in found}
         if found and request.is_import:
             raise StartRefused(
@@ -422,19 +424,19 @@ class BucketReconciler:
             return False
         return stored is None or stored.head.updated_ms <= written_ms
 
-    def _load_topics(self, local: Collection[Uuid] | None = None) -> dict[Uuid, StoredTopic]:
+    def _load_topics(self, local: Collection[Uuid] | None = None, *, promotes: bool = False) -> dict[Uuid, StoredTopic]:
         """Load all topic files, and return them.
 
         A topic that is not among the *local* ones is refreshed: its owner may have changed it since an earlier load.
         """
 
-        def load(key: TopicFileKey) -> StoredTopic | None:
-            if (file := self._read_topic_file(key)) is None:
-                return None
-            is_local = file.topic_id in (local or ())
+        keys = list_topic_keys(self.bucket.store, self.bucket.keys)
+        files = list(filter(None, self._map_parallel(self._read_topic_file, keys)))
+        self._retired.update(find_retired(files, local or (), promotes=promotes))
+
+        def load(file: TopicFile) -> StoredTopic:
+            is_local = file.topic_id in (local or ()) and file.topic_id not in self._retired
             is_outdated = file.retired_ms is not None or (file.mirror_config is not None) != self.is_mirror
-            if file.retired_ms is not None and not is_local:
-                self._retired[file.topic_id] = file.retired_ms
             if file.mirror_config is not None and (self.is_mirror or is_local):
                 file = replace(file, config=file.mirror_config, adopted=False)
             topic = TopicState(
@@ -452,8 +454,7 @@ class BucketReconciler:
                 self.catalog.mark_topic_dirty(topic.topic_id)
             return StoredTopic(topic, file.epoch)
 
-        files = self._map_parallel(load, list_topic_keys(self.bucket.store, self.bucket.keys))
-        return {file.state.topic_id: file for file in files if file is not None}
+        return {stored.state.topic_id: stored for stored in self._map_parallel(load, files)}
 
     def _read_topic_file(self, key: TopicFileKey) -> TopicFile | None:
         """Return None if the file was deleted meanwhile or is corrupt. One bad file must not prevent startup."""

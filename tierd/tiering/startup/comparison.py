@@ -4,7 +4,7 @@ Each of them may be outdated or incomplete. What one lacks is restored from anot
 deletion wins, and an offset that any of them knows is not assigned again. See docs/disks.md.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
 
@@ -13,6 +13,7 @@ from tierd.base.ids import PartitionId, Uuid
 from tierd.config.topic_precedence import is_internal
 from tierd.remote.metadata.claims import OwnerClaim
 from tierd.remote.metadata.heads import Head
+from tierd.remote.metadata.topic_files import TopicFile
 from tierd.storage.fs.node_and_topic_ids import placeholder_topic_id
 from tierd.tiering.model.host_state import LogBounds
 from tierd.tiering.model.repairs import Repair, RepairKind
@@ -49,6 +50,19 @@ def correct_head(head: Head, written: Head | None, latest_start: int | None) -> 
     return head
 
 
+def find_retired(files: Sequence[TopicFile], local: Collection[Uuid], *, promotes: bool) -> dict[Uuid, int]:
+    """Return when each topic was retired that must not be local. This precedes the others, like `correct_head`.
+
+    A mirror keeps a *local* one that has no successor. It may have crashed while retiring it, and asks its source.
+    """
+    continued = {file.topic for file in files if file.retired_ms is None and file.deleted_ms is None}
+    return {
+        file.topic_id: file.retired_ms
+        for file in files
+        if file.retired_ms is not None and (file.topic_id not in local or file.topic in continued or promotes)
+    }
+
+
 @dataclass(frozen=True)
 class _Comparison:
     data: DataWitness
@@ -73,8 +87,13 @@ class _Comparison:
     # --- topics ------------------------------------------------------------------------------------------------------
     @cached_property
     def _deleted(self) -> set[Uuid]:
+        """The topics that are deleted or retired."""
         topics = (*self.state.topics, *self.state.cached_topics.values(), *self._bucket_topics.values())
-        return {topic.topic_id for topic in topics if topic.deleted_ms is not None}
+        return {*self._retired, *(topic.topic_id for topic in topics if topic.deleted_ms is not None)}
+
+    @property
+    def _retired(self) -> Collection[Uuid]:
+        return () if self.bucket is None else self.bucket.retired
 
     @cached_property
     def _bucket_topics(self) -> dict[Uuid, TopicState]:
@@ -87,6 +106,9 @@ class _Comparison:
 
     def _compare_topic(self, local: TopicState) -> Iterator[Repair]:
         topic_id = local.topic_id
+        if topic_id in self._retired and local.deleted_ms is None:
+            yield Repair(RepairKind.RETIRE_TOPIC, local.topic, topic_id)
+            return
         if topic_id in self._deleted:
             if local.deleted_ms is None:
                 yield Repair(RepairKind.DELETE_TOPIC, local.topic, topic_id)
@@ -122,7 +144,7 @@ class _Comparison:
         with_objects = {part.topic_id for part in self.state.archived}
         for topic_id, cached in self.state.cached_topics.items():
             file = self.bucket.files.get(topic_id)
-            if topic_id in self.state.unpublished:
+            if topic_id in self.state.unpublished or topic_id in self._retired:
                 continue
             if cached.deleted_ms is not None:
                 is_outdated = topic_id in with_objects if file is None else file.state.deleted_ms is None

@@ -80,6 +80,8 @@ class AccessBackup:
 class BucketWitness:
     topics: Sequence[TopicState] = ()
     """All that have a topic file or a partition, except those that a mirror has retired."""
+    retired: Collection[Uuid] = ()
+    """The histories that a mirror has ended, and that must not be local. See `find_retired`."""
     files: Mapping[Uuid, StoredTopic] = field(default_factory=dict)
     claims: Sequence[OwnerClaim] = ()
     """Those of earlier runs, oldest first."""

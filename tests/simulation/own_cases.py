@@ -7,6 +7,7 @@ from simulation.bucket import MAX_DELAY_S
 from simulation.kernel import kernel
 from simulation.own_scenario import Scenario, Transaction
 from simulation.programs import command
+from simulation.snapshots import remove
 from tierd.base.errors import RemoteUnavailable
 
 
@@ -165,6 +166,16 @@ def bucket_ends_in_another_owners_transaction(case):
     case.b.crash()
     case.start(case.a, "--take-over")
     case.finish(case.a)
+
+
+def coordinator_loses_an_open_transaction(case):
+    case.produce(case.a, ("t", 0), Transaction(case.a))
+    case.a.stop()
+    for directory in case.a.data_dirs:
+        for partition in directory.glob("__transaction_state-*"):
+            remove(partition)
+    case.start(case.a)
+    assert case.a.copy()[0] == 0
 
 
 def diverged_segment_ends_after_the_bucket(case):

@@ -10,9 +10,10 @@ from functools import partial
 from tierd.base.errors import DiskFull
 from tierd.base.ids import PartitionId, Uuid
 from tierd.broker.broker import Broker
+from tierd.broker.common.coordinator_ports import OFFSETS_TOPIC
 from tierd.broker.partitions.log_startup import LogCorrection
 from tierd.broker.partitions.manager import PartitionManager
-from tierd.broker.partitions.registry import Registry, TopicRow
+from tierd.broker.partitions.registry import INHERITED, Registry, TopicRow
 from tierd.broker.partitions.repair_log import RepairLog
 from tierd.config.authorization import AccessSettings
 from tierd.daemon.metadata_backups import MetadataBackupClient
@@ -70,17 +71,25 @@ class HostRepair:
         start = StartKind(defaults=partitions.defaults)
         repairs = compare(DataWitness(logs=logs), StateWitness(recorded=recorded), None, start)
         report_repairs(partitions.repair_log, repairs, partitions.clock.now_ms())
+        self._note_lost_transactions(repairs)
         return list_corrections(repairs)
 
     def record_findings(self, report: OpenReport, *, is_expected: bool) -> None:
         """Report the repairs unless a recovery has asked for them, and keep what a later startup must compare."""
         if not is_expected:
             report_repairs(self._partitions.repair_log, report.repairs, self._partitions.clock.now_ms())
+        self._note_lost_transactions(report.repairs)
         is_compared = report.claim.state is ClaimState.HELD
         if self._groups is not None and (not is_compared or select_repairs(report.repairs, RepairKind.RESTORE_GROUPS)):
             group_recovery.save_baseline(self._registry, self._groups)
         if not is_compared or select_repairs(report.repairs, RepairKind.RESTORE_ACCESS):
             acl_recovery.save_baseline(self._registry, self._access)
+
+    def _note_lost_transactions(self, repairs: Iterable[Repair]) -> None:
+        """Have the open transactions aborted that the coordinator no longer knows. Nothing else would end them."""
+        lost = select_repairs(repairs, RepairKind.REPORT_RECENT_STATE_LOST)
+        if any(repair.topic != OFFSETS_TOPIC for repair in lost):
+            self._registry.put(INHERITED, "lost coordinator state")
 
     def report_later(self, repairs: Sequence[Repair]) -> None:
         """Report in the background what was repaired while the broker serves."""

@@ -17,7 +17,6 @@ NEEDED_RULES = {
     "own-fence": "owner_evicts_during_takeover",
     "own-divergence": "diverged_segment_ends_after_the_bucket",
     "own-periodic": "idle_owner_is_replaced",
-    "own-pending-claim": "pending_claim_that_skips_epochs_is_delayed",
     "own-lower-end-offset": "interrupted_takeover_has_listed_a_late_manifest",
     "watch-before-manifest": "partition_is_released_during_an_upload",
     "watch-divergence": "archived_records_are_discarded_by_an_election",

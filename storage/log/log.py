@@ -19,6 +19,7 @@ from tierd.storage.errors import OffsetOutOfRange, ReadOnly, RepairInProgress, S
 from tierd.storage.format.batch import BatchHeader, ControlType, assign_offset_and_epoch, encode_control_batch
 from tierd.storage.format.batch_header import CONTROL, TRANSACTIONAL
 from tierd.storage.format.checkpoint_files import EpochEntry
+from tierd.storage.format.offset_index import MAX_RELATIVE
 from tierd.storage.format.snapshot_file import ProducerEntry
 from tierd.storage.log.append import AppendResult, apply_timestamp_type, write_batch
 from tierd.storage.log.batch_validation import check_batch
@@ -132,6 +133,7 @@ class Log:
         self._gaps = GapTracker(context.set_aside.gap_file(name, topic_id), loaded.log_start, loaded.log_end)
         if self._gaps.reserved_end and is_mirrored(directory):  # the lost offsets are fetched again
             self._gaps.cancel_reserved()
+        self._find_forgotten_gaps()
         self._outcomes: FetchedOutcomes | None = None
         self.cuts: list[Truncation] = loaded.cuts
         """The truncations made by recovery and repairs since startup."""
@@ -164,6 +166,13 @@ class Log:
         """Whether the active segment's file was checked since the last periodic flush."""
         self._is_inventory_stale = loaded.is_inventory_stale
         self._validate_now(loaded.suspects)
+
+    def _find_forgotten_gaps(self) -> None:
+        """An empty segment of a mirrored log stands for a gap, also if the state directory has lost its record."""
+        empty = [(segment.base, stop) for segment, stop in self._segments.ranges() if not segment.size_bytes]
+        for start, stop in empty if empty and is_mirrored(self.directory) else ():
+            if stop - start <= MAX_RELATIVE and not self._gaps.within(start, stop):  # a longer one is an offset jump
+                self._gaps.note((start, stop))
 
     def __repr__(self) -> str:
         return f"Log({self.directory}, [{self.log_start}, {self.log_end}), local from {self.local_start})"

@@ -189,6 +189,44 @@ def mirror_loses_records_before_its_promotion(rng, root):
     assert _list_gaps(case.mirror) == [("t", 2, 4)]
 
 
+def mirror_loses_the_record_of_a_gap(rng, root):
+    case = Case(rng, root)
+    case.mirror.command("pause")
+    case.produce("a")
+    case.wait_for_mirror()
+    case.mirror.stop()
+    state = Snapshot(case.mirror.state)
+    case.produce("bcd")
+    case.cluster.delete_records(case.partition, 3)
+    case.start()
+    assert case.wait_for_mirror()["gaps"] == [[1, 3]]
+    case.mirror.stop()
+    state.restore()
+    case.bucket.store.delete([info.key for info in case.bucket.store.list("tierd/partitions/")])
+    case.start()
+    assert case.wait_for_mirror()["gaps"] == [[1, 3]]
+
+
+def mirror_is_older_than_an_upload_without_a_head(rng, root):
+    """The topic is unknown to the snapshot, and the source has expired its records."""
+    case = Case(rng, root)
+    node = case.mirror
+    kernel.sleep(5)
+    host = Snapshot(node.data.parent)
+    (case.partition,) = case.cluster.create_topic("later", 1).partitions
+    case.produce("abc")
+    kernel.sleep(15)
+    case.copy(node)
+    node.crash()
+    case.bucket.store.delete([info.key for info in case.bucket.store.list("tierd/partitions/")])
+    case.cluster.delete_records(case.partition, 3)
+    host.restore()
+    case.start()
+    kernel.sleep(15)
+    (row,) = (row for row in node.command("status")[1]["partitions"] if row["topic"] == "later")
+    assert (row["log_start"], row["copied_to"]) == (0, 3)
+
+
 def _roll_back_across_a_new_topic(rng, root, *, directory, flags=None):
     """The snapshot has topic `t`, which the source then creates again. The source has expired the new records."""
     case = Case(rng, root)
@@ -227,6 +265,8 @@ CASES = {
     "mirror_has_records_of_a_deleted_topic": mirror_has_records_of_a_deleted_topic,
     "mirror_loses_records_of_a_deleted_topic": mirror_loses_records_of_a_deleted_topic,
     "mirror_loses_records_before_its_promotion": mirror_loses_records_before_its_promotion,
+    "mirror_loses_the_record_of_a_gap": mirror_loses_the_record_of_a_gap,
+    "mirror_is_older_than_an_upload_without_a_head": mirror_is_older_than_an_upload_without_a_head,
     "mirror_host_has_an_earlier_topic": partial(_roll_back_across_a_new_topic, directory=None),
     "mirror_data_has_an_earlier_topic": partial(_roll_back_across_a_new_topic, directory="data"),
     "mirror_state_has_an_earlier_topic": partial(_roll_back_across_a_new_topic, directory="state"),

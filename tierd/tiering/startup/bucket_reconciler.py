@@ -180,14 +180,16 @@ class BucketReconciler:
         forget_claimed(self.catalog, {str(claim.incarnation) for claim in claims if claim.topics})
         with self.bucket.transfers.group() as group:
             listing_heads = group.submit(self._list_heads)
+            listing_folders = group.submit(lambda: {topic_id for _, topic_id in list_topics(self.bucket)})
             reading_groups = group.submit(self.read_group_backup) if request.host.groups else None
             reading_access = group.submit(self.read_access_backup) if request.host.access else None
             files = self._load_topics(local={topic.topic_id for topic in request.topics}, promotes=request.promotes)
             listing = listing_heads.result()
+            is_known = _knows_partitions(self.catalog, request, listing_folders.result(), files)
             groups = None if reading_groups is None else reading_groups.result()
             access = None if reading_access is None else reading_access.result()
         self._corrupt_heads = {}
-        parts, heads = self._load_partitions(request, claims, listing)
+        parts, heads = self._load_partitions(request, claims, listing, is_known=is_known)
         require_keys_decrypt(self.catalog, self.bucket)
         superseded = tuple(row for part in parts for row in part.superseded)
         self._resolve_interrupted({row.remote.segment_id for row in superseded})
@@ -343,8 +345,9 @@ class BucketReconciler:
         return HeadListing.of(self.bucket.keys, self._list(self.bucket.keys.partitions_folder))
 
     def _load_partitions(
-        self, request: OpenRequest, claims: list[OwnerClaim], listing: HeadListing
+        self, request: OpenRequest, claims: list[OwnerClaim], listing: HeadListing, *, is_known: bool
     ) -> tuple[list[LoadedPartition], HeadPlan]:
+        """*is_known* is False if the bucket may have partitions that an incremental load would not list."""
         catalog = self.catalog
         tiered = [view for view in request.views if view.settings.remote_storage_enable]
         written = catalog.heads.written()
@@ -354,7 +357,7 @@ class BucketReconciler:
         self._corrected_heads = {}
         if has_holes := _has_holes(catalog, tiered):
             catalog.check_integrity()
-        if not has_holes and self._is_last_writer(claims, request, listing, unchanged):
+        if is_known and not has_holes and self._is_last_writer(claims, request, listing, unchanged):
             changed = {*written, *latest_starts} - unchanged.keys()
             self._map_parallel(self._read_head, [key for key in listing.heads if _part_of(key) in changed])
             parts = self._load_new_segments(claims, {view.id: view.name.topic for view in tiered})
@@ -587,6 +590,16 @@ class BucketReconciler:
                 results.append(result)
                 on_done(len(results))
         return results
+
+
+def _knows_partitions(
+    catalog: Catalog, request: OpenRequest, with_folders: set[Uuid], files: Mapping[Uuid, StoredTopic]
+) -> bool:
+    """Return whether this host knows all topics and partitions. No head may show a later one's first uploads yet."""
+    counts = {topic.topic_id: topic.partitions for topic in request.topics}
+    known = {*counts, *(row.part.topic_id for row in catalog.partitions())}
+    is_grown = (file.state.partitions > counts[topic_id] for topic_id, file in files.items() if topic_id in counts)
+    return with_folders <= known and not any(is_grown)
 
 
 def _has_holes(catalog: Catalog, views: Iterable[PartitionView]) -> bool:

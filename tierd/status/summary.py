@@ -358,9 +358,7 @@ def _list_notes(document: StatusDocument) -> Iterator[str]:
     if (bucket := document["bucket"]) is not None:
         yield from reversed(bucket["notes"])  # the bucket's configuration comes last
     if document["set_aside"]:
-        files = counted(
-            document["set_aside"], "corrupt, diverged or outdated file was", "corrupt, diverged or outdated files were"
-        )
+        files = counted(document["set_aside"], "corrupt or outdated file was", "corrupt or outdated files were")
         yield f"{files} quarantined, in whole or in part"
     if (backlog := _describe_compaction_backlog(document["partitions"])) is not None:
         yield backlog

@@ -208,7 +208,7 @@ def test_problems_and_quarantined_files_are_listed(capsys: pytest.CaptureFixture
     with fake_daemon(tmp_path / "s", {"result": {**DOCUMENT, "problems": problems, "set_aside": 2}, "exit": 0}):
         result = tierd(capsys, "status", "--state", tmp_path / "s")
     assert result.out.splitlines()[-3] == "  orders-3: offsets 45 to 69 are lost"
-    assert result.out.splitlines()[-1].startswith("note: 2 corrupt, diverged or outdated files")
+    assert result.out.splitlines()[-1].startswith("note: 2 corrupt or outdated files")
 
 
 def test_compaction_backlog_is_summarized(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:

@@ -21,6 +21,7 @@ def test_compacted_topic_stays_compacted_but_its_successor_is_unknown(monkeypatc
     admin = Mock()
     monkeypatch.setattr("tierd.kafka_client.admin.AdminClient", lambda _: admin)
     admin.list_topics().topics = {"t": SimpleNamespace(error=None, partitions={})}
+    admin.list_topics().brokers = {}
     client = cluster_client.ClusterClient({"bootstrap.servers": "127.0.0.1:1"}, FakeClock())
 
     def describe(topic_id, policy):

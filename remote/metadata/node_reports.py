@@ -91,9 +91,14 @@ class NodeReport:
 NODE = DocumentCodec(NodeReport)
 
 
+def is_future_time(time_ms: int, now_ms: int | None) -> bool:
+    """Return whether the bucket's time, *now_ms*, shows that *time_ms* was recorded while a clock was ahead."""
+    return now_ms is not None and time_ms > now_ms + CLOCK_LIMIT_MS
+
+
 def drop_future_points(points: Iterable[RecoveryPoint], now_ms: int | None) -> tuple[RecoveryPoint, ...]:
     """Omit the points that were written while a clock was ahead. They would cover records that are not uploaded."""
-    return tuple(point for point in points if now_ms is None or point.time_ms <= now_ms + CLOCK_LIMIT_MS)
+    return tuple(point for point in points if not is_future_time(point.time_ms, now_ms))
 
 
 def _get_report(store: ObjectStore, key: str) -> NodeReport:

@@ -59,7 +59,9 @@ def copy_everything(node, timeout):
     """Run `copy --roll --wait`. Count it as a success if it fails only because of gaps that `status` reports: all that
     the node still has is then uploaded, and the checker judges the gaps."""
     code, result = node.command("copy", "--roll", "--wait", "--timeout", timeout)
-    if code != 3 or not result.get("left") or result["failures"] or result["detail"] != result["left"][0]["detail"]:
+    if code != 3 or not result.get("left") or result["detail"] != result["left"][0]["detail"]:
+        return code, result
+    if any(failure["operation"] != "retention" for failure in result["failures"]):  # a clock jump delays retention
         return code, result
     problems = (node.observe() or {}).get("problems", ())
     kinds = defaultdict(set)

@@ -141,6 +141,13 @@ def test_stopped_topic_is_noted_until_it_is_archived_again(capsys, archive, tmp_
     assert [note["kind"] for note in run_all(capsys, archive, tmp_path / "later")] == ["archive_end"]
 
 
+def test_segment_written_while_the_clock_was_ahead_covers_no_time(capsys, archive):
+    add_topic(archive, "ord", 0, 200 * 365 * 24 * 60)
+    archive.report(1, ord=END_MS)
+    result = tierd(capsys, "cat", "ord", "--until", END_MS + MINUTE_MS, "--remote", archive.url)
+    assert "the archive of ord-0 ends at 2023-11-14 22:33:20 UTC" in result.err
+
+
 def test_python_api_logs_the_notes_by_default(archive, caplog):
     add_topic(archive, "ord", 0)
     with package.open_archive(archive.url) as opened, caplog.at_level(logging.WARNING):

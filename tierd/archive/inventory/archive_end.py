@@ -4,7 +4,7 @@ from collections.abc import Collection
 
 from tierd.archive.inventory.bucket_inventory import BucketInventory
 from tierd.base.ids import PartitionId
-from tierd.remote.metadata.node_reports import StoppedTopic
+from tierd.remote.metadata.node_reports import StoppedTopic, is_future_time
 from tierd.remote.status.views import ArchivedTopic
 
 
@@ -15,7 +15,10 @@ def find_end_ms(inventory: BucketInventory, topic: ArchivedTopic, number: int) -
     if last is None:  # only tierd's own topics have a creation time that no record precedes
         return point_ms or (topic.created_ms if topic.topic_id in inventory.created_topics else 0)
     # A part of a Kafka segment has the append time of the whole file, so its largest timestamp is the better bound.
-    return max(point_ms or 0, last.remote.view.age_anchor_ms)
+    segment_ms = last.remote.view.age_anchor_ms
+    if is_future_time(segment_ms, inventory.bucket.store.now_ms()):
+        return point_ms or 0
+    return max(point_ms or 0, segment_ms)
 
 
 def find_stop(inventory: BucketInventory, topic: ArchivedTopic, numbers: Collection[int] = ()) -> StoppedTopic | None:

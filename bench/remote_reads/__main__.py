@@ -23,7 +23,7 @@ _SHAPES = {"slow": ["16x6MiB"], "slow-chunks": ["16x6MiB"], "live": ["52x3MiB"],
 @click.command(context_settings={"show_default": True}, epilog=f"Rows: {', '.join(ROWS)}.")
 @click.argument("rows", metavar="[ROW]...", nargs=-1, type=click.Choice(ROWS))
 @click.option("--seconds", default=30, type=click.IntRange(3), help="Duration of a slow read; a third for `live`.")
-@click.option("--runs", default=3, type=click.IntRange(1), help="Runs of each version in `release`.")
+@click.option("--runs", default=7, type=click.IntRange(1), help="Runs of each version in `release`.")
 @click.option("--release", default=release_rows.RELEASE_0_2_0, help="The commit that `release` compares with.")
 @click.option("--set", "settings", metavar="KEY=VALUE", multiple=True, help="A tierd setting; may be repeated.")
 @run_options

@@ -68,6 +68,7 @@ class Mirror(Node):
 
 class Scenario(ClusterHosts):
     host_names = "mn"
+    workload_class = Workload
 
     def __init__(self, rng, root):
         super().__init__(rng, root)
@@ -86,7 +87,7 @@ class Scenario(ClusterHosts):
             "defaults.tierd.delete.delay.ms": rng.choice([0, 5_000, 3_600_000]),
             "tierd.disk.reserve.bytes": rng.choice([0, 2**20]),
         }
-        self.workload = Workload(self.cluster, rng, lambda text: kernel.record("kafka", text))
+        self.workload = self.workload_class(self.cluster, rng, lambda text: kernel.record("kafka", text))
         self.create_topics(settings, "defaults")
         if (total_ms := settings.get("defaults.retention.ms")) is not None:
             settings["defaults.local.retention.ms"] = min(total_ms, settings["defaults.local.retention.ms"])
@@ -159,14 +160,14 @@ class Scenario(ClusterHosts):
             self.lose_disk(node)
         return status
 
-    def copy(self, node):
+    def copy(self, node, timeout="30s"):
         """Run `copy --roll --wait`. Its success covers what a `read_committed` consumer could read at its start."""
         ends = [
             (partition, partition.state.epoch, partition.leader.last_stable, partition.leader.self_contained_end)
             for partition in self.cluster.partitions
         ]
         is_current = not (self.network.reaches_isolated and self._has_isolated_broker())
-        code, result = copy_everything(node, "30s")
+        code, result = copy_everything(node, timeout)
         if code == 0 and is_current and node.observe() and node is self.mirror:
             for partition, epoch, stop, stable_to in ends:
                 if partition.state.epoch == epoch and not partition.topic.is_deleted:
@@ -358,12 +359,12 @@ class Scenario(ClusterHosts):
                 raise Violation(f"3: the mirror does not start: {node.daemon.err}")
 
     def _upload_everything(self):
-        for _ in range(12):
+        for attempt in range(12):
             self.resolve_truncations(self.mirror)
             code, result = self.copy(self.mirror)
             if code == 0:
                 return
-            kernel.sleep(5)
+            kernel.sleep(attempt)
         raise Violation(f"3: the mirror does not archive everything: {result} {self.mirror.observe()['problems']}")
 
     def _check_final_archive(self):
@@ -379,12 +380,16 @@ class Scenario(ClusterHosts):
         self.checker.check_agreement(*reads, is_expected=lambda missing: has_cause(self.ledger, missing))
 
     def converge(self):
+        kernel.spawn(self._keep_checkpointing)
+        self.catch_up()
+        self._check_final_archive()
+
+    def catch_up(self):
         """The source ends its transactions, and the mirror catches up."""
         ledger = self.ledger
         self.workload.settle()
         ledger.follow_cluster()
         ledger.follow_heads()
-        kernel.spawn(self._keep_checkpointing)
         settled_ms = kernel.now_ms
         self._upload_everything()
         ledger.is_settled = True
@@ -398,10 +403,12 @@ class Scenario(ClusterHosts):
             if has_last_batch and points[history, partition.number] < settled_ms:
                 raise Violation(f"3: after `tierd copy`, {history}-{partition.number} has no recent recovery point")
         ledger.report_archived(self.mirror.held, "the mirror's disk")
+        self._check_status(self.audit())
+
+    def audit(self):
         contents = self.check_archive()
-        SourceAudit(ledger, contents).check()
-        self._check_status(contents)
-        self._check_final_archive()
+        SourceAudit(self.ledger, contents).check()
+        return contents
 
     def _check_status(self, contents):
         """The running mirror must report the gaps of its own topics."""

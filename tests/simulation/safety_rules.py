@@ -160,6 +160,14 @@ def _sample_position(item):
     return None if item.complete_through_ms is None else (item.name.partition, item.position, item.complete_through_ms)
 
 
+def _trust_last_timestamp(inventory, topic, number):
+    """Release 0.2.0 took an archive to be complete up to the time of its last segment."""
+    part = pkgutil.resolve_name("tierd.base.ids:PartitionId")(topic.topic_id, number)
+    end_ms = pkgutil.resolve_name("tierd.archive.inventory.archive_end:find_end_ms")(inventory, topic, number)
+    last = inventory.catalog.last(part)
+    return end_ms if last is None else max(end_ms, last.remote.view.age_anchor_ms)
+
+
 fencing_check = partial(refusal, error="tierd.remote.errors:ClaimLost")
 
 RULES = {
@@ -190,6 +198,7 @@ RULES = {
     "own-before-sweep": ownership_check("sweeper"),
     "own-before-erase": ownership_check("own_eraser"),
     "note-archive-end": decision("tierd.archive.records.not_covered", "find_end_ms", otherwise=2**42),
+    "note-proven-end": decision("tierd.archive.records.not_covered", "find_end_ms", otherwise=_trust_last_timestamp),
     "watch-head-incarnation": decision(_LEADER, "_is_foreign", otherwise=False),
     "watch-before-manifest": fencing_check(_LEADER, "require_can_commit"),
     "watch-topic-file": decision(_LEADER, "is_current_leader", otherwise=True),

@@ -43,6 +43,8 @@ class Network:
     slow_rate: float = 0
     failure_rate: float = 0
     is_down: bool = False
+    responses_left: int | None = None
+    """The source becomes unreachable after this many more Fetch responses with records."""
     is_remote_tier_slow: bool = False
     """Whether reads from Kafka's remote tier time out. A broker then responds without records and without an error."""
 
@@ -154,6 +156,8 @@ class SourceClient:
                 await asyncio.sleep(_POLL_S)
             for name in (name for name, response in found.items() if _ends_wait(response)):
                 _record(broker_id, "fetch", name, session[name], found[name])
+            if self._network.responses_left and any(response.records for response in found.values()):
+                self._network.responses_left -= 1
             await self._travel()
             return FetchResult(found)
         finally:
@@ -233,8 +237,9 @@ class SourceClient:
 
     def _connect(self, broker_id, *, or_another=False):
         network, brokers = self._network, self._cluster.brokers
+        is_reachable = not network.is_down and network.responses_left != 0
         for broker in [brokers[broker_id], *(brokers.values() if or_another else ())]:
-            if not network.is_down and (broker.is_connected or (broker.is_running and network.reaches_isolated)):
+            if is_reachable and (broker.is_connected or (broker.is_running and network.reaches_isolated)):
                 return broker
         raise RequestFailed(f"cannot connect to broker {broker_id}")
 

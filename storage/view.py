@@ -62,6 +62,8 @@ class PartitionView:
     """Offsets [start, stop) that the log is known to have lost and that the bucket did not have either."""
     unresolved: tuple[tuple[int, int], ...] = ()
     """Offsets that the log has lost, and that the bucket or a mirror's source may still supply."""
+    undecided: tuple[tuple[int, int], ...] = ()
+    """See `RecordedGaps.undecided`."""
     txn_index_crcs: tuple[tuple[int, int], ...] = ()
     """The base offset and the CRC-32 that the `.txnindex` had when it was flushed, for the segments that have one."""
     reserved_end: int = 0

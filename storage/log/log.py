@@ -996,6 +996,7 @@ def partition_view(log: Log, segments: SegmentList, pinned_by: str | None) -> Pa
         cleaned_to=log.compaction.cleaned_to,
         cleaning=log.compaction.running,
         lost=tuple(lost for gap in log.gaps for lost in uncovered(log.found_gaps, *gap)),
+        undecided=log.undecided_ranges,
         txn_index_crcs=log._txn_inventory.list_crcs(segments),
         reserved_end=log.reserved_end,
         unresolved=tuple(gap for gap in log.found_gaps if gap[1] > log.log_start),

@@ -18,8 +18,10 @@ from tierd.base.backoff import Backoff
 from tierd.base.errors import CorruptFile, RemoteUnavailable, TierdError
 from tierd.base.ids import PartitionId, TopicPartition
 from tierd.base.log_output import FailureLogThrottle
+from tierd.base.offset_ranges import covers
 from tierd.remote.errors import ClaimLost
 from tierd.remote.status.failures import Failure, Operation, error_text, is_permanent, is_unavailability, printable
+from tierd.remote.status.unverified import UnverifiedReason
 from tierd.remote.status.views import CorruptSegment, Waiting, WaitReason
 from tierd.remote.transfer.priority import Priority
 from tierd.remote.wrappers.availability import MonitoredStore
@@ -470,6 +472,7 @@ class UploadScheduler:
         """
         context, part, base = self._context, upload.view.id, upload.segment.base
         try:
+            await self._publish_losses(upload)
             await context.unverified.flush()  # first, so that no loss of this host leaves the records without it
             row = context.catalog.partition(part)
             last = context.catalog.last(part) if is_first and row is not None and row.copied_to else None
@@ -482,6 +485,23 @@ class UploadScheduler:
             del self._sending[upload]
         self._start_uploads()
         return staged
+
+    async def _publish_losses(self, upload: _Upload) -> None:
+        """Record the lost offsets of a segment in the bucket, and the outcomes that were lost with them.
+
+        tierd writes transaction markers at lost offsets, so the segment alone would look complete.
+        """
+        context, view, segment = self._context, upload.view, upload.segment
+        gaps = [(start, stop) for start, stop in view.lost if start < segment.next_base and segment.base < stop]
+        if not gaps or not segment.size_bytes or view.is_external:
+            return
+        for start, stop in view.undecided:
+            if covers(gaps, stop, stop + 1):
+                reason = UnverifiedReason.TRANSACTION_OUTCOME
+                await context.unverified.record(view.name.topic, view.id, start, stop, reason)
+        await asyncio.to_thread(context.catalog.mark_head_dirty, view.id)
+        if not await self._ensure_head_current(view.id):
+            raise RemoteUnavailable(f"cannot record in the head that segment {segment.base} has lost offsets")
 
     async def _wait_for_turn(self, upload: _Upload, staged: StagedUpload, previous: _Upload | None) -> bool:
         """Wait for the manifest of *previous*. Return whether it is written, and *upload* is the one to follow it."""

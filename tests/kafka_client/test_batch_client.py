@@ -349,6 +349,11 @@ def test_metadata_moves_to_another_server_if_it_stays_the_same_after_a_failure(s
         source.run(client.fetch(99, {part: FetchPosition(0)}, 0, MIB))
     source.run(client.fetch_metadata())
     assert client._metadata_servers[0] == other
+    client.switch_metadata_server()  # it must not undo that move
+    assert client._metadata_servers[0] == other
+    source.run(client.fetch_metadata())
+    client.switch_metadata_server()
+    assert client._metadata_servers[0] != other
 
 
 def test_response_by_name_from_another_cluster_is_refused(source):

@@ -83,6 +83,8 @@ class FakeSource:
         self.probe_delay_s = 0
         self.stale = {}
         """The topics that a broker reports instead of the current ones."""
+        self.fenced = set()
+        """The brokers that no other broker lists."""
         self.requests = Counter()
         self.bytes_by_broker = Counter()
         self.changes = 0
@@ -114,21 +116,25 @@ class FakeSource:
         if broker_id in self.down:
             raise RequestFailed(f"broker {broker_id} is down")
 
-    def _metadata(self, topics):
-        return ClusterMetadata(self.cluster_id, {n: Broker("localhost", n) for n in self.brokers}, topics)
+    def switch_metadata_server(self):
+        self.brokers.append(self.brokers.pop(0))
+
+    def _metadata(self, broker_id, topics):
+        members = (n for n in self.brokers if n == broker_id or n not in self.fenced)
+        return ClusterMetadata(self.cluster_id, {n: Broker("localhost", n) for n in members}, topics)
 
     async def fetch_metadata(self):
         broker_id = next((n for n in self.brokers if n not in self.down), 1)
         await self._request("metadata", broker_id)
         topics = self.stale.get(broker_id, self.describe())
-        return self._metadata({name: topic for name, topic in topics.items() if name not in self.denied})
+        return self._metadata(broker_id, {name: topic for name, topic in topics.items() if name not in self.denied})
 
     async def fetch_topics(self, broker_id, names):
         await self._request("topics", broker_id)
         topics = dict.fromkeys(names, TopicMetadata(NO_ID, {}, error=ErrorCode.UNKNOWN_TOPIC_OR_PARTITION))
         topics |= self.stale.get(broker_id, self.describe())
         topics |= dict.fromkeys(self.denied, TopicMetadata(NO_ID, {}, error=ErrorCode.TOPIC_AUTHORIZATION_FAILED))
-        return self._metadata(topics)
+        return self._metadata(broker_id, topics)
 
     def _find(self, broker_id, key, epoch, allow_follower=False):
         topic_id, logs = self.topics.get(key.topic, (None, []))

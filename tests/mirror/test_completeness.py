@@ -1,10 +1,13 @@
 """What the fetcher reports about offsets that it could not fetch or compare, and what it must not report."""
 
+import asyncio
+
 import pytest
 
 from mirror.fake_source import FakeSource, SourceLog
 from mirror.running_mirror import RunningMirror
 from tierd.base.errors import RemoteUnavailable, UsageError
+from tierd.mirror.partition import NotFetchable
 from tierd.status.mirror_progress import FetchState
 from tierd.tierer.mirror_reporter import describe_source
 
@@ -158,6 +161,30 @@ def test_end_of_a_topic_is_unknown_if_it_was_not_followed_until_its_deletion(sou
     mirror.advance(30)
     assert mirror.row().state is FetchState.RETIRING
     assert mirror.archive.unverified == ([("t", 20, None, "unknown end")] if outage else [])
+
+
+@pytest.mark.parametrize("outage", ["connection", "late response"])
+def test_end_of_a_topic_is_unknown_after_a_short_outage(source, start, outage):
+    log = fill(source.create("t")[0], 20)
+    mirror = start()
+    fetch = source.fetch
+
+    async def fetch_late(*arguments):
+        result = await fetch(*arguments)
+        await asyncio.sleep(3)
+        return result
+
+    if outage == "connection":
+        source.down = {1}
+    else:
+        source.fetch = fetch_late
+    mirror.advance(1.5)
+    fill(log, 1)
+    del source.topics["t"]
+    source.down = set()
+    source.fetch = fetch
+    mirror.advance(30)
+    assert mirror.archive.unverified == [("t", 20, None, "unknown end")]
 
 
 def test_end_of_a_topic_that_is_deleted_while_it_is_written_is_unknown(source, start, monkeypatch):
@@ -375,6 +402,55 @@ def test_no_recovery_point_is_later_than_the_last_metadata(source, start):
     mirror.advance()
     ((_, _, time_ms),) = describe_source(mirror.mirror.progress()).topics[0].samples
     assert mirror.row().complete_through_ms > added_ms >= time_ms
+
+
+def read_sample_ms(mirror):
+    ((_, _, time_ms),) = describe_source(mirror.mirror.progress()).topics[0].samples
+    return time_ms
+
+
+def test_mirror_leaves_a_metadata_server_that_the_other_brokers_do_not_list(source, start):
+    source.create("t")
+    mirror = start()
+    source.stale[1] = source.describe()
+    source.fenced = {1}
+    fill(source.create("new")[0], 2).elect(2)
+    assert mirror.run(mirror.mirror.catch_up()) == {}
+    assert mirror.log("new").log_end == 2
+
+
+def test_metadata_that_no_second_broker_confirms_proves_nothing(source, start):
+    log = source.create("t")[0]
+    mirror = start()
+    isolated_ms = mirror.clock.now_ms()
+    source.down = {2, 3}
+    fill(log, 1)
+    with pytest.raises(NotFetchable, match="no second broker"):
+        mirror.run(mirror.mirror.catch_up())
+    assert mirror.row().position == 1
+    assert read_sample_ms(mirror) <= isolated_ms
+
+
+@pytest.mark.parametrize(("brokers", "fenced"), [([1], set()), ([1, 2], {2}), ([1, 2, 3], set())])
+def test_dead_broker_does_not_hold_back_the_recovery_points(source, start, brokers, fenced):
+    source.brokers = list(brokers)
+    source.create("t")
+    mirror = start()
+    died_ms = mirror.clock.now_ms()
+    source.down = {2}
+    source.fenced = fenced
+    mirror.advance(15)
+    assert read_sample_ms(mirror) > died_ms
+
+
+def test_responses_of_a_replaced_leader_do_not_count_after_the_last_listing(source, start):
+    log = source.create("t")[0]
+    mirror = start()
+    listed_ms = mirror.mirror.progress().listed_ms
+    log.elect(2)
+    source.down = {2}
+    mirror.advance(15)
+    assert read_sample_ms(mirror) <= listed_ms
 
 
 def test_history_of_a_topic_that_was_recreated_during_an_outage_keeps_its_source_id(source, start):

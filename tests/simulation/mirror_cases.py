@@ -94,6 +94,60 @@ def mirror_has_an_open_transaction_before_a_gap(rng, root):
     assert case.wait_for_mirror()["gaps"] == [[1, 5]]
 
 
+def mirror_is_lost_after_uploading_a_marker_in_a_gap(rng, root):
+    """The mirror's own marker has the offset of the only lost record."""
+    case = Case(rng, root, settings={"remote.head.interval.ms": 60_000, "defaults.local.retention.ms": 3_600_000})
+    first, second = Transaction(100, 0), Transaction(101, 0)
+    case.produce("a", first)
+    case.produce("b", second)
+    case.end(first, commit=True)
+    case.wait_for_mirror()
+    case.network.is_down = True
+    case.end(second, commit=True)
+    case.produce("cdef")
+    case.cluster.delete_records(case.partition, 2)
+    case.network.is_down = False
+    while not case.bucket.keys(".rsm-manifest"):
+        kernel.sleep(0.005)
+    case.lose_disk(case.mirror)
+    case.start()
+    case.converge()
+
+
+def mirror_loses_a_segment_with_expired_markers(rng, root):
+    """The segment's transaction index is lost too, so a committed record before it counts as aborted."""
+    case, first, second = Case(rng, root), Transaction(100, 0), Transaction(101, 0)
+    case.mirror.command("pause")
+    case.produce("aa", first)
+    case.produce("bb", second)
+    case.end(first, commit=True)
+    case.end(second, commit=False)
+    case.produce("cdefgh")
+    case.wait_for_mirror()
+    case.mirror.stop()
+    (index,) = case.mirror.data.glob("t-0/*.txnindex")
+    for path in index.parent.glob(f"{index.stem}.*"):
+        remove(path)
+    case.mirror.held.clear()
+    case.cluster.delete_records(case.partition, 10)
+    case.start()
+    case.mirror.command("resume")
+    case.converge()
+
+
+def mirror_follows_an_isolated_leader(rng, root):
+    case = Case(rng, root, settings={"remote.head.interval.ms": 1_000})
+    case.network.reaches_isolated = True
+    for partition in case.cluster.partitions:
+        case.cluster.elect(partition, 1)  # the mirror gets its metadata from this broker
+    kernel.sleep(2)
+    case.workload.disconnect(case.cluster.brokers[1], "isolated")
+    case.produce("a")
+    kernel.sleep(2)
+    assert case.copy(case.mirror)[0] == 0
+    case.check_archive()
+
+
 def mirror_misses_a_compacted_marker(rng, root):
     """The mirror has an aborted batch. The source removes its marker, and its producer then commits another."""
     case, first, second = Case(rng, root, is_compacted=True), Transaction(100, 0), Transaction(101, 0)
@@ -293,6 +347,9 @@ def mirror_has_no_false_alarm(rng, root, *, is_compacted):
 
 
 CASES = {
+    "mirror_follows_an_isolated_leader": mirror_follows_an_isolated_leader,
+    "mirror_is_lost_after_uploading_a_marker_in_a_gap": mirror_is_lost_after_uploading_a_marker_in_a_gap,
+    "mirror_loses_a_segment_with_expired_markers": mirror_loses_a_segment_with_expired_markers,
     "mirror_does_not_know_a_new_partition": mirror_does_not_know_a_new_partition,
     "mirror_has_no_false_alarm_from_retention": partial(mirror_has_no_false_alarm, is_compacted=False),
     "mirror_has_no_false_alarm_from_compaction": partial(mirror_has_no_false_alarm, is_compacted=True),

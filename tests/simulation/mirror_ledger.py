@@ -54,7 +54,7 @@ class MirrorLedger(ClusterLedger):
         if deleted_ms is None:
             return False
         acknowledged_ms = self._acknowledged_ms.get(item, item.appended_ms)
-        return min(acknowledged_ms, partition.fetched_ms) > deleted_ms - _FETCH_DELAY_MS
+        return acknowledged_ms >= partition.fetched_ms > deleted_ms - _FETCH_DELAY_MS
 
     def find_removed_end(self, history, partition):
         """What the disk has lost is not fetched again into a history that has ended."""
@@ -95,7 +95,7 @@ class MirrorLedger(ClusterLedger):
         latest_ms = max(self.list_recovery_points().values(), default=0)
         for partition in self.cluster.partitions:
             times_ms = (self._acknowledged_ms.get(item, math.inf) for item in partition.written)
-            if not (partition.is_listed or partition.misled_ms) and min(times_ms, default=math.inf) < latest_ms:
+            if not partition.is_listed and min(times_ms, default=math.inf) < latest_ms:
                 point = kernel.format_time(1000 * latest_ms)
                 raise Violation(f"6: the recovery point {point} is after a record of {partition}, which is unknown")
 

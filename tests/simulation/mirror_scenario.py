@@ -166,17 +166,12 @@ class Scenario(ClusterHosts):
             (partition, partition.state.epoch, partition.leader.last_stable, partition.leader.self_contained_end)
             for partition in self.cluster.partitions
         ]
-        is_current = not (self.network.reaches_isolated and self._has_isolated_broker())
         code, result = copy_everything(node, timeout)
-        if code == 0 and is_current and node.observe() and node is self.mirror:
+        if code == 0 and node.observe() and node is self.mirror:
             for partition, epoch, stop, stable_to in ends:
                 if partition.state.epoch == epoch and not partition.topic.is_deleted:
                     self.ledger.report_log(partition, stop, stable_to, "`tierd copy`")
         return code, result
-
-    def _has_isolated_broker(self):
-        """Such a broker cannot know of newer topics and leaders."""
-        return any(broker.is_isolated for broker in self.cluster.brokers.values())
 
     def resolve_truncations(self, node):
         """Fetch a topic again if one of its partitions has stopped."""

@@ -143,6 +143,15 @@ async def _doubt_empty_response(rule, real, check, offset):
     return await real(check, offset) or not _enforce(rule)
 
 
+async def _confirm_brokers(rule, real, census, metadata):
+    return await real(census, metadata) or not _enforce(rule)
+
+
+async def _publish_losses(rule, real, scheduler, upload):
+    if upload.view.lost and _enforce(rule):
+        await real(scheduler, upload)
+
+
 def _append_from_start(rule, real, appender, *words, **options):
     """Without the rule, a new log starts wherever the source's does."""
     is_skipping = not appender._log.log_end and options.get("first_offset") not in (None, options["fetch_offset"])
@@ -224,6 +233,8 @@ RULES = {
     "mirror-empty-response": wrapping(
         "tierd.mirror.continuity:ContinuityCheck", "_is_empty_response_final", _doubt_empty_response
     ),
+    "mirror-census": wrapping("tierd.mirror.broker_census:BrokerCensus", "confirm", _confirm_brokers),
+    "losses-first": wrapping("tierd.tiering.upload.scheduler:UploadScheduler", "_publish_losses", _publish_losses),
     "mirror-first-offset": wrapping("tierd.storage.log.mirror_appender:MirrorAppender", "append", _append_from_start),
     "mirror-listed-partitions": wrapping("tierd.tierer.mirror_reporter", "_describe_topic", _describe_unlisted),
     "compacted-retention": decision("tierd.config.topic_precedence:TopicDefaults", "list_general_limits", otherwise=[]),

@@ -42,6 +42,8 @@ class Network:
     """Whether the mirror reaches a broker that is cut off from the controller, and so has stale metadata."""
     slow_rate: float = 0
     failure_rate: float = 0
+    switch_rate: float = 0
+    """How often a metadata request goes to another broker than the last one."""
     is_down: bool = False
     responses_left: int | None = None
     """The source becomes unreachable after this many more Fetch responses with records."""
@@ -55,6 +57,7 @@ class Network:
             preferred_replica=rng.choice([*cluster.brokers]) if rng.random() < 0.2 else None,
             max_batches=rng.choice([1, 3, 1000]),
             reaches_isolated=rng.random() < 0.5,
+            switch_rate=rng.choice([0, 0.5]),
             slow_rate=rng.choice([0, 0.02]),
             failure_rate=rng.choice([0, 0.02]),
         )
@@ -79,7 +82,8 @@ class SourceClient:
         self._cluster, self._network, self._rng = cluster, network, rng
         self._sessions = {}
         self._fetching = set()
-        self._latest_epochs = {}
+        self._metadata_servers = list(cluster.brokers)
+        self._listed_brokers = ()
         self.rack = "" if network.preferred_replica is None else "near"
 
     def close(self):
@@ -87,15 +91,25 @@ class SourceClient:
 
     async def fetch_metadata(self):
         await self._travel()
-        broker = self._connect(self._rng.choice(list(self._cluster.brokers)), or_another=True)
-        return await self._describe(broker, list(broker.topics))
+        if self._rng.random() < self._network.switch_rate:
+            self.switch_metadata_server()
+        self._metadata_servers.sort(key=self._is_reachable, reverse=True)
+        if not self._is_reachable(self._metadata_servers[0]):
+            raise RequestFailed("cannot connect to any broker")
+        broker = self._cluster.brokers[self._metadata_servers[0]]
+        metadata = await self._describe(broker, list(broker.topics))
+        self._listed_brokers = metadata.brokers
+        return metadata
+
+    def switch_metadata_server(self):
+        self._metadata_servers.append(self._metadata_servers.pop(0))
 
     async def fetch_topics(self, broker_id, names):
         await self._travel()
         return await self._describe(self._connect(broker_id), names)
 
     async def _describe(self, broker, names):
-        brokers = {n: other for n, other in self._cluster.brokers.items() if other.is_connected or broker.is_isolated}
+        brokers = {n: other for n, other in self._cluster.brokers.items() if other.is_connected or other is broker}
         topics = dict.fromkeys(names, TopicMetadata(NO_ID, {}, error=_UNKNOWN_TOPIC))
         for topic in (broker.topics[name] for name in names if name in broker.topics):
             partitions = {}
@@ -105,9 +119,6 @@ class SourceClient:
                 leader, error = (leader, 0) if leader in brokers else (None, _LEADER_NOT_AVAILABLE)
                 partitions[partition.number] = PartitionMetadata(leader, epoch, error, tuple(sorted(in_sync)))
             topics[topic.name] = TopicMetadata(Uuid.parse(topic.id), partitions)
-        for partition in self._cluster.partitions:
-            if broker.id not in partition.known:
-                partition.misled_ms = kernel.now_ms
         await self._travel()
         return ClusterMetadata(self._cluster.id, {n: Broker("127.0.0.1", n) for n in brokers}, topics)
 
@@ -226,22 +237,22 @@ class SourceClient:
         if broker_id not in partition.replicas:
             raise _Rejected(_NOT_LEADER)
         state = partition.known[broker_id]
-        latest = self._latest_epochs[partition] = max(self._latest_epochs.get(partition, 0), current_epoch or 0)
-        if latest == state.epoch < partition.state.epoch:
-            partition.misled_ms = kernel.now_ms
         if current_epoch not in (None, state.epoch):
             raise _Rejected(_FENCED_LEADER_EPOCH if current_epoch < state.epoch else _UNKNOWN_LEADER_EPOCH)
         if needs_leader and state.leader != broker_id:
             raise _Rejected(_NOT_LEADER)
         return partition.replicas[broker_id], state
 
-    def _connect(self, broker_id, *, or_another=False):
-        network, brokers = self._network, self._cluster.brokers
-        is_reachable = not network.is_down and network.responses_left != 0
-        for broker in [brokers[broker_id], *(brokers.values() if or_another else ())]:
-            if is_reachable and (broker.is_connected or (broker.is_running and network.reaches_isolated)):
-                return broker
-        raise RequestFailed(f"cannot connect to broker {broker_id}")
+    def _connect(self, broker_id):
+        if broker_id not in self._listed_brokers or not self._is_reachable(broker_id):
+            raise RequestFailed(f"cannot connect to broker {broker_id}")
+        return self._cluster.brokers[broker_id]
+
+    def _is_reachable(self, broker_id):
+        network, broker = self._network, self._cluster.brokers[broker_id]
+        if network.is_down or network.responses_left == 0:
+            return False
+        return broker.is_connected or (broker.is_running and network.reaches_isolated)
 
     async def _travel(self):
         rng, network = self._rng, self._network

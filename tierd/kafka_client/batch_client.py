@@ -81,6 +81,7 @@ class BatchClient:
         self._metadata = ClusterMetadata(None, {}, {})
         self._metadata_servers = list(self._bootstrap)
         """In the order in which they are tried. Keeping to one server keeps the metadata from going back in time."""
+        self._last_server = self._bootstrap[0]
         self._may_be_stale = self._is_closed = False
         self._connections: dict[tuple[str, int, Hashable], BrokerConnection] = {}
         self._sessions: defaultdict[int, FetchSession] = defaultdict(FetchSession)
@@ -103,10 +104,16 @@ class BatchClient:
             first = servers.index(server) + (self._may_be_stale and metadata == self._metadata)
             self._metadata_servers = servers[first:] + servers[:first]
             self._metadata, self._may_be_stale = metadata, False
+            self._last_server = server
             for key in [key for key in self._connections if key[:2] not in wanted]:
                 self._connections.pop(key).close()
             return metadata
         raise next((failure for failure in failures if isinstance(failure, AuthenticationFailed)), failures[0])
+
+    def switch_metadata_server(self) -> None:
+        if self._last_server in self._metadata_servers:
+            self._metadata_servers.remove(self._last_server)
+            self._metadata_servers.append(self._last_server)
 
     async def fetch_topics(self, broker_id: int, names: Collection[str]) -> ClusterMetadata:
         return await _request_metadata(self._broker(broker_id), sorted(names), self._decode_some_topics)

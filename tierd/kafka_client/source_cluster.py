@@ -130,6 +130,9 @@ class SourceCluster(Protocol):
     async def fetch_metadata(self) -> ClusterMetadata:
         """Return all topics that the client may describe, according to any one broker, which may lag behind."""
 
+    def switch_metadata_server(self) -> None:
+        """Have `fetch_metadata` try the other brokers before the one that it has used."""
+
     async def fetch_topics(self, broker_id: int, names: Collection[str]) -> ClusterMetadata:
         """Return what one broker knows of these topics. A topic that is absent or denied has an error."""
 

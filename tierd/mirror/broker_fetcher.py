@@ -18,6 +18,7 @@ from tierd.mirror.fetch_limits import FetchLimits
 from tierd.mirror.partition import MirroredPartition, NotFetchable, describe_error
 from tierd.storage.format.batch import batch_size_at
 from tierd.storage.format.batch_header import MIN_BATCH_BYTES, BatchHeader, parse_header
+from tierd.wire.errors import ErrorCode
 
 _STALL_MS = 3000
 _SMALL_RESPONSE_BYTES, _SMALL_RESPONSE_MS = 64 * 1024, 50
@@ -41,6 +42,14 @@ class Assignment:
     first_request: int
     """The number of the first request that has this assignment."""
     ended: asyncio.Future[int | Exception] = field(default_factory=asyncio.Future)
+
+
+class _Request(NamedTuple):
+    number: int
+    sent_ms: int
+    """By the wall clock."""
+    answered_ms: int
+    """The monotonic time of the response, or that at which it was due if it came later."""
 
 
 class _Response(NamedTuple):
@@ -82,8 +91,8 @@ class BrokerFetcher:
         self._requests = 0
         self._confirmed_request = self._confirmed_ms = 0
         """The number and the wall clock time of the last request whose response is appended."""
-        self._responded_ms = 0
-        """The monotonic time of that response."""
+        self._answered_ms = 0
+        """See `_Request.answered_ms`."""
 
     def add(self, partition: MirroredPartition, position: FetchPosition) -> Assignment:
         assignment = Assignment(partition, partition.key, position, self._requests + 1)
@@ -93,7 +102,7 @@ class BrokerFetcher:
         self._has_work.set()
         return assignment
 
-    def end(self, assignment: Assignment, outcome: int | Exception) -> None:
+    def end(self, assignment: Assignment, outcome: int | Exception, error_code: int = ErrorCode.NONE) -> None:
         """Nothing is appended for *assignment* after this. Ending it again has no effect."""
         if self._assignments.get(assignment.key) is assignment:
             self.update_completeness(assignment)
@@ -101,6 +110,7 @@ class BrokerFetcher:
             self._changes[assignment.key] = None
             self._behind.pop(assignment, None)
             assignment.partition.interrupted_ms = self._clock.monotonic_ms()
+            assignment.partition.interruption_code = error_code
         if not assignment.ended.done():
             assignment.ended.set_result(outcome)
 
@@ -113,7 +123,7 @@ class BrokerFetcher:
         partition = assignment.partition
         if self.is_confirmed(assignment):
             partition.reason = None
-            partition.seen_ms = self._responded_ms
+            partition.seen_ms = self._answered_ms
             if not partition.is_behind:
                 partition.stalls = 0
                 partition.complete_ms = max(self._confirmed_ms, partition.complete_ms or 0)
@@ -127,7 +137,7 @@ class BrokerFetcher:
                     self._has_work.clear()
                     await self._has_work.wait()
                 try:
-                    requested_ms, result = await self._fetch()
+                    request, result = await self._fetch()
                 except TierdError as error:
                     for assignment in list(self._assignments.values()):
                         self.end(assignment, NotFetchable(str(error)))
@@ -135,22 +145,23 @@ class BrokerFetcher:
                 if appending is not None:
                     await appending
                 if result.partitions or not result.throttle_ms:  # Kafka empties the response that it throttles.
-                    appending = tasks.create_task(self._append(self._accept(result), self._requests, requested_ms))
+                    appending = tasks.create_task(self._append(self._accept(result), request))
                 del result
 
-    async def _fetch(self) -> tuple[int, FetchResult]:
+    async def _fetch(self) -> tuple[_Request, FetchResult]:
         limits, clock = self._limits, self._clock
         async with limits.request():
             changes, self._changes = self._changes, {}
             self._requests += 1
             requested_ms, started_ms, max_bytes = clock.now_ms(), clock.monotonic_ms(), limits.max_bytes
             result = await self._client.fetch(self.broker_id, changes, limits.max_wait_ms, max_bytes)
+        answered_ms = min(clock.monotonic_ms(), started_ms + limits.max_wait_ms)
         size_bytes = limits.charge(result)
         if result.throttle_ms or size_bytes > max_bytes // 2:
             self._busy_ms = clock.monotonic_ms()
         elif size_bytes < _SMALL_RESPONSE_BYTES:
             await asyncio.sleep((started_ms + _SMALL_RESPONSE_MS - clock.monotonic_ms()) / 1000)
-        return requested_ms, result
+        return _Request(self._requests, requested_ms, answered_ms), result
 
     def _accept(self, result: FetchResult) -> list[_Response]:
         """Advance the positions for the next request, and return what is to be appended."""
@@ -164,7 +175,7 @@ class BrokerFetcher:
             if assignment.first_request > self._requests:
                 continue  # The response is for an earlier assignment.
             if fetched.error:
-                self.end(assignment, NotFetchable(describe_error(fetched.error)))
+                self.end(assignment, NotFetchable(describe_error(fetched.error)), fetched.error)
             elif fetched.diverging_epoch is not None:
                 self.end(assignment, NotFetchable(f"broker {self.broker_id} reports a diverging leader epoch"))
             elif fetched.preferred_read_replica is not None and fetched.preferred_read_replica != self.broker_id:
@@ -178,7 +189,7 @@ class BrokerFetcher:
                     assignment.position = self._changes[key] = position
         return responses
 
-    async def _append(self, responses: list[_Response], request: int, requested_ms: int) -> None:
+    async def _append(self, responses: list[_Response], request: _Request) -> None:
         resumed_ms = self._clock.monotonic_ms()
         for response in responses:
             if self._clock.monotonic_ms() - resumed_ms >= _YIELD_MS:
@@ -186,12 +197,13 @@ class BrokerFetcher:
                 resumed_ms = self._clock.monotonic_ms()
             if not response.assignment.ended.done():
                 try:
-                    self._append_partition(response, requested_ms)
+                    self._append_partition(response, request.sent_ms)
                 except (TierdError, OSError) as error:
                     self.end(response.assignment, error.with_traceback(None))
-        self._confirmed_request, self._confirmed_ms = request, requested_ms
-        self._responded_ms = self._clock.monotonic_ms()
-        stalled_ms = self._responded_ms - _STALL_MS
+        self._confirmed_request = request.number
+        self._confirmed_ms = request.sent_ms
+        self._answered_ms = request.answered_ms
+        stalled_ms = self._clock.monotonic_ms() - _STALL_MS
         if self._busy_ms < stalled_ms:
             for assignment in [assignment for assignment, ms in self._behind.items() if ms < stalled_ms]:
                 self.end(assignment, Stalled())

@@ -2,13 +2,22 @@
 
 from tierd.base.ids import PartitionId, Uuid
 from tierd.broker.topics.mirror_mode import MirroredLogs
+from tierd.mirror.fetch_limits import MAX_WAIT_MS
 from tierd.mirror.partition import MirroredPartition
 from tierd.mirror.partition_task import PartitionTask
 from tierd.mirror.saved_state import PendingRefetch
 from tierd.remote.status.unverified import UnverifiedOffsets, UnverifiedReason
+from tierd.wire.errors import ErrorCode
 
-_FOLLOWED_MS = 10_000
-"""A partition is followed until its deletion if that is noticed within this time after the last response."""
+_MAX_SILENCE_MS = MAX_WAIT_MS + 400
+"""A longer time between two responses means that no request was waiting for records during some of it."""
+_LISTING_DELAYS_MS: dict[int, int] = {
+    ErrorCode.UNKNOWN_TOPIC_ID: 10_000,
+    ErrorCode.INCONSISTENT_TOPIC_ID: 10_000,
+    ErrorCode.UNKNOWN_TOPIC_OR_PARTITION: 10_000,
+    ErrorCode.NOT_LEADER_OR_FOLLOWER: 2_000,
+}
+"""The errors that a deletion causes, and how soon the metadata must confirm it. An election causes the last one too."""
 _QUIET_MS = 200
 """A producer that was active this shortly before a deletion may have written between the last two requests."""
 
@@ -23,7 +32,9 @@ def record_unfetched(task: PartitionTask, logs: MirroredLogs, missing_ms: int) -
     if partition.position < stop:
         first = partition.start if partition.first_offset is None else partition.first_offset
         logs.append(partition.local, memoryview(b""), (), fetch_offset=stop, high_watermark=stop, first_offset=first)
-    if not partition.is_stopped and _was_followed_until(partition, missing_ms):
+    cluster = task.source.metadata
+    has_live_leader = cluster is not None and partition.metadata.leader in cluster.brokers
+    if has_live_leader and not partition.is_stopped and _was_followed_until(partition, missing_ms):
         return []
     return [partition.unverified(task.find_missing_offset(), None, UnverifiedReason.UNKNOWN_END)]
 
@@ -38,7 +49,11 @@ def list_abandoned_ends(name: str, refetch: PendingRefetch) -> list[UnverifiedOf
 
 
 def _was_followed_until(partition: MirroredPartition, missing_ms: int) -> bool:
+    """Return whether the partition was quiet, and had a Fetch request waiting until the deletion ended its session."""
     if partition.seen_ms is None or partition.interrupted_ms is None:
         return False
     was_active = partition.appended_ms is not None and partition.interrupted_ms - partition.appended_ms < _QUIET_MS
-    return missing_ms - partition.seen_ms <= _FOLLOWED_MS and not was_active
+    was_waiting = partition.interrupted_ms - partition.seen_ms <= _MAX_SILENCE_MS
+    max_delay_ms = _LISTING_DELAYS_MS.get(partition.interruption_code, 0)
+    was_ended_by_deletion = missing_ms - partition.interrupted_ms <= max_delay_ms
+    return was_waiting and was_ended_by_deletion and not was_active

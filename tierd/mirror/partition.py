@@ -48,11 +48,13 @@ class MirroredPartition:
     _target: tuple[int, int] | None = None
     """A last stable offset that is not reached yet, and when the source had it."""
     seen_ms: int | None = None
-    """The monotonic time of the last response from the source that covered the partition."""
+    """The monotonic time at which the source last answered for the partition, without the delays of its response."""
     appended_ms: int | None = None
     """The monotonic time of the last response that had records."""
     interrupted_ms: int | None = None
     """The monotonic time at which the last fetch session ended."""
+    interruption_code: int = ErrorCode.NONE
+    """The partition's error in the response that ended that session, if any."""
     stalls: int = 0
     """How often in a row the source has reported further offsets without returning records."""
     failures: int = 0
@@ -82,6 +84,12 @@ class MirroredPartition:
         self.complete_ms = None
         self._target = None
         self.tombstones = TombstoneWindow(self.tombstones.created_ms)
+
+    def limit_completeness(self, time_ms: int | None) -> None:
+        """Discard the progress after *time_ms*, which a replaced leader or a stale follower may have reported."""
+        self._target = None
+        if self.complete_ms is not None:
+            self.complete_ms = None if time_ms is None else min(self.complete_ms, time_ms)
 
     def note_offsets(self, fetched: FetchedPartition) -> None:
         """Offsets only rise, because a follower reports them late."""

@@ -68,20 +68,24 @@ class PartitionTask:
             fetcher, assignment = self._session
             fetcher.end(assignment, NotFetchable(reason))
 
-    def update(self, key: SourcePartition, metadata: PartitionMetadata) -> None:
+    def update(self, key: SourcePartition, metadata: PartitionMetadata, listed_ms: int | None) -> None:
         """Ignore an earlier leader epoch: a broker that is cut off from the controller may still act as the leader.
 
         Without topic ids, a re-created topic cannot be distinguished from that, so any epoch is accepted.
+        *listed_ms* is the last time at which the previous metadata is known to have been current.
         """
         partition, before = self.partition, self._get_leadership()
         epoch, known = metadata.leader_epoch, partition.metadata.leader_epoch
         if key == partition.key and key.topic_id != NO_ID and epoch is not None and known is not None and epoch < known:
             return
+        has_changed = metadata != partition.metadata
         partition.key, partition.metadata = key, metadata
         if self._get_leadership() != before:
             self.interrupt("the partition's leader has changed")
         elif self._session is not None and self._session[0].broker_id not in (metadata.leader, *metadata.in_sync):
             self.interrupt(f"follower {self._session[0].broker_id} is out of sync")
+        if has_changed:
+            partition.limit_completeness(listed_ms)
 
     def _get_leadership(self) -> object:
         return self.partition.key, self.partition.metadata.leader, self.partition.metadata.leader_epoch

@@ -23,7 +23,7 @@ from tierd.mirror.partition import MirroredPartition, NotFetchable, describe_err
 from tierd.mirror.partition_task import PartitionTask
 from tierd.mirror.resume_check import list_unknown_transactions
 from tierd.mirror.saved_state import PendingRefetch, SavedState
-from tierd.mirror.source import Source
+from tierd.mirror.source import UNCONFIRMED, Source
 from tierd.mirror.start_offsets import StartOffsets
 from tierd.mirror.tombstone_window import TombstoneWindow
 from tierd.mirror.topic_plan import choose_topic_id, find_earlier_ids, is_deleted
@@ -37,6 +37,8 @@ _SAVED_PARTITIONS_PER_S = 100
 _POLL_S = 0.1
 _TRANSACTION_WAIT_MS = 5000
 """How long `catch_up` waits for the transactions that are open in the source."""
+_CONFIRMATION_WAIT_MS = 20_000
+"""Kafka lists a dead broker for 9 s, or for 18 s with ZooKeeper."""
 _UNLISTED = (
     "the source does not list it, and not all brokers confirm its deletion; check that they are reachable, and grant "
     "Read and Describe on the topic"
@@ -103,6 +105,16 @@ class Mirror:
                 await asyncio.wait(list(self._changing.values()))
             if not was_changing:
                 break
+
+    async def _refresh_until_confirmed(self) -> None:
+        """A replaced leader would report too low an end offset. Raise TierdError."""
+        clock = self._broker.partitions.clock
+        deadline_ms = clock.monotonic_ms() + _CONFIRMATION_WAIT_MS
+        await self.refresh_metadata()
+        while self._source.listed_ms is None:
+            if clock.monotonic_ms() > deadline_ms:
+                raise NotFetchable(UNCONFIRMED)
+            await self.refresh_metadata()
 
     async def read_retention(self, topics: Collection[str]) -> dict[str, SourceRetention]:
         """Return the source's retention limits for the expiry warning, as far as any broker reveals them."""
@@ -173,6 +185,8 @@ class Mirror:
         """Accept the last listing once each of its selected partitions has a local log that is being fetched."""
         metadata = self._source.metadata
         assert metadata is not None
+        if self._source.listed_ms is None:
+            return
         applied = self._applied
         if all(applied.get(name) == topic or not self._is_selected(name) for name, topic in metadata.topics.items()):
             self._listed_ms = self._source.listed_ms
@@ -270,7 +284,7 @@ class Mirror:
                 if local.id not in self._state.retired:
                     tasks[number].start()
             elif listed is not None:
-                tasks[number].update(key, metadata)
+                tasks[number].update(key, metadata, self._listed_ms)
 
     async def _end_history(self, local: Topic) -> None:
         self._state.retired.add(local.id)
@@ -337,7 +351,7 @@ class Mirror:
     async def catch_up(self) -> dict[PartitionId, str]:
         """Wait until the partitions have the source's current high watermarks, and return those that cannot, with the
         reasons. Raise TierdError if the source is unreachable."""
-        await self.refresh_metadata()
+        await self._refresh_until_confirmed()
         clock = self._broker.partitions.clock
         deadline_ms = clock.monotonic_ms() + _TRANSACTION_WAIT_MS
         waiting = dict(self._iter_tasks())

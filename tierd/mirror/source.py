@@ -9,6 +9,7 @@ from tierd.base.backoff import Backoff
 from tierd.base.errors import StartRefused, TierdError
 from tierd.broker.broker import Broker
 from tierd.kafka_client.source_cluster import ClusterMetadata, RequestFailed, SourceCluster, TopicMetadata
+from tierd.mirror.broker_census import BrokerCensus
 from tierd.mirror.broker_fetcher import BrokerFetcher
 from tierd.mirror.fetch_limits import FetchLimits
 from tierd.mirror.leader_queries import LeaderQueries
@@ -20,6 +21,12 @@ BACKOFF = Backoff(100, 10_000)
 _MIN_REFRESH_INTERVAL_S = 0.25
 _LOG_INTERVAL_MS = 60_000
 _MAX_LOGGED = 20
+_LISTING_ATTEMPTS = 3
+"""One finds a stale broker, the next gets the current brokers from another, and the last confirms those."""
+UNCONFIRMED = (
+    "no second broker confirms the source's metadata, so it may be out of date; check that all brokers are reachable, "
+    "and connected to the controller"
+)
 
 
 class Source:
@@ -33,13 +40,14 @@ class Source:
         self.limits = FetchLimits(self._clock, lambda: broker.settings.mirror.bytes_per_second)
         self.metadata: ClusterMetadata | None = None
         """The last metadata of the accepted cluster."""
-        self.listed_ms = 0
-        """The wall clock time at which `metadata` was requested."""
+        self.listed_ms: int | None = None
+        """A wall clock time at which `metadata` was not out of date. None if the brokers have not confirmed it."""
         self.is_first_contact = False
         """Whether no earlier run has seen the source."""
         self.error: str | None = None
         self.failing_since_ms: int | None = None
         self.is_refused = False
+        self._census = BrokerCensus(client, self.tasks)
         self._fetchers: dict[int, BrokerFetcher] = {}
         self._leaders: dict[int, LeaderQueries] = {}
         self._logged_ms: dict[str, int] = {}
@@ -106,16 +114,33 @@ class Source:
                     await self._is_wanted.wait()
 
     async def _update_metadata(self) -> None:
-        requested_ms = self._clock.now_ms()
+        """The census precedes the listing, because a stale broker may rejoin the cluster between the two."""
+        for _ in range(_LISTING_ATTEMPTS):
+            requested_ms = self._clock.now_ms()
+            previous = self.metadata
+            is_confirmed = previous is not None and await self._census.confirm(previous)
+            metadata = await self._fetch_metadata()
+            if previous is None or metadata.brokers.keys() != previous.brokers.keys():
+                continue
+            if is_confirmed:
+                self.listed_ms = requested_ms
+                return
+            self._client.switch_metadata_server()
+        if self.should_log(UNCONFIRMED):
+            log.warning("the recovery points do not advance: %s", UNCONFIRMED)
+
+    async def _fetch_metadata(self) -> ClusterMetadata:
         metadata = await self._client.fetch_metadata()
         if self.metadata is None or metadata.cluster_id != self.metadata.cluster_id:
             self.is_refused = self.metadata is not None
             if metadata.cluster_id is None:
                 raise RequestFailed("the source reports no cluster id, which a mirror needs to verify its identity")
             self.is_first_contact |= await self._check_cluster(metadata.cluster_id)
-        self.metadata, self.listed_ms = metadata, requested_ms
+        self.metadata = metadata
+        self.listed_ms = None
         self.is_refused = False
         self.limits.brokers = max(len(metadata.brokers), 1)
+        return metadata
 
     async def describe_on_each_broker(self, topic: str) -> list[TopicMetadata | None]:
         """One broker's metadata may be out of date. None stands for a broker that has not responded."""

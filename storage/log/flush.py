@@ -111,9 +111,10 @@ class FlushState:
         active = segments.active
         names = bool(files) or closing or not self._is_name_durable
         upto = max(self.point, active.base)
-        if active_to is not None and active_to > upto:
+        durable_to = active.base if closing else upto  # earlier flushes of the active segment covered only its `.log`
+        if active_to is not None and active_to > durable_to:
             files += _files(active, active_to) if closing else [active.path(Suffix.LOG)]
-            upto = active_to
+            upto = max(upto, active_to)
         if not files:
             return None
         if self._parent is not None:

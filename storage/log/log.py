@@ -150,8 +150,9 @@ class Log:
         self.log_end = loaded.log_end
         self.local_start = max(self._segments.first.base, self.log_start)
         self.high_watermark = max(self.recovery_point, self.local_start)
-        self.last_stable = self.local_start
         self._update_last_stable()
+        is_flushed = self.recovery_point >= self.log_end  # otherwise a marker may not be durable, and a flush is due
+        self.last_stable = self._stable if is_flushed else self.local_start
         self._update_visible_offsets()
         self._where = str(name)
         self._snapshots = loaded.snapshots

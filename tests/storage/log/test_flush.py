@@ -36,6 +36,32 @@ def test_flushing_moves_the_recovery_point(opened: OpenLog) -> None:
     assert job.upto == log.log_end
 
 
+@pytest.mark.parametrize("is_clean", [True, False])
+def test_flushed_records_are_stable_after_a_restart(tmp_path, is_clean):
+    data_dir = DataDirectory(tmp_path, settings=replace(SMALL, tierd_acks_durability="disk"))
+    directory = data_dir.open()
+    log = data_dir.new_log(directory)
+    fill(log, 3)
+    flush_active(log)
+    directory.checkpoint_job()()
+    log = OpenLog(data_dir, directory, log).reopen(clean=is_clean)
+    assert log.last_stable == log.high_watermark == log.log_end > 0
+
+
+def test_shutdown_syncs_the_indexes_and_the_snapshot_of_a_flushed_log(opened):
+    fill(opened.log, 3)
+    flush_active(opened.log)
+    job = opened.log.prepare_close()
+    assert job is not None
+    assert {path.suffix for path in job._files} == {".log", ".index", ".timeindex", ".snapshot"}
+
+
+def flush_active(log):
+    job = log.unflushed(active=True)
+    job.run()
+    log.flushed(job)
+
+
 def test_flush_is_due_after_flush_ms(opened: OpenLog) -> None:
     opened.log.settings = replace(SMALL, flush_ms=1000)
     fill(opened.log, 1)

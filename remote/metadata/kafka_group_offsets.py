@@ -32,11 +32,17 @@ class KafkaGroupFile:
     end_offsets: Mapping[Uuid, Sequence[int | None]] | None = None
     """By topic id, the high watermark of each partition, or None for one that did not respond. All were requested at
     once, after the groups' offsets and just before `taken_ms`. None from an import or an earlier release."""
+    ends_requested_ms: int | None = None
+    """When `end_offsets` were requested. They may lack what was written after that. None from release 0.2.0."""
 
 
 def encode_kafka_groups(file: KafkaGroupFile) -> bytes:
     imported = None if file.imported is None else [[number, *at] for number, at in sorted(file.imported.items())]
-    ends = {} if file.end_offsets is None else {"end_offsets": {str(key): row for key, row in file.end_offsets.items()}}
+    ends: dict[str, object] = {}
+    if file.end_offsets is not None:
+        ends["end_offsets"] = {str(key): row for key, row in file.end_offsets.items()}
+    if file.ends_requested_ms is not None:
+        ends["ends_requested_ms"] = file.ends_requested_ms
     return write_lines(to_lines(file.offsets.taken_ms, file.offsets.groups, imported=imported, **ends))
 
 
@@ -45,14 +51,18 @@ def parse_kafka_groups(raw: bytes, where: str) -> KafkaGroupFile:
     offsets = parse_groups(raw, where)
     header = next(read_lines(raw, where))
     imported, ends = header.get("imported"), header.get("end_offsets")
+    requested_ms = header.get("ends_requested_ms")
     try:
+        if requested_ms is not None:
+            requested_ms = int(requested_ms)
         if imported is not None:
             imported = {int(number): LogPosition(int(epoch), int(end)) for number, epoch, end in imported}
         if ends is not None:
             ends = {Uuid.parse(key): [None if end is None else int(end) for end in row] for key, row in ends.items()}
     except (ValueError, OverflowError, TypeError, AttributeError) as error:
-        raise CorruptFile(where, 0, f"invalid field `imported` or `end_offsets`: {error!r}") from error
-    return KafkaGroupFile(offsets, imported, ends)
+        reason = f"invalid field `imported`, `end_offsets` or `ends_requested_ms`: {error!r}"
+        raise CorruptFile(where, 0, reason) from error
+    return KafkaGroupFile(offsets, imported, ends, requested_ms)
 
 
 def read_kafka_group_offsets(store: ObjectStore, keys: Keys, until_ms: int | None = None) -> GroupFile | None:

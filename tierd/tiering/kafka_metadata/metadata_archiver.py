@@ -202,7 +202,8 @@ class MetadataArchiver:
         is_changed = group_file.is_damaged or ends != ((group_file.content and group_file.content.end_offsets) or {})
         is_changed = is_changed or await self._reader.run_in_thread(partial(_differ, groups, old_groups))
         if is_changed:
-            content = KafkaGroupFile(GroupFile(seen.now_ms, groups), end_offsets=ends)
+            offsets = GroupFile(seen.now_ms, groups)
+            content = KafkaGroupFile(offsets, end_offsets=ends, ends_requested_ms=seen.ends_requested_ms)
             await context.blocking(partial(self._groups.write, group_file, content))
         is_lowest = context.options.node_id <= min(poll.brokers, default=context.options.node_id)
         self._schedule.record_poll(has_written=is_changed, is_lowest_broker=is_lowest)

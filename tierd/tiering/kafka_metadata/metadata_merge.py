@@ -41,6 +41,8 @@ class Observation:
     configs: Mapping[str, TopicConfig] = field(default_factory=dict)
     groups: Mapping[str, Commits] = field(default_factory=dict)
     high_watermarks: Mapping[TopicPartition, HighWatermark] = field(default_factory=dict)
+    ends_requested_ms: int | None = None
+    """When the high watermarks were requested."""
 
 
 def merge_topics(

@@ -112,6 +112,7 @@ class MetadataReader:
         self._configs_denied = ((self._configs_denied - due) & existing.keys()) | _having(configs, Unreadable.DENIED)
         # Queried last, so that they include whatever the groups wrote before they committed their offsets.
         led = [name for name in listing.led if name.topic in existing]
+        requested_ms = self._clock.now_ms()
         ends = await self.run_in_thread(partial(client.fetch_high_watermarks, led))
         seen = Observation(
             now_ms=self._clock.now_ms(),
@@ -119,6 +120,7 @@ class MetadataReader:
             configs=_readable(configs),
             groups=commits,
             high_watermarks=ends,
+            ends_requested_ms=requested_ms,
         )
         denied = _describe_denied(listing, described, self._configs_denied, offsets, self._section)
         failed = list(_describe_failed(listing, described, configs, offsets))

@@ -166,7 +166,9 @@ def test_archived_end_offsets_split_no_transaction_and_bound_the_group_offsets(t
         cluster.run([cluster.plain_producer(), *producers], START_MS + 900)
         times = [cluster.appended_ms[number] for number in range(3)]
         history = EndOffsetHistory(
-            ClusterEnds(at_ms, {log.topic_id: [bisect_left(times[n], at_ms)] for n, log in enumerate(cluster.logs)})
+            ClusterEnds(
+                at_ms, at_ms, {log.topic_id: [bisect_left(times[n], at_ms)] for n, log in enumerate(cluster.logs)}
+            )
             for at_ms in range(START_MS + 900, START_MS - 1, -60)
         )
         until_ms = START_MS + rng.randint(600, 800)
@@ -183,6 +185,18 @@ def test_archived_end_offsets_split_no_transaction_and_bound_the_group_offsets(t
             plain = [at for at, raw in enumerate(log.batches) if not parse_header(raw).transactional]
             assert all((at < plan.log_end) == (appended_ms[at] < cut.end_ms) for at in plain), seed
     assert exact
+
+
+@pytest.mark.parametrize(("until_ms", "end", "end_ms"), [(450, 2, 250), (350, 3, 350)])
+def test_cut_allows_for_records_written_while_the_end_offsets_were_queried(tmp_path, until_ms, end, end_ms):
+    part = PartitionBuilder("t", append_ms={4: 500})
+    for timestamp_ms in (100, 200, 300, 500):
+        part.data(timestamp_ms)
+    bucket = bucket_of([(part, [(0, 4)])])
+    history = EndOffsetHistory([ClusterEnds(250, 400, {part.topic_id: [2]})])
+    whole = RestoreHarness(bucket, tmp_path).plan().partitions
+    (plan,), cut = ConsistentCutFinder(bucket, time_at(until_ms), history=history).run(whole)
+    assert (plan.log_end, cut.end_ms) == (end, end_ms)
 
 
 def test_commit_whose_other_marker_was_not_archived_is_removed(tmp_path: Path) -> None:

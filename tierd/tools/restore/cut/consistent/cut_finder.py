@@ -186,8 +186,9 @@ class ConsistentCutFinder:
             unproven = [log for log in placed if log.unproven]
             ends = {log.plan.source: log.end for log in placed}
             if unproven and (exact := self._find_exact_ends(logs, time_ms - self._step_back_ms(unproven, cuts))):
-                time_ms, cuts = exact
-                ends, groups_ms, unproven = dict(cuts.ends), time_ms, []
+                archived, cuts = exact
+                time_ms, groups_ms = archived.requested_ms, archived.time_ms
+                ends, unproven = dict(cuts.ends), []
             else:
                 groups_ms = self._find_groups_time(logs, ends, min(time_ms, cuts.earliest_ms), boundaries, cuts)
             list(group.imap(lambda log: self._read_position(log, ends[log.plan.source]), placed))
@@ -262,8 +263,8 @@ class ConsistentCutFinder:
         lost_ms = max((ends.time_ms - self.until_ms for ends in islice(self.history, 1)), default=0)
         return min(max(lost_ms // _STEP_BACK_SHARE, _MIN_STEP_BACK_MS), _MAX_STEP_BACK_MS)
 
-    def _find_exact_ends(self, logs: Sequence[_Log], since_ms: int) -> tuple[int, CommitCuts] | None:
-        """Return the time and offsets of the last archived ends from *since_ms* on at which the logs can be cut."""
+    def _find_exact_ends(self, logs: Sequence[_Log], since_ms: int) -> tuple[ClusterEnds, CommitCuts] | None:
+        """Return the last archived ends from *since_ms* on at which the logs can be cut, and that cut."""
         recent = takewhile(lambda ends: ends.time_ms >= since_ms, self.history.until(self.until_ms))
         for archived in islice(recent, _MAX_CANDIDATES):
             found = ((log, self._find_end(log.plan, archived)) for log in logs)
@@ -271,7 +272,7 @@ class ConsistentCutFinder:
             if len(ends) == len(logs):
                 boundaries = self._read_boundaries(logs, archived.time_ms - _CONTEXT_MS)
                 if (cuts := boundaries.cut_exactly(ends, archived.time_ms)) is not None:
-                    return archived.time_ms, cuts
+                    return archived, cuts
         return None
 
     def _find_groups_time(

@@ -13,8 +13,9 @@ from tierd.remote.store_factory import Bucket
 
 @dataclass(frozen=True, slots=True)
 class ClusterEnds:
-    """Where all partitions ended at one moment."""
+    """Where all partitions ended. The offsets are after all records before `requested_ms`, and none after `time_ms`."""
 
+    requested_ms: int
     time_ms: int
     offsets: Mapping[Uuid, Sequence[int | None]]
 
@@ -42,12 +43,13 @@ class EndOffsetHistory:
         return (ends for ends in self if ends.time_ms <= time_ms)
 
     def around(self, time_ms: int) -> tuple[ClusterEnds | None, ClusterEnds | None]:
-        """Return the last entry until *time_ms*, and the first after it."""
+        """Return the last entry until *time_ms*, and the first that was requested after it."""
         after = None
         for ends in self:
             if ends.time_ms <= time_ms:
                 return ends, after
-            after = ends
+            if ends.requested_ms >= time_ms:
+                after = ends
         return None, after
 
 
@@ -56,4 +58,5 @@ def read_end_offsets(bucket: Bucket) -> Iterator[ClusterEnds]:
     listed = list_snapshots(bucket.store, bucket.keys, KafkaSeries.GROUPS)
     for file in read_snapshots(bucket.store, listed, parse_kafka_groups):
         if file.end_offsets is not None:
-            yield ClusterEnds(file.offsets.taken_ms, file.end_offsets)
+            taken_ms = file.offsets.taken_ms
+            yield ClusterEnds(min(file.ends_requested_ms or taken_ms, taken_ms), taken_ms, file.end_offsets)

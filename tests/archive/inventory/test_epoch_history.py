@@ -76,6 +76,12 @@ def test_missing_ranges_are_the_offsets_that_no_segment_covers() -> None:
     assert list(missing_ranges([], 3, 5)) == [(3, 5)]
 
 
+def test_retired_history_gives_up_its_name_even_if_a_fast_clock_has_dated_it():
+    old, new = ident(1), ident(2)
+    found = assign_names([NameCandidate("t", old, 900, is_retired=True), NameCandidate("t", new, 200)])
+    assert found == {new: "t", old: f"t.{old}"}
+
+
 def test_newest_topic_keeps_its_name_and_others_get_an_id_suffix() -> None:
     old, new, other, own = (ident(n) for n in (1, 2, 3, 4))
     found = assign_names(

@@ -48,6 +48,8 @@ class NameCandidate:
     topic_id: Uuid
     newest_ms: int
     """The later of its creation time and its last append time."""
+    is_retired: bool = False
+    """Whether a mirror has ended this history. It is then older than one that continues, even after a wrong clock."""
 
 
 def assign_names(topics: Iterable[NameCandidate]) -> dict[Uuid, str]:
@@ -55,7 +57,7 @@ def assign_names(topics: Iterable[NameCandidate]) -> dict[Uuid, str]:
     suffix, because the broker that serves the bucket needs those names for itself."""
     names: dict[Uuid, str] = {}
     taken: set[str] = set()
-    for candidate in sorted(topics, key=lambda candidate: (-candidate.newest_ms, candidate.topic_id)):
+    for candidate in sorted(topics, key=lambda item: (item.is_retired, -item.newest_ms, item.topic_id)):
         is_free = candidate.topic not in taken and not is_internal(candidate.topic)
         names[candidate.topic_id] = candidate.topic if is_free else f"{candidate.topic}.{candidate.topic_id}"
         taken.add(candidate.topic)
@@ -566,8 +568,9 @@ def _build_topics(
     for part, item in inventories.items():
         newest[part.topic_id] = max(newest[part.topic_id], item.newest_ms)
     created = {topic_id: item.file.created_ms for topic_id, item in topics.items() if item.file is not None}
+    retired = {topic_id for topic_id, item in topics.items() if item.file and item.file.retired_ms is not None}
     candidates = [
-        NameCandidate(item.topic, topic_id, max(newest[topic_id], created.get(topic_id, 0)))
+        NameCandidate(item.topic, topic_id, max(newest[topic_id], created.get(topic_id, 0)), topic_id in retired)
         for topic_id, item in topics.items()
     ]
     names = assign_names(candidates)

@@ -9,15 +9,16 @@ import random
 import re
 import signal
 import sys
+import time
 import traceback
 from collections import Counter
 from contextlib import closing
 from functools import partial
-from itertools import count
 from pathlib import Path
 
 from simulation import runtime
 from simulation.kernel import kernel
+from simulation.schedule import Schedule
 from simulation.seed_pool import run_forked
 
 SCENARIOS = [path.stem.removesuffix("_scenario") for path in sorted(Path(__file__).parent.glob("*_scenario.py"))]
@@ -56,14 +57,11 @@ def parse_seeds(word):
     return seeds or sys.exit(f"{word} names no seed; use own:17, watch:1-50, case:all or a case of *_cases.py")
 
 
-def choose_seeds(arguments):
+def choose_seeds(arguments, schedule):
     yield from [seed for word in arguments.seeds for seed in parse_seeds(word)]
     deadline_s = runtime.real_seconds() + 60 * arguments.minutes
-    scenarios = [arguments.scenario] if arguments.scenario else SCENARIOS
-    for seed in () if arguments.seeds else count(random.Random().randrange(10**9)):
-        if runtime.real_seconds() > deadline_s:
-            return
-        yield scenarios[seed % len(scenarios)], seed
+    while not arguments.seeds and runtime.real_seconds() < deadline_s:
+        yield schedule.choose_seed()
 
 
 def format_trace(root, *, is_full):
@@ -95,6 +93,7 @@ def simulate(scenario, seed, arguments, root):
     return {
         "failure": kernel.failure,
         "requests": len(requests),
+        "cpu_s": round(time.process_time(), 2),
         "counts": kernel.counts,
         "applied": sorted(safety_rules.applied),
         "digest": hashlib.sha256(repr(requests).encode()).hexdigest()[:16],
@@ -113,7 +112,7 @@ def run_seeds(seeds, arguments):
     runs = ((f"{scenario}:{seed}", partial(simulate, scenario, seed, arguments)) for scenario, seed in seeds)
     with closing(run_forked(runs, arguments.jobs)) as results:
         for name, result in results:
-            yield {"seed": name, "requests": 0, "counts": {}, "trace": [], **result}
+            yield {"seed": name, "requests": 0, "cpu_s": 0, "counts": {}, "trace": [], **result}
 
 
 def survey(first, arguments, outcomes):
@@ -165,11 +164,14 @@ def main():
     counts = {}
     failed = []
     seeds = requests = 0
-    with closing(run_seeds(choose_seeds(arguments), arguments)) as results:
+    schedule = Schedule([arguments.scenario], []) if arguments.scenario else Schedule(SCENARIOS, list(list_cases()))
+    with closing(run_seeds(choose_seeds(arguments, schedule), arguments)) as results:
         for result in results:
             seeds += 1
             requests += result["requests"]
-            counts.setdefault(result["seed"].partition(":")[0], Counter()).update(result["counts"], seeds=1)
+            scenario = result["seed"].partition(":")[0]
+            schedule.record_end(scenario, result["cpu_s"])
+            counts.setdefault(scenario, Counter()).update(result["counts"], seeds=1)
             print_result(result, arguments)
             if result["failure"]:
                 failed.append(result["seed"])

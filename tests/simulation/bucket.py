@@ -4,6 +4,8 @@ from collections import Counter
 from dataclasses import dataclass
 from itertools import islice
 
+import zstandard
+
 from simulation.kernel import kernel
 from tierd.base.clock import SystemClock
 from tierd.base.errors import RemoteUnavailable, TierdError
@@ -81,6 +83,13 @@ class Bucket:
 
     def keys(self, suffix=""):
         return [info.key for info in self.store.list("") if info.key.endswith(suffix)]
+
+    def read_log(self, key):
+        """Return the batches in a `.log` object, which may consist of compressed chunks."""
+        raw = self.store.get(key)
+        if not raw.startswith(zstandard.FRAME_HEADER):
+            return raw
+        return zstandard.ZstdDecompressor().stream_reader(raw, read_across_frames=True).read()
 
     def drain(self):
         """Wait for a moment at which no request is in flight. Return False if there is none within a minute."""

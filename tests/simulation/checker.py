@@ -167,6 +167,7 @@ class Checker:
                 is_unreadable = bool(readers.read(contents.snapshot, [row["topic"]]).missing)
             else:
                 is_unreadable = any(missing.is_in(*place) for missing in unaccepted)
+            is_unreadable = is_unreadable or _is_gap_after_end(contents.snapshot, row, found)
             if not is_unreadable and not self.ledger.has_hidden_damage(*place, found["start"], found["stop"]):
                 raise Violation(f"4: verify fails {found} of {place}, but reads lack {contents.missing}")
 
@@ -240,6 +241,14 @@ class Checker:
             if not any(found["start"] <= offset < found["stop"] for found in verified.get((topic, partition), ())):
                 raise Violation(f"3: verify did not check offset {offset} of {topic}-{partition}, which reads return")
         return contents
+
+
+def _is_gap_after_end(bucket, row, found):
+    """Whether the range *found* of `verify` is a recorded gap after offsets that are not uploaded, where reads end."""
+    topics = (topic for topic in readers.list_topics(bucket) if topic["topic_id"] == row["topic_id"])
+    gaps = (gap for topic in topics for gap in topic["partitions"][row["partition"]]["gaps"])
+    is_recorded = any(gap["start"] <= found["start"] < gap["stop"] for gap in gaps)
+    return is_recorded and found["start"] > (row["copied_to"] or 0)
 
 
 def _awaits_other_marker(entry, reading):

@@ -2,12 +2,13 @@
 
 import errno
 import os
+from stat import S_ISDIR
 
 from simulation.kernel import kernel
 
 
 class DataDisk:
-    """Wraps the functions of `os` for the rest of the seed. A power cut keeps all names and all overwritten bytes."""
+    """Wraps the functions of `os` for the rest of the seed. A power cut undoes no rename, deletion or overwrite."""
 
     def __init__(self, path):
         self._path = path
@@ -15,6 +16,8 @@ class DataDisk:
         """None if there is no limit. Deleting files frees nothing."""
         self._synced_bytes = {}
         """By inode. Each has an open descriptor, so that its number is not reused."""
+        self._synced_entries = set()
+        """The paths and the inodes that a directory had at an fsync."""
         self._pwrite, self._statvfs, self._fsync = os.pwrite, os.statvfs, os.fsync
         os.pwrite, os.statvfs, os.fsync = self._write, self._measure, self._sync
 
@@ -28,6 +31,13 @@ class DataDisk:
                 os.truncate(path, rng.choice([kept, stat.st_size]))
                 kernel.record("", f"{path.relative_to(self._path)} keeps {kept} of {stat.st_size} bytes", "detail")
 
+    def lose_new_segments(self):
+        """Remove the segments that were created after the last fsync of their directory."""
+        for path in sorted(self._path.rglob("*.log")):
+            if self._synced_entries.isdisjoint([str(path), path.stat().st_ino]):
+                path.unlink()
+                kernel.record("", f"{path.relative_to(self._path)} is lost", "detail")
+
     def _holds(self, fd):
         return os.readlink(f"/proc/self/fd/{fd}").startswith(f"{self._path}/")
 
@@ -37,6 +47,8 @@ class DataDisk:
             if stat.st_ino not in self._synced_bytes:
                 os.dup(fd)
             self._synced_bytes[stat.st_ino] = stat.st_size
+            for entry in os.scandir(os.readlink(f"/proc/self/fd/{fd}")) if S_ISDIR(stat.st_mode) else ():
+                self._synced_entries.update([entry.path, entry.inode()])
         self._fsync(fd)
 
     def _write(self, fd, data, position):

@@ -1,15 +1,16 @@
-"""A minimal blocking Kafka client for a simulated daemon. It uses protocol versions without tagged fields."""
+"""A minimal blocking Kafka client for a simulated daemon. It uses the simplest protocol versions that suffice."""
 
 import struct
 from contextlib import closing
 from io import BytesIO
+from typing import NamedTuple
 
 from simulation.kafka.formats import decode_batches
 from simulation.kernel import kernel
 
 _PRODUCE, _FETCH, _LIST_OFFSETS, _OFFSET_COMMIT, _OFFSET_FETCH, _FIND_COORDINATOR = 0, 1, 2, 8, 9, 10
 _DELETE_RECORDS, _INIT_PRODUCER_ID, _ADD_PARTITIONS, _END_TRANSACTION, _DELETE_GROUPS = 21, 22, 24, 26, 42
-_ALTER_CLIENT_QUOTAS = 49
+_ADD_OFFSETS, _TRANSACTIONAL_COMMIT, _ALTER_CLIENT_QUOTAS = 25, 28, 49
 _EARLIEST, _LATEST = -2, -1
 _TIMEOUT_MS = 20_000
 
@@ -63,10 +64,11 @@ def produce(node, topic, partition, batch, transactional_id=None):
     return _call(node, _PRODUCE, 3, body).skip_to_partition().check().take("q")[0]
 
 
-def init_producer(node, transactional_id):
+def init_producer(node, transactional_id, timeout_ms=10_000):
     """Return the producer id and epoch. An open transaction of *transactional_id* is aborted."""
-    _call(node, _FIND_COORDINATOR, 1, _string(transactional_id) + b"\1")
-    response = _call(node, _INIT_PRODUCER_ID, 0, _string(transactional_id) + struct.pack(">i", 10_000))
+    if transactional_id is not None:
+        _call(node, _FIND_COORDINATOR, 1, _string(transactional_id) + b"\1")
+    response = _call(node, _INIT_PRODUCER_ID, 0, _string(transactional_id) + struct.pack(">i", timeout_ms))
     response.take("i")
     return response.check().take("qh")
 
@@ -82,6 +84,26 @@ def end_transaction(node, transactional_id, producer, *, commit):
     response = _call(node, _END_TRANSACTION, 0, _string(transactional_id) + struct.pack(">qh?", *producer, commit))
     response.take("i")
     response.check()
+
+
+def end_transaction_v2(node, transactional_id, producer, *, commit):
+    """Use transaction version 2, and return the next producer id and epoch. The zeros are empty tagged fields."""
+    name = bytes([len(transactional_id) + 1]) + transactional_id.encode()
+    response = _call(node, _END_TRANSACTION, 5, b"\0" + name + struct.pack(">qh?", *producer, commit) + b"\0")
+    response.take("bi")
+    return response.check().take("qh")
+
+
+def commit_offset_in_transaction(node, transactional_id, producer, group, place, offset):
+    name, identity = _string(transactional_id), struct.pack(">qh", *producer)
+    _call(node, _FIND_COORDINATOR, 1, _string(group) + b"\0")
+    response = _call(node, _ADD_OFFSETS, 0, name + identity + _string(group))
+    response.take("i")
+    response.check()
+    body = name + _string(group) + identity + _partition(*place) + struct.pack(">q", offset) + _string("")
+    response = _call(node, _TRANSACTIONAL_COMMIT, 0, body)
+    response.take("i")
+    response.skip_to_partition().check()
 
 
 def delete_records(node, topic, partition, offset):
@@ -126,28 +148,57 @@ def set_quota(node, client_id, name, value):
 
 
 def earliest_offset(node, topic, partition):
-    return _list_offset(node, topic, partition, _EARLIEST)
+    return list_offset(node, topic, partition, _EARLIEST)
 
 
 def latest_offset(node, topic, partition):
-    return _list_offset(node, topic, partition, _LATEST)
+    return list_offset(node, topic, partition, _LATEST)
 
 
-def _list_offset(node, topic, partition, timestamp_ms):
+def list_offset(node, topic, partition, timestamp_ms):
     body = struct.pack(">i", -1) + _partition(topic, partition) + struct.pack(">q", timestamp_ms)
     return _call(node, _LIST_OFFSETS, 1, body).skip_to_partition().check().take("qq")[1]
 
 
+class Fetched(NamedTuple):
+    """One partition of a Fetch response, as a `read_committed` consumer sees it."""
+
+    records: list
+    next_offset: int
+    last_stable: int
+
+
 def fetch_committed(node, topic, partition, offset, max_bytes=1 << 16):
-    """Return the committed records of one response, the next offset, and the last stable offset."""
     head = struct.pack(">iiiib", -1, 500, 1, 1 << 16, 1)
     response = _call(node, _FETCH, 4, head + _partition(topic, partition) + struct.pack(">qi", offset, max_bytes))
     response.take("i")
-    _, last_stable, count = response.skip_to_partition().check().take("qqi")
-    aborted = [response.take("qq") for _ in range(count)]
+    _, last_stable = response.skip_to_partition().check().take("qq")
+    return _read_records(response, offset, last_stable)
+
+
+def fetch_in_session(node, session, positions, changed, max_bytes):
+    """Send the *changed* ones of the *positions*. Return the session's next id and epoch, and what was fetched."""
+    body = struct.pack(">iiiibiii", -1, 100, 1, max_bytes, 1, *session, len(changed))
+    for topic, partition in changed:
+        body += _string(topic) + struct.pack(">iiqqi", 1, partition, positions[topic, partition], -1, max_bytes)
+    response = _call(node, _FETCH, 7, body + struct.pack(">i", 0))
+    response.take("i")
+    session_id, topics = response.check().take("ii")
+    fetched = {}
+    for _ in range(topics):
+        topic = response.read(response.take("h")[0]).decode()
+        for _ in range(response.take("i")[0]):
+            place = topic, response.take("i")[0]
+            _, last_stable, _ = response.check().take("qqq")
+            fetched[place] = _read_records(response, positions[place], last_stable)
+    return (session_id, session[1] + 1), fetched
+
+
+def _read_records(response, offset, last_stable):
+    aborted = [response.take("qq") for _ in range(response.take("i")[0])]
     batches = list(decode_batches(response.read(max(0, response.take("i")[0]))))
     records = [record for record in committed_records(batches, aborted) if record.offset >= offset]
-    return records, batches[-1].stop if batches else offset, last_stable
+    return Fetched(records, batches[-1].stop if batches else offset, last_stable)
 
 
 def committed_records(batches, aborted):

@@ -48,7 +48,7 @@ class Entry:
     """Whether a completed erasure covers it, so that it must not be readable."""
 
     def __str__(self):
-        return f"{self.value.decode()} ({self.topic}-{self.partition} offset {self.offset})"
+        return f"{(self.value or b'a tombstone').decode()} ({self.topic}-{self.partition} offset {self.offset})"
 
 
 class Ledger:

@@ -10,6 +10,7 @@ They check these guarantees, in addition to those of `checker`:
 
 import random
 from contextlib import contextmanager, suppress
+from functools import partial
 
 from simulation import kafka_client
 from simulation.group_commits import GroupCommits
@@ -44,21 +45,32 @@ class Operations:
 
     def start(self, repeat):
         """Return the actors. *repeat* is that of `Hosts`."""
-        actors = [repeat(1, self._commit), repeat(6, self.use_archive)]
+        actors = [repeat(1, self.commit), repeat(15, self.use_archive)]
         return actors if self._cluster is None else [*actors, repeat(2, self._restore_before_new_partition)]
 
     def finish(self, owner=None):
         """Run each kind of operation on the final archive. In own mode, *owner* is the daemon that has the bucket."""
         archive = self._archive_last_commits(owner)
+        self.use_each(archive)
+
+    def use_each(self, archive=None):
+        archive = archive or self.freeze()
         if not archive.topics:
             return
-        for operation in (self._cat, self._cat, self._cat, self._export):
+        for operation in (self._cat, self._export):
             operation(archive, lambda: archive)
         for is_consistent in (False, self._cluster is not None):
             Restore(archive, self._rng, self._commits, is_consistent=is_consistent, has_until=not is_consistent).check()
             Replay(archive, self._rng, self._commits, lambda: archive, is_consistent=is_consistent).check()
 
-    def _freeze(self):
+    def use_series(self, archives):
+        """Run many operations on copies of one bucket. An export or a replay resumes on the later *archives*."""
+        archives = [archive for archive in archives if archive.topics]
+        for operation in [self._cat, self._export, self._replay] * 2 + [self._restore] * 8:
+            later = iter(archives[self._rng.randrange(len(archives)) :])
+            operation(next(later), partial(next, later, archives[-1]))
+
+    def freeze(self):
         scenario = self._scenario
         archive = FrozenArchive(scenario.bucket, scenario.ledger, scenario.checker.topic_of, self._rng)
         if any(key.startswith("tierd/partitions/") for key in archive.bucket.keys(".zst")):
@@ -66,13 +78,13 @@ class Operations:
         return archive
 
     def use_archive(self):
-        archive = self._freeze()
+        archive = self.freeze()
 
         def advance():
             nonlocal archive
             if self._rng.random() < 0.6 and not self._scenario.is_stopping:
                 kernel.sleep(self._rng.uniform(1, 10))
-                archive = self._freeze()
+                archive = self.freeze()
             return archive
 
         if archive.topics:
@@ -84,7 +96,7 @@ class Operations:
         return self._rng.choices(archive.topics, weights)[0]
 
     def _cat(self, archive, _):
-        for _ in range(8):
+        for _ in range(5):
             check_cat(self._choose_topic(archive), self._rng)
 
     def _export(self, archive, advance):
@@ -105,7 +117,7 @@ class Operations:
         if not any(item.transaction and item.is_committed for one in new if one.number for item in one.written):
             return
         reports = [store.get(info.key) for info in store.list("tierd/nodes/")]
-        if reports and reports != self._reports and (archive := self._freeze()).topics:
+        if reports and reports != self._reports and (archive := self.freeze()).topics:
             self._reports = reports
             kernel.count("restore --consistent before a new partition is known")
             Restore(archive, self._rng, self._commits, is_consistent=True).check()
@@ -118,10 +130,10 @@ class Operations:
     @contextmanager
     def checking_promotion(self, node):
         """After the body has promoted the mirror *node*, each group must continue where the archive has it."""
-        before = self._freeze()
+        before = self.freeze()
         yield
         served = {row["topic_id"] for row in node.observe()["partitions"]}
-        after = self._freeze()
+        after = self.freeze()
         for (group, topic_id, partition), archived in before.group_offsets.items():
             if topic_id in served and partition in (offsets := getattr(before.find(topic_id), "offsets", ())):
                 topic = after.find(topic_id)
@@ -133,7 +145,7 @@ class Operations:
                 self._commits.require_read(where, group, topic, partition, passed)
                 kernel.count("promotion: group offset")
 
-    def _commit(self):
+    def commit(self):
         rng, scenario = self._rng, self._scenario
         if self._cluster is not None:
             self._commits.commit_in_kafka(rng.choice(self._cluster.partitions))
@@ -146,7 +158,7 @@ class Operations:
         """Commit in every partition, and return the first archive that has these offsets."""
         commits, expected = self._commits, {}
         for group in commits.GROUPS:
-            for topic in self._freeze().topics if owner else ():
+            for topic in self.freeze().topics if owner else ():
                 for partition in topic.offsets if "." not in topic.name else ():
                     with suppress(OSError):  # the archive of a mirror also has topics that its source has deleted
                         expected[group, topic.name, partition] = commits.commit_on(owner, topic.name, partition, group)
@@ -154,7 +166,7 @@ class Operations:
                 expected[group, partition.topic.name, partition.number] = commits.commit_in_kafka(partition, group)
         for _ in range(_GROUPS_ATTEMPTS):
             kernel.sleep(self._groups_interval_ms / 1000 + 5)
-            archive = self._freeze()
+            archive = self.freeze()
             names = {topic.id: topic.name for topic in archive.topics}
             found = {(group, names.get(id_), number): at for (group, id_, number), at in archive.group_offsets.items()}
             lacking = {

@@ -28,7 +28,7 @@ from tierd.remote import store_factory
 _EXIT_FATAL = 70
 _KAFKA_APIS = (
     *("find_coordinator", "init_producer_id", "add_partitions_to_txn", "end_txn", "list_offsets"),
-    *("offset_commit", "offset_fetch"),
+    *("offset_commit", "offset_fetch", "add_offsets_to_txn", "txn_offset_commit", "delete_records"),
 )
 _NOT_PRELOADED = ("__main__", ".s3", "testing", "doctor", "parquet", "demo", "oauthbearer")
 

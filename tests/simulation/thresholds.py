@@ -1,7 +1,9 @@
 """Lowers the sizes at which tierd changes its method, so that small logs use pages, windows and pieces."""
 
 import importlib
+import pkgutil
 import sys
+from dataclasses import replace
 
 from simulation.kernel import kernel
 from tierd.archive.inventory import scan_depth
@@ -26,6 +28,9 @@ _SMALL_VALUES = {
     "archive.records.time_merge._POOL_BYTES": (1, 1_000),
     "archive.records.time_merge._MEMORY_BYTES": (1, 2_000),
     "archive.records.transactions._INDEXES_AHEAD": (1,),
+    "archive.segments.log_stream.RANGE_BYTES": (100, 500),
+    "storage.segment.log_reader._MAX_SPANS": (1, 2),
+    "storage.segment.log_reader._WINDOW_BYTES": (100, 300),
     "tools.export.exporter.CHECKPOINT_INTERVAL_MS": (0, 100),
     "tools.export.dated_files._MAX_HELD_BYTES": (1, 10_000),
     "tools.replay.topic_writer._MAX_CHECKPOINT_ENTRIES": (3, 8),
@@ -33,6 +38,14 @@ _SMALL_VALUES = {
     "tools.replay.topic_writer._MIN_PARTITION_ENTRIES": (4, 10),
     "tools.replay.topic_writer._MAX_TOMBSTONES": (2,),
     "tools.replay.writer._COMMIT_INTERVAL_MS": (30, 300),
+}
+_SMALL_READER_OPTIONS = {
+    "first_bytes": (100, 300),
+    "stretch_bytes": (100, 600),
+    "range_bytes": (400, 1_200),
+    "whole_indexes_bytes": (0, 10_000),
+    "index_window_bytes": (16, 64),
+    "spans": (2, 16),
 }
 
 
@@ -44,9 +57,17 @@ def lower(rng):
     for path, values in _SMALL_VALUES.items():
         if rng.random() < 0.9:
             _replace(path, rng.choice(values))
+    _override("tierer.resources.reader_options", {k: rng.choice(v) for k, v in _SMALL_READER_OPTIONS.items()})
+    _override("tiering.upload.log_object.StorageEncoding", {"chunk_bytes": rng.choice([128, 500])})
     for depth in (scan_depth.FOR_READING, scan_depth.FOR_LISTING, scan_depth.FOR_REFRESH):
         object.__setattr__(depth, "partition_entries", rng.choice([3, 3, 6]))
         object.__setattr__(depth, "total_entries", 0)
+
+
+def _override(path, fields):
+    """Change *fields* in the dataclass instances that the callable at *path* returns."""
+    create = pkgutil.resolve_name(f"tierd.{path}")
+    _replace(path, lambda *arguments, **options: replace(create(*arguments, **options), **fields))
 
 
 def _replace(path, value):

@@ -6,6 +6,7 @@ import re
 from dataclasses import dataclass, field
 from datetime import datetime
 from functools import cached_property
+from itertools import count
 from typing import NamedTuple
 
 from simulation.bucket import Faults
@@ -111,6 +112,8 @@ class Topic:
         self.id = row["topic_id"]
         self.ledger_name = ledger_name
         self.offsets = {one["partition"]: range(one["start"], one["stop"]) for one in row["partitions"]}
+        self.has_gap = any(one["gaps"] for one in row["partitions"])
+        """A gap may follow offsets that are not uploaded yet. Reads end before both, but a restore reports it."""
         self._references = {}
 
     def __str__(self):
@@ -195,13 +198,28 @@ class FrozenArchive:
         return self.finish(self.start(*words))
 
     def run_interrupted(self, *words, max_steps):
-        """Run a command on a slow or failing bucket, and kill it after a random number of steps, if it takes those."""
+        """Run a command on a slow or failing bucket, which may become unreachable. Otherwise kill it at some step."""
         rng = self.rng
         self.bucket.is_snapshot = False
         self.bucket.faults = Faults(fail=rng.choice([0, 0, 0, 0.03]), slow=rng.choice([0, 0.1]))
         process = self.start(*words)
-        process.interrupt(rng.randrange(max_steps), process.kill)
+        if rng.random() < 0.35:
+            self.bucket.before_send = self._plan_outage(rng.randrange(8))
+        else:
+            process.interrupt(rng.randrange(max_steps), process.kill)
         self.finish(process)
+        self.bucket.unreachable.clear()
+        self.bucket.before_send = lambda *_: None
         self.bucket.is_snapshot = True
         kernel.count(f"{words[0]}: killed" if process.exit_code < 0 else f"{words[0]}: ran with faults")
         return process
+
+    def _plan_outage(self, downloads):
+        """Return a `before_send` that begins an outage after so many requests for segment data."""
+        numbers = count()
+
+        def count_download(process, operation, key, weight):
+            if key.endswith(".log") and next(numbers) == downloads:
+                self.bucket.unreachable.add("reader")
+
+        return count_download

@@ -67,8 +67,8 @@ class Restore:
         shutil.rmtree(self._root)
 
     def _is_damaged(self):
-        references = (topic.read(is_committed=False) for topic in self._archive.topics)
-        return self._archive.ledger.damaged_objects or any(reference.report.missing for reference in references)
+        has_loss = any(topic.has_gap or topic.read(is_committed=False).report.missing for topic in self._archive.topics)
+        return has_loss or bool(self._archive.ledger.damaged_objects)
 
     def _check_result(self, exit_code):
         topics = self._archive.topics
@@ -152,7 +152,7 @@ class Restore:
         """A restore does not split a batch."""
         bucket = self._archive.bucket
         keys = (key for key in bucket.keys(".log") if f"-{topic.id}/{partition}/" in key)
-        batches = (batch for key in keys for batch in decode_batches(bucket.store.get(key)))
+        batches = (batch for key in keys for batch in decode_batches(bucket.read_log(key)))
         return max((batch.stop for batch in batches if batch.base <= offset < batch.stop), default=offset + 1)
 
     def _check_groups(self, restored, rows, cut_ms):

@@ -64,7 +64,7 @@ class WatchCopy:
         result = await self._archive(targets, deadline_ms, report)
         if result.outcome is Outcome.DONE:
             result = self._with_unarchived(result, targets, roll=roll)
-            result = with_failures(result, await self._list_losses())
+            result = await self._with_losses(result)
         result = await tierer.kafka_metadata.complete_copy(result, self._time_left_ms(deadline_ms), required=roll)
         if result.outcome in (Outcome.DONE, Outcome.PINNED):
             if roll:
@@ -178,18 +178,23 @@ class WatchCopy:
             return replace(result, outcome=Outcome.PINNED, detail=f"{replica.name}: {problem}; try again")
         return result
 
-    async def _list_losses(self) -> list[Failure]:
-        """Return the gaps of the led partitions that are not accepted, and that no node can fill."""
-        return [
-            Failure(
-                operation=Operation.ARCHIVE,
-                error=f"offsets {gap.start} to {gap.stop - 1} are lost; see `tierd gaps list`",
-                topic=gap.topic,
-                partition=gap.partition,
-                offsets=(gap.start, gap.stop),
+    async def _with_losses(self, result: CommandResult) -> CommandResult:
+        """Add the gaps of the led partitions that are not accepted, and that no node can fill."""
+        left = list(result.left)
+        failures = []
+        for part, gap in await self.tierer.gaps.list_led_losses(self._list_pinned):
+            error = f"offsets {gap.start} to {gap.stop - 1} are lost; see `tierd gaps list`"
+            left.append(UnfinishedPartition(part, gap.topic, gap.start, Waiting(WaitReason.LOST, error)))
+            failures.append(
+                Failure(
+                    operation=Operation.ARCHIVE,
+                    error=error,
+                    topic=gap.topic,
+                    partition=gap.partition,
+                    offsets=(gap.start, gap.stop),
+                )
             )
-            for gap in await self.tierer.gaps.list_led_losses(self._list_pinned)
-        ]
+        return with_failures(replace(result, left=tuple(left)), failures)
 
     def _list_pinned(self, part: PartitionId) -> Iterable[Span]:
         pinned = self.tierer.pin_manager.pins.segments(part)

@@ -50,7 +50,9 @@ class ClusterGaps(GapManager):
     async def list_gaps(self) -> tuple[GapRow, ...]:
         return await self._with_holders(await self._list_by_partition())
 
-    async def list_led_losses(self, list_pinned: Callable[[PartitionId], Iterable[Span]]) -> list[GapRow]:
+    async def list_led_losses(
+        self, list_pinned: Callable[[PartitionId], Iterable[Span]]
+    ) -> list[tuple[PartitionId, GapRow]]:
         """Return the gaps of the partitions that this broker leads, unless they are accepted or a node holds them.
 
         The catalog does not show what was filled from pins until the partition is loaded again.
@@ -62,7 +64,8 @@ class ClusterGaps(GapManager):
                 elsewhere = merge_spans((*list_pinned(row.part), *(() if head is None else head.spans)))
                 if not covers(elsewhere, lost.start, lost.stop):
                     rows.append((row.part, unaccepted_row(row.topic, row.part.partition, lost)))
-        return [row for row in await self._with_holders(rows) if not row.held_by]
+        with_holders = zip(rows, await self._with_holders(rows), strict=True)
+        return [(part, row) for (part, _), row in with_holders if not row.held_by]
 
     async def _list_by_partition(self, topic: str | None = None) -> list[tuple[PartitionId, GapRow]]:
         rows = await super()._list_by_partition(topic)

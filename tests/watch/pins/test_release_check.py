@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from kit.harnesses.verify import flip, replaced
-from kit.harnesses.watched_replica import create_fleet, with_watched_replica
+from kit.harnesses.watched_replica import MAX_AGE_MS, create_fleet, with_watched_replica
 from tierd.archive.catalog.segment_lifecycle import CopyState
 from tierd.base.errors import RemoteUnavailable
 from tierd.storage.format import file_names
@@ -22,16 +22,23 @@ def delete_first_segment(replica):
 
 
 @pytest.mark.parametrize("suffix", DAMAGE)
+@pytest.mark.parametrize("is_slice", [False, True])
 @with_watched_replica()
-async def test_leader_uploads_a_damaged_segment_again_before_it_unpins(watched, suffix):
+async def test_leader_uploads_a_damaged_segment_again_before_it_unpins(watched, suffix, is_slice):
+    if is_slice:
+        watched.replica.append(2)
+        await watched.commit()
+        await watched.cycle(MAX_AGE_MS)
     watched.replica.append(3)
     data = watched.replica.log
     watched.replica.roll()
     watched.report_ends()
     await watched.tierer.pipeline.run_once()
+    await watched.tierer.leadership.wait_for_slices()
     await watched.tierer.copy_command.copy(wait=True, timeout_ms=None, report=lambda _: None)
     delete_first_segment(watched.replica)
-    (damaged,) = watched.segments
+    assert len(watched.segments) == 1 + is_slice
+    damaged = watched.segments[0]
     replaced(watched.store, damaged.stem + suffix, DAMAGE[suffix])
     await watched.tierer.pipeline.update_pins()
     async with asyncio.timeout(60):

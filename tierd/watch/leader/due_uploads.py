@@ -30,6 +30,7 @@ from tierd.tiering.upload.log_boundaries import open_log
 from tierd.tiering.upload.segment_slice import ConfirmedPrefix, SegmentSlice
 from tierd.tiering.upload.segment_slicer import SegmentSlicer
 from tierd.watch.leader.leader_takeover import DivergedSegment
+from tierd.watch.leader.repair_slices import RepairSlices
 from tierd.watch.leader.upload_checks import UploadChecks
 from tierd.watch.model.erased_records import ErasedRecords
 from tierd.watch.model.replicas import EndOffsets, PinnedSegments, PinnedTail, Replica
@@ -151,6 +152,7 @@ class UploadViewBuilder:
     _is_continuity_checked: bool = False
     _holes: list[Span] | None = None
     _losses: set[Span] = field(default_factory=set)
+    _repairs: RepairSlices = field(default_factory=RepairSlices)
     _lock: asyncio.Lock = field(default_factory=asyncio.Lock)
 
     async def view(self, ends: EndOffsets, kafka_start: int, kafka_log: KafkaLog) -> PartitionView | None:
@@ -189,6 +191,7 @@ class UploadViewBuilder:
             if downloaded is None and settings.remote_storage_enable:
                 due_to = self._find_due_offset(since_ms, settings.tierd_archive_max_age_ms, ends)
                 uploadable = self._with_slice(uploadable, tail, end, due_to)
+                uploadable = await self._repairs.insert(uploadable, context.losses.ranges(replica.id), end)
             view = build_view(replica.name, replica.id, uploadable, ends, settings, log_start, kafka_log)
             view = self._with_active_segment(view, tail.active, end, since_ms)
             # The cleaner replaces a log and its indexes one by one, so a mismatch proves nothing in a compacted topic.

@@ -163,6 +163,7 @@ class ReplicaPinner:
             self._follow_active()
             self._truncate_diverged(epochs)
             self._forget(self._find_invalid(epochs))
+            self._release_reused_offsets(epochs)
             missing = self._find_unpinned(durable)
             if missing:
                 create_partition_folder(self.disk, self.folder)
@@ -358,6 +359,24 @@ class ReplicaPinner:
 
         found = [base for base, pin in self.pins.items() if is_invalid(base, pin)]
         return found if found and self._is_same_topic() else []
+
+    def _release_reused_offsets(self, epochs: Sequence[EpochStart]) -> None:
+        """Shorten the stable pins that end with compacted offsets which an election has given to new records.
+
+        No batch shows the leader epoch of these offsets, so *epochs* are compared with those of the previous run.
+        """
+        padded = {base: pin for base, pin in self.pins.items() if pin.stable and pin.records_end < pin.view.next_base}
+        if not padded or not (earlier := read_epochs(self.folder)):
+            return
+        elected_at = next((entry.start for entry in epochs if entry.epoch > earlier[-1].epoch), None)
+        if elected_at is None or not self._is_same_topic():
+            return
+        for base, pin in padded.items():
+            stop = max(elected_at, pin.records_end)
+            if stop <= base:
+                self._forget([base])
+            elif stop < pin.view.next_base:
+                self.pins[base] = pin.confirmed(stop)
 
     def _is_rewritten(self, pin: Pin) -> bool:
         """Return whether the replica truncated the segment and then rewrote it, or created a new one of that name."""

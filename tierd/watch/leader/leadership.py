@@ -44,7 +44,6 @@ from tierd.watch.model.change_feed import Subscription
 from tierd.watch.model.erased_records import ErasedRecords
 from tierd.watch.model.replicas import EndOffsets, Replica
 from tierd.watch.pins.pin_store import PinStore
-from tierd.watch.pins.pinned_epochs import restore_trimmed_epochs
 
 log = logging.getLogger(__name__)
 
@@ -373,7 +372,7 @@ class LeadershipManager:
         context, part, name = self.context, replica.id, replica.name
 
         def load() -> tuple[list[EpochStart], TakeoverResult]:
-            epochs = restore_trimmed_epochs(_read_current_epochs(replica, epoch), self.pins.segments(part))
+            epochs = self.pins.restore_epochs(part, _read_current_epochs(replica, epoch))
             return epochs, takeover.load(name, part, epoch, epochs, is_vacant=is_vacant)
 
         await self.publisher.forget(part)

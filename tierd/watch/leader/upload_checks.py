@@ -58,7 +58,8 @@ class UploadChecks:
         epochs = self.epochs
         if next_offset < epochs[0].start and (run := select_contiguous(pinned.closed, next_offset)):
             epochs = await asyncio.to_thread(read_batch_epochs, pinned.directory, run) or epochs
-        was_compared = any(entry.epoch == epochs[0].epoch for entry in self.earlier_epochs)
+        is_epoch_trimmed = last.epoch < epochs[0].epoch
+        was_compared = is_epoch_trimmed and any(entry.epoch == epochs[0].epoch for entry in self.earlier_epochs)
         if is_continued(epochs, last) or (was_compared and is_continued(self.earlier_epochs, last)):
             return
         if begins_after(epochs, last) and (epochs[0].start <= end or await self._is_held_elsewhere(last.offset + 1)):

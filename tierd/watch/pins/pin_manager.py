@@ -11,8 +11,9 @@ from itertools import chain
 from tierd.archive.inventory.head_summary import HeadSummary
 from tierd.base.errors import DiskFull
 from tierd.base.ids import PartitionId, TopicPartition
-from tierd.base.offset_ranges import Span, covers, merge_spans, uncovered
+from tierd.base.offset_ranges import Span, covers, intersect, merge_spans, uncovered
 from tierd.base.text import counted
+from tierd.remote.metadata.heads import ALL_OFFSETS
 from tierd.remote.segment.manifest import EpochStart
 from tierd.remote.status.failures import Failure, Operation
 from tierd.tiering.core.context import TiererContext
@@ -255,11 +256,12 @@ class PinManager:
 
     def _find_divergence(self, head: HeadSummary, replica: Replica) -> int | None:
         """Like `divergence_start`, with the same epochs as the next takeover."""
-        epochs, pinned = read_epochs(replica.directory), self.pins.segments(replica.id)
-        if pinned is None or not epochs or epochs[0].epoch <= head.epoch:
+        epochs = read_epochs(replica.directory)
+        pinned = self.pins.list_before(replica.id, epochs[0].start) if _hides_election(head, epochs) else None
+        if pinned is None:
             self._restored.pop(replica.id, None)
             return divergence_start(head, epochs)
-        inputs = epochs, pinned.closed[0].base, pinned.contiguous_from
+        inputs = epochs, [item for item in pinned.closed if item.base < epochs[0].start], pinned.contiguous_from
         if self._restored.get(replica.id, (None,))[0] != inputs:
             self._restored[replica.id] = inputs, restore_trimmed_epochs(epochs, pinned)
         return divergence_start(head, self._restored[replica.id][1])
@@ -346,11 +348,19 @@ class PinManager:
         else:
             replica, durable = self.broker.replicas[part], self._matching_durable_ranges(part)
             self._strand_contradicted(part, replica)
-            self.pins.pin(replica, durable, ends)
+            self.pins.pin(replica, self._omit_uncompared(replica, durable), ends)
             self.truncated.check(replica)
         if ends is not None:
             self._applied[part] = ends
         self._due.discard(part)
+
+    def _omit_uncompared(self, replica: Replica, durable: Sequence[Span]) -> Sequence[Span]:
+        """Have the files before the log start offset pinned if only their batches can show an unclean election."""
+        head, _ = self.durable_ranges(replica.id)
+        if head is None or not _hides_election(head, epochs := read_epochs(replica.directory)):
+            return durable
+        compared = intersect(durable, epochs[0].start, ALL_OFFSETS)
+        return merge_spans([*intersect(durable, 0, head.erased_to), *compared])
 
     def _rescue(self, replica: Replica, ends: EndOffsets | None) -> None:
         """Pin what Kafka wrote to a removed replica just before its removal, or while tierd was not running.
@@ -465,6 +475,11 @@ class PinManager:
             if all(action != failed_action for failed_action, _ in chain(self._failures, failures)):
                 log.warning("%s: %s", action, error)
             failures[action, name] = str(error)
+
+
+def _hides_election(head: HeadSummary, epochs: Sequence[EpochStart]) -> bool:
+    """Return whether a replica's *epochs* are all later than the head, so that they do not show where its one ended."""
+    return bool(epochs) and epochs[0].epoch > head.epoch
 
 
 def _make_failure(reason: str, name: TopicPartition | None) -> Failure:

@@ -20,6 +20,7 @@ from pathlib import Path
 from tierd.base.disk import Disk, write_atomically
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.base.offset_ranges import Span, covers, intersect
+from tierd.remote.segment.manifest import EpochStart
 from tierd.storage.format import file_names
 from tierd.storage.format.checkpoint_files import EpochEntry, encode_epochs
 from tierd.storage.view import SegmentView
@@ -54,7 +55,7 @@ from tierd.watch.pins.pin_directory import (
     write_origin,
     write_stable,
 )
-from tierd.watch.pins.pinned_epochs import read_history
+from tierd.watch.pins.pinned_epochs import read_history, restore_trimmed_epochs
 from tierd.watch.pins.replica_pinner import (
     Pin,
     ReplicaPinner,
@@ -272,6 +273,17 @@ class PinStore:
         """Return the pinned closed segments of *part*, or None if there are none."""
         pinned = self._with_closed.get(part)
         return None if pinned is None else pinned.segments
+
+    def list_before(self, part: PartitionId, offset: int) -> PinnedSegments | None:
+        """Like `segments`, but with the active one if that begins before *offset*, as it can after DeleteRecords."""
+        pinned = self._parts.get(part)
+        if pinned is None or pinned.active is None or pinned.active.base >= offset:
+            return self.segments(part)
+        return replace(pinned.segments, closed=(*pinned.segments.closed, pinned.active.view))
+
+    def restore_epochs(self, part: PartitionId, checkpoint: Sequence[EpochStart]) -> list[EpochStart]:
+        """See `restore_trimmed_epochs`. Thread-safe. Raises OSError."""
+        return restore_trimmed_epochs(checkpoint, self.list_before(part, checkpoint[0].start)) if checkpoint else []
 
     def origin_of(self, part: PartitionId) -> PartitionId | None:
         """If *part* keeps the pins that an election discarded, return the partition whose log had them."""

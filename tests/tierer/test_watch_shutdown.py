@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from kit.golden import golden
+from kit.harnesses.watched_replica import WatchedReplica, with_watched_replica
 from tierd.base.clock import SystemClock
 from tierd.base.errors import RemoteUnavailable
 from tierd.base.ids import PartitionId, Uuid
@@ -119,6 +120,12 @@ def test_pending_heads_are_written_before_the_store_is_closed(
     stored = read_head(store, KEYS, "orders", PART.topic_id, 0)
     assert stored is not None
     assert stored.head.epoch == 3
+
+
+@with_watched_replica()
+async def test_jobs_can_use_their_threads_during_the_last_metadata_writes(watched: WatchedReplica) -> None:
+    watched.tierer.publisher.flush_on_shutdown = watched.tierer.pipeline.run_once
+    await watched.restart()
 
 
 def test_unresponsive_bucket_does_not_delay_shutdown_beyond_the_stop_timeout(

@@ -72,6 +72,7 @@ class WatchPipeline:
     async def run(self, next_round: Callable[[], Awaitable[Round]], report: Step) -> None:
         """Run until cancelled, awaiting *next_round* between disk scans. Unexpected errors are propagated."""
         pinned, to_fill, to_report = Wakeup(), Wakeup(), Wakeup()
+        to_confirm = Wakeup()
 
         async def pin() -> None:
             scope = await next_round()
@@ -81,10 +82,13 @@ class WatchPipeline:
 
         async def poll() -> None:
             depth = await pinned.wait(self._recheck_delay_s())
+            is_refresh = depth is Depth.ALL or self.poller.needs_metadata
             with _tolerating_full_disk():
                 await self.poll_cluster(depth, trust_checkpoints=self._sees_checkpoints)
             if depth >= Depth.ENDS:
                 self._sees_checkpoints = depth is Depth.ENDS
+            if is_refresh:
+                to_confirm.set()
             self.polled.set(depth)
 
         async def lead() -> None:
@@ -104,6 +108,7 @@ class WatchPipeline:
                 stages.create_task(_run_stage(step))
             stages.create_task(_run_stage(to_fill.wait, self.gap_filler.run_once, self.topic_ends.run_once))
             stages.create_task(_run_stage(to_report.wait, report))
+            stages.create_task(_run_stage(to_confirm.wait, self.topic_ends.removed.in_sync.run_once))
 
     async def run_once(self) -> None:
         """Run the stages up to leadership once, in order, so that the uploader sees every segment closed so far."""

@@ -39,6 +39,7 @@ from tierd.watch.cluster.archive_scope import ArchiveScope
 from tierd.watch.cluster.broker_access import BrokerAccess
 from tierd.watch.cluster.cluster_poller import ClusterPoller
 from tierd.watch.cluster.topic_id_resolver import TopicIdResolver, load_assigned_ids
+from tierd.watch.deletion.in_sync_check import InSyncCheck
 from tierd.watch.deletion.removed_replicas import RemovedReplicas
 from tierd.watch.deletion.topic_ends import TopicEnds
 from tierd.watch.kafka_metadata import WatchedCluster
@@ -62,8 +63,8 @@ from tierd.watch.reports.stopped_topics import StoppedTopicTracker
 from tierd.watch.reports.topic_exclusions import TopicExclusions
 from tierd.watch.reports.unacquired_status import UnacquiredStatus
 
-_THREADS = 4
-"""One thread each for disk scans, cluster queries, end offset polling and admin commands."""
+_THREADS = 5
+"""One thread each for disk scans, cluster queries, queries of other brokers, end offset polling and admin commands."""
 _TAIL_POLL_S = 0.1
 _MONITOR_INTERVAL_MS = 10_000
 
@@ -197,7 +198,8 @@ class WatchTierer(BaseTierer):
         gap_filler = GapFillScheduler(
             context, broker, pin_manager.pins, pin_manager.erased, dropped, inventory, self._create_gap_filler
         )
-        topic_ends = TopicEnds(context, RemovedReplicas(context, poller, pin_manager), leadership)
+        removed = RemovedReplicas(context, poller, pin_manager, InSyncCheck(poller, watch.rescan_ms))
+        topic_ends = TopicEnds(context, removed, leadership)
         return WatchPipeline(broker, pin_manager, poller, leadership, gap_filler, ids, unarchived, topic_ends)
 
     async def join_archive(self) -> None:
@@ -314,8 +316,8 @@ class WatchTierer(BaseTierer):
         """Refresh the view at once, so that the segment after a slice or a gap becomes eligible."""
         self._spawn(self.leadership.refresh_view(part))
 
-    async def close(self) -> None:
+    async def _on_stopping(self) -> None:
         self._watch_threads.shutdown(wait=False, cancel_futures=True)
         self.kafka_metadata.close()
         await self.pin_manager.release_check.close()
-        await super().close()
+        await super()._on_stopping()

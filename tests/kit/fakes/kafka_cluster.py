@@ -16,6 +16,7 @@ class FakeClusterClient:
     end_offsets: dict[TopicPartition, EndOffsets] = field(default_factory=dict)
     in_sync: frozenset[int] = frozenset({1, 2})
     metadata_requests: int = 0
+    responder: int | None = None
     queried: list[TopicPartition] = field(default_factory=list)
     """The partitions of all end offset requests so far."""
     led_by: Mapping[int | None, frozenset[TopicPartition]] = field(default_factory=dict)
@@ -47,6 +48,12 @@ class FakeClusterClient:
 
     def confirm_led(self, node: int | None) -> frozenset[TopicPartition]:
         return frozenset(name for name, leader in self.leaders.items() if leader == node)
+
+    def fetch_peer_placements(self, node: int | None, names: Collection[str]) -> dict[str, dict[int, Placement]]:
+        placements: dict[str, dict[int, Placement]] = {}
+        for name, leader in self.leaders.items():
+            placements.setdefault(name.topic, {})[name.partition] = Placement(leader, self.in_sync)
+        return placements
 
     def ends(self, partitions: Collection[TopicPartition]) -> dict[TopicPartition, EndOffsets]:
         self.queried += partitions

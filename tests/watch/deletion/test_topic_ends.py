@@ -11,6 +11,11 @@ from kit.harnesses.watch_findings import lead, list_gaps, list_unverified, settl
 from kit.harnesses.watch_tierer import KEYS
 from kit.harnesses.watched_replica import WatchedReplica, create_fleet, with_watched_replica
 from tierd.base.ids import TopicPartition, Uuid
+from tierd.watch.model.replicas import Placement
+
+
+async def confirm_in_sync(watched):
+    await watched.tierer.pipeline.topic_ends.removed.in_sync.run_once()
 
 
 async def report(*nodes):
@@ -30,10 +35,12 @@ async def add_empty_partition(watched):
 async def test_deleting_an_archived_topic_reports_nothing(watched, state):
     await archive(watched, 2)
     empty = await add_empty_partition(watched)
-    await watched.tierer.reporter.write()  # another broker confirms the leader
+    await confirm_in_sync(watched)
     watched.delete_topic()
     empty.rename_for_deletion()
-    await (watched.harness.pin() if state == "bucket down" else settle(watched))
+    await watched.harness.pin()
+    if state == "running":
+        await settle(watched)
     await watched.stop()
     watched.replica.delete()
     empty.delete()
@@ -58,16 +65,24 @@ async def test_end_of_a_topic_that_is_deleted_while_the_node_is_stopped_is_unkno
     assert await report(watched) == ([], [("orders", 0, 2, None, "unknown end"), ("orders", 1, 0, None, "unknown end")])
 
 
-@pytest.mark.parametrize("is_isolated", [False, True])
+@pytest.mark.parametrize("is_leader", [False, True])
+@pytest.mark.parametrize("peer", ["agrees", "agreed long ago", "disagrees", "is unreachable"])
 @with_watched_replica()
-async def test_isolated_broker_does_not_know_the_end(watched, is_isolated):
-    watched.cluster.in_sync = frozenset({watched.node, watched.node + 1})
-    if is_isolated:
-        watched.cluster.confirm_led = lambda node: frozenset()
+async def test_end_is_known_only_if_another_broker_has_just_listed_the_replica_as_in_sync(watched, peer, is_leader):
+    other = watched.node + 1
     await archive(watched, 2)
-    await watched.tierer.reporter.write()
+    watched.cluster.leaders[watched.replica.name] = watched.node if is_leader else other
+    await watched.harness.pin()
+    await confirm_in_sync(watched)
+    if peer == "agreed long ago":
+        watched.clock.advance(60_000)
+    elif peer != "agrees":
+        view = {"orders": {0: Placement(other, frozenset({other}))}} if peer == "disagrees" else None
+        watched.cluster.fetch_peer_placements = lambda *_: view
+        await confirm_in_sync(watched)
     watched.delete_topic()
-    assert await report(watched) == ([], [("orders", 0, 2, None, "unknown end")] if is_isolated else [])
+    await watched.harness.pin()
+    assert await report(watched) == ([], [] if peer == "agrees" else [("orders", 0, 2, None, "unknown end")])
 
 
 @with_watched_replica()
@@ -88,7 +103,7 @@ async def test_last_records_that_no_node_uploads_are_a_gap(watched, is_by_links)
     watched.options["pin_by_links"] = is_by_links
     await watched.restart()
     await archive(watched, 2)
-    await watched.tierer.reporter.write()
+    await confirm_in_sync(watched)
     watched.replica.append(3)
     if not is_by_links:
         await watched.commit()
@@ -128,8 +143,10 @@ async def test_deletion_before_an_unclean_election_is_handled_leaves_the_truncat
     watched.replica.append(5)
     lead(watched)
     await watched.copy(roll=True)
+    await confirm_in_sync(watched)
     watched.replica.elect(truncate_to=3)
     watched.delete_topic()
+    await watched.harness.pin()
     assert await report(watched) == ([], [("orders", 0, 3, 5, "continuity")])
 
 

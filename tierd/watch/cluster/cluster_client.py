@@ -55,6 +55,9 @@ class ClusterClient:
         with suppress(KafkaException):  # missing credentials are an outage, which each request reports
             self._admin.open()
         self._peers = PeerClient(properties, timeout_s)
+        self._placement_peers = PeerClient(properties, timeout_s)
+        self.responder: int | None = None
+        """The broker that responded in the last successful call of `topics`, if that is known."""
         self._addresses: Mapping[int, str] = {}
         self._clock = clock
         self.led_by: Mapping[int | None, frozenset[TopicPartition]] = {}
@@ -75,6 +78,7 @@ class ClusterClient:
         except KafkaException as error:
             raise self._admin.explain_unavailable(error.args[0]) from error
         self._addresses = {node: _format_address(broker) for node, broker in cluster.brokers.items()}
+        self.responder = cluster.orig_broker_id if cluster.orig_broker_id in cluster.brokers else None
         self._update_placements(metadata)
         self._details = {name: details for name, details in self._details.items() if name in existing}
         for name in self._details.keys() - self._placements.keys():
@@ -110,6 +114,16 @@ class ClusterClient:
         """
         metadata = self._peers.fetch_metadata(node, self._addresses)
         return frozenset() if metadata is None else _group_by_leader(metadata.topics).get(node, frozenset())
+
+    def fetch_peer_placements(self, node: int | None, names: Collection[str]) -> dict[str, dict[int, Placement]] | None:
+        """Return the partitions of these topics according to a broker other than *node*, or None if none responds.
+
+        Call `topics` first. Calls must not overlap.
+        """
+        metadata = self._placement_peers.fetch_metadata(node, self._addresses)
+        if metadata is None:
+            return None
+        return {name: _placements(topic) for name, topic in metadata.topics.items() if name in names}
 
     def fetch_cluster_id(self) -> str:
         """Raises ClusterUnavailable."""

@@ -154,8 +154,6 @@ class ClusterPoller:
     _checkpoints: list[bytes] | None = None
     _doubtful: dict[PartitionId, str] = field(default_factory=dict)
     """The topic of each replica that suggests that the cached topic settings are out of date."""
-    is_view_confirmed: bool = False
-    """Whether `confirm_led` last found no sign that the broker is cut off from its cluster."""
     _led_ms: Mapping[PartitionId, int] = field(default_factory=dict)
     _replicas_at_refresh: object = None
     _refreshed_ms: int = 0
@@ -255,7 +253,6 @@ class ClusterPoller:
         doubtful = {name for name, placement in placements if placement and placement.in_sync - {broker.node}}
         if doubtful and self.error is None:
             doubtful -= await self.run_in_thread(lambda: self.cluster.confirm_led(broker.node))
-        self.is_view_confirmed = not doubtful and self.error is None
         times_ms = {item.id: self._led_ms.get(item.id) if item.name in doubtful else started_ms for item in led}
         self._led_ms = {part: time_ms for part, time_ms in times_ms.items() if time_ms is not None}
         return self._led_ms

@@ -1,4 +1,4 @@
-"""Asks the other brokers which partitions the watched broker leads. Blocking, and not thread-safe.
+"""Asks the other brokers for their view of the cluster. Blocking, and not thread-safe.
 
 A broker that is cut off from its cluster keeps reporting itself as the leader, with its last end offsets.
 """

@@ -20,11 +20,11 @@ from tierd.tiering.core.context import TiererContext
 from tierd.tiering.upload.log_boundaries import read_log_end
 from tierd.watch.cluster.cluster_poller import ClusterPoller
 from tierd.watch.cluster.deletion_evidence import TopicLookup
+from tierd.watch.deletion.in_sync_check import InSyncCheck
 from tierd.watch.log_dirs.kafka_checkpoints import read_epochs
 from tierd.watch.model.change_feed import Subscription
 from tierd.watch.model.replicas import Replica
 from tierd.watch.pins.pin_manager import PinManager
-from tierd.watch.pins.pinned_epochs import restore_trimmed_epochs
 
 _CATALOG_KEY = "final_logs"
 _METADATA_LAG_MS = 5_000
@@ -80,6 +80,7 @@ class RemovedReplicas:
     context: TiererContext
     poller: ClusterPoller
     pin_manager: PinManager
+    in_sync: InSyncCheck
     deleted: dict[PartitionId, FinalLog] = field(default_factory=dict)
     """The logs of deleted topics, until `forget`."""
     _changes: Subscription = field(init=False)
@@ -154,8 +155,8 @@ class RemovedReplicas:
             partition=replica.id.partition,
             start=max(first_base, pins.first_starts.of(replica.id)),
             stop=stop if state is None or state.is_archived else 0,
-            epochs=tuple(restore_trimmed_epochs(read_epochs(replica.directory), pinned)),
-            was_in_sync=state is not None and (self.poller.is_view_confirmed or not state.is_replicated),
+            epochs=tuple(pins.restore_epochs(replica.id, read_epochs(replica.directory))),
+            was_in_sync=state is not None and (self.in_sync.is_confirmed(replica.id) or not state.is_replicated),
         )
 
     async def _decide(self) -> None:

@@ -160,6 +160,34 @@ def isolated_leader_is_replaced(rng, root):
     case.checker.check_snapshot()
 
 
+def isolated_follower_sees_a_deletion(rng, root):
+    """It leads nothing, and lacks the last records. The leader's tierd never sees them."""
+    case = Case(rng, root)
+    case.old.stop()
+    case.workload.disconnect(case.new.broker, "isolated")
+    case.produce(2)
+    kernel.sleep(6)
+    case.cluster.delete_topic(case.partition.topic)
+    case.old.broker.files.delete_renamed()
+    case.cluster.create_topic("u", 1)
+    case.cluster.reconnect(case.new.broker)
+    kernel.sleep(6)
+    case.finish()
+
+
+def copy_names_the_partition_with_a_gap(rng, root):
+    case = Case(rng, root)
+    for node in case.nodes:
+        node.stop()
+    case.produce(2)
+    for broker in case.cluster.brokers.values():
+        case.cluster.apply_retention(case.partition, broker.id, case.partition.leader.end)
+        broker.files.delete_renamed()
+    case.start(case.old)
+    code, result = case.copy(case.old)
+    assert (code, [(row["topic"], row["reason"]) for row in result["left"]]) == (3, [("t", "lost")]), result
+
+
 def partition_is_released_during_an_upload(rng, root):
     """The archive has an aborted record that Kafka has compacted away. The empty catalog no longer shows that."""
     case, first, second = Case(rng, root, is_compacted=True), Transaction(100, 0), Transaction(101, 0)
@@ -293,6 +321,36 @@ def election_splits_a_segment_that_kafka_has_compacted(rng, root):
     case.finish()
 
 
+def log_start_hides_an_election(rng, root, *, is_expired):
+    """Only the batches before the log start offset show it: in the active segment, or in files marked for deletion."""
+    case = Case(rng, root)
+    case.stall_follower()
+    case.produce(2)
+    case.archive(case.old)
+    kernel.sleep(6)
+    case.elect()
+    case.produce(2 if is_expired else 4, roll_bytes=2**20)
+    case.cluster.delete_records(case.partition, 4 if is_expired else 5)
+    case.cluster.apply_retention(case.partition, case.new.broker.id, 0)
+    kernel.sleep(6)
+    case.finish()
+    assert len(readers.cat(case.bucket, ["t"]).records) == case.partition.leader.end
+    assert not readers.status(case.bucket)["unverified"]
+
+
+def election_reuses_offsets_of_an_empty_pin(rng, root):
+    case = Case(rng, root, is_compacted=True)
+    case.bucket.unreachable = {node.name for node in case.nodes}
+    case.produce(5)
+    case.cluster.clean(case.partition, case.old.broker.id, segment_bytes=1)
+    kernel.sleep(12)
+    case.cluster.lose_disk(case.old.broker)
+    case.produce(8)
+    kernel.sleep(12)
+    case.bucket.unreachable.clear()
+    case.finish()
+
+
 def change_routinely(cluster, partition, produce, *, elects):
     """Elect another replica cleanly or not at all, and write. Then compact, or expire what is archived.
 
@@ -327,6 +385,11 @@ def watch_has_no_false_alarm(rng, root, *, is_compacted):
 CASES = {
     "watch_has_no_false_alarm_from_retention": partial(watch_has_no_false_alarm, is_compacted=False),
     "watch_has_no_false_alarm_from_compaction": partial(watch_has_no_false_alarm, is_compacted=True),
+    "isolated_follower_sees_a_deletion": isolated_follower_sees_a_deletion,
+    "copy_names_the_partition_with_a_gap": copy_names_the_partition_with_a_gap,
+    "delete_records_hides_an_election": partial(log_start_hides_an_election, is_expired=False),
+    "retention_hides_an_election": partial(log_start_hides_an_election, is_expired=True),
+    "election_reuses_offsets_of_an_empty_pin": election_reuses_offsets_of_an_empty_pin,
     "isolated_leader_is_replaced": isolated_leader_is_replaced,
     "election_splits_a_segment_that_kafka_has_compacted": election_splits_a_segment_that_kafka_has_compacted,
     "election_reuses_erased_offsets": election_reuses_erased_offsets,

@@ -20,6 +20,7 @@ from simulation.watch_displaced import DisplacedChecker
 from simulation.watch_ledger import WatchLedger, qualify, read_values
 
 _MAX_BATCH_RECORDS = 3
+_TOPIC_END_ROUNDS = 5
 
 
 class Watcher(Node):
@@ -74,7 +75,17 @@ class Scenario(ClusterHosts):
         self.ledger = WatchLedger(self.cluster, self.bucket)
         self.checker = Checker(self.ledger, self.bucket, qualify)
         self.displaced = DisplacedChecker(self.ledger, self.bucket)
-        settings = {
+        settings = self.choose_settings()
+        self.workload = Workload(self.cluster, rng, lambda text: kernel.record("kafka", text), self._pause_kafka)
+        self.create_topics(settings, 'topics."*"')
+        self.nodes = [Watcher(broker, root, self.bucket, settings) for broker in self.cluster.brokers.values()]
+        self.workload.before_disk_loss = self._record_sole_values
+        self._slow_kafka_rate = rng.choice([0, 0.02])
+        kafka_hosts.connect(self.cluster, self._delay_kafka_request, has_inotify=rng.random() < 0.8)
+
+    def choose_settings(self):
+        rng = self.rng
+        return {
             **self.choose_index_settings(),
             "watch.compacted": "true",
             "watch.pin": rng.choice(["links", "links", "links", "descriptors"]),
@@ -86,12 +97,6 @@ class Scenario(ClusterHosts):
             "defaults.tierd.archive.max.age.ms": rng.choice([3_000, 3_600_000]),
             "defaults.tierd.delete.delay.ms": rng.choice([0, 5_000, 3_600_000]),
         }
-        self.workload = Workload(self.cluster, rng, lambda text: kernel.record("kafka", text), self._pause_kafka)
-        self.create_topics(settings, 'topics."*"')
-        self.nodes = [Watcher(broker, root, self.bucket, settings) for broker in self.cluster.brokers.values()]
-        self.workload.before_disk_loss = self._record_sole_values
-        self._slow_kafka_rate = rng.choice([0, 0.02])
-        kafka_hosts.connect(self.cluster, self._delay_kafka_request, has_inotify=rng.random() < 0.8)
 
     def run(self):
         rng = self.rng
@@ -262,10 +267,21 @@ class Scenario(ClusterHosts):
         kernel.spawn(self._keep_checkpointing)
         kernel.sleep(MAX_DELAY_S)
         for node in self.nodes:
-            if not node.is_running:
-                node.start()
-            if not node.wait_until_ready():
-                raise Violation(f"3: {node.name} does not start: {node.daemon.err}")
+            self.require_ready(node)
+
+    def require_ready(self, node):
+        if not node.is_running:
+            node.start()
+        if not node.wait_until_ready():
+            raise Violation(f"3: {node.name} does not start: {node.daemon.err}")
+
+    def _await_topic_ends(self):
+        """The last offsets of a deleted topic are pending for as long as the manual lets other nodes upload them."""
+        settings = self.nodes[0].settings
+        exchange_ms = settings["remote.head.interval.ms"] + settings["remote.refresh.interval.ms"]
+        self.bucket.drain()
+        kernel.skip(_TOPIC_END_ROUNDS * exchange_ms / 1000)
+        kernel.sleep(settings["watch.rescan.interval.ms"] / 1000)
 
     def _upload_everything(self):
         """A node fills only the gaps that its last bucket scan has shown, so this takes several rounds."""
@@ -284,10 +300,12 @@ class Scenario(ClusterHosts):
             kernel.sleep(self.nodes[0].settings["remote.refresh.interval.ms"] / 1000 + 1)
         raise Violation(f"3: the uploads do not come to an end: {failures}")
 
-    def _converge(self):
-        """Check that everything is archived, and that the archive outlasts the cleanup of leftovers."""
+    def audit_archive(self):
+        """Check that everything gets archived or reported. Return the `Contents`, and the values of stranded pins."""
         ledger = self.ledger
         self._upload_everything()
+        if any(topic.is_deleted for topic in self.cluster.topics):
+            self._await_topic_ends()
         ledger.is_settled = True
         ledger.follow_cluster()
         ledger.follow_heads()
@@ -299,13 +317,21 @@ class Scenario(ClusterHosts):
             ledger.report_archived(filter(None, confirmed), f"a pin on {node.name}")
         contents = self.checker.check_contents()  # superseded segments are still in the bucket
         SourceAudit(ledger, contents, [one for ranges, _ in stranded for one in ranges]).check()
+        return contents, {value for _, values in stranded for value in values}
+
+    def _converge(self):
+        """Check that everything is archived, and that the archive outlasts the cleanup of leftovers."""
+        self.audit_archive()
         self.pass_day()
         kernel.sleep(12)
         for other in self.nodes:
             other.command("sweep")
         kernel.sleep(10)
-        contents = self.checker.check_agreement(self.fetch_from_archive, is_expected=partial(has_cause, ledger))
+        contents = self.checker.check_agreement(self.fetch_from_archive, is_expected=partial(has_cause, self.ledger))
         self._check_consumer(self.rng.choice(self.nodes), contents.missing)
+        self.check_displaced()
+
+    def check_displaced(self):
         self.displaced.check({qualify(topic.name, topic.id) for topic in self.cluster.topics if not topic.is_deleted})
         items = [(partition, item) for partition in self.cluster.partitions for item in partition.written]
         self.displaced.check_reused(
@@ -333,11 +359,12 @@ class Scenario(ClusterHosts):
 
 
 def _has_only_reported_offsets(result):
-    """Whether `copy` has failed only because of stranded pins, or of offsets in Kafka's remote tier."""
+    """Whether `copy` has failed only because of gaps, stranded pins, or offsets in Kafka's remote tier."""
     if result is None or result["outcome"] != "pinned":
         return False
     offsets = [failure["offsets"] for failure in result["failures"] if failure["operation"] == "archive"]
-    return bool(offsets) and all(offsets)
+    are_lost = [row["reason"] == "lost" for row in result["left"]]
+    return bool(offsets or are_lost) and all(offsets) and all(are_lost)
 
 
 EVENTS = (

@@ -195,6 +195,10 @@ class Cluster:
         for partition in topic.partitions:
             _mark_removed(partition.written, Removal.DELETION)
         self._propagate()
+        # A deletion takes time, so the next topic of the name is newer than the last record of this one.
+        done_ns = max(broker.files.last_ns for broker in self.brokers.values()) + 1_000_000
+        for broker in self.brokers.values():
+            broker.files.last_ns = done_ns
 
     def replace_replica(self, partition: Partition, broker: Broker) -> None:
         """Reassign the partition away from a connected follower, and back to it."""
@@ -202,13 +206,17 @@ class Cluster:
         self.shrink_in_sync(partition, broker.id)
         self._propagate()
 
+    def lose_replica(self, partition: Partition, broker: Broker) -> None:
+        """Replace a log by an empty one, without a delay. If the broker leads it, an election must follow."""
+        shutil.rmtree(partition.replicas[broker.id].directory)
+        partition.replicas[broker.id] = Replica(broker.files, str(partition), partition.topic.id)
+        partition.lineages[broker.id] = []
+        partition.state = partition.state._replace(in_sync=partition.state.in_sync - {broker.id})
+
     def lose_disk(self, broker: Broker) -> None:
         """Restart a connected broker with empty logs. It still leads the partitions that it led, as if uncleanly."""
-        for partition, replica in self._list_replicas(broker):
-            shutil.rmtree(replica.directory)
-            partition.replicas[broker.id] = Replica(broker.files, str(partition), partition.topic.id)
-            partition.lineages[broker.id] = []
-            partition.state = partition.state._replace(in_sync=partition.state.in_sync - {broker.id})
+        for partition, _ in self._list_replicas(broker):
+            self.lose_replica(partition, broker)
         for partition in self.partitions:
             if partition.state.leader == broker.id:
                 self.elect(partition, broker.id)

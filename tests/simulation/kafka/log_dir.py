@@ -14,7 +14,8 @@ class LogDir:
         self.path, self.now_ms, self.delete_delay_ms = path, now_ms, delete_delay_ms
         self.listeners: list[Listener] = []
         self._deletions: dict[Path, int] = {}
-        self._last_ns = 0
+        self.last_ns = 0
+        """The next modification time is later than this."""
         path.mkdir(parents=True)
 
     def make_directory(self, path: Path) -> None:
@@ -54,7 +55,14 @@ class LogDir:
             self._deletions[target] = self.now_ms() + self.delete_delay_ms
 
     def delete_due(self) -> None:
-        for path in [path for path, due_ms in self._deletions.items() if due_ms <= self.now_ms()]:
+        self._delete([path for path, due_ms in self._deletions.items() if due_ms <= self.now_ms()])
+
+    def delete_renamed(self) -> None:
+        """Act as if `file.delete.delay.ms` had passed."""
+        self._delete(list(self._deletions))
+
+    def _delete(self, paths: list[Path]) -> None:
+        for path in paths:
             del self._deletions[path]
             if path.is_dir():
                 shutil.rmtree(path)
@@ -67,6 +75,6 @@ class LogDir:
             listener(path, is_directory)
 
     def _touch(self, path: Path) -> int:
-        self._last_ns = max(self._last_ns + 1, self.now_ms() * 1_000_000)
-        os.utime(path, ns=(self._last_ns, self._last_ns))
-        return self._last_ns
+        self.last_ns = max(self.last_ns + 1, self.now_ms() * 1_000_000)
+        os.utime(path, ns=(self.last_ns, self.last_ns))
+        return self.last_ns

@@ -61,6 +61,14 @@ class MirrorLedger(ClusterLedger):
         is_given_up = self.has_lost_files and history in self.abandoned
         return math.inf if is_given_up else super().find_removed_end(history, partition)
 
+    def report_held(self, entries, reporter):
+        """Record that what the mirror has had on its disk is archived.
+
+        After the loss of a file, it fetches the later offsets again, and gets only what compaction has left of them.
+        """
+        compacted = {entry for entry, item in self.items.items() if Removal.COMPACTION in item.removed_by}
+        self.report_archived(entries - compacted if self.has_lost_files else entries, reporter)
+
     def find_source(self, value):
         return next((self.sources[entry.topic] for entry in self.items if entry.value.startswith(value + b"@")), None)
 

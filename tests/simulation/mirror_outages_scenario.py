@@ -9,6 +9,7 @@ from simulation import mirror_scenario
 from simulation.kernel import Violation, kernel
 from simulation.mirror_workload import PlottedWorkload
 from simulation.operations import Operations
+from simulation.snapshots import remove
 from simulation.source_audit import has_cause
 from simulation.timestamps import Timestamps
 
@@ -23,7 +24,7 @@ class Scenario(mirror_scenario.Scenario):
     def __init__(self, rng, root):
         super().__init__(rng, root)
         self.network.slow_rate = self.network.failure_rate = 0
-        self.mirror.settings["remote.head.interval.ms"] = rng.choice([1_000, 1_000, 10_000])
+        self.mirror.settings["remote.head.interval.ms"] = rng.choice([1_000, 1_000, 1_000, 10_000])
         self.mirror.settings["log.retention.check.interval.ms"] = 2_000
         self._operations = Operations(self)
 
@@ -33,20 +34,26 @@ class Scenario(mirror_scenario.Scenario):
         self.cluster.choose_timestamp = Timestamps(rng).choose
         for name in ("events", "table"):
             self.workload.create_topic(name, rng.choice([1, 1, 2]))
-        if rng.random() < 0.25:
-            unit, limit = rng.choice([("ms", 10_000), ("bytes", 500)])
+        if rng.random() < 0.3:
+            unit, limit = rng.choice([("ms", 5_000), ("bytes", 400)])
             settings[f"{general_table}.retention.{unit}"] = limit
             self.ledger.retain("*", unit, limit)
 
     def run(self):
         self._begin()
-        for outage in self.rng.choices(OUTAGES, k=self.rng.randint(1, 2)):
-            self._play_round(outage)
-            self.catch_up()
         self._play_round(self.rng.choice(OUTAGES))
-        ending = self.rng.choice(ENDINGS)
-        kernel.count(f"ending: {ending.__name__}")
-        ending(self)
+        self.catch_up()
+        if self.rng.random() < 0.2:  # the ending's audit misses only what a later history hides
+            self.audit()
+        if self.rng.random() < 0.4:
+            self._commit_to_unknown_partition()
+        self._play_round(self.rng.choice(OUTAGES))
+        self.catch_up()
+        self.audit()
+        if self.rng.random() < 0.65:
+            ending = self.rng.choice(ENDINGS)
+            kernel.count(f"ending: {ending.__name__}")
+            ending(self)
 
     def _begin(self):
         for partition in self.cluster.partitions:
@@ -65,6 +72,7 @@ class Scenario(mirror_scenario.Scenario):
         for plot in plots.values():
             next(plot)
         workload.end_first_transactions()
+        self._operations.commit()
         self._wait(rng.choice([_FETCH_S, _FETCH_S, 5]))
         self._note_positions("log_end")
         kernel.count(f"outage: {outage.__name__}")
@@ -82,6 +90,13 @@ class Scenario(mirror_scenario.Scenario):
             self._interrupt_recovery()
         self._ensure_running()
 
+    def _commit_to_unknown_partition(self):
+        """The uploads of a known partition make the mirror publish its recovery points before its next listing."""
+        self.workload.commit_to_new_partition()
+        self._wait(1.5)
+        self.workload.write(self.cluster.partitions[0], 4)
+        self._wait(2.5)
+
     def _wait(self, duration_s):
         """Check the heads and the recovery points once a second."""
         self.ledger.follow_cluster()
@@ -91,9 +106,9 @@ class Scenario(mirror_scenario.Scenario):
             duration_s -= 1
 
     def _note_positions(self, field):
-        rows = {(row["topic"], row["partition"]): row for row in self.mirror.observe()["partitions"]}
+        offsets = {(row["topic"], row["partition"]): row[field] for row in self.mirror.observe()["partitions"]}
         for partition in self.cluster.partitions:
-            self.workload.positions[partition] = rows[partition.topic.name, partition.number][field] or 0
+            self.workload.positions[partition] = offsets.get((partition.topic.name, partition.number)) or 0
 
     def _ensure_running(self):
         self.supervise()
@@ -141,11 +156,16 @@ class Scenario(mirror_scenario.Scenario):
     # --- outages -----------------------------------------------------------------------------------------------------
     @contextmanager
     def running(self, node):
-        """The mirror publishes recovery points before it learns of a partition."""
-        self.workload.commit_to_new_partition()
-        self._wait(7)
         yield
         self._wait(2)
+
+    @contextmanager
+    def throttled(self, node):
+        self.network.is_throttled = True
+        self._wait(1)
+        yield
+        self.copy(node, "3s")
+        self.network.is_throttled = False
 
     @contextmanager
     def stopped(self, node):
@@ -161,6 +181,26 @@ class Scenario(mirror_scenario.Scenario):
     def without_disk(self, node):
         self._note_positions("copied_to")
         self.lose_disk(node)
+        yield
+
+    @contextmanager
+    def without_segment(self, node):
+        """The disk loses closed segments, most of which are not uploaded."""
+        self.bucket.unreachable.add(node.name)
+        for partition in self.cluster.partitions:
+            self.workload.fill(partition)
+        self._wait(2)
+        self.restart(node)
+        self.bucket.unreachable.clear()
+        node.held.clear()
+        self.ledger.has_lost_files = True
+        for partition in self.cluster.partitions:
+            if closed := sorted(node.data.glob(f"{partition}/*.log"))[-3:-1]:
+                log = self.rng.choice(closed)
+                kernel.record(node.name, f"loses {log}")
+                self.workload.positions[partition] = int(log.stem)
+                for path in self.rng.choice([[log], sorted(log.parent.glob(f"{log.stem}.*"))]):
+                    remove(path)
         yield
 
     @contextmanager
@@ -222,16 +262,13 @@ class Scenario(mirror_scenario.Scenario):
 
     # --- endings -----------------------------------------------------------------------------------------------------
     def compare_readers(self):
-        self.catch_up()
         self._check_final_archive()
 
     def recover_cluster(self):
-        self.catch_up()
         self._operations.use_archive()
 
     def accept_gaps(self):
         """That must hide no record, and no gap."""
-        self.catch_up()
         for row in (row for row in self.mirror.observe()["partitions"] if row["gaps"]):
             self.mirror.command("gaps", "accept", f"{row['topic']}-{row['partition']}", "--why", "simulated")
         for history, count in self.ledger.topics.items():
@@ -241,21 +278,26 @@ class Scenario(mirror_scenario.Scenario):
 
     def refetch_topics(self):
         """The command refuses a topic that is complete."""
-        self.catch_up()
         for topic in dict.fromkeys(partition.topic for partition in self.cluster.partitions):
             history = self.ledger.list_histories(topic)[-1]
             if self.mirror.command("refetch", topic.name)[0] == 0:
                 self.ledger.abandoned.add(history)
-        self.rng.choice([self.restart, self.observe])(self.mirror)
+        self.restart(self.mirror)
+        for partition in self.cluster.partitions:
+            self.workload.positions[partition] = partition.leader.end
+            self.workload.write(partition)
+            self.workload.remove_around_position(partition)
+        self._change_topics()
         self._ensure_running()
         self.catch_up()
+        self.audit()
 
     def lose_cluster(self):
-        self.catch_up()
         self.ledger.is_settled = False
         self.workload.interleave_transactions()
         self._wait(_FETCH_S)
-        self.promote()
+        with self._operations.checking_promotion(self.mirror):
+            self.promote()
 
     def _check_final_archive(self):
         self.mirror.command("evict")
@@ -264,11 +306,13 @@ class Scenario(mirror_scenario.Scenario):
 
 
 OUTAGES = (
-    *[Scenario.running] * 2,
     *[Scenario.stopped] * 3,
     *[Scenario.without_power] * 2,
     *[Scenario.without_disk] * 3,
-    *[Scenario.with_slow_remote_tier] * 2,
+    *[Scenario.with_slow_remote_tier] * 3,
+    *[Scenario.without_segment] * 2,
+    Scenario.running,
+    Scenario.throttled,
     Scenario.frozen,
     Scenario.without_source,
     Scenario.without_bucket,
@@ -277,8 +321,7 @@ OUTAGES = (
     Scenario.with_isolated_broker,
 )
 ENDINGS = (
-    *[Scenario.catch_up] * 2,
-    *[Scenario.lose_cluster] * 2,
+    *[Scenario.lose_cluster] * 3,
     Scenario.compare_readers,
     Scenario.recover_cluster,
     Scenario.accept_gaps,

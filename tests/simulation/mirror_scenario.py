@@ -117,14 +117,12 @@ class Scenario(ClusterHosts):
                 self.check_archive()
         kernel.sleep(rng.uniform(0, 10))
         self.settle(actors)
-        if rng.random() < 0.7:  # during the faults, the mirror seldom publishes a recovery point soon enough
-            self.commit_to_new_partition(self.mirror)
         if rng.random() < 0.15:
             self._promote_with(operations)
             return
         self.converge()
         operations.finish()
-        if rng.random() < 0.55:
+        if rng.random() < 0.2:
             self._resume_source()
             self._promote_with(operations)
 
@@ -138,10 +136,7 @@ class Scenario(ClusterHosts):
         self.mirror.wait_until_ready()
 
     def choose_events(self):
-        events = self.choose_among(EVENTS)
-        if self.rng.random() < 0.6:  # few of its runs find the mirror fetching
-            events.insert(self.rng.randint(0, len(events)), Scenario.slow_down_remote_tier)
-        return events
+        return self.choose_among(EVENTS)
 
     def choose_among(self, all_events):
         events = [event for event in all_events if self.rng.random() < 0.6] or all_events
@@ -377,6 +372,7 @@ class Scenario(ClusterHosts):
     def converge(self):
         kernel.spawn(self._keep_checkpointing)
         self.catch_up()
+        self.audit()
         self._check_final_archive()
 
     def catch_up(self):
@@ -397,22 +393,23 @@ class Scenario(ClusterHosts):
             has_last_batch = leader.log_start == leader.end or any(leader.read(leader.end - 1))
             if has_last_batch and points[history, partition.number] < settled_ms:
                 raise Violation(f"3: after `tierd copy`, {history}-{partition.number} has no recent recovery point")
-        ledger.report_archived(self.mirror.held, "the mirror's disk")
-        self._check_status(self.audit())
+        ledger.report_held(self.mirror.held, "the mirror's disk")
 
     def audit(self):
         contents = self.check_archive()
         SourceAudit(self.ledger, contents).check()
-        return contents
+        self._check_status(contents)
 
     def _check_status(self, contents):
-        """The running mirror must report the gaps of its own topics."""
+        """The running mirror must report the gaps of its own topics, until they are accepted."""
         status = self.mirror.observe()
         histories = {row["topic"]: qualify(row["topic"], row["topic_id"]) for row in status["partitions"]}
         lost = Reports()
         for problem in (problem for problem in status["problems"] if problem["offsets"] is not None):
             lost.add(histories.get(problem["topic"]), problem["partition"], *problem["offsets"], problem["kind"])
         for gap in contents.uncommitted.missing:
+            if f"{gap.topic}-{gap.partition}" in self.ledger.accepted_losses:
+                continue
             if gap.topic in histories.values() and not lost.covers(gap.topic, gap.partition, gap.stop - 1):
                 raise Violation(f"6: readers report {gap}, but `tierd status` only {lost}")
 
@@ -443,6 +440,7 @@ EVENTS = (
     Scenario.fill_disk,
     *[Scenario.lose_source] * 2,
     Scenario.commit_to_new_partition,
+    Scenario.slow_down_remote_tier,
     Scenario.freeze,
     Scenario.disconnect,
     Scenario.kill_tierer,

@@ -41,7 +41,8 @@ class Promotion:
         code, result = copy_everything(node, "60s")
         if code != 0:
             raise Violation(f"3: the promoted mirror does not archive everything: {result}")
-        ledger.report_archived([*written, *node.held], "`tierd copy` after the promotion")
+        ledger.report_archived(written, "`tierd copy` after the promotion")
+        ledger.report_held(node.held, "the promoted mirror's disk")
         for row in rows:
             history = qualify(row["topic"], row["topic_id"])
             partition = ledger.sources[history].partitions[row["partition"]]

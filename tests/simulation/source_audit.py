@@ -63,7 +63,15 @@ class SourceAudit:
 
     def _is_reported(self, partition, histories, offset):
         is_elsewhere = self._elsewhere.covers(partition.topic.name, partition.number, offset)
-        return is_elsewhere or any(self._reported.covers(name, partition.number, offset) for name in histories)
+        if is_elsewhere or any(self._reported.covers(name, partition.number, offset) for name in histories):
+            return True
+        return self._is_reused_before_unknown_end(partition, histories, offset)
+
+    def _is_reused_before_unknown_end(self, partition, histories, offset):
+        """The last records of a deleted topic may have had offsets that were archived before an unclean election."""
+        is_reused = partition.is_rewound and sum(batch.base <= offset < batch.stop for batch in partition.appended) > 1
+        ends = (report for report in self._unverified if report.kind == "unknown end")
+        return is_reused and any(end.is_in(history, partition.number) for end in ends for history in histories)
 
     def _has(self, reading, history, partition, item):
         offset, _, key, value = item.record

@@ -45,6 +45,8 @@ class Network:
     switch_rate: float = 0
     """How often a metadata request goes to another broker than the last one."""
     is_down: bool = False
+    is_throttled: bool = False
+    """Whether the mirror exceeds its quota. The responses of a fetch session then have no partitions."""
     responses_left: int | None = None
     """The source becomes unreachable after this many more Fetch responses with records."""
     is_remote_tier_slow: bool = False
@@ -81,6 +83,8 @@ class SourceClient:
     def __init__(self, cluster, network, rng):
         self._cluster, self._network, self._rng = cluster, network, rng
         self._sessions = {}
+        self._responses = {}
+        """The last state of each session's partitions. A broker omits those that have not changed."""
         self._fetching = set()
         self._metadata_servers = list(cluster.brokers)
         self._listed_brokers = ()
@@ -154,8 +158,12 @@ class SourceClient:
         session = self._sessions[broker_id] = {name: at for name, at in session.items() if at is not None}
         assert broker_id not in self._fetching, f"two concurrent fetches from broker {broker_id}"
         self._fetching.add(broker_id)
+        known = {name: old for name, old in self._responses.pop(broker_id, {}).items() if name not in changes}
         try:
             await self._travel()
+            if self._network.is_throttled:
+                await asyncio.sleep(max_wait_ms / 1000)
+                return FetchResult({}, throttle_ms=max_wait_ms)
             deadline_ms = kernel.now_ms + max_wait_ms
             while True:
                 self._connect(broker_id)
@@ -170,7 +178,8 @@ class SourceClient:
             if self._network.responses_left and any(response.records for response in found.values()):
                 self._network.responses_left -= 1
             await self._travel()
-            return FetchResult(found)
+            self._responses[broker_id] = found
+            return FetchResult({name: new for name, new in found.items() if _ends_wait(new) or new != known.get(name)})
         finally:
             self._fetching.remove(broker_id)
 

@@ -247,8 +247,9 @@ class ReplicaPinner:
         Its offset and time indexes are preallocated and not needed, so they are not pinned.
         """
         base, before = self.replica.bases[-1], self.active
-        if base in self.pins:
-            return  # a stable pin has this name until the bucket has its records
+        shared_end = self._find_shared_end(self.pins[base]) if base in self.pins else None
+        if base in self.pins and shared_end is None:
+            return  # a stable pin has this name until the bucket or the active segment has its records
         try:
             with open_log(self.replica.directory, base) as file:
                 found = ActivePin.measure(file, base, None if before is None else before.end)
@@ -268,8 +269,21 @@ class ReplicaPinner:
             if not self._pin_file(file_names.log_file(base)):
                 return
             self._added.append(base)
+        if shared_end is not None:
+            del self.pins[base]
+            self.prefixes[base] = shared_end
         self.active = found
         self._pin_file(file_names.txn_index_file(base))
+
+    def _find_shared_end(self, pin: Pin) -> LogBoundary | None:
+        """Return the end of *pin* if Kafka's file of that name has all its batches and more, as a new replica's can."""
+        base = pin.view.base
+        with suppress(FileNotFoundError), open_log(self.folder, base) as ours:
+            end = ours.find_boundary()
+            with open_log(self.replica.directory, base) as theirs:
+                if end is not None and end.is_in(theirs.fd) and theirs.find_boundary(hint=end) != end:
+                    return end
+        return None
 
     def _confirm_prefixes(self, ends: EndOffsets | None) -> None:
         """Drop the prefixes that their files no longer have, and extend the one that reaches the last stable offset."""

@@ -384,7 +384,7 @@ class LeadershipManager:
         pinned_since_ms = self.scope.created_ms if part in self.pins.loaded else None
         checks = UploadChecks(context, self.history, replica, epochs, head.lineage if head else (), pinned_since_ms)
         if result.displaced is not None:
-            await checks.check_truncation(result.displaced, result.diverged)
+            await checks.check_truncation(result.displaced, result.diverged, self.pins.segments(part))
             await self.displaced.require_kept(result.displaced)
         else:
             await checks.check_hidden_election()

@@ -81,11 +81,19 @@ class UploadChecks:
     def _read_log_end(self) -> int:
         return read_log_end(self.replica.directory, self.replica.bases[-1])
 
-    async def check_truncation(self, displaced: DisplacedRecords, diverged: DivergedSegment | None) -> None:
-        """A truncation that reaches the first known leader epoch may have begun before it."""
+    async def check_truncation(
+        self, displaced: DisplacedRecords, diverged: DivergedSegment | None, pinned: PinnedSegments | None
+    ) -> None:
+        """A truncation that reaches the first known leader epoch may have begun before it.
+
+        So may one that is found at the end of a pin whose file Kafka no longer has. That pin may be of the old log.
+        """
         stop = displaced.start if diverged is None else diverged.stop
-        if stop <= self.epochs[0].start:
-            await self._record([row.remote for row in (*displaced.preceding, *displaced.rows)], self.epochs, stop)
+        pin_ends = () if pinned is None else [segment.next_base for segment in pinned.closed]
+        follows_deleted_pin = stop <= self.replica.bases[0] and stop in pin_ends
+        if stop <= self.epochs[0].start or follows_deleted_pin:
+            proven = [entry for entry in self.epochs if entry.start >= stop]
+            await self._record([row.remote for row in (*displaced.preceding, *displaced.rows)], proven, stop)
 
     async def record_doubtful(self, epochs: Sequence[EpochStart], stop: int) -> None:
         """Record the archived offsets below *stop* that are not known to belong to the history *epochs*."""

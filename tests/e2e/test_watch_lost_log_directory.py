@@ -149,6 +149,7 @@ def test_pins_and_records_at_erased_offsets_outlive_the_loss_of_their_replica(tm
                 found.append(records_in(b"".join(path.read_bytes() for path in logs)))
             return found
 
+        node.run_command("pause")  # confirmed pins are uploaded once their partition has had no leader for some seconds
         lose_replica()
         traffic.produce_confluent(broker.address, "orders", traffic.stream("new", 0, 4, 100))
 
@@ -159,6 +160,7 @@ def test_pins_and_records_at_erased_offsets_outlive_the_loss_of_their_replica(tm
             return len(tierd(capsys, "cat", *words, *remote, "--json").out.splitlines())
 
         until("status reports it", lambda: "offsets 0 to 29 are kept in" in status(), timeout_s=WAIT_S)
+        node.run_command("resume")
         assert node.run_command("copy", "--wait", "--roll", expect=None).returncode == 3
 
         node.stop()

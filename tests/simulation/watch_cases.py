@@ -351,6 +351,36 @@ def election_reuses_offsets_of_an_empty_pin(rng, root):
     case.finish()
 
 
+def truncation_begins_before_the_log_start(rng, root):
+    """The new log starts where an archived segment does, and nothing shows that the one before it was replaced too."""
+    case = Case(rng, root)
+    for node in case.nodes:
+        node.stop()
+    case.cluster.lose_disk(case.old.broker)
+    case.produce(3)
+    case.cluster.apply_retention(case.partition, case.old.broker.id, 1)
+    case.old.broker.files.delete_renamed()
+    case.finish()
+
+
+def new_replica_outgrows_a_pin_of_the_same_name(rng, root):
+    case = Case(rng, root)
+    case.old.stop()
+    case.bucket.unreachable.add(case.new.name)
+    case.cluster.apply_retention(case.partition, case.old.broker.id, 2)
+    case.produce(2)
+    kernel.sleep(12)
+    case.cluster.replace_replica(case.partition, case.new.broker)
+    case.cluster.fetch(case.partition, case.new.broker.id)
+    case.produce(2, roll_bytes=2**20)
+    kernel.sleep(12)
+    for broker in case.cluster.brokers.values():
+        case.cluster.apply_retention(case.partition, broker.id, case.partition.leader.end)
+        broker.files.delete_renamed()
+    case.finish()
+    assert len(readers.read(case.bucket, ["t"]).records) == case.partition.leader.end
+
+
 def change_routinely(cluster, partition, produce, *, elects):
     """Elect another replica cleanly or not at all, and write. Then compact, or expire what is archived.
 
@@ -390,6 +420,8 @@ CASES = {
     "delete_records_hides_an_election": partial(log_start_hides_an_election, is_expired=False),
     "retention_hides_an_election": partial(log_start_hides_an_election, is_expired=True),
     "election_reuses_offsets_of_an_empty_pin": election_reuses_offsets_of_an_empty_pin,
+    "truncation_begins_before_the_log_start": truncation_begins_before_the_log_start,
+    "new_replica_outgrows_a_pin_of_the_same_name": new_replica_outgrows_a_pin_of_the_same_name,
     "isolated_leader_is_replaced": isolated_leader_is_replaced,
     "election_splits_a_segment_that_kafka_has_compacted": election_splits_a_segment_that_kafka_has_compacted,
     "election_reuses_erased_offsets": election_reuses_erased_offsets,

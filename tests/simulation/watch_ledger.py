@@ -1,7 +1,9 @@
 """The ledgers that follow the history of the Kafka model. They import nothing of tierd."""
 
 import json
+import math
 from collections import defaultdict
+from functools import cache
 
 from simulation.head_pages import list_entries
 from simulation.kafka.cluster import Removal
@@ -14,6 +16,7 @@ _CLOCK_LIMIT_MS = 300_000
 _MAX_GROWTH_BYTES = 60
 """Compaction can enlarge a batch, because its timestamps become relative to its delete horizon."""
 _REWINDING = "an unclean election, until the new leader's tierd has uploaded the valid part of its segment again"
+_parse = cache(json.loads)
 
 
 def qualify(name, topic_id):
@@ -52,6 +55,8 @@ class ClusterLedger(Ledger):
         """How much tierd itself may have appended to a partition."""
         self._limits = {}
         self._listed = set()
+        self._heads = {}
+        """The last head under each key whose segments have been recorded."""
         self._manifests = set()
         self._uploaded = set()
         """The entries of the segments that have had a manifest."""
@@ -173,10 +178,15 @@ class ClusterLedger(Ledger):
         return self.is_out_of_reach(partition, item) and self._is_unverified(entry)
 
     def _is_unverified(self, entry):
-        store, unverified = self._bucket.store, Reports(qualify)
-        notices = (json.loads(store.get(info.key)) for info in store.list("tierd/notices/"))
+        unverified, notices = Reports(qualify), self._read_documents("tierd/notices/").values()
         unverified.add_unverified(notice | notice["unverified"] for notice in notices if notice.get("unverified"))
         return unverified.covers(entry.topic, entry.partition, entry.offset)
+
+    def _read_documents(self, prefix):
+        """Return the JSON objects by key. An unchanged one is not parsed again, so the caller must not modify it."""
+        objects = self._bucket.store._objects
+        keys = sorted(key for key in objects if key.startswith(prefix) and key.endswith(".json"))
+        return {key: _parse(objects[key].data) for key in keys}
 
     # --- reports -----------------------------------------------------------------------------------------------------
     def follow_heads(self):
@@ -185,18 +195,22 @@ class ClusterLedger(Ledger):
         Also check what the heads and the node reports claim. A later upload or expiry would hide that it was false.
         """
         self._follow_uploads()
-        store, log_starts = self._bucket.store, {}
-        for info in (info for info in store.list("tierd/partitions/") if info.key.endswith(".json")):
-            head = json.loads(store.get(info.key))
+        log_starts = {}
+        for key, head in self._read_documents("tierd/partitions/").items():
             log_starts[qualify(head["topic"], head["topic_id"]), head["partition"]] = head["log_start"]
-            folder = f"{head['topic']}-{head['topic_id']}/{head['partition']}"
-            for row in list_entries(store, head):
-                if row["size_bytes"] and row["segment_id"] not in self._listed and row["next_base"] > head["log_start"]:
-                    self._listed.add(row["segment_id"])
-                    if [*store.list(key := f"{folder}/{row['base']:020}-{row['segment_id']}.log")]:
-                        self._report_segment(head, key)
+            if self._heads.get(key) is not head:
+                self._heads[key] = head
+                self._follow_head(head)
         self._check_log_starts(log_starts)
         self._check_recovery_points()
+
+    def _follow_head(self, head):
+        store, folder = self._bucket.store, f"{head['topic']}-{head['topic_id']}/{head['partition']}"
+        for row in list_entries(store, head):
+            if row["size_bytes"] and row["segment_id"] not in self._listed and row["next_base"] > head["log_start"]:
+                self._listed.add(row["segment_id"])
+                if (key := f"{folder}/{row['base']:020}-{row['segment_id']}.log") in store._objects:
+                    self._report_segment(head, key)
 
     def _report_segment(self, head, key):
         raise NotImplementedError
@@ -206,8 +220,8 @@ class ClusterLedger(Ledger):
         raise NotImplementedError
 
     def _follow_uploads(self):
-        keys = self._bucket.keys()
-        for key in (key for key in keys if key.endswith(".rsm-manifest") and key not in self._manifests):
+        keys = self._bucket.store._objects
+        for key in sorted(key for key in keys if key.endswith(".rsm-manifest") and key not in self._manifests):
             if (log := key.replace(".rsm-manifest", ".log")) in keys:
                 self._manifests.add(key)
                 self._uploaded.update(self.read_segment(log))
@@ -220,8 +234,8 @@ class ClusterLedger(Ledger):
 
     def list_recovery_points(self):
         """Return the latest time by topic and partition. Readers ignore one in the future; guarantee 5 checks that."""
-        store, times_ms = self._bucket.store, defaultdict(int)
-        reports = [json.loads(store.get(info.key)) for info in store.list("tierd/nodes/")]
+        times_ms = defaultdict(int)
+        reports = self._read_documents("tierd/nodes/").values()
         for point in (point for report in reports for point in report.get("recovery_points") or ()):
             for number in point["partitions"] if point["time_ms"] <= kernel.now_ms + _CLOCK_LIMIT_MS else ():
                 place = qualify(point["topic"], point["topic_id"]), number
@@ -265,6 +279,19 @@ class WatchLedger(ClusterLedger):
         super().__init__(cluster, bucket)
         self._spliced_at = defaultdict(int)
         """By partition, the offset below which the archive may have records that an election discarded."""
+        self._erased_to = defaultdict(int)
+        self._segments = defaultdict(list)
+        """By partition, the last batch and the entries of each uploaded segment."""
+        self._split = set()
+        """The entries of the uploaded segments whose end an election has discarded."""
+        self._reused_from = {}
+        """By partition, the first offset that an election has discarded."""
+
+    def record_erasure(self, history, number, stop):
+        for entry in self.of(history, number):
+            entry.is_erased |= entry.offset < stop
+        self._erased_to[history, number] = max(self._erased_to[history, number], stop)
+        self.follow_cluster()
 
     def is_out_of_reach(self, partition, item):
         return item.is_offloaded or super().is_out_of_reach(partition, item)
@@ -277,8 +304,21 @@ class WatchLedger(ClusterLedger):
         return topic is not None and start <= self._spliced_at[self.sources[topic].partitions[partition]] > 0
 
     def _follow_partition(self, history, partition):
+        if partition.is_rewound:
+            self._follow_truncations(history, partition)
         self._follow_lost_epochs(history, partition)
+        if erased_to := self._erased_to[history, partition.number]:
+            # After a truncation, a batch that spans the offset is in a displaced topic.
+            spanning = (batch.stop for batch in partition.appended if batch.base < erased_to and partition.is_rewound)
+            self.deleted_below[history, partition.number] = max([erased_to, *spanning])
         super()._follow_partition(history, partition)
+
+    def _follow_truncations(self, history, partition):
+        discarded = (batch.base for batch in partition.appended if not partition.has_batch(batch))
+        self._reused_from[partition] = min([self._reused_from.get(partition, math.inf), *discarded])
+        for last_batch, entries in self._segments[history, partition.number]:
+            if not partition.has_batch(last_batch):
+                self._split.update(entries)
 
     def _follow_lost_epochs(self, history, partition):
         """Retention has passed an election before any later record was archived. `SourceAudit` requires a report."""
@@ -310,11 +350,17 @@ class WatchLedger(ClusterLedger):
         if Removal.ELECTION in self.items[entry].removed_by:
             return Removal.ELECTION.value
         is_rewinding = not self.is_settled or partition.topic.is_deleted
-        return _REWINDING if is_rewinding else None
+        awaits_offset = entry.archived_by is None and entry.offset >= self._reused_from[partition]
+        return _REWINDING if is_rewinding and (awaits_offset or entry in self._split) else None
 
     def read_segment(self, key):
         self.follow_cluster()
-        return filter(None, (self.entries.get(value) for _, value in read_values(self._bucket.store.get(key))))
+        raw = self._bucket.store.get(key)
+        entries = [self.entries[value] for _, value in read_values(raw) if value in self.entries]
+        if entries:
+            *_, last_batch = decode_batches(raw)
+            self._segments[entries[0].topic, entries[0].partition].append((last_batch, entries))
+        return entries
 
     def _report_segment(self, head, key):
         values = [value for offset, value in read_values(self._bucket.store.get(key)) if offset >= head["log_start"]]

@@ -13,8 +13,10 @@ from crc32c import crc32c
 
 from simulation import readers
 from simulation.hosts import SKIPPED_S
+from simulation.kafka.cluster import Removal
 from simulation.kafka.episodes import Episodes
-from simulation.kernel import kernel
+from simulation.kernel import Violation, kernel
+from simulation.watch_ledger import qualify
 from simulation.watch_pins import PinAudit, list_stable
 from simulation.watch_scenario import Scenario
 
@@ -44,6 +46,7 @@ class OutageScenario(Scenario):
             "log.retention.check.interval.ms": _INTERVAL_MS,
             "remote.head.interval.ms": 1_000,
             "remote.refresh.interval.ms": _INTERVAL_MS,
+            "watch.pin.max.bytes": self.rng.choice([0, 2**20]),  # the pins never reach it
             "remote.retry.max.ms": 1_000,
             "defaults.tierd.archive.max.age.ms": self.rng.choice([1_000, 1_000, 3_600_000]),
         }
@@ -108,6 +111,8 @@ class OutageScenario(Scenario):
             self._poll()
             if any(partition.leader.last_stable < partition.leader.end for partition in self.cluster.partitions):
                 self._check_read()
+            if rng.random() < 0.25:
+                self._check_no_skips(rng.choice(self.nodes))
         self.ledger.follow_cluster()
         self._expired.clear()
 
@@ -197,6 +202,46 @@ class OutageScenario(Scenario):
         self.copy(node)
         self._check_read()
 
+    def erase_old(self, node):
+        """An erasure by time must stop before the first later record."""
+        name = self.rng.choice(self.cluster.topics).name
+        topics = [topic for topic in self.cluster.topics if topic.name == name]
+        if self.ledger.erasing or any(partition.is_rewound for topic in topics for partition in topic.partitions):
+            return
+        before_ms = self.rng.choice([kernel.now_ms, *(entry.timestamp_ms for entry in self.ledger.items)])
+        self.copy(node)
+        readable = set(self._check_read().records.values())
+        for row in self.erase_once(node, name, "--before", before_ms) or ():
+            for entry in self.ledger.of(qualify(name, row["topic_id"]), row["partition"]):
+                is_later = entry.timestamp_ms >= before_ms and entry.offset < row["erased_to"]
+                if is_later and entry.value in readable:
+                    raise Violation(f"1: an erasure of the records before {before_ms} has covered {entry}")
+
+    def stop_kafka(self, _):
+        """Without a cluster, the nodes upload what the brokers' own files confirm. Some records are not replicated."""
+        for episodes in self._episodes:
+            episodes.write(1, 2)
+            for _ in range(2):
+                self.cluster.produce(episodes.partition, [b"a"], roll_bytes=1)
+        kernel.record("kafka", "all brokers stop")
+        for broker in self.cluster.brokers.values():
+            self.cluster.stop(broker, is_clean=self.rng.random() < 0.5)
+        self._poll()
+        self.copy_and_read(self.rng.choice(self.nodes))
+        self.ledger.follow_heads()
+        self.workload.settle()
+
+    def isolate_broker(self, node):
+        """It still reports the leaders and end offsets that it knew, while the other broker takes writes."""
+        if len(self.nodes) == 1:
+            return
+        self.workload.disconnect(node.broker, "isolated")
+        for episodes in self._episodes:
+            episodes.write(1, 2)
+        self._poll()
+        self.copy_and_read(node)
+        self.workload.settle()
+
     def damage_upload(self, _):
         """Alter an object right after its upload from a pin that is the last copy. The leader must upload it again."""
         episodes = self._episodes[0]
@@ -229,7 +274,37 @@ class OutageScenario(Scenario):
 
     # --- checks ------------------------------------------------------------------------------------------------------
     def _check_read(self):
-        self.checker.check(lambda: readers.read(self.bucket.snapshot(), list(self.ledger.topics)))
+        return self.checker.check(lambda: readers.read(self.bucket.snapshot(), list(self.ledger.topics)))
+
+    def _check_no_skips(self, node):
+        """A node's consumer may have to wait, but never gets a record without the committed ones before it."""
+        if not node.is_ready:
+            return
+        records = self.consume_live(node).records
+        for partition in self.cluster.partitions:
+            place = qualify(partition.topic.name, partition.topic.id), partition.number
+            offsets = {offset for *other, offset in records if tuple(other) == place}
+            if not offsets or partition.topic.is_compacted or partition.is_rewound:
+                continue
+            for entry in self.ledger.of(*place):
+                if entry.is_committed and min(offsets) < entry.offset < max(offsets) and entry.offset not in offsets:
+                    raise Violation(f"5: a consumer of {node.name} skips {entry}")
+
+    def _check_vouching(self):
+        """Stranded pins reach the archive if the operator vouches for them."""
+        values = set()
+        for node in self.nodes:
+            if node.settings["watch.pin"] == "links" and (stranded := node.list_stranded()[1]):
+                kernel.count("watch.pin.vouched")
+                values |= stranded
+                node.settings = {**node.settings, "watch.pin.vouched": "*"}
+                node.start()
+                self.require_ready(node)
+        if values:
+            self._upload_everything()
+            items = self.ledger.items
+            compacted = {entry.value for entry, item in items.items() if Removal.COMPACTION in item.removed_by}
+            self.displaced.check_kept(values - compacted, "was in a pin that the operator vouched for")
 
     def _check_end(self):
         contents, stranded_values = self.audit_archive()
@@ -243,6 +318,8 @@ class OutageScenario(Scenario):
         self._check_consumer(node, contents.missing)
         if any(partition.is_rewound for topic in self.cluster.topics for partition in topic.partitions):
             self.check_displaced()
+        if stranded_values and self.rng.random() < 0.5:
+            self._check_vouching()
 
 
 def _alter_magic_byte(store, key):
@@ -262,8 +339,11 @@ _OUTAGES = (
     OutageScenario.lose_pins,
 )
 _INTERLUDES = (
-    *[OutageScenario.copy_and_read] * 3,
-    OutageScenario.damage_upload,
+    *[OutageScenario.copy_and_read] * 2,
+    *[OutageScenario.damage_upload] * 2,
+    OutageScenario.stop_kafka,
+    OutageScenario.isolate_broker,
+    OutageScenario.erase_old,
     OutageScenario.erase,
     OutageScenario.pass_day,
 )

@@ -42,7 +42,9 @@ class PinAudit:
                 is_superseded = item.removed_by & {Removal.COMPACTION, Removal.ELECTION}
                 if entry is None or is_superseded or self._ledger.is_removable(entry):
                     continue
-                may_be_stranded = partition.state.epoch > 0 or item not in self._confirmed[node]
+                # The cleaner or a new replica can replace a confirmed file by one that is never confirmed.
+                may_be_replaced = partition.state.epoch > 0 or partition.topic.is_compacted
+                may_be_stranded = may_be_replaced or item not in self._confirmed[node]
                 if may_be_stranded and entry.value in stranded_values:
                     kernel.count("pinned record that is stranded")
                 elif entry.value not in archived:

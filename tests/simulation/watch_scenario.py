@@ -19,7 +19,8 @@ from simulation.source_audit import SourceAudit, has_cause
 from simulation.watch_displaced import DisplacedChecker
 from simulation.watch_ledger import WatchLedger, qualify, read_values
 
-_MAX_BATCH_RECORDS = 3
+_ERASE_ATTEMPTS = 3
+_EXIT_USAGE = 2
 _TOPIC_END_ROUNDS = 5
 
 
@@ -152,10 +153,13 @@ class Scenario(ClusterHosts):
     def read(self):
         node = self.rng.choice(self.nodes)
         if node.is_ready and self.rng.random() < 0.4:
-            live = {partition.topic.name: partition.number + 1 for partition in self.cluster.partitions}
-            self.checker.check(lambda: self._fetch(node, live), is_current=False)
+            self.consume_live(node)
         else:
             self.checker.check_reader(self.rng)
+
+    def consume_live(self, node):
+        live = {partition.topic.name: partition.number + 1 for partition in self.cluster.partitions}
+        return self.checker.check(lambda: self._fetch(node, live), is_current=False)
 
     def _fetch(self, node, topics):
         """A daemon serves one topic under its plain name, so its id is taken from each record."""
@@ -238,25 +242,33 @@ class Scenario(ClusterHosts):
             node.sole_values.update(node.read_stable_pins(), node.read_confirmed_prefixes())
 
     def erase(self, node):
-        if not node.is_ready:
-            return
-        ledger, name = self.ledger, self.rng.choice(self.cluster.topics).name
+        """The operator repeats a failed erasure, which may have erased offsets that it has not reported."""
+        name = self.rng.choice(self.cluster.topics).name
+        for _ in range(_ERASE_ATTEMPTS):
+            if not node.is_ready or self.erase_once(node, name) is not None:
+                return
+            kernel.sleep(2)
+
+    def erase_once(self, node, name, *limit):
+        """Return the result's rows of the topics with this name, or None if the outcome is unknown."""
+        ledger = self.ledger
         ledger.erasing.append(name)
-        indexes, listed = self.bucket.keys(".keys"), self.displaced.list_archived(name)
+        indexes = self.bucket.keys(".keys")
+        listed = set() if limit else self.displaced.list_archived(name)
         written = list(ledger.entries.values())
-        code, result = node.command("erase", name, "--yes", timeout_s=30)
-        if code == 0:  # otherwise the daemon may complete it later, up to offsets that it has not reported
+        code, result = node.command("erase", name, *limit, "--yes", timeout_s=30)
+        if code == _EXIT_USAGE:  # tierd does not know the topic
             ledger.erasing.remove(name)
-            self.displaced.record_erasure(name, result["partitions"], listed, written)
-            for row in (row for row in result["partitions"] if row["topic"] == name):
-                self.checker.check_index_erased(indexes, row)
-                place = qualify(name, row["topic_id"]), row["partition"]
-                for entry in ledger.of(*place):
-                    entry.is_erased |= entry.offset < row["erased_to"]
-                # After a truncation, a batch that spans the offset is in a displaced topic.
-                ledger.deleted_below[place] = max(
-                    ledger.deleted_below[place], row["erased_to"] + _MAX_BATCH_RECORDS - 1
-                )
+            return []
+        if code != 0:
+            return None
+        ledger.erasing = [other for other in ledger.erasing if other != name]
+        self.displaced.record_erasure(name, result["partitions"], listed, written)
+        rows = [row for row in result["partitions"] if row["topic"] == name]
+        for row in rows:
+            self.checker.check_index_erased(indexes, row)
+            ledger.record_erasure(qualify(name, row["topic_id"]), row["partition"], row["erased_to"])
+        return rows
 
     # --- after the faults --------------------------------------------------------------------------------------------
     def _settle(self, actors):
@@ -304,6 +316,9 @@ class Scenario(ClusterHosts):
         """Check that everything gets archived or reported. Return the `Contents`, and the values of stranded pins."""
         ledger = self.ledger
         self._upload_everything()
+        for name in sorted(set(ledger.erasing)):
+            if self.erase_once(self.nodes[0], name) is None:
+                raise Violation(f"3: the erasure of {name} does not complete: {self.nodes[0].last_output}")
         if any(topic.is_deleted for topic in self.cluster.topics):
             self._await_topic_ends()
         ledger.is_settled = True

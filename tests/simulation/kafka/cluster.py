@@ -117,8 +117,15 @@ class Partition:
 
     def is_current(self, written: Written) -> bool:
         """Whether the record belongs to the history of the current leader."""
-        epochs = [epoch for epoch, start in self.lineages[self.state.leader] if start <= written.record.offset]
-        return epochs[-1:] == [written.leader_epoch]
+        return self._has_epoch_at(written.record.offset, written.leader_epoch)
+
+    def has_batch(self, batch: Batch) -> bool:
+        """Like `is_current`."""
+        return self._has_epoch_at(batch.base, batch.leader_epoch)
+
+    def _has_epoch_at(self, offset: int, leader_epoch: int) -> bool:
+        epochs = [epoch for epoch, start in self.lineages[self.state.leader] if start <= offset]
+        return epochs[-1:] == [leader_epoch]
 
 
 @dataclass(eq=False)

@@ -26,6 +26,19 @@ class MirrorLedger(ClusterLedger):
         self._lineages = defaultdict(set)
         self._listed_items = defaultdict(list)
 
+    def begin(self):
+        """A mirror keeps its first batch whole, so it can also lose the offsets of it that Kafka had deleted."""
+        super().begin()
+        for partition, start in self.first_starts.items():
+            self.first_starts[partition] = min([start, *(batch.base for batch in partition.leader.read(start))])
+
+    def forget_unpublished_starts(self):
+        """Without its disk and a head, a mirror must expect a partition from offset 0."""
+        keys = self._bucket.keys(".json")
+        for partition in list(self.first_starts):
+            if f"tierd/partitions/{partition.topic.name}-{partition.topic.id}/{partition.number}.json" not in keys:
+                del self.first_starts[partition]
+
     def identify(self, topic, value):
         return value if b"@" in value else value + b"@" + topic.encode()
 

@@ -5,7 +5,7 @@ Nothing runs in the background, so a seed spends its time on the situations in w
 
 from contextlib import contextmanager
 
-from simulation import mirror_scenario
+from simulation import mirror_scenario, readers
 from simulation.kernel import Violation, kernel
 from simulation.mirror_workload import PlottedWorkload
 from simulation.operations import Operations
@@ -15,6 +15,8 @@ from simulation.timestamps import Timestamps
 
 _FETCH_S = 1.2
 """The time in which a mirror fetches what a plot has written."""
+_RETENTION_S = 9
+"""The time after which retention has come to rest, and the heads show that."""
 
 
 class Scenario(mirror_scenario.Scenario):
@@ -24,20 +26,29 @@ class Scenario(mirror_scenario.Scenario):
     def __init__(self, rng, root):
         super().__init__(rng, root)
         self.network.slow_rate = self.network.failure_rate = 0
-        self.mirror.settings["remote.head.interval.ms"] = rng.choice([1_000, 1_000, 1_000, 10_000])
-        self.mirror.settings["log.retention.check.interval.ms"] = 2_000
+        self.cluster.delete_retention_ms = rng.choice([0, 10_000, 10_000, 86_400_000, 86_400_000])
+        self.mirror.settings |= {
+            "remote.head.interval.ms": 1_000 if self._has_retention or rng.random() < 0.6 else 10_000,
+            "log.retention.check.interval.ms": 2_000,
+            "defaults.internal.segment.bytes": rng.choice([300, 300, 400, 1000]),
+        }
         self._operations = Operations(self)
 
     def create_topics(self, settings, general_table):
         """Few seeds have retention, because it excuses the absence of records."""
         rng = self.rng
-        self.cluster.choose_timestamp = Timestamps(rng).choose
+        self.cluster.choose_timestamp = Timestamps(rng).choose if rng.random() < 0.6 else self._postdate
         for name in ("events", "table"):
             self.workload.create_topic(name, rng.choice([1, 1, 2]))
-        if rng.random() < 0.3:
+        self._has_retention = rng.random() < 0.25
+        if self._has_retention:
             unit, limit = rng.choice([("ms", 5_000), ("bytes", 400)])
             settings[f"{general_table}.retention.{unit}"] = limit
             self.ledger.retain("*", unit, limit)
+
+    def _postdate(self, now_ms):
+        """Such timestamps make an archive that is behind look current."""
+        return now_ms + self.rng.choice([0, 60_000])
 
     def run(self):
         self._begin()
@@ -50,7 +61,7 @@ class Scenario(mirror_scenario.Scenario):
         self._play_round(self.rng.choice(OUTAGES))
         self.catch_up()
         self.audit()
-        if self.rng.random() < 0.65:
+        if self.rng.random() < 0.75:
             ending = self.rng.choice(ENDINGS)
             kernel.count(f"ending: {ending.__name__}")
             ending(self)
@@ -83,7 +94,7 @@ class Scenario(mirror_scenario.Scenario):
                 self.ledger.follow_cluster()
                 workload.remove_around_position(partition)
             self._change_topics()
-            if rng.random() < 0.7:
+            if rng.random() < 0.8:
                 self._compact()
             self._wait(0.5)
         if rng.random() < 0.4:
@@ -136,7 +147,7 @@ class Scenario(mirror_scenario.Scenario):
         for _ in range(2):
             self.workload.clean_everywhere()
         self.ledger.follow_cluster()
-        if self.rng.random() < 0.7 and self.bucket.drain():
+        if self.rng.random() < 0.8 and self.bucket.drain():
             kernel.skip(self.cluster.delete_retention_ms / 1000)
         self.workload.clean_everywhere()
 
@@ -144,14 +155,28 @@ class Scenario(mirror_scenario.Scenario):
         """The mirror gets only a part of its backlog. The archive must not claim more."""
         rng, node = self.rng, self.mirror
         kernel.count("interrupted recovery")
-        self.network.responses_left = rng.randint(1, 4)
+        self.network.responses_left = rng.randint(1, 3)
         self._ensure_running()
-        self._wait(rng.uniform(0, _FETCH_S))
-        if rng.random() < 0.6:
+        self._wait(rng.uniform(0.1, _FETCH_S))
+        if rng.random() < 0.8:
             node.command("copy", "--roll", "--wait", "--timeout", "2s")
-            self.check_archive()
+            self.ledger.follow_heads()
+            self.checker.check(lambda: readers.read(self.bucket.snapshot(), list(self.ledger.topics), committed=False))
         rng.choice([self.restart, self.cut_power, self.lose_disk])(node)
         self.network.responses_left = None
+
+    def audit(self):
+        self._await_retention()
+        super().audit()
+
+    def _await_retention(self):
+        if self._has_retention:
+            self._wait(_RETENTION_S)
+
+    def lose_disk(self, node):
+        """The mirror may not have run for a head interval yet."""
+        super().lose_disk(node)
+        self.ledger.forget_unpublished_starts()
 
     # --- outages -----------------------------------------------------------------------------------------------------
     @contextmanager
@@ -278,7 +303,7 @@ class Scenario(mirror_scenario.Scenario):
 
     def refetch_topics(self):
         """The command refuses a topic that is complete."""
-        for topic in dict.fromkeys(partition.topic for partition in self.cluster.partitions):
+        for topic in self._list_topics():
             history = self.ledger.list_histories(topic)[-1]
             if self.mirror.command("refetch", topic.name)[0] == 0:
                 self.ledger.abandoned.add(history)
@@ -292,6 +317,21 @@ class Scenario(mirror_scenario.Scenario):
         self.catch_up()
         self.audit()
 
+    def delete_topics(self):
+        """Their transactions are open in the mirror's logs, and hide further records from it."""
+        self.workload.interleave_transactions()
+        self._wait(_FETCH_S)
+        with self.rng.choice([self.running, self.stopped, self.stopped, self.without_bucket])(self.mirror):
+            for topic in self._list_topics():
+                self.workload.delete_topic(topic)
+            self.ledger.follow_cluster()
+        self._ensure_running()
+        self.catch_up()
+        self.audit()
+
+    def _list_topics(self):
+        return [topic for topic in self.cluster.topics if not topic.is_deleted]
+
     def lose_cluster(self):
         self.ledger.is_settled = False
         self.workload.interleave_transactions()
@@ -300,6 +340,7 @@ class Scenario(mirror_scenario.Scenario):
             self.promote()
 
     def _check_final_archive(self):
+        self._await_retention()
         self.mirror.command("evict")
         self.ledger.follow_heads()
         self.checker.check_agreement(self._fetch_all, is_expected=lambda missing: has_cause(self.ledger, missing))
@@ -322,6 +363,7 @@ OUTAGES = (
 )
 ENDINGS = (
     *[Scenario.lose_cluster] * 3,
+    *[Scenario.delete_topics] * 3,
     Scenario.compare_readers,
     Scenario.recover_cluster,
     Scenario.accept_gaps,

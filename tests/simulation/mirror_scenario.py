@@ -396,6 +396,7 @@ class Scenario(ClusterHosts):
         ledger.report_held(self.mirror.held, "the mirror's disk")
 
     def audit(self):
+        """Account for every offset of the source. The mirror must have caught up."""
         contents = self.check_archive()
         SourceAudit(self.ledger, contents).check()
         self._check_status(contents)

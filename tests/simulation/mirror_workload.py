@@ -17,7 +17,9 @@ class PlottedWorkload(Workload):
 
     def choose_plot(self, partition):
         plots = [self._grow, self._split_transactions, self._split_transactions, self._end_transactions_late]
-        plots += [self._delete_keys] * 2 if partition.topic.is_compacted else [self._grow]
+        plots += (
+            [self._delete_keys] * 4 if partition.topic.is_compacted else [self._rewind, self._end_transactions_late]
+        )
         plot = self._rng.choice([*plots, self._rewind])
         kernel.count(f"plot: {plot.__name__.strip('_')}")
         return plot(partition)
@@ -117,7 +119,7 @@ class PlottedWorkload(Workload):
         self.write(partition, rng.randint(1, 3))
         yield
         self._elect_unclean(partition)
-        end = self.positions.get(partition, 0) + rng.choice([-1, 0, 0, 1, 4])
+        end = self.positions.get(partition, 0) + rng.choice([-1, 0, 1, 2, 4])
         while (lacking := end - partition.leader.end) > 0:
             self.cluster.produce(partition, rng.choices(_KEYS, k=min(lacking, rng.randint(1, 3))))
         self._log(f"{partition} grows to {partition.leader.end}")

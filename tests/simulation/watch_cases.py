@@ -381,6 +381,21 @@ def new_replica_outgrows_a_pin_of_the_same_name(rng, root):
     assert len(readers.read(case.bucket, ["t"]).records) == case.partition.leader.end
 
 
+def new_replica_lacks_a_compacted_epoch(rng, root):
+    """Its first segment begins at offset 0, but with a batch of the next epoch. That is no truncation."""
+    case = Case(rng, root, is_compacted=True)
+    kernel.sleep(12)
+    for node in case.nodes:
+        node.stop()
+    case.elect()
+    case.produce(3)
+    case.cluster.clean(case.partition, case.new.broker.id, segment_bytes=2**20)
+    case.cluster.replace_replica(case.partition, case.old.broker)
+    case.cluster.fetch(case.partition, case.old.broker.id, roll_bytes=1)
+    case.cluster.elect(case.partition, case.old.broker.id)
+    case.finish()
+
+
 def change_routinely(cluster, partition, produce, *, elects):
     """Elect another replica cleanly or not at all, and write. Then compact, or expire what is archived.
 
@@ -422,6 +437,7 @@ CASES = {
     "election_reuses_offsets_of_an_empty_pin": election_reuses_offsets_of_an_empty_pin,
     "truncation_begins_before_the_log_start": truncation_begins_before_the_log_start,
     "new_replica_outgrows_a_pin_of_the_same_name": new_replica_outgrows_a_pin_of_the_same_name,
+    "new_replica_lacks_a_compacted_epoch": new_replica_lacks_a_compacted_epoch,
     "isolated_leader_is_replaced": isolated_leader_is_replaced,
     "election_splits_a_segment_that_kafka_has_compacted": election_splits_a_segment_that_kafka_has_compacted,
     "election_reuses_erased_offsets": election_reuses_erased_offsets,

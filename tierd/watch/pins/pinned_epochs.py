@@ -54,6 +54,8 @@ def restore_trimmed_epochs(checkpoint: Sequence[EpochStart], pinned: PinnedSegme
         return list(checkpoint)
     start = checkpoint[0].start
     before = [segment for segment in pinned.closed if pinned.contiguous_from <= segment.base < start]
-    epochs = read_batch_epochs(pinned.directory, select_contiguous(before, start - 1))
+    # The offsets before the first batch may have been compacted away, and then have no known epoch.
+    run = select_contiguous(before, start - 1)
+    epochs = (entry for segment in run for entry in _read_segment(pinned.directory, segment))
     trimmed = (entry for entry in epochs if entry.start < start and entry.epoch <= checkpoint[0].epoch)
     return merge_epochs([*trimmed, *checkpoint])

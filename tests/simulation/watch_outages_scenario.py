@@ -24,6 +24,8 @@ _INTERVAL_MS = 2_000
 _POLL_S = _INTERVAL_MS / 1000 + 0.3
 _DAY_MS = 1000 * SKIPPED_S
 _RETENTION_LIMITS = {"ms": 3 * _DAY_MS // 2, "bytes": 300}
+_PAST_AGES_MS = ((), *[(2 * _DAY_MS, _DAY_MS)] * 4)
+"""Under tierd's retention by time, the first segment expires at once, and the second after a day."""
 _MAGIC_POSITION = 16
 _RECHECK_S = 60
 """How long a node reports a damaged object before it checks again."""
@@ -42,7 +44,7 @@ class OutageScenario(Scenario):
     def choose_settings(self):
         return super().choose_settings() | {
             "watch.rescan.interval.ms": _INTERVAL_MS,
-            "watch.deleted.topics.retention": self.rng.choice(["true", "true", "true", "false"]),
+            "watch.deleted.topics.retention": self.rng.choice(["true"] * 7 + ["false"]),
             "log.retention.check.interval.ms": _INTERVAL_MS,
             "remote.head.interval.ms": 1_000,
             "remote.refresh.interval.ms": _INTERVAL_MS,
@@ -57,16 +59,22 @@ class OutageScenario(Scenario):
             is_tiered = name == "extra" and rng.random() < 0.4
             topic = self.cluster.create_topic(name, 1, is_compacted=name == "table", is_tiered=is_tiered)
             episodes = Episodes(self.cluster, rng, topic, partial(kernel.record, "kafka"))
+            episodes.past_ages_ms = rng.choice(_PAST_AGES_MS)
             episodes.before_expiry = self._note_expiry
             episodes.find_archived_end = self._find_archived_end
             self._episodes.append(episodes)
         if unit := rng.choice(["ms", "ms", "ms", "bytes", None]):
             settings[f"{general_table}.retention.{unit}"] = _RETENTION_LIMITS[unit]
             self.ledger.retain("*", unit, _RETENTION_LIMITS[unit])
+            if rng.random() < 0.5:
+                settings[f"topics.table.retention.{unit}"] = _RETENTION_LIMITS[unit]
+                self.ledger.retain("table", unit, _RETENTION_LIMITS[unit])
 
     def run(self):
         rng = self.rng
-        self._write_past()
+        for episodes in self._episodes:
+            episodes.write_past()
+        self.ledger.follow_cluster()
         if rng.random() < 0.15:
             self.import_logs(rng.choice(self.nodes))
             self.workload.settle()
@@ -81,17 +89,6 @@ class OutageScenario(Scenario):
                 interlude(self, rng.choice(self.nodes))
         self._end_outages()
         self._check_end()
-
-    def _write_past(self):
-        """Under tierd's retention by time, the first segment expires at once, and the second after a day."""
-        for age_ms in self.rng.choice([(), (_DAY_MS,), *[(2 * _DAY_MS, _DAY_MS)] * 3]):
-            self.cluster.choose_timestamp = lambda now_ms, age_ms=age_ms: now_ms - age_ms
-            for episodes in self._episodes:
-                episodes.write(1, 1)
-                for replica in episodes.partition.replicas.values():
-                    replica.roll(replica.end)
-        self.cluster.choose_timestamp = lambda now_ms: now_ms
-        self.ledger.follow_cluster()
 
     def _run_round(self):
         """The outage begins before the episodes, or after their first step."""
@@ -202,6 +199,15 @@ class OutageScenario(Scenario):
         self.copy(node)
         self._check_read()
 
+    def upload_open_transactions(self, _):
+        """Several uploads in a row end while the same transaction is open."""
+        for _ in zip_longest(*(episodes.overlap_transactions() for episodes in self._episodes)):
+            self.ledger.follow_cluster()
+            for node in self.nodes:
+                node.command("copy", "--roll")
+            self._poll()
+            self._check_read()
+
     def erase_old(self, node):
         """An erasure by time must stop before the first later record."""
         name = self.rng.choice(self.cluster.topics).name
@@ -246,26 +252,27 @@ class OutageScenario(Scenario):
         """Alter an object right after its upload from a pin that is the last copy. The leader must upload it again."""
         episodes = self._episodes[0]
         partition = episodes.partition
+        self.workload.settle()
         (leader,) = (node for node in self.nodes if node.broker.id == partition.state.leader)
         self.copy(leader)
         stem = f"{partition.topic.id}/{partition.number}/{partition.leader.end:020}"
 
-        def damage():
-            for key in set(self.bucket.keys(".log")) - earlier:
-                if stem in key:
-                    kernel.record("", f"{key} is damaged")
-                    kernel.count("damaged upload of a last copy")
-                    _alter_magic_byte(self.bucket.store, key)
+        def damage(_process, operation, key, _weight):
+            if operation == "put" and stem in key and key.endswith(".rsm-manifest"):
+                self.suspend_faults()
+                kernel.record("", f"the log of {key} is damaged")
+                kernel.count("damaged upload of a last copy")
+                _alter_magic_byte(self.bucket.store, key.replace(".rsm-manifest", ".log"))
 
-        earlier = set(self.bucket.keys(".log"))
         self.cut_off(leader)
         episodes.write(1, 1)
         episodes.remove_everywhere()
         self._poll()
         self._delete_renamed_files()
-        self.before(leader, "put", f"{partition.topic.id}/{partition.number}.json", damage)
+        self.bucket.before_send = damage
         self.bucket.unreachable.clear()
-        for _ in range(3):
+        self.copy(leader)
+        for _ in range(2):
             self._poll()
         self.suspend_faults()
         self.bucket.drain()
@@ -310,7 +317,7 @@ class OutageScenario(Scenario):
         contents, stranded_values = self.audit_archive()
         self._pins.check(contents.uncommitted, stranded_values)
         self.pass_day()
-        for _ in range(2):  # retention needs two checks to believe in a deletion
+        for _ in range(3):  # retention needs two checks to believe in a deletion
             self._poll()
         node = self.rng.choice(self.nodes)
         node.command("sweep")
@@ -339,7 +346,8 @@ _OUTAGES = (
     OutageScenario.lose_pins,
 )
 _INTERLUDES = (
-    *[OutageScenario.copy_and_read] * 2,
+    OutageScenario.copy_and_read,
+    *[OutageScenario.upload_open_transactions] * 2,
     *[OutageScenario.damage_upload] * 2,
     OutageScenario.stop_kafka,
     OutageScenario.isolate_broker,

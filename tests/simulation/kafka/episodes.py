@@ -21,12 +21,14 @@ class Episodes:
         self.partition = topic.partitions[0]
         self.before_expiry = lambda partition: None
         self.find_archived_end = lambda partition: 0
+        self.past_ages_ms = ()
+        self._roll_rate = rng.choice((0.1, 0.3, 0.5))
         self._stalled = set()
         """The followers that do not fetch."""
 
     def choose(self):
         episodes = [self.remove, self.remove, self.overlap_transactions, self.remove_around_transaction]
-        episodes += [self.fail_over, self.restart_empty, self.delete, self.add_partition]
+        episodes += [self.fail_over, self.restart_empty, self.restart_empty, self.delete, self.add_partition]
         if self._list_followers():
             episodes += [self.diverge, self.diverge, self.reassign]
         return self._rng.choice(episodes)
@@ -122,6 +124,8 @@ class Episodes:
             yield
         (self.partition,) = self._cluster.create_topic(topic.name, 1, is_compacted=topic.is_compacted).partitions
         self._log(f"its topic is created with id {self.partition.topic.id}")
+        if self._rng.random() < 0.5:
+            self.write_past()
         self.write(0, 2)
 
     def add_partition(self):
@@ -148,6 +152,16 @@ class Episodes:
             self._replicate()
         self._replicate()
 
+    def write_past(self):
+        """Write one segment with old timestamps for each of `past_ages_ms`."""
+        cluster, choose_timestamp = self._cluster, self._cluster.choose_timestamp
+        for age_ms in self.past_ages_ms:
+            cluster.choose_timestamp = lambda now_ms, age_ms=age_ms: now_ms - age_ms
+            self.write(1, 1)
+            for replica in self.partition.replicas.values():
+                replica.roll(replica.end)
+        cluster.choose_timestamp = choose_timestamp
+
     def remove_everywhere(self):
         for broker in self._cluster.brokers:
             self._remove_on(broker, self.partition.leader.end)
@@ -161,7 +175,7 @@ class Episodes:
 
     def _choose_roll_bytes(self):
         """Each replica has its own segment boundaries."""
-        return 1 if self._rng.random() < 0.35 else 2**20
+        return 1 if self._rng.random() < self._roll_rate else 2**20
 
     def _list_followers(self):
         return [broker for broker in self._cluster.brokers if broker != self.partition.state.leader]
@@ -181,6 +195,8 @@ class Episodes:
         transaction = Transaction(next(_producer_ids), 0, bumps_epoch=self._rng.random() < 0.5)
         self._log(f"producer {transaction.producer_id} begins a transaction")
         self.write(1, 1, transaction)
+        if self._rng.random() < 0.75:  # a visible record forces an upload to end inside the transaction
+            self.write(1, 1)
         return transaction
 
     def _end_transaction(self, transaction):

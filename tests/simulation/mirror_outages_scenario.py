@@ -204,6 +204,9 @@ class Scenario(mirror_scenario.Scenario):
 
     @contextmanager
     def without_disk(self, node):
+        if self.rng.random() < 0.5:
+            self.workload.spread_transactions()
+            self._wait(2)
         self._note_positions("copied_to")
         self.lose_disk(node)
         yield

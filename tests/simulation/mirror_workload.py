@@ -61,6 +61,16 @@ class PlottedWorkload(Workload):
         for partition in self.cluster.partitions:
             self._replicate(partition)
 
+    def spread_transactions(self):
+        """End transactions a segment after their first records, so that these are uploaded without their markers."""
+        self._finish_all()
+        for partition in self.cluster.partitions:
+            self.write(partition, 1, self._transactions[0])
+            self.write(partition, 3, self._rng.choice([None, *self._transactions]))
+        self._finish_all()
+        for partition in self.cluster.partitions:
+            self._replicate(partition)
+
     def _write_mixed(self, partition, batches):
         for _ in range(batches):
             self.write(partition, 1, self._rng.choice([None, *self._transactions]))

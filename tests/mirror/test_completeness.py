@@ -9,6 +9,8 @@ from mirror.running_mirror import RunningMirror
 from tierd.base.errors import RemoteUnavailable, UsageError
 from tierd.mirror.partition import NotFetchable
 from tierd.status.mirror_progress import FetchState
+from tierd.storage.format.batch import encode_batch
+from tierd.storage.format.records import Record
 from tierd.tierer.mirror_reporter import describe_source
 
 HOUR_MS = 3_600_000
@@ -385,6 +387,22 @@ def test_refetch_needs_a_reason(source, start):
         mirror.run(mirror.mirror.refetch("t", dry_run=True))
     result = mirror.run(mirror.mirror.refetch("t", dry_run=True, unverified={mirror.partitions.get("t", 0).id}))
     assert [row["new_start"] for row in result["partitions"]] == [0]
+
+
+@pytest.mark.parametrize("is_recovered", [False, True])
+def test_compacted_batch_of_a_later_leader_does_not_pass_for_the_fetched_one(source, start, is_recovered):
+    log = fill(source.create("t")[0], 2)
+    log.produce(b"old", b"old", timestamp_ms=2_000)
+    mirror = start()
+    mirror.stop_fetcher()
+    log.elect(2, end=2)
+    log.batches.append(encode_batch([Record(3, 1_000, b"k", b"new")], base_offset=2, leader_epoch=log.epoch))
+    log.end = 4
+    resume(mirror, is_recovered=is_recovered)
+    if is_recovered:
+        assert mirror.archive.unverified == [("t", 2, 4, "continuity")]
+    else:
+        assert mirror.row().state is FetchState.STOPPED
 
 
 # --- recovery points --------------------------------------------------------------------------------------------------

@@ -123,10 +123,28 @@ class ContinuityCheck:
                     source = None
                 if source is not None and stored is not None and stored.next_offset <= source.base_offset:
                     stored = await self._read_stored(source.base_offset)
-                search.add(offset, source, stored)
+                self._add_comparison(search, offset, source, stored)
         except BatchUnavailable as error:
             return error
         return None
+
+    def _add_comparison(
+        self, search: DivergenceSearch, offset: int, source: BatchHeader | None, stored: BatchHeader | None
+    ) -> None:
+        """What compaction has left of another leader's batch can look like a part of the stored one."""
+        if source is None or stored is None or source.crc == stored.crc or not is_same_batch(source, stored):
+            search.add(offset, source, stored)
+            return
+        if stored is self.partition.tail:  # only this batch has the source's leader epoch
+            has_same_epoch = source.leader_epoch == stored.leader_epoch
+            search.add(offset, source, stored if has_same_epoch else None)
+            return
+        is_identified = source.base_sequence >= 0 or source.max_timestamp_ms == stored.max_timestamp_ms
+        is_from_known_leader = source.leader_epoch <= self.partition.confirmed_epoch
+        if is_identified or is_from_known_leader:
+            search.add(offset, source, stored)
+        else:
+            search.skip(min(offset, source.base_offset))
 
     async def _compare_epochs(self, search: DivergenceSearch, end: int) -> int:
         """Return the offset below which the leader epochs agree. A truncation shows as an epoch that ends too early.

@@ -49,6 +49,10 @@ class DivergenceSearch:
         """The offset to read from the source next, or None if the search is over."""
         return max(self.stop - self._step, (self.agreed + self.stop) // 2) if self.agreed < self.stop else None
 
+    def skip(self, offset: int) -> None:
+        """Continue below *offset*, because the batch there proves nothing."""
+        self.add(offset, None, None)
+
     def add(self, offset: int, source: BatchHeader | None, stored: BatchHeader | None) -> None:
         """*source* is the source's first batch at or after *offset*, if it starts below `stop`. *stored* is the first
         stored batch at or after its base offset."""

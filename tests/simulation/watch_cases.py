@@ -396,6 +396,25 @@ def new_replica_lacks_a_compacted_epoch(rng, root):
     case.finish()
 
 
+def hidden_election_reuses_expired_offsets(rng, root):
+    case = Case(rng, root)
+    case.old.settings = {**case.old.settings, "topics.t.retention.ms": 3_600_000}
+    case.ledger.retain("t", "ms", 3_600_000)
+    case.start(case.old)
+    case.pass_day()
+    kernel.sleep(12)
+    case.produce(1)
+    case.archive(case.old)
+    kernel.sleep(12)
+    for node in case.nodes:
+        node.stop()
+    case.cluster.lose_disk(case.old.broker)
+    case.produce(5)
+    case.cluster.apply_retention(case.partition, case.old.broker.id, 4)
+    case.old.broker.files.delete_renamed()
+    case.finish()
+
+
 def change_routinely(cluster, partition, produce, *, elects):
     """Elect another replica cleanly or not at all, and write. Then compact, or expire what is archived.
 
@@ -438,6 +457,7 @@ CASES = {
     "truncation_begins_before_the_log_start": truncation_begins_before_the_log_start,
     "new_replica_outgrows_a_pin_of_the_same_name": new_replica_outgrows_a_pin_of_the_same_name,
     "new_replica_lacks_a_compacted_epoch": new_replica_lacks_a_compacted_epoch,
+    "hidden_election_reuses_expired_offsets": hidden_election_reuses_expired_offsets,
     "isolated_leader_is_replaced": isolated_leader_is_replaced,
     "election_splits_a_segment_that_kafka_has_compacted": election_splits_a_segment_that_kafka_has_compacted,
     "election_reuses_erased_offsets": election_reuses_erased_offsets,

@@ -66,7 +66,7 @@ class Operations:
     def use_series(self, archives):
         """Run many operations on copies of one bucket. An export or a replay resumes on the later *archives*."""
         archives = [archive for archive in archives if archive.topics]
-        for operation in [self._cat, self._export, self._replay] * 2 + [self._restore] * 8:
+        for operation in [self._cat, self._export] * 3 + [self._replay] * 2 + [self._restore] * 7:
             later = iter(archives[self._rng.randrange(len(archives)) :])
             operation(next(later), partial(next, later, archives[-1]))
 

@@ -64,6 +64,8 @@ class Scenario:
             "log.retention.check.interval.ms": 2_000,
             "log.cleaner.backoff.ms": 1_000,
             "log.cleaner.dedupe.buffer.size": "1MiB",
+            "tierd.disk.reserve.bytes": 0,
+            "tierd.disk.evict.bytes": "1MiB",
             "remote.compression": rng.choice(["none", "none", "zstd"]),
             "remote.head.interval.ms": rng.choice([1_000, 60_000]),
             "defaults.segment.index.bytes": 4096,
@@ -78,8 +80,7 @@ class Scenario:
         self._supervise()
         for kind in rng.sample(["plain", "plain", "compacted", "compacted", "timed", "sized"], 2):
             self._create_topic(kind)
-        self._idempotent = [Producer(self._connection, self.ledger) for _ in range(2)]
-        self._create_transactional_producers()
+        self._create_producers()
         for event in rng.choices(EVENTS, k=12):
             self._write_some()
             kernel.count(f"clients: {event.__name__}")
@@ -110,7 +111,8 @@ class Scenario:
         words = [word for key, value in settings.items() for word in ("--set", f"{key}={value}")]
         self._command("topics", "create", name, "--partitions", ledger.topics[name], *words)
 
-    def _create_transactional_producers(self):
+    def _create_producers(self):
+        self._idempotent = [Producer(self._connection, self.ledger) for _ in range(2)]
         self._transactional = [
             TransactionalProducer(self._connection, self.ledger, f"app{number}", bumps_epoch=self.rng.random() < 0.5)
             for number in range(3)
@@ -227,19 +229,29 @@ class Scenario:
         self.bucket.unreachable.clear()
         self._upload_everything()
 
+    def fill_disk(self):
+        """Writes fail halfway, and segments are evicted early."""
+        self._disk.free_bytes = self.rng.randrange(1_000)
+        kernel.call_later(3, lambda: setattr(self._disk, "free_bytes", None))
+        self._write_some()
+        kernel.sleep(3)
+
     def lose_host(self):
         self._upload_everything()
         self.node.stop()  # uploads the group offsets
         shutil.rmtree(self.node.data.parent)
         self._start("--recover", "--take-over")
-        self._create_transactional_producers()
         if self.rng.random() < 0.5:
             self.restart()
+        self._read_some()
+        self._create_producers()
 
     def lose_derived_files(self):
         self.node.stop() if self.rng.random() < 0.5 else self.node.crash()
         indexes = sorted(self.node.data.glob(f"[a-z]*/{self.rng.choice(_DERIVED_FILES)}"))
-        for path in self.rng.choice([indexes, indexes, sorted(self.node.state.glob("catalog.sqlite*"))]):
+        folders = sorted(self.node.data.glob("[a-z]*-[0-9]"))
+        snapshots = [path for folder in folders for path in _list_later_snapshots(folder)]
+        for path in self.rng.choice([indexes, snapshots, sorted(self.node.state.glob("catalog.sqlite*"))]):
             kernel.record(self.node.name, f"loses {path}")
             path.unlink()
         self._start()
@@ -326,7 +338,7 @@ class Scenario:
         suffixes = self.rng.choice([[".log"], _OBJECT_SUFFIXES])
         self.bucket.store.delete([key.removesuffix(".log") + suffix for suffix in suffixes])
         for entry in self.ledger.logs[place].entries:
-            has_lost_marker = entry.transaction is not None and entry.transaction.ended_below[place] - 1 in lost
+            has_lost_marker = entry.transaction and any(offset in lost for offset in entry.transaction.markers[place])
             if entry.offset in lost or has_lost_marker:
                 entry.damaged_by = "the loss of its object"
         self.checker.check_snapshot()
@@ -344,6 +356,12 @@ class Scenario:
             is_kept = place[0] not in self.ledger.retention_ms and base >= self.ledger.logs[place].start
             if is_kept and place == next_place and copies[place, base] == 1:
                 yield key, place, range(base, stop)
+
+
+def _list_later_snapshots(folder):
+    """Return those that the local segments can replace."""
+    first = min(path.stem for path in folder.glob("*.log"))
+    return [path for path in sorted(folder.glob("*.snapshot")) if path.stem > first]
 
 
 def _parse_key(key):
@@ -368,6 +386,7 @@ EVENTS = (
     Scenario.replace_producer,
     Scenario.time_out,
     Scenario.lose_bucket,
+    Scenario.fill_disk,
     Scenario.lose_host,
     Scenario.lose_derived_files,
     Scenario.damage_object,

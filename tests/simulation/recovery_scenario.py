@@ -8,6 +8,7 @@ from simulation import mirror_scenario
 from simulation.kafka.cluster import Transaction
 from simulation.kernel import kernel
 from simulation.operations import Operations
+from simulation.programs import command
 from simulation.source_client import Network
 from simulation.timestamps import Timestamps
 
@@ -42,6 +43,8 @@ class Scenario(mirror_scenario.Scenario):
         archives = []
         for _ in range(_ROUNDS):
             kernel.sleep(self.rng.uniform(4, 7))
+            if self.rng.random() < 0.3:
+                command("indexer", "index", self.rng.choice(["events", "table"]), "--remote", self.bucket.url)
             archives.append(operations.freeze())
         self.is_stopping = True
         for writer in writers:

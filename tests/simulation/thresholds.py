@@ -31,7 +31,7 @@ _SMALL_VALUES = {
     "archive.segments.log_stream.RANGE_BYTES": (100, 500),
     "storage.segment.log_reader._MAX_SPANS": (1, 2),
     "storage.segment.log_reader._WINDOW_BYTES": (100, 300),
-    "tools.export.exporter.CHECKPOINT_INTERVAL_MS": (0, 100),
+    "tools.export.exporter.CHECKPOINT_INTERVAL_MS": (0, 100, 10_000),
     "tools.export.dated_files._MAX_HELD_BYTES": (1, 10_000),
     "tools.replay.topic_writer._MAX_CHECKPOINT_ENTRIES": (3, 8),
     "tools.replay.topic_writer._MAX_STORED_ENTRIES": (1,),

@@ -57,7 +57,7 @@ class Consumers:
 
     def _check_response(self, node, place, offset, fetched):
         kernel.count("checked Fetch response")
-        kernel.record("consumer", f"{place} from {offset}: {fetched}", "detail")
+        kernel.record("consumer", f"{place} [{offset}, {fetched.next_offset}) of {fetched.last_stable}", "detail")
         log = self._ledger.logs[place]
         if fetched.last_stable > log.last_stable:  # retention may have passed an open transaction
             self._find_start(node, place)

@@ -16,8 +16,8 @@ class Transaction:
     entries: list = field(default_factory=list)
     group_offsets: dict = field(default_factory=dict)
     """By group, topic and partition."""
-    ended_below: dict | None = None
-    """By topic and partition, an offset after its marker. None while it is open."""
+    markers: dict | None = None
+    """By topic and partition, the offsets among which its marker is. None while it is open."""
 
 
 @dataclass
@@ -32,7 +32,7 @@ class Log:
 
     @property
     def last_stable(self):
-        open_entries = (entry for entry in self.entries if entry.transaction and entry.transaction.ended_below is None)
+        open_entries = (entry for entry in self.entries if entry.transaction and entry.transaction.markers is None)
         return max(self.start, next((entry.offset for entry in open_entries), self.end))
 
     def measure_after(self, offset):

@@ -48,8 +48,10 @@ class Producer:
         self._last_batches[place] = batch, base
 
     def repeat_last_batches(self):
-        """Act as if their responses had been lost."""
+        """Act as if their responses had been lost, unless the records have been deleted since."""
         for place, (batch, base) in self._last_batches.items():
+            if base < self._ledger.logs[place].start:
+                continue
             kernel.count("repeated batch")
             if (again := self._connection.call(kafka_client.produce, *place, batch, self.name)) != base:
                 raise Violation(f"12: the batch at offset {base} of {place} was appended again at {again}")
@@ -108,13 +110,15 @@ class TransactionalProducer(Producer):
         transaction, self._transaction = self._transaction, Transaction()
         kernel.record(self.name, "commits" if commit else "aborts")
         self._last_batches.clear()
-        transaction.ended_below = {}
+        transaction.markers = {}
         for entry in transaction.entries:
             entry.is_committed = entry.may_be_committed = commit
         if commit:
             self._ledger.group_offsets |= transaction.group_offsets
         for place in dict.fromkeys((entry.topic, entry.partition) for entry in transaction.entries):
-            transaction.ended_below[place] = self._ledger.logs[place].end = self._connection.call(self._find_end, place)
+            log = self._ledger.logs[place]
+            transaction.markers[place] = range(log.end, self._connection.call(self._find_end, place))
+            log.end = transaction.markers[place].stop
 
     def _find_end(self, node, place):
         """The marker follows the response."""

@@ -16,13 +16,13 @@ def check_export(topic, rng, advance):
     selection = Selection.choose(rng, topic) if rng.random() < 0.4 else Selection()
     flags = [flag for flag in ("--by-date", "--skip-missing") if rng.random() < 0.4]
     directory = topic.archive.bucket.root / f"exported-{next(kernel.ids):08d}"
-    options = [*selection.words, *flags, "--file-size", rng.choice([1, 1_000, 2**20])]
+    options = [*selection.words, *flags, "--file-size", rng.choice([1, 1_000, 2**20, 2**20])]
     reader = " ".join(map(str, ["export", topic.name, *options]))
     output = Output(reader, selection)
     for flag in flags:
         kernel.count(f"export {flag}")
 
-    for is_interrupted in [*rng.choices([True, True, False], k=rng.randint(0, 3)), False]:
+    for is_interrupted in [*rng.choices([True, True, False], k=rng.randint(1, 3)), False]:
         output.add_run(topic)
         run = partial(topic.archive.run_interrupted, max_steps=15) if is_interrupted else topic.archive.run
         process = run("export", topic.name, "--format", "jsonl", "--to", directory, *options)

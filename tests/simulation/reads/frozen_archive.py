@@ -13,6 +13,7 @@ from simulation.bucket import Faults
 from simulation.kafka.formats import Record
 from simulation.kernel import Violation, kernel
 from simulation.programs import start
+from tierd.base.errors import RemoteUnavailable
 
 EXIT_FAILED, EXIT_USAGE, EXIT_REFUSED = 1, 2, 4
 _MISSING = re.compile(r"^tierd: \S+-(\d+): cannot read offsets? (from )?(\d+)(?: to (\d+))?", re.MULTILINE)
@@ -203,23 +204,23 @@ class FrozenArchive:
         self.bucket.is_snapshot = False
         self.bucket.faults = Faults(fail=rng.choice([0, 0, 0, 0.03]), slow=rng.choice([0, 0.1]))
         process = self.start(*words)
-        if rng.random() < 0.35:
-            self.bucket.before_send = self._plan_outage(rng.randrange(8))
+        if rng.random() < 0.4:
+            self.bucket.before_send = self._plan_outage(rng.randrange(6))
         else:
             process.interrupt(rng.randrange(max_steps), process.kill)
         self.finish(process)
-        self.bucket.unreachable.clear()
         self.bucket.before_send = lambda *_: None
         self.bucket.is_snapshot = True
         kernel.count(f"{words[0]}: killed" if process.exit_code < 0 else f"{words[0]}: ran with faults")
         return process
 
     def _plan_outage(self, downloads):
-        """Return a `before_send` that begins an outage after so many requests for segment data."""
+        """Return a `before_send` that fails all requests for segment data after so many."""
         numbers = count()
 
         def count_download(process, operation, key, weight):
-            if key.endswith(".log") and next(numbers) == downloads:
-                self.bucket.unreachable.add("reader")
+            if key.endswith(".log") and next(numbers) >= downloads:
+                kernel.sleep(self.bucket.latency_s)
+                raise RemoteUnavailable(f"simulated fault: {operation} {key}")
 
         return count_download

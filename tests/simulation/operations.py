@@ -51,10 +51,6 @@ class Operations:
     def finish(self, owner=None):
         """Run each kind of operation on the final archive. In own mode, *owner* is the daemon that has the bucket."""
         archive = self._archive_last_commits(owner)
-        self.use_each(archive)
-
-    def use_each(self, archive=None):
-        archive = archive or self.freeze()
         if not archive.topics:
             return
         for operation in (self._cat, self._export):

@@ -78,10 +78,10 @@ class Scenario:
     def run(self):
         rng = self.rng
         self._supervise()
-        for kind in rng.sample(["plain", "plain", "compacted", "compacted", "timed", "sized"], 2):
-            self._create_topic(kind)
+        self._create_topic(rng.choice(["plain", "compacted", "compacted"]))
+        self._create_topic(rng.choice(["plain", "timed", "timed", "sized", "sized"]))
         self._create_producers()
-        for event in rng.choices(EVENTS, k=12):
+        for event in rng.choices(EVENTS, k=10):
             self._write_some()
             kernel.count(f"clients: {event.__name__}")
             kernel.record("", event.__name__)
@@ -155,7 +155,7 @@ class Scenario:
                 entry.is_stable = entry.may_be_committed
 
     # --- clients -----------------------------------------------------------------------------------------------------
-    def _create_entries(self):
+    def _create_entries(self, age_ms=0):
         rng = self.rng
         topic, partition = rng.choice(self.ledger.places)
         entries = []
@@ -163,7 +163,7 @@ class Scenario:
             is_tombstone = topic in self.ledger.compacted and rng.random() < 0.2
             key = b"k%d" % rng.randrange(rng.choice([4, 30]))
             value = None if is_tombstone else b"v%d" % next(self._serial)
-            timestamp_ms = self._timestamps.choose(kernel.now_ms)
+            timestamp_ms = self._timestamps.choose(kernel.now_ms) - age_ms
             entries.append(Entry(topic, partition, key, value, timestamp_ms, appended_ms=kernel.now_ms))
         return entries
 
@@ -215,6 +215,14 @@ class Scenario:
         self._upload_everything()
         self._command("evict")
 
+    def backfill(self):
+        """Segments with old timestamps follow and precede those with current ones, in one retention check."""
+        self._end_transactions()
+        for age_ms in (_HOUR_MS, 0, _HOUR_MS):
+            for _ in range(12):
+                self._idempotent[0].send(self._create_entries(age_ms))
+        self.wait()
+
     def replace_producer(self):
         self.rng.choice(self._transactional).restart()
 
@@ -256,12 +264,12 @@ class Scenario:
             path.unlink()
         self._start()
 
-    def damage_object(self):
-        """The segment is still on the disk, so its eviction must wait for another upload."""
+    def damage_objects(self):
+        """The segments are still on the disk, so their eviction must wait for another upload."""
         self._upload_everything()
         self.node.stop()
-        if stems := [key.removesuffix(".log") for key in self.bucket.keys(".log") if self._is_local(key)]:
-            key, store = self.rng.choice(stems) + self.rng.choice(_OBJECT_SUFFIXES), self.bucket.store
+        for stem in [key.removesuffix(".log") for key in self.bucket.keys(".log") if self._is_local(key)]:
+            key, store = stem + self.rng.choice(_OBJECT_SUFFIXES), self.bucket.store
             info, raw = store.get_with_info(key)
             kernel.record("", f"{key} is damaged")
             store.delete([key])
@@ -330,10 +338,23 @@ class Scenario:
         self._check_archive()
 
     def _check_after_loss(self):
-        """The only copy of a segment is lost. That may affect only its records, and the transactions that end in it."""
-        if not (segments := list(self._list_sole_segments())):
-            return
-        key, place, lost = self.rng.choice(segments)
+        """The only copies of some segments are lost, and the operator accepts that."""
+        segments = [segment for segment in self._list_sole_segments() if self.rng.random() < 0.25]
+        for segment in segments:
+            self._lose_segment(*segment)
+        contents = self.checker.check_contents()
+        self.checker.check(lambda: readers.restore(contents.snapshot))
+        self._operations.use_archive()
+        self.node.command("verify", "--heal")
+        for topic in sorted({place[0] for _, place, _ in segments}):
+            self._command("gaps", "accept", topic, "--why", "simulated")
+        self.restart()
+        for place in self.ledger.places:
+            self._consumers.read_from(place, 0)
+            self._consumers.seek_to_offsets(place)
+
+    def _lose_segment(self, key, place, lost):
+        """That may affect only its records, and the transactions that end in it."""
         kernel.record("", f"{key} is lost")
         suffixes = self.rng.choice([[".log"], _OBJECT_SUFFIXES])
         self.bucket.store.delete([key.removesuffix(".log") + suffix for suffix in suffixes])
@@ -341,19 +362,14 @@ class Scenario:
             has_lost_marker = entry.transaction and any(offset in lost for offset in entry.transaction.markers[place])
             if entry.offset in lost or has_lost_marker:
                 entry.damaged_by = "the loss of its object"
-        self.checker.check_snapshot()
-        self._operations.use_each()
-        self.node.command("verify", "--heal")
-        self._command("gaps", "accept", place[0], "--why", "simulated")
-        self.restart()
-        self._consumers.read_from(place, 0)
 
     def _list_sole_segments(self):
         """Yield the key, the place and the offsets of the segments that have a successor, no copy and no expiry."""
         segments = [(key, *_parse_key(key)) for key in self.bucket.keys(".log")]
         copies = Counter((place, base) for _, place, base in segments)
         for (key, place, base), (_, next_place, stop) in pairwise(segments):
-            is_kept = place[0] not in self.ledger.retention_ms and base >= self.ledger.logs[place].start
+            has_limit = place[0] in self.ledger.retention_ms or place[0] in self.ledger.retention_bytes
+            is_kept = not has_limit and base >= self.ledger.logs[place].start
             if is_kept and place == next_place and copies[place, base] == 1:
                 yield key, place, range(base, stop)
 
@@ -379,7 +395,7 @@ def _list_records(reading, place):
 
 
 EVENTS = (
-    *[Scenario.wait] * 5,
+    *[Scenario.wait] * 4,
     *[Scenario.restart] * 3,
     *[Scenario.crash_before_a_write] * 2,
     Scenario.evict,
@@ -389,7 +405,8 @@ EVENTS = (
     Scenario.fill_disk,
     Scenario.lose_host,
     Scenario.lose_derived_files,
-    Scenario.damage_object,
+    Scenario.backfill,
+    *[Scenario.damage_objects] * 2,
     Scenario.delete_records,
     Scenario.erase_old_records,
 )

@@ -16,6 +16,7 @@ _SMALL_VALUES = {
     "archive.inventory.segment_list._MAX_BRIDGED_SEGMENTS": (0, 1),
     "archive.listing.request_plan.PAGE_SEGMENTS": (2, 5),
     "archive.key_index.excluded_ranges._SEEK_BYTES": (1,),
+    "archive.records.batch_builder._SMALL_BYTES": ({0: 1}, {0: 90}, {0: 4_096}),
     "archive.records.downloads._RANGE_BYTES": (100, 500),
     "archive.records.interleaved_read._ALL_PIECES_BYTES": (1,),
     "archive.records.interleaved_read._MIN_PIECE_BYTES": (80,),

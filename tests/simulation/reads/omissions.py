@@ -64,6 +64,13 @@ class Output:
             for partition, records in self._selection.apply(topic).items():
                 self.selected[partition].update(records)
 
+    def add_hidden(self, topic):
+        """A consistent replay may pass an open transaction, and send the committed records after its start."""
+        for partition, start in topic.read().report.open_from.items():
+            for record in topic.read(is_committed=False).records[partition]:
+                if record.offset >= start and (record.value is None or topic.find_entry(record).may_be_committed):
+                    self.selected[partition].add(record)
+
     def check_written(self, written):
         """*written* has the records by partition, in the order of the output."""
         for partition, records in written.items():

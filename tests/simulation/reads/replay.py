@@ -64,6 +64,8 @@ class Replay:
         """Return the command line of the next run."""
         for topic in self._topics:
             self._outputs[topic.id].add_run(topic)
+            if self._is_consistent:
+                self._outputs[topic.id].add_hidden(topic)
             self._target.add_partitions(topic.name, len(topic.offsets))
         options = *self._selection.words, *self._flags, *flags
         exclusions = self._archive.exclusions if "--all" in self._names else ()

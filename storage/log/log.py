@@ -891,7 +891,8 @@ class Log:
         active.seal(self._context.disk)
         if self.log_end > self._segments.first.base and self.log_end not in self._snapshots:
             self._snapshots.write(self.log_end, self._producers)
-        job = self._flush_state.job(self._segments, self._context.disk, active_to=self.log_end, closing=True)
+        has_changed = self._snapshots.has_written  # an append or a recovery has led to a new snapshot by now
+        job = self._flush_state.job(self._segments, self._context.disk, active_to=self.log_end, closing=has_changed)
         save_inventory = self._txn_inventory.update(self._segments, anew=True)
         if job is not None:
             job.also = save_inventory

@@ -22,6 +22,8 @@ class ProducerSnapshots:
         self._directory = directory
         self._disk = disk
         self._offsets = set(offsets)
+        self.has_written = False
+        """Whether any snapshot was written since the log was opened."""
 
     def rehome(self, directory: Path, disk: Disk) -> None:
         """Switch to the copy of the files in *directory*."""
@@ -58,6 +60,7 @@ class ProducerSnapshots:
         """Write a snapshot without fsync. A torn one fails its CRC, and the segment's flush makes it durable."""
         self._disk.write_new(self.path(offset), encode_snapshot(producers.entries()))
         self._offsets.add(offset)
+        self.has_written = True
 
     def forget(self, offset: int) -> None:
         """Forget a snapshot whose file has been renamed."""

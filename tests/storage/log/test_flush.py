@@ -56,6 +56,11 @@ def test_shutdown_syncs_the_indexes_and_the_snapshot_of_a_flushed_log(opened):
     assert {path.suffix for path in job._files} == {".log", ".index", ".timeindex", ".snapshot"}
 
 
+def test_shutdown_syncs_nothing_of_a_log_that_is_unchanged_since_the_last_one(opened):
+    fill(opened.log, 3)
+    assert opened.reopen().prepare_close() is None
+
+
 def flush_active(log):
     job = log.unflushed(active=True)
     job.run()

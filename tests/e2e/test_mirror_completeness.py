@@ -164,6 +164,16 @@ def test_outage_is_reported_in_every_status_until_it_is_acknowledged(source, cre
     assert read_offsets(capsys, mirror, "out-table")[0] == 10
 
 
+def test_deletion_of_a_quiet_topic_raises_no_alarm(source, create_mirror, capsys):
+    source.create("quiet")
+    source.write("quiet", range(5))
+    mirror = create_mirror("quiet").start()
+    assert copy(capsys, mirror).code == 0
+    source.delete("quiet")
+    until("the topic is retired", lambda: all(row["topic"] != "quiet" for row in mirror.status()["partitions"]))
+    assert (list_problems(mirror.status()), mirror.status()["unverified"]) == ([], [])
+
+
 def test_recovery_expects_a_partition_without_uploads_from_its_start(source, create_mirror, capsys):
     source.create("known")
     mirror = create_mirror("known").start()

@@ -415,6 +415,23 @@ def hidden_election_reuses_expired_offsets(rng, root):
     case.finish()
 
 
+def pinned_batch_of_a_lost_log_spans_the_new_start(rng, root):
+    case = Case(rng, root)
+    case.cluster.produce(case.partition, [b"k"] * 3, roll_bytes=1)
+    case.workload.settle()
+    case.ledger.follow_cluster()
+    case.archive(case.old)
+    case.produce(1, roll_bytes=2**20)
+    kernel.sleep(12)
+    for node in case.nodes:
+        node.stop()
+    case.cluster.lose_disk(case.old.broker)
+    case.produce(4)
+    case.cluster.apply_retention(case.partition, case.old.broker.id, 3)
+    case.old.broker.files.delete_renamed()
+    case.finish()
+
+
 def change_routinely(cluster, partition, produce, *, elects):
     """Elect another replica cleanly or not at all, and write. Then compact, or expire what is archived.
 
@@ -458,6 +475,7 @@ CASES = {
     "new_replica_outgrows_a_pin_of_the_same_name": new_replica_outgrows_a_pin_of_the_same_name,
     "new_replica_lacks_a_compacted_epoch": new_replica_lacks_a_compacted_epoch,
     "hidden_election_reuses_expired_offsets": hidden_election_reuses_expired_offsets,
+    "pinned_batch_of_a_lost_log_spans_the_new_start": pinned_batch_of_a_lost_log_spans_the_new_start,
     "isolated_leader_is_replaced": isolated_leader_is_replaced,
     "election_splits_a_segment_that_kafka_has_compacted": election_splits_a_segment_that_kafka_has_compacted,
     "election_reuses_erased_offsets": election_reuses_erased_offsets,

@@ -275,9 +275,11 @@ class OutageScenario(Scenario):
         for _ in range(2):
             self._poll()
         self.suspend_faults()
-        self.bucket.drain()
-        kernel.skip(_RECHECK_S)
-        self._poll()
+        for _ in range(2):  # another node's write of the head can void the first repair
+            self.bucket.drain()
+            kernel.skip(_RECHECK_S)
+            self._poll()
+            self._poll()
 
     # --- checks ------------------------------------------------------------------------------------------------------
     def _check_read(self):

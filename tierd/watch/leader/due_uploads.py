@@ -316,8 +316,9 @@ class UploadViewBuilder:
         an unclean election, a new batch can span the end too. Its rest is then a gap, unless the batch is archived
         with the other new records at erased offsets.
         """
-        segment = next((s for s in (*pinned.closed, tail.active) if s and s.base < end < s.next_base), None)
-        if segment is None:
+        containing = (s for s in (*pinned.closed, tail.active) if s and s.base <= end < s.next_base)
+        segment = max(containing, key=lambda item: item.base, default=None)  # a pin of a lost log may overlap it
+        if segment is None or segment.base == end:
             return end
 
         def read_header() -> BatchHeader | None:

@@ -403,7 +403,8 @@ class Scenario(Hosts):
         """A host that takes over may report as lost what only it had, instead of assigning those offsets again."""
         entries = self.ledger.of(missing.topic, missing.partition)
         lost = [entry for entry in entries if entry.offset is not None and missing.start <= entry.offset < missing.stop]
-        return bool(self.ledger.takeovers and lost) and not any(entry.archived_by for entry in lost)
+        may_be_markers = any(entry.is_transactional for entry in entries)
+        return bool(self.ledger.takeovers and (lost or may_be_markers)) and not any(entry.archived_by for entry in lost)
 
     def _lose_object(self, owner, operations):
         """Delete or corrupt a segment's data. `verify` must fail until that loss is accepted, and not afterwards."""

@@ -62,7 +62,7 @@ class Consumers:
         if fetched.last_stable > log.last_stable:  # retention may have passed an open transaction
             self._find_start(node, place)
         if log.last_stable < min(fetched.last_stable, log.end):
-            raise Violation(f"12: the last stable offset of {place} is {fetched.last_stable}, not {log.last_stable}")
+            raise Violation(f"13: the last stable offset of {place} is {fetched.last_stable}, not {log.last_stable}")
         self._ledger.check_records("Fetch", place, fetched.records, offset, fetched.next_offset)
 
     def seek_to_offsets(self, place):
@@ -82,7 +82,7 @@ class Consumers:
         for record in self.read_from(place, 0):
             for time_ms, offset in offsets.items():
                 if record.timestamp_ms >= time_ms and not 0 <= offset <= record.offset:
-                    raise Violation(f"12: ListOffsets returns {offset} for time {time_ms}, and skips {record}")
+                    raise Violation(f"13: ListOffsets returns {offset} for time {time_ms}, and skips {record}")
 
     def follow_in_session(self):
         """Continue where the last call has ended, in all partitions."""

@@ -61,7 +61,7 @@ class ExactLedger(Ledger):
     def append(self, entries, base, size_bytes):
         log = self.logs[entries[0].topic, entries[0].partition]
         if base < log.end:
-            raise Violation(f"12: {entries[0]} was acknowledged at offset {base}, but the log had reached {log.end}")
+            raise Violation(f"13: {entries[0]} was acknowledged at offset {base}, but the log had reached {log.end}")
         for offset, entry in enumerate(entries, base):
             entry.offset, entry.acknowledged_ms = offset, kernel.now_ms
             log.entries.append(entry if entry.value is None else self.add(entry))
@@ -105,13 +105,13 @@ class ExactLedger(Ledger):
         found = set(records)
         if records != [record for record in expected if record in found]:
             wrong = [record for record in records if record not in expected] or "records twice or out of order"
-            raise Violation(f"12: {reader} returned {wrong} for {offsets} of {place}")
+            raise Violation(f"13: {reader} returned {wrong} for {offsets} of {place}")
         for record, entry in expected.items():
             if record not in found and not (self._may_be_compacted(entry) or entry.damaged_by):
-                raise Violation(f"12: {reader} lacks {entry} in {offsets}")
+                raise Violation(f"13: {reader} lacks {entry} in {offsets}")
 
     def check_final_values(self, reader, place, records):
         """*records* are all that the partition has. No value may outlast the tombstone of its key."""
         for record in {record.key: record for record in records}.values():
             if record.value is not None and self._find_latest(entry := self.entries[record.value]) is not entry:
-                raise Violation(f"12: {reader} ends with {entry}, which {self._find_latest(entry)} has replaced")
+                raise Violation(f"13: {reader} ends with {entry}, which {self._find_latest(entry)} has replaced")

@@ -54,7 +54,7 @@ class Producer:
                 continue
             kernel.count("repeated batch")
             if (again := self._connection.call(kafka_client.produce, *place, batch, self.name)) != base:
-                raise Violation(f"12: the batch at offset {base} of {place} was appended again at {again}")
+                raise Violation(f"13: the batch at offset {base} of {place} was appended again at {again}")
 
 
 class TransactionalProducer(Producer):

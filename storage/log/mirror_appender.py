@@ -44,15 +44,22 @@ class MirrorAppender:
         self._prune_at = _MIN_PRUNED_ENTRIES
         self._wanted_bytes = 1
         self.in_source: Collection[Transaction] = ()
-        """Those of `list_unknown` of which the source has just been seen to have a batch."""
+        """The open transactions of which the source has been seen to have a batch since fetching last resumed."""
 
     def list_unknown(self) -> dict[Transaction, int]:
         """Return the open transactions without a stored outcome, with their last offsets. Raises DiskFull, OSError."""
+        return self._list_last_offsets(Outcome.UNKNOWN)
+
+    def list_committed(self) -> dict[Transaction, int]:
+        """Like `list_unknown`, for those that the source has committed."""
+        return self._list_last_offsets(Outcome.COMMITTED)
+
+    def _list_last_offsets(self, wanted: Outcome) -> dict[Transaction, int]:
         if self._log.first_open is None:
             return {}
         last_offsets = {producer.producer_id: producer.last_offset or 0 for producer in self._log.producers}
-        unknown = (key for key, outcome in self._list_open().items() if outcome is Outcome.UNKNOWN)
-        return {key: max(key[1], last_offsets[key[0]]) for key in unknown}
+        found = (key for key, outcome in self._list_open().items() if outcome is wanted)
+        return {key: max(key[1], last_offsets[key[0]]) for key in found}
 
     @property
     def has_space(self) -> bool:
@@ -68,11 +75,13 @@ class MirrorAppender:
         high_watermark: int,
         first_offset: int | None = None,
         allows_skips: bool = True,
+        keeps_markers: bool = False,
     ) -> int:
         """Append the complete batches of a read_committed response, and return their size. *records* may be changed.
 
         A *fetch_offset* above the log end means that the offsets in between have expired. A new log starts at
         *first_offset*, or else at the fetch offset. Raises OffsetsSkipped before any change, unless *allows_skips*.
+        *keeps_markers* states that the source cannot have removed the markers of `in_source` since they were seen.
         Raises CorruptBatch and UnsupportedBatch after appending the batches before the bad one. After DiskFull,
         StorageFailed or OSError, some batches may be appended too.
         """
@@ -94,9 +103,11 @@ class MirrorAppender:
         if start <= target.log_end:
             target._load_outcomes()
             if skipped < len(headers):
-                size_bytes = self._append(
-                    memoryview(bytearray(records)) if records.readonly else records, headers, skipped, aborted
-                )
+                writable = memoryview(bytearray(records)) if records.readonly else records
+                may_follow = keeps_markers and headers[-1].next_offset < high_watermark
+                continuing = [producer_id for producer_id, _ in self.in_source] if may_follow else []
+                size_bytes = self._append(writable, headers, skipped, aborted, continuing)
+                self._note_in_source(headers[skipped].base_offset)
         if problem is not None:
             raise problem
         return size_bytes
@@ -111,8 +122,18 @@ class MirrorAppender:
             target._check_appendable(HEADER_BYTES, internal=True)
             self._write_marker(Marker(target.log_end, producer_id, outcome))
 
+    def _note_in_source(self, start: int) -> None:
+        """Update `in_source` after the batches from offset *start* on were appended."""
+        still_open = self._log._producers._open.items()
+        self.in_source = {key for key in still_open if key[1] >= start or key in self.in_source}
+
     def _append(
-        self, records: memoryview, headers: list[BatchHeader], skipped: int, listed: Sequence[Transaction]
+        self,
+        records: memoryview,
+        headers: list[BatchHeader],
+        skipped: int,
+        listed: Sequence[Transaction],
+        continuing: Collection[int],
     ) -> int:
         target, first = self._log, headers[skipped]
         if first.base_offset < target.log_end:
@@ -123,7 +144,7 @@ class MirrorAppender:
         positions = [0, *accumulate(header.size_bytes for header in headers)]
         markers, aborted = list[Marker](), dict[Transaction, Outcome]()
         if target.first_open is not None or any(header.attributes & TRANSACTIONAL for header in headers):
-            markers, aborted = self._plan(_classify(records, headers, positions, listed)[skipped:], listed)
+            markers, aborted = self._plan(_classify(records, headers, positions, listed)[skipped:], listed, continuing)
         self._store_outcomes(aborted)
         at = skipped
         for marker in markers:
@@ -135,7 +156,7 @@ class MirrorAppender:
         return positions[-1] - positions[skipped]
 
     def _plan(
-        self, batches: Sequence[FetchedBatch], listed: Sequence[Transaction]
+        self, batches: Sequence[FetchedBatch], listed: Sequence[Transaction], continuing: Collection[int]
     ) -> tuple[list[Marker], dict[Transaction, Outcome]]:
         """Return the markers to write, and the outcomes to store before that."""
         stored, log_end, topic = self._list_open(), self._log.log_end, self._log.name.topic
@@ -143,7 +164,9 @@ class MirrorAppender:
         for key, outcome in settled.items() - stored.items():
             self._log_outcome(key, outcome)
         by_producer = {producer_id: outcome for (producer_id, _), outcome in settled.items()}
-        plan = MarkerPlan(by_producer, batches, listed, log_end, topic=topic, lacks_offsets=self._lacks_offsets)
+        plan = MarkerPlan(
+            by_producer, batches, listed, log_end, topic=topic, lacks_offsets=self._lacks_offsets, continuing=continuing
+        )
         self._lacks_offsets = plan.lacks_offsets
         return plan.markers, dict(settled.items() - stored.items()) | plan.aborted
 

@@ -56,19 +56,24 @@ def _follow(producer_id: int, batches: Sequence[FetchedBatch], log_end: int) -> 
 
 
 def _find_doubtful(
-    outcomes: Mapping[int, Outcome], batches: Sequence[FetchedBatch], listed: Sequence[Transaction], log_end: int
+    outcomes: Mapping[int, Outcome],
+    batches: Sequence[FetchedBatch],
+    listed: Sequence[Transaction],
+    log_end: int,
+    continuing: Collection[int],
 ) -> list[int]:
     """Return the producers whose marker the source may have removed, the most urgent first.
 
     The source keeps a marker while it has a batch of the transaction, and lists the transaction if that is aborted.
     """
     following = {batch[0].producer_id: batch for batch in reversed(batches) if batch[1] is not None}
-    continuing = {producer_id for producer_id, first in listed if first < log_end}
+    still_listed = {producer_id for producer_id, first in listed if first < log_end}
     ranks = {}
     for producer_id, outcome in outcomes.items():
         header, following_outcome = following.get(producer_id, (None, None))
         if header is None:
-            if outcome is not Outcome.ABORTED or producer_id not in continuing:
+            has_marker = producer_id in (still_listed if outcome is Outcome.ABORTED else continuing)
+            if not has_marker:
                 ranks[producer_id] = (2 + outcome, 0)
         elif following_outcome not in (outcome, Outcome.UNKNOWN):
             ranks[producer_id] = (outcome, header.base_offset)
@@ -79,6 +84,7 @@ class MarkerPlan:
     """The markers and the new outcomes of one response. Raises UnsupportedBatch if no marker fits where one must be.
 
     *outcomes* has the open transactions by producer id, oldest first. *lacks_offsets* is from the previous plan.
+    The source is known to have the markers of the *continuing* producers. An earlier one would split a transaction.
     """
 
     def __init__(
@@ -90,6 +96,7 @@ class MarkerPlan:
         *,
         topic: str,
         lacks_offsets: bool,
+        continuing: Collection[int] = (),
     ) -> None:
         self._topic = topic
         self.markers: list[Marker] = []
@@ -98,7 +105,7 @@ class MarkerPlan:
         self.lacks_offsets = lacks_offsets
         """Whether offsets were missing, but too few for all transactions whose marker may have been among them."""
         self._open = dict(outcomes)
-        self._doubtful = _find_doubtful(outcomes, batches, listed, log_end)
+        self._doubtful = _find_doubtful(outcomes, batches, listed, log_end, continuing)
         free = log_end
         for header, outcome in batches:
             if free < header.base_offset:

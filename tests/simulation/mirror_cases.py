@@ -5,6 +5,7 @@ from itertools import product
 
 from simulation import kafka_client
 from simulation.kafka.cluster import Transaction
+from simulation.kafka.formats import decode_batches
 from simulation.kernel import kernel
 from simulation.mirror_scenario import Scenario
 from simulation.snapshots import Snapshot, remove
@@ -167,6 +168,29 @@ def mirror_misses_a_compacted_marker(rng, root):
     case.start()
     case.converge()
     assert case.wait_for_mirror()["topic_id"] == topic_id, "no refetch was needed"
+
+
+def _fetch_a_transaction_across_a_hole(rng, root, *, is_begun):
+    """The source still has the marker. An earlier one would let a consistent recovery end inside the transaction."""
+    case, first, second = Case(rng, root, is_compacted=True), Transaction(100, 0), Transaction(101, 0)
+    case.cluster.delete_retention_ms = 86_400_000
+    case.produce("a", first)
+    case.produce("b", second)
+    case.produce("xc")
+    case.produce("d", first)
+    if not is_begun:
+        case.mirror.stop()
+    case.end(first, commit=True)
+    kernel.sleep(2)
+    case.mirror.stop()
+    case.end(second, commit=True)
+    case.produce("xe")
+    case.cluster.clean(case.partition, case.partition.state.leader, segment_bytes=2**20)
+    case.start()
+    assert case.copy(case.mirror)[0] == 0
+    batches = (batch for key in case.bucket.keys(".log") for batch in decode_batches(case.bucket.read_log(key)))
+    markers = [batch.base for batch in batches if batch.is_control and batch.producer_id == first.producer_id]
+    assert markers == first.markers[case.partition]
 
 
 def mirror_waits_for_a_transaction_that_hides_a_commit(rng, root):
@@ -347,6 +371,8 @@ def mirror_has_no_false_alarm(rng, root, *, is_compacted):
 
 
 CASES = {
+    "mirror_fetches_a_transaction_across_a_hole": partial(_fetch_a_transaction_across_a_hole, is_begun=False),
+    "mirror_resumes_a_transaction_across_a_hole": partial(_fetch_a_transaction_across_a_hole, is_begun=True),
     "mirror_follows_an_isolated_leader": mirror_follows_an_isolated_leader,
     "mirror_is_lost_after_uploading_a_marker_in_a_gap": mirror_is_lost_after_uploading_a_marker_in_a_gap,
     "mirror_loses_a_segment_with_expired_markers": mirror_loses_a_segment_with_expired_markers,

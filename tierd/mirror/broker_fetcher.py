@@ -212,6 +212,7 @@ class BrokerFetcher:
         assignment, fetch_offset, fetched, last = response
         partition, local = assignment.partition, assignment.partition.local
         is_empty = local.log.log_start == local.log.log_end
+        now_ms = self._clock.now_ms()
         self._logs.append(
             local,
             fetched.records,
@@ -219,7 +220,8 @@ class BrokerFetcher:
             fetch_offset=fetch_offset,
             high_watermark=fetched.high_watermark or 0,
             first_offset=partition.first_offset,
-            allows_skips=is_empty or partition.tombstones.allows_skips(fetch_offset, self._clock.now_ms()),
+            allows_skips=is_empty or partition.tombstones.allows_skips(fetch_offset, now_ms),
+            keeps_markers=partition.tombstones.is_open(now_ms),
         )
         partition.confirmed_log_start = fetched.log_start_offset
         if last is not None:

@@ -57,6 +57,9 @@ class ResumeCheck:
             partition.stalls = 0 if has_compacted_tail else partition.stalls + 1
         if position.offset < last_stable:
             await self._check_tombstones(position.offset, started_ms, has_skips=has_skips or has_compacted_tail)
+        if partition.tombstones.is_open(self.clock.now_ms()):
+            read_source = self.continuity.read_source
+            await self.logs.find_committed_transactions(partition.local, partition.log_start or 0, read_source)
         if has_compacted_tail:
             partition.empty_to = last_stable
         return position

@@ -20,9 +20,13 @@ class TombstoneWindow:
     _allowed_to: int = 0
     _open_until_ms: int = 0
 
+    def is_open(self, now_ms: int) -> bool:
+        """Return whether it is too early for the source to remove a tombstone or a marker that is to be fetched."""
+        return now_ms < self._open_until_ms
+
     def allows_skips(self, offset: int, now_ms: int) -> bool:
         """Return whether a response for *offset* may lack offsets. If not, call `renew`."""
-        return now_ms < self._open_until_ms or offset < self._allowed_to
+        return self.is_open(now_ms) or offset < self._allowed_to
 
     def advance(self, time_ms: int | None) -> None:
         """Note a time at which the source had nothing that is still to be fetched."""

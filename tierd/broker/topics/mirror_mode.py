@@ -23,6 +23,18 @@ log = logging.getLogger(__name__)
 
 RETIRE_POLL_S = 0.25
 
+_SourceReader = Callable[[int], Awaitable[BatchHeader | None]]
+
+
+async def _has_batch(read_source: _SourceReader, producer_id: int, start: int, stop: int) -> bool:
+    """Return whether the source has a transactional batch of the producer in offsets [start, stop)."""
+    offset = start
+    while offset < stop and (header := await read_source(offset)) is not None and header.base_offset < stop:
+        if header.producer_id == producer_id and header.transactional and not header.control:
+            return True
+        offset = max(header.next_offset, offset + 1)
+    return False
+
 
 class MirroredLogs:
     """The fetcher's interface to the broker. Event loop thread only.
@@ -134,7 +146,7 @@ class MirroredLogs:
         return [(first, last + 1) for (producer, first), last in unknown if (producer, first) not in appender.in_source]
 
     async def find_unknown_transactions(
-        self, partition: Partition, source_start: int, read_source: Callable[[int], Awaitable[BatchHeader | None]]
+        self, partition: Partition, source_start: int, read_source: _SourceReader
     ) -> None:
         """Look in the source for batches of the open transactions whose outcome was lost with the disk.
 
@@ -142,13 +154,20 @@ class MirroredLogs:
         """
         appender, found = self._appender(partition), set()
         for (producer_id, first), last in appender.list_unknown().items():
-            offset = max(first, source_start)
-            while offset <= last and (header := await read_source(offset)) is not None and header.base_offset <= last:
-                if header.producer_id == producer_id and header.transactional and not header.control:
-                    found.add((producer_id, first))
-                    break
-                offset = max(header.next_offset, offset + 1)
+            if await _has_batch(read_source, producer_id, max(first, source_start), last + 1):
+                found.add((producer_id, first))
         appender.in_source = found
+
+    async def find_committed_transactions(
+        self, partition: Partition, source_start: int, read_source: _SourceReader
+    ) -> None:
+        """After `find_unknown_transactions`, look for the first or last fetched batch of each committed one."""
+        appender = self._appender(partition)
+        for (producer_id, first), last in appender.list_committed().items():
+            for offset in (last, first):
+                if await _has_batch(read_source, producer_id, max(offset, source_start), offset + 1):
+                    appender.in_source = {*appender.in_source, (producer_id, first)}
+                    break
 
     def append(
         self,
@@ -160,6 +179,7 @@ class MirroredLogs:
         high_watermark: int,
         first_offset: int | None = None,
         allows_skips: bool = True,
+        keeps_markers: bool = False,
     ) -> int:
         """Append a partition's part of a Fetch response, even an empty one; see `MirrorAppender.append`."""
         if not self._is_writable(partition):
@@ -174,6 +194,7 @@ class MirroredLogs:
                 high_watermark=high_watermark,
                 first_offset=first_offset,
                 allows_skips=allows_skips,
+                keeps_markers=keeps_markers,
             )
         except (StorageFailed, OSError) as error:
             self._partitions.handle_error(partition, error, "append failed")

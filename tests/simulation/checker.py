@@ -15,6 +15,7 @@
 Guarantees 8 to 10 are in `operations.py`. Only typed fields count as reports, never the text of a message.
 """
 
+import math
 from typing import NamedTuple
 
 from simulation import readers
@@ -280,9 +281,18 @@ def _require_same(reference, reading, excused, expiring):
         lacking = reading if place in ours else reference
         if place[0] in expiring and not any(other[:2] == place[:2] and other <= place for other in theirs):
             continue
+        if lacking is reading and _awaits_lost_marker(reference, reading, place):
+            continue
         is_reported = lacking.missing.covers(*place) or excused.covers(*place)
         if reading.selects_topic(place[0]) and not (is_reported or lacking.is_behind_open_transaction(*place)):
             raise Violation(f"3: {reference.reader} and {reading.reader} disagree; {lacking.reader} lacks {place}")
+
+
+def _awaits_lost_marker(reference, reading, place):
+    """If the archive ends in a gap, a consumer waits at a transaction that is open there. Commands read past it."""
+    stop = reading.last_stable.get(place[:2], math.inf)
+    last = max(other[2] for other in reference.contents if other[:2] == place[:2])
+    return stop <= place[2] and any(gap.is_in(*place[:2]) and gap.start > last for gap in reference.missing)
 
 
 class _Frozen:

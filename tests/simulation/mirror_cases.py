@@ -3,7 +3,7 @@
 from functools import partial
 from itertools import product
 
-from simulation import kafka_client
+from simulation import kafka_client, readers
 from simulation.kafka.cluster import Transaction
 from simulation.kafka.formats import decode_batches
 from simulation.kernel import kernel
@@ -214,6 +214,25 @@ def mirror_has_records_of_a_deleted_topic(rng, root):
     case.converge()
 
 
+def mirror_misses_a_topic_while_its_predecessor_awaits_upload(rng, root):
+    case = Case(rng, root)
+    case.mirror.command("pause")
+    case.produce("a")
+    case.wait_for_mirror()
+    case.cluster.delete_topic(case.partition.topic)
+    (case.partition,) = case.cluster.create_topic("t", 1).partitions
+    case.produce("b")
+    kernel.sleep(15)
+    case.mirror.crash()
+    case.cluster.delete_topic(case.partition.topic)
+    case.start()
+    case.mirror.command("resume")
+    kernel.sleep(30)
+    expected = case.partition.topic.id, 0, "unknown end"
+    for report in (case.mirror.observe(), readers.status(case.bucket), readers.verify(case.bucket)):
+        assert expected in [(row["topic_id"], row["start"], row["reason"]) for row in report["unverified"]], report
+
+
 def _lose_the_disk_with_a_marker(rng, root, *, commit):
     """The bucket has a transaction without its marker. The source compacts, and its producer has the other outcome."""
     case = Case(rng, root, is_compacted=True, settings={"defaults.local.retention.ms": 3_600_000})
@@ -371,6 +390,7 @@ def mirror_has_no_false_alarm(rng, root, *, is_compacted):
 
 
 CASES = {
+    "mirror_misses_a_recreated_topic": mirror_misses_a_topic_while_its_predecessor_awaits_upload,
     "mirror_fetches_a_transaction_across_a_hole": partial(_fetch_a_transaction_across_a_hole, is_begun=False),
     "mirror_resumes_a_transaction_across_a_hole": partial(_fetch_a_transaction_across_a_hole, is_begun=True),
     "mirror_follows_an_isolated_leader": mirror_follows_an_isolated_leader,

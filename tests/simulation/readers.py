@@ -44,6 +44,8 @@ class Reading:
     """Only `read` fills it."""
     open_from: dict = field(default_factory=dict)
     """By topic and partition, the offset from which it has reported that an open transaction hides records."""
+    last_stable: dict = field(default_factory=dict)
+    """By topic and partition, where a consumer has stopped."""
     topics: Container | None = None
     """The selected topics, or None for all."""
     until_ms: int | None = None
@@ -87,6 +89,7 @@ class Reading:
         """Give the topics the names that *rename* returns for a name and, where there is one, a record's value."""
         self.records = {(rename(name, value), *place): value for (name, *place), value in self.records.items()}
         self.tombstones = {(rename(name, None), *place): key for (name, *place), key in self.tombstones.items()}
+        self.last_stable = {(rename(name, None), number): at for (name, number), at in self.last_stable.items()}
         missing, self.missing = self.missing, Reports()
         self.missing.update(one._replace(topic=rename(one.topic, None)) for one in missing)
         return self
@@ -247,6 +250,7 @@ def _consume(node, topic, partition, reading):
                 for record in records:
                     reading.add(topic, partition, record.offset, record.value, record.key)
                 if next_offset >= last_stable:
+                    reading.last_stable[topic, partition] = last_stable
                     return
                 offset, attempts = next_offset, attempts * (next_offset == offset)
         raise OSError(f"the consumer does not get past offset {offset}")

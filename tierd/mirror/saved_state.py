@@ -23,6 +23,11 @@ class PendingRefetch(NamedTuple):
     """From where on the ended history lacks the source's records."""
 
 
+class AwaitedTopic(NamedTuple):
+    name: str
+    partitions: int
+
+
 class SavedState:
     """Partitions are keyed by the text of their PartitionId. The methods raise DiskFull or OSError."""
 
@@ -42,6 +47,8 @@ class SavedState:
         """`MirroredPartition.first_offset` of each partition, by the id of a history. Any other starts at 0."""
         self.refetches = {name: PendingRefetch(*fields) for name, fields in document.get("refetches", {}).items()}
         """By topic name."""
+        self.awaited = {key: AwaitedTopic(*fields) for key, fields in document.get("awaited", {}).items()}
+        """By the source's topic id. See `AwaitedTopics`."""
         self.earlier_topics: dict[str, bool] | None = document.get("earlier_topics")
         """See `StartOffsets`. None if the source's topics have not been listed."""
         self._tails: dict[str, str] = json.loads(self._saved[_TAILS_KEY])
@@ -64,6 +71,7 @@ class SavedState:
                 "retired": sorted(map(str, self.retired)),
                 "first_offsets": self.first_offsets,
                 "refetches": self.refetches,
+                "awaited": self.awaited,
                 "earlier_topics": self.earlier_topics,
             }
             await self._put(_STATE_KEY, document)

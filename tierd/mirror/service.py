@@ -17,6 +17,7 @@ from tierd.kafka_client.source_cluster import (
     TopicMetadata,
 )
 from tierd.mirror.archive_port import MirrorArchive
+from tierd.mirror.awaited_topics import AwaitedTopics
 from tierd.mirror.deleted_partition import list_abandoned_ends, record_unfetched
 from tierd.mirror.local_tail import LocalTail
 from tierd.mirror.partition import MirroredPartition, NotFetchable, describe_error
@@ -54,6 +55,7 @@ class Mirror:
         self._source = Source(broker, client, archive.check_cluster)
         self._state = SavedState(broker.partitions.registry)
         self._starts = StartOffsets(self._state)
+        self._awaited = AwaitedTopics(self._state, self._source, archive)
         self._listed_ms: int | None = None
         """See `MirrorProgress.listed_ms`."""
         self._missing_ms: dict[str, int] = {}
@@ -160,17 +162,20 @@ class Mirror:
                 task.interrupt(source.error)
             return
         assert source.metadata is not None
-        local_names = dict.fromkeys(topic.name for topic in self._broker.partitions.topics())
+        local_ids = {topic.name: topic.id for topic in self._broker.partitions.topics()}
         has_changed = self._starts.note_listing(
-            source.metadata, self._is_selected, local_names, is_new=source.is_first_contact
+            source.metadata, self._is_selected, local_ids, is_new=source.is_first_contact
         )
-        for name in dict.fromkeys([*source.metadata.topics, *local_names, *self._state.refetches, *self._topic_errors]):
+        unfinished = dict.fromkeys([*self._state.refetches, *self._topic_errors, *self._awaited.list_names()])
+        for name in dict.fromkeys([*source.metadata.topics, *local_ids, *unfinished]):
             listed = self._get_listed(name)
+            if listed is not None and name in local_ids and self._is_selected(name):
+                has_changed |= self._awaited.add(name, listed, local_ids[name])
             if name in self._changing:
                 continue
             if not self._is_selected(name):
                 self._forget(name)
-            elif listed is None or listed != self._applied.get(name):
+            elif listed is None or listed != self._applied.get(name) or name in unfinished:
                 self._changing[name] = source.tasks.create_task(self._change_topic(name))
         self._advance_listed_ms()
         if has_changed:
@@ -235,6 +240,7 @@ class Mirror:
             await self._abandon_refetch_if_deleted(name, listed)
         if listed is not None:
             await self._create_partitions(name, local, listed)
+        await self._awaited.record_deleted(name, listed)
 
     async def _abandon_refetch_if_deleted(self, name: str, listed: TopicMetadata | None) -> None:
         refetch = self._state.refetches[name]
@@ -265,7 +271,8 @@ class Mirror:
             self._track_partitions(local, listed)
         if local.id not in retired:
             self._applied[name] = listed
-            if self._state.refetches.pop(name, None) is not None:
+            was_awaited = self._awaited.remove(listed.topic_id)
+            if self._state.refetches.pop(name, None) is not None or was_awaited:
                 await self._state.save()
 
     def _track_partitions(self, local: Topic, listed: TopicMetadata | None) -> None:

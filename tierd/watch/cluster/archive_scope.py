@@ -42,6 +42,11 @@ class ArchiveScope:
         """Since when the nodes have recorded their scope. Earlier events were those of an earlier release."""
         return 0 if self._stored is None else self._stored.created_ms
 
+    @property
+    def is_complete(self) -> bool:
+        """See `WatchScope.is_complete`."""
+        return self._stored is not None and self._stored.is_complete
+
     def load(self) -> WatchScope:
         """Read the scope, or create it. Blocking; raises RemoteUnavailable, NewerFormat."""
         bucket = self.context.bucket

@@ -147,7 +147,7 @@ class TopicEnds:
         skipped = self._settled | {part.topic_id for part in (*broker.replicas, *self.removed.list_pending())}
         candidates: dict[Uuid, list[HeadSummary]] = {}
         for part, head in heads.items():
-            if part.topic_id not in skipped and head.node is not None:
+            if part.topic_id not in skipped:
                 candidates.setdefault(part.topic_id, []).append(head)
         if not candidates:
             return candidates
@@ -207,14 +207,17 @@ class TopicEnds:
         for number in sorted(set(range(self._count_partitions(heads, settings))) - ended):
             name, part = TopicPartition(topic, number), PartitionId(topic_id, number)
             head = self._read_head(name, part)
-            if head is None or (head.ended_at is None and head.node is not None):
-                end = 0 if head is None else max(head.copied_to or 0, head.log_start)
-                self.context.unverified.store_now(UnverifiedOffsets(topic, part, end, None, reason))
-                self._update_head(name, part, partial(_with_end, end), head, 0)
+            if head is not None and head.ended_at is not None:
+                continue
+            self.context.unverified.store_now(UnverifiedOffsets(topic, part, _find_end(head), None, reason))
+            if head is None or head.node is not None:
+                self._update_head(name, part, partial(_with_end, _find_end(head)), head, 0)
         return True
 
     def _predates_scope(self, heads: Sequence[HeadSummary], settings: KafkaTopicSettings | None) -> bool:
         """Return whether the topic was deleted under an earlier release, which did not record ends."""
+        if self.leadership.scope.is_complete and all(head.node is None for head in heads):
+            return False  # it was imported before any node ran
         created_ms = self.leadership.scope.created_ms
         if settings is None:
             return all(head.updated_ms < created_ms for head in heads)
@@ -262,7 +265,11 @@ class TopicEnds:
 def _is_short(head: HeadFields) -> bool:
     """Return whether the archive ends before the log did."""
     is_expected = head.node is not None and not head.erased_all
-    return is_expected and (head.ended_at or 0) > max(head.copied_to or 0, head.log_start)
+    return is_expected and (head.ended_at or 0) > _find_end(head)
+
+
+def _find_end(head: HeadFields | None) -> int:
+    return 0 if head is None else max(head.copied_to or 0, head.log_start)
 
 
 def _with_end(end: int, head: Head) -> Head:

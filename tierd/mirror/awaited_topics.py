@@ -1,0 +1,54 @@
+"""Remembers the topics that the source has listed, but that have no local log yet. Event loop thread only.
+
+A re-created topic waits until its predecessor is uploaded. If the source deletes it first, it has an unknown end.
+"""
+
+from dataclasses import dataclass
+
+from tierd.base.ids import NO_ID, PartitionId, Uuid
+from tierd.kafka_client.source_cluster import TopicMetadata
+from tierd.mirror.archive_port import MirrorArchive
+from tierd.mirror.saved_state import AwaitedTopic, SavedState
+from tierd.mirror.source import Source
+from tierd.mirror.topic_plan import find_earlier_ids, is_deleted
+from tierd.remote.status.unverified import UnverifiedOffsets, UnverifiedReason
+
+
+@dataclass(frozen=True, slots=True)
+class AwaitedTopics:
+    """After `add` or `remove` has returned True, the caller must save *state*."""
+
+    state: SavedState
+    source: Source
+    archive: MirrorArchive
+
+    def add(self, name: str, listed: TopicMetadata, local_id: Uuid) -> bool:
+        """Note *listed* if the local topic of its name is another one. Return whether that is new."""
+        is_unknown = not listed.error and listed.topic_id != NO_ID and listed.topic_id not in self.state.retired
+        if not is_unknown or find_earlier_ids(local_id, listed.topic_id) is not None:
+            return False
+        awaited = AwaitedTopic(name, len(listed.partitions))
+        is_new = self.state.awaited.get(str(listed.topic_id)) != awaited
+        self.state.awaited[str(listed.topic_id)] = awaited
+        return is_new
+
+    def remove(self, source_id: Uuid) -> bool:
+        """Call it when the topic has its logs. Return whether it was awaited."""
+        return self.state.awaited.pop(str(source_id), None) is not None
+
+    def list_names(self) -> list[str]:
+        return [awaited.name for awaited in self.state.awaited.values()]
+
+    async def record_deleted(self, name: str, listed: TopicMetadata | None) -> None:
+        """Record the awaited topics of this name whose deletion all brokers confirm. Raise TierdError or OSError."""
+        for key, awaited in list(self.state.awaited.items()):
+            topic_id = Uuid.parse(key)
+            if awaited.name != name or (listed is not None and listed.topic_id == topic_id):
+                continue
+            if not is_deleted(topic_id, await self.source.describe_on_each_broker(name)):
+                continue
+            parts = (PartitionId(topic_id, number) for number in range(awaited.partitions))
+            ends = [UnverifiedOffsets(name, part, 0, None, UnverifiedReason.UNKNOWN_END) for part in parts]
+            await self.archive.record_unverified(ends)
+            self.remove(topic_id)
+            await self.state.save()

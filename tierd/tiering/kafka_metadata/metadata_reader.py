@@ -60,13 +60,17 @@ class MetadataReader:
         self._rotation = ConfigRotation()
         self._configs_denied: set[str] = set()
         self._has_failed = False
+        self._is_closed = False
         self._polls = 0
         self._thread = ThreadPoolExecutor(1, "kafka-metadata")
 
     def close(self) -> None:
+        self._is_closed = True
         self._thread.shutdown(wait=False, cancel_futures=True)
 
     async def run_in_thread(self, work: Callable[[], T]) -> T:
+        if self._is_closed:
+            raise ClusterUnavailable("tierd is shutting down")
         return await asyncio.get_running_loop().run_in_executor(self._thread, work)
 
     async def read(

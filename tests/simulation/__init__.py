@@ -3,7 +3,7 @@
 | Module | Job |
 |---|---|
 | `kernel`, `runtime` | Virtual time and tasks, and their use by the standard library, so that tierd runs unchanged |
-| `seed_pool` | One forked process for each seed |
+| `schedule`, `seed_pool` | Which seed runs next; one forked process for each |
 | `bucket`, `programs` | The bucket with its faults; the real commands and daemons as simulated processes |
 | `ledger`, `readers`, `checker`, `kafka_client` | What was written, and the guarantees. They import nothing of tierd |
 | `kafka`, `kafka_hosts`, `watch_ledger` | A model of Kafka that writes log directories, connected to tierd |
@@ -11,6 +11,7 @@
 | `hosts`, `cluster_hosts`, `*_scenario` | The actors. A scenario is a function `run(rng, root)` |
 | `operations`, `reads`, `group_commits` | Windowed reads, exports, restores, replays and groups, with their checks |
 | `source_audit`, `promotion` | Whether every offset of the source is accounted for; the checks after a promotion |
+| `clients`, `watch_pins` | Producers and consumers with an exact ledger; whether a pin could have prevented a loss |
 | `target`, `thresholds`, `timestamps` | The cluster that a replay writes to; small pages and windows; record times |
 | `mishap_events`, `snapshots`, `reports` | Lost files, rollbacks and wrong clocks, and what tierd reports about them |
 | `*_cases` | Scripted runs for faults that seeds have found, and for safety rules |

@@ -12,7 +12,8 @@
 11. In the end, every offset that Kafka had since archiving began is archived, removed on request, or reported. Every
     key of a compacted topic has its final value. Every report has a cause. See `source_audit.py`.
 
-Guarantees 8 to 10 are in `operations.py`. Only typed fields count as reports, never the text of a message.
+Guarantees 8 to 10 are in `operations.py`, 12 in `watch_pins.py`, and 13 in `clients`.
+Only typed fields count as reports, never the text of a message.
 """
 
 import math

@@ -62,9 +62,13 @@ class Scenario(MishapEvents, own_scenario.Scenario):
                 self.checker.check_snapshot()
         kernel.sleep(rng.uniform(0, 10))
         self._settle(actors)
-        self.converge(is_expected=lambda missing: f"{missing.topic}-{missing.partition}" in self._damaged)
+        self.converge(is_expected=self._is_damaged)
         self._check_ledger()
         operations.finish(node)
+
+    def _is_damaged(self, missing):
+        is_quarantined = any(entry.damaged_by for entry in self.ledger.of(missing.topic, missing.partition))
+        return is_quarantined or f"{missing.topic}-{missing.partition}" in self._damaged
 
     def choose_events(self):
         events = [event for event in EVENTS if self.rng.random() < 0.5] or EVENTS
@@ -142,6 +146,7 @@ class Scenario(MishapEvents, own_scenario.Scenario):
             if node.is_ready and node.copy()[0] == 0 and self._has_uploaded_groups():
                 with self.stopped(node, is_clean=False):
                     node.forget_held()
+                    node.was_rolled_back = True
                     self.restore_snapshot(node)
 
     @contextmanager

@@ -15,6 +15,7 @@ from simulation.operations import Operations
 from simulation.programs import Node
 from simulation.reports import copy_everything
 from simulation.timestamps import Timestamps
+from simulation.watch_ledger import read_values
 
 
 class Owner(Node):
@@ -24,6 +25,8 @@ class Owner(Node):
         super().__init__(name, root, bucket, settings)
         self.ledger = ledger
         self.started_ms = 0
+        self.was_rolled_back = False
+        """Such a host may take writes before it reaches the bucket. It then quarantines them, and must report that."""
         self._held = None
 
     def start(self, *flags):
@@ -62,9 +65,16 @@ class Owner(Node):
 
     def note_evictions(self):
         if self._held:
+            for value in self._list_quarantined() if self.was_rolled_back else ():
+                if value in self._held and self._held[value].archived_by is None:
+                    self._held.pop(value).damaged_by = "its quarantine"
             on_disk = self._read_disk()
             evicted = [entry for value, entry in self._held.items() if value not in on_disk]
             self.ledger.report_archived(evicted, f"an eviction on {self.name}")
+
+    def _list_quarantined(self):
+        logs = sorted((self.state / "set-aside").rglob("*.log"))
+        return [value for log in logs for _, value in read_values(log.read_bytes())]
 
     def crash(self):
         super().crash()
@@ -77,8 +87,8 @@ class Owner(Node):
 
     def observe(self):
         """Record what `tierd status` and the data directory show to be archived."""
-        daemon, held = self.daemon, list(self.held.values())
         self.note_evictions()
+        daemon, held = self.daemon, list(self.held.values())
         _, status = self.command("status")
         if status and status["claim"] == "held" and self.daemon is daemon:
             copied_to = {(row["topic"], row["partition"]): row["copied_to"] or 0 for row in status["partitions"]}

@@ -35,39 +35,42 @@ class Scenario(mirror_scenario.Scenario):
         vars(self.network).update(vars(Network()))
         operations = Operations(self)
         self._write_compacted_past()
+        writers = [kernel.spawn(lambda number=number: self._transact(number)) for number in range(3)]
+        writers += [self.repeat(0.8, self._write), self.repeat(0.3, operations.commit)]
+        kernel.sleep(self.rng.choice([0, 8, 8]))  # a backlog puts several transactions of a producer into one response
         self.mirror.start_mirror()
         self.mirror.wait_until_ready()
         self.ledger.begin()
-        writers = [kernel.spawn(lambda number=number: self._transact(number)) for number in range(3)]
-        writers += [self.repeat(0.8, self._write), self.repeat(0.3, operations.commit)]
         archives = []
         for _ in range(_ROUNDS):
-            kernel.sleep(self.rng.uniform(4, 7))
+            kernel.sleep(self.rng.uniform(4, 6))
             if self.rng.random() < 0.3:
                 command("indexer", "index", self.rng.choice(["events", "table"]), "--remote", self.bucket.url)
             archives.append(operations.freeze())
         self.is_stopping = True
         for writer in writers:
             writer.join()
+        self.copy(self.mirror)
         self.mirror.crash()
+        self.check_archive()
         operations.use_series(archives)
 
     def _write_compacted_past(self):
         table = self.cluster.partitions[-1]
         for _ in range(self.rng.choice([0, 8])):
-            self._write(table)
+            self._write(table, roll_bytes=300)
         self.workload.clean_everywhere()
 
-    def _write(self, partition=None, transaction=None):
+    def _write(self, partition=None, transaction=None, roll_bytes=4_000):
         rng = self.rng
         partition = partition or rng.choice(self.cluster.partitions)
         keys = rng.choices(_KEYS, k=rng.randint(1, 4))
-        self.cluster.produce(partition, keys, transaction, is_tombstone=rng.random() < 0.05, roll_bytes=300)
+        self.cluster.produce(partition, keys, transaction, is_tombstone=rng.random() < 0.05, roll_bytes=roll_bytes)
         self._replicate(partition)
 
     def _replicate(self, partition):
         for follower in [*self.cluster.brokers] * 2:
-            self.cluster.fetch(partition, follower, roll_bytes=300)
+            self.cluster.fetch(partition, follower)
         self.ledger.follow_cluster()
 
     def _transact(self, producer_id):

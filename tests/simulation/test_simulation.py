@@ -22,6 +22,8 @@ NEEDED_RULES = {
     "watch-divergence": "archived_records_are_discarded_by_an_election",
     "watch-divergent-gap": "deleted_topic_has_the_new_history",
     "mirror-truncation": "mirror_misses_an_unclean_election",
+    "mirror-census": "mirror_follows_an_isolated_leader",
+    "losses-first": "mirror_is_lost_after_uploading_a_marker_in_a_gap",
     "mirror-gap": "mirror_has_an_open_transaction_before_a_gap",
     "mirror-aborted-list": "mirror_misses_a_compacted_marker",
     "mirror-removed-markers": "mirror_misses_a_compacted_marker",
@@ -29,6 +31,15 @@ NEEDED_RULES = {
     "mirror-high-watermark": "mirror_waits_for_a_transaction_that_hides_a_commit",
 }
 """Rules of `safety_rules.py`, each with a scripted case that fails without it."""
+
+RULES_FOUND_BY_SEEDS = (
+    "compacted-retention",
+    "mirror-empty-response",
+    "mirror-first-offset",
+    "mirror-listed-partitions",
+    "note-proven-end",
+)
+"""Release 0.2.0 lacked these, and reported success."""
 
 OPERATIONS = {
     *(f"cat --{option}" for option in ("since", "until", "from-offset", "to-offset", "key", "last", "limit", "order")),
@@ -73,13 +84,26 @@ def test_scripted_cases():
 
 @pytest.mark.slow
 def test_fixed_seeds_pass_and_repeat_their_runs():
-    results = simulate("own:1-4", "watch:3-4", "mirror:1-2")
+    results = simulate("own:3-4", "watch:3", "mirror:2", "recovery:1-2")
     assert_passed(results)
     assert OPERATIONS - {operation for result in results for operation in result["counts"]} == set()
     assert min(result["requests"] for result in results) > 100
     digests = {result["seed"]: result["digest"] for result in results}
     assert len(set(digests.values())) == len(digests)
     assert all(result["digest"] == digests[result["seed"]] for result in simulate("watch:3", "own:4", "mirror:2"))
+
+
+@pytest.mark.slow
+def test_fixed_short_seeds_pass():
+    assert_passed(simulate("own_clients:1-3", "mirror_outages:1-5", "watch_outages:1-4"))
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("rule", RULES_FOUND_BY_SEEDS)
+def test_random_seeds_find_a_silent_omission(rule):
+    *_, last = simulate("mirror_outages:1-100", "--disable", rule, options=("--jobs", "1"))
+    assert last["failure"]
+    assert_passed(simulate(last["seed"]))
 
 
 @pytest.mark.slow

@@ -163,7 +163,7 @@ class ClusterLedger(Ledger):
         return entry
 
     def may_be_discarded(self, entry):
-        """`SourceAudit` has the same rules. Until then, a broker that is cut off can mislead tierd without a trace."""
+        """`SourceAudit` has the same rules."""
         if self.is_removable(entry):
             return True
         if (item := self.items.get(entry)) is None:
@@ -172,8 +172,6 @@ class ClusterLedger(Ledger):
         if item in self.removed_before_start or item.removed_by & {Removal.COMPACTION, Removal.ELECTION}:
             return True
         if self.is_lost_without_trace(partition, item):
-            return True
-        if not self.is_settled and item.appended_ms <= partition.misled_ms:
             return True
         return self.is_out_of_reach(partition, item) and self._is_unverified(entry)
 
@@ -248,9 +246,7 @@ class ClusterLedger(Ledger):
             time_ms = times_ms[entry.topic, entry.partition]
             if entry.acknowledged_ms >= time_ms or entry in self._uploaded or entry.is_deleted_in_kafka:
                 continue
-            # A mirror believes a replaced leader until it learns of the new one.
-            is_misled = self.sources[entry.topic].partitions[entry.partition].misled_ms >= time_ms
-            if not (is_misled or self.is_removable(entry)):
+            if not self.is_removable(entry):
                 times = [kernel.format_time(1000 * ms) for ms in (time_ms, entry.acknowledged_ms)]
                 raise Violation(f"6: the recovery point {times[0]} lacks {entry}, acknowledged at {times[1]}")
 

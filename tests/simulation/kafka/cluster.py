@@ -100,8 +100,6 @@ class Partition:
     """Every batch that any leader has appended, as it was then."""
     is_rewound: bool = False
     """Whether there has been an unclean election."""
-    misled_ms: int = 0
-    """When a broker last omitted it, or answered in an outdated epoch to a client that had never used a later one."""
     is_listed: bool = False
     """Whether a metadata response to a mirror has had it."""
     fetched_ms: int = 0

@@ -1,6 +1,7 @@
 """Scripted runs of own mode, for faults that seeds have found and for safety rules. They outlast code changes."""
 
 import json
+from types import SimpleNamespace
 
 from simulation import kafka_client, readers
 from simulation.bucket import MAX_DELAY_S
@@ -52,6 +53,15 @@ def owner_evicts_during_takeover(case):
     case.checker.check_snapshot()
     case.finish(case.b)
     assert case.claims()[:3] == [False, False, True]
+
+
+def clocks_of_the_host_and_a_producer_are_ahead(case):
+    """Neither the append time nor the timestamp shows through which time the partition is archived."""
+    kernel.set_clock(case.a.name, 7_200)
+    case.timestamps = SimpleNamespace(choose=lambda now_ms: now_ms + 60_000)
+    case.archive(case.a)
+    case.produce(case.a, ("t", 0))
+    case.checker.check_snapshot()
 
 
 def idle_owner_is_replaced(case):

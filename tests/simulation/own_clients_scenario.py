@@ -54,6 +54,7 @@ class Scenario:
         self._connection = Connection(self.node, self._supervise)
         self._consumers = Consumers(self._connection, self.ledger, rng)
         self._timestamps = Timestamps(rng)
+        self._damaged_topics = set()
         self._serial = count()
         self._idempotent, self._transactional = [], []
 
@@ -272,6 +273,7 @@ class Scenario:
             key, store = stem + self.rng.choice(_OBJECT_SUFFIXES), self.bucket.store
             info, raw = store.get_with_info(key)
             kernel.record("", f"{key} is damaged")
+            self._damaged_topics.add(_parse_key(key)[0][0])
             store.delete([key])
             if self.rng.random() < 0.7:
                 store.keep(key, self.rng.choice([raw[:-1], raw[::-1], raw[::-1]]), info.metadata)
@@ -321,8 +323,8 @@ class Scenario:
         self.checker.check(lambda: readers.restore(contents.snapshot))
 
     def _check_deleted_records(self):
-        """Uploaded records stay recoverable for the delete delay."""
-        topics = [topic for topic in self.ledger.topics if topic not in self.ledger.compacted]
+        """Uploaded records stay recoverable for the delete delay, unless they expire before a repair."""
+        topics = [topic for topic in self.ledger.topics if topic not in self.ledger.compacted | self._damaged_topics]
         found = set(readers.read(self.bucket.snapshot(), topics, include_deleted=True).records.values())
         for entry in self.ledger.entries.values():
             if entry.topic in topics and entry.is_stable and not entry.is_erased and entry.value not in found:

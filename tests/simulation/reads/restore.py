@@ -152,8 +152,8 @@ class Restore:
         """A restore does not split a batch."""
         bucket = self._archive.bucket
         keys = (key for key in bucket.keys(".log") if f"-{topic.id}/{partition}/" in key)
-        batches = (batch for key in keys for batch in decode_batches(bucket.read_log(key)))
-        return max((batch.stop for batch in batches if batch.base <= offset < batch.stop), default=offset + 1)
+        batches = (offsets for key in keys for offsets in _list_batch_offsets(bucket.read_log(key)))
+        return max((offsets.stop for offsets in batches if offset in offsets), default=offset + 1)
 
     def _check_groups(self, restored, rows, cut_ms):
         offsets = _read_group_offsets(self._root / "data")
@@ -179,6 +179,15 @@ class Restore:
     def _is_lowered(self, group, row):
         lowered = ((one["group"], one["topic"], one["partition"]) for one in self._document["groups"]["lowered"])
         return (group, row["topic"], row["partition"]) in lowered
+
+
+def _list_batch_offsets(raw):
+    """Read only the headers, because a scenario may have corrupted the records."""
+    position = 0
+    while position < len(raw):
+        base, length, last_delta = struct.unpack_from(">qi11xi", raw, position)
+        yield range(base, base + last_delta + 1)
+        position += 12 + length
 
 
 def _is_readable(topic, entry):

@@ -52,5 +52,5 @@ def _is_appended_by_uploader(inventory: BucketInventory, row: CatalogSegment) ->
 
 def _find_append_ms(inventory: BucketInventory, row: CatalogSegment) -> int:
     """Return a time that is not after the segment's last append, or 0 if the writer's clock was ahead."""
-    time_ms = row.remote.view.age_anchor_ms
-    return 0 if is_future_time(time_ms, inventory.bucket.store.now_ms()) else time_ms
+    was_clock_ahead = is_future_time(row.remote.append_ms, inventory.bucket.store.now_ms())
+    return 0 if was_clock_ahead else row.remote.view.age_anchor_ms

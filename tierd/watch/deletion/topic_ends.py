@@ -20,6 +20,7 @@ from tierd.base.log_output import FailureLogThrottle
 from tierd.config.topic_settings import MAX_PARTITIONS
 from tierd.kafka_client.admin import ClusterUnavailable
 from tierd.remote.errors import ClaimLost
+from tierd.remote.metadata.displaced_topics import is_displaced
 from tierd.remote.metadata.heads import Head, HeadFields, read_head, update_head
 from tierd.remote.metadata.kafka_topic_settings import KafkaTopicSettings, read_kafka_topic_settings
 from tierd.remote.metadata.topic_files import read_topic
@@ -147,7 +148,7 @@ class TopicEnds:
         skipped = self._settled | {part.topic_id for part in (*broker.replicas, *self.removed.list_pending())}
         candidates: dict[Uuid, list[HeadSummary]] = {}
         for part, head in heads.items():
-            if part.topic_id not in skipped:
+            if part.topic_id not in skipped and not is_displaced(head.topic, head.topic_id):
                 candidates.setdefault(part.topic_id, []).append(head)
         if not candidates:
             return candidates

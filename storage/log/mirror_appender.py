@@ -44,7 +44,7 @@ class MirrorAppender:
         self._prune_at = _MIN_PRUNED_ENTRIES
         self._wanted_bytes = 1
         self.in_source: Collection[Transaction] = ()
-        """The open transactions of which the source has been seen to have a batch since fetching last resumed."""
+        """Open transactions of which the source has been seen to have a batch since fetching last resumed."""
 
     def list_unknown(self) -> dict[Transaction, int]:
         """Return the open transactions without a stored outcome, with their last offsets. Raises DiskFull, OSError."""
@@ -124,8 +124,9 @@ class MirrorAppender:
 
     def _note_in_source(self, start: int) -> None:
         """Update `in_source` after the batches from offset *start* on were appended."""
-        still_open = self._log._producers._open.items()
-        self.in_source = {key for key in still_open if key[1] >= start or key in self.in_source}
+        still_open = self._list_open()
+        begun = (key for key, outcome in still_open.items() if key[1] >= start and outcome is Outcome.COMMITTED)
+        self.in_source = {*begun, *(key for key in self.in_source if key in still_open)}
 
     def _append(
         self,

@@ -61,6 +61,7 @@ def clocks_of_the_host_and_a_producer_are_ahead(case):
     case.timestamps = SimpleNamespace(choose=lambda now_ms: now_ms + 60_000)
     case.archive(case.a)
     case.produce(case.a, ("t", 0))
+    kernel.sleep(1)
     case.checker.check_snapshot()
 
 

@@ -1,16 +1,18 @@
 """The last records of a deleted topic are archived, a gap, or an unverified range."""
 
 import asyncio
+from dataclasses import replace
 
 import pytest
 
 from kit.builders.kafka_log_dirs import write_partition
 from kit.builders.kafka_replica import KafkaReplica
-from kit.harnesses.truncation import archive
+from kit.harnesses.truncation import archive, list_open_notices, restart_with_empty_log
 from kit.harnesses.watch_findings import lead, list_gaps, list_unverified, settle, write
 from kit.harnesses.watch_tierer import KEYS
 from kit.harnesses.watched_replica import WatchedReplica, create_fleet, with_watched_replica
 from tierd.base.ids import TopicPartition, Uuid
+from tierd.remote.metadata.heads import update_head
 from tierd.watch.model.replicas import Placement
 
 
@@ -95,6 +97,26 @@ async def test_topic_that_was_deleted_under_an_earlier_release_is_not_reported(w
     watched.clock.advance(60_000)
     await watched.start()
     assert await report(watched) == ([], [])
+
+
+@with_watched_replica()
+async def test_end_of_an_imported_topic_that_is_deleted_before_a_takeover_is_unknown(watched):
+    await archive(watched, 2)
+    await watched.stop()
+    where = {"topic": "orders", "topic_id": watched.part.topic_id, "partition": 0}
+    update_head(watched.store, KEYS, lambda head: replace(head, node=None, updated_ms=0), **where)
+    watched.delete_topic()
+    watched.replica.delete()
+    await watched.start()
+    assert await report(watched) == ([], [("orders", 0, 2, None, "unknown end")])
+
+
+@with_watched_replica()
+async def test_displaced_topic_does_not_count_as_deleted(watched):
+    await archive(watched, 2)
+    await restart_with_empty_log(watched)
+    assert await report(watched) == ([], [])
+    assert len(list_open_notices(watched)) == 1
 
 
 @pytest.mark.parametrize("is_by_links", [True, False], ids=["stranded", "descriptors"])

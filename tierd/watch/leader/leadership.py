@@ -383,6 +383,7 @@ class LeadershipManager:
         head = result.head
         pinned_since_ms = self.scope.created_ms if part in self.pins.loaded else None
         checks = UploadChecks(context, self.history, replica, epochs, head.lineage if head else (), pinned_since_ms)
+        await checks.check_expired_offsets(head, has_displaced=result.displaced is not None)
         if result.displaced is not None:
             await checks.check_truncation(result.displaced, result.diverged, self.pins.segments(part))
             await self.displaced.require_kept(result.displaced)

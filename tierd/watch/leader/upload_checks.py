@@ -8,7 +8,7 @@ from functools import partial
 from tierd.archive.catalog.remote_segment import RemoteSegment
 from tierd.archive.catalog.segment_lifecycle import CopyState
 from tierd.archive.inventory.holder_index import HolderIndex
-from tierd.remote.metadata.heads import ALL_OFFSETS
+from tierd.remote.metadata.heads import ALL_OFFSETS, Head
 from tierd.remote.segment.manifest import EpochStart
 from tierd.remote.status.gap_holders import HoldState
 from tierd.remote.status.unverified import UnverifiedReason
@@ -29,6 +29,7 @@ from tierd.watch.model.epoch_comparison import (
     find_last_record,
     is_continued,
 )
+from tierd.watch.model.head_coverage import find_reused_start
 from tierd.watch.model.replicas import PinnedSegments, Replica
 from tierd.watch.pins.pinned_epochs import read_batch_epochs, select_contiguous
 
@@ -94,6 +95,15 @@ class UploadChecks:
         if stop <= self.epochs[0].start or follows_deleted_pin:
             proven = [entry for entry in self.epochs if entry.start >= stop]
             await self._record([row.remote for row in (*displaced.preceding, *displaced.rows)], proven, stop)
+
+    async def check_expired_offsets(self, head: Head | None, *, has_displaced: bool) -> None:
+        """A truncation that reaches the archive's start may have reused earlier offsets, which Kafka has deleted."""
+        first = self.epochs[0]
+        if head is None or not first.start or not head.lineage or first.epoch <= head.lineage[-1].epoch:
+            return
+        if find_reused_start(head, self.epochs) == first.start or (has_displaced and first.start <= head.log_start):
+            topic, part = self.replica.name.topic, self.replica.id
+            await self.context.unverified.record(topic, part, 0, first.start, UnverifiedReason.CONTINUITY)
 
     async def record_doubtful(self, epochs: Sequence[EpochStart], stop: int) -> None:
         """Record the archived offsets below *stop* that are not known to belong to the history *epochs*."""

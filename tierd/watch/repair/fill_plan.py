@@ -49,7 +49,9 @@ def plan_fill(head: Head, archived: Sequence[RemoteSegment], epochs: Sequence[Ep
     witnesses = [head.lineage, epochs] if fit_to > start else [head.lineage]
     if previous is None or previous.offset + 1 < start or any(is_continued(item, previous) for item in witnesses):
         return FillPlan(fit_to)
-    return FillPlan(fit_to, unverified=find_doubtful(head.log_start, archived, witnesses[-1], start))
+    # An epoch that is shared after the gap proves nothing about the records before it.
+    earlier = [segment for segment in archived if segment.base < start]
+    return FillPlan(fit_to, unverified=find_doubtful(head.log_start, earlier, witnesses[-1], start))
 
 
 def _plan_at_end(head: Head, archived: Sequence[RemoteSegment], epochs: Sequence[EpochStart], span: Span) -> FillPlan:

@@ -396,23 +396,43 @@ def new_replica_lacks_a_compacted_epoch(rng, root):
     case.finish()
 
 
-def hidden_election_reuses_expired_offsets(rng, root):
+def hidden_election_reuses_expired_offsets(rng, root, *, log_start, unexpired=1):
+    """The archive starts at offset 2 and has *unexpired* records. Kafka's new log starts at *log_start*."""
     case = Case(rng, root)
     case.old.settings = {**case.old.settings, "topics.t.retention.ms": 3_600_000}
     case.ledger.retain("t", "ms", 3_600_000)
     case.start(case.old)
     case.pass_day()
     kernel.sleep(12)
-    case.produce(1)
+    case.produce(unexpired)
     case.archive(case.old)
     kernel.sleep(12)
     for node in case.nodes:
         node.stop()
     case.cluster.lose_disk(case.old.broker)
     case.produce(5)
-    case.cluster.apply_retention(case.partition, case.old.broker.id, 4)
+    case.cluster.apply_retention(case.partition, case.old.broker.id, log_start)
     case.old.broker.files.delete_renamed()
     case.finish()
+
+
+def follower_pins_the_start_of_a_hidden_election(rng, root):
+    """The last record of its pin fills a gap. At the earlier offsets, the archive keeps the lost log's records."""
+    case = Case(rng, root)
+    kernel.sleep(12)
+    case.old.stop()
+    case.cluster.lose_disk(case.old.broker)
+    case.cluster.fetch(case.partition, case.new.broker.id)
+    case.produce(3, roll_bytes=2**20)
+    kernel.sleep(12)
+    for broker in case.cluster.brokers.values():
+        case.cluster.apply_retention(case.partition, broker.id, 3)
+    kernel.sleep(12)
+    for broker in case.cluster.brokers.values():
+        broker.files.delete_renamed()
+    case.produce(1)
+    case.finish()
+    assert "offsets 0 to 2 are kept in" in json.dumps(case.new.command("status")[1])
 
 
 def pinned_batch_of_a_lost_log_spans_the_new_start(rng, root):
@@ -474,7 +494,11 @@ CASES = {
     "truncation_begins_before_the_log_start": truncation_begins_before_the_log_start,
     "new_replica_outgrows_a_pin_of_the_same_name": new_replica_outgrows_a_pin_of_the_same_name,
     "new_replica_lacks_a_compacted_epoch": new_replica_lacks_a_compacted_epoch,
-    "hidden_election_reuses_expired_offsets": hidden_election_reuses_expired_offsets,
+    "hidden_election_reuses_expired_offsets": partial(hidden_election_reuses_expired_offsets, log_start=4),
+    "new_log_starts_before_the_archive": partial(hidden_election_reuses_expired_offsets, log_start=1),
+    "new_log_starts_with_the_archive": partial(hidden_election_reuses_expired_offsets, log_start=2),
+    "new_log_starts_in_an_expired_archive": partial(hidden_election_reuses_expired_offsets, log_start=1, unexpired=0),
+    "follower_pins_the_start_of_a_hidden_election": follower_pins_the_start_of_a_hidden_election,
     "pinned_batch_of_a_lost_log_spans_the_new_start": pinned_batch_of_a_lost_log_spans_the_new_start,
     "isolated_leader_is_replaced": isolated_leader_is_replaced,
     "election_splits_a_segment_that_kafka_has_compacted": election_splits_a_segment_that_kafka_has_compacted,

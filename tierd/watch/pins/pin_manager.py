@@ -28,7 +28,7 @@ from tierd.watch.pins.discarded_pins import find_archived_copy
 from tierd.watch.pins.erased_pins import ErasedPins
 from tierd.watch.pins.pin_limits import DroppedPins, enforce_limits
 from tierd.watch.pins.pin_store import PinStore, SoleCopy, StrandedRecords
-from tierd.watch.pins.pinned_epochs import restore_trimmed_epochs
+from tierd.watch.pins.pinned_epochs import has_other_batch, restore_trimmed_epochs
 from tierd.watch.pins.release_check import PinReleaseCheck
 from tierd.watch.pins.truncated_tails import TruncatedTails
 from tierd.watch.pins.usable_log_dirs import WatchedLogDirs
@@ -243,9 +243,10 @@ class PinManager:
 
         Call it between reading the durable ranges and releasing pins by them. Raises DiskFull, OSError.
         """
-        if (head := self.durable_ranges(part)[0]) is None or self.pins.origin_of(part) is not None:
+        head, durable = self.durable_ranges(part)
+        if head is None or self.pins.origin_of(part) is not None:
             return
-        found = {base: last for base, last in self.pins.last_confirmed(part).items() if has_other_record(head, *last)}
+        found = self._find_contradicted(part, head, durable)
         if found.items() <= self._contradicted.get(part, {}).items():
             return
         # If the replica's history is the newer one, its pins stay for the leader that will replace those segments.
@@ -253,6 +254,22 @@ class PinManager:
             found = {base: last for base, last in found.items() if last[0] < start}
         self.pins.strand(part, found, replica)
         self._contradicted[part] = found
+
+    def _find_contradicted(
+        self, part: PartitionId, head: HeadSummary, durable: Sequence[Span]
+    ) -> dict[int, tuple[int, int]]:
+        """Select from `PinStore.last_confirmed`. Only files that are due for release and span an election are read."""
+        confirmed = self.pins.last_confirmed(part)
+        found = {base: last for base, last in confirmed.items() if has_other_record(head, *last)}
+        if (pinned := self.pins.segments(part)) is None:
+            return found
+        for segment in pinned.closed:
+            base, last = segment.base, confirmed.get(segment.base)
+            if last is None or base in found or not covers(durable, base, segment.next_base):
+                continue
+            if has_other_record(head, base, last[1]) and has_other_batch(head, pinned.directory, segment):
+                found[base] = last
+        return found
 
     def _find_divergence(self, head: HeadSummary, replica: Replica) -> int | None:
         """Like `divergence_start`, with the same epochs as the next takeover."""
@@ -271,7 +288,10 @@ class PinManager:
         origin, pinned, last = self.pins.origin_of(part), self.pins.segments(part), self.pins.last_record(part)
         if origin is None or pinned is None or last is None or (head := self.durable_ranges(origin)[0]) is None:
             return None
-        return find_archived_copy(origin, last, pinned.spans, head.epoch, self.durable_ranges)
+        copy = find_archived_copy(origin, last, pinned.spans, head.epoch, self.durable_ranges)
+        if copy is None or (head := self.durable_ranges(copy)[0]) is None:
+            return None
+        return None if any(has_other_batch(head, pinned.directory, segment) for segment in pinned.closed) else copy
 
     def _find_unconfirmed(
         self, part: PartitionId, archived_as: PartitionId, unneeded: Sequence[Span]

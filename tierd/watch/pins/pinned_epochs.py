@@ -3,12 +3,13 @@
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
+from tierd.archive.inventory.head_summary import HeadSummary
 from tierd.base.offset_ranges import merge_spans
 from tierd.remote.segment.manifest import EpochStart
 from tierd.storage.view import SegmentView
 from tierd.tiering.upload.log_boundaries import open_log
 from tierd.watch.model.epoch_comparison import merge_epochs
-from tierd.watch.model.head_coverage import is_divergent
+from tierd.watch.model.head_coverage import has_other_record, is_divergent
 from tierd.watch.model.replicas import PinnedSegments
 
 
@@ -36,6 +37,16 @@ def _read_segment(directory: Path, segment: SegmentView) -> Iterator[EpochStart]
             if header.leader_epoch >= last.leader_epoch:
                 return
             position += header.size_bytes
+
+
+def has_other_batch(head: HeadSummary, directory: Path, segment: SegmentView) -> bool:
+    """Return whether the archive has another history where a leader epoch of the pinned *segment* begins.
+
+    Its last record can match nevertheless: after a hidden election, the archive continues the old log with the new one.
+    Raises OSError.
+    """
+    epochs = merge_epochs(_read_segment(directory, segment))
+    return any(has_other_record(head, entry.start, entry.epoch) for entry in epochs)
 
 
 def read_history(directory: Path, run: Sequence[SegmentView], checkpoint: Sequence[EpochStart]) -> list[EpochStart]:

@@ -26,7 +26,7 @@ _DESCRIPTIONS: dict[str, str] = {
         "Kafka had deleted them when tierd first saw the partition, and it may have had them after archiving began"
     ),
     UnverifiedReason.UNKNOWN_END: (
-        "Kafka deleted the topic while tierd was not following it, so its last records may be missing"
+        "Kafka deleted the topic before tierd had confirmed its end, so its last records may be missing"
     ),
     UnverifiedReason.CONTINUITY: (
         "they could not be compared with Kafka's log after an interruption, so a truncation may have replaced them"

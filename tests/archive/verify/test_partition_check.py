@@ -257,3 +257,9 @@ def test_only_an_unfinished_pass_with_the_same_parameters_is_resumed() -> None:
     assert starting_checkpoint(whole, fresh, start_over=False) == replace(fresh, turn=4)
     for other in (replace(fresh, url="v"), replace(fresh, deep=False), replace(fresh, percent=5.0)):
         assert starting_checkpoint(half, other, start_over=False) == other
+
+
+@pytest.mark.parametrize(("ended_at", "expected"), [(0, []), (7, [(Verdict.WARNING, 0, 7)])])
+def test_last_offsets_of_a_deleted_topic_are_a_warning_until_they_are_uploaded_or_lost(ended_at, expected):
+    check = check_partition(listing(head=replace(head(copied_to=0), ended_at=ended_at)))
+    assert [(found.verdict, found.start, found.stop) for found in check.findings] == expected

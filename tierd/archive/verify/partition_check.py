@@ -136,6 +136,7 @@ def check_partition(listing: PartitionToVerify, committed: Span | None = None) -
         *_check_objects(segments, start or 0),
         *_check_gaps(segments, start, copied_to, may_be_empty=head is not None and head.node is None),
         *_lost_after(head, copied_to or start or 0),
+        *_check_final_offsets(head, max(copied_to or 0, start or 0)),
         *_check_epochs_within((*segments, *discarded)),
         *_check_epochs_between(segments),
         *_check_superseded(selection, criteria),
@@ -180,6 +181,13 @@ def _lost_after(head: Head | None, end: int) -> Iterator[Finding]:
     for start, stop in head.lost if head is not None else ():
         if stop > end:
             yield Finding(Verdict.FAILURE, max(start, end), stop, LOST_IN_SOURCE)
+
+
+def _check_final_offsets(head: Head | None, end: int) -> Iterator[Finding]:
+    """Warn of the last offsets of a deleted topic, while the nodes of watch mode still have time to upload them."""
+    if head is not None and not head.erased_all and head.ended_at is not None and head.ended_at > end:
+        reason = "Kafka deleted the topic before these offsets were uploaded; see `tierd status` for their pins"
+        yield Finding(Verdict.WARNING, end, head.ended_at, reason)
 
 
 def _check_epochs_within(segments: Sequence[SegmentToVerify]) -> Iterator[Finding]:

@@ -202,11 +202,12 @@ class Verifier:
         archive_id = None if listing.archive is None else str(listing.archive.archive_id)
         starts = {_key_of(report).part: report.log_start or 0 for report in checkpoint.reports}
         unverified = tuple(item for item in listing.unverified if not has_expired(item, starts.get(item.part, 0)))
+        archived_ids = {part.topic_id for part in starts}
         warnings = (
             *check_topic_files(self._bucket.keys, listing, self._local.unwritten),
             *self._missing_heads.values(),
             *(f"{prefix} was not checked: {reason}" for prefix, reason in listing.unchecked.items()),
-            *(printable(describe_unverified(item), _MAX_WARNING_CHARS) for item in unverified),
+            *(printable(describe_unverified(_qualify(item, archived_ids)), _MAX_WARNING_CHARS) for item in unverified),
         )
         return VerifyReport(checkpoint, listing.problems, archive_id, warnings, unverified)
 
@@ -431,6 +432,11 @@ def _report_vanished(end: int | None) -> Finding:
     if end is None:
         return Finding(Verdict.FAILURE, 0, 1, f"{VANISHED}; it is unknown which offsets they had, if any")
     return Finding(Verdict.FAILURE, 0, end, VANISHED)
+
+
+def _qualify(item: UnverifiedRange, archived_ids: set[Uuid]) -> UnverifiedRange:
+    """Add the id to the name of a topic that has no partition in the archive. Another topic may have that name."""
+    return item if item.part.topic_id in archived_ids else replace(item, topic=f"{item.topic}.{item.topic_id}")
 
 
 def _mark_unverified(ranges: Sequence[UnverifiedRange], check: PartitionCheck) -> Iterator[Finding]:

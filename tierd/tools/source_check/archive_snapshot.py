@@ -28,6 +28,13 @@ _POLL_MS = 2_000
 """The time between listing the topics and dating a snapshot."""
 
 
+def _find_end_offset(file: KafkaGroupFile, part: PartitionId) -> int | None:
+    if file.end_offsets is None:
+        return None
+    ends = file.end_offsets.get(part.topic_id, ())
+    return ends[part.partition] if part.partition < len(ends) else 0
+
+
 class ArchiveSnapshot:
     """The state of the bucket. The recovery points are read before the segments, of which they must be true."""
 
@@ -62,8 +69,9 @@ class ArchiveSnapshot:
         part = PartitionId(topic_id, number)
         topic = self.topics.get(topic_id)
         point_ms = self._points.get(part)
+        seen_end = None if self.groups is None else _find_end_offset(self.groups, part)
         if topic is None or number >= len(topic.partitions):
-            return ArchivedLog(complete_ms=point_ms, promised_to=self._find_promised_end(part))
+            return ArchivedLog(complete_ms=point_ms, promised_to=self._find_promised_end(part), seen_end=seen_end)
         found = self.contents.partition(topic, number)
         view, head = found.view, self._inventory.heads.get(part)
         recorded = [(max(start, view.log_start), stop) for start, stop in found.evidence.lost if stop > view.log_start]
@@ -81,6 +89,7 @@ class ArchiveSnapshot:
             ),
             complete_ms=point_ms or (self._find_last_append_ms(part) if is_behind else None),
             promised_to=self._find_promised_end(part) if is_behind else 0,
+            seen_end=seen_end,
             has_vanished=part in self._inventory.vanished,
         )
 
@@ -102,8 +111,7 @@ class ArchiveSnapshot:
             file = self._read_groups(count - 1) if count else None
         if file is None or file.offsets.taken_ms > limit_ms:
             return 0
-        ends = (file.end_offsets or {}).get(part.topic_id, ())
-        return (ends[part.partition] or 0) if part.partition < len(ends) else 0
+        return _find_end_offset(file, part) or 0
 
     def _find_snapshot_ms(self, index: int) -> int:
         file = self._read_groups(index)

@@ -103,7 +103,9 @@ class TopicComparison:
         return expired if is_released else Finding(State.UNKNOWN, Verdict.WARNING, _UNEXPLAINED_START, start, stop)
 
     def _check_end(self, source: SourceLog, log: ArchivedLog) -> Iterator[Finding | Suspicion]:
-        end = log.stop or source.start  # a partition without uploads does not show where its archive begins
+        # A partition without uploads does not show where its archive begins, but it is no later than `seen_end`.
+        first_expected = source.start if log.seen_end is None else min(log.seen_end, source.start)
+        end = log.stop or first_expected
         promised_to = min(max(end, log.promised_to), source.stop)
         gaps = _list_gaps(log)
         for start, stop in uncovered(gaps, end, promised_to):

@@ -140,6 +140,11 @@ def test_outage_of_the_source_is_reported_once_and_counts_as_lag(mirror):
     assert reason.endswith("refused\\x1b; retrying")
 
 
+def test_leader_change_does_not_degrade_the_health(mirror):
+    mirror.set(state=FetchState.WAITING, reason="the source responded with FENCED_LEADER_EPOCH", is_reconnecting=True)
+    assert mirror.health() == ("ok", [])
+
+
 @pytest.mark.parametrize(("state", "kind"), [(FetchState.STOPPED, "stopped"), (FetchState.WAITING, "not fetched")])
 def test_partition_that_is_not_fetched_appears_everywhere(mirror, state, kind):
     mirror.set(state=state, reason="offsets 5 to 9 differ; run `tierd refetch t`")

@@ -356,6 +356,16 @@ def test_stop_outlasts_its_evidence(source, start):
     assert (mirror.row().state, mirror.row().position) == (FetchState.STOPPED, 5)
 
 
+def test_partition_is_reconnecting_only_for_as_long_as_a_leader_change_takes(source, start):
+    log = fill(source.create("t")[0], 1)
+    mirror = start()
+    source.down = {2}
+    log.elect(2)
+    for seconds, is_reconnecting in ((3, True), (10, False)):
+        mirror.advance(seconds)
+        assert (mirror.row().state, mirror.row().is_reconnecting) == (FetchState.WAITING, is_reconnecting)
+
+
 def test_replaced_leader_does_not_prove_a_truncation(source, start):
     log = fill(source.create("t")[0], 5)
     mirror = start()

@@ -226,6 +226,8 @@ def mirror_misses_a_topic_while_its_predecessor_awaits_upload(rng, root):
     case.mirror.crash()
     case.cluster.delete_topic(case.partition.topic)
     case.start()
+    kernel.sleep(5)
+    assert case.partition.topic.id in [row["topic_id"] for row in case.mirror.observe()["unverified"]]
     case.mirror.command("resume")
     kernel.sleep(30)
     expected = case.partition.topic.id, 0, "unknown end"

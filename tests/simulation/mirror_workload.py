@@ -1,4 +1,4 @@
-"""Changes in Kafka whose boundaries lie at or next to a mirror's position.
+"""Changes in Kafka whose boundaries are at or next to a mirror's position.
 
 A *plot* is a generator for one partition. The mirror fetches what it writes before its `yield`, and may miss the rest.
 """

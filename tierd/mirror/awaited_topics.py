@@ -6,7 +6,7 @@ A re-created topic waits until its predecessor is uploaded. If the source delete
 from dataclasses import dataclass
 
 from tierd.base.ids import NO_ID, PartitionId, Uuid
-from tierd.kafka_client.source_cluster import TopicMetadata
+from tierd.kafka_client.source_cluster import ClusterMetadata, TopicMetadata
 from tierd.mirror.archive_port import MirrorArchive
 from tierd.mirror.saved_state import AwaitedTopic, SavedState
 from tierd.mirror.source import Source
@@ -36,14 +36,11 @@ class AwaitedTopics:
         """Call it when the topic has its logs. Return whether it was awaited."""
         return self.state.awaited.pop(str(source_id), None) is not None
 
-    def list_names(self) -> list[str]:
-        return [awaited.name for awaited in self.state.awaited.values()]
-
-    async def record_deleted(self, name: str, listed: TopicMetadata | None) -> None:
-        """Record the awaited topics of this name whose deletion all brokers confirm. Raise TierdError or OSError."""
+    async def record_deleted(self, metadata: ClusterMetadata) -> None:
+        """Record the awaited topics whose deletion all brokers confirm. Raise TierdError or OSError."""
         for key, awaited in list(self.state.awaited.items()):
-            topic_id = Uuid.parse(key)
-            if awaited.name != name or (listed is not None and listed.topic_id == topic_id):
+            name, topic_id = awaited.name, Uuid.parse(key)
+            if name in metadata.topics and metadata.topics[name].topic_id == topic_id:
                 continue
             if not is_deleted(topic_id, await self.source.describe_on_each_broker(name)):
                 continue

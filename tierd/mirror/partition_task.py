@@ -36,6 +36,8 @@ _MAX_AWAITED_FAILURES = 8
 """`tierd copy` gives up after these, which take about 15 s."""
 _LASTING_STALLS = 2
 """These take 6 to 10 s."""
+_LEADER_CHANGE_MS = 10_000
+"""A shorter interruption does not degrade the health."""
 _REMOTE_BACKOFF = Backoff(1000, 10_000)
 
 
@@ -50,6 +52,8 @@ class PartitionTask:
     archive: MirrorArchive
     task: asyncio.Task[None] | None = None
     _session: tuple[BrokerFetcher, Assignment] | None = field(default=None, init=False)
+    _is_source_failure: bool = field(default=False, init=False)
+    """Whether the last failure was not one of the local disk or of a batch."""
 
     def start(self) -> None:
         if (reason := self.state.stopped.get(str(self.partition.local.id))) is not None:
@@ -109,7 +113,14 @@ class PartitionTask:
             complete_through_ms=partition.complete_ms,
             state=FetchState.RETIRING if is_retiring else FetchState.STOPPED if partition.is_stopped else state,
             reason="the topic is removed locally once it is uploaded" if is_retiring else reason,
+            is_reconnecting=self._is_reconnecting(),
         )
+
+    def _is_reconnecting(self) -> bool:
+        partition = self.partition
+        if not self._is_source_failure or partition.seen_ms is None or partition.stalls >= _LASTING_STALLS:
+            return False
+        return self.broker.partitions.clock.monotonic_ms() - partition.seen_ms < _LEADER_CHANGE_MS
 
     def has_fetched(self, offset: int) -> bool:
         """Return whether the log has the source's records below *offset*. Outside a session, they may have changed."""
@@ -226,6 +237,7 @@ class PartitionTask:
         """Return whether the partition has stopped."""
         partition, reason = self.partition, str(error)
         partition.failures += 1
+        self._is_source_failure = isinstance(error, NotFetchable)
         is_lasting = partition.failures > _TRANSIENT_FAILURES
         if isinstance(error, UnsupportedBatch) or (isinstance(error, CorruptBatch) and is_lasting):
             remedy = "; restart tierd when the source has repaired or deleted it"

@@ -166,8 +166,7 @@ class Mirror:
         has_changed = self._starts.note_listing(
             source.metadata, self._is_selected, local_ids, is_new=source.is_first_contact
         )
-        unfinished = dict.fromkeys([*self._state.refetches, *self._topic_errors, *self._awaited.list_names()])
-        for name in dict.fromkeys([*source.metadata.topics, *local_ids, *unfinished]):
+        for name in dict.fromkeys([*source.metadata.topics, *local_ids, *self._state.refetches, *self._topic_errors]):
             listed = self._get_listed(name)
             if listed is not None and name in local_ids and self._is_selected(name):
                 has_changed |= self._awaited.add(name, listed, local_ids[name])
@@ -175,12 +174,14 @@ class Mirror:
                 continue
             if not self._is_selected(name):
                 self._forget(name)
-            elif listed is None or listed != self._applied.get(name) or name in unfinished:
+            elif listed is None or listed != self._applied.get(name):
                 self._changing[name] = source.tasks.create_task(self._change_topic(name))
         self._advance_listed_ms()
         if has_changed:
             with suppress(TierdError, OSError):  # The creation of a topic saves it too, and reports the error.
                 await self._state.save()
+        with suppress(TierdError, OSError):  # The next refresh tries again.
+            await self._awaited.record_deleted(source.metadata)
 
     def _is_selected(self, name: str) -> bool:
         listed = self._get_listed(name)
@@ -240,7 +241,6 @@ class Mirror:
             await self._abandon_refetch_if_deleted(name, listed)
         if listed is not None:
             await self._create_partitions(name, local, listed)
-        await self._awaited.record_deleted(name, listed)
 
     async def _abandon_refetch_if_deleted(self, name: str, listed: TopicMetadata | None) -> None:
         refetch = self._state.refetches[name]

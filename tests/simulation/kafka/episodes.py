@@ -224,7 +224,7 @@ class Episodes:
         self._replicate()
 
     def _avoid_exact_regrowth(self):
-        """A log that regrows exactly to an earlier end and then expires unseen cannot be told from an idle one."""
+        """A log that regrows exactly to an earlier end and then expires unseen looks the same as an idle one."""
         partition = self.partition
         while partition.is_rewound and sum(batch.stop == partition.leader.end for batch in partition.appended) > 1:
             self.write(1, 1)

@@ -263,7 +263,8 @@ class SourceMonitor:
             yield Problem(ProblemKind.NOT_FETCHED, f"not fetched: {_AWAITS_UPLOAD}", topic=topic)
         for part, fetched in progress.partitions.items():
             is_stopped = fetched.state is FetchState.STOPPED
-            if is_stopped or (fetched.state is FetchState.WAITING and progress.error is None):
+            is_held_up = fetched.state is FetchState.WAITING and not fetched.is_reconnecting
+            if is_stopped or (is_held_up and progress.error is None):
                 kind = ProblemKind.STOPPED if is_stopped else ProblemKind.NOT_FETCHED
                 yield Problem.of_partition(kind, fetched.name, describe_fetch_state(fetched.state, fetched.reason))
             if (history := self._histories.get(part)) is not None and history.risk and _count_backlog(fetched):

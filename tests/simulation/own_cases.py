@@ -65,6 +65,30 @@ def clocks_of_the_host_and_a_producer_are_ahead(case):
     case.checker.check_snapshot()
 
 
+def segments_with_a_transaction_and_its_marker_are_repaired(case):
+    """The first one is compacted, so its upload needs the outcome, which only the local log has by then."""
+    node, place, store = case.a, ("table", 0), case.bucket.store
+    settings = "cleanup.policy=compact", "min.cleanable.dirty.ratio=0", "segment.ms=4000", "internal.segment.bytes=236"
+    assert node.command("topics", "create", "table", *(f"--set={setting}" for setting in settings))[0] == 0
+    case.ledger.topics["table"] = 1
+    case.ledger.compacted.add("table")
+    node.command("pause")
+    for commit, duration_s in ((False, 0), (True, 8)):
+        case.produce(node, place, transaction := Transaction(node))
+        kernel.sleep(duration_s)
+        transaction.end(commit=commit)
+        kernel.sleep(0.5)
+    kernel.sleep(15)
+    node.command("resume")
+    assert node.copy(transaction.entries)[0] == 0
+    logs = [key for key in case.bucket.keys(".log") if key.startswith("table-")]
+    assert len(logs) == 2
+    store.delete(logs)
+    node.command("verify", "--heal")
+    kernel.sleep(10)
+    case.checker.check_snapshot()
+
+
 def idle_owner_is_replaced(case):
     """It has no work before which it would check its claim."""
     case.a.settings = {**case.a.settings, "log.retention.check.interval.ms": 3_600_000}

@@ -161,7 +161,7 @@ class FrozenArchive:
         self.bucket.rng = rng
         self.bucket.page_keys = bucket.page_keys
         listing = json.loads(self.run("ls").out).get("topics", ())
-        rows = [row for row in listing if not row["name"].startswith("__")]
+        rows = [row for row in listing if not row["name"].startswith("__") and row["deleted_ms"] is None]
         topics = [Topic(self, row, topic_of(row["name"], row["topic_id"])) for row in rows]
         self.topics = [topic for topic in topics if topic.ledger_name is not None]
         self.exclusions = [word for topic in topics if topic not in self.topics for word in ("--exclude-topic", topic)]

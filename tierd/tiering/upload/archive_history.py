@@ -47,7 +47,7 @@ from tierd.tiering.upload.segment_slice import locate_data
 log = logging.getLogger(__name__)
 
 _UNREADABLE = (CorruptFile, KeyMissing, NotFound, RequestRefused)
-_OWN_LOG = KafkaLog(delete_retention_ms=2**63)
+_OWN_MARKER_RETENTION_MS = 2**63
 """tierd's own cleaner keeps every marker of a partition that has remote segments."""
 
 
@@ -77,12 +77,15 @@ class ArchiveHistory:
 
     @property
     def _source(self) -> KafkaLog:
-        return self.view.kafka_log if isinstance(self.view, KafkaLogView) else _OWN_LOG
+        if isinstance(self.view, KafkaLogView):
+            return self.view.kafka_log
+        directory = None if self.view.lost else self.view.directory  # a marker after a gap may end a later transaction
+        return KafkaLog(directory=directory, delete_retention_ms=_OWN_MARKER_RETENTION_MS)
 
     def is_needed(self, files: IndexFiles, validator: BatchValidator) -> bool:
         """Return whether *files* may disagree with the archive. *validator* has read the segment. Makes no request."""
         source, view, snapshot = self._source, self.view, files.producer_snapshot
-        if validator.has_cleaned_marker or source is _OWN_LOG:
+        if validator.has_cleaned_marker or not isinstance(view, KafkaLogView):
             return validator.has_cleaned_marker
         if source.may_be_compacted or validator.records < self.segment.next_base - self.segment.base:
             return True

@@ -89,6 +89,18 @@ def segments_with_a_transaction_and_its_marker_are_repaired(case):
     case.checker.check_snapshot()
 
 
+def object_is_deleted_just_before_local_retention_is_due(case):
+    """Only the check before the eviction can notice that."""
+    assert case.a.command("topics", "alter", "t", "--local-retention", "40s", "--yes")[0] == 0
+    earlier = set(case.bucket.keys(".log"))
+    case.produce(case.a, ("t", 0))
+    assert case.a.copy()[0] == 0
+    kernel.sleep(38)
+    case.bucket.store.delete(sorted(set(case.bucket.keys(".log")) - earlier))
+    kernel.sleep(25)
+    case.checker.check_snapshot()
+
+
 def idle_owner_is_replaced(case):
     """It has no work before which it would check its claim."""
     case.a.settings = {**case.a.settings, "log.retention.check.interval.ms": 3_600_000}

@@ -302,6 +302,21 @@ def mirror_loses_records_before_its_promotion(rng, root):
     assert _list_gaps(case.mirror) == [("t", 2, 4)]
 
 
+def mirror_loses_the_segments_after_an_archived_gap(rng, root):
+    """The local log then ends before the gap, and forgets it."""
+    case = Case(rng, root, settings={"defaults.local.retention.ms": 3_600_000})
+    case.mirror.stop()
+    case.produce("abc")
+    case.cluster.delete_records(case.partition, 2)
+    case.start()
+    case.copy(case.mirror)
+    case.mirror.crash()
+    remove(case.mirror.data / "t-0" / f"{2:020}.log")
+    case.start()
+    kernel.sleep(15)
+    assert [row["offsets"] for row in case.mirror.observe()["problems"]] == [[0, 2]]
+
+
 def mirror_loses_the_record_of_a_gap(rng, root):
     case = Case(rng, root)
     case.mirror.command("pause")
@@ -392,6 +407,7 @@ def mirror_has_no_false_alarm(rng, root, *, is_compacted):
 
 
 CASES = {
+    "mirror_loses_the_segments_after_an_archived_gap": mirror_loses_the_segments_after_an_archived_gap,
     "mirror_misses_a_recreated_topic": mirror_misses_a_topic_while_its_predecessor_awaits_upload,
     "mirror_fetches_a_transaction_across_a_hole": partial(_fetch_a_transaction_across_a_hole, is_begun=False),
     "mirror_resumes_a_transaction_across_a_hole": partial(_fetch_a_transaction_across_a_hole, is_begun=True),

@@ -15,7 +15,7 @@ from tierd.archive.catalog.segment_loader import to_head_entry
 from tierd.archive.catalog.topic_state import TopicState
 from tierd.base.errors import TierdError
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
-from tierd.base.offset_ranges import Span, merge_spans, uncovered
+from tierd.base.offset_ranges import Span, intersect, merge_spans, uncovered
 from tierd.remote.errors import ClaimLost, PreconditionFailed, RequestRefused
 from tierd.remote.key_length_limit import is_limit_error
 from tierd.remote.metadata.claims import list_claimed_epochs, read_claim
@@ -78,6 +78,8 @@ class HeadWriter:
             return None
         view = self._context.views.get(part)
         self._known[part] = StoredHead(_trimmed(stored.head, None if view is None else view.local_start), stored.etag)
+        if self._context.options.mirror is not None:  # a mirrored log forgets its gaps if recovery shortens it
+            catalog.never_uploaded.add(part, intersect(stored.head.lost, 0, stored.head.copied_to or 0))
         catalog.heads.finish_write(write, stored)
         return stored.head
 

@@ -119,6 +119,9 @@ def test_dry_runs_write_nothing(tmp_path, capsys):
         daemon_ops.copy(daemon)
         rounds.append(run_all(capsys, tmp_path, daemon.address))
 
+        daemon.stop()  # the daemon would record the damage by itself 30 s after its start
+        daemon.start()
+        daemon_ops.copy(daemon)
         damage(bucket)
         rounds.append(run_all(capsys, tmp_path))
         (evicted,) = rounds[-1]["evict"]

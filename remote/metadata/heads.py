@@ -102,6 +102,11 @@ class HeadFields:
     """The pages that hold the older entries. `update_head` sets this field."""
 
     @property
+    def end_offset(self) -> int:
+        """The offset at which the archive ends. It is never below the log start offset."""
+        return max(self.copied_to or 0, self.log_start)
+
+    @property
     def released_to(self) -> int:
         """The offset below which data has been released for deletion."""
         return max(self.erased_end, 0 if self.log_start == self.begun_at else self.log_start)

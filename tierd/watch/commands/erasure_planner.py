@@ -273,7 +273,7 @@ def _find_confirmed_end(
     """
     end, epoch = 0, None
     if head is not None:
-        end = min(limit, max(head.copied_to or 0, head.log_start))
+        end = min(limit, head.end_offset)
         epochs = [start.epoch for entry in head.entries for start in entry.epochs if start.start < end]
         if end > head.erased_to and head.lineage:
             epochs.append(epoch_at(head.lineage, end - 1) or head.lineage[0].epoch)

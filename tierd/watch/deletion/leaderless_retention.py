@@ -196,7 +196,7 @@ def _uncommitted_entry(found: ListedSegment) -> HeadEntry:
 
 def _view(name: TopicPartition, part: PartitionId, settings: TopicSettings, head: Head) -> PartitionView:
     """Return the view of a partition that has no local log."""
-    end = max(head.copied_to or 0, head.log_start)
+    end = head.end_offset
     return PartitionView(
         name=name,
         id=part,

@@ -210,9 +210,10 @@ class TopicEnds:
             head = self._read_head(name, part)
             if head is not None and head.ended_at is not None:
                 continue
-            self.context.unverified.store_now(UnverifiedOffsets(topic, part, _find_end(head), None, reason))
+            end = 0 if head is None else head.end_offset
+            self.context.unverified.store_now(UnverifiedOffsets(topic, part, end, None, reason))
             if head is None or head.node is not None:
-                self._update_head(name, part, partial(_with_end, _find_end(head)), head, 0)
+                self._update_head(name, part, partial(_with_end, end), head, 0)
         return True
 
     def _predates_scope(self, heads: Sequence[HeadSummary], settings: KafkaTopicSettings | None) -> bool:
@@ -266,11 +267,7 @@ class TopicEnds:
 def _is_short(head: HeadFields) -> bool:
     """Return whether the archive ends before the log did."""
     is_expected = head.node is not None and not head.erased_all
-    return is_expected and (head.ended_at or 0) > _find_end(head)
-
-
-def _find_end(head: HeadFields | None) -> int:
-    return 0 if head is None else max(head.copied_to or 0, head.log_start)
+    return is_expected and (head.ended_at or 0) > head.end_offset
 
 
 def _with_end(end: int, head: Head) -> Head:

@@ -31,7 +31,7 @@ def missing_ranges(
 ) -> list[Span]:
     """Return the parts of *held* that the bucket lacks and that the leader has already passed. With *beyond_end*, also
     return those after the remote end offset. For *first_start*, see `find_skipped`."""
-    end, skipped = max(head.copied_to or 0, head.log_start), find_skipped(head, first_start)
+    end, skipped = head.end_offset, find_skipped(head, first_start)
     return [
         span
         for start, stop in merge_spans(held)
@@ -134,7 +134,7 @@ def with_lower_log_start(head: Head, start: int) -> Head:
     """Lower the log start offset to *start*, unless remote retention has released that offset."""
     if not head.released_to <= start < head.log_start:
         return head
-    return replace(head, log_start=start, begun_at=start, copied_to=max(head.copied_to or 0, head.log_start))
+    return replace(head, log_start=start, begun_at=start, copied_to=head.end_offset)
 
 
 def with_entries(head: Head, entries: Iterable[HeadEntry]) -> Head:

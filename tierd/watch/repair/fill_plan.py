@@ -38,7 +38,7 @@ def plan_fill(head: Head, archived: Sequence[RemoteSegment], epochs: Sequence[Ep
     if not epochs:
         return FillPlan(stop)
     following = next((segment.epochs for segment in archived if segment.base >= stop and segment.epochs), ())
-    has_leader_passed = stop <= max(head.copied_to or 0, head.log_start) and head.ended_at is None
+    has_leader_passed = stop <= head.end_offset and head.ended_at is None
     later = [history for history in (following, head.lineage if has_leader_passed else ()) if history]
     if not later:
         return _plan_at_end(head, archived, epochs, span)

@@ -31,7 +31,7 @@ def list_held_ranges(
         pinned, head, replica = pins.segments(part), heads.get(part), broker.replicas.get(part)
         if pinned is None or not broker.is_selected(name.topic):
             continue
-        remote_end = 0 if head is None else max(head.copied_to or 0, head.log_start)
+        remote_end = 0 if head is None else head.end_offset
         below = None if replica is None else max(replica.bases[0], remote_end)
         for held in _missing(part, pinned, pins.tail(part), head, pins.first_starts.of(part)):
             if below is None or held.start < below:

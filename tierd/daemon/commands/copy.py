@@ -11,8 +11,8 @@ from tierd.daemon.commands.context import CommandContext
 from tierd.daemon.commands.results import report_progress, respond, to_response
 from tierd.daemon.coverage_reporter import CoverageReporter
 from tierd.daemon.mirroring import Mirroring
-from tierd.daemon.status.archiving_failures import all_failures, export_failures
-from tierd.remote.status.failures import printable
+from tierd.daemon.status.archiving_failures import export_failures
+from tierd.remote.status.failures import Operation, printable
 from tierd.status.summary import TIERER_UNRESPONSIVE
 from tierd.tierer import messages as m
 from tierd.tiering.model.command_results import CommandResult, Outcome, outcome_of, with_failures
@@ -27,7 +27,6 @@ class CopyHandler:
     def __init__(self, context: CommandContext, mirroring: Mirroring | None) -> None:
         self._context = context
         self._broker = context.broker
-        self._tierer = context.tierer
         self._mirroring = mirroring
 
     async def handle(self, request: Request, progress: Progress) -> Response:
@@ -75,6 +74,7 @@ class CopyHandler:
         """
         result = await copying
         if result.outcome in (Outcome.DONE, Outcome.PINNED):
+            tierer = self._context.require_tierer()
             errors = [await export.step() for export in self._broker.components.exports]
             error = next(filter(None, (*errors, *export_failures(self._broker))), None)
             if error is not None:
@@ -82,7 +82,9 @@ class CopyHandler:
                 outcome = outcome_of(error) if isinstance(error, Exception) else Outcome.FAILED
                 result = replace(result, outcome=outcome, detail=detail)
             if self._context.mode.accepts_writes:
-                await CoverageReporter(self._broker, self._context.require_tierer()).write()
-            failures, _ = await all_failures(self._broker, self._tierer)
-            return with_failures(replace(result, failures=()), failures)
+                await CoverageReporter(self._broker, tierer).write()
+            # The backups may have added or resolved failures. Those of partitions explain the outcome, so they stay.
+            kept = tuple(failure for failure in result.failures if failure.operation is Operation.ARCHIVE)
+            current = (*export_failures(self._broker), *await tierer.call_while_responsive(m.GetFailures()))
+            result = with_failures(replace(result, failures=kept), [row for row in current if row not in kept])
         return with_failures(result, list(unarchived_partitions(self._broker.partitions)))

@@ -277,6 +277,10 @@ class Keys:
         """Return the key prefix of the notices of a topic, or of one partition."""
         return f"{self.notices_folder}{topic}-{topic_id}/" + ("" if partition is None else f"{partition}-")
 
+    def notices_name_prefix(self, topic: str) -> str:
+        """Return a key prefix of the notices of all topics with this name. Longer names may share it."""
+        return f"{self.notices_folder}{topic}-"
+
     def notice(self, key: NoticeKey) -> str:
         return f"{self.notices_prefix(key.topic, key.topic_id, key.partition)}{key.notice_id}.json"
 

@@ -116,6 +116,12 @@ class HeadFields:
         """The offset below which watch mode stores nothing."""
         return ALL_OFFSETS if self.erased_all else self.erased_to
 
+    def find_deleted_tail(self, archived_to: int) -> tuple[int, int] | None:
+        """Return the offsets from *archived_to* on that the partition had when Kafka deleted it, unless erased."""
+        if self.erased_all or self.ended_at is None or self.ended_at <= archived_to:
+            return None
+        return archived_to, self.ended_at
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Head(HeadFields):

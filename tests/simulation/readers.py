@@ -126,7 +126,8 @@ def _read_topic(archive, topic, reading, **selection):
         reading.add_error(str(missing), topic, missing.partition, missing.start, missing.stop, str(missing.cause))
 
     def add_unverified(found):
-        reading.unverified.add(topic, found.partition, found.start, found.stop, str(found.reason))
+        name = found.topic if found.topic.endswith(found.topic_id) else topic  # a namesake that was never fetched
+        reading.unverified.add(name, found.partition, found.start, found.stop, str(found.reason))
 
     callbacks = {"on_missing": add_missing, "on_not_covered": notes.append, "on_unverified": add_unverified}
     try:

@@ -4,6 +4,7 @@ import json
 import logging
 import shutil
 from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
 
@@ -163,6 +164,23 @@ def test_export_passes_only_the_accepted_part_of_a_gap(archive, run, tmp_path):
 
     assert export((10, 20)) == (10, [(10, 20, True), (20, 30, False)])
     assert export((10, 20), (20, 30)) == (10, [(10, 30, True)])
+
+
+def test_readers_name_the_last_offsets_of_a_deleted_topic_before_they_are_a_gap(archive, run):
+    archive.put_head(add_days(archive, 1), ended_at=14)
+    read = run("cat", "t")
+    assert (read.code, "deleted the topic before offsets 10 to 13 of t-0 were uploaded" in read.err) == (0, True)
+
+
+def test_readers_show_a_topic_of_the_same_name_that_was_never_fetched(archive, run, tmp_path):
+    add_days(archive, 1)
+    for name in ("t", "t-other"):
+        archive.put_unverified(SimpleNamespace(topic=name, topic_id=AN_ID), 0, None)
+    for words in (("cat", "t"), ("restore", "--topic", "t", "--to", tmp_path / "data")):
+        result = run(*words)
+        assert (result.code, result.err.count("unverified")) == (0, 1)
+        assert f"note: t.{AN_ID}-0: offsets from 0 on are unverified" in result.err
+    assert "unverified" not in run("cat", "t", "--since", END_MS).err
 
 
 def test_every_reader_shows_an_unverified_range(archive, run, tmp_path, caplog):

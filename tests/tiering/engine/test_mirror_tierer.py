@@ -378,7 +378,7 @@ def test_unverified_range_survives_an_outage_and_a_restart_and_precedes_the_next
         (reported,) = mirror.tierer.notices.open.unverified
         assert (reported.start, reported.stop, reported.reason) == (3, 7, "continuity")
         await mirror.upload_all()
-        assert read_unverified_ranges(mirror.bucket, NAME, mirror.part.topic_id) == (reported,)
+        assert read_unverified_ranges(mirror.bucket, NAME) == (reported,)
         assert mirror.tierer.notices.open.unverified == (reported,)
         first = next(key for key in written if "/notices/" in key or key.endswith(".rsm-manifest"))
         assert "/notices/" in first

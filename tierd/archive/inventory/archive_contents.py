@@ -85,8 +85,8 @@ class ArchiveContents:
         self.live = {topic.name: topic for topic in topics.values()}
         self._live_ids = frozenset(topics)
         self._lists: dict[PartitionId, SegmentList] = {}
-        self._unverified: dict[Uuid | None, Mapping[str, Sequence[UnverifiedRange]]] = {}
-        """The results of each listing, of one topic or of all, by topic id."""
+        self._unverified: dict[str | None, Mapping[str, Sequence[UnverifiedRange]]] = {}
+        """The results of each listing, of one name or of all, by topic name."""
         self.now_ms = inventory.bucket.store.now_ms() or SystemClock().now_ms()
         newest_first = sorted(inventory.deleted, key=lambda file: (file.deleted_ms, file.topic_id), reverse=True)
         self.tombstones: Mapping[Uuid, TopicFile] = {file.topic_id: file for file in newest_first}
@@ -125,20 +125,27 @@ class ArchiveContents:
         return [topic for topic in self.live.values() if is_displaced(topic.original_name, topic.topic_id)]
 
     def read_unverified(self, topic: ArchivedTopic) -> Sequence[UnverifiedRange]:
-        """Return the topic's unverified ranges, which are stored before its segments. Raises RemoteUnavailable."""
+        """Return the unverified ranges of all topics that have had the name of *topic*. Raises RemoteUnavailable.
+
+        They are stored before the segments that follow them.
+        """
         is_listed_alone = self._names is not None and len(self._names) <= _MAX_NOTICE_LISTINGS
-        topic_id = topic.topic_id if is_listed_alone else None
-        if topic_id not in self._unverified:
+        name = topic.original_name if is_listed_alone else None
+        if name not in self._unverified:
             found = defaultdict(list)
             try:
-                for item in read_unverified_ranges(self.inventory.bucket, topic.original_name, topic_id):
-                    found[item.topic_id].append(item)
+                for item in read_unverified_ranges(self.inventory.bucket, name):
+                    found[item.topic].append(item)
             except AccessRefused as error:
                 if not error.denied:
                     raise
                 log.warning("cannot tell whether the archive has unverified ranges: %s", error)
-            self._unverified[topic_id] = found
-        return self._unverified[topic_id].get(str(topic.topic_id), ())
+            self._unverified[name] = found
+        return self._unverified[name].get(topic.original_name, ())
+
+    def has_topic(self, topic_id: Uuid) -> bool:
+        """Return whether the scan has found the topic, or its tombstone."""
+        return topic_id in self._live_ids or topic_id in self.tombstones
 
     def explain_deleted(self, name: str) -> str | None:
         """If *name* refers to a deleted topic, return a message that says so, and whether it is recoverable."""

@@ -10,7 +10,7 @@ from tierd.archive.inventory.bucket_inventory import BucketInventory
 from tierd.archive.inventory.document_cache import DocumentCache
 from tierd.archive.listing.unverified_ranges import find_unverified_ranges
 from tierd.base.errors import CorruptFile
-from tierd.base.ids import PartitionId, Uuid
+from tierd.base.ids import PartitionId
 from tierd.remote.metadata.heads import HeadFields
 from tierd.remote.metadata.json_document import DocumentCodec
 from tierd.remote.metadata.notices import NOTICE, Notice, list_notices
@@ -100,15 +100,14 @@ class NoticeReader:
             return self._notices.refresh(listed, group).values()
 
 
-def read_unverified_ranges(
-    bucket: Bucket, topic: str | None = None, topic_id: Uuid | None = None
-) -> tuple[UnverifiedRange, ...]:
-    """Read the unverified ranges of one topic, or else of all, including the acknowledged ones.
+def read_unverified_ranges(bucket: Bucket, topic: str | None = None) -> tuple[UnverifiedRange, ...]:
+    """Read the unverified ranges of the topics with one name, or else of all, including the acknowledged ones.
 
     Blocking. Raises RemoteUnavailable.
     """
-    prefix = None if topic is None or topic_id is None else bucket.keys.notices_prefix(topic, topic_id)
-    return find_unverified_ranges(NoticeReader(bucket).read(prefix))
+    prefix = None if topic is None else bucket.keys.notices_name_prefix(topic)
+    notices = NoticeReader(bucket).read(prefix)
+    return find_unverified_ranges(notice for notice in notices if topic in (None, notice.topic))
 
 
 def read_open_notices(inventory: BucketInventory) -> OpenNotices:

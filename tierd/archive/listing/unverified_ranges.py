@@ -1,6 +1,7 @@
 """Finds the unverified ranges among the notices of a bucket. No I/O."""
 
 from collections.abc import Iterable
+from dataclasses import replace
 
 from tierd.remote.metadata.notices import Notice
 from tierd.remote.status.unverified import UnverifiedRange
@@ -9,6 +10,11 @@ from tierd.remote.status.unverified import UnverifiedRange
 def has_expired(item: UnverifiedRange, log_start: int) -> bool:
     """Return whether retention or a deletion has passed *item*. An unknown start ends at *log_start*."""
     return item.stop is not None and item.stop < log_start
+
+
+def qualify_name(item: UnverifiedRange) -> UnverifiedRange:
+    """Add the id to the name of a topic that has no partition in the archive. Another topic may have that name."""
+    return replace(item, topic=f"{item.topic}.{item.topic_id}")
 
 
 def describe_unverified(item: UnverifiedRange) -> str:

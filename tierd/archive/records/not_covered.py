@@ -222,7 +222,19 @@ def _describe_end(
             f"topic {topic.name} still existed at {format_timestamp(stopped.seen_ms)}, but was no longer archived "
             f"({printable(stopped.reason)}): {message}"
         )
+    if tails := list(_list_deleted_tails(contents, topic, ends_ms)):
+        kind = NotCoveredKind.ARCHIVING_STOPPED
+        more = f" and the end of {counted(len(tails) - 1, 'more partition')}" if tails[1:] else ""
+        message = f"Kafka deleted the topic before {tails[0]}{more} were uploaded: {message}"
     return NotCovered(kind=kind, topic=topic.name, partitions=tuple(ends_ms), time_ms=time_ms, message=message)
+
+
+def _list_deleted_tails(contents: ArchiveContents, topic: ArchivedTopic, numbers: Collection[int]) -> Iterator[str]:
+    for number in numbers:
+        head = contents.inventory.heads.get(PartitionId(topic.topic_id, number))
+        tail = None if head is None else head.find_deleted_tail(topic.partitions[number].log_end)
+        if tail is not None:
+            yield f"offsets {tail[0]} to {tail[1] - 1} of {topic.name}-{number}"
 
 
 def _describe_unknown_partitions(

@@ -199,8 +199,9 @@ class RecordReader:
 
     def unverified(self) -> list[UnverifiedRange]:
         """Return the unverified ranges that this read or the runs that it resumes have crossed. Call it afterwards."""
-        plans = {plan.log.partition: plan for plan in self.plans}
-        return [item for item in self._unverified if item.overlaps(*self._find_crossed(plans[item.partition]))]
+        plans = {(plan.log.topic, plan.log.partition): plan for plan in self.plans}
+        ranges = ((item, plans.get((item.topic, item.partition))) for item in self._unverified)
+        return [item for item, plan in ranges if plan is None or item.overlaps(*self._find_crossed(plan))]
 
     def _find_crossed(self, plan: ReadPlan) -> tuple[int, int | None]:
         start = plan.start if plan.fixed_steps is None else min((step.start for step in plan.steps), default=plan.stop)

@@ -8,7 +8,7 @@ from dataclasses import replace
 
 from tierd.archive.inventory.archive_contents import ArchiveContents
 from tierd.archive.inventory.archive_end import find_end_ms
-from tierd.archive.listing.unverified_ranges import describe_unverified, has_expired
+from tierd.archive.listing.unverified_ranges import describe_unverified, has_expired, qualify_name
 from tierd.archive.records.plan import latest_possible_ms, latest_record_ms
 from tierd.archive.records.selection import Selection
 from tierd.base.text import counted
@@ -21,13 +21,15 @@ _MAX_LISTED = 10
 def select_unverified(contents: ArchiveContents, topic: ArchivedTopic, selection: Selection) -> list[UnverifiedRange]:
     """Return the ranges that may concern selected records, under the topic's current name. Raises RemoteUnavailable."""
     numbers = set(selection.select_partitions(len(topic.partitions)))
-    return [
-        replace(item, topic=topic.name)
-        for item in contents.read_unverified(topic)
-        if item.partition in numbers
-        and item.overlaps(selection.from_offset or 0, selection.to_offset)
-        and _may_be_selected(contents, topic, item, selection)
-    ]
+    selected = []
+    for item in contents.read_unverified(topic):
+        if item.part.topic_id == topic.topic_id:
+            is_crossed = item.partition in numbers and item.overlaps(selection.from_offset or 0, selection.to_offset)
+            if is_crossed and _may_be_selected(contents, topic, item, selection):
+                selected.append(replace(item, topic=topic.name))
+        elif _stands_in_for(contents, topic, item) and (selection.since_ms or 0) <= item.noticed_ms:
+            selected.append(qualify_name(item))
+    return selected
 
 
 def summarize_unverified(ranges: Sequence[UnverifiedRange]) -> Iterator[str]:
@@ -35,6 +37,11 @@ def summarize_unverified(ranges: Sequence[UnverifiedRange]) -> Iterator[str]:
     yield from map(describe_unverified, ranges[:_MAX_LISTED])
     if more := len(ranges[_MAX_LISTED:]):
         yield f"{counted(more, 'more range is', 'more ranges are')} unverified; `tierd verify` lists all"
+
+
+def _stands_in_for(contents: ArchiveContents, topic: ArchivedTopic, item: UnverifiedRange) -> bool:
+    """Return whether *topic* has the name of the topic of *item*, which cannot be read because nothing was archived."""
+    return topic.name == item.topic and not contents.has_topic(item.part.topic_id)
 
 
 def _may_be_selected(

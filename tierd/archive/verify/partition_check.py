@@ -185,9 +185,9 @@ def _lost_after(head: Head | None, end: int) -> Iterator[Finding]:
 
 def _check_final_offsets(head: Head | None, end: int) -> Iterator[Finding]:
     """Warn of the last offsets of a deleted topic, while the nodes of watch mode still have time to upload them."""
-    if head is not None and not head.erased_all and head.ended_at is not None and head.ended_at > end:
+    if head is not None and (tail := head.find_deleted_tail(end)) is not None:
         reason = "Kafka deleted the topic before these offsets were uploaded; see `tierd status` for their pins"
-        yield Finding(Verdict.WARNING, end, head.ended_at, reason)
+        yield Finding(Verdict.WARNING, *tail, reason)
 
 
 def _check_epochs_within(segments: Sequence[SegmentToVerify]) -> Iterator[Finding]:

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field, replace
 
 from tierd.archive.listing.folders import PartitionKey
 from tierd.archive.listing.request_plan import MAX_LISTED_SEGMENTS
-from tierd.archive.listing.unverified_ranges import describe_unverified, has_expired
+from tierd.archive.listing.unverified_ranges import describe_unverified, has_expired, qualify_name
 from tierd.archive.listing.vanished_partitions import VANISHED
 from tierd.archive.segments.stoppable_group import stoppable_group
 from tierd.archive.verify.checkpoint import Cursor, PartitionReport, VerifyCheckpoint
@@ -203,11 +203,12 @@ class Verifier:
         starts = {_key_of(report).part: report.log_start or 0 for report in checkpoint.reports}
         unverified = tuple(item for item in listing.unverified if not has_expired(item, starts.get(item.part, 0)))
         archived_ids = {part.topic_id for part in starts}
+        named = (item if item.part.topic_id in archived_ids else qualify_name(item) for item in unverified)
         warnings = (
             *check_topic_files(self._bucket.keys, listing, self._local.unwritten),
             *self._missing_heads.values(),
             *(f"{prefix} was not checked: {reason}" for prefix, reason in listing.unchecked.items()),
-            *(printable(describe_unverified(_qualify(item, archived_ids)), _MAX_WARNING_CHARS) for item in unverified),
+            *(printable(describe_unverified(item), _MAX_WARNING_CHARS) for item in named),
         )
         return VerifyReport(checkpoint, listing.problems, archive_id, warnings, unverified)
 
@@ -432,11 +433,6 @@ def _report_vanished(end: int | None) -> Finding:
     if end is None:
         return Finding(Verdict.FAILURE, 0, 1, f"{VANISHED}; it is unknown which offsets they had, if any")
     return Finding(Verdict.FAILURE, 0, end, VANISHED)
-
-
-def _qualify(item: UnverifiedRange, archived_ids: set[Uuid]) -> UnverifiedRange:
-    """Add the id to the name of a topic that has no partition in the archive. Another topic may have that name."""
-    return item if item.part.topic_id in archived_ids else replace(item, topic=f"{item.topic}.{item.topic_id}")
 
 
 def _mark_unverified(ranges: Sequence[UnverifiedRange], check: PartitionCheck) -> Iterator[Finding]:

@@ -18,6 +18,16 @@ from tierd.remote.metadata.kafka_snapshots import list_snapshots, read_snapshots
 from tierd.remote.object_keys import KafkaSeries, Keys
 from tierd.remote.store import ObjectStore
 
+_DEFAULT_DELETE_RETENTION_MS = 86_400_000
+
+
+@dataclass(frozen=True, slots=True)
+class EarlierRetention:
+    """A value of `delete.retention.ms` that was found raised at *until_ms*."""
+
+    retention_ms: int
+    until_ms: int
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class KafkaTopicSettings:
@@ -36,10 +46,24 @@ class KafkaTopicSettings:
     even if they are Kafka's defaults."""
     deleted_ms: int | None = None
     """When the topic was found deleted."""
+    earlier_delete_retention: tuple[EarlierRetention, ...] = ()
+    """Those that are lower than all later values, oldest first."""
 
     @property
     def effective(self) -> dict[str, str]:
         return {**self.inherited, **(self.overrides or {})}
+
+    @property
+    def delete_retention_ms(self) -> int | None:
+        """None if it is unknown."""
+        text = self.effective.get("delete.retention.ms", str(_DEFAULT_DELETE_RETENTION_MS))
+        is_known = self.overrides is not None and text.isdecimal() and len(text) < 20
+        return int(text) if is_known else None
+
+    def find_lowest_delete_retention_ms(self, since_ms: int) -> int | None:
+        """Return the lowest known value that the cleaner may have applied since *since_ms*."""
+        earlier = (item.retention_ms for item in self.earlier_delete_retention if item.until_ms >= since_ms)
+        return min(earlier, default=self.delete_retention_ms)
 
 
 @dataclass(frozen=True, slots=True)

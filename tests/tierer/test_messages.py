@@ -235,6 +235,7 @@ def samples() -> list[tuple[Any, ...]]:
         (m.BindSourceCluster("cluster"), True),
         (m.GetUnverified(), (UNVERIFIED,)),
         (m.GetRecoveryPoint(PART), 5),
+        (m.GetDeleteRetention(PART.topic_id, 5), 6),
         (m.FlushMetadata(), None),
         (m.GetSourcePolicies(), {PART.topic_id: SourcePolicy.COMPACT}),
         (m.ReportSource(SourceState(cluster_id="cluster", topics=(SOURCE_TOPIC,), problems=("why",))), None),

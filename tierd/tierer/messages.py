@@ -562,6 +562,14 @@ class GetRecoveryPoint(Request[int | None]):
 
 
 @dataclass(frozen=True)
+class GetDeleteRetention(Request[int | None]):
+    """A request for the lowest archived `delete.retention.ms` of a topic since a time."""
+
+    topic_id: Uuid
+    since_ms: int
+
+
+@dataclass(frozen=True)
 class RetireTopic(Request[None]):
     """A request to record that a completely uploaded topic stays in the bucket without a local topic."""
 

@@ -16,12 +16,17 @@ def register_mirror_handlers(process: TiererProcess, tierer: MirrorTierer) -> No
     async def archive_metadata(request: m.ArchiveSourceMetadata, _: Call) -> CommandResult:
         return await tierer.complete_copy(request.result, request.timeout_ms, required=request.required)
 
+    async def find_delete_retention(request: m.GetDeleteRetention, _: Call) -> int | None:
+        settings = await tierer.kafka_metadata.read_settings(request.topic_id)
+        return None if settings is None else settings.find_lowest_delete_retention_ms(request.since_ms)
+
     process.rpc.register(
         m.ReportSource.handled_by(report_source),
         m.ArchiveSourceMetadata.handled_by(archive_metadata),
         m.RecordUnverified.handled_by(lambda request, _: tierer.context.unverified.record_all(request.ranges)),
         m.BindSourceCluster.handled_by(lambda request, _: tierer.bind_source_cluster(request.cluster_id)),
         m.GetRecoveryPoint.handled_by(lambda request, _: tierer.reporter.find_recovery_point(request.part)),
+        m.GetDeleteRetention.handled_by(find_delete_retention),
         m.GetUnverified.handled_by(lambda *_: tierer.notices.list_unverified()),
         m.RetireTopic.handled_by(lambda request, _: tierer.retire_topic(request.topic_id)),
     )

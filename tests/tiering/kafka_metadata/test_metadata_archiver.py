@@ -127,6 +127,17 @@ def test_only_changes_are_written(fleet):
     assert (fleet.archived.offsets("g"), len(fleet.archived.files())) == ({"t": 2}, len(files) + 1)
 
 
+def test_lower_values_of_delete_retention_are_remembered_by_other_nodes(fleet):
+    times_ms = []
+    for value in (50, 10, 30, 90):
+        fleet.kafka.overrides["delete.retention.ms"] = str(value)
+        fleet.copy()
+        fleet.clocks[1].advance(1000)
+        times_ms.append(fleet.clocks[1].now_ms() - 500)
+    settings = asyncio.run(fleet.nodes[2].read_settings(OLD))
+    assert [settings.find_lowest_delete_retention_ms(since_ms) for since_ms in times_ms] == [10, 10, 30, 90]
+
+
 def test_slow_writer_does_not_replace_newer_offsets_whatever_its_clock(fleet):
     fleet.step()
     fleet.clocks[1].step_wall(3_600_000)

@@ -10,7 +10,6 @@ from dataclasses import replace
 from tierd.archive.verify.findings import Finding, FindingKind, Verdict
 from tierd.archive.verify.listing import BucketListing
 from tierd.archive.verify.partition_check import SegmentToVerify
-from tierd.config.topic_settings import DAY_MS
 
 _MAY_LACK_TOMBSTONES = "an earlier release mirrored these offsets, and did not record whether it missed tombstones"
 
@@ -39,10 +38,10 @@ class RoutineCompaction:
         """
         file = self._listing.files.get(segment.name.topic_id)
         described = self._listing.kafka_topics.get(segment.name.topic_id)
-        if file is None or described is None or described.overrides is None:
+        if file is None or described is None:
             return False
-        retention = described.effective.get("delete.retention.ms", str(DAY_MS))
-        return retention.isdecimal() and 0 <= segment.row.remote.append_ms - file.created_ms < int(retention)
+        retention_ms = described.find_lowest_delete_retention_ms(file.created_ms) or 0
+        return 0 <= segment.row.remote.append_ms - file.created_ms < retention_ms
 
 
 def _judge(finding: Finding, *, is_harmless: bool) -> Finding:

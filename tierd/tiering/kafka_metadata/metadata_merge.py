@@ -9,7 +9,7 @@ from dataclasses import dataclass, field, replace
 from tierd.base.ids import TopicPartition, Uuid
 from tierd.config.topic_settings import DAY_MS
 from tierd.remote.metadata.group_offset_files import GroupOffset, GroupOffsets
-from tierd.remote.metadata.kafka_topic_settings import KafkaTopicSettings
+from tierd.remote.metadata.kafka_topic_settings import EarlierRetention, KafkaTopicSettings
 from tierd.remote.metadata.topic_ids import TopicHistory
 from tierd.tiering.kafka_metadata.metadata_client import Commits, HighWatermark, TopicConfig, TopicDescription
 
@@ -93,8 +93,19 @@ def _describe_live(
         replication_factor=described.replication_factor,
         overrides=None,
     )
-    known = seen.configs.get(name) or next((e for e in reversed(previous) if _is_same_topic(e, live)), None)
-    return live if known is None else replace(live, overrides=known.overrides, inherited=known.inherited)
+    before = next((entry for entry in reversed(previous) if _is_same_topic(entry, live)), None)
+    if (known := seen.configs.get(name) or before) is not None:
+        live = replace(live, overrides=known.overrides, inherited=known.inherited)
+    return live if before is None else _with_earlier_retention(live, before, seen.now_ms)
+
+
+def _with_earlier_retention(live: KafkaTopicSettings, before: KafkaTopicSettings, now_ms: int) -> KafkaTopicSettings:
+    """Kafka keeps no history of `delete.retention.ms`, but a lower value may have removed tombstones."""
+    old_ms, new_ms = before.delete_retention_ms, live.delete_retention_ms
+    if old_ms is None or new_ms is None:
+        return live
+    values = (*before.earlier_delete_retention, EarlierRetention(old_ms, now_ms))
+    return replace(live, earlier_delete_retention=tuple(item for item in values if item.retention_ms < new_ms))
 
 
 def _choose_id(

@@ -120,3 +120,7 @@ class EpochRefused(TierdError):
 
 class OffsetsSkipped(TierdError):
     """A fetched response lacks offsets that compaction has removed, and the caller has not allowed that."""
+
+
+class MarkerInDoubt(OffsetsSkipped):
+    """The removed offsets may have held the marker of a committed transaction, which may also continue after them."""

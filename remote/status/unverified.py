@@ -17,6 +17,7 @@ class UnverifiedReason(StrEnum):
     CONTINUITY = "continuity"
     TOMBSTONES = "tombstones"
     TRANSACTION_OUTCOME = "transaction outcome"
+    TRANSACTION_END = "transaction end"
     TRUNCATED = "truncated"
     UNRECOGNIZED_LOG = "unrecognized log"
 
@@ -33,11 +34,15 @@ _DESCRIPTIONS: dict[str, str] = {
     ),
     UnverifiedReason.TOMBSTONES: (
         "compaction removed records there while tierd was behind by more than delete.retention.ms, so deleted keys "
-        "may still have a value in the archive"
+        "may still have a value in the archive, and transactions may end at other offsets"
     ),
     UnverifiedReason.TRANSACTION_OUTCOME: (
         "the outcome of a transaction there is unknown, so it counts as aborted; `--isolation read_uncommitted` "
         "reads its records"
+    ),
+    UnverifiedReason.TRANSACTION_END: (
+        "compaction has hidden where a committed transaction ends; all records are readable, but a consistent "
+        "recovery to a time within these offsets may return only a part of it"
     ),
     UnverifiedReason.TRUNCATED: (
         "a truncation in Kafka removed acknowledged records there, which may not have been archived"

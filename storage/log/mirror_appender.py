@@ -7,7 +7,7 @@ from itertools import accumulate
 from operator import attrgetter
 
 from tierd.base.errors import CorruptFile
-from tierd.storage.errors import CorruptBatch, OffsetsSkipped, UnsupportedBatch
+from tierd.storage.errors import CorruptBatch, MarkerInDoubt, OffsetsSkipped, UnsupportedBatch
 from tierd.storage.format.batch import ControlType, batch_size_at, encode_control_batch, parse_control
 from tierd.storage.format.batch_header import (
     HEADER_BYTES,
@@ -76,12 +76,14 @@ class MirrorAppender:
         first_offset: int | None = None,
         allows_skips: bool = True,
         keeps_markers: bool = False,
+        allows_early_commits: bool = True,
     ) -> int:
         """Append the complete batches of a read_committed response, and return their size. *records* may be changed.
 
         A *fetch_offset* above the log end means that the offsets in between have expired. A new log starts at
         *first_offset*, or else at the fetch offset. Raises OffsetsSkipped before any change, unless *allows_skips*.
         *keeps_markers* states that the source cannot have removed the markers of `in_source` since they were seen.
+        Unless *allows_early_commits*, raises MarkerInDoubt instead of ending a transaction that may continue.
         Raises CorruptBatch and UnsupportedBatch after appending the batches before the bad one. After DiskFull,
         StorageFailed or OSError, some batches may be appended too.
         """
@@ -104,8 +106,10 @@ class MirrorAppender:
             target._load_outcomes()
             if skipped < len(headers):
                 writable = memoryview(bytearray(records)) if records.readonly else records
-                may_follow = keeps_markers and headers[-1].next_offset < high_watermark
-                continuing = [producer_id for producer_id, _ in self.in_source] if may_follow else []
+                may_follow = headers[-1].next_offset < high_watermark
+                continuing = [producer_id for producer_id, _ in self.in_source] if may_follow and keeps_markers else []
+                if may_follow and not allows_early_commits:
+                    self._refuse_early_commit(headers[skipped:], continuing)
                 size_bytes = self._append(writable, headers, skipped, aborted, continuing)
                 self._note_in_source(headers[skipped].base_offset)
         if problem is not None:
@@ -121,6 +125,18 @@ class MirrorAppender:
         for (producer_id, _), outcome in self._list_open().items() if target.first_open is not None else ():
             target._check_appendable(HEADER_BYTES, internal=True)
             self._write_marker(Marker(target.log_end, producer_id, outcome))
+
+    def _refuse_early_commit(self, headers: Sequence[BatchHeader], continuing: Collection[int]) -> None:
+        """Raise MarkerInDoubt if an offset between the batches is free for a COMMIT marker that nothing confirms."""
+        committed = {key[0] for key, outcome in self._list_open().items() if outcome is Outcome.COMMITTED}
+        doubtful = committed.difference(continuing)
+        if not doubtful:
+            return
+        doubtful -= {header.producer_id for header in headers if header.transactional}
+        used_offsets = sum(header.next_offset - header.base_offset for header in headers)
+        has_free_offset = used_offsets < headers[-1].next_offset - self._log.log_end
+        if doubtful and has_free_offset:
+            raise MarkerInDoubt(f"compaction may have removed the marker of producer {min(doubtful)}")
 
     def _note_in_source(self, start: int) -> None:
         """Update `in_source` after the batches from offset *start* on were appended."""

@@ -61,6 +61,9 @@ class Archive:
     async def find_recovery_point(self, part):
         return self.recovery_point_ms
 
+    async def find_delete_retention_ms(self, topic_id, since_ms):
+        return None
+
 
 class RunningMirror(RunningBroker):
     def __init__(self, root, source, **options):

@@ -1,12 +1,14 @@
 """What the fetcher reports about offsets that it could not fetch or compare, and what it must not report."""
 
 import asyncio
+from unittest.mock import AsyncMock
 
 import pytest
 
 from mirror.fake_source import FakeSource, SourceLog
 from mirror.running_mirror import RunningMirror
 from tierd.base.errors import RemoteUnavailable, UsageError
+from tierd.broker.monitoring.source import SourceMonitor
 from tierd.mirror.partition import NotFetchable
 from tierd.status.mirror_progress import FetchState
 from tierd.storage.format.batch import encode_batch
@@ -250,6 +252,18 @@ def test_offsets_that_a_topic_without_compaction_skips_later_show_changed_settin
     assert mirror.archive.unverified == [("t", 60, 63, "tombstones")]
 
 
+@pytest.mark.parametrize("failures", [2, 100])
+def test_unreadable_earlier_settings_do_not_stop_fetching(source, start, failures):
+    log = fill(source.create("t")[0], 2)
+    mirror = start()
+    mirror.stop_fetcher()
+    mirror.archive.find_delete_retention_ms = AsyncMock(side_effect=[RemoteUnavailable("down")] * failures + [None])
+    del fill(log, 3).batches[3]
+    resume(mirror)
+    assert mirror.row().position == 5
+    assert mirror.archive.unverified == ([] if failures == 2 else [("t", 2, 5, "tombstones")])
+
+
 def test_skipped_offsets_are_unverified_if_the_setting_cannot_be_read(source, start):
     source.config = None
     log = fill(source.create("t")[0], 2)
@@ -272,6 +286,29 @@ def test_truncation_that_retention_has_hidden_is_unverified(source, start, new_s
     mirror.stop_fetcher()
     resume(mirror)
     assert len(mirror.archive.unverified) == 1
+
+
+@pytest.mark.parametrize(
+    ("kept_to", "new_start", "is_recovered", "state", "unverified"),
+    [
+        (20, 0, False, FetchState.FETCHING, []),
+        (10, 0, False, FetchState.STOPPED, [("t", 0, 19, "continuity")]),
+        (10, 0, True, FetchState.FETCHING, [("t", 0, 20, "continuity")]),
+        (10, 20, False, FetchState.FETCHING, [("t", 0, 20, "continuity")]),
+    ],
+)
+def test_election_after_the_whole_archive_has_expired(
+    source, start, kept_to, new_start, is_recovered, state, unverified
+):
+    log = fill(source.create("t")[0], 20)
+    mirror = start()
+    mirror.upload(evict=True)
+    mirror.log("t").move_log_start(20)
+    mirror.stop_fetcher()
+    log.elect(2, end=kept_to)
+    fill(log, 20, b"new").start = new_start
+    resume(mirror, is_recovered=is_recovered)
+    assert (mirror.row().state, mirror.archive.unverified) == (state, unverified)
 
 
 def test_truncation_that_compaction_has_hidden_is_unverified_after_a_recovery(source, start):
@@ -437,19 +474,38 @@ def test_mirror_leaves_a_metadata_server_that_the_other_brokers_do_not_list(sour
     assert mirror.log("new").log_end == 2
 
 
-def test_metadata_that_no_second_broker_confirms_proves_nothing(source, start):
+@pytest.mark.parametrize("unreachable", [{2, 3}, {3}])
+def test_metadata_proves_nothing_until_every_listed_broker_confirms_it(source, start, unreachable):
+    """The brokers that respond may be isolated together, so that they never learn of an election."""
     log = source.create("t")[0]
     mirror = start()
     isolated_ms = mirror.clock.now_ms()
-    source.down = {2, 3}
+    source.down = unreachable
     fill(log, 1)
-    with pytest.raises(NotFetchable, match="no second broker"):
+    with pytest.raises(NotFetchable, match=f"broker {min(unreachable)} is listed, but does not respond"):
         mirror.run(mirror.mirror.catch_up())
     assert mirror.row().position == 1
     assert read_sample_ms(mirror) <= isolated_ms
 
 
-@pytest.mark.parametrize(("brokers", "fenced"), [([1], set()), ([1, 2], {2}), ([1, 2, 3], set())])
+def test_unconfirmed_metadata_is_a_problem_once_kafka_should_have_fenced_the_broker(source, start):
+    source.create("t")
+    mirror = start()
+    monitor = SourceMonitor(mirror.partitions, mirror.mirror.progress, mirror.mirror.read_retention)
+
+    def list_problems_after(seconds):
+        mirror.advance(seconds)
+        monitor.refresh()
+        return [(problem.kind, "broker 3" in problem.detail) for problem in monitor.list_problems()]
+
+    source.down = {3}
+    assert list_problems_after(20) == []
+    assert list_problems_after(20) == [("not fetched", True)]
+    source.down = set()
+    assert list_problems_after(5) == []
+
+
+@pytest.mark.parametrize(("brokers", "fenced"), [([1], set()), ([1, 2], {2}), ([1, 2, 3], {2})])
 def test_dead_broker_does_not_hold_back_the_recovery_points(source, start, brokers, fenced):
     source.brokers = list(brokers)
     source.create("t")

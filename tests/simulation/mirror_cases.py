@@ -12,6 +12,7 @@ from simulation.snapshots import Snapshot, remove
 from simulation.source_client import Network
 from simulation.watch_cases import change_routinely
 
+_DAY_MS = 86_400_000
 _SETTINGS = {
     "mirror.refresh.interval.ms": 10_000,
     "defaults.internal.segment.bytes": 300,
@@ -24,10 +25,10 @@ class Case(Scenario):
 
     host_names = "m"
 
-    def __init__(self, rng, root, *, is_compacted=False, settings=()):
+    def __init__(self, rng, root, *, is_compacted=False, delete_retention_ms=0, settings=()):
         super().__init__(rng, root)
         vars(self.network).update(vars(Network(max_batches=1)))
-        self.cluster.delete_retention_ms = 0
+        self.cluster.delete_retention_ms = delete_retention_ms
         (self.partition,) = self.cluster.create_topic("t", 1, is_compacted=is_compacted).partitions
         self.mirror.settings |= _SETTINGS | dict(settings)
         self.start()
@@ -170,10 +171,13 @@ def mirror_misses_a_compacted_marker(rng, root):
     assert case.wait_for_mirror()["topic_id"] == topic_id, "no refetch was needed"
 
 
-def _fetch_a_transaction_across_a_hole(rng, root, *, is_begun):
-    """The source still has the marker. An earlier one would let a consistent recovery end inside the transaction."""
-    case, first, second = Case(rng, root, is_compacted=True), Transaction(100, 0), Transaction(101, 0)
-    case.cluster.delete_retention_ms = 86_400_000
+def _fetch_a_transaction_across_a_hole(rng, root, *, is_begun, is_start_removed=False):
+    """The source still has the marker. An earlier one would let a consistent recovery end inside the transaction.
+
+    If compaction has removed the fetched batch, the mirror cannot tell, and reports that.
+    """
+    case = Case(rng, root, is_compacted=True, delete_retention_ms=_DAY_MS)
+    first, second = Transaction(100, 0), Transaction(101, 0)
     case.produce("a", first)
     case.produce("b", second)
     case.produce("xc")
@@ -184,13 +188,35 @@ def _fetch_a_transaction_across_a_hole(rng, root, *, is_begun):
     kernel.sleep(2)
     case.mirror.stop()
     case.end(second, commit=True)
-    case.produce("xe")
+    case.produce("xae" if is_start_removed else "xe")
     case.cluster.clean(case.partition, case.partition.state.leader, segment_bytes=2**20)
     case.start()
     assert case.copy(case.mirror)[0] == 0
     batches = (batch for key in case.bucket.keys(".log") for batch in decode_batches(case.bucket.read_log(key)))
     markers = [batch.base for batch in batches if batch.is_control and batch.producer_id == first.producer_id]
-    assert markers == first.markers[case.partition]
+    reasons = [row["reason"] for row in readers.verify(case.bucket)["unverified"]]
+    if is_start_removed:
+        assert reasons == ["transaction end"]
+    else:
+        assert (markers, reasons) == (first.markers[case.partition], [])
+
+
+def _miss_a_tombstone_before_the_setting_is_raised(rng, root, *, loses_disk):
+    case = Case(rng, root, is_compacted=True, delete_retention_ms=10_000)
+    case.produce("a")
+    assert case.copy(case.mirror)[0] == 0
+    case.mirror.stop()
+    case.cluster.produce(case.partition, [b"a"], is_tombstone=True)
+    for _ in range(2):
+        case.produce("bb")
+        case.cluster.clean(case.partition, case.partition.state.leader, segment_bytes=2**20)
+        kernel.sleep(11)
+    case.cluster.delete_retention_ms = _DAY_MS
+    if loses_disk:
+        case.lose_disk(case.mirror)
+    case.start()
+    assert case.copy(case.mirror)[0] == 0
+    assert [(row["start"], row["reason"]) for row in readers.verify(case.bucket)["unverified"]] == [(1, "tombstones")]
 
 
 def mirror_waits_for_a_transaction_that_hides_a_commit(rng, root):
@@ -392,8 +418,7 @@ def mirror_does_not_know_a_new_partition(rng, root):
 
 
 def mirror_has_no_false_alarm(rng, root, *, is_compacted):
-    case = Case(rng, root, is_compacted=is_compacted)
-    case.cluster.delete_retention_ms = 86_400_000
+    case = Case(rng, root, is_compacted=is_compacted, delete_retention_ms=_DAY_MS)
     stops = case.mirror.stop, case.mirror.crash, lambda: case.cut_power(case.mirror)
     for stop, elects in product(stops, (False, True)):
         case.produce("aab")
@@ -411,6 +436,11 @@ CASES = {
     "mirror_misses_a_recreated_topic": mirror_misses_a_topic_while_its_predecessor_awaits_upload,
     "mirror_fetches_a_transaction_across_a_hole": partial(_fetch_a_transaction_across_a_hole, is_begun=False),
     "mirror_resumes_a_transaction_across_a_hole": partial(_fetch_a_transaction_across_a_hole, is_begun=True),
+    "mirror_resumes_a_compacted_transaction": partial(
+        _fetch_a_transaction_across_a_hole, is_begun=True, is_start_removed=True
+    ),
+    "mirror_restarts_with_a_raised_setting": partial(_miss_a_tombstone_before_the_setting_is_raised, loses_disk=False),
+    "mirror_recovers_with_a_raised_setting": partial(_miss_a_tombstone_before_the_setting_is_raised, loses_disk=True),
     "mirror_follows_an_isolated_leader": mirror_follows_an_isolated_leader,
     "mirror_is_lost_after_uploading_a_marker_in_a_gap": mirror_is_lost_after_uploading_a_marker_in_a_gap,
     "mirror_loses_a_segment_with_expired_markers": mirror_loses_a_segment_with_expired_markers,

@@ -144,7 +144,8 @@ async def _doubt_empty_response(rule, real, check, offset):
 
 
 async def _confirm_brokers(rule, real, census, metadata):
-    return await real(census, metadata) or not _enforce(rule)
+    disagreement = await real(census, metadata)
+    return disagreement if disagreement and _enforce(rule) else None
 
 
 async def _publish_losses(rule, real, scheduler, upload):
@@ -233,7 +234,7 @@ RULES = {
     "mirror-empty-response": wrapping(
         "tierd.mirror.continuity:ContinuityCheck", "_is_empty_response_final", _doubt_empty_response
     ),
-    "mirror-census": wrapping("tierd.mirror.broker_census:BrokerCensus", "confirm", _confirm_brokers),
+    "mirror-census": wrapping("tierd.mirror.broker_census:BrokerCensus", "find_disagreement", _confirm_brokers),
     "losses-first": wrapping("tierd.tiering.upload.scheduler:UploadScheduler", "_publish_losses", _publish_losses),
     "mirror-first-offset": wrapping("tierd.storage.log.mirror_appender:MirrorAppender", "append", _append_from_start),
     "mirror-listed-partitions": wrapping("tierd.tierer.mirror_reporter", "_describe_topic", _describe_unlisted),

@@ -185,4 +185,7 @@ def has_cause(ledger, report):
             return partition.topic.is_compacted and is_old_enough and has_removals
         case "transaction_unknown" | "transaction outcome":
             return has_removals and any(item.transaction is not None for item in items)
+        case "transaction end":
+            earlier = (item for item in partition.written if item.record.offset < report.start)
+            return partition.topic.is_compacted and any(item.transaction and item.removed_by for item in earlier)
     return False

@@ -5,7 +5,7 @@ from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 
 from tierd.base.errors import TierdError
-from tierd.base.ids import PartitionId
+from tierd.base.ids import PartitionId, Uuid
 from tierd.broker.broker import Broker
 from tierd.broker.monitoring.problems import list_problems
 from tierd.broker.monitoring.source import SourceMonitor
@@ -72,6 +72,9 @@ class Mirroring:
 
     async def find_recovery_point(self, part: PartitionId) -> int | None:
         return await self._tierer.query(m.GetRecoveryPoint(part))
+
+    async def find_delete_retention_ms(self, topic_id: Uuid, since_ms: int) -> int | None:
+        return await self._tierer.call_while_responsive(m.GetDeleteRetention(topic_id, since_ms))
 
     async def refetch(self, topic: str, *, dry_run: bool) -> dict[str, object]:
         """See `Mirror.refetch`."""

@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 from typing import Protocol
 
-from tierd.base.ids import PartitionId
+from tierd.base.ids import PartitionId, Uuid
 from tierd.remote.status.unverified import UnverifiedOffsets
 
 
@@ -18,3 +18,6 @@ class MirrorArchive(Protocol):
 
     async def find_recovery_point(self, part: PartitionId) -> int | None:
         """Return a time at which the source had nothing that the bucket lacks, if one is known."""
+
+    async def find_delete_retention_ms(self, topic_id: Uuid, since_ms: int) -> int | None:
+        """Return the lowest archived `delete.retention.ms` that may have applied since *since_ms*, if one is known."""

@@ -1,7 +1,8 @@
 """Finds out whether the source's brokers agree on who belongs to the cluster.
 
 A broker that is cut off from the controller keeps answering with old topics and leaders. The controller fences it
-before it moves its partitions, and the other brokers then no longer list it.
+before it moves its partitions, and the other brokers then no longer list it. Any number of brokers can be cut off
+together, so all must respond. A dead broker prevents that only until it is fenced.
 """
 
 import asyncio
@@ -9,7 +10,6 @@ import asyncio
 from tierd.kafka_client.source_cluster import ClusterMetadata, RequestFailed, SourceCluster
 
 _TIMEOUT_S = 5
-_MIN_RESPONSES = 2
 
 
 class BrokerCensus:
@@ -21,16 +21,21 @@ class BrokerCensus:
         self._pending: set[int] = set()
         """The brokers that have yet to respond. They are not asked again, so that they delay only one call."""
 
-    async def confirm(self, metadata: ClusterMetadata) -> bool:
-        """Return whether at least two brokers list the same brokers as *metadata*, and none lists others."""
+    async def find_disagreement(self, metadata: ClusterMetadata) -> str | None:
+        """Return None if every broker of *metadata* lists the same brokers, or else describe one that does not."""
         members = set(metadata.brokers)
-        if len(members) < _MIN_RESPONSES:
-            return True
-        queries = [self._tasks.create_task(self._list_members(member)) for member in members - self._pending]
+        if len(members) == 1:
+            return None
+        queries = {member: self._tasks.create_task(self._list_members(member)) for member in members - self._pending}
         if queries:
-            await asyncio.wait(queries, timeout=_TIMEOUT_S)
-        responses = [query.result() for query in queries if query.done() and query.result()]
-        return len(responses) >= _MIN_RESPONSES and all(response == members for response in responses)
+            await asyncio.wait(queries.values(), timeout=_TIMEOUT_S)
+        responses = {member: query.result() for member, query in queries.items() if query.done()}
+        for member in sorted(members):
+            if responses.get(member) is None:
+                return f"broker {member} is listed, but does not respond"
+            if responses[member] != members:
+                return f"broker {member} lists other brokers"
+        return None
 
     async def _list_members(self, broker_id: int) -> set[int] | None:
         self._pending.add(broker_id)

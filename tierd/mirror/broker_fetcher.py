@@ -221,7 +221,8 @@ class BrokerFetcher:
             high_watermark=fetched.high_watermark or 0,
             first_offset=partition.first_offset,
             allows_skips=is_empty or partition.tombstones.allows_skips(fetch_offset, now_ms),
-            keeps_markers=partition.tombstones.is_open(now_ms),
+            keeps_markers=partition.tombstones.keeps_markers(fetch_offset, now_ms),
+            allows_early_commits=fetch_offset < partition.tombstones.unverified_to,
         )
         partition.confirmed_log_start = fetched.log_start_offset
         if last is not None:

@@ -67,24 +67,26 @@ class ContinuityCheck:
         """Return where to fetch. Call `refresh_offsets` first. Raise Truncated, another TierdError or OSError."""
         partition, local_log = self.partition, self.partition.local.log
         start, end = partition.start, local_log.log_end
+        # If the whole archive has expired, the source can still reuse its offsets for records that have not.
+        first = local_log.log_start if local_log.log_start < end else partition.first_offset or 0
         self.unverified = None
         if start >= end:
-            if local_log.log_start < end and await self._may_retention_hide_truncation():
-                self.unverified = local_log.log_start, end
+            if first < end and await self._may_retention_hide_truncation():
+                self.unverified = first, end
             return FetchPosition(start, partition.metadata.leader_epoch)
         # A new leader may still have offsets that the previous one had expired.
-        floor = min(max(start, local_log.log_start, *(stop for _, stop in local_log.gaps)), end)
+        floor = min(max(start, self._find_stored_start(), *(stop for _, stop in local_log.gaps)), end)
         search = DivergenceSearch(floor, end)
         obstacle = await self._compare_batches(search)
         match = search.last_match if search.agreed == end else None
-        verified_to = local_log.log_start if search.last_match is None else search.last_match.next_offset
+        verified_to = first if search.last_match is None else search.last_match.next_offset
         if match is None and not search.has_diverged:
             await self._probe(end)
             verified_to = max(verified_to, await self._compare_epochs(search, end))
         if search.has_diverged or self._is_short:
-            may_begin_earlier = search.last_match is None and local_log.log_start < search.agreed == floor
+            may_begin_earlier = search.last_match is None and first < search.agreed == floor
             message = describe_truncation(partition.key.topic, search.agreed, end)
-            raise Truncated(message, search.agreed, (local_log.log_start, floor) if may_begin_earlier else None)
+            raise Truncated(message, search.agreed, (first, floor) if may_begin_earlier else None)
         if match is None and self._is_lagging:
             raise NotFetchable(f"the leader's high watermark is below offset {end}")
         if verified_to < end and not self._has_same_leader(search.last_match):
@@ -94,6 +96,13 @@ class ContinuityCheck:
         partition.tail = match or partition.tail
         last_epoch = match.leader_epoch if match is not None and match.leader_epoch >= 0 else None
         return FetchPosition(end, partition.metadata.leader_epoch, last_epoch)
+
+    def _find_stored_start(self) -> int:
+        """Return the lowest offset that can be compared. The header of the last batch outlasts retention."""
+        tail, local_log = self.partition.tail, self.partition.local.log
+        if tail is not None and tail.next_offset == local_log.log_end:
+            return min(local_log.log_start, tail.base_offset)
+        return local_log.log_start
 
     def _has_same_leader(self, match: BatchHeader | None) -> bool:
         """Return whether there was no election since the last check, or since the batch *match* was written.

@@ -207,7 +207,7 @@ class PartitionTask:
         partition, leadership = self.partition, self._get_leadership()
         logs, clock = self.broker.components.mirrored_logs, self.broker.partitions.clock
         check = ResumeCheck(partition, self._create_check(), logs, StartOffsets(self.state), self.archive, clock)
-        position = await check.run(is_stalled=isinstance(pause, Stalled), has_skips=isinstance(pause, OffsetsSkipped))
+        position = await check.run(pause)
         if self._get_leadership() != leadership or self.source.is_refused:
             raise NotFetchable("the partition's leader has changed")
         partition.confirmed_epoch = partition.metadata.leader_epoch or 0

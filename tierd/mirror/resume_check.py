@@ -3,17 +3,22 @@
 An unverified range is durable before any record after it is appended.
 """
 
+import asyncio
 from dataclasses import dataclass
 
 from tierd.base.clock import Clock
-from tierd.base.errors import DiskFull
+from tierd.base.errors import DiskFull, TierdError
 from tierd.broker.topics.mirror_mode import MirroredLogs
 from tierd.kafka_client.source_cluster import FetchPosition
 from tierd.mirror.archive_port import MirrorArchive
+from tierd.mirror.broker_fetcher import Stalled
 from tierd.mirror.continuity import ContinuityCheck
 from tierd.mirror.partition import MirroredPartition, NotFetchable
 from tierd.mirror.start_offsets import StartOffsets
 from tierd.remote.status.unverified import UnverifiedOffsets, UnverifiedReason
+from tierd.storage.errors import MarkerInDoubt, OffsetsSkipped
+
+_BUCKET_TIMEOUT_S = 10
 
 
 def list_unknown_transactions(partition: MirroredPartition, logs: MirroredLogs) -> list[UnverifiedOffsets]:
@@ -33,13 +38,13 @@ class ResumeCheck:
     archive: MirrorArchive
     clock: Clock
 
-    async def run(self, *, is_stalled: bool, has_skips: bool) -> FetchPosition:
+    async def run(self, pause: Stalled | OffsetsSkipped | None) -> FetchPosition:
         """Return where to fetch. Raise Truncated, another TierdError or OSError.
 
-        The last session may have ended because it got no records (*is_stalled*), or a response that lacked offsets
-        (*has_skips*).
+        *pause* is why the last session has ended, if that was no failure.
         """
         partition = self.partition
+        is_stalled = isinstance(pause, Stalled)
         started_ms = self.clock.now_ms()
         await self.continuity.refresh_offsets()
         partition.empty_to = 0  # Not earlier, or the compacted tail of a deleted topic would be a gap.
@@ -56,10 +61,12 @@ class ResumeCheck:
         if is_stalled:
             partition.stalls = 0 if has_compacted_tail else partition.stalls + 1
         if position.offset < last_stable:
-            await self._check_tombstones(position.offset, started_ms, has_skips=has_skips or has_compacted_tail)
-        if partition.tombstones.is_open(self.clock.now_ms()):
-            read_source = self.continuity.read_source
-            await self.logs.find_committed_transactions(partition.local, partition.log_start or 0, read_source)
+            has_skips = isinstance(pause, OffsetsSkipped) or has_compacted_tail
+            await self._check_tombstones(position.offset, started_ms, has_skips=has_skips)
+            has_markers = has_skips and await self._find_markers(position.offset)
+            is_recorded = position.offset < partition.tombstones.unverified_to
+            if isinstance(pause, MarkerInDoubt) and not has_markers and not is_recorded:
+                await self._record_backlog(position.offset, UnverifiedReason.TRANSACTION_END)
         if has_compacted_tail:
             partition.empty_to = last_stable
         return position
@@ -97,6 +104,13 @@ class ResumeCheck:
         if unknown := list_unknown_transactions(partition, self.logs):
             await self.archive.record_unverified(unknown)
 
+    async def _find_markers(self, offset: int) -> bool:
+        """Return whether the source is known to have the marker of each committed transaction that is open."""
+        partition, read_source = self.partition, self.continuity.read_source
+        if not partition.tombstones.keeps_markers(offset, self.clock.now_ms()):
+            return False
+        return await self.logs.find_committed_transactions(partition.local, partition.log_start or 0, read_source)
+
     async def _check_tombstones(self, offset: int, started_ms: int, *, has_skips: bool) -> None:
         """Renew the time in which offsets may be skipped. If *has_skips* and that is over, record the backlog.
 
@@ -105,17 +119,40 @@ class ResumeCheck:
         partition, window = self.partition, self.partition.tombstones
         is_empty = partition.local.log.log_start == partition.local.log.log_end
         window.advance(started_ms if is_empty else partition.complete_ms)
+        window.renew(0, started_ms)  # The settings are read again when the next response lacks offsets.
+        if not has_skips and not is_empty:
+            return
         compaction = await self.continuity.leader.describe_compaction(partition)
         # If such a topic skips new offsets, it had other settings meanwhile. Its backlog may predate their change.
         retention_ms = compaction.delete_retention_ms if compaction.is_possible else 0
-        if is_empty and not compaction.is_possible:
-            window.allow_skips_below(partition.last_stable or 0, started_ms)
-        window.renew(retention_ms, self.clock.now_ms())
-        if not has_skips or is_empty or window.allows_skips(offset, self.clock.now_ms()):
+        if is_empty:
+            if not compaction.is_possible:
+                window.allow_skips_below(partition.last_stable or 0, started_ms)
+            window.renew(retention_ms, self.clock.now_ms())
+            return
+        if await self._renew_window(offset, retention_ms):
             return
         window.advance(await self.archive.find_recovery_point(partition.local.id))  # the host may have lost its state
-        window.renew(retention_ms, self.clock.now_ms())
-        if not window.allows_skips(offset, self.clock.now_ms()):
-            stop = partition.last_stable or 0
-            await self._record(offset, stop, UnverifiedReason.TOMBSTONES)
-            window.allow_skips_below(stop, started_ms)
+        if not await self._renew_window(offset, retention_ms):
+            await self._record_backlog(offset, UnverifiedReason.TOMBSTONES)
+            window.allow_skips_below(window.unverified_to, started_ms)
+
+    async def _renew_window(self, offset: int, current_ms: int) -> bool:
+        """Return whether skips are allowed now. The setting may have been raised to *current_ms* during an outage."""
+        window = self.partition.tombstones
+        try:
+            async with asyncio.timeout(_BUCKET_TIMEOUT_S):
+                lowest_ms = await self.archive.find_delete_retention_ms(
+                    self.partition.local.id.topic_id, window.start_ms
+                )
+        except (TierdError, TimeoutError) as error:
+            if self.continuity.may_retry:
+                raise NotFetchable("cannot read the topic's earlier settings from the bucket") from error
+            lowest_ms = 0
+        window.renew(current_ms if lowest_ms is None else min(lowest_ms, current_ms), self.clock.now_ms())
+        return window.allows_skips(offset, self.clock.now_ms())
+
+    async def _record_backlog(self, offset: int, reason: UnverifiedReason) -> None:
+        stop = self.partition.last_stable or 0
+        await self._record(offset, stop, reason)
+        self.partition.tombstones.unverified_to = stop

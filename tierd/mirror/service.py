@@ -24,7 +24,7 @@ from tierd.mirror.partition import MirroredPartition, NotFetchable, describe_err
 from tierd.mirror.partition_task import PartitionTask
 from tierd.mirror.resume_check import list_unknown_transactions
 from tierd.mirror.saved_state import PendingRefetch, SavedState
-from tierd.mirror.source import UNCONFIRMED, Source
+from tierd.mirror.source import Source
 from tierd.mirror.start_offsets import StartOffsets
 from tierd.mirror.tombstone_window import TombstoneWindow
 from tierd.mirror.topic_plan import choose_topic_id, find_earlier_ids, is_deleted
@@ -38,8 +38,6 @@ _SAVED_PARTITIONS_PER_S = 100
 _POLL_S = 0.1
 _TRANSACTION_WAIT_MS = 5000
 """How long `catch_up` waits for the transactions that are open in the source."""
-_CONFIRMATION_WAIT_MS = 20_000
-"""Kafka lists a dead broker for 9 s, or for 18 s with ZooKeeper."""
 _UNLISTED = (
     "the source does not list it, and not all brokers confirm its deletion; check that they are reachable, and grant "
     "Read and Describe on the topic"
@@ -93,6 +91,7 @@ class Mirror:
             source_topics=() if source.metadata is None else tuple(source.metadata.topics),
             topic_errors=dict(self._topic_errors),
             listed_ms=self._listed_ms,
+            metadata_doubt=source.doubt,
         )
 
     def _iter_tasks(self) -> Iterator[tuple[PartitionId, PartitionTask]]:
@@ -110,12 +109,10 @@ class Mirror:
 
     async def _refresh_until_confirmed(self) -> None:
         """A replaced leader would report too low an end offset. Raise TierdError."""
-        clock = self._broker.partitions.clock
-        deadline_ms = clock.monotonic_ms() + _CONFIRMATION_WAIT_MS
         await self.refresh_metadata()
         while self._source.listed_ms is None:
-            if clock.monotonic_ms() > deadline_ms:
-                raise NotFetchable(UNCONFIRMED)
+            if self._source.doubt is not None:
+                raise NotFetchable(self._source.doubt)
             await self.refresh_metadata()
 
     async def read_retention(self, topics: Collection[str]) -> dict[str, SourceRetention]:

@@ -23,10 +23,8 @@ _LOG_INTERVAL_MS = 60_000
 _MAX_LOGGED = 20
 _LISTING_ATTEMPTS = 3
 """One finds a stale broker, the next gets the current brokers from another, and the last confirms those."""
-UNCONFIRMED = (
-    "no second broker confirms the source's metadata, so it may be out of date; check that all brokers are reachable, "
-    "and connected to the controller"
-)
+_MAX_UNCONFIRMED_MS = 30_000
+"""Kafka lists a dead broker for 9 s, or for 18 s with ZooKeeper. A census may then take several seconds."""
 
 
 class Source:
@@ -42,6 +40,9 @@ class Source:
         """The last metadata of the accepted cluster."""
         self.listed_ms: int | None = None
         """A wall clock time at which `metadata` was not out of date. None if the brokers have not confirmed it."""
+        self.doubt: str | None = None
+        """Why `metadata` may be out of date, once that has lasted for longer than a broker's failure explains."""
+        self._unconfirmed_since_ms: int | None = None
         self.is_first_contact = False
         """Whether no earlier run has seen the source."""
         self.error: str | None = None
@@ -95,6 +96,8 @@ class Source:
                 await self._update_metadata()
             except (TierdError, OSError) as error:
                 failures += 1
+                self._unconfirmed_since_ms = None
+                self.doubt = None
                 self.is_refused |= isinstance(error, StartRefused)
                 if str(error) != self.error:
                     log.warning("cannot fetch from the source: %s", error)
@@ -115,19 +118,35 @@ class Source:
 
     async def _update_metadata(self) -> None:
         """The census precedes the listing, because a stale broker may rejoin the cluster between the two."""
+        disagreement = None
         for _ in range(_LISTING_ATTEMPTS):
             requested_ms = self._clock.now_ms()
             previous = self.metadata
-            is_confirmed = previous is not None and await self._census.confirm(previous)
+            if previous is not None:
+                disagreement = await self._census.find_disagreement(previous)
             metadata = await self._fetch_metadata()
             if previous is None or metadata.brokers.keys() != previous.brokers.keys():
                 continue
-            if is_confirmed:
+            if disagreement is None:
                 self.listed_ms = requested_ms
+                self._unconfirmed_since_ms = None
+                self.doubt = None
                 return
             self._client.switch_metadata_server()
-        if self.should_log(UNCONFIRMED):
-            log.warning("the recovery points do not advance: %s", UNCONFIRMED)
+        self._note_unconfirmed(disagreement or "the list of brokers keeps changing")
+
+    def _note_unconfirmed(self, reason: str) -> None:
+        now_ms = self._clock.monotonic_ms()
+        if self._unconfirmed_since_ms is None:
+            self._unconfirmed_since_ms = now_ms
+        if now_ms - self._unconfirmed_since_ms < _MAX_UNCONFIRMED_MS:
+            return
+        self.doubt = (
+            f"the source's metadata may be out of date: {reason}; check that all brokers are reachable, and connected "
+            "to the controller"
+        )
+        if self.should_log(self.doubt):
+            log.warning("the recovery points do not advance, because %s", self.doubt)
 
     async def _fetch_metadata(self) -> ClusterMetadata:
         metadata = await self._client.fetch_metadata()

@@ -17,16 +17,23 @@ class TombstoneWindow:
     """When the local topic was created, which precedes its first fetch."""
     since_ms: int = 0
     """No tombstone that is still to be fetched, and is still checked, is older."""
+    unverified_to: int = 0
+    """The offsets that are still to be fetched below this one are in an unverified range."""
     _allowed_to: int = 0
     _open_until_ms: int = 0
 
-    def is_open(self, now_ms: int) -> bool:
-        """Return whether it is too early for the source to remove a tombstone or a marker that is to be fetched."""
-        return now_ms < self._open_until_ms
+    @property
+    def start_ms(self) -> int:
+        return max(self.created_ms, self.since_ms)
+
+    def keeps_markers(self, offset: int, now_ms: int) -> bool:
+        """Return whether the source cannot have removed a tombstone or a marker from a response for *offset*."""
+        is_no_longer_compacted = self.unverified_to <= offset < self._allowed_to
+        return now_ms < self._open_until_ms or is_no_longer_compacted
 
     def allows_skips(self, offset: int, now_ms: int) -> bool:
         """Return whether a response for *offset* may lack offsets. If not, call `renew`."""
-        return self.is_open(now_ms) or offset < self._allowed_to
+        return now_ms < self._open_until_ms or offset < self._allowed_to
 
     def advance(self, time_ms: int | None) -> None:
         """Note a time at which the source had nothing that is still to be fetched."""
@@ -34,11 +41,10 @@ class TombstoneWindow:
             self.since_ms = max(time_ms, self.since_ms)
 
     def renew(self, delete_retention_ms: int, now_ms: int) -> None:
-        """Apply the topic's current setting."""
-        since_ms = max(self.created_ms, self.since_ms)
-        is_clock_behind = since_ms > now_ms
+        """Apply the lowest setting that the topic has had since `start_ms`."""
+        is_clock_behind = self.start_ms > now_ms
         self._open_until_ms = (
-            0 if is_clock_behind else min(since_ms + delete_retention_ms, now_ms + _SETTINGS_MAX_AGE_MS)
+            0 if is_clock_behind else min(self.start_ms + delete_retention_ms, now_ms + _SETTINGS_MAX_AGE_MS)
         )
 
     def allow_skips_below(self, stop: int, time_ms: int) -> None:

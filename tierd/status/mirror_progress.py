@@ -69,5 +69,7 @@ class MirrorProgress:
     """All topics that the source lists."""
     listed_ms: int | None = None
     """The last wall clock time at which `partitions` is known to have had all selected partitions of the source."""
+    metadata_doubt: str | None = None
+    """Why the source may have other topics and leaders than those that are being fetched."""
     topic_errors: Mapping[str, str] = field(default_factory=dict)
     """By name, why a selected topic of the source cannot be mirrored."""

@@ -256,6 +256,8 @@ class SourceMonitor:
     def _find_problems(self) -> Iterator[Problem]:
         """An unreachable source is reported once, as `error`, and not for each waiting partition."""
         progress = self.progress
+        if progress.metadata_doubt is not None:
+            yield Problem(ProblemKind.NOT_FETCHED, progress.metadata_doubt, path="source")
         for topic, error in progress.topic_errors.items():
             yield Problem(ProblemKind.NOT_FETCHED, f"not fetched: {printable(error)}", topic=topic)
         retiring = {row.name.topic for row in progress.partitions.values() if row.state is FetchState.RETIRING}

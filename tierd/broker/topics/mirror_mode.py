@@ -160,14 +160,19 @@ class MirroredLogs:
 
     async def find_committed_transactions(
         self, partition: Partition, source_start: int, read_source: _SourceReader
-    ) -> None:
-        """After `find_unknown_transactions`, look for the first or last fetched batch of each committed one."""
+    ) -> bool:
+        """After `find_unknown_transactions`, look for the first or last fetched batch of each committed one.
+
+        Return whether the source has one of each.
+        """
         appender = self._appender(partition)
-        for (producer_id, first), last in appender.list_committed().items():
+        committed = appender.list_committed()
+        for (producer_id, first), last in committed.items():
             for offset in (last, first):
                 if await _has_batch(read_source, producer_id, max(offset, source_start), offset + 1):
                     appender.in_source = {*appender.in_source, (producer_id, first)}
                     break
+        return committed.keys() <= set(appender.in_source)
 
     def append(
         self,
@@ -180,6 +185,7 @@ class MirroredLogs:
         first_offset: int | None = None,
         allows_skips: bool = True,
         keeps_markers: bool = False,
+        allows_early_commits: bool = True,
     ) -> int:
         """Append a partition's part of a Fetch response, even an empty one; see `MirrorAppender.append`."""
         if not self._is_writable(partition):
@@ -195,6 +201,7 @@ class MirroredLogs:
                 first_offset=first_offset,
                 allows_skips=allows_skips,
                 keeps_markers=keeps_markers,
+                allows_early_commits=allows_early_commits,
             )
         except (StorageFailed, OSError) as error:
             self._partitions.handle_error(partition, error, "append failed")

@@ -2,7 +2,7 @@
 
 import logging
 from bisect import bisect_left, bisect_right
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from itertools import accumulate
 from operator import attrgetter
 
@@ -31,6 +31,9 @@ _MAX_OFFSET = 2**63 - 1
 _MIN_PRUNED_ENTRIES = 1024
 _NEXT_OFFSET = attrgetter("next_offset")
 _COUNT = attrgetter("count")
+
+SkipCheck = Callable[[Sequence[BatchHeader]], bool]
+"""Returns whether these batches may be appended, although compaction has removed records among them."""
 
 
 class MirrorAppender:
@@ -74,7 +77,7 @@ class MirrorAppender:
         fetch_offset: int,
         high_watermark: int,
         first_offset: int | None = None,
-        allows_skips: bool = True,
+        allows_skips: SkipCheck | None = None,
         keeps_markers: bool = False,
         allows_early_commits: bool = True,
     ) -> int:
@@ -94,7 +97,7 @@ class MirrorAppender:
         self._wanted_bytes = 1
         skipped = bisect_right(headers, max(fetch_offset, target.log_end), key=_NEXT_OFFSET)
         start = min(fetch_offset, headers[skipped].base_offset) if skipped < len(headers) else fetch_offset
-        if not allows_skips and _lacks_records(headers[skipped:], start):
+        if allows_skips and _lacks_records(headers[skipped:], start) and not allows_skips(headers[skipped:]):
             raise OffsetsSkipped(f"compaction has removed records after offset {start}")
         # Only a batch or the end of the source's log shows that no batch spans the fetch offset.
         if start > target.log_end and (skipped < len(headers) or fetch_offset >= high_watermark):

@@ -16,12 +16,18 @@ from tierd.kafka_client.source_cluster import (
     RequestFailed,
     TopicMetadata,
 )
-from tierd.storage.format.batch import encode_batch
-from tierd.storage.format.batch_header import parse_header
+from tierd.storage.format.batch import encode_batch, set_log_append_time
+from tierd.storage.format.batch_header import DELETE_HORIZON, parse_header
 from tierd.storage.format.records import Record
 from tierd.wire.errors import ErrorCode
 
 PARTITION_MAX_BYTES = 100_000
+
+
+def encode_cleaned_tombstone(offset, written_ms, horizon_ms):
+    raw = bytearray(encode_batch([Record(offset, horizon_ms, b"k", None)], attributes=DELETE_HORIZON))
+    set_log_append_time(raw, 0, written_ms)
+    return bytes(raw)
 
 
 @dataclass

@@ -5,7 +5,7 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from mirror.fake_source import FakeSource, SourceLog
+from mirror.fake_source import FakeSource, SourceLog, encode_cleaned_tombstone
 from mirror.running_mirror import RunningMirror
 from tierd.base.errors import RemoteUnavailable, UsageError
 from tierd.broker.monitoring.source import SourceMonitor
@@ -250,6 +250,18 @@ def test_offsets_that_a_topic_without_compaction_skips_later_show_changed_settin
     del fill(log, 3).batches[-2]
     resume(mirror)
     assert mirror.archive.unverified == [("t", 60, 63, "tombstones")]
+
+
+@pytest.mark.parametrize(("retention_hours", "unverified"), [(1, [("t", 2, 6, "tombstones")]), (24, [])])
+def test_delete_horizon_reveals_the_setting_during_an_outage(source, start, retention_hours, unverified):
+    log = fill(source.create("t")[0], 2)
+    mirror = start()
+    mirror.stop_fetcher()
+    written_ms = mirror.clock.now_ms() + HOUR_MS
+    log.batches.append(encode_cleaned_tombstone(5, written_ms, written_ms + retention_hours * HOUR_MS))
+    log.end = 6
+    resume(mirror, after_ms=3 * HOUR_MS)
+    assert (mirror.row().position, mirror.archive.unverified) == (6, unverified)
 
 
 @pytest.mark.parametrize("failures", [2, 100])

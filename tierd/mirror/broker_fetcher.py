@@ -2,6 +2,7 @@
 
 import asyncio
 from dataclasses import dataclass, field
+from functools import partial
 from typing import NamedTuple
 
 from tierd.base.clock import Clock
@@ -220,7 +221,7 @@ class BrokerFetcher:
             fetch_offset=fetch_offset,
             high_watermark=fetched.high_watermark or 0,
             first_offset=partition.first_offset,
-            allows_skips=is_empty or partition.tombstones.allows_skips(fetch_offset, now_ms),
+            allows_skips=None if is_empty else partial(partition.tombstones.check_batches, fetch_offset, now_ms),
             keeps_markers=partition.tombstones.keeps_markers(fetch_offset, now_ms),
             allows_early_commits=fetch_offset < partition.tombstones.unverified_to,
         )

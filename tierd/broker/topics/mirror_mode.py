@@ -15,7 +15,7 @@ from tierd.broker.partitions.repair_log import DELETED_TOPIC, ReportedLoss
 from tierd.broker.topics.manager import TopicError, TopicManager
 from tierd.storage.errors import StorageFailed
 from tierd.storage.format.batch_header import BatchHeader
-from tierd.storage.log.mirror_appender import MirrorAppender
+from tierd.storage.log.mirror_appender import MirrorAppender, SkipCheck
 from tierd.storage.log.mirror_rewind import rewind_log
 from tierd.wire.errors import ErrorCode
 
@@ -183,7 +183,7 @@ class MirroredLogs:
         fetch_offset: int,
         high_watermark: int,
         first_offset: int | None = None,
-        allows_skips: bool = True,
+        allows_skips: SkipCheck | None = None,
         keeps_markers: bool = False,
         allows_early_commits: bool = True,
     ) -> int:

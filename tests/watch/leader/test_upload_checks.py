@@ -5,7 +5,7 @@ import shutil
 
 import pytest
 
-from kit.harnesses.truncation import archive, read_topics, values
+from kit.harnesses.truncation import archive, lose_disk, read_topics, values
 from kit.harnesses.watch_findings import compact, expire, lead, list_gaps, list_unverified, settle, write
 from kit.harnesses.watched_replica import WatchedReplica, with_watched_replica
 
@@ -55,6 +55,27 @@ async def test_pins_reveal_an_election_that_retention_has_passed(watched):
     expire(watched.replica, 8)
     assert (await restart(watched), list_gaps(watched)) == ([], [])
     assert read_topics(watched) == (values(0, 3) + values(3, 10, 1), [values(3, 6)])
+
+
+@pytest.mark.parametrize("is_closed", [False, True])
+@with_watched_replica()
+async def test_pins_of_a_lost_log_give_way_to_files_that_are_marked_for_deletion(watched, is_closed):
+    await archive(watched, 2)
+    await watched.stop()
+    watched.replica.append(2)
+    if is_closed:
+        watched.replica.roll()
+    await pin_without_bucket(watched)
+    lose_disk(watched)
+    write(watched.replica, 2, 2, 2)
+    closed = sorted(watched.replica.directory.glob("*.log"))[:-1]
+    kept = {path.with_suffix(".log.deleted"): path.read_bytes() for path in closed}
+    expire(watched.replica, 6)
+    for path, raw in kept.items():
+        path.write_bytes(raw)
+    assert await restart(watched) == []
+    assert read_topics(watched) == (values(0, 6, 1), [values(0, 2)])
+    assert [failure[:23] for failure in watched.failures] == ["offsets 0 to 3 are kept"]
 
 
 @pytest.mark.parametrize(("is_elected", "log_start", "gaps"), [(True, 2, 0), (False, 4, 0), (False, 6, 1)])

@@ -1,16 +1,20 @@
-"""Reads leader epochs from the batches of pinned segments, which outlast Kafka's leader epoch checkpoint. Blocking."""
+"""Reads leader epochs from the batches of segments, which outlast Kafka's leader epoch checkpoint. Blocking."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
 from pathlib import Path
 
 from tierd.archive.inventory.head_summary import HeadSummary
 from tierd.base.offset_ranges import merge_spans
 from tierd.remote.segment.manifest import EpochStart
+from tierd.storage.format import file_names
+from tierd.storage.format.file_names import Suffix
 from tierd.storage.view import SegmentView
-from tierd.tiering.upload.log_boundaries import open_log
-from tierd.watch.model.epoch_comparison import merge_epochs
+from tierd.tiering.upload.log_boundaries import LogFile, open_log
+from tierd.watch.log_dirs.kafka_checkpoints import read_epochs
+from tierd.watch.model.epoch_comparison import LastRecord, begins_after, merge_epochs
 from tierd.watch.model.head_coverage import has_other_record, is_divergent
-from tierd.watch.model.replicas import PinnedSegments
+from tierd.watch.model.replicas import PinnedSegments, Replica
 
 
 def select_contiguous(segments: Sequence[SegmentView], offset: int) -> list[SegmentView]:
@@ -27,16 +31,43 @@ def read_batch_epochs(directory: Path, segments: Sequence[SegmentView]) -> list[
 
 
 def _read_segment(directory: Path, segment: SegmentView) -> Iterator[EpochStart]:
-    """Read the headers up to the first one with the segment's last epoch."""
     with open_log(directory, segment.base) as file:
-        last = file.find_boundary(segment.next_base)
-        position = 0
-        while last is not None and last.leader_epoch >= 0 and (header := file.read_header(position)) is not None:
-            if header.leader_epoch >= 0:
-                yield EpochStart(header.leader_epoch, header.base_offset)
-            if header.leader_epoch >= last.leader_epoch:
-                return
-            position += header.size_bytes
+        yield from _read_file(file, segment.next_base)
+
+
+def _read_file(file: LogFile, stop: int = file_names.MAX_OFFSET) -> Iterator[EpochStart]:
+    """Read the headers up to the first one with the last epoch below offset *stop*."""
+    last = file.find_boundary(stop)
+    position = 0
+    while last is not None and last.leader_epoch >= 0 and (header := file.read_header(position)) is not None:
+        if header.leader_epoch >= 0:
+            yield EpochStart(header.leader_epoch, header.base_offset)
+        if header.leader_epoch >= last.leader_epoch:
+            return
+        position += header.size_bytes
+
+
+def read_replica_epochs(replica: Replica, records: Iterable[tuple[int, int]]) -> list[EpochStart]:
+    """Return the replica's leader epochs, for a comparison with the offset and epoch of each of *records*.
+
+    Retention raises the start of the first epoch, so it is read from the files that Kafka has not removed yet. Their
+    earlier epochs are ignored, because a truncation marks files for deletion too. Raises OSError.
+    """
+    checkpoint = read_epochs(replica.directory)
+    hidden = (offset for offset, epoch in records if begins_after(checkpoint, LastRecord(offset, epoch)))
+    last_hidden = max(hidden, default=-1)
+    bases = (base for base in (*replica.expired, *replica.bases) if base <= last_hidden)
+    entries = (entry for base in bases for entry in _read_kafka_segment(replica, base))
+    first = next((entry for entry in entries if entry.epoch == checkpoint[0].epoch), None)
+    return checkpoint if first is None else merge_epochs([first, *checkpoint])
+
+
+def _read_kafka_segment(replica: Replica, base: int) -> list[EpochStart]:
+    for path in replica.list_paths(file_names.log_file(base)):
+        index_path = path.with_name(path.name.replace(Suffix.LOG, Suffix.INDEX))
+        with suppress(FileNotFoundError), path.open("rb", buffering=0) as file:
+            return merge_epochs(_read_file(LogFile(file.fileno(), path, base, index_path)))
+    return []
 
 
 def has_other_batch(head: HeadSummary, directory: Path, segment: SegmentView) -> bool:

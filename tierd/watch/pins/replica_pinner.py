@@ -39,6 +39,7 @@ from tierd.watch.pins.pin_directory import (
     read_detached,
     read_stable,
 )
+from tierd.watch.pins.pinned_epochs import read_replica_epochs
 
 log = logging.getLogger(__name__)
 
@@ -156,7 +157,7 @@ class ReplicaPinner:
         failure, known = None, {base: pin.file_version[0] for base, pin in self.pins.items()}
         known |= {} if self.active is None else {self.active.base: self.active.inode}
         try:
-            epochs = read_epochs(self.replica.directory) if self.pins or self.prefixes else []
+            epochs = self._read_epochs()
             if discarded := self._find_discarded(epochs):
                 self.keep_discarded(discarded)
             self._keep_confirmed(durable)
@@ -184,16 +185,24 @@ class ReplicaPinner:
             self.disk.fsync_dir(self.folder)
         return failure
 
+    def _read_epochs(self) -> list[EpochStart]:
+        if not self.pins and not self.prefixes:
+            return []
+        records = [pin.last for pin in self.pins.values() if pin.last is not None]
+        records += [(end.offset - 1, end.leader_epoch) for end in self.prefixes.values()]
+        return read_replica_epochs(self.replica, records)
+
     def _find_discarded(self, epochs: Sequence[EpochStart]) -> dict[int, tuple[int, int]]:
         """Return the segments whose files still have confirmed records that an election discarded.
 
         The later steps of `run` remove or truncate these pins, which may be the last copy. A prefix before the start of
         the replica's log stays where it is.
         """
+        start = self._find_log_start(epochs)
         prefixes = {
             base: end
             for base, end in self.prefixes.items()
-            if base >= self.replica.bases[0] and is_divergent(epochs, end.offset - 1, end.leader_epoch)
+            if base >= start and is_divergent(epochs, end.offset - 1, end.leader_epoch)
         }
         found = {
             base: (end.offset - 1, end.leader_epoch) for base, end in keep_valid_prefixes(self.folder, prefixes).items()
@@ -202,6 +211,11 @@ class ReplicaPinner:
             if pin.stable and pin.last is not None and pin.is_divergent(epochs) and not pin.is_resized(self.folder):
                 found[base] = pin.last
         return found if found and self._is_same_topic() else {}
+
+    def _find_log_start(self, epochs: Sequence[EpochStart]) -> int:
+        """Return the base offset of the replica's first segment, including expired ones that *epochs* describe."""
+        described = (base for base in self.replica.expired if epochs and epochs[0].start <= base)
+        return min(described, default=self.replica.bases[0])
 
     def _keep_confirmed(self, durable: Sequence[Span]) -> None:
         """Turn a confirmed prefix into a stable pin if the replica has started again and not yet reached its end.
@@ -347,7 +361,7 @@ class ReplicaPinner:
 
     def _truncate_diverged(self, epochs: Sequence[EpochStart]) -> None:
         """Truncate a diverged pin if an election made the replica restart its log at an offset inside the pin."""
-        start = self.replica.bases[0]
+        start = self._find_log_start(epochs)
         for base, pin in self.pins.items():
             if pin.stable and base < start < pin.view.next_base and pin.is_divergent(epochs) and self._is_same_topic():
                 self._truncate(pin, start)
@@ -363,12 +377,14 @@ class ReplicaPinner:
 
     def _find_invalid(self, epochs: Sequence[EpochStart]) -> list[int]:
         closed = set(self.replica.bases[:-1])
+        start = self._find_log_start(epochs)
 
         def is_invalid(base: int, pin: Pin) -> bool:
             if pin.stable:
                 return pin.is_resized(self.folder) or pin.is_divergent(epochs)
             if base < self.replica.bases[0]:  # an empty one may be the initial segment of a new replica
-                return not pin.view.size_bytes
+                is_discarded = base >= start and pin.is_divergent(epochs)
+                return is_discarded or not pin.view.size_bytes
             return base not in closed or self._is_rewritten(pin)
 
         found = [base for base, pin in self.pins.items() if is_invalid(base, pin)]

@@ -3,8 +3,10 @@
 import os
 
 from kit.harnesses.watched_replica import MAX_AGE_MS, fail_uploads, with_watched_replica
+from tierd.base.ids import TopicPartition
 from tierd.config.topic_settings import HOUR_MS
 from tierd.remote.metadata.node_reports import read_node
+from tierd.remote.metadata.topic_files import read_topic
 
 
 @with_watched_replica()
@@ -93,3 +95,16 @@ async def test_upload_is_reported_within_a_short_age_limit(watched):
     await watched.tierer.reporter.write_if_due()
     report = read_node(watched.store, watched.harness.bucket.keys, watched.node)
     assert (watched.spans, report.written_ms) == ([(0, 5)], watched.clock.now_ms())
+
+
+@with_watched_replica()
+async def test_recovery_point_passes_the_addition_of_a_partition_only_with_the_topic_file(watched):
+    await watched.cycle(1000)
+    before_ms = await watched.recovery_point_ms()
+    watched.cluster.lead(TopicPartition("orders", 1), 5, node=2)
+    watched.clock.advance(1000)
+    await watched.tierer.pipeline.tail([watched.part])
+    assert await watched.recovery_point_ms() == before_ms
+    await watched.tierer.pipeline.run_once()
+    assert await watched.recovery_point_ms() == before_ms + 1000
+    assert read_topic(watched.store, watched.harness.bucket.keys, "orders", watched.part.topic_id).partitions == 2

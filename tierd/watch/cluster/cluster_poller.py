@@ -156,7 +156,7 @@ class ClusterPoller:
     """The topic of each replica that suggests that the cached topic settings are out of date."""
     _led_ms: Mapping[PartitionId, int] = field(default_factory=dict)
     _replicas_at_refresh: object = None
-    _refreshed_ms: int = 0
+    refreshed_ms: int = 0
     """The monotonic time at which the current metadata was requested."""
 
     def __post_init__(self) -> None:
@@ -184,7 +184,7 @@ class ClusterPoller:
             if (times := self._log_throttle.failed("cluster")) is not None:
                 log.warning("%s", self.error, extra={"times": times})
             return
-        self.error, self._replicas_at_refresh, self._refreshed_ms = None, replicas.by_topic, started_ms
+        self.error, self._replicas_at_refresh, self.refreshed_ms = None, replicas.by_topic, started_ms
         self._log_throttle.well("cluster")
         self.end_offsets.new_epochs -= {part for part, epoch in epochs.items() if known[part].leader_epoch == epoch}
 
@@ -213,7 +213,7 @@ class ClusterPoller:
             self._active[part] = self._active[part]._replace(settled=stat if part in settled else None)
         # The high watermark cannot pass the end of an in-sync replica's log.
         idle = (replica.id for replica in self._replicas(settled) if self.broker.is_in_sync(replica))
-        self.history.confirm_idle(idle, min(checked_ms, scanned_ms, self._refreshed_ms))
+        self.history.confirm_idle(idle, min(checked_ms, scanned_ms, self.refreshed_ms))
 
     def _find_written(self, trust_checkpoints: bool) -> tuple[dict[PartitionId, ActiveSegmentStat], int]:
         """Return the changed active segments, and a monotonic time at which all others were unchanged. Blocking."""

@@ -64,11 +64,29 @@ class NodeReporter(NodeReportWriter):
         )
 
     async def _collect(self) -> NodeReport:
-        led_ms = await self.pipeline.poller.confirm_led()
+        led_ms = await self._limit_to_partition_counts(await self.pipeline.poller.confirm_led())
         await self.unacquired.refresh()
         led = {replica.id: replica.name.topic for replica in self.pipeline.broker.find_led() if replica.id in led_ms}
         self._points = self._recovery_points.collect(led, self.pipeline.find_archived_end, led_ms)
         return replace(self.build_report(), recovery_points=self._points)
+
+    async def _limit_to_partition_counts(self, times_ms: Mapping[PartitionId, int]) -> dict[PartitionId, int]:
+        """Limit the time of each topic's first partition to one at which the topic file had all partitions, or omit it.
+
+        A reader would otherwise take a topic for complete without knowing of a partition that was just added.
+        """
+        broker, catalog = self.pipeline.broker, self.context.catalog
+        if any(PartitionId(topic.topic_id, 0) in times_ms for topic in catalog.topics(dirty=True)):
+            await self.pipeline.leadership.publisher.catch_up()
+        counts = {topic.topic_id: topic.partitions for topic in catalog.topics()}
+        unwritten = {topic.topic_id for topic in catalog.topics(dirty=True)}
+        limited = {part: time_ms for part, time_ms in times_ms.items() if part.partition}
+        for first in (replica for replica in broker.find_led() if not replica.id.partition):
+            topic_id = first.id.topic_id
+            is_counted = counts.get(topic_id, 0) >= len(broker.topics[first.name.topic].partitions)
+            if first.id in times_ms and is_counted and topic_id not in unwritten:
+                limited[first.id] = min(times_ms[first.id], self.pipeline.poller.refreshed_ms)
+        return limited
 
     def _load(self, previous: NodeReport) -> None:
         self._recovery_points.load(previous.recovery_points or ())

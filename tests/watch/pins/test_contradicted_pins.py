@@ -7,6 +7,7 @@ import shutil
 import pytest
 
 from kit.harnesses.truncation import archive, list_open_notices, lose_disk, read_topics, values
+from kit.harnesses.watch_findings import expire, lead, write
 from kit.harnesses.watched_replica import create_fleet
 from tierd.storage.format import file_names
 
@@ -72,5 +73,27 @@ def test_stranded_pins_are_released_if_another_election_brings_their_records_bac
         await former.stop()
         assert read_topics(former) == (values(0, 4), [values(0, 6, 1)])
         assert (former.failures, former.pinned_logs) == ([], [])
+
+    asyncio.run(main())
+
+
+def test_active_pin_is_stranded_if_only_its_last_records_are_in_the_archive(tmp_path):
+    async def main():
+        leader, follower = create_fleet(tmp_path, 2)
+        await leader.start()
+        await archive(leader, 2)
+        await leader.stop()
+        lose_disk(leader)
+        lose_disk(follower)
+        write(leader.replica, 2, 2)
+        expire(leader.replica, 2)
+        follower.replica.append(4)
+        lead(leader)
+        for node in (follower, leader, follower):
+            await node.start()
+            await node.cycle()
+            await node.stop()
+        assert read_topics(leader) == (values(0, 2) + values(2, 4, 1), [])
+        assert list_stranded(follower) == [(0, 4)]
 
     asyncio.run(main())

@@ -171,12 +171,13 @@ class PinManager:
                 self.pins.mark_log_removed(replica.id)
             self._applied.pop(replica.id, None)
             self._restored.pop(replica.id, None)
-            self.truncated.forget(replica.id)
         self._skipped -= {replica.id for replica in broker.last_scan.replicas.gone}
         self._rescued.intersection_update(broker.last_scan.replicas.removed)
         for replica in set(broker.last_scan.replicas.removed) - self._rescued:
             with self._recording_errors(_CANNOT_PIN, failures, replica.name):
                 self._rescue(replica, ends.get(replica.id))
+        for replica in broker.last_scan.replicas.gone:
+            self.truncated.forget(replica.id)
         self._due |= self.needing_update(ends)
         if clock.monotonic_ms() >= self._full_check_at_ms:
             self._due.update(
@@ -261,7 +262,7 @@ class PinManager:
         """Select from `PinStore.last_confirmed`. Only files that are due for release and span an election are read."""
         confirmed = self.pins.last_confirmed(part)
         found = {base: last for base, last in confirmed.items() if has_other_record(head, *last)}
-        if (pinned := self.pins.segments(part)) is None:
+        if (pinned := self.pins.list_before(part, ALL_OFFSETS)) is None:
             return found
         for segment in pinned.closed:
             base, last = segment.base, confirmed.get(segment.base)
@@ -395,7 +396,9 @@ class PinManager:
         try:
             self._strand_contradicted(replica.id, None)
             self.pins.pin(replica, self.erased.correct_durable(replica.id, replica, durable), ends)
+            self.truncated.check(replica)
         finally:
+            self.truncated.forget(replica.id)
             self.pins.mark_log_removed(replica.id)
         self._rescued.add(replica)
 

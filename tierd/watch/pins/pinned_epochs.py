@@ -70,6 +70,13 @@ def _read_kafka_segment(replica: Replica, base: int) -> list[EpochStart]:
     return []
 
 
+def read_replacing_epochs(pinned: PinnedSegments, record: LastRecord) -> list[EpochStart]:
+    """Return the epochs after that of *record* in the segments that begin at or before it. Raises OSError."""
+    segments = (segment for segment in pinned.closed if segment.base <= record.offset)
+    entries = (entry for segment in segments for entry in _read_segment(pinned.directory, segment))
+    return merge_epochs(entry for entry in entries if entry.epoch > record.epoch)
+
+
 def has_other_batch(head: HeadSummary, directory: Path, segment: SegmentView) -> bool:
     """Return whether the archive has another history where a leader epoch of the pinned *segment* begins.
 

@@ -11,13 +11,15 @@ from dataclasses import dataclass, field
 from tierd.archive.inventory.head_summary import HeadSummary
 from tierd.base.ids import PartitionId
 from tierd.base.offset_ranges import Span, uncovered
+from tierd.remote.segment.manifest import EpochStart
 from tierd.remote.status.unverified import UnverifiedOffsets, UnverifiedReason
 from tierd.watch.log_dirs.kafka_checkpoints import read_epochs
-from tierd.watch.model.epoch_comparison import LastRecord
+from tierd.watch.model.epoch_comparison import LastRecord, begins_after
 from tierd.watch.model.head_coverage import is_divergent
 from tierd.watch.model.replicas import Replica
 from tierd.watch.pins.discarded_pins import discarded_id, find_archived_copy
 from tierd.watch.pins.pin_store import PinStore
+from tierd.watch.pins.pinned_epochs import read_replacing_epochs
 
 
 @dataclass(slots=True)
@@ -37,7 +39,7 @@ class TruncatedTails:
         known = self._confirmed.get(part) or self.pins.confirmed_earlier.get(part)
         if known is not None:
             start, last = known
-            epochs = read_epochs(replica.directory)
+            epochs = self._read_epochs(replica, last)
             if is_divergent(epochs, *last):
                 elected_at = next((entry.start for entry in epochs if entry.epoch > last.epoch), start)
                 self._report(replica, max(start, elected_at) if elected_at <= last.offset else start, last)
@@ -53,6 +55,12 @@ class TruncatedTails:
 
     def forget(self, part: PartitionId) -> None:
         self._confirmed.pop(part, None)
+
+    def _read_epochs(self, replica: Replica, last: LastRecord) -> Sequence[EpochStart]:
+        """If retention has passed the record *last*, only the pinned batches can show that others have replaced it."""
+        checkpoint = read_epochs(replica.directory)
+        pinned = self.pins.list_before(replica.id, last.offset + 1) if begins_after(checkpoint, last) else None
+        return checkpoint if pinned is None else read_replacing_epochs(pinned, last)
 
     def _report(self, replica: Replica, start: int, last: LastRecord) -> None:
         """Report the offsets from *start* to *last*, except those that stranded pins or the bucket have."""

@@ -68,9 +68,9 @@ async def test_end_of_a_topic_that_is_deleted_while_the_node_is_stopped_is_unkno
 
 
 @pytest.mark.parametrize("is_leader", [False, True])
-@pytest.mark.parametrize("peer", ["agrees", "agreed long ago", "disagrees", "is unreachable"])
+@pytest.mark.parametrize("peer", ["agrees", "agreed long ago", "disagrees", "has another leader", "is unreachable"])
 @with_watched_replica()
-async def test_end_is_known_only_if_another_broker_has_just_listed_the_replica_as_in_sync(watched, peer, is_leader):
+async def test_end_is_known_only_if_another_broker_has_just_listed_the_replica_as_leader(watched, peer, is_leader):
     other = watched.node + 1
     await archive(watched, 2)
     watched.cluster.leaders[watched.replica.name] = watched.node if is_leader else other
@@ -79,12 +79,46 @@ async def test_end_is_known_only_if_another_broker_has_just_listed_the_replica_a
     if peer == "agreed long ago":
         watched.clock.advance(60_000)
     elif peer != "agrees":
-        view = {"orders": {0: Placement(other, frozenset({other}))}} if peer == "disagrees" else None
+        in_sync = frozenset({other} if peer == "disagrees" else {other, watched.node})
+        view = None if peer == "is unreachable" else {"orders": {0: Placement(other, in_sync)}}
         watched.cluster.fetch_peer_placements = lambda *_: view
         await confirm_in_sync(watched)
     watched.delete_topic()
     await watched.harness.pin()
-    assert await report(watched) == ([], [] if peer == "agrees" else [("orders", 0, 2, None, "unknown end")])
+    is_known = is_leader and peer == "agrees"
+    assert await report(watched) == ([], [] if is_known else [("orders", 0, 2, None, "unknown end")])
+
+
+@with_watched_replica()
+async def test_records_of_an_unseen_leader_epoch_leave_the_end_unknown(watched):
+    await archive(watched, 2)
+    await confirm_in_sync(watched)
+    watched.replica.elect()
+    watched.replica.append(1)
+    watched.delete_topic()
+    await watched.harness.pin()
+    assert await report(watched) == ([("orders", 0, 2, 3)], [("orders", 0, 3, None, "unknown end")])
+
+
+@pytest.mark.parametrize("is_leader_first", [False, True])
+def test_leader_proves_the_end_before_or_after_a_follower_records_it(tmp_path, is_leader_first):
+    async def run():
+        nodes = create_fleet(tmp_path, 2)
+        for node in nodes:
+            write(node.replica, 2)
+            lead(nodes[0])
+            await node.start()
+            await confirm_in_sync(node)
+        for node in nodes if is_leader_first else reversed(nodes):
+            node.delete_topic()
+            await node.harness.pin()
+            await node.tierer.pipeline.topic_ends.run_once()
+        found = await report(*nodes)
+        for node in nodes:
+            await node.stop()
+        return found
+
+    assert asyncio.run(run()) == ([], [])
 
 
 @with_watched_replica()
@@ -165,6 +199,7 @@ async def test_deletion_before_an_unclean_election_is_handled_leaves_the_truncat
     watched.replica.append(5)
     lead(watched)
     await watched.copy(roll=True)
+    await watched.cycle()
     await confirm_in_sync(watched)
     watched.replica.elect(truncate_to=3)
     watched.delete_topic()

@@ -1,13 +1,19 @@
 """What Kafka's retention, cleaner or truncation hides from a leader is recorded. Ordinary operation records nothing."""
 
 import asyncio
+import os
 import shutil
+from dataclasses import replace
 
 import pytest
 
 from kit.harnesses.truncation import archive, lose_disk, read_topics, values
 from kit.harnesses.watch_findings import compact, expire, lead, list_gaps, list_unverified, settle, write
 from kit.harnesses.watched_replica import WatchedReplica, with_watched_replica
+from tierd.storage.format import file_names
+from tierd.storage.format.batch import encode_batch
+from tierd.storage.format.batch_header import DELETE_HORIZON
+from tierd.storage.format.records import Record
 
 RETENTION_MS = 3_600_000
 
@@ -115,6 +121,75 @@ async def test_gap_after_an_election_that_a_leader_has_compared_leaves_nothing_u
     assert (await restart(watched), list_gaps(watched)) == ([], [("orders", 0, 2, 4)])
 
 
+async def expire_archive(watched):
+    context = watched.tierer.context
+    topics = replace(context.options.topics, topics={"orders": {"retention.ms": "1000"}})
+    context.options = replace(context.options, topics=topics)
+    await watched.cycle(60_000)
+    await watched.tierer.retention.tick()
+    await watched.tierer.publisher.flush()
+    assert read_topics(watched) == ([], [])
+
+
+@pytest.mark.parametrize("log_start", [2, 4])
+@pytest.mark.parametrize("is_deleted", [False, True])
+@with_watched_replica()
+async def test_hidden_election_after_the_whole_archive_has_expired_is_recorded(watched, log_start, is_deleted):
+    await archive(watched, 2)
+    await expire_archive(watched)
+    await watched.stop()
+    lose_disk(watched)
+    write(watched.replica, 2, 2, 2)
+    expire(watched.replica, log_start)
+    if is_deleted:
+        watched.delete_topic()
+    await watched.start()
+    if not is_deleted:
+        lead(watched)
+    await settle(watched)
+    assert ("orders", 0, 0, 2, "continuity") in list_unverified(watched)
+
+
+@with_watched_replica()
+async def test_clean_election_after_both_sides_have_expired_leaves_nothing_unverified(watched):
+    await archive(watched, 2)
+    expire(watched.replica, 2)
+    os.utime(watched.replica.directory / file_names.snapshot_file(2), (watched.clock.now_ms() / 1000,) * 2)
+    await expire_archive(watched)
+    await watched.stop()
+    watched.replica.elect()
+    expire(watched.replica, 2)
+    write(watched.replica, 2)
+    assert await restart(watched) == []
+
+
+@pytest.mark.parametrize("is_truncated", [False, True])
+@pytest.mark.parametrize("state", ["archived", "expired", "pinned"])
+@with_watched_replica()
+async def test_producer_snapshot_reveals_a_log_that_has_regrown_to_its_old_end(watched, state, is_truncated):
+    def write_transaction():
+        watched.replica.append(1, producer=7)
+        watched.replica.end_transaction(7)
+        watched.replica.roll()
+
+    write_transaction()
+    if state != "pinned":
+        await watched.commit()
+    if state == "expired":
+        await expire_archive(watched)
+    await watched.stop()
+    if state == "pinned":
+        await pin_without_bucket(watched)
+    watched.clock.advance(60_000)
+    if is_truncated:
+        lose_disk(watched)
+        write_transaction()
+    else:
+        watched.replica.elect()
+    expire(watched.replica, 2)
+    assert await restart(watched) == ([("orders", 0, 0, 2, "continuity")] if is_truncated else [])
+
+
 # --- truncation of a tail that is not archived -----------------------------------------------------------------------
 @pytest.mark.parametrize("state", ["running", "stopped", "stopped, with descriptors"])
 @with_watched_replica(max_age_ms=-1)
@@ -132,6 +207,23 @@ async def test_confirmed_records_that_are_truncated_in_place_are_recorded(watche
     await (watched.cycle() if state == "running" else watched.start())
     await settle(watched)
     assert list_unverified(watched) == [("orders", 0, 3, 6, "truncated")]
+
+
+@pytest.mark.parametrize("removal", ["retention", "deletion"])
+@with_watched_replica(max_age_ms=-1)
+async def test_truncation_in_place_is_recorded_after_kafka_has_removed_the_segment(watched, removal):
+    await archive(watched, 2)
+    watched.replica.append(4)
+    await watched.commit()
+    watched.replica.elect(truncate_to=3)
+    if removal == "retention":
+        write(watched.replica, 5)
+        expire(watched.replica, 8)
+        lead(watched)
+    else:
+        watched.delete_topic()
+    await settle(watched)
+    assert ("orders", 0, 3, 6, "truncated") in list_unverified(watched)
 
 
 @with_watched_replica(max_age_ms=-1)
@@ -169,6 +261,26 @@ async def test_compaction_during_an_outage(watched, outage_ms, removed, expected
     compact(watched.replica, 2, removed)
     watched.clock.advance(outage_ms)
     assert await restart(watched) == expected
+
+
+@pytest.mark.parametrize(
+    ("retention_ms", "is_recorded"), [(1000, True), (RETENTION_MS // 2, False), (RETENTION_MS, False)]
+)
+@with_watched_replica()
+async def test_delete_horizon_reveals_the_retention_during_an_outage(watched, retention_ms, is_recorded):
+    set_compacted(watched)
+    await watched.restart()
+    await archive(watched, 2)
+    await watched.stop()
+    write(watched.replica, 5)
+    compact(watched.replica, 2, {3, 6})
+    now_ms = watched.clock.now_ms()
+    # The timestamp of the first record becomes the base timestamp, which holds the horizon.
+    tombstone = Record(6, now_ms + retention_ms, b"key", None)
+    with (watched.replica.directory / file_names.log_file(2)).open("ab") as file:
+        file.write(encode_batch([tombstone], attributes=DELETE_HORIZON, log_append_time_ms=now_ms))
+    watched.clock.advance(60_000)
+    assert await restart(watched) == ([("orders", 0, 3, 4, "tombstones")] if is_recorded else [])
 
 
 @with_watched_replica()

@@ -1,6 +1,6 @@
-"""Checks with another broker that the watched broker's replicas are in sync. Event loop only.
+"""Checks with another broker that the watched broker's replicas are in sync, and lead if they seem to.
 
-A broker that is cut off from its cluster keeps listing itself as in sync, whether it leads or follows.
+A broker that is cut off from its cluster keeps listing itself as in sync, whether it leads or follows. Event loop only.
 """
 
 from collections.abc import Iterable, Mapping
@@ -46,7 +46,8 @@ class InSyncCheck:
             placement = placements.get(replica.name.topic, {}).get(replica.id.partition)
             if placement is None or placement.leader is None:  # a deletion begins by removing either
                 continue
-            if poller.broker.node not in placement.in_sync:
+            is_replaced = poller.broker.leads(replica) and placement.leader != poller.broker.node
+            if is_replaced or poller.broker.node not in placement.in_sync:
                 times_ms.pop(replica.id, None)
             elif replica.id in times_ms:
                 times_ms[replica.id] = started_ms

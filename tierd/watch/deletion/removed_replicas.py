@@ -5,12 +5,14 @@ in the catalog until a head has them.
 """
 
 import asyncio
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
+from tierd.archive.catalog.epoch_history import epoch_at
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import NO_ID, PartitionId, TopicPartition
 from tierd.kafka_client.admin import ClusterUnavailable
@@ -44,6 +46,8 @@ class FinalLog:
     epochs: tuple[EpochStart, ...]
     was_in_sync: bool
     """False if that is unknown, because tierd was stopped, the cluster was unreachable or the broker isolated."""
+    was_leader: bool = False
+    """Only the leader's log proves the end, because a follower may have fallen out of sync since the last poll."""
 
     @property
     def name(self) -> TopicPartition:
@@ -67,6 +71,14 @@ class _LastState(NamedTuple):
     is_archived: bool
     is_replicated: bool
     """Whether another broker was in sync, and could have taken over."""
+    is_leader: bool
+    leader_epoch: int | None
+
+    def has_led_to(self, stop: int, epochs: Sequence[EpochStart]) -> bool:
+        """Return whether the broker led the partition, and has no record that it may have fetched from a successor."""
+        last_epoch = epoch_at(epochs, stop - 1)
+        has_later_epoch = last_epoch is not None and self.leader_epoch is not None and last_epoch > self.leader_epoch
+        return self.is_leader and not (self.is_replicated and has_later_epoch)
 
 
 class _Removal(NamedTuple):
@@ -136,10 +148,13 @@ class RemovedReplicas:
             for replica in filter(None, map(broker.replicas.get, parts)):
                 placement = broker.get_placement(replica)
                 if placement is not None and placement.leader is not None:  # a deletion begins by removing either
+                    ends = self.poller.end_offsets.by_partition.get(replica.id)
                     self._states[replica.id] = _LastState(
                         is_in_sync=broker.node in placement.in_sync,
                         is_archived=broker.needs_pins(replica),
                         is_replicated=len(placement.in_sync) > 1,
+                        is_leader=placement.leader == broker.node,
+                        leader_epoch=None if ends is None else ends.leader_epoch,
                     )
         self._has_failed = False
 
@@ -149,14 +164,16 @@ class RemovedReplicas:
         stop = read_log_end(replica.directory, replica.bases[-1])
         pinned = pins.segments(replica.id)
         first_base = replica.bases[0] if pinned is None else min(replica.bases[0], pinned.closed[0].base)
+        epochs = pins.restore_epochs(replica.id, read_epochs(replica.directory))
         return FinalLog(
             topic=replica.name.topic,
             topic_id=replica.id.topic_id,
             partition=replica.id.partition,
             start=max(first_base, pins.first_starts.of(replica.id)),
             stop=stop if state is None or state.is_archived else 0,
-            epochs=tuple(pins.restore_epochs(replica.id, read_epochs(replica.directory))),
+            epochs=tuple(epochs),
             was_in_sync=state is not None and (self.in_sync.is_confirmed(replica.id) or not state.is_replicated),
+            was_leader=state is not None and state.has_led_to(stop, epochs),
         )
 
     async def _decide(self) -> None:

@@ -1,7 +1,7 @@
 """Accounts for the last records of the topics that Kafka has deleted (remote/LAYOUT.md, "The end of a topic").
 
 A node that saw a partition's final log records its end in the head. Offsets below it that no node uploads become a
-gap. If no node saw it, the end is an unverified range. Event loop only.
+gap. Unless the leader's node saw it, the later offsets are an unverified range. Event loop only.
 """
 
 import asyncio
@@ -31,8 +31,8 @@ from tierd.tiering.core.context import TiererContext
 from tierd.watch.cluster.deletion_evidence import TopicLookup, is_deleted, is_superseded
 from tierd.watch.deletion.removed_replicas import FinalLog, RemovedReplicas
 from tierd.watch.leader.leadership import LeadershipManager
-from tierd.watch.model.epoch_comparison import find_doubtful, find_last_record, is_continued
-from tierd.watch.model.head_coverage import describe_first_head
+from tierd.watch.model.epoch_comparison import begins_after, find_doubtful, find_last_record, is_continued
+from tierd.watch.model.head_coverage import describe_expired_end, describe_first_head
 
 log = logging.getLogger(__name__)
 
@@ -101,15 +101,17 @@ class TopicEnds:
             or any(bucket.store.list(bucket.keys.heads_folder(final.topic, final.topic_id)))
         ):
             start = min(final.start, final.stop)
-            self._update_head(final.name, final.part, partial(_with_end, final.stop), head, start)
+            change = partial(_with_end, final.stop, is_final=final.was_leader)
+            self._update_head(final.name, final.part, change, head, start)
 
     def _check_history(self, head: Head, final: FinalLog) -> None:
         """No leader will compare the archive with the log after an election since the head was written."""
-        last = find_last_record(head.entries)
+        last = describe_expired_end(head) or find_last_record(head.entries)
         if last is None or not final.epochs or final.epochs[-1].epoch <= max(head.epoch, last.epoch):
             return
-        span = find_doubtful(head.log_start, head.entries, final.epochs, last.offset + 1)
-        if span is not None and not is_continued(final.epochs, last):
+        span = find_doubtful(head.entries, final.epochs, last.offset + 1)
+        is_election_hidden = begins_after(final.epochs, last) and final.stop > last.offset + 1
+        if span is not None and (is_election_hidden or not is_continued(final.epochs, last)):
             offsets = UnverifiedOffsets(final.topic, final.part, *span, UnverifiedReason.CONTINUITY)
             self.context.unverified.store_now(offsets)
 
@@ -128,7 +130,7 @@ class TopicEnds:
             self.leadership.rearranged.set()
         due = {key: found for key, found in absent.items() if self._is_due(key, found, waited_ms)}
         if due:
-            await self._check_absent(due)
+            await self._check_absent(due, waited_ms)
 
     def _find_candidates(self) -> _Candidates:
         """The result is reused until a scan of the bucket, the cluster's metadata or the replicas change."""
@@ -164,11 +166,12 @@ class TopicEnds:
 
     def _is_due(self, topic_id: Uuid, heads: Sequence[HeadSummary], waited_ms: int) -> bool:
         """The last leader need not wait for other nodes, but one scan can miss a directory that is being renamed."""
-        if topic_id in self._existing or any(head.node != self.context.node for head in heads):
+        awaits_leader = any(head.node != self.context.node or head.may_end_later for head in heads)
+        if topic_id in self._existing or awaits_leader:
             return self._since_ms[topic_id] <= waited_ms
         return self._since_ms[topic_id] < self.removed.pin_manager.scanned_ms
 
-    async def _check_absent(self, topics: Mapping[Uuid, Sequence[HeadSummary]]) -> None:
+    async def _check_absent(self, topics: Mapping[Uuid, Sequence[HeadSummary]], waited_ms: int) -> None:
         context, poller = self.context, self.removed.poller
         names = {heads[0].topic for heads in topics.values()}
         try:
@@ -183,7 +186,9 @@ class TopicEnds:
         settings = {} if snapshot is None else snapshot.by_id()
 
         async def check(topic_id: Uuid) -> None:
-            if await context.blocking(partial(self._settle, topics[topic_id], settings.get(topic_id), lookup)):
+            has_waited = self._since_ms[topic_id] <= waited_ms
+            settle = partial(self._settle, topics[topic_id], settings.get(topic_id), lookup, has_waited=has_waited)
+            if await context.blocking(settle):
                 self._settled.add(topic_id)
                 self._candidates = None
                 self.leadership.rearranged.set()
@@ -192,8 +197,18 @@ class TopicEnds:
         self._existing |= topics.keys() - self._settled
         self._since_ms.update(dict.fromkeys(topics, context.clock.monotonic_ms()))
 
-    def _settle(self, heads: Sequence[HeadSummary], settings: KafkaTopicSettings | None, lookup: TopicLookup) -> bool:
-        """Report the partitions whose end no node has seen. Return False if the topic may still exist. Blocking."""
+    def _settle(
+        self,
+        heads: Sequence[HeadSummary],
+        settings: KafkaTopicSettings | None,
+        lookup: TopicLookup,
+        *,
+        has_waited: bool,
+    ) -> bool:
+        """Report the partitions whose end no leader has recorded. Blocking.
+
+        Return False if the topic may still exist, or a leader still has time to record an end.
+        """
         bucket, topic, topic_id = self.context.bucket, heads[0].topic, heads[0].topic_id
         assigned, _ = read_topic_ids(bucket.store, bucket.keys, topic)
         if is_deleted(topic_id, assigned, lookup):
@@ -204,16 +219,18 @@ class TopicEnds:
             return False
         if any(head.erased_all for head in heads) or self._predates_scope(heads, settings):
             return True
-        ended = {head.partition for head in heads if head.ended_at is not None}
+        ended = {head.partition for head in heads if _has_final_end(head)}
         for number in sorted(set(range(self._count_partitions(heads, settings))) - ended):
             name, part = TopicPartition(topic, number), PartitionId(topic_id, number)
             head = self._read_head(name, part)
-            if head is not None and head.ended_at is not None:
+            if head is not None and _has_final_end(head):
                 continue
-            end = 0 if head is None else head.end_offset
+            if head is not None and head.may_end_later and not has_waited:
+                return False
+            end = 0 if head is None else max(head.end_offset, head.ended_at or 0)
             self.context.unverified.store_now(UnverifiedOffsets(topic, part, end, None, reason))
             if head is None or head.node is not None:
-                self._update_head(name, part, partial(_with_end, end), head, 0)
+                self._update_head(name, part, partial(_with_end, end, is_final=True), head, 0)
         return True
 
     def _predates_scope(self, heads: Sequence[HeadSummary], settings: KafkaTopicSettings | None) -> bool:
@@ -270,8 +287,13 @@ def _is_short(head: HeadFields) -> bool:
     return is_expected and (head.ended_at or 0) > head.end_offset
 
 
-def _with_end(end: int, head: Head) -> Head:
-    return replace(head, ended_at=max(end, head.ended_at or 0))
+def _has_final_end(head: HeadFields) -> bool:
+    return head.ended_at is not None and not head.may_end_later
+
+
+def _with_end(end: int, head: Head, *, is_final: bool) -> Head:
+    may_end_later = not is_final and not _has_final_end(head)
+    return replace(head, ended_at=max(end, head.ended_at or 0), may_end_later=may_end_later)
 
 
 def _with_gap_at_end(head: Head) -> Head:

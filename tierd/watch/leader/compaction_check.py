@@ -4,7 +4,7 @@ The archive may then keep a value that the tombstone deleted. Kafka keeps a tomb
 the cleaning that removes the key's earlier values.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -16,6 +16,7 @@ from tierd.config.topic_settings import DAY_MS
 from tierd.remote.errors import NotFound
 from tierd.remote.metadata.node_reports import find_latest_times, read_nodes
 from tierd.remote.store_factory import Bucket
+from tierd.storage.format.batch_header import BatchHeader
 from tierd.storage.view import SegmentView
 from tierd.tiering.upload.kafka_log import KafkaLog
 from tierd.tiering.upload.log_boundaries import open_log
@@ -28,13 +29,18 @@ class CompactionCheck:
     bucket: Bucket
     part: PartitionId
     kafka_log: KafkaLog
+    written_after_ms: int
+    """A time before which Kafka had not cleaned the records to check."""
     now_ms: int
 
-    def has_expired(self, written_after_ms: int) -> bool:
-        """Return whether Kafka may have removed a tombstone that is no older than *written_after_ms*. No I/O."""
+    @property
+    def _retention_ms(self) -> int:
         retention_ms = self.kafka_log.delete_retention_ms
-        retention_ms = _KAFKA_DEFAULT_MS if retention_ms is None else retention_ms
-        return self.kafka_log.may_be_compacted and self.now_ms - written_after_ms > retention_ms
+        return _KAFKA_DEFAULT_MS if retention_ms is None else retention_ms
+
+    def has_expired(self) -> bool:
+        """Return whether Kafka may have removed a tombstone under the current retention. No I/O."""
+        return self.now_ms - self.written_after_ms > self._retention_ms
 
     def find_removed(
         self,
@@ -51,41 +57,69 @@ class CompactionCheck:
         is archived. Raises RemoteUnavailable, OSError.
         """
         holes = [hole for segment in segments for hole in _find_holes(directory, segment, span)]
-        if not holes or not all(map(self.has_expired, self._read_times_ms(oldest, is_end=is_end))):
+        if not holes:
+            return None
+        point_ms = self._read_recovery_point_ms() if is_end else 0
+        headers = (header for segment in segments for header in _read_headers(directory, segment, span))
+        retention_ms = self._find_shortest_retention_ms(headers, point_ms)
+        uncleaned_ms = max(self.written_after_ms, point_ms, self._read_first_upload_ms(oldest))
+        if self.now_ms - uncleaned_ms <= retention_ms:
             return None
         return min(start for start, _ in holes), max(stop for _, stop in holes)
 
-    def _read_times_ms(self, oldest: RemoteSegment | None, *, is_end: bool) -> Iterator[int]:
-        """Yield times before which Kafka had not cleaned a tombstone that matters.
+    def _find_shortest_retention_ms(self, headers: Iterable[BatchHeader], point_ms: int) -> int:
+        """Return a lower limit for the retention with which these batches were cleaned. They postdate *point_ms*.
 
-        Kafka still had every archived value when the archive began, and later records follow the recovery point.
+        A delete horizon is the time of a cleaning plus the retention at that time.
         """
-        store, keys = self.bucket.store, self.bucket.keys
+        shortest_ms = self._retention_ms
+        for header in (header for header in headers if header.delete_horizon):
+            horizon_ms = header.base_timestamp_ms
+            is_timestamp_plausible = header.max_timestamp_ms <= self.now_ms
+            written_ms = max(point_ms, header.max_timestamp_ms if is_timestamp_plausible else 0)
+            was_retention_shorter = horizon_ms - written_ms < self._retention_ms
+            if was_retention_shorter:
+                shortest_ms = min(shortest_ms, horizon_ms - self.now_ms)
+        return shortest_ms
+
+    def _read_recovery_point_ms(self) -> int:
+        """The records after the archive's end were written after this time."""
+        reports = read_nodes(self.bucket.store, self.bucket.keys)
+        points = (point for report in reports for point in report.recovery_points or ())
+        return find_latest_times(points).get(self.part, 0)
+
+    def _read_first_upload_ms(self, oldest: RemoteSegment | None) -> int:
+        """Kafka still had every archived value when the archive began."""
         if oldest is not None:
             with suppress(NotFound):
-                yield store.head(oldest.manifest_key).modified_ms
-        if is_end:
-            points = (point for report in read_nodes(store, keys) for point in report.recovery_points or ())
-            yield find_latest_times(points).get(self.part, 0)
+                return self.bucket.store.head(oldest.manifest_key).modified_ms
+        return 0
+
+
+def _read_headers(directory: Path, segment: SegmentView, span: Span) -> Iterator[BatchHeader]:
+    """Yield the headers of the batches of *segment* that overlap *span*."""
+    start, stop = max(span[0], segment.base), min(span[1], segment.next_base)
+    if start >= stop:
+        return
+    with open_log(directory, segment.base) as file:
+        position = file.find_position(start)
+        while position < segment.size_bytes and (header := file.read_header(position)) is not None:
+            if header.base_offset >= stop:
+                return
+            yield header
+            position += header.size_bytes
 
 
 def _find_holes(directory: Path, segment: SegmentView, span: Span) -> list[Span]:
     """Return the first and the last range within *span* in which *segment* lacks a record."""
     offset, stop = max(span[0], segment.base), min(span[1], segment.next_base)
     holes: list[Span] = []
-    if offset >= stop:
-        return holes
-    with open_log(directory, segment.base) as file:
-        position = file.find_position(offset)
-        while position < segment.size_bytes and (header := file.read_header(position)) is not None:
-            if header.base_offset >= stop:
-                break
-            is_complete = header.count == header.next_offset - header.base_offset
-            hole_stop = header.base_offset if is_complete else min(header.next_offset, stop)
-            if offset < hole_stop:
-                holes[1:] = [(offset, hole_stop)]
-            offset = header.next_offset
-            position += header.size_bytes
+    for header in _read_headers(directory, segment, span):
+        is_complete = header.count == header.next_offset - header.base_offset
+        hole_stop = header.base_offset if is_complete else min(header.next_offset, stop)
+        if offset < hole_stop:
+            holes[1:] = [(offset, hole_stop)]
+        offset = header.next_offset
     if offset < stop:
         holes[1:] = [(offset, stop)]
     return holes

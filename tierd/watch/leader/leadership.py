@@ -389,6 +389,7 @@ class LeadershipManager:
             await self.displaced.require_kept(result.displaced)
         else:
             await checks.check_hidden_election()
+            await checks.check_regrowth(head, self.pins.segments(part))
         self.ownership.terms[part] = Term(epoch, tuple(epochs), head_version(head))
         if not result.is_head_corrupt:
             pinned = self.pins.segments(part)

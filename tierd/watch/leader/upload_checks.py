@@ -21,7 +21,7 @@ from tierd.tiering.upload.log_boundaries import read_log_end
 from tierd.watch.leader.compaction_check import CompactionCheck
 from tierd.watch.leader.displaced_records import DisplacedRecords
 from tierd.watch.leader.leader_takeover import DivergedSegment
-from tierd.watch.log_dirs.kafka_checkpoints import read_cleaned_end
+from tierd.watch.log_dirs.kafka_checkpoints import read_cleaned_end, read_last_produced_ms, stat_snapshot_ms
 from tierd.watch.model.epoch_comparison import (
     LastRecord,
     begins_after,
@@ -29,7 +29,7 @@ from tierd.watch.model.epoch_comparison import (
     find_last_record,
     is_continued,
 )
-from tierd.watch.model.head_coverage import find_reused_start
+from tierd.watch.model.head_coverage import describe_expired_end, find_reused_start
 from tierd.watch.model.replicas import PinnedSegments, Replica
 from tierd.watch.pins.pinned_epochs import read_batch_epochs, select_contiguous
 
@@ -79,6 +79,27 @@ class UploadChecks:
         if not was_compared and await asyncio.to_thread(self._read_log_end) > last.offset + 1:
             await self.record_doubtful(self.epochs, last.offset + 1)
 
+    async def check_regrowth(self, head: Head | None, pinned: PinnedSegments | None) -> None:
+        """Call this before a takeover writes the head. Kafka's files may begin with a new epoch.
+
+        The log may then have been truncated and have grown to the same offset, which a newer batch before it shows.
+        """
+        start = self.replica.bases[0]
+        compared_epoch = self.earlier_epochs[-1].epoch if self.earlier_epochs else -1
+        if not start or not any(entry.start == start and entry.epoch > compared_epoch for entry in self.epochs):
+            return
+        known_ms = self._find_latest_ms(head, pinned, start)
+        if known_ms is not None and await asyncio.to_thread(read_last_produced_ms, self.replica, start) > known_ms:
+            await self._record_continuity(0, start)
+
+    def _find_latest_ms(self, head: Head | None, pinned: PinnedSegments | None, stop: int) -> int | None:
+        """Return a limit for the timestamps of the archived and pinned batches, or None unless they end at *stop*."""
+        known = [*self.context.catalog.views(self.replica.id), *(pinned.closed if pinned else ())]
+        earlier = [segment for segment in known if segment.next_base <= stop]
+        if any(segment.next_base == stop for segment in earlier):
+            return max(max(segment.append_ms, segment.largest_timestamp_ms or 0) for segment in earlier)
+        return head.updated_ms if head is not None and head.log_start == stop else None
+
     def _read_log_end(self) -> int:
         return read_log_end(self.replica.directory, self.replica.bases[-1])
 
@@ -102,21 +123,37 @@ class UploadChecks:
         if head is None or not first.start or not head.lineage or first.epoch <= head.lineage[-1].epoch:
             return
         if find_reused_start(head, self.epochs) == first.start or (has_displaced and first.start <= head.log_start):
-            topic, part = self.replica.name.topic, self.replica.id
-            await self.context.unverified.record(topic, part, 0, first.start, UnverifiedReason.CONTINUITY)
+            await self._record_continuity(0, first.start)
+        elif not has_displaced and await asyncio.to_thread(self._may_replace_expired, head):
+            await self._record_continuity(0, head.log_start)
+
+    def _may_replace_expired(self, head: Head) -> bool:
+        """Return whether the whole archive has expired, and the log is not known to continue it. Blocking."""
+        last = describe_expired_end(head)
+        newest = self._find_last_record()  # the head may not list it yet
+        if last is None or (newest is not None and newest.offset >= head.log_start):
+            return False
+        if not is_continued(self.epochs, last):
+            return True
+        reached_ms = stat_snapshot_ms(self.replica, head.end_offset)  # a truncation deletes the later snapshots
+        is_untruncated = reached_ms is not None and reached_ms <= head.updated_ms
+        return not is_untruncated and self._read_log_end() > head.end_offset
 
     async def record_doubtful(self, epochs: Sequence[EpochStart], stop: int) -> None:
         """Record the archived offsets below *stop* that are not known to belong to the history *epochs*."""
         await self._record(self._list_archived(), epochs, stop)
 
     async def _record(self, segments: Sequence[RemoteSegment], epochs: Sequence[EpochStart], stop: int) -> None:
-        part = self.replica.id
-        row = self.context.catalog.partition(part)
+        row = self.context.catalog.partition(self.replica.id)
         if row is None or not segments:
             return
-        start = max(row.log_start or 0, segments[0].base)
-        if (span := find_doubtful(start, segments, epochs, stop)) is not None:
-            await self.context.unverified.record(self.replica.name.topic, part, *span, UnverifiedReason.CONTINUITY)
+        has_archived = max(row.log_start or 0, segments[0].base) < stop  # see also `check_expired_offsets`
+        if has_archived and (span := find_doubtful(segments, epochs, stop)) is not None:
+            await self._record_continuity(*span)
+
+    async def _record_continuity(self, start: int, stop: int) -> None:
+        topic, part = self.replica.name.topic, self.replica.id
+        await self.context.unverified.record(topic, part, start, stop, UnverifiedReason.CONTINUITY)
 
     def _find_last_record(self) -> LastRecord | None:
         row = self.context.catalog.last(self.replica.id)
@@ -150,8 +187,9 @@ class UploadChecks:
         if new and (earlier := await self._find_earlier_records(pinned, kafka_log, max(end, new[0].base))):
             start, written_ms = earlier
             context, part = self.context, self.replica.id
-            check = CompactionCheck(context.bucket, part, kafka_log, context.clock.now_ms())
-            if check.has_expired(written_ms):
+            check = CompactionCheck(context.bucket, part, kafka_log, written_ms, context.clock.now_ms())
+            may_follow_outage = self._checked is None  # the retention may have been shorter during it
+            if may_follow_outage or check.has_expired():
                 oldest = context.catalog.next_after(part, -1)
                 find = partial(check.find_removed, pinned.directory, new, (start, ALL_OFFSETS), oldest, is_end=True)
                 if (span := await context.blocking(find)) is not None:

@@ -58,6 +58,24 @@ def read_cleaned_end(replica: Replica) -> int:
     return _read(path).get(replica.name, 0) if path.exists() else 0
 
 
+def stat_snapshot_ms(replica: Replica, offset: int) -> int | None:
+    """Return when the replica's log ended at *offset*, if it has a producer snapshot there. Raises OSError."""
+    with suppress(FileNotFoundError):
+        return (replica.directory / file_names.snapshot_file(offset)).stat().st_mtime_ns // 1_000_000
+    return None
+
+
+def read_last_produced_ms(replica: Replica, offset: int) -> int:
+    """Return the latest batch timestamp in the producer snapshot at *offset*, or 0. Raises OSError.
+
+    The snapshot outlasts the segments before it, but lists only idempotent and transactional producers.
+    """
+    path = replica.directory / file_names.snapshot_file(offset)
+    with suppress(FileNotFoundError, CorruptFile):
+        return max((entry.timestamp_ms for entry in parse_snapshot(path.read_bytes(), str(path))), default=0)
+    return 0
+
+
 def read_high_watermark_files(log_dirs: Iterable[Path]) -> list[bytes] | None:
     """Return the unparsed high watermark checkpoints, or None if one cannot be read."""
     try:

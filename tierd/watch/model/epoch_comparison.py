@@ -71,11 +71,11 @@ def merge_epochs(entries: Iterable[EpochStart]) -> list[EpochStart]:
     return merged[::-1]
 
 
-def find_doubtful(log_start: int, segments: Sequence[_Segment], epochs: Sequence[EpochStart], stop: int) -> Span | None:
+def find_doubtful(segments: Sequence[_Segment], epochs: Sequence[EpochStart], stop: int) -> Span | None:
     """Return the offsets below *stop* at which *segments* are not known to have the history *epochs*.
 
-    They include expired ones, which a truncation may have given to new records. If all have expired, return None.
+    They include expired ones, which a truncation may have given to new records.
     """
     archived = merge_epochs(entry for segment in segments for entry in segment.epochs)
     start = find_shared_end(archived, epochs)
-    return (start, stop) if max(log_start, start) < stop else None
+    return (start, stop) if start < stop else None

@@ -19,6 +19,7 @@ from tierd.remote.object_keys import Keys
 from tierd.remote.segment.manifest import EpochStart
 from tierd.tiering.metadata.head_writer import merge_gaps
 from tierd.tiering.startup.log_divergence import first_divergent_offset, since_last_shared_epoch
+from tierd.watch.model.epoch_comparison import LastRecord
 
 
 def find_skipped(head: Head | HeadSummary, first_start: int) -> Span:
@@ -107,6 +108,14 @@ def find_reused_start(head: Head | HeadSummary, epochs: Sequence[EpochStart]) ->
     later = (entry.start for entry in epochs if head.lineage and entry.epoch > head.lineage[-1].epoch)
     start = max(next(later, head.log_start), head.erased_end)
     return start if start < head.log_start else None
+
+
+def describe_expired_end(head: Head) -> LastRecord | None:
+    """If all segments have expired, return the archive's last offset with the last epoch that was compared with it."""
+    has_segments = bool(head.entries) and head.entries[-1].next_base > head.log_start
+    if has_segments or not head.log_start or not head.lineage:
+        return None
+    return LastRecord(head.end_offset - 1, head.lineage[-1].epoch)
 
 
 def list_replaced_pages(keys: Keys, old_pages: Iterable[Page], head: Head) -> list[str]:

@@ -51,7 +51,7 @@ def plan_fill(head: Head, archived: Sequence[RemoteSegment], epochs: Sequence[Ep
         return FillPlan(fit_to)
     # An epoch that is shared after the gap proves nothing about the records before it.
     earlier = [segment for segment in archived if segment.base < start]
-    return FillPlan(fit_to, unverified=find_doubtful(head.log_start, earlier, witnesses[-1], start))
+    return FillPlan(fit_to, unverified=find_doubtful(earlier, witnesses[-1], start))
 
 
 def _plan_at_end(head: Head, archived: Sequence[RemoteSegment], epochs: Sequence[EpochStart], span: Span) -> FillPlan:
@@ -62,7 +62,7 @@ def _plan_at_end(head: Head, archived: Sequence[RemoteSegment], epochs: Sequence
         if is_continued(epochs, record):
             continue
         if record.epoch < epochs[-1].epoch:
-            unverified = unverified or find_doubtful(head.log_start, archived, epochs, record.offset + 1)
+            unverified = unverified or find_doubtful(archived, epochs, record.offset + 1)
         if not begins_after(epochs, record):
             shared_end = find_shared_end(epochs, [EpochStart(record.epoch, record.offset)])
             stop = min(stop, max(start, shared_end))

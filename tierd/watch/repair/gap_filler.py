@@ -153,13 +153,14 @@ class GapFiller:
         self, head: Head, pinned: PinnedSegments, archived: Sequence[RemoteSegment], span: Span
     ) -> None:
         earlier = [segment for segment in archived if segment.size_bytes and segment.base < span[0]]
-        check = CompactionCheck(self.context.bucket, self.part, self.kafka_log, self.context.clock.now_ms())
-        if earlier and check.has_expired(earlier[-1].append_ms):
-            is_end = span[0] >= (head.copied_to or 0)
-            if (
-                removed := check.find_removed(pinned.directory, pinned.closed, span, earlier[0], is_end=is_end)
-            ) is not None:
-                self._store_unverified(removed, UnverifiedReason.TOMBSTONES)
+        if not earlier or not self.kafka_log.may_be_compacted:
+            return
+        now_ms = self.context.clock.now_ms()
+        check = CompactionCheck(self.context.bucket, self.part, self.kafka_log, earlier[-1].append_ms, now_ms)
+        is_end = span[0] >= (head.copied_to or 0)
+        removed = check.find_removed(pinned.directory, pinned.closed, span, earlier[0], is_end=is_end)
+        if removed is not None:
+            self._store_unverified(removed, UnverifiedReason.TOMBSTONES)
 
     def _store_unverified(self, span: Span, reason: UnverifiedReason) -> None:
         self.context.unverified.store_now(UnverifiedOffsets(self.name.topic, self.part, *span, reason))

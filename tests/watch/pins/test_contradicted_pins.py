@@ -77,6 +77,33 @@ def test_stranded_pins_are_released_if_another_election_brings_their_records_bac
     asyncio.run(main())
 
 
+def test_pin_is_released_if_the_topic_and_a_displaced_topic_each_have_a_part(tmp_path):
+    async def main():
+        leader, former = create_fleet(tmp_path, 2)
+        for _ in range(2):
+            former.replica.append(2)
+        former.report_ends()
+        await former.start()
+        await former.stop()
+        former.cluster.in_sync = frozenset({1})
+        leader.report_ends()
+        await leader.start()
+        for _ in range(2):
+            leader.replica.append(2)
+            await leader.commit()
+            await leader.copy(roll=True)
+        leader.replica.elect(truncate_to=2)
+        await archive(leader, 3)
+        await leader.stop()
+        await former.start()
+        await former.cycle()
+        await former.stop()
+        assert read_topics(former) == (values(0, 2) + values(2, 5, 1), [values(2, 4)])
+        assert (list_stranded(former), former.failures) == ([], [])
+
+    asyncio.run(main())
+
+
 def test_active_pin_is_stranded_if_only_its_last_records_are_in_the_archive(tmp_path):
     async def main():
         leader, follower = create_fleet(tmp_path, 2)

@@ -24,7 +24,7 @@ from tierd.watch.model.change_feed import Subscription
 from tierd.watch.model.head_coverage import divergence_start, find_skipped, has_other_record
 from tierd.watch.model.replicas import EndOffsets, Replica
 from tierd.watch.model.rounds import FULL_ROUND, Depth, Round
-from tierd.watch.pins.discarded_pins import find_archived_copy
+from tierd.watch.pins.discarded_pins import find_archived_copies
 from tierd.watch.pins.erased_pins import ErasedPins
 from tierd.watch.pins.pin_limits import DroppedPins, enforce_limits
 from tierd.watch.pins.pin_store import PinStore, SoleCopy, StrandedRecords
@@ -220,15 +220,17 @@ class PinManager:
         unconfirmed: dict[tuple[PartitionId, Span], HeadSummary] = {}
         for part in () if self.context.claim_status.is_emptied else self.pins.parts:  # the last scan is out of date
             with self._recording_errors("cannot unpin uploaded segments", failures):
-                archived_as = self._find_archived_copy(part) or part
-                unneeded = self._unneeded_ranges(archived_as)
+                copies = self._find_archived_copies(part) or {part: (0, ALL_OFFSETS)}
+                pieces = (intersect(self._unneeded_ranges(copy), *offsets) for copy, offsets in copies.items())
+                unneeded = merge_spans(chain.from_iterable(pieces))
                 self._strand_contradicted(part, self.broker.replicas.get(part))
-                waiting = self._find_unconfirmed(part, archived_as, unneeded)
-                for kept_as, _ in self.erased.find_reused(part, self.broker.replicas.get(part)):
-                    waiting |= self._find_unconfirmed(part, kept_as, unneeded)
+                reused = (kept_as for kept_as, _ in self.erased.find_reused(part, self.broker.replicas.get(part)))
+                waiting: dict[tuple[PartitionId, Span], HeadSummary] = {}
+                for archived_as in (*copies, *reused):
+                    waiting |= self._find_unconfirmed(part, archived_as, unneeded)
                 unconfirmed |= waiting
                 kept = [span for _, span in waiting]
-                self.pins.unpin(part, [rest for span in merge_spans(unneeded) for rest in uncovered(kept, *span)])
+                self.pins.unpin(part, [rest for span in unneeded for rest in uncovered(kept, *span)])
         self.release_check.request(unconfirmed)
         for records in self.pins.list_unconnected():
             if self.is_vouched_for(records.folder.parent.name):
@@ -284,15 +286,17 @@ class PinManager:
             self._restored[replica.id] = inputs, restore_trimmed_epochs(epochs, pinned)
         return divergence_start(head, self._restored[replica.id][1])
 
-    def _find_archived_copy(self, part: PartitionId) -> PartitionId | None:
-        """If *part* keeps discarded pins, return the archived partition that has all their records."""
+    def _find_archived_copies(self, part: PartitionId) -> dict[PartitionId, Span]:
+        """If *part* keeps discarded pins, return the archived partitions that have all their records, with offsets."""
         origin, pinned, last = self.pins.origin_of(part), self.pins.segments(part), self.pins.last_record(part)
         if origin is None or pinned is None or last is None or (head := self.durable_ranges(origin)[0]) is None:
-            return None
-        copy = find_archived_copy(origin, last, pinned.spans, head.epoch, self.durable_ranges)
-        if copy is None or (head := self.durable_ranges(copy)[0]) is None:
-            return None
-        return None if any(has_other_batch(head, pinned.directory, segment) for segment in pinned.closed) else copy
+            return {}
+        copies = find_archived_copies(origin, last, pinned.spans, head.epoch, self.durable_ranges)
+        for copy, (_, stop) in copies.items():
+            head, _ = self.durable_ranges(copy)
+            if head is None or any(has_other_batch(head, pinned.directory, item, stop) for item in pinned.closed):
+                return {}
+        return copies
 
     def _find_unconfirmed(
         self, part: PartitionId, archived_as: PartitionId, unneeded: Sequence[Span]

@@ -6,6 +6,7 @@ from pathlib import Path
 
 from tierd.archive.inventory.head_summary import HeadSummary
 from tierd.base.offset_ranges import merge_spans
+from tierd.remote.metadata.heads import ALL_OFFSETS
 from tierd.remote.segment.manifest import EpochStart
 from tierd.storage.format import file_names
 from tierd.storage.format.file_names import Suffix
@@ -77,14 +78,17 @@ def read_replacing_epochs(pinned: PinnedSegments, record: LastRecord) -> list[Ep
     return merge_epochs(entry for entry in entries if entry.epoch > record.epoch)
 
 
-def has_other_batch(head: HeadSummary, directory: Path, segment: SegmentView) -> bool:
+def has_other_batch(head: HeadSummary, directory: Path, segment: SegmentView, stop: int = ALL_OFFSETS) -> bool:
     """Return whether the archive has another history where a leader epoch of the pinned *segment* begins.
 
     Its last record can match nevertheless: after a hidden election, the archive continues the old log with the new one.
-    Raises OSError.
+    With *stop*, only the offsets below it are compared, including the last of them. Raises OSError.
     """
     epochs = merge_epochs(_read_segment(directory, segment))
-    return any(has_other_record(head, entry.start, entry.epoch) for entry in epochs)
+    records = [(entry.start, entry.epoch) for entry in epochs if entry.start < stop]
+    if records and stop <= segment.next_base:
+        records.append((stop - 1, records[-1][1]))
+    return any(has_other_record(head, *record) for record in records)
 
 
 def read_history(directory: Path, run: Sequence[SegmentView], checkpoint: Sequence[EpochStart]) -> list[EpochStart]:

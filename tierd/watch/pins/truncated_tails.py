@@ -17,7 +17,7 @@ from tierd.watch.log_dirs.kafka_checkpoints import read_epochs
 from tierd.watch.model.epoch_comparison import LastRecord, begins_after
 from tierd.watch.model.head_coverage import is_divergent
 from tierd.watch.model.replicas import Replica
-from tierd.watch.pins.discarded_pins import discarded_id, find_archived_copy
+from tierd.watch.pins.discarded_pins import discarded_id, find_archived_copies
 from tierd.watch.pins.pin_store import PinStore
 from tierd.watch.pins.pinned_epochs import read_replacing_epochs
 
@@ -68,6 +68,10 @@ class TruncatedTails:
         head = self.durable_ranges(part)[0]
         kept = [(0, 0 if head is None else head.erased_end), *(stranded.spans if stranded else ())]
         lost = uncovered(kept, start, last.offset + 1)
-        if lost and (head is None or find_archived_copy(part, last, lost, head.epoch, self.durable_ranges) is None):
+        if not lost:
+            return
+        copies = {} if head is None else find_archived_copies(part, last, lost, head.epoch, self.durable_ranges)
+        is_archived = len(copies) == 1  # without the batches, a second partition's history cannot be compared
+        if not is_archived:
             span = lost[0][0], lost[-1][1]
             self.found.append(UnverifiedOffsets(replica.name.topic, part, *span, UnverifiedReason.TRUNCATED))

@@ -1,5 +1,7 @@
 """The RPC handlers that mirror mode adds to those of own mode. Event loop only."""
 
+from functools import partial
+
 from tierd.ipc.rpc import Call
 from tierd.tierer import messages as m
 from tierd.tierer.process import TiererProcess
@@ -17,8 +19,10 @@ def register_mirror_handlers(process: TiererProcess, tierer: MirrorTierer) -> No
         return await tierer.complete_copy(request.result, request.timeout_ms, required=request.required)
 
     async def find_delete_retention(request: m.GetDeleteRetention, _: Call) -> int | None:
-        settings = await tierer.kafka_metadata.read_settings(request.topic_id)
-        return None if settings is None else settings.find_lowest_delete_retention_ms(request.since_ms)
+        history = tierer.context.delete_retention
+        find = partial(history.find_lowest_ms, request.topic_id, request.since_ms)
+        # During a bucket outage, all transfer threads may be waiting.
+        return find() if history.is_loaded else await tierer.context.blocking(find)
 
     process.rpc.register(
         m.ReportSource.handled_by(report_source),

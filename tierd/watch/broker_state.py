@@ -2,10 +2,12 @@
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
+from functools import partial
 
 from tierd.base.ids import NO_ID, PartitionId, Uuid
 from tierd.base.offset_ranges import Span
 from tierd.config.topic_names import SCHEMAS_TOPIC
+from tierd.tiering.core.delete_retention_history import DeleteRetentionHistory
 from tierd.tiering.upload.kafka_log import KafkaLog
 from tierd.watch.log_dirs.log_dir_scanner import ScanResult
 from tierd.watch.model.change_feed import ChangeFeed
@@ -114,7 +116,7 @@ class BrokerState:
         """
         return name not in self.topics and not self.is_included(name)
 
-    def describe_log(self, topic: str, part: PartitionId) -> KafkaLog:
+    def describe_log(self, topic: str, part: PartitionId, history: DeleteRetentionHistory) -> KafkaLog:
         """Return what is known of the partition's compaction. This broker need not have a replica."""
         replica = self.replicas.get(part)
         found = self.topics.get(topic) if replica is None else self._get_topic(replica)
@@ -122,6 +124,7 @@ class BrokerState:
             directory=None if replica is None else replica.directory,
             may_be_compacted=found is None or found.may_be_compacted,
             delete_retention_ms=None if found is None else found.delete_retention_ms,
+            find_earlier_retention_ms=partial(history.find_lowest_ms, part.topic_id),
         )
 
     def find_tiered_only(self, replica: Replica, ends: EndOffsets | None) -> Span | None:

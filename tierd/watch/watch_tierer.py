@@ -261,7 +261,8 @@ class WatchTierer(BaseTierer):
         (self._has_tailed.set if parts else self._has_tailed.clear)()
 
     def _create_gap_filler(self, name: TopicPartition, part: PartitionId) -> GapFiller:
-        resources, kafka_log = self.scheduler.runner.resources(), self.pipeline.broker.describe_log(name.topic, part)
+        resources = self.scheduler.runner.resources()
+        kafka_log = self.pipeline.broker.describe_log(name.topic, part, self.context.delete_retention)
         first_start = self.pin_manager.pins.first_starts.of(part)
         choose_log_start = self.leadership.scope.choose_log_start
         return GapFiller(

@@ -30,6 +30,7 @@ from tierd.remote.metadata.node_reports import NodeReport, RecoveryPoint, put_no
 from tierd.remote.metadata.topic_ids import TOPIC_IDS, TopicHistory, TopicIdFile
 from tierd.remote.object_keys import KafkaSeries, Keys
 from tierd.remote.store_factory import Bucket
+from tierd.tiering.core.delete_retention_history import DeleteRetentionHistory
 from tierd.tiering.core.failure_tracker import FailureTracker
 from tierd.tiering.kafka_metadata.metadata_archiver import MetadataArchiver
 from tierd.tiering.kafka_metadata.metadata_client import (
@@ -70,6 +71,7 @@ class Fleet:
             bucket=self.bucket,
             catalog=Mock(),
             policies=Mock(),
+            delete_retention=Mock(),
             held=True,
             clock_guard=ClockGuard(self.clocks[node]),
             blocking=asyncio.to_thread,
@@ -127,15 +129,15 @@ def test_only_changes_are_written(fleet):
     assert (fleet.archived.offsets("g"), len(fleet.archived.files())) == ({"t": 2}, len(files) + 1)
 
 
-def test_lower_values_of_delete_retention_are_remembered_by_other_nodes(fleet):
+def test_lower_values_of_delete_retention_are_remembered_in_the_bucket(fleet):
     times_ms = []
     for value in (50, 10, 30, 90):
         fleet.kafka.overrides["delete.retention.ms"] = str(value)
         fleet.copy()
         fleet.clocks[1].advance(1000)
         times_ms.append(fleet.clocks[1].now_ms() - 500)
-    settings = asyncio.run(fleet.nodes[2].read_settings(OLD))
-    assert [settings.find_lowest_delete_retention_ms(since_ms) for since_ms in times_ms] == [10, 10, 30, 90]
+    history = DeleteRetentionHistory(fleet.bucket)
+    assert [history.find_lowest_ms(OLD, since_ms) for since_ms in times_ms] == [10, 10, 30, 90]
 
 
 def test_slow_writer_does_not_replace_newer_offsets_whatever_its_clock(fleet):

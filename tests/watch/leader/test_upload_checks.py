@@ -10,6 +10,9 @@ import pytest
 from kit.harnesses.truncation import archive, lose_disk, read_topics, values
 from kit.harnesses.watch_findings import compact, expire, lead, list_gaps, list_unverified, settle, write
 from kit.harnesses.watched_replica import WatchedReplica, with_watched_replica
+from tierd.remote.metadata.kafka_snapshots import put_snapshot
+from tierd.remote.metadata.kafka_topic_settings import KafkaTopicFile, KafkaTopicSettings, encode_kafka_topics
+from tierd.remote.object_keys import KafkaSeries
 from tierd.storage.format import file_names
 from tierd.storage.format.batch import encode_batch
 from tierd.storage.format.batch_header import DELETE_HORIZON
@@ -281,6 +284,25 @@ async def test_delete_horizon_reveals_the_retention_during_an_outage(watched, re
         file.write(encode_batch([tombstone], attributes=DELETE_HORIZON, log_append_time_ms=now_ms))
     watched.clock.advance(60_000)
     assert await restart(watched) == ([("orders", 0, 3, 4, "tombstones")] if is_recorded else [])
+
+
+@pytest.mark.parametrize("earlier_ms", [1000, RETENTION_MS // 2])
+@with_watched_replica()
+async def test_retention_from_before_an_outage_applies_although_it_was_raised(watched, earlier_ms):
+    set_compacted(watched)
+    await watched.restart()
+    await archive(watched, 2)
+    await watched.stop()
+    overrides = {"delete.retention.ms": str(earlier_ms)}
+    topic = KafkaTopicSettings(
+        topic="orders", topic_id=watched.part.topic_id, partitions=1, replication_factor=1, overrides=overrides
+    )
+    raw = encode_kafka_topics(KafkaTopicFile(watched.clock.now_ms(), (topic,)))
+    put_snapshot(watched.store, watched.harness.bucket.keys, KafkaSeries.TOPICS, 0, raw)
+    write(watched.replica, 5)
+    compact(watched.replica, 2, {3})
+    watched.clock.advance(60_000)
+    assert await restart(watched) == ([("orders", 0, 3, 4, "tombstones")] if earlier_ms < 60_000 else [])
 
 
 @with_watched_replica()

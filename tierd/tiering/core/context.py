@@ -20,6 +20,7 @@ from tierd.remote.status.failures import Failure, Operation
 from tierd.remote.status.views import Claim, ClaimState, CorruptSegment, RemotePartition
 from tierd.remote.store_factory import Bucket
 from tierd.remote.transfer.priority import Priority
+from tierd.tiering.core.delete_retention_history import DeleteRetentionHistory
 from tierd.tiering.core.failure_tracker import FailureTracker
 from tierd.tiering.core.outage_detector import OutageDetector
 from tierd.tiering.core.ownership import ClaimStatus, Ownership
@@ -54,6 +55,7 @@ class TiererContext:
     outages: OutageDetector = field(init=False)
     """The tierer process replaces it with the one that observes its store."""
     policies: SourcePolicies = field(init=False)
+    delete_retention: DeleteRetentionHistory = field(init=False)
     views: PartitionViews = field(init=False)
     claim_status: ClaimStatus = field(init=False)
     ownership: Ownership = field(init=False)
@@ -80,6 +82,7 @@ class TiererContext:
     def __post_init__(self, create_ownership: Callable[["TiererContext"], Ownership]) -> None:
         self.outages = OutageDetector(self.bucket.url, self.clock)
         self.policies = SourcePolicies(self.clock, lambda: self.options)
+        self.delete_retention = DeleteRetentionHistory(self.bucket)
         self.views = PartitionViews(self.catalog, self.policies)
         self.claim_status = ClaimStatus(self.failures, lambda claim: self.local.claim_changed(claim))
         self.ownership = create_ownership(self)

@@ -11,7 +11,6 @@ from functools import partial
 from typing import Protocol
 
 from tierd.base.errors import CorruptFile, RemoteUnavailable
-from tierd.base.ids import Uuid
 from tierd.base.log_output import FailureLogThrottle
 from tierd.config.unmatched_patterns import describe_unmatched
 from tierd.kafka_client.admin import ClusterUnavailable
@@ -74,9 +73,6 @@ class MetadataArchiver:
         )
         self._histories: dict[str, tuple[str, Sequence[TopicHistory] | None]] = {}
         """The ETag and content of each topic id file. The content of a corrupt one is None."""
-        self._settings: Mapping[Uuid | None, KafkaTopicSettings] | None = None
-        """The last snapshot that this run has read or written."""
-        self._settings_lock = asyncio.Lock()
         self._schedule = PollSchedule()
         self._is_started = False
         self._lock = asyncio.Lock()
@@ -91,14 +87,6 @@ class MetadataArchiver:
 
     def _list_warnings(self) -> list[str]:
         return [*self._denied, *self._failed]
-
-    async def read_settings(self, topic_id: Uuid) -> KafkaTopicSettings | None:
-        """Return the archived settings of a topic. Before the first poll, this raises the bucket's errors."""
-        async with self._settings_lock:
-            if self._settings is None:
-                file = await self._context.blocking(self._topics.load)
-                self._settings = {topic.topic_id: topic for topic in (file.content.topics if file.content else ())}
-            return self._settings.get(topic_id)
 
     def close(self) -> None:
         self._reader.close()
@@ -208,8 +196,8 @@ class MetadataArchiver:
         groups = await self._reader.run_in_thread(partial(merge_groups, old_groups, seen, topics, ids))
         if topics != old_topics or topic_file.is_damaged:
             await context.blocking(partial(self._topics.write, topic_file, KafkaTopicFile(seen.now_ms, topics)))
-        self._settings = {topic.topic_id: topic for topic in topics}
         context.policies.set_archived(topics)
+        context.delete_retention.set_archived(topics)
         await self._cluster.topics_archived(topics)
         ends = await self._reader.run_in_thread(partial(collect_end_offsets, seen, topics))
         is_changed = group_file.is_damaged or ends != ((group_file.content and group_file.content.end_offsets) or {})

@@ -159,8 +159,8 @@ class ArchiveHistory:
         self, found: RangeTransactions, before: list[OpenTransaction], previous: RemoteSegment
     ) -> list[OpenTransaction]:
         """Return those of *before* whose markers Kafka cannot have removed."""
-        source = self._source
-        if found.keeps_markers(written_by_ms(previous.view), self.clock.now_ms(), source.delete_retention_ms):
+        source, written_ms = self._source, written_by_ms(previous.view)
+        if found.keeps_markers(written_ms, self.clock.now_ms(), source.find_retention_ms(written_ms)):
             return before
         doubtful = (item for item in before if found.decide(item, is_marker_kept=False) is Outcome.UNKNOWN)
         return [transaction for transaction in doubtful if source.find_outcome(transaction) is not Outcome.UNKNOWN]
@@ -168,9 +168,10 @@ class ArchiveHistory:
     def _decide_by_later_segments(self, still_open: Iterable[OpenTransaction]) -> list[AbortedEntry]:
         """Return the entries that later segments lack, because they were archived without this one's records."""
         source, transactions = self._source, list(still_open)
+        retention_ms = source.find_retention_ms(written_by_ms(self.segment))
         try:
             decisions = follow_transactions(
-                self.bucket, self.segment, transactions, self.covering, retention_ms=source.delete_retention_ms
+                self.bucket, self.segment, transactions, self.covering, retention_ms=retention_ms
             )
         except _UNREADABLE as error:
             log.warning("cannot read the transaction markers in a later remote segment: %s", error)

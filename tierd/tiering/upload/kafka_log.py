@@ -2,9 +2,9 @@
 
 import os
 from bisect import bisect_right
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
-from dataclasses import dataclass, fields
+from dataclasses import dataclass, field, fields
 from pathlib import Path
 
 from tierd.archive.segments.remote_batches import iter_batches
@@ -22,7 +22,16 @@ class KafkaLog:
     """Kafka's own partition directory. tierd's hard links may be from different passes of the cleaner."""
     may_be_compacted: bool = False
     delete_retention_ms: int | None = None
-    """None if it is unknown."""
+    """The current value, or None if it is unknown."""
+    find_earlier_retention_ms: Callable[[int], int | None] = field(default=lambda since_ms: None, compare=False)
+    """See `DeleteRetentionHistory.find_lowest_ms`."""
+
+    def find_retention_ms(self, since_ms: int) -> int | None:
+        """Return the lowest `delete.retention.ms` since *since_ms*, or None if unknown. Raises the bucket's errors."""
+        if self.delete_retention_ms is None:
+            return None
+        earlier_ms = self.find_earlier_retention_ms(since_ms)
+        return self.delete_retention_ms if earlier_ms is None else min(earlier_ms, self.delete_retention_ms)
 
     def has_file(self, path: Path) -> bool:
         """Return whether *path* is a link to one of the log's current files."""
@@ -65,4 +74,4 @@ class KafkaLogView(PartitionView):
 
     @classmethod
     def of(cls, view: PartitionView, kafka_log: KafkaLog) -> "KafkaLogView":
-        return cls(**{field.name: getattr(view, field.name) for field in fields(PartitionView)}, kafka_log=kafka_log)
+        return cls(**{item.name: getattr(view, item.name) for item in fields(PartitionView)}, kafka_log=kafka_log)

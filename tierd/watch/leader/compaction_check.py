@@ -63,6 +63,8 @@ class CompactionCheck:
         headers = (header for segment in segments for header in _read_headers(directory, segment, span))
         retention_ms = self._find_shortest_retention_ms(headers, point_ms)
         uncleaned_ms = max(self.written_after_ms, point_ms, self._read_first_upload_ms(oldest))
+        if (earlier_ms := self.kafka_log.find_earlier_retention_ms(uncleaned_ms)) is not None:
+            retention_ms = min(retention_ms, earlier_ms)
         if self.now_ms - uncleaned_ms <= retention_ms:
             return None
         return min(start for start, _ in holes), max(stop for _, stop in holes)

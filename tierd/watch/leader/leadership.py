@@ -257,8 +257,9 @@ class LeadershipManager:
         if builder is None or ends is None or ends.leader_epoch != self.ownership.leader_epoch(part):
             return
         replica = self.broker.replicas.get(part, builder.replica)
+        kafka_log = self.broker.describe_log(replica.name.topic, part, context.delete_retention)
         try:
-            view = await builder.view(ends, replica.bases[0], self.broker.describe_log(replica.name.topic, part))
+            view = await builder.view(ends, replica.bases[0], kafka_log)
         except (TierdError, OSError) as error:
             self._record_blocker(builder.replica, error)
             return

@@ -85,11 +85,14 @@ def add_segment(daemon, topic):
 
 
 def damage(bucket):
-    """Remove the manifest of an evicted and of a local segment, and the data of an evicted one."""
+    """Remove the manifest of an evicted and of a local segment, and the data of an evicted one.
+
+    The oldest segment of each topic stays intact, because the daemon would notice its damage in a periodic check.
+    """
     manifests = sorted(bucket.glob("orders-*/0/*.rsm-manifest"))
-    manifests[0].unlink()
+    manifests[1].unlink()
     manifests[-1].unlink()
-    min(bucket.glob("people-*/0/*.log")).unlink()
+    max(bucket.glob("people-*/0/*.log")).unlink()
 
 
 def test_dry_runs_write_nothing(tmp_path, capsys):
@@ -100,8 +103,8 @@ def test_dry_runs_write_nothing(tmp_path, capsys):
     sets = [word for setting in IDLE for word in ("--set", setting)]
     rounds = []
     with running(tmp_path / "data", f"file:{bucket}", *sets) as daemon:
-        add_segment(daemon, "orders")
-        add_segment(daemon, "people")
+        for topic in ("orders", "people") * 2:
+            add_segment(daemon, topic)
         daemon_ops.evict(daemon)
         add_segment(daemon, "orders")
         traffic.produce_confluent(daemon.address, "orders", traffic.stream("orders", 20, 30, 100))
@@ -119,9 +122,6 @@ def test_dry_runs_write_nothing(tmp_path, capsys):
         daemon_ops.copy(daemon)
         rounds.append(run_all(capsys, tmp_path, daemon.address))
 
-        daemon.stop()  # the daemon would record the damage by itself 30 s after its start
-        daemon.start()
-        daemon_ops.copy(daemon)
         damage(bucket)
         rounds.append(run_all(capsys, tmp_path))
         (evicted,) = rounds[-1]["evict"]

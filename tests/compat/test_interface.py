@@ -69,6 +69,7 @@ def test_signature_comparison(new, compatible):
 
 @pytest.mark.e2e
 @pytest.mark.parametrize("mode", OBSERVERS)
+@pytest.mark.outer_releases
 def test_exit_codes_json_keys_and_metric_series_are_kept(release, expected, mode, tmp_path, capsys):
     current = OBSERVERS[mode](unpack(release, mode, tmp_path, capsys))
     if mode == "watch":

@@ -84,6 +84,7 @@ def test_own_mode_bucket_recovers_without_local_state(release, expected, tmp_pat
 
 
 @pytest.mark.parametrize("mode", ["own", "watch", pytest.param("mirror", marks=pytest.mark.full)])
+@pytest.mark.outer_releases
 def test_bucket_is_served_by_archive_and_restored(release, expected, mode, tmp_path, capsys):
     installation, archived = unpack(release, mode, tmp_path, capsys), expected[mode]["archived"]
     with installation.archive() as daemon:
@@ -110,6 +111,7 @@ def test_bucket_is_read_without_a_broker(release, expected, mode, tmp_path, caps
 
 
 @pytest.mark.parametrize("mode", ["own", "watch", pytest.param("mirror", marks=pytest.mark.full)])
+@pytest.mark.outer_releases
 def test_selective_reads_from_the_head_return_parts_of_a_complete_read(release, expected, mode, tmp_path, capsys):
     config = unpack(release, mode, tmp_path, capsys).root / "tierd.toml"
     with tierd.open_archive(config=config) as complete, tierd.open_archive(config=config) as lazy:

@@ -44,6 +44,7 @@ def run_benchmark(tmp_path: Path, *words: str) -> list[dict]:
 
 @needs_servers
 @pytest.mark.s3
+@pytest.mark.full
 def test_lifecycle_rows_run(tmp_path: Path) -> None:
     results = run_benchmark(tmp_path, *LIFECYCLE_ROWS, "--shape", "2x128KiB", "--latency-ms", "1")
     assert tuple(result["row"] for result in results) == LIFECYCLE_ROWS

@@ -103,6 +103,7 @@ def run_case():
 
 
 @pytest.mark.slow
+@pytest.mark.run_first
 @pytest.mark.parametrize(("mode", "case_id"), _list_parameters())
 def test_nothing_is_lost_or_revived_without_a_report(run_case, mode, case_id):
     result = run_case(mode, case_id)

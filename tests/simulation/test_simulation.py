@@ -9,6 +9,8 @@ import pytest
 
 from kit.paths import REPOSITORY, TESTS
 
+pytestmark = pytest.mark.run_first
+
 NEEDED_RULES = {
     "overlap-unlisted": "manifest_of_discarded_records_arrives_late",
     "overlap-ranking": "late_manifest_overlaps_a_longer_segment",
@@ -78,11 +80,13 @@ def test_misspelled_case_is_an_error():
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(1200)
 def test_scripted_cases():
     assert_passed(simulate("case:all"))
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(1200)
 def test_fixed_seeds_pass_and_repeat_their_runs():
     results = simulate("own:3-4", "watch:3", "mirror:2", "recovery:1-2")
     assert_passed(results)

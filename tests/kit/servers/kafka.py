@@ -39,7 +39,7 @@ START_S = 180
 TOOL_S = 90
 ZOOKEEPER_VERSIONS = ("2.8.2", "3.9.1")
 _STARTED = re.compile(r"Kafka Server started|\[KafkaServer id=\d+\] started")
-FLAGS = (
+QUICK_START = (
     "-Xmx512m",
     "-XX:+UseSerialGC",
     "-XX:TieredStopAtLevel=1",
@@ -47,6 +47,11 @@ FLAGS = (
     "-XX:-BytecodeVerificationRemote",
 )
 """These flags make the JVM start quickly but run slowly. Benchmarks must use others."""
+_CACHE = Path.home() / ".cache" / "tierd-tests"
+CLASS_ARCHIVE = _CACHE / "kafka-classes.jsa"
+"""See `class_archive.py`."""
+_SHARING = (f"-XX:SharedArchiveFile={CLASS_ARCHIVE}", "-Xlog:cds*=off") if CLASS_ARCHIVE.exists() else ()
+FLAGS = (*QUICK_START, *_SHARING)
 _LOGGING = (
     "-Dorg.slf4j.simpleLogger.defaultLogLevel=warn",
     "-Dorg.slf4j.simpleLogger.log.kafka.server.KafkaRaftServer=info",
@@ -72,15 +77,14 @@ def jars(version: str | None = None) -> Path:
 
     *version* selects a release before 4.0, including its ZooKeeper server. The default is the version in pom.xml.
     """
-    cache = Path.home() / ".cache" / "tierd-tests"
     configured = os.environ.get("TIERD_KAFKA_HOME")
     if version is None:
         current = re.search(r"<kafka.version>(.*)<", (JAVA / "pom.xml").read_text())
         assert current is not None
-        home = Path(configured or cache / f"kafka-{current[1]}")
+        home = Path(configured or _CACHE / f"kafka-{current[1]}")
         project = ["-f", str(JAVA / "pom.xml")]
     else:
-        home = Path(configured or cache) / f"kafka-{version}"
+        home = Path(configured or _CACHE) / f"kafka-{version}"
         project = ["-f", str(JAVA / "pom-zookeeper.xml"), f"-Dkafka.version={version}"]
     libs = home / "libs"
     _require("java")

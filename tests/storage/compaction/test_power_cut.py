@@ -117,7 +117,7 @@ def parts(in_ci: int) -> list[Any]:
     return [*range(1, in_ci + 1), *(pytest.param(part, marks=pytest.mark.full) for part in range(in_ci + 1, 13))]
 
 
-@pytest.mark.parametrize("part", parts(3))
+@pytest.mark.parametrize("part", parts(1))
 def test_power_cut_at_every_step(part: int, tmp_path: Path) -> None:
     """Each part uses a different history."""
     before = tmp_path / "before"

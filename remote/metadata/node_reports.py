@@ -62,6 +62,8 @@ class HeldRange:
     stop: int
     stable: bool
     """Whether the cluster has confirmed the records. Otherwise the instance does not upload them."""
+    epochs: tuple[int, int] | None = None
+    """The leader epochs in which the first and the last segment of a stable range end."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -5,10 +5,11 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from kit.harnesses.truncation import read_topics, values
+from kit.harnesses.truncation import lose_disk, read_topics, values
 from kit.harnesses.watch_findings import expire, lead, list_gaps, list_unverified, settle, write
 from kit.harnesses.watch_tierer import KEYS
 from kit.harnesses.watched_replica import create_fleet
+from tierd.remote.metadata.node_reports import put_node
 from tierd.storage.format.batch import iter_batches
 
 pytestmark = pytest.mark.slow
@@ -172,5 +173,43 @@ def test_reassigned_replica_fills_the_gap_before_a_clean_election(tmp_path, lead
             await old.start()
             await settle(old, leader)
             assert (leader.spans[-1][1], list_gaps(leader), list_unverified(leader), old.failures) == (7, [], [], [])
+
+    asyncio.run(run())
+
+
+@pytest.mark.parametrize("is_clean", [False, True])
+def test_leader_relies_only_on_a_holder_whose_pins_connect_the_archive_with_its_log(tmp_path, is_clean):
+    """The holder never fills the gap."""
+
+    async def run():
+        async with fleet(tmp_path, 2) as (holder, leader):
+            write(holder.replica, 2 if is_clean else 3)
+            await pin_and_remove(holder)
+            write(leader.replica, 2)
+            leader.replica.elect()
+            write(leader.replica, 2)
+            expire(leader.replica, 4)
+            lead(leader)
+            holder.harness = holder.create_harness()
+            await asyncio.to_thread(holder.harness.inventory.scan)
+            await holder.harness.pin()
+            put_node(holder.store, KEYS, holder.harness.tierer.reporter.build_report())
+            await leader.start()
+            assert list_gaps(leader) == [("orders", 0, 2, 4)]
+            assert list_unverified(leader) == ([] if is_clean else [("orders", 0, 0, 2, "continuity")])
+
+    asyncio.run(run())
+
+
+def test_pin_of_another_history_is_reported_from_its_first_offset(tmp_path):
+    async def run():
+        async with fleet(tmp_path, 1) as (node,):
+            lose_disk(node)
+            write(node.replica, 4)
+            await pin_and_remove(node)
+            node.cluster.leaders.clear()
+            await node.start()
+            await settle(node)
+            assert list_kept(node) == [(0, 4)]
 
     asyncio.run(run())

@@ -7,10 +7,10 @@ from functools import partial
 
 from tierd.archive.catalog.remote_segment import RemoteSegment
 from tierd.archive.catalog.segment_lifecycle import CopyState
-from tierd.archive.inventory.holder_index import HolderIndex
+from tierd.base.ids import PartitionId
 from tierd.remote.metadata.heads import ALL_OFFSETS, Head
+from tierd.remote.metadata.node_reports import read_nodes
 from tierd.remote.segment.manifest import EpochStart
-from tierd.remote.status.gap_holders import HoldState
 from tierd.remote.status.unverified import UnverifiedReason
 from tierd.storage.format import file_names
 from tierd.storage.view import SegmentView
@@ -63,8 +63,8 @@ class UploadChecks:
         was_compared = is_epoch_trimmed and any(entry.epoch == epochs[0].epoch for entry in self.earlier_epochs)
         if is_continued(epochs, last) or (was_compared and is_continued(self.earlier_epochs, last)):
             return
-        if begins_after(epochs, last) and (epochs[0].start <= end or await self._is_held_elsewhere(last.offset + 1)):
-            return  # the gap between them was checked when it was made, or will be by the node that fills it
+        if begins_after(epochs, last) and (epochs[0].start <= end or await self._is_connected_elsewhere(last, epochs)):
+            return  # the gap between them was checked when it was made, or another node's pins span it
         await self.record_doubtful(epochs, last.offset + 1)
 
     async def check_hidden_election(self) -> None:
@@ -163,12 +163,18 @@ class UploadChecks:
         rows = self.context.catalog.segments(self.replica.id, CopyState.COPY_FINISHED)
         return [row.remote for row in rows if row.released_ms is None and row.remote.size_bytes]
 
-    async def _is_held_elsewhere(self, offset: int) -> bool:
-        context = self.context
-        holders = (await context.blocking(partial(HolderIndex.load, context.bucket))).find(
-            self.replica.id, offset, offset + 1
-        )
-        return any(item.state is HoldState.STABLE and item.node != context.node and not item.stale for item in holders)
+    async def _is_connected_elsewhere(self, last: LastRecord, epochs: Sequence[EpochStart]) -> bool:
+        """Return whether a node has reported pins that lead from the record *last* to the history *epochs*."""
+        bucket = self.context.bucket
+        reports = await self.context.blocking(lambda: list(read_nodes(bucket.store, bucket.keys)))
+        for held in (held for report in reports for held in report.held_ranges):
+            if held.epochs is None or PartitionId(held.topic_id, held.partition) != self.replica.id:
+                continue
+            first_epoch, last_epoch = held.epochs
+            continues_archive = held.start <= last.offset + 1 < held.stop and first_epoch == last.epoch
+            if continues_archive and is_continued(epochs, LastRecord(held.stop - 1, last_epoch)):
+                return True
+        return False
 
     # --- tombstones and markers that Kafka's cleaner has removed -----------------------------------------------------
     async def check_compaction(

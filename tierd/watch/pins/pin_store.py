@@ -392,13 +392,19 @@ class PinStore:
         self._set(kept_as, kept)
 
     def list_unconnected(self) -> list[StrandedRecords]:
-        """Return those of `unconnected` that Kafka no longer has, as one range per partition. Thread-safe."""
+        """Return those of `unconnected` that Kafka no longer has, as one range per partition. Thread-safe.
+
+        It begins with a segment, because the archive may have other records at that segment's earlier offsets.
+        """
         found = []
         for part, spans in self.unconnected.copy().items():
             if (pinned := self._with_closed.get(part)) is not None:
                 deleted = (pin.view for base, pin in pinned.pins.items() if base not in pinned.bases)
-                if held := sorted(span for view in deleted for span in intersect(spans, view.base, view.next_base)):
-                    found.append(StrandedRecords(part, pinned.folder, held[0][0], held[-1][1]))
+                held = [
+                    (view.base, stop) for view in deleted for _, stop in intersect(spans, view.base, view.next_base)
+                ]
+                if held:
+                    found.append(StrandedRecords(part, pinned.folder, min(held)[0], max(held)[1]))
         return found
 
     def discard(self, records: StrandedRecords) -> None:

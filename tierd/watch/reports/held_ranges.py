@@ -4,6 +4,7 @@ The node report in the bucket includes them.
 """
 
 from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import replace
 
 from tierd.archive.inventory.head_summary import HeadSummary
 from tierd.base.ids import PartitionId
@@ -35,9 +36,15 @@ def list_held_ranges(
         below = None if replica is None else max(replica.bases[0], remote_end)
         for held in _missing(part, pinned, pins.tail(part), head, pins.first_starts.of(part)):
             if below is None or held.start < below:
-                (gaps if held.start < remote_end else others).append(held)
+                (gaps if held.start < remote_end else others).append(_with_epochs(held, pins))
     found = (*gaps, *others)
     return found[:MAX_HELD_RANGES], len(found[MAX_HELD_RANGES:])
+
+
+def _with_epochs(held: HeldRange, pins: PinStore) -> HeldRange:
+    confirmed = pins.last_confirmed(PartitionId(held.topic_id, held.partition))
+    epochs = [epoch for base, (offset, epoch) in sorted(confirmed.items()) if base < held.stop and offset >= held.start]
+    return replace(held, epochs=(epochs[0], epochs[-1])) if held.stable and epochs else held
 
 
 def list_append_times_ms(held: Iterable[HeldRange], pins: PinStore) -> Iterator[int]:

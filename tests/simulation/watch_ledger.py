@@ -94,8 +94,13 @@ class ClusterLedger(Ledger):
         """Record that tierd has seen all partitions, and that Kafka has not changed since tierd first started."""
         self.follow_cluster()
         for partition in self.cluster.partitions:
-            self.first_starts[partition] = min(replica.log_start for replica in partition.replicas.values())
             self._note_followed(partition)
+        self.note_first_starts()
+
+    def note_first_starts(self):
+        """Record that archiving begins now, unless an import has begun it."""
+        for partition in self.cluster.partitions:
+            self.first_starts.setdefault(partition, min(replica.log_start for replica in partition.replicas.values()))
 
     def _note_followed(self, partition):
         self.follow_cluster()

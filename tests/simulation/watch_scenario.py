@@ -173,6 +173,7 @@ class Scenario(ClusterHosts):
     # --- events ------------------------------------------------------------------------------------------------------
     def import_logs(self, node):
         """Import a broker's directory, which is often stopped for that. The import may be killed at any time."""
+        self.ledger.note_first_starts()
         rng, broker, flags = self.rng, node.broker, []
         if all(other.is_connected for other in self.cluster.brokers.values()) and rng.random() < 0.6:
             replicas = [partition.replicas[broker.id] for partition in self.cluster.partitions]

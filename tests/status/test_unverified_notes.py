@@ -15,3 +15,5 @@ def test_ranges_are_grouped_and_an_earlier_history_is_named_by_its_id():
         "t.old-0: why; `tierd gaps acknowledge t.old --why TEXT` ends this note",
         "t-0 (and 1 more range; see --json): why; `tierd gaps acknowledge t --why TEXT` ends this note",
     ]
+    document["partitions"] = [create_partition_row("other", "id", 0)]
+    assert summarize(document).notes[0].startswith("t.old-0:"), "the archive may give the name to another history"

@@ -349,7 +349,7 @@ def describe_unverified(rows: Iterable[Row], partitions: Iterable[PartitionRow] 
     current_ids = {row["topic"]: row["topic_id"] for row in partitions}
     groups: dict[tuple[str, str], list[Row]] = {}
     for row in rows:
-        is_current = current_ids.get(row["topic"]) in (None, row["topic_id"])
+        is_current = not current_ids or current_ids.get(row["topic"]) == row["topic_id"]
         name = row["topic"] if is_current else f"{row['topic']}.{row['topic_id']}"
         groups.setdefault((name, row["reason"]), []).append(row)
     for (name, _), (first, *others) in groups.items():

@@ -261,6 +261,19 @@ def mirror_misses_a_topic_while_its_predecessor_awaits_upload(rng, root):
         assert expected in [(row["topic_id"], row["start"], row["reason"]) for row in report["unverified"]], report
 
 
+def mirror_is_lost_before_it_writes_a_topic_file(rng, root):
+    """Only the snapshot of Kafka's settings shows that the deleted topic has existed."""
+    case = Case(rng, root, settings={"remote.head.interval.ms": 60_000})
+    case.produce("a")
+    assert not [key for key in case.bucket.keys(".json") if key.startswith("tierd/topics/")]
+    case.lose_disk(case.mirror)
+    case.cluster.delete_topic(case.partition.topic)
+    case.start()
+    assert case.copy(case.mirror)[0] == 0
+    found = [(row["topic"], row["start"], row["reason"]) for row in readers.verify(case.bucket)["unverified"]]
+    assert found == [("t", 0, "unknown end")], found
+
+
 def _lose_the_disk_with_a_marker(rng, root, *, commit):
     """The bucket has a transaction without its marker. The source compacts, and its producer has the other outcome."""
     case = Case(rng, root, is_compacted=True, settings={"defaults.local.retention.ms": 3_600_000})
@@ -432,6 +445,7 @@ def mirror_has_no_false_alarm(rng, root, *, is_compacted):
 
 
 CASES = {
+    "mirror_is_lost_before_it_writes_a_topic_file": mirror_is_lost_before_it_writes_a_topic_file,
     "mirror_loses_the_segments_after_an_archived_gap": mirror_loses_the_segments_after_an_archived_gap,
     "mirror_misses_a_recreated_topic": mirror_misses_a_topic_while_its_predecessor_awaits_upload,
     "mirror_fetches_a_transaction_across_a_hole": partial(_fetch_a_transaction_across_a_hole, is_begun=False),

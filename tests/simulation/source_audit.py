@@ -38,6 +38,8 @@ class SourceAudit:
         for row in (row for row in status["problems"] if row["kind"] == "displaced"):
             self._elsewhere.add(row["topic"], row["partition"], *row["offsets"], "displaced")
         self._known = _list_recorded_partitions(contents.snapshot)
+        # No read can show the reports about a partition that the archive does not have.
+        self._reported.update(item for item in self._in_status if (item.topic, item.partition) not in self._known)
 
     def check(self):
         kernel.count("audit of the source")

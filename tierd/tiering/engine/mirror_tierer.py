@@ -11,7 +11,7 @@ from functools import cached_property
 
 from tierd.archive.catalog.topic_state import TopicState
 from tierd.base.errors import RemoteUnavailable
-from tierd.base.ids import Uuid
+from tierd.base.ids import PartitionId, Uuid
 from tierd.config.topic_names import SCHEMAS_TOPIC
 from tierd.remote.metadata.archive_id import ARCHIVE
 from tierd.remote.metadata.coverage_report import CoverageReport
@@ -19,6 +19,7 @@ from tierd.remote.metadata.kafka_topic_settings import KafkaTopicSettings
 from tierd.remote.metadata.topic_files import TopicFile
 from tierd.remote.metadata.topic_ids import TopicHistory
 from tierd.remote.object_keys import Series
+from tierd.remote.status.unverified import UnverifiedOffsets, UnverifiedReason
 from tierd.tiering.core.source_policies import index_policies, save_policies
 from tierd.tiering.engine.own_tierer import OwnTierer
 from tierd.tiering.engine.periodic_jobs import Job
@@ -134,7 +135,7 @@ class MirrorTierer(OwnTierer):
         )
 
     async def topics_archived(self, topics: Sequence[KafkaTopicSettings]) -> None:
-        """Record the cleanup policies, and rewrite the topic files of the topics whose policy has changed."""
+        """Record the cleanup policies and the missed topics. A changed policy rewrites its topic file."""
         context = self.context
         await asyncio.to_thread(save_policies, context.catalog, index_policies(topics))
         compacted = {topic.topic_id for topic in topics if topic.topic_id is not None and _is_compacted(topic)}
@@ -143,6 +144,21 @@ class MirrorTierer(OwnTierer):
             for topic_id in changed:
                 await self.publisher.rewrite_topic(topic_id)
             await asyncio.to_thread(context.catalog.put, _COMPACTED, json.dumps(sorted(map(str, compacted))))
+        await self._record_missed(topics)
+
+    async def _record_missed(self, topics: Sequence[KafkaTopicSettings]) -> None:
+        """Report the deleted topics that only the snapshot shows, as after the early loss of the mirror's disk."""
+        ends = [
+            UnverifiedOffsets(topic.topic, PartitionId(topic.topic_id, number), 0, None, UnverifiedReason.UNKNOWN_END)
+            for topic in topics
+            if topic.deleted_ms is not None and self._options.is_selected(topic.topic)
+            if topic.topic_id is not None and self.context.catalog.topic(topic.topic_id) is None
+            for number in range(topic.partitions)
+        ]
+        if ends:
+            await self.notices.tick()
+            recorded = {item.part for item in self.notices.list_unverified()}
+            await self.context.unverified.record_all(end for end in ends if end.part not in recorded)
 
     def _prepare_topic_file(self, file: TopicFile) -> TopicFile:
         """Describe the topic as watch mode would, so that no reader applies the mirror's own settings to it."""

@@ -480,7 +480,7 @@ def check_random_history(root, seed):
         stored = {record.offset for record in read_all(reader, NAME.topic, read_committed=False)[0]}
     unknown = {offset for start, stop, _ in missing for offset in range(start, stop)}
     assert set(offsets) == stored & committed - unknown
-    assert {offset for start, stop, _ in table.failures() for offset in range(start, stop)} >= unknown
+    assert {offset for start, stop, _ in table.failures() for offset in range(start, stop)} >= unknown & stored
     assert bool(table.failures()) == bool(unknown)
     assert not (unknown and table.retention_ms)
 

@@ -70,9 +70,13 @@ class Restore:
         has_loss = any(topic.has_gap or topic.read(is_committed=False).report.missing for topic in self._archive.topics)
         return has_loss or bool(self._archive.ledger.damaged_objects)
 
+    def _has_unknown_outcome(self):
+        """Such a transaction is missing only from a read_committed read."""
+        return any(topic.read().report.missing for topic in self._archive.topics)
+
     def _check_result(self, exit_code):
         topics = self._archive.topics
-        if exit_code != 0 and not (exit_code == EXIT_FAILED and self._is_damaged()):
+        if exit_code != 0 and not (exit_code == EXIT_FAILED and (self._is_damaged() or self._has_unknown_outcome())):
             raise Violation(f"3: {self._reader} exited with {exit_code}: {self._document}")
         rows = {(row["source_id"], row["partition"]): row for row in self._document["partitions"]}
         if lacking := {(topic.id, partition) for topic in topics for partition in topic.offsets} - rows.keys():

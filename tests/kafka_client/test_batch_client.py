@@ -22,6 +22,7 @@ from tierd.kafka_client.batch_client import BatchClient, _build_fetch
 from tierd.kafka_client.fetch_session import FetchSession
 from tierd.kafka_client.source_cluster import (
     AuthenticationFailed,
+    Broker,
     FetchPosition,
     OffsetKind,
     RequestFailed,
@@ -354,6 +355,14 @@ def test_metadata_moves_to_another_server_if_it_stays_the_same_after_a_failure(s
     source.run(client.fetch_metadata())
     client.switch_metadata_server()
     assert client._metadata_servers[0] != other
+
+
+def test_listed_brokers_that_respond_are_preferred_for_metadata(source):
+    client = source.client
+    client._metadata = replace(client._metadata, brokers={n: Broker("127.0.0.1", n) for n in (1, 2)})
+    client._metadata_servers = [("127.0.0.1", 1), ("localhost", 1), ("127.0.0.1", 2)]
+    client.avoid_metadata_servers({1})
+    assert client._metadata_servers[0] == ("127.0.0.1", 2)
 
 
 def test_response_by_name_from_another_cluster_is_refused(source):

@@ -80,6 +80,8 @@ class FakeSource:
         self.cluster_id = "source"
         self.brokers = [1, 2, 3]
         self.down = set()
+        self.hanging = set()
+        """The brokers whose requests time out."""
         self.topics = {}
         self.denied = set()
         self.unreadable = set()
@@ -119,11 +121,16 @@ class FakeSource:
     async def _request(self, kind, broker_id):
         self.requests[kind] += 1
         await asyncio.sleep(0.001)
-        if broker_id in self.down:
+        if broker_id in self.hanging:
+            await asyncio.sleep(30)
+        if broker_id in self.down | self.hanging:
             raise RequestFailed(f"broker {broker_id} is down")
 
     def switch_metadata_server(self):
         self.brokers.append(self.brokers.pop(0))
+
+    def avoid_metadata_servers(self, broker_ids):
+        self.brokers.sort(key=lambda broker_id: broker_id in broker_ids)
 
     def _metadata(self, broker_id, topics):
         members = (n for n in self.brokers if n == broker_id or n not in self.fenced)

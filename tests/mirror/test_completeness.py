@@ -500,6 +500,16 @@ def test_metadata_proves_nothing_until_every_listed_broker_confirms_it(source, s
     assert read_sample_ms(mirror) <= isolated_ms
 
 
+@pytest.mark.parametrize("hanging", [1, 2])
+def test_broker_that_hangs_does_not_delay_new_topics(source, start, hanging):
+    mirror = start()
+    source.hanging = {hanging}
+    for name in ("first", "second", "third"):
+        fill(source.create(name)[0], 2).elect(3)
+        mirror.advance(8)
+        assert mirror.partitions.topic(name) is not None
+
+
 def test_unconfirmed_metadata_is_a_problem_once_kafka_should_have_fenced_the_broker(source, start):
     source.create("t")
     mirror = start()

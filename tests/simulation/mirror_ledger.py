@@ -6,6 +6,7 @@ from collections import defaultdict
 from simulation.kafka.cluster import Removal
 from simulation.kernel import Violation, kernel
 from simulation.watch_ledger import ClusterLedger, qualify, read_values
+from tierd.mirror.fetch_limits import MAX_WAIT_MS
 
 _FETCH_DELAY_MS = 400
 
@@ -67,7 +68,11 @@ class MirrorLedger(ClusterLedger):
         if deleted_ms is None:
             return False
         acknowledged_ms = self._acknowledged_ms.get(item, item.appended_ms)
-        return acknowledged_ms >= partition.fetched_ms > deleted_ms - _FETCH_DELAY_MS
+        was_waiting = partition.fetched_ms > deleted_ms - _FETCH_DELAY_MS
+        was_followed = partition.answered_ms > deleted_ms - MAX_WAIT_MS - _FETCH_DELAY_MS
+        # A record in an open transaction does not end the wait.
+        last_seen_ms = partition.answered_ms if was_followed else partition.fetched_ms
+        return was_waiting and acknowledged_ms >= last_seen_ms
 
     def find_removed_end(self, history, partition):
         """What the disk has lost is not fetched again into a history that has ended."""

@@ -108,6 +108,9 @@ class SourceClient:
     def switch_metadata_server(self):
         self._metadata_servers.append(self._metadata_servers.pop(0))
 
+    def avoid_metadata_servers(self, broker_ids):
+        self._metadata_servers.sort(key=lambda broker_id: broker_id in broker_ids)
+
     async def fetch_topics(self, broker_id, names):
         await self._travel()
         return await self._describe(self._connect(broker_id), names)
@@ -168,11 +171,14 @@ class SourceClient:
             while True:
                 self._connect(broker_id)
                 found = {name: self._read(broker_id, name, position) for name, position in session.items()}
-                for name in (name for name, response in found.items() if not response.error):
-                    self._find_partition(broker_id, name).fetched_ms = kernel.now_ms
+                served = [self._find_partition(broker_id, name) for name in found if not found[name].error]
+                for partition in served:
+                    partition.fetched_ms = kernel.now_ms
                 if not found or kernel.now_ms >= deadline_ms or any(map(_ends_wait, found.values())):
                     break
                 await asyncio.sleep(_POLL_S)
+            for partition in served:
+                partition.answered_ms = kernel.now_ms
             for name in (name for name, response in found.items() if _ends_wait(response)):
                 _record(broker_id, "fetch", name, session[name], found[name])
             if self._network.responses_left and any(response.records for response in found.values()):

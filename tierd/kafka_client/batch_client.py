@@ -115,6 +115,12 @@ class BatchClient:
             self._metadata_servers.remove(self._last_server)
             self._metadata_servers.append(self._last_server)
 
+    def avoid_metadata_servers(self, broker_ids: Collection[int]) -> None:
+        brokers = self._metadata.brokers.items()
+        preferred = {(broker.host, broker.port) for broker_id, broker in brokers if broker_id not in broker_ids}
+        # A bootstrap address may lead to any broker.
+        self._metadata_servers.sort(key=lambda server: server not in preferred)
+
     async def fetch_topics(self, broker_id: int, names: Collection[str]) -> ClusterMetadata:
         return await _request_metadata(self._broker(broker_id), sorted(names), self._decode_some_topics)
 

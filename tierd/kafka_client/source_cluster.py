@@ -133,6 +133,9 @@ class SourceCluster(Protocol):
     def switch_metadata_server(self) -> None:
         """Have `fetch_metadata` try the other brokers before the one that it has used."""
 
+    def avoid_metadata_servers(self, broker_ids: Collection[int]) -> None:
+        """Have `fetch_metadata` try these brokers last, because each could take a request timeout."""
+
     async def fetch_topics(self, broker_id: int, names: Collection[str]) -> ClusterMetadata:
         """Return what one broker knows of these topics. A topic that is absent or denied has an error."""
 

@@ -6,10 +6,22 @@ together, so all must respond. A dead broker prevents that only until it is fenc
 """
 
 import asyncio
+from typing import NamedTuple
 
 from tierd.kafka_client.source_cluster import ClusterMetadata, RequestFailed, SourceCluster
 
 _TIMEOUT_S = 5
+
+
+class Disagreement(NamedTuple):
+    unresponsive: set[int]
+    differing: set[int]
+    """The brokers that list other members."""
+
+    def __str__(self) -> str:
+        if self.differing:
+            return f"broker {min(self.differing)} lists other brokers"
+        return f"broker {min(self.unresponsive)} is listed, but does not respond"
 
 
 class BrokerCensus:
@@ -21,8 +33,8 @@ class BrokerCensus:
         self._pending: set[int] = set()
         """The brokers that have yet to respond. They are not asked again, so that they delay only one call."""
 
-    async def find_disagreement(self, metadata: ClusterMetadata) -> str | None:
-        """Return None if every broker of *metadata* lists the same brokers, or else describe one that does not."""
+    async def find_disagreement(self, metadata: ClusterMetadata) -> Disagreement | None:
+        """Return None if every broker of *metadata* lists the same brokers."""
         members = set(metadata.brokers)
         if len(members) == 1:
             return None
@@ -30,12 +42,9 @@ class BrokerCensus:
         if queries:
             await asyncio.wait(queries.values(), timeout=_TIMEOUT_S)
         responses = {member: query.result() for member, query in queries.items() if query.done()}
-        for member in sorted(members):
-            if responses.get(member) is None:
-                return f"broker {member} is listed, but does not respond"
-            if responses[member] != members:
-                return f"broker {member} lists other brokers"
-        return None
+        unresponsive = {member for member in members if responses.get(member) is None}
+        differing = {member for member in members - unresponsive if responses[member] != members}
+        return Disagreement(unresponsive, differing) if unresponsive or differing else None
 
     async def _list_members(self, broker_id: int) -> set[int] | None:
         self._pending.add(broker_id)

@@ -124,6 +124,8 @@ class Source:
             previous = self.metadata
             if previous is not None:
                 disagreement = await self._census.find_disagreement(previous)
+            if disagreement is not None:
+                self._client.avoid_metadata_servers(disagreement.unresponsive)
             metadata = await self._fetch_metadata()
             if previous is None or metadata.brokers.keys() != previous.brokers.keys():
                 continue
@@ -132,8 +134,10 @@ class Source:
                 self._unconfirmed_since_ms = None
                 self.doubt = None
                 return
+            if not disagreement.differing:
+                break
             self._client.switch_metadata_server()
-        self._note_unconfirmed(disagreement or "the list of brokers keeps changing")
+        self._note_unconfirmed(str(disagreement or "the list of brokers keeps changing"))
 
     def _note_unconfirmed(self, reason: str) -> None:
         now_ms = self._clock.monotonic_ms()

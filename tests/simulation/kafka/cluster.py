@@ -104,6 +104,8 @@ class Partition:
     """Whether a metadata response to a mirror has had it."""
     fetched_ms: int = 0
     """When a broker last read it for a mirror's fetch session."""
+    answered_ms: int = 0
+    """When such a request last got its response."""
     group_offsets: dict[str, int] = field(default_factory=dict)
 
     def __str__(self) -> str:

@@ -87,6 +87,24 @@ async def test_pins_of_a_lost_log_give_way_to_files_that_are_marked_for_deletion
     assert [failure[:23] for failure in watched.failures] == ["offsets 0 to 3 are kept"]
 
 
+@pytest.mark.parametrize("is_closed", [False, True])
+@pytest.mark.parametrize("fetched", [0, 1])
+@with_watched_replica()
+async def test_deleted_first_file_of_a_new_replica_does_not_replace_a_longer_pin(watched, is_closed, fetched):
+    """A new replica begins with a segment 0, which it deletes when it finds the leader's log start offset."""
+    await watched.stop()
+    watched.replica.append(3)
+    if is_closed:
+        watched.replica.roll()
+    await pin_without_bucket(watched)
+    write(watched.replica, 2, 2)
+    expire(watched.replica, 7)
+    deleted = watched.replica.directory / f"{file_names.log_file(0)}.deleted"
+    deleted.write_bytes(b"".join(watched.replica.batches[:fetched]))
+    await restart(watched)
+    assert watched.archived_log.startswith(b"".join(watched.replica.batches[:3]))
+
+
 @pytest.mark.parametrize(("is_elected", "log_start", "gaps"), [(True, 2, 0), (False, 4, 0), (False, 6, 1)])
 @with_watched_replica()
 async def test_clean_election_and_retention_leave_nothing_unverified(watched, is_elected, log_start, gaps):

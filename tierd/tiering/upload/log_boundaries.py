@@ -14,6 +14,7 @@ from pathlib import Path
 from tierd.base.errors import CorruptFile
 from tierd.storage.format import file_names
 from tierd.storage.format.batch_header import HEADER_BYTES, BatchHeader, parse_header
+from tierd.storage.format.file_names import Mark
 from tierd.storage.segment.first_append import find_earliest_ms
 from tierd.tiering.upload.segment_slice import LogBoundary
 
@@ -90,9 +91,11 @@ class LogFile:
 
 
 @contextmanager
-def open_log(directory: Path, base: int, index_directory: Path | None = None) -> Iterator[LogFile]:
+def open_log(
+    directory: Path, base: int, index_directory: Path | None = None, *, mark: Mark = Mark.NONE
+) -> Iterator[LogFile]:
     """Open a segment's log. Its index is in *index_directory*, or else in the same directory. Raises OSError."""
-    path = directory / file_names.log_file(base)
+    path = directory / f"{file_names.log_file(base)}{mark}"
     fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     try:
         yield LogFile(fd, path, base, (index_directory or directory) / file_names.index_file(base))

@@ -23,7 +23,7 @@ from tierd.storage.format import file_names
 from tierd.storage.format.file_names import Mark, Suffix
 from tierd.storage.recovery.directory_inspection import SegmentFiles, measure_segment
 from tierd.storage.view import SegmentView
-from tierd.tiering.upload.log_boundaries import open_log
+from tierd.tiering.upload.log_boundaries import open_log, read_log_end
 from tierd.tiering.upload.segment_slice import LogBoundary
 from tierd.watch.log_dirs.kafka_checkpoints import read_epochs
 from tierd.watch.model.head_coverage import is_divergent
@@ -452,6 +452,8 @@ class ReplicaPinner:
 
     def _pin_segment(self, base: int, next_base: int) -> bool:
         """Pin one segment, its log last because that completes the pin. Return False if Kafka has deleted it."""
+        if self._is_abandoned_namesake(base):
+            return False
         indexes = [file_names.segment_file(base, suffix) for suffix in _INDEX_SUFFIXES]
         absent = [name for name in indexes if not self._pin_file(name)]
         for offset in (base, next_base):
@@ -464,6 +466,19 @@ class ReplicaPinner:
         self.pins[base] = pin
         self._added.append(base)
         return True
+
+    def _is_abandoned_namesake(self, base: int) -> bool:
+        """Return whether Kafka's deleted file of this name ends before the pinned one, which it must not replace.
+
+        A new replica leaves such a file when it continues at the leader's log start offset.
+        """
+        is_pinned = base in self.pins or (self.active is not None and self.active.base == base)
+        if not is_pinned or base not in self.replica.expired:
+            return False
+        with suppress(FileNotFoundError), open_log(self.replica.directory, base, mark=Mark.DELETED) as file:
+            end = file.find_boundary()
+            return (base if end is None else end.offset) < read_log_end(self.folder, base)
+        return False
 
     def _drop_stale(self, names: Iterable[str]) -> None:
         """Drop the pinned files that are left from an earlier segment with the same base offset."""

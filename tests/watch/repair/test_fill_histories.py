@@ -11,6 +11,7 @@ from kit.harnesses.watch_tierer import KEYS
 from kit.harnesses.watched_replica import create_fleet
 from tierd.remote.metadata.node_reports import put_node
 from tierd.storage.format.batch import iter_batches
+from tierd.watch.reports.held_ranges import list_held_ranges
 
 pytestmark = pytest.mark.slow
 
@@ -211,5 +212,29 @@ def test_pin_of_another_history_is_reported_from_its_first_offset(tmp_path):
             await node.start()
             await settle(node)
             assert list_kept(node) == [(0, 4)]
+
+    asyncio.run(run())
+
+
+def test_gap_is_filled_from_the_active_segment_of_a_follower(tmp_path):
+    async def run():
+        async with fleet(tmp_path, 2) as (leader, follower):
+            follower.replica.append(5)
+            write(leader.replica, 3, 2)
+            expire(leader.replica, 5)
+            lead(leader)
+            await leader.start()
+            assert list_gaps(leader) == [("orders", 0, 2, 5)]
+            harness = follower.create_harness()
+            await asyncio.to_thread(harness.inventory.scan)
+            for _ in range(2):
+                await harness.pin()
+            tierer = harness.tierer
+            held, _ = list_held_ranges(tierer.pipeline.broker, tierer.pin_manager.pins, harness.inventory.heads)
+            await harness.close()
+            assert [(item.start, item.stop) for item in held] == [(2, 5)]
+            await follower.start()
+            await settle(follower, leader)
+            assert (read_topics(leader), list_unverified(leader)) == ((values(0, 7), []), [])
 
     asyncio.run(run())

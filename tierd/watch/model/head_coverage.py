@@ -4,7 +4,7 @@ It also builds the head after a gap is filled. No requests are sent.
 """
 
 from bisect import bisect_left
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 
 from tierd.archive.catalog.epoch_history import epoch_at
@@ -38,6 +38,11 @@ def missing_ranges(
         for start, stop in merge_spans(held)
         for span in uncovered([skipped, *_present(head, start, stop)], start, stop if beyond_end else min(stop, end))
     ]
+
+
+def list_with_gaps(heads: Mapping[PartitionId, HeadSummary]) -> set[PartitionId]:
+    """Return the partitions in which a leader has passed offsets that the bucket lacks."""
+    return {part for part, head in heads.items() if uncovered(head.spans, head.log_start, head.end_offset)}
 
 
 def _present(head: Head | HeadSummary, start: int, stop: int) -> list[Span]:

@@ -54,6 +54,7 @@ from tierd.watch.model.head_coverage import (
     describe_first_head,
     has_other_history,
     is_divergent,
+    list_with_gaps,
     missing_ranges,
     unrecorded_gaps,
     with_entries,
@@ -341,7 +342,9 @@ class GapFillScheduler:
     _lock: asyncio.Lock = field(default_factory=asyncio.Lock)
     _changes: Subscription = field(init=False)
     _leaderless: set[PartitionId] = field(default_factory=set)
-    """The partitions that have pins and no known leader. The active pins of all others are left to their leaders."""
+    """The partitions that have pins and no known leader."""
+    _with_gaps: tuple[object, set[PartitionId]] = field(default_factory=lambda: (None, set()))
+    """The heads of the last scan, and those with a gap. All other active pins are left to their leaders."""
     _reused_since_ms: dict[PartitionId, int] = field(default_factory=dict)
     """By displaced topic, the monotonic time since which an active pin has had unarchived records for it."""
     _kept_to: dict[PartitionId, int] = field(default_factory=dict)
@@ -447,8 +450,10 @@ class GapFillScheduler:
         with self._changes.take() as parts:
             self._leaderless -= parts
             self._leaderless |= {part for part in parts if self.pins.has_pins(part) and self.broker.is_leaderless(part)}
+        if (heads := self.inventory.heads) is not self._with_gaps[0]:
+            self._with_gaps = heads, list_with_gaps(heads)
         found: dict[_GapKey, _Work] = {}
-        for part in {*self.pins.parts, *self._leaderless}:
+        for part in {*self.pins.parts, *self._leaderless, *self._with_gaps[1]}:
             name, head = self.pins.name_of(part), self.inventory.heads.get(part)
             if name is None or not self.broker.is_selected(name.topic):
                 continue
@@ -541,7 +546,8 @@ class GapFillScheduler:
         self, name: TopicPartition, part: PartitionId, head: HeadSummary | None
     ) -> PinnedSegments | None:
         """Return the stable segments and the confirmed prefixes, except those that a leader has yet to reach."""
-        if self.broker.is_led_elsewhere(name.topic, part):
+        may_pass_end = self.broker.is_leaderless(part)
+        if may_pass_end and self.broker.is_led_elsewhere(name.topic, part):
             return self._list_confirmed(part, 0 if head is None else head.copied_to or 0)
         return self._list_confirmed(part)
 

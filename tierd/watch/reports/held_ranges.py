@@ -11,7 +11,7 @@ from tierd.base.ids import PartitionId
 from tierd.base.offset_ranges import merge_spans, uncovered
 from tierd.remote.metadata.node_reports import HeldRange
 from tierd.watch.broker_state import BrokerState
-from tierd.watch.model.head_coverage import missing_ranges
+from tierd.watch.model.head_coverage import list_with_gaps, missing_ranges
 from tierd.watch.model.replicas import PinnedSegments, PinnedTail
 from tierd.watch.pins.pin_store import PinStore
 
@@ -37,8 +37,20 @@ def list_held_ranges(
         for held in _missing(part, pinned, pins.tail(part), head, pins.first_starts.of(part)):
             if below is None or held.start < below:
                 (gaps if held.start < remote_end else others).append(_with_epochs(held, pins))
+    for part in sorted(list_with_gaps(heads)):
+        gaps += (_with_epochs(held, pins) for held in _list_gaps_in_active(part, pins, heads[part]))
     found = (*gaps, *others)
     return found[:MAX_HELD_RANGES], len(found[MAX_HELD_RANGES:])
+
+
+def _list_gaps_in_active(part: PartitionId, pins: PinStore, head: HeadSummary) -> Iterator[HeldRange]:
+    """A follower may not have rolled the segment whose counterpart its leader has already deleted."""
+    tail = pins.tail(part)
+    if tail is None or tail.active is None:
+        return
+    confirmed = [(prefix.base, prefix.next_base) for prefix in tail.prefixes if prefix.base == tail.active.base]
+    for start, stop in missing_ranges(head, confirmed, beyond_end=False, first_start=pins.first_starts.of(part)):
+        yield HeldRange(topic_id=part.topic_id, partition=part.partition, start=start, stop=stop, stable=True)
 
 
 def _with_epochs(held: HeldRange, pins: PinStore) -> HeldRange:

@@ -5,6 +5,7 @@ They are separate from the `config` in `topic_files`, which holds settings that 
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from typing import Any
 
 import zstandard
 from pydantic import TypeAdapter
@@ -81,8 +82,13 @@ _TOPIC = TypeAdapter(KafkaTopicSettings)
 _CODEC = DocumentCodec(KafkaTopicSettings)
 
 
+def _encode_topic(topic: KafkaTopicSettings) -> Any:
+    omitted = set() if topic.earlier_delete_retention else {"earlier_delete_retention"}
+    return _TOPIC.dump_python(topic, mode="json", exclude=omitted)
+
+
 def encode_kafka_topics(file: KafkaTopicFile) -> bytes:
-    topics = (_TOPIC.dump_python(topic, mode="json") for topic in file.topics)
+    topics = map(_encode_topic, file.topics)
     return write_lines([{"version": VERSION, "taken_ms": file.taken_ms}, *topics, {"topics": len(file.topics)}])
 
 

@@ -191,6 +191,16 @@ def test_end_of_a_topic_is_unknown_after_a_short_outage(source, start, outage):
     assert mirror.archive.unverified == [("t", 20, None, "unknown end")]
 
 
+def test_end_of_a_topic_is_unknown_if_the_mirror_was_behind(source, start):
+    log = fill(source.create("t")[0], 2)
+    mirror = start()
+    fill(log, 3).local_start = 5
+    mirror.advance(1)
+    del source.topics["t"]
+    mirror.advance()
+    assert (mirror.log("t").gaps, mirror.archive.unverified) == (((2, 5),), [("t", 5, None, "unknown end")])
+
+
 def test_end_of_a_topic_that_is_deleted_while_it_is_written_is_unknown(source, start, monkeypatch):
     monkeypatch.setattr("tierd.mirror.fetch_limits.MAX_WAIT_MS", 20)  # the fake does not end a wait early
     log = source.create("t")[0]

@@ -181,7 +181,8 @@ def has_cause(ledger, report):
         case "truncated":
             return partition.is_rewound
         case "continuity":
-            return has_removals
+            has_expired = all(ledger.is_removable(ledger.describe(report.topic, partition, item)) for item in items)
+            return has_removals or (has_expired and partition.state.epoch > 0)  # one side has nothing to compare
         case "tombstones":
             is_old_enough = kernel.now_ms - START_US // 1000 >= ledger.cluster.delete_retention_ms
             return partition.topic.is_compacted and is_old_enough and has_removals

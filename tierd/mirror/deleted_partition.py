@@ -28,13 +28,14 @@ def record_unfetched(task: PartitionTask, logs: MirroredLogs, missing_ms: int) -
     Fetching must have ended. *missing_ms* is the monotonic time at which the source first omitted the topic.
     """
     partition = task.partition
+    was_idle = not partition.is_behind and not partition.is_stopped
     stop = max(partition.last_stable or 0, partition.high_watermark or 0)
     if partition.position < stop:
         first = partition.start if partition.first_offset is None else partition.first_offset
         logs.append(partition.local, memoryview(b""), (), fetch_offset=stop, high_watermark=stop, first_offset=first)
     cluster = task.source.metadata
     has_live_leader = cluster is not None and partition.metadata.leader in cluster.brokers
-    if has_live_leader and not partition.is_stopped and _was_followed_until(partition, missing_ms):
+    if has_live_leader and was_idle and _was_followed_until(partition, missing_ms):
         return []
     return [partition.unverified(task.find_missing_offset(), None, UnverifiedReason.UNKNOWN_END)]
 

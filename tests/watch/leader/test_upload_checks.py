@@ -105,6 +105,20 @@ async def test_deleted_first_file_of_a_new_replica_does_not_replace_a_longer_pin
     assert watched.archived_log.startswith(b"".join(watched.replica.batches[:3]))
 
 
+@with_watched_replica()
+async def test_truncation_that_reaches_a_gap_may_have_begun_before_it(watched):
+    await archive(watched, 2)
+    await watched.stop()
+    write(watched.replica, 4, 2)
+    expire(watched.replica, 6)
+    assert await restart(watched) == []
+    await watched.stop()
+    lose_disk(watched)
+    write(watched.replica, 4, 1)
+    expire(watched.replica, 4)
+    assert await restart(watched) == [("orders", 0, 0, 4, "continuity")]
+
+
 @pytest.mark.parametrize(("is_elected", "log_start", "gaps"), [(True, 2, 0), (False, 4, 0), (False, 6, 1)])
 @with_watched_replica()
 async def test_clean_election_and_retention_leave_nothing_unverified(watched, is_elected, log_start, gaps):

@@ -113,9 +113,12 @@ class UploadChecks:
         stop = displaced.start if diverged is None else diverged.stop
         pin_ends = () if pinned is None else [segment.next_base for segment in pinned.closed]
         follows_deleted_pin = stop <= self.replica.bases[0] and stop in pin_ends
+        archived = [row.remote for row in (*displaced.preceding, *displaced.rows)]
         if stop <= self.epochs[0].start or follows_deleted_pin:
             proven = [entry for entry in self.epochs if entry.start >= stop]
-            await self._record([row.remote for row in (*displaced.preceding, *displaced.rows)], proven, stop)
+            await self._record(archived, proven, stop)
+        else:  # The offsets from that epoch's start to the truncation may be a gap, and then confirm nothing.
+            await self._record(archived, self.epochs, self.epochs[0].start)
 
     async def check_expired_offsets(self, head: Head | None, *, has_displaced: bool) -> None:
         """A truncation that reaches the archive's start may have reused earlier offsets, which Kafka has deleted."""

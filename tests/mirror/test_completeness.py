@@ -440,11 +440,19 @@ def test_refetch_without_topic_ids_starts_where_the_source_does(source, start):
 
 
 def test_refetch_needs_a_reason(source, start):
+    source.config["cleanup.policy"] = "delete"
     fill(source.create("t")[0], 5)
     mirror = start()
     with pytest.raises(UsageError, match="nothing to resolve"):
         mirror.run(mirror.mirror.refetch("t", dry_run=True))
     result = mirror.run(mirror.mirror.refetch("t", dry_run=True, unverified={mirror.partitions.get("t", 0).id}))
+    assert [row["new_start"] for row in result["partitions"]] == [0]
+
+
+def test_refetch_accepts_a_compacted_topic_whose_missed_tombstones_have_left_no_trace(source, start):
+    fill(source.create("t")[0], 5)
+    mirror = start()
+    result = mirror.run(mirror.mirror.refetch("t", dry_run=True))
     assert [row["new_start"] for row in result["partitions"]] == [0]
 
 

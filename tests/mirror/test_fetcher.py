@@ -198,6 +198,7 @@ def test_truncation_stops_only_its_partition_until_refetch(source, start, when, 
     mirror.advance()
     assert mirror.partitions.topic("t").id != old_id == mirror.row().source_topic_id
     assert mirror.values() == {n: (b"old%d" if n < kept else b"new%d") % n for n in range(kept + written)}
+    source.config["cleanup.policy"] = "delete"
     with pytest.raises(UsageError, match="nothing to resolve"):
         mirror.run(mirror.mirror.refetch("t", dry_run=False))
 

@@ -151,6 +151,11 @@ class PartitionTask:
         lost = (*local.log.gaps, *(() if remote is None else (*remote.lost, *remote.never_uploaded, *remote.accepted)))
         return any(stop > max(self.partition.log_start or 0, local.log.log_start) for _, stop in lost)
 
+    async def may_be_compacted(self) -> bool:
+        """Query the topic's cleanup policy in the source. Raise TierdError."""
+        leader = self.source.get_leader(self.partition.metadata.leader)
+        return (await leader.describe_compaction(self.partition)).is_possible
+
     async def find_refetch_start(self) -> int:
         """Return where a new history starts: after what was deleted from this one, unless it may have been reused.
 

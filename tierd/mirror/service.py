@@ -319,7 +319,8 @@ class Mirror:
     async def refetch(self, name: str, *, dry_run: bool, unverified: Container[PartitionId] = ()) -> dict[str, object]:
         """End the history of a topic that is stopped or incomplete, so that a new one starts. Raise TierdError.
 
-        *unverified* has the partitions with an unverified range.
+        *unverified* has the partitions with an unverified range. A compacted topic needs no such reason, because only
+        `tierd verify --source` may have found that its tombstones were missed.
         """
         local = self._broker.partitions.topic(name)
         if local is None or self._get_listed(name) is None or name not in self._partitions:
@@ -329,10 +330,11 @@ class Mirror:
         tasks = [task for _, task in sorted(self._partitions[name].items())]
         rows = [task.progress(is_retiring=False) for task in tasks]
         is_incomplete = any(task.has_refetchable_loss() or task.partition.local.id in unverified for task in tasks)
-        if not is_incomplete and not any(row.reason for row in rows):
+        is_stopped = any(row.reason for row in rows)
+        if not is_incomplete and not is_stopped and not await tasks[0].may_be_compacted():
             raise UsageError(
-                f"no partition of topic {name} is stopped, unverified, or lacks offsets that the source still has, so "
-                "there is nothing to resolve"
+                f"topic {name} is not compacted, and no partition is stopped, unverified, or lacks offsets that the "
+                "source still has, so there is nothing to resolve"
             )
         starts = await asyncio.gather(*(task.find_refetch_start() for task in tasks))
         if not dry_run and local.id not in self._state.retired:

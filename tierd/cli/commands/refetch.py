@@ -16,7 +16,7 @@ from tierd.config.load import CommandLineOptions, load
 @dry_run_option
 @json_option
 def refetch(options: CommandLineOptions, topic: str, dry_run: bool, as_json: bool) -> int:
-    """Fetch a topic again, after a truncation, a loss in the bucket, or if it has an unverified range.
+    """Fetch a topic again, after a truncation, a loss in the bucket, an unverified range or missed tombstones.
 
     The mirror uploads what it has of TOPIC, including the truncated records, and the archive keeps that under the old
     topic id. Then all partitions are fetched again, under a new id. Nothing is deleted from the bucket. Offsets that

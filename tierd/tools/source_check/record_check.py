@@ -139,7 +139,8 @@ def _report_deleted_keys(admin: KafkaAdmin, check: PartitionCheck) -> None:
         if isinstance(end, KafkaError) or end.offset == check.whole_to:
             detail = (
                 f"the source has no record left of {counted(len(offsets), 'key')} with a value in the archive, first "
-                "at this offset; if tombstones were removed before they were archived, a recovery brings the keys back"
+                "at this offset; if tombstones were removed before they were archived, a recovery brings the keys back "
+                "(in mirror mode, `tierd refetch` corrects that)"
             )
             check.findings.append(Finding(State.UNKNOWN, Verdict.WARNING, detail, min(offsets), min(offsets) + 1))
     check.archive_only.last_values.clear()

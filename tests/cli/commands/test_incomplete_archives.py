@@ -183,6 +183,13 @@ def test_readers_show_a_topic_of_the_same_name_that_was_never_fetched(archive, r
     assert "unverified" not in run("cat", "t", "--since", END_MS).err
 
 
+@pytest.mark.parametrize("command", ["verify", "status"])
+def test_range_of_an_earlier_history_is_not_shown_under_the_name_of_its_successor(archive, run, command):
+    archive.put_unverified(add_days(archive, 1, topic_id=AN_ID), 10, None)
+    add_days(archive, 2, topic_id=Uuid(b"\3" * 16))
+    assert f"t.{AN_ID}-0: offsets from 10 on are unverified" in run(command).out
+
+
 def test_every_reader_shows_an_unverified_range(archive, run, tmp_path, caplog):
     log = add_days(archive, 3)
     archive.put_head(log)

@@ -50,6 +50,7 @@ class WatchArchive:
     ) -> PartitionBuilder:
         log = self.logs[name] = PartitionBuilder(name)
         log.topic_id = topic_id or log.topic_id
+        self._uploaded.pop(name, None)
         file = TopicFile(
             topic=name,
             topic_id=log.topic_id,

@@ -6,6 +6,7 @@ from dataclasses import replace
 from tierd.archive.inventory.bucket_inventory import BucketInventory
 from tierd.archive.inventory.open_notices import read_open_notices
 from tierd.archive.inventory.scan_depth import FOR_LISTING
+from tierd.archive.listing.unverified_ranges import qualify_name
 from tierd.base.ids import TopicPartition
 from tierd.base.offset_ranges import uncovered
 from tierd.config.model import RemoteSettings
@@ -27,13 +28,16 @@ def scan_recorded_problems(
     inventory.reads_history = False
     inventory.reads_coverage = True
     problems: list[Problem] = []
-    for topic in sorted(inventory.scan(depth=FOR_LISTING).values(), key=lambda topic: topic.name):
+    topics = sorted(inventory.scan(depth=FOR_LISTING).values(), key=lambda topic: topic.name)
+    for topic in topics:
         for number, partition in enumerate(topic.partitions):
             problems += find_stored_problems(_collect_offsets(inventory, TopicPartition(topic.name, number), partition))
     notices = read_open_notices(inventory)
     problems += (Problem.of_notice(notice, remote) for notice in notices.notices)
     problems += _list_corrupt_objects(inventory)
-    return problems, notices.unverified
+    names = {topic.topic_id: topic.name for topic in topics}
+    named = (item if names.get(item.part.topic_id) == item.topic else qualify_name(item) for item in notices.unverified)
+    return problems, tuple(named)
 
 
 def _list_corrupt_objects(inventory: BucketInventory) -> Iterator[Problem]:

@@ -13,7 +13,7 @@ def has_expired(item: UnverifiedRange, log_start: int) -> bool:
 
 
 def qualify_name(item: UnverifiedRange) -> UnverifiedRange:
-    """Add the id to the name of a topic that has no partition in the archive. Another topic may have that name."""
+    """Add the id to the name of the topic, because another topic may have that name."""
     return replace(item, topic=f"{item.topic}.{item.topic_id}")
 
 

@@ -202,8 +202,7 @@ class Verifier:
         archive_id = None if listing.archive is None else str(listing.archive.archive_id)
         starts = {_key_of(report).part: report.log_start or 0 for report in checkpoint.reports}
         unverified = tuple(item for item in listing.unverified if not has_expired(item, starts.get(item.part, 0)))
-        archived_ids = {part.topic_id for part in starts}
-        named = (item if item.part.topic_id in archived_ids else qualify_name(item) for item in unverified)
+        named = _qualify_ambiguous_names(unverified, listing.partitions)
         warnings = (
             *check_topic_files(self._bucket.keys, listing, self._local.unwritten),
             *self._missing_heads.values(),
@@ -433,6 +432,17 @@ def _report_vanished(end: int | None) -> Finding:
     if end is None:
         return Finding(Verdict.FAILURE, 0, 1, f"{VANISHED}; it is unknown which offsets they had, if any")
     return Finding(Verdict.FAILURE, 0, end, VANISHED)
+
+
+def _qualify_ambiguous_names(
+    ranges: Sequence[UnverifiedRange], partitions: Sequence[PartitionKey]
+) -> Iterator[UnverifiedRange]:
+    """Keep a plain topic name only if the archive has that topic, and no other of its name."""
+    topic_ids: dict[str, set[Uuid]] = defaultdict(set)
+    for key in partitions:
+        topic_ids[key.topic].add(key.topic_id)
+    for item in ranges:
+        yield item if topic_ids[item.topic] == {item.part.topic_id} else qualify_name(item)
 
 
 def _mark_unverified(ranges: Sequence[UnverifiedRange], check: PartitionCheck) -> Iterator[Finding]:

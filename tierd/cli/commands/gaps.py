@@ -108,7 +108,7 @@ def acknowledge(
     label = "would be acknowledged" if dry_run else "acknowledged"
     for row in reply.result:
         detail = row.get("detail") or f"{format_offsets(row['start'], row['stop'])}, kept as {row['kept_as']}"
-        click.echo(printable(f"{row['topic']}-{row['partition']}: {label}: {detail}"))
+        click.echo(printable(f"{row['topic']}-{row['partition']} (topic id {row['topic_id']}): {label}: {detail}"))
     return reply.exit
 
 

@@ -104,6 +104,26 @@ def test_every_state_of_a_healthy_archive(tmp_path, source, mirror, check, capsy
     assert {group.group_id for group in cluster.admin.list_consumer_groups().result().valid} == set(found.groups)
 
 
+def test_deleted_start_of_a_new_topic_and_of_an_archive(tmp_path, source, mirror, check):
+    daemon_ops.create(source, "t")
+    mirror.start()
+    for _ in range(2):
+        produce(source.address, "t", 10)
+        daemon_ops.copy(mirror, roll=True)
+    mirror.stop()
+    bucket = tmp_path / "bucket"
+    for path in [*bucket.glob(f"t-*/0/{0:020}-*"), *bucket.glob("tierd/partitions/t-*/0.json")]:
+        path.unlink()
+    daemon_ops.create(source, "new")
+    produce(source.address, "new", 10)
+    delete_records(Target(source.address), "new", 8)
+
+    found = check()
+
+    assert (found.code, found.ranges("t"), found.ranges("new")) == (1, [("missing", 0, 10)], [("behind", 0, 10)])
+    assert "the source has deleted those below 8" in found.partition("new")["findings"][0]["detail"]
+
+
 def test_sample_budget_and_lost_objects(tmp_path, source, mirror, check):
     for name in ("t", "gone"):
         daemon_ops.create(source, name)

@@ -103,6 +103,13 @@ def test_later_start_is_on_purpose_only_with_evidence(archive, topic, is_limited
     assert classify((0, 105), log, archive, topic, is_limited=is_limited) == [(expected, 0, 100)]
 
 
+@pytest.mark.parametrize("archive", [MIRROR, OLD_MIRROR, OLD_WATCH])
+@pytest.mark.parametrize(("is_limited", "expected"), [(False, "MISSING"), (True, "UNKNOWN")])
+def test_later_start_without_a_head_is_no_evidence_of_retention(archive, is_limited, expected):
+    log = ArchivedLog(start=100, stop=105, lacks_head=True)
+    assert classify((0, 105), log, archive, is_limited=is_limited) == [(expected, 0, 100)]
+
+
 def test_range_without_a_committed_record_is_not_missing():
     log = ArchivedLog(start=10, stop=30, begun_at=10, empty=[(15, 20)], promised_to=40)
     assert classify((0, 40), log, topic=COMPACTED, first=None) == [("BEHIND", 30, 40)]

@@ -80,6 +80,7 @@ class ArchiveSnapshot:
             start=view.log_start,
             stop=view.log_end,
             begun_at=None if head is None else head.begun_at,
+            lacks_head=head is None,
             erased_to=0 if head is None else head.erased_to,
             reused_from=None if head is None else head.erased_epoch_end,
             lost=merge_spans([*view.remote.lost, *recorded]),

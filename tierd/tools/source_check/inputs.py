@@ -108,6 +108,8 @@ class ArchivedLog:
     stop: int = 0
     begun_at: int | None = None
     """In watch mode, `start` before retention first moved it."""
+    lacks_head: bool = False
+    """Whether `start` is only that of the first segment. Retention records it in the head before it deletes any."""
     erased_to: int = 0
     reused_from: int | None = None
     """After a truncation, the first of the erased offsets that Kafka has assigned again."""

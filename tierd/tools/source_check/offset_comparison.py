@@ -23,6 +23,7 @@ _LIVE_KEYS = (
 _UNEXPLAINED_START = (
     "the archive starts later than the source, and no instance reports a retention limit for this topic"
 )
+_NO_HEAD = "the archive starts later than the source, and has lost the head that would show whether retention did that"
 _REUSED = (
     "Kafka has assigned these erased offsets again; their new records go to a displaced topic, which is not compared"
 )
@@ -87,9 +88,13 @@ class TopicComparison:
             yield self._explain_start(log, *span)
 
     def _explain_start(self, log: ArchivedLog, start: int, stop: int) -> Finding | Suspicion:
-        """Classify offsets below the head's log start offset, which retention moves."""
+        """Classify offsets below the archive's log start offset, which retention moves."""
         expired = Finding(State.REMOVED, Verdict.OK, "expired by the archive's retention", start, stop)
         origin = self.archive.origin
+        if log.lacks_head and self.is_limited:
+            return Finding(State.UNKNOWN, Verdict.WARNING, _NO_HEAD, start, stop)
+        if log.lacks_head:
+            return Suspicion(start, stop, _NEVER_ARCHIVED)
         if self.is_limited:
             return expired
         if self.topic.is_only_compacted:

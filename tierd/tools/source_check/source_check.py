@@ -159,6 +159,7 @@ class _SourceCheck:
             is_limited=topic.archived_id in self.archive.summary.limited,
             unarchived=topic.unarchived,
         )
+        topic_id = topic.source.topic_id if topic.archived_id is None else topic.archived_id
         for number, source in enumerate(topic.source.logs):
             partition = _Partition(TopicPartition(topic.source.name, number), source)
             topic.partitions.append(partition)
@@ -169,8 +170,8 @@ class _SourceCheck:
                 detail = f"the source did not report its offsets: {source.reason}"
                 partition.findings.append(Finding(State.UNKNOWN, Verdict.FAILURE, detail))
                 continue
-            if topic.archived_id is not None:
-                partition.archive = self.archive.describe_log(topic.archived_id, number, source.stop)
+            if topic_id is not None:
+                partition.archive = self.archive.describe_log(topic_id, number, source.stop)
             for item in comparison.compare(source, partition.archive):
                 if isinstance(item, Suspicion):
                     partition.suspicions.append(item)

@@ -69,6 +69,8 @@ class KafkaAdmin:
         self._opening = threading.Lock()
         self.connection_error: KafkaError | None = None
         """The last connection failure of any client of this object. `poll` updates it."""
+        self._outdated_error: KafkaError | None = None
+        """The `connection_error` that a successful request has followed."""
         self._client: AdminClient | None = None
 
     def open(self) -> AdminClient:
@@ -129,15 +131,22 @@ class KafkaAdmin:
 
     def explain_unavailable(self, error: KafkaError) -> ClusterUnavailable:
         servers, cause = self.properties["bootstrap.servers"], self.find_cause(error)
-        what = "no response from" if cause is None else "cannot connect to"
-        return ClusterUnavailable(f"{what} the Kafka cluster at {servers}: {self.format_error(cause or error)}")
+        if cause is not None and cause is not self._outdated_error:
+            return ClusterUnavailable(f"cannot connect to the Kafka cluster at {servers}: {self.format_error(cause)}")
+        earlier = "" if cause is None else f"; an earlier connection error was: {self.format_error(cause)}"
+        return ClusterUnavailable(
+            f"no response from the Kafka cluster at {servers}: {self.format_error(error)}{earlier}"
+        )
 
     def fetch_metadata(self, topic: str | None = None) -> ClusterMetadata:
         """Return the metadata of all topics, or of one. Raises KafkaException.
 
         This also refreshes the leaders. Otherwise librdkafka keeps querying a cached leader, whatever its errors.
         """
-        return self.open().list_topics(topic, self.timeout_s)
+        metadata = self.open().list_topics(topic, self.timeout_s)
+        self.poll()
+        self._outdated_error = self.connection_error
+        return metadata
 
     def describe_topics(self, names: Collection[str]) -> dict[str, DescribedTopic | KafkaError]:
         """Unlike the metadata, the errors distinguish a topic that does not exist from one that is denied."""

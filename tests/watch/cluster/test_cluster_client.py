@@ -1,5 +1,7 @@
 """ClusterClient against a real Kafka cluster, through leader changes, broker failures and unclean elections."""
 
+import os
+import signal
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -12,6 +14,7 @@ from kit.fakes.clock import FakeClock
 from kit.harnesses.daemon_ops import until
 from kit.ports import free_ports
 from kit.servers import secured_daemon
+from kit.servers.daemon import Daemon
 from kit.servers.kafka import START_S
 from kit.servers.kafka_cluster import Cluster, running
 from tierd.base.errors import UsageError
@@ -123,6 +126,24 @@ def test_unreachable_cluster_error_includes_the_cause() -> None:
     with pytest.raises(ClusterUnavailable, match=f"at 127.0.0.1:{port}: .*Connection refused"):
         unreachable.topics({})
     assert unreachable.ends([TopicPartition("any", 0)]) == {}
+
+
+@pytest.mark.e2e
+def test_connection_error_before_the_last_response_is_not_given_as_the_cause(tmp_path: Path) -> None:
+    broker = Daemon(tmp_path / "data")
+    try:
+        client = asking.ClusterClient({"bootstrap.servers": broker.start().address}, FakeClock(), timeout_s=2)
+        client.topics({})
+        broker.stop()
+        with pytest.raises(ClusterUnavailable, match=r"^cannot connect to"):
+            client.topics({})
+        broker.start()
+        until("the broker responds", lambda: client._refresh_leaders())
+        os.kill(broker.pid, signal.SIGSTOP)
+        with pytest.raises(ClusterUnavailable, match=r"^no response from .*; an earlier connection error was"):
+            client.topics({})
+    finally:
+        broker.kill()
 
 
 def test_secret_is_removed_from_the_error_of_a_rejected_property() -> None:

@@ -177,3 +177,8 @@ def read_nodes(
                     log.warning("skipping an unreadable node report: %s", error)
                 else:
                     on_unreadable(key.node, str(error))
+
+
+def read_recovery_points(store: ObjectStore, keys: Keys) -> dict[PartitionId, int]:
+    """Return the recovery point of each partition, according to all nodes. Raise RemoteUnavailable."""
+    return find_latest_times(point for report in read_nodes(store, keys) for point in report.recovery_points or ())

@@ -143,6 +143,21 @@ async def test_election_of_an_idle_partition_whose_records_have_expired_leaves_n
     assert (await restart(watched), list_gaps(watched)) == ([], [])
 
 
+@pytest.mark.parametrize(("rolled_after_ms", "expected"), [(0, []), (1_000, [("orders", 0, 0, 4, "continuity")])])
+@with_watched_replica()
+async def test_log_that_ended_with_the_archive_before_an_outage_was_not_truncated(watched, rolled_after_ms, expected):
+    await archive(watched, 2, 2)
+    await watched.cycle(60_000)
+    await watched.cycle(60_000)
+    rolled_ms = await watched.recovery_point_ms() + rolled_after_ms
+    await watched.stop()
+    os.utime(watched.replica.directory / file_names.snapshot_file(4), ns=(rolled_ms * 1_000_000,) * 2)
+    watched.replica.elect()
+    expire(watched.replica, 4)
+    write(watched.replica, 2)
+    assert await restart(watched) == expected
+
+
 @with_watched_replica()
 async def test_gap_after_an_election_that_a_leader_has_compared_leaves_nothing_unverified(watched):
     await archive(watched, 2)

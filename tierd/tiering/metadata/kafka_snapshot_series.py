@@ -16,7 +16,7 @@ from tierd.config.topic_settings import HOUR_MS
 from tierd.remote.metadata.kafka_group_offsets import parse_kafka_groups
 from tierd.remote.metadata.kafka_snapshots import ListedSnapshot, list_snapshots, put_snapshot, read_snapshots
 from tierd.remote.metadata.kafka_topic_settings import parse_kafka_topics
-from tierd.remote.metadata.node_reports import find_latest_times, read_nodes
+from tierd.remote.metadata.node_reports import read_recovery_points
 from tierd.remote.object_keys import KafkaSeries
 from tierd.remote.status.failures import BUCKET_ERRORS
 from tierd.remote.store_factory import Bucket
@@ -128,8 +128,7 @@ def _find_earliest_cut(bucket: Bucket, now_ms: int) -> int | None:
 
     A partition that is no longer archived must not keep files forever, so points older than `KEEP_HOURS` are ignored.
     """
-    reports = read_nodes(bucket.store, bucket.keys)
-    latest = find_latest_times(point for report in reports for point in report.recovery_points or ())
+    latest = read_recovery_points(bucket.store, bucket.keys)
     recent = (time_ms for time_ms in latest.values() if now_ms - time_ms <= KEEP_HOURS * HOUR_MS)
     return min((time_ms - _CUT_MARGIN_MS for time_ms in recent), default=None)
 

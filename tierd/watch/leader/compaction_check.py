@@ -14,7 +14,7 @@ from tierd.base.ids import PartitionId
 from tierd.base.offset_ranges import Span
 from tierd.config.topic_settings import DAY_MS
 from tierd.remote.errors import NotFound
-from tierd.remote.metadata.node_reports import find_latest_times, read_nodes
+from tierd.remote.metadata.node_reports import read_recovery_points
 from tierd.remote.store_factory import Bucket
 from tierd.storage.format.batch_header import BatchHeader
 from tierd.storage.view import SegmentView
@@ -86,9 +86,7 @@ class CompactionCheck:
 
     def _read_recovery_point_ms(self) -> int:
         """The records after the archive's end were written after this time."""
-        reports = read_nodes(self.bucket.store, self.bucket.keys)
-        points = (point for report in reports for point in report.recovery_points or ())
-        return find_latest_times(points).get(self.part, 0)
+        return read_recovery_points(self.bucket.store, self.bucket.keys).get(self.part, 0)
 
     def _read_first_upload_ms(self, oldest: RemoteSegment | None) -> int:
         """Kafka still had every archived value when the archive began."""

@@ -9,7 +9,7 @@ from tierd.archive.catalog.remote_segment import RemoteSegment
 from tierd.archive.catalog.segment_lifecycle import CopyState
 from tierd.base.ids import PartitionId
 from tierd.remote.metadata.heads import ALL_OFFSETS, Head
-from tierd.remote.metadata.node_reports import read_nodes
+from tierd.remote.metadata.node_reports import read_nodes, read_recovery_points
 from tierd.remote.segment.manifest import EpochStart
 from tierd.remote.status.unverified import UnverifiedReason
 from tierd.storage.format import file_names
@@ -70,14 +70,31 @@ class UploadChecks:
     async def check_hidden_election(self) -> None:
         """Call this before a takeover writes the head. The log may begin with a new epoch where the archive ends.
 
-        That is routine while the partition is idle. With newer records, a truncation cannot be ruled out.
+        That is routine while the partition is idle. With newer records, it may hide a truncation.
         """
         last = self._find_last_record()
         if last is None or not begins_after(self.epochs, last) or self.epochs[0].start != last.offset + 1:
             return
         was_compared = any(entry.epoch == self.epochs[0].epoch for entry in self.earlier_epochs)
-        if not was_compared and await asyncio.to_thread(self._read_log_end) > last.offset + 1:
+        if not was_compared and await self._may_have_regrown_past(last.offset + 1):
             await self.record_doubtful(self.epochs, last.offset + 1)
+
+    async def _may_have_regrown_past(self, end: int, compared_ms: int = 0) -> bool:
+        """Return whether the log has records after the archive's *end*, and may have been truncated below it first.
+
+        A truncation deletes the producer snapshots after it. So there was none if the snapshot at *end* dates from a
+        time at which the log matched the archive: up to *compared_ms*, or the recovery point.
+        """
+        if await asyncio.to_thread(self._read_log_end) <= end:
+            return False
+        reached_ms = await asyncio.to_thread(stat_snapshot_ms, self.replica, end)
+        if reached_ms is None:
+            return True
+        if reached_ms <= compared_ms:
+            return False
+        bucket = self.context.bucket
+        points_ms = await self.context.blocking(partial(read_recovery_points, bucket.store, bucket.keys))
+        return reached_ms > points_ms.get(self.replica.id, 0)
 
     async def check_regrowth(self, head: Head | None, pinned: PinnedSegments | None) -> None:
         """Call this before a takeover writes the head. Kafka's files may begin with a new epoch.
@@ -127,20 +144,18 @@ class UploadChecks:
             return
         if find_reused_start(head, self.epochs) == first.start or (has_displaced and first.start <= head.log_start):
             await self._record_continuity(0, first.start)
-        elif not has_displaced and await asyncio.to_thread(self._may_replace_expired, head):
+        elif not has_displaced and await self._may_replace_expired(head):
             await self._record_continuity(0, head.log_start)
 
-    def _may_replace_expired(self, head: Head) -> bool:
-        """Return whether the whole archive has expired, and the log is not known to continue it. Blocking."""
+    async def _may_replace_expired(self, head: Head) -> bool:
+        """Return whether the whole archive has expired, and the log is not known to continue it."""
         last = describe_expired_end(head)
         newest = self._find_last_record()  # the head may not list it yet
         if last is None or (newest is not None and newest.offset >= head.log_start):
             return False
         if not is_continued(self.epochs, last):
             return True
-        reached_ms = stat_snapshot_ms(self.replica, head.end_offset)  # a truncation deletes the later snapshots
-        is_untruncated = reached_ms is not None and reached_ms <= head.updated_ms
-        return not is_untruncated and self._read_log_end() > head.end_offset
+        return await self._may_have_regrown_past(head.end_offset, head.updated_ms)
 
     async def record_doubtful(self, epochs: Sequence[EpochStart], stop: int) -> None:
         """Record the archived offsets below *stop* that are not known to belong to the history *epochs*."""

@@ -46,6 +46,25 @@ async def test_recovery_point_ends_where_another_broker_last_confirmed_the_leade
     assert await watched.recovery_point_ms() == watched.clock.now_ms()
 
 
+@with_watched_replica(max_age_ms=HOUR_MS)
+async def test_new_election_does_not_confirm_what_the_broker_reported_while_it_was_isolated(watched):
+    watched.replica.append(5)
+    await watched.commit(1000)
+    await watched.cycle(HOUR_MS)
+    await watched.cycle(1000)
+    isolated_ms = await watched.recovery_point_ms()
+    confirm_led, watched.cluster.confirm_led = watched.cluster.confirm_led, lambda node: frozenset()
+    await watched.cycle(60_000)
+    watched.replica.elect()
+    watched.replica.append(2)  # another leader committed them meanwhile
+    watched.replica.elect()
+    watched.cluster.confirm_led = confirm_led
+    await watched.commit(1000)
+    assert (watched.spans, await watched.recovery_point_ms()) == ([(0, 5)], isolated_ms)
+    await watched.copy(roll=True)
+    assert await watched.recovery_point_ms() == watched.clock.now_ms()
+
+
 @with_watched_replica()
 async def test_recovery_point_stops_while_the_directory_is_unreadable(watched, monkeypatch):
     watched.replica.append(2)

@@ -8,6 +8,7 @@ from array import array
 from bisect import bisect_right
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 from tierd.base.ids import PartitionId
 
@@ -33,6 +34,11 @@ class _Samples:
         )
 
 
+class _Election(NamedTuple):
+    leader_epoch: int
+    seen_ms: int
+
+
 @dataclass(slots=True)
 class HighWatermarkHistory:
     """The samples of all partitions, bounded in number for each. Dropping a sample only makes records seem older."""
@@ -43,6 +49,21 @@ class HighWatermarkHistory:
     _idle: set[PartitionId] = field(default_factory=set)
     """The partitions whose last sample still held at `_checked_ms`. They cost nothing as time passes."""
     _checked_ms: int = 0
+    _elections: dict[PartitionId, _Election] = field(default_factory=dict)
+
+    def record_from_leader(self, part: PartitionId, high_watermark: int, time_ms: int, leader_epoch: int) -> None:
+        """Like `record`, but ignore the response of a leader that is known to be replaced."""
+        known = self._elections.get(part)
+        if known is None or leader_epoch > known.leader_epoch:
+            self._elections[part] = _Election(leader_epoch, time_ms)
+        elif leader_epoch < known.leader_epoch:
+            return
+        self.record(part, high_watermark, time_ms)
+
+    def predates_election(self, part: PartitionId, time_ms: int) -> bool:
+        """Return whether a sample of this time is from an earlier leader, which may have been isolated by then."""
+        election = self._elections.get(part)
+        return election is not None and time_ms < election.seen_ms
 
     def record(self, part: PartitionId, high_watermark: int, time_ms: int) -> None:
         """Add the result of a query that was sent at *time_ms*."""
@@ -77,6 +98,7 @@ class HighWatermarkHistory:
 
     def forget(self, part: PartitionId) -> None:
         self._samples.pop(part, None)
+        self._elections.pop(part, None)
         self._idle.discard(part)
 
     def last_time_at(self, part: PartitionId, offset: int) -> int | None:

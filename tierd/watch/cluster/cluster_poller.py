@@ -267,7 +267,7 @@ class ClusterPoller:
         names, started_ms = [replica.name for replica in replicas], self.clock.monotonic_ms()
         ends = await self.run_in_thread(lambda: applicable_ends(replicas, self.cluster.ends(names)))
         for part, offsets in ends.items():
-            self.history.record(part, offsets.high_watermark, started_ms)
+            self.history.record_from_leader(part, offsets.high_watermark, started_ms, offsets.leader_epoch)
         return ends
 
     def _replicas(self, parts: Iterable[PartitionId]) -> Iterable[Replica]:

@@ -8,6 +8,7 @@ import pytest
 from kit.fakes.clock import FakeClock
 from kit.harnesses import watch_tierer
 from kit.harnesses.own_tierer import KEYS, SETTINGS, TiererHarness, run_identity, run_with_tierer
+from tierd.archive.catalog.topic_state import TopicState
 from tierd.base.clock import SystemClock
 from tierd.base.ids import TopicPartition
 from tierd.remote.crc import crc32c
@@ -84,6 +85,21 @@ def test_deleted_topic_folder_is_reported_until_it_is_back(tmp_path, monkeypatch
 
         put_back(harness.store, objects)
         assert (await harness.copy()).outcome is Outcome.DONE
+
+    run_with_tierer(tmp_path, work)
+
+
+def test_topic_file_is_written_again_with_the_segments_of_a_deleted_topic_folder(tmp_path):
+    async def work(harness):
+        view = harness.adopt("codec-none-0")
+        topic = TopicState(topic=view.name.topic, topic_id=view.id.topic_id, partitions=1, config={}, created_ms=1)
+        await harness.open(run_identity(), topics=(topic,))
+        await harness.copy()
+        key = KEYS.topic_file(topic.topic, topic.topic_id)
+        delete(harness.store, KEYS.topic_folder(view.name.topic, view.id.topic_id))
+        assert delete(harness.store, key)
+        await harness.copy()
+        assert [info.key for info in harness.store.list(key)] == [key]
 
     run_with_tierer(tmp_path, work)
 

@@ -162,6 +162,8 @@ class PresenceCheck:
             return
         # In watch mode, another node may have erased the segment. The write then releases the partition.
         current = await self._publisher.write_each(parts)
+        if current:
+            await self._publisher.rewrite_topic(parts[0].topic_id)  # its file may have been deleted too
         await self._context.bucket.transfers.for_each(sorted(current), self._check_segments)
 
     def _find_oldest(self, part: PartitionId) -> CatalogSegment | None:

@@ -81,6 +81,11 @@ class KafkaAdmin:
                 client = self._client = self.create_client(AdminClient, self.properties)
             return client
 
+    def reconnect(self, addresses: Iterable[str]) -> None:
+        """Replace the connections. The new ones may also start at these brokers. Raises like `create_client`."""
+        servers = ",".join([self.properties["bootstrap.servers"], *addresses])
+        self._client = self.create_client(AdminClient, {**self.properties, "bootstrap.servers": servers})
+
     def close(self) -> None:
         """Drop the connections. The next request opens new ones."""
         self._client = self.connection_error = None

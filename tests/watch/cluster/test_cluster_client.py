@@ -119,6 +119,35 @@ def test_unclean_election_gives_a_new_epoch_and_a_lower_end(kafka: Cluster, clie
     until("1 is back", lambda: kafka.is_fully_replicated("forgetful"), timeout_s=START_S)
 
 
+@pytest.mark.kafka
+def test_frozen_broker_does_not_hide_the_others(kafka: Cluster) -> None:
+    topic_id, part = kafka.create("frozen"), TopicPartition("frozen", 0)
+    kafka.move_leader("frozen", 0, 2)
+    client = asking.ClusterClient({"bootstrap.servers": kafka.nodes[1].address}, FakeClock(), timeout_s=5)
+    until(
+        "broker 2 responds",
+        lambda: client.ends([part]) and client.topics({"frozen": topic_id}) and client.responder == 2,
+    )
+    os.kill(kafka.nodes[2].pid, signal.SIGSTOP)
+    try:
+        assert all("frozen" in client.topics({"frozen": topic_id}) for _ in range(20))
+    finally:
+        os.kill(kafka.nodes[2].pid, signal.SIGCONT)
+    until("2 is back", lambda: kafka.is_fully_replicated("frozen"), timeout_s=START_S)
+
+
+@pytest.mark.kafka
+def test_skipped_topic_is_archived_within_a_minute_of_its_new_policy(kafka: Cluster) -> None:
+    on_disk, clock = {"policy": kafka.create("policy", **{"cleanup.policy": "compact"})}, FakeClock()
+    client = asking.ClusterClient({"bootstrap.servers": kafka.bootstrap}, clock)
+    assert until("it is listed", lambda: client.topics(on_disk).get("policy")).compacted
+    kafka.alter("policy", **{"cleanup.policy": "delete"})
+    witness = asking.ClusterClient({"bootstrap.servers": kafka.bootstrap}, clock)
+    until("it has changed", lambda: not any(witness.topics(on_disk, ["policy"])["policy"].compacted for _ in range(10)))
+    clock.advance(60_000)
+    assert not client.topics(on_disk)["policy"].compacted
+
+
 @pytest.mark.slow
 def test_unreachable_cluster_error_includes_the_cause() -> None:
     (port,) = free_ports(1)

@@ -10,7 +10,7 @@ from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
 from confluent_kafka import IsolationLevel, KafkaError, KafkaException
-from confluent_kafka.admin import BrokerMetadata, ConfigEntry, OffsetSpec, TopicMetadata
+from confluent_kafka.admin import BrokerMetadata, ClusterMetadata, ConfigEntry, OffsetSpec, TopicMetadata
 
 from tierd.base.clock import Clock
 from tierd.base.ids import NO_ID, TopicPartition, Uuid
@@ -22,8 +22,8 @@ from tierd.watch.model.replicas import ClusterTopic, EndOffsets, Placement
 
 TOPIC_DETAILS_TTL_MS: Final = 5 * 60_000
 """How long topic ids and settings are cached. Refreshing them costs CPU time for every topic."""
-_DENIED_TTL_MS: Final = 60_000
-"""How soon a granted DescribeConfigs permission is noticed."""
+_SHORT_TTL_MS: Final = 60_000
+"""How soon a granted DescribeConfigs permission is noticed, and a topic that is no longer compacted."""
 _PIN_MS: Final = 5_000
 """On a busy machine, pinning a segment that is rolled and deleted at once can take this long."""
 _VANISHED: Final = (KafkaError.UNKNOWN_TOPIC_OR_PART, KafkaError.TOPIC_AUTHORIZATION_FAILED)
@@ -70,7 +70,7 @@ class ClusterClient:
         """Return the topics of *on_disk* that exist in the cluster. Raises ClusterUnavailable. Ids and settings are
         refreshed after TOPIC_DETAILS_TTL_MS, or at once if a topic is in *stale* or its id on disk differs."""
         try:
-            cluster = self._admin.fetch_metadata()
+            cluster = self._fetch_metadata()
             metadata = cluster.topics
             existing = {name: metadata[name] for name in on_disk if name in metadata and metadata[name].error is None}
             due = [name for name in existing if name in stale or self._needs_refresh(name, on_disk[name])]
@@ -95,6 +95,16 @@ class ClusterClient:
             )
             for name, cached in self._details.items()
         }
+
+    def _fetch_metadata(self) -> ClusterMetadata:
+        """librdkafka keeps choosing a frozen broker for a minute, but never completes a new connection to it."""
+        try:
+            return self._admin.fetch_metadata()
+        except KafkaException as error:
+            if error.args[0].code() != KafkaError._TIMED_OUT or len(self._addresses) < 2:
+                raise
+        self._admin.reconnect(self._addresses.values())
+        return self._admin.fetch_metadata()
 
     def _update_placements(self, metadata: Mapping[str, TopicMetadata]) -> None:
         """Discard what was derived from the topics that have changed. Keeping the rest makes it cheap to compare."""
@@ -176,7 +186,8 @@ class ClusterClient:
         cached = self._details.get(name)
         if cached is None or (cached.id != NO_ID and on_disk not in (None, cached.id)):
             return True
-        ttl_ms = _DENIED_TTL_MS if cached.cleanup_policy is None else TOPIC_DETAILS_TTL_MS
+        may_be_compacted = cached.cleanup_policy is None or "compact" in cached.cleanup_policy
+        ttl_ms = _SHORT_TTL_MS if may_be_compacted else TOPIC_DETAILS_TTL_MS
         return self._clock.monotonic_ms() - cached.fetched_ms >= ttl_ms
 
     def _fetch_details(self, names: Sequence[str]) -> None:

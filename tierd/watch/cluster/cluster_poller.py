@@ -168,11 +168,14 @@ class ClusterPoller:
         """Whether the last refresh failed, or replicas have since been added or removed."""
         return self.error is not None or self.broker.last_scan.replicas.by_topic is not self._replicas_at_refresh
 
-    async def refresh_metadata(self, pinned_topics: Iterable[str] = ()) -> None:
-        """Update `broker.topics` for the topics on disk and *pinned_topics*, or set `error`."""
+    async def refresh_metadata(self, pinned_topics: Iterable[str] = (), uncached: Iterable[str] = ()) -> None:
+        """Update `broker.topics` for the topics on disk and *pinned_topics*, or set `error`.
+
+        The settings of the *uncached* topics are read again.
+        """
         self._apply_changes()
         started_ms = self.clock.monotonic_ms()
-        replicas, stale = self.broker.last_scan.replicas, set(self._doubtful.values())
+        replicas, stale = self.broker.last_scan.replicas, {*self._doubtful.values(), *uncached}
         on_disk: dict[str, Uuid | None] = dict.fromkeys(pinned_topics)
         on_disk |= {topic: replicas.by_id[parts[-1]].kafka_topic_id for topic, parts in replicas.by_topic.items()}
         known = self.end_offsets.by_partition

@@ -32,6 +32,7 @@ class PeerClient:
             try:
                 metadata = self._admin.fetch_metadata()
             except KafkaException:
+                self._admin.close()  # librdkafka would keep choosing a frozen broker
                 return None
             if metadata.orig_broker_id != node:
                 return metadata

@@ -4,12 +4,14 @@ import shutil
 import threading
 import time
 from contextlib import ExitStack
+from dataclasses import replace
 
 import pytest
 
 from bench import raw_client
 from kit.clients import transactions
 from kit.harnesses import daemon_ops
+from kit.harnesses.bucket import in_folder
 from kit.harnesses.cli import tierd
 from kit.harnesses.daemon_ops import until
 from kit.harnesses.kafka_metadata import commit
@@ -22,6 +24,7 @@ from tierd.base.clock import SystemClock
 from tierd.base.ids import TopicPartition
 from tierd.config.topic_settings import DAY_MS
 from tierd.kafka_client.admin import create_admin
+from tierd.remote.metadata.node_reports import NODE
 from tierd.storage.format.batch import encode_batch
 from tierd.storage.format.records import Record
 from tierd.tools.source_check.source_reader import SourceRange, SourceReader
@@ -122,6 +125,24 @@ def test_deleted_start_of_a_new_topic_and_of_an_archive(tmp_path, source, mirror
 
     assert (found.code, found.ranges("t"), found.ranges("new")) == (1, [("missing", 0, 10)], [("behind", 0, 10)])
     assert "the source has deleted those below 8" in found.partition("new")["findings"][0]["detail"]
+
+
+def test_partition_that_no_daemon_has_archived_stays_behind_once_its_records_have_expired(
+    tmp_path, source, mirror, check
+):
+    """In watch mode, another node keeps archiving its end offset."""
+    daemon_ops.create(source, "t")
+    produce(source.address, "t", 10)
+    delete_records(Target(source.address), "t", 10)
+    daemon_ops.copy(mirror.start(), roll=True)
+    mirror.stop()
+    assert check().topics == {"t": "equal"}
+    (head,) = (tmp_path / "bucket").glob("tierd/partitions/t-*/0.json")
+    head.unlink()
+    (report,) = (tmp_path / "bucket").glob("tierd/nodes/*.json")
+    store, key = in_folder(tmp_path / "bucket").bucket.store, str(report.relative_to(tmp_path / "bucket"))
+    NODE.put(store, key, replace(NODE.get(store, key)[0], recovery_points=(), archived_ends=()))
+    assert check().ranges("t") == [("behind", 0, 10)]
 
 
 def test_sample_budget_and_lost_objects(tmp_path, source, mirror, check):

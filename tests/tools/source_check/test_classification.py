@@ -58,8 +58,8 @@ ACCEPTED = [Gap(start=20, stop=30, reason="outage")]
     [
         ((0, 0), ArchivedLog(), []),
         ((50, 50), ArchivedLog(promised_to=50), []),
-        ((50, 50), ArchivedLog(promised_to=50, seen_end=50), []),
-        ((30, 30), ArchivedLog(seen_end=0), [("BEHIND", 0, 30)]),
+        ((50, 50), ArchivedLog(promised_to=50, expected_from=50), []),
+        ((30, 30), ArchivedLog(expected_from=0), [("BEHIND", 0, 30)]),
         ((40, 50), ArchivedLog(stop=50), []),
         ((40, 50), ArchivedLog(), [("BEHIND", 40, 50)]),
         ((40, 50), ArchivedLog(stop=30), [("BEHIND", 30, 50)]),

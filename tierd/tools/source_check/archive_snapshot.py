@@ -69,9 +69,11 @@ class ArchiveSnapshot:
         part = PartitionId(topic_id, number)
         topic = self.topics.get(topic_id)
         point_ms = self._points.get(part)
-        seen_end = None if self.groups is None else _find_end_offset(self.groups, part)
+        expected_from = self._find_expected_start(part)
         if topic is None or number >= len(topic.partitions):
-            return ArchivedLog(complete_ms=point_ms, promised_to=self._find_promised_end(part), seen_end=seen_end)
+            return ArchivedLog(
+                complete_ms=point_ms, promised_to=self._find_promised_end(part), expected_from=expected_from
+            )
         found = self.contents.partition(topic, number)
         view, head = found.view, self._inventory.heads.get(part)
         recorded = [(max(start, view.log_start), stop) for start, stop in found.evidence.lost if stop > view.log_start]
@@ -90,9 +92,16 @@ class ArchiveSnapshot:
             ),
             complete_ms=point_ms or (self._find_last_append_ms(part) if is_behind else None),
             promised_to=self._find_promised_end(part) if is_behind else 0,
-            seen_end=seen_end,
+            expected_from=expected_from,
             has_vanished=part in self._inventory.vanished,
         )
+
+    def _find_expected_start(self, part: PartitionId) -> int | None:
+        """Only a head records that archiving began after offset 0, and a recovery point that no head was needed."""
+        is_untouched = bool(self.summary.selections) and part not in self._points
+        if part in self._inventory.heads or is_untouched:
+            return 0
+        return None if self.groups is None else _find_end_offset(self.groups, part)
 
     def _find_last_append_ms(self, part: PartitionId) -> int | None:
         last = self._inventory.catalog.last(part)

@@ -122,7 +122,7 @@ class ArchivedLog:
     """The recovery point, or else the time of the last segment."""
     promised_to: int = 0
     """An offset that the source's high watermark had reached before the recovery point."""
-    seen_end: int | None = None
-    """The source's last archived high watermark, 0 for a partition that is newer, or None if that is unknown."""
+    expected_from: int | None = None
+    """If `stop` is 0, an offset from which the partition was to be archived. None if that is unknown."""
     has_vanished: bool = False
     """Whether all its objects have been deleted."""

@@ -108,8 +108,7 @@ class TopicComparison:
         return expired if is_released else Finding(State.UNKNOWN, Verdict.WARNING, _UNEXPLAINED_START, start, stop)
 
     def _check_end(self, source: SourceLog, log: ArchivedLog) -> Iterator[Finding | Suspicion]:
-        # A partition without uploads does not show where its archive begins, but it is no later than `seen_end`.
-        first_expected = source.start if log.seen_end is None else min(log.seen_end, source.start)
+        first_expected = source.start if log.expected_from is None else min(log.expected_from, source.start)
         end = log.stop or first_expected
         promised_to = min(max(end, log.promised_to), source.stop)
         gaps = _list_gaps(log)

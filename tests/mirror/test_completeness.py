@@ -504,6 +504,24 @@ def test_mirror_leaves_a_metadata_server_that_the_other_brokers_do_not_list(sour
     assert mirror.log("new").log_end == 2
 
 
+def test_isolated_broker_does_not_bring_a_deleted_topic_back(source, start):
+    """A second history would take the topic's name, with the older records that this broker has."""
+    fill(source.create("t")[0], 2)
+    mirror = start()
+    before = source.describe()
+    del source.topics["t"]
+    mirror.advance(15)
+    mirror.upload()
+    mirror.advance()
+    assert mirror.partitions.topic("t") is None
+    source.stale[1], source.down = before, {2, 3}
+    mirror.advance(30)
+    assert mirror.partitions.topic("t") is None
+    source.stale, source.down = {}, set()
+    mirror.advance(30)
+    assert (mirror.partitions.topic("t"), mirror.mirror.progress().topic_errors) == (None, {})
+
+
 @pytest.mark.parametrize("unreachable", [{2, 3}, {3}])
 def test_metadata_proves_nothing_until_every_listed_broker_confirms_it(source, start, unreachable):
     """The brokers that respond may be isolated together, so that they never learn of an election."""

@@ -257,6 +257,9 @@ class Mirror:
             raise NotFetchable(describe_error(listed.error))
         if sorted(listed.partitions) != list(range(len(listed.partitions))):
             raise NotFetchable("the source's metadata lacks some of its partitions")
+        was_deleted = local is None and listed.topic_id in retired and name not in self._state.refetches
+        if was_deleted and not self._source.is_confirmed:
+            raise NotFetchable("it was deleted, and the broker that still lists it may be cut off from the controller")
         now_ms = self._broker.partitions.clock.now_ms()
         topic_id = choose_topic_id(name, listed.topic_id, retired, now_ms) if local is None else local.id
         count = max(len(listed.partitions), 0 if local is None else local.row.partitions)

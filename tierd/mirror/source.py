@@ -63,6 +63,11 @@ class Source:
             self.tasks.create_task(fetcher.run())
         return self._fetchers[broker_id]
 
+    @property
+    def is_confirmed(self) -> bool:
+        """Whether the brokers have confirmed the last metadata."""
+        return self.error is None and self._unconfirmed_since_ms is None
+
     def get_leader(self, broker_id: int | None) -> LeaderQueries:
         if broker_id is None:
             raise NotFetchable("the partition has no leader in the source")

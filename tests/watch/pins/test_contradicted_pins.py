@@ -6,6 +6,7 @@ import shutil
 
 import pytest
 
+from kit.builders.kafka_log_dirs import remove_segment
 from kit.harnesses.truncation import archive, list_open_notices, lose_disk, read_topics, values
 from kit.harnesses.watch_findings import expire, lead, write
 from kit.harnesses.watched_replica import create_fleet
@@ -55,6 +56,44 @@ def test_pins_that_the_archive_contradicts_are_stranded(tmp_path, is_closed, is_
         await former.stop()
         assert read_topics(former) == (values(0, new_records, 1), [values(0, 4)])
         assert (len(list_open_notices(former)), former.pinned_logs) == (1, [])
+
+    asyncio.run(main())
+
+
+def test_vouched_pins_that_overlap_after_a_cleaning_are_uploaded(tmp_path):
+    async def main():
+        (node,) = create_fleet(tmp_path, 1)
+        replica = node.replica
+        write(replica, 2)
+        await node.start()
+        await node.commit()
+        await node.cycle()
+        write(replica, 2)
+        node.report_ends()
+        for _ in range(2):
+            await node.harness.pin()
+        await node.stop()
+        replica.elect()
+        write(replica, 2)
+        merged = b"".join((replica.directory / file_names.log_file(base)).read_bytes() for base in (0, 2, 4))
+        for base in (0, 2, 4):
+            remove_segment(replica.directory, base)
+        (replica.directory / file_names.log_file(0)).write_bytes(merged)
+        (replica.directory / file_names.index_file(0)).touch()
+        replica.bases = [0, 6]
+        write(replica, 2)
+        node.report_ends()
+        without_bucket = node.create_harness()
+        for _ in range(2):
+            await without_bucket.pin()
+        await without_bucket.close()
+        lose_disk(node)
+        await node.start()
+        node.tierer.pin_manager.is_vouched_for = lambda topic: True
+        for _ in range(3):
+            await node.cycle(60_000)
+        await node.stop()
+        assert [*values(0, 4), *values(4, 8, 1)] in read_topics(node)[1]
 
     asyncio.run(main())
 

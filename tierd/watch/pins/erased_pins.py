@@ -19,6 +19,7 @@ from tierd.remote.segment.manifest import EpochStart
 from tierd.storage.format.file_names import log_file
 from tierd.tiering.upload.log_boundaries import open_log
 from tierd.watch.log_dirs.kafka_checkpoints import read_epochs
+from tierd.watch.model.epoch_comparison import merge_epochs
 from tierd.watch.model.erased_records import ErasedRecords, ReusedRange
 from tierd.watch.model.replicas import Replica
 from tierd.watch.pins.pin_store import PinStore
@@ -131,7 +132,7 @@ class ErasedPins:
                 with suppress(FileNotFoundError):  # it was unpinned meanwhile
                     inode = os.stat(tail.directory / log_file(segment.base)).st_ino
                     found += _scan_epochs(tail.directory, segment.base, min(stop, segment.next_base), inode)
-        return list(_drop_repeated((*found, *known)))
+        return merge_epochs((*found, *known))  # a segment that the cleaner has merged overlaps earlier pins
 
     def _read_head(self, part: PartitionId) -> HeadSummary | None:
         return self._durable_ranges(part)[0]

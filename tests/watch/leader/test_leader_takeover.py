@@ -41,7 +41,7 @@ class NewLeader:
     def again(self, taken: TakeoverResult, *epochs: tuple[int, int]) -> TakeoverResult:
         return self.taking.reload(NAME, self.part, taken, [EpochStart(*entry) for entry in epochs])
 
-    def write_head(self, epoch: int, node: int, copied_to: int | None = None) -> Head:
+    def write_head(self, epoch: int, node: int, copied_to: int | None = None, lineage=()) -> Head:
         rows = self.catalog.segments(self.part, CopyState.COPY_FINISHED)
         end = max((row.remote.next_base for row in rows), default=0)
         head = Head(
@@ -52,6 +52,7 @@ class NewLeader:
             node=node,
             incarnation=Uuid(b"i" * 16),
             updated_ms=1,
+            lineage=tuple(EpochStart(*entry) for entry in lineage),
             copied_to=end if copied_to is None else copied_to,
             entries=tuple(to_head_entry(row) for row in rows),
         )
@@ -120,6 +121,17 @@ def test_epoch_that_starts_late_after_compaction_is_no_election(leader: NewLeade
     leader.source.upload(leader.store, (0, 4), (4, 7), (7, 10))
     assert leader.take(5, *local, (5, 15)).diverged is None
     assert (leader.ranges, leader.copied_to) == ([(0, 4), (4, 7), (7, 10)], 10)
+
+
+@pytest.mark.parametrize(("next_epoch", "copied_to"), [(EPOCH + 1, 10), (EPOCH + 2, 0)])
+def test_epoch_that_compaction_has_emptied_is_no_election(leader: NewLeader, next_epoch, copied_to) -> None:
+    """The new leader has no batch of the bucket's epoch. Only a later one of the previous leader connects them."""
+    lineage = (EPOCH, 0), (EPOCH + 1, 10)
+    leader.source.upload(leader.store, (0, 10))
+    leader.take(EPOCH + 1, *lineage)
+    leader.write_head(EPOCH + 1, node=1, lineage=lineage)
+    leader.take(EPOCH + 3, (EPOCH - 1, 0), (next_epoch, 12), (EPOCH + 3, 15))
+    assert leader.copied_to == copied_to
 
 
 def test_partly_diverged_segment_is_reported_with_its_valid_prefix(leader: NewLeader) -> None:

@@ -26,6 +26,7 @@ from tierd.remote.store_factory import Bucket
 from tierd.tiering.startup.log_divergence import first_divergent_offset, since_last_shared_epoch
 from tierd.watch.bucket_owner_check import SharedUnclaimedCheck
 from tierd.watch.leader.displaced_records import DisplacedKeeper, DisplacedRecords, find_displaced
+from tierd.watch.model.epoch_comparison import add_compacted_epochs
 from tierd.watch.model.head_coverage import find_reused_start
 
 log = logging.getLogger(__name__)
@@ -176,7 +177,8 @@ class LeaderTakeover:
         remote = [row.remote for row in rows]
         diverges_at = reused_start
         if diverges_at is None:
-            diverges_at = first_divergent_offset(since_last_shared_epoch(epochs, remote), remote, _END)
+            completed = add_compacted_epochs(epochs, () if head is None else head.lineage)
+            diverges_at = first_divergent_offset(since_last_shared_epoch(completed, remote), remote, _END)
         pending = None
         if unrestored is not None and (diverges_at is None or diverges_at >= unrestored[1]):
             pending = DivergedSegment(unrestored[0].remote, unrestored[1])

@@ -71,6 +71,17 @@ def merge_epochs(entries: Iterable[EpochStart]) -> list[EpochStart]:
     return merged[::-1]
 
 
+def add_compacted_epochs(epochs: Sequence[EpochStart], other: Sequence[EpochStart]) -> list[EpochStart]:
+    """Complete a replica's *epochs* from the *other* history, up to the last epoch that both have.
+
+    A replica that has copied a compacted log lacks the epochs of which no batch was left.
+    """
+    last = max({entry.epoch for entry in epochs} & {entry.epoch for entry in other}, default=None)
+    if last is None:
+        return list(epochs)
+    return merge_epochs([*epochs, *(entry for entry in other if epochs[0].epoch < entry.epoch <= last)])
+
+
 def find_doubtful(segments: Sequence[_Segment], epochs: Sequence[EpochStart], stop: int) -> Span | None:
     """Return the offsets below *stop* at which *segments* are not known to have the history *epochs*.
 

@@ -55,6 +55,11 @@ class KafkaTopicSettings:
         return {**self.inherited, **(self.overrides or {})}
 
     @property
+    def is_compacted(self) -> bool:
+        """False if that is unknown."""
+        return "compact" in self.effective.get("cleanup.policy", "")
+
+    @property
     def delete_retention_ms(self) -> int | None:
         """None if it is unknown."""
         text = self.effective.get("delete.retention.ms", str(_DEFAULT_DELETE_RETENTION_MS))

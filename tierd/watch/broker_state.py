@@ -7,6 +7,7 @@ from functools import partial
 from tierd.base.ids import NO_ID, PartitionId, Uuid
 from tierd.base.offset_ranges import Span
 from tierd.config.topic_names import SCHEMAS_TOPIC
+from tierd.remote.metadata.kafka_topic_settings import KafkaTopicSettings
 from tierd.tiering.core.delete_retention_history import DeleteRetentionHistory
 from tierd.tiering.upload.kafka_log import KafkaLog
 from tierd.watch.log_dirs.log_dir_scanner import ScanResult
@@ -105,9 +106,17 @@ class BrokerState:
         """Return False if the replica's topic is not archived, so that its pins would never be released."""
         return self.is_wanted(replica) and self.is_tiered(replica.name.topic)
 
+    def would_archive(self, topic: KafkaTopicSettings) -> bool:
+        """Return whether a topic with these archived settings is selected. This broker need not have a replica."""
+        is_skipped = topic.is_compacted and not self._accepts_compacted(topic.topic)
+        return self.is_selected(topic.topic) and self.is_tiered(topic.topic) and not is_skipped
+
     def skips_as_compacted(self, name: str, topic: ClusterTopic | None) -> bool:
-        """Return whether the topic is left out because of its cleanup policy. The schemas never are."""
-        return topic is not None and topic.compacted and not self.include_compacted and name != SCHEMAS_TOPIC
+        """Return whether the topic is left out because of its cleanup policy."""
+        return topic is not None and topic.compacted and not self._accepts_compacted(name)
+
+    def _accepts_compacted(self, name: str) -> bool:
+        return self.include_compacted or name == SCHEMAS_TOPIC
 
     def skips_as_unlisted(self, name: str) -> bool:
         """Return whether the cluster does not list a topic that no include pattern asks for, which is no failure.

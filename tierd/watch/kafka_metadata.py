@@ -1,6 +1,6 @@
 """Tells the archiver of Kafka's group offsets and topic settings which cluster and topic ids watch mode archives."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
 
 from tierd.remote.metadata.kafka_topic_settings import KafkaTopicSettings
@@ -14,6 +14,8 @@ class WatchedCluster:
     """Implements `ArchivedCluster`."""
 
     ids: TopicIdResolver
+    record_missed: Callable[[Sequence[KafkaTopicSettings]], Awaitable[None]]
+    """See `TopicEnds`."""
 
     @property
     def cluster_id(self) -> str | None:
@@ -31,3 +33,4 @@ class WatchedCluster:
 
     async def topics_archived(self, topics: Sequence[KafkaTopicSettings]) -> None:
         """The leader of each topic's first partition writes its topic file, from a poll of its own."""
+        await self.record_missed(topics)

@@ -151,7 +151,8 @@ class WatchTierer(BaseTierer):
         )
         assert options.watch is not None
         reader = MetadataReader(MetadataClient(options.watch.client), clock, options.watch.is_selected)
-        self.kafka_metadata = MetadataArchiver(self.context, reader, WatchedCluster(self.pipeline.ids))
+        cluster = WatchedCluster(self.pipeline.ids, self.pipeline.topic_ends.record_missed)
+        self.kafka_metadata = MetadataArchiver(self.context, reader, cluster)
         self._tailed: tuple[PartitionId, ...] = ()
         self._has_tailed = asyncio.Event()
         self._upload_rate = UploadRate()

@@ -13,6 +13,7 @@ from kit.harnesses.watch_tierer import KEYS
 from kit.harnesses.watched_replica import WatchedReplica, create_fleet, with_watched_replica
 from tierd.base.ids import TopicPartition, Uuid
 from tierd.remote.metadata.heads import update_head
+from tierd.remote.metadata.kafka_topic_settings import KafkaTopicSettings
 from tierd.watch.model.replicas import Placement
 
 
@@ -65,6 +66,26 @@ async def test_end_of_a_topic_that_is_deleted_while_the_node_is_stopped_is_unkno
         empty.delete()
     await watched.start()
     assert await report(watched) == ([], [("orders", 0, 2, None, "unknown end"), ("orders", 1, 0, None, "unknown end")])
+
+
+@pytest.mark.parametrize("case", ["missed", "just deleted", "older than the archive", "compacted", "archived"])
+@with_watched_replica()
+async def test_deleted_topic_that_only_the_settings_snapshot_shows_has_an_unknown_end(watched, case):
+    """Its replicas were on brokers whose tierd was stopped."""
+    await archive(watched, 2)
+    deleted_ms = 1 if case == "older than the archive" else watched.clock.now_ms()
+    topic = KafkaTopicSettings(
+        topic="orders" if case == "archived" else "missed",
+        topic_id=watched.part.topic_id if case == "archived" else Uuid(b"\7" * 16),
+        partitions=2,
+        replication_factor=1,
+        overrides={"cleanup.policy": "compact" if case == "compacted" else "delete"},
+        deleted_ms=deleted_ms,
+    )
+    await watched.cycle(0 if case == "just deleted" else 600_000)
+    await watched.tierer.kafka_metadata._cluster.topics_archived([topic])
+    expected = [("missed", number, 0, None, "unknown end") for number in range(2)] if case == "missed" else []
+    assert await report(watched) == ([], expected)
 
 
 @pytest.mark.parametrize("is_leader", [False, True])

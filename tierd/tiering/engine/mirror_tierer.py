@@ -11,7 +11,7 @@ from functools import cached_property
 
 from tierd.archive.catalog.topic_state import TopicState
 from tierd.base.errors import RemoteUnavailable
-from tierd.base.ids import PartitionId, Uuid
+from tierd.base.ids import Uuid
 from tierd.config.topic_names import SCHEMAS_TOPIC
 from tierd.remote.metadata.archive_id import ARCHIVE
 from tierd.remote.metadata.coverage_report import CoverageReport
@@ -19,7 +19,6 @@ from tierd.remote.metadata.kafka_topic_settings import KafkaTopicSettings
 from tierd.remote.metadata.topic_files import TopicFile
 from tierd.remote.metadata.topic_ids import TopicHistory
 from tierd.remote.object_keys import Series
-from tierd.remote.status.unverified import UnverifiedOffsets, UnverifiedReason
 from tierd.tiering.core.source_policies import index_policies, save_policies
 from tierd.tiering.engine.own_tierer import OwnTierer
 from tierd.tiering.engine.periodic_jobs import Job
@@ -27,6 +26,7 @@ from tierd.tiering.kafka_metadata.metadata_archiver import MetadataArchiver
 from tierd.tiering.kafka_metadata.metadata_client import MetadataClient
 from tierd.tiering.kafka_metadata.metadata_merge import ArchiveIds
 from tierd.tiering.kafka_metadata.metadata_reader import MetadataReader
+from tierd.tiering.kafka_metadata.missed_topics import list_missed_ends
 from tierd.tiering.model.command_results import CommandResult, Outcome
 from tierd.tiering.model.mirror_options import MirrorOptions, SourceState
 from tierd.tiering.model.options import OpenReport, OpenRequest
@@ -148,14 +148,9 @@ class MirrorTierer(OwnTierer):
 
     async def _record_missed(self, topics: Sequence[KafkaTopicSettings]) -> None:
         """Report the deleted topics that only the snapshot shows, as after the early loss of the mirror's disk."""
-        ends = [
-            UnverifiedOffsets(topic.topic, PartitionId(topic.topic_id, number), 0, None, UnverifiedReason.UNKNOWN_END)
-            for topic in topics
-            if topic.deleted_ms is not None and self._options.is_selected(topic.topic)
-            if topic.topic_id is not None and self.context.catalog.topic(topic.topic_id) is None
-            for number in range(topic.partitions)
-        ]
-        if ends:
+        selected = (topic for topic in topics if self._options.is_selected(topic.topic))
+        missed = list_missed_ends(selected, lambda topic_id: self.context.catalog.topic(topic_id) is not None)
+        if ends := list(missed):
             await self.notices.tick()
             recorded = {item.part for item in self.notices.list_unverified()}
             await self.context.unverified.record_all(end for end in ends if end.part not in recorded)

@@ -28,6 +28,7 @@ from tierd.remote.metadata.topic_ids import read_topic_ids
 from tierd.remote.status.failures import Operation
 from tierd.remote.status.unverified import UnverifiedOffsets, UnverifiedReason
 from tierd.tiering.core.context import TiererContext
+from tierd.tiering.kafka_metadata.missed_topics import list_missed_ends
 from tierd.watch.cluster.deletion_evidence import TopicLookup, is_deleted, is_superseded
 from tierd.watch.deletion.removed_replicas import FinalLog, RemovedReplicas
 from tierd.watch.leader.leadership import LeadershipManager
@@ -119,10 +120,10 @@ class TopicEnds:
     async def _check_heads(self) -> None:
         context = self.context
         short, absent = self._find_candidates()
-        now_ms, remote = context.clock.monotonic_ms(), context.options.remote
+        now_ms = context.clock.monotonic_ms()
         self._since_ms = {key: self._since_ms.get(key, now_ms) for key in (*short, *absent)}
         self._existing &= absent.keys()
-        waited_ms = now_ms - _WAIT_ROUNDS * (remote.head_interval_ms + remote.refresh_interval_ms)
+        waited_ms = now_ms - self._wait_ms
         for part in [part for part in short if self._since_ms[part] <= waited_ms]:
             name = TopicPartition(short[part].topic, part.partition)
             await context.blocking(partial(self._update_head, name, part, _with_gap_at_end))
@@ -241,6 +242,23 @@ class TopicEnds:
         if settings is None:
             return all(head.updated_ms < created_ms for head in heads)
         return settings.deleted_ms is not None and settings.deleted_ms < created_ms
+
+    async def record_missed(self, topics: Sequence[KafkaTopicSettings]) -> None:
+        """Report the deleted topics without a head, whose brokers had no running tierd. Raises DiskFull."""
+        broker, waited_ms = self.removed.poller.broker, self.context.clock.now_ms() - self._wait_ms
+        deleted = (
+            topic
+            for topic in topics
+            if topic.deleted_ms is not None and self.leadership.scope.created_ms <= topic.deleted_ms <= waited_ms
+        )
+        archived = {part.topic_id for part in self.leadership.inventory.heads}
+        missed = list_missed_ends(filter(broker.would_archive, deleted), archived.__contains__)
+        await self.context.unverified.record_all(missed)
+
+    @property
+    def _wait_ms(self) -> int:
+        remote = self.context.options.remote
+        return _WAIT_ROUNDS * (remote.head_interval_ms + remote.refresh_interval_ms)
 
     # --- blocking ----------------------------------------------------------------------------------------------------
     def _count_partitions(self, heads: Sequence[HeadSummary], settings: KafkaTopicSettings | None) -> int:

@@ -1,14 +1,17 @@
 """A lost start of a partition is a gap, unless Kafka had deleted it before the topic was to be archived."""
 
 import asyncio
+from dataclasses import replace
 
 import pytest
 
 from kit.builders.kafka_replica import KafkaReplica
+from kit.harnesses.truncation import read_topics, values
 from kit.harnesses.watch_findings import expire, lead, list_gaps, list_unverified, settle, write
 from kit.harnesses.watch_tierer import KEYS
 from kit.harnesses.watched_replica import WatchedReplica, create_fleet, with_watched_replica
 from tierd.base.ids import TopicPartition
+from tierd.remote.metadata.heads import update_head
 
 SECOND = TopicPartition("orders", 1)
 LATE = TopicPartition("late", 0)
@@ -27,6 +30,11 @@ def lose_start(watched, replica):
     write(replica, 4, 2)
     expire(replica, 4)
     lead(watched, replica)
+
+
+def mark_as_imported(watched):
+    where = {"topic": "orders", "topic_id": watched.part.topic_id, "partition": 0}
+    update_head(watched.store, KEYS, lambda head: replace(head, node=None, begun_at=None, lineage=()), **where)
 
 
 async def report(*nodes):
@@ -127,6 +135,47 @@ async def test_lost_start_of_a_partition_without_a_leader_is_a_gap(watched):
     del watched.cluster.leaders[LATE]
     await watched.start()
     assert (await report(watched))[0] == [("late", 0, 0, 4)]
+
+
+@pytest.mark.parametrize("is_imported", [False, True])
+def test_takeover_publishes_a_gap_before_the_archive_at_once(tmp_path, is_imported):
+    """A recovery point would otherwise cover offsets of which readers know nothing."""
+
+    async def run():
+        watched = WatchedReplica(tmp_path)
+        lose_start(watched, watched.replica)
+        await watched.start()
+        await watched.stop()
+        if is_imported:
+            mark_as_imported(watched)
+        watched.cluster.settings["is_tiered"] = True
+        lead(watched, log_start=1)
+        watched.harness = harness = watched.create_harness()
+        await harness.tierer.join_archive()
+        await asyncio.to_thread(harness.inventory.scan)
+        await harness.tierer.pipeline.run_once()
+        assert list_gaps(watched) == [("orders", 0, 1, 4)]
+        await watched.stop()
+
+    asyncio.run(run())
+
+
+def test_leader_uploads_the_records_that_an_imported_replica_lacked(tmp_path):
+    async def run():
+        imported, leader = create_fleet(tmp_path, 2)
+        lose_start(imported, imported.replica)
+        await imported.start()
+        await imported.stop()
+        mark_as_imported(imported)
+        write(leader.replica, 4, 2)
+        leader.replica.elect()
+        lead(leader)
+        await leader.start()
+        assert await report(leader) == ([], [])
+        assert read_topics(leader) == (values(0, 6), [])
+        await leader.stop()
+
+    asyncio.run(run())
 
 
 @pytest.mark.parametrize("is_archived", [False, True], ids=["first start", "archive that skipped them"])

@@ -16,7 +16,7 @@ from tierd.remote.segment.manifest import EpochStart
 from tierd.storage.view import PartitionView
 from tierd.tiering.core.context import TiererContext
 from tierd.tiering.core.ownership import Ownership
-from tierd.watch.model.head_coverage import find_reused_start, with_lower_log_start
+from tierd.watch.model.head_coverage import find_reused_start, with_begun_at, with_lower_log_start
 
 log = logging.getLogger(__name__)
 
@@ -38,8 +38,8 @@ class Term:
     """The head from which the catalog was loaded."""
     observed_head: HeadVersion = None
     """The last head by another writer that a bucket scan has found."""
-    tiered_start: int | None = None
-    """Kafka's log start offset, if the archive began above it because the offsets between are in Kafka's own tier."""
+    earlier_start: int | None = None
+    """Kafka's log start offset, if the archive began above it."""
 
 
 @dataclass(slots=True)
@@ -74,12 +74,13 @@ class LeaderOwnership(Ownership):
             raise ClaimLost("another tierd has written the partition's head")
         # The old head's epoch history is not merged in: leaders in between may have written no head, so their epochs
         # would be missing.
-        new = replace(new, lineage=term.epoch_history, begun_at=old.begun_at if old else new.log_start)
         if old is None:
-            return new
+            return replace(new, lineage=term.epoch_history, begun_at=new.log_start)
+        old = with_begun_at(old)
+        new = replace(new, lineage=term.epoch_history, begun_at=old.begun_at)
         new = replace(new, erased_epoch_end=old.erased_epoch_end, erased_before_epoch=old.erased_before_epoch)
-        if term.tiered_start is not None:
-            new = with_lower_log_start(new, term.tiered_start)
+        if term.earlier_start is not None:
+            new = with_lower_log_start(new, term.earlier_start)
         if (start := find_reused_start(old, term.epoch_history)) is None:
             return new
         return replace(new, log_start=start, begun_at=old.begun_at and min(old.begun_at, start))

@@ -42,6 +42,7 @@ from tierd.watch.leader.upload_checks import UploadChecks
 from tierd.watch.log_dirs.kafka_checkpoints import read_epochs
 from tierd.watch.model.change_feed import Subscription
 from tierd.watch.model.erased_records import ErasedRecords
+from tierd.watch.model.head_coverage import with_begun_at
 from tierd.watch.model.replicas import EndOffsets, Replica
 from tierd.watch.pins.pin_store import PinStore
 
@@ -401,7 +402,7 @@ class LeadershipManager:
             result = await self._write_first_head(takeover, replica, result, epochs)
         if is_truncated:
             self.rearranged.set()
-        self._expect_tiered_offsets(replica, result.head)
+        await self._expect_earlier_offsets(replica, result.head)
         if context.catalog.segments(part, CopyState.DELETE_STARTED):
             await context.blocking(partial(takeover.release_displaced, name, part, epochs))
         return result, checks
@@ -410,10 +411,7 @@ class LeadershipManager:
         self, takeover: LeaderTakeover, replica: Replica, result: TakeoverResult, epochs: Sequence[EpochStart]
     ) -> TakeoverResult:
         """Fence the previous leader's tierd, and load what it has committed meanwhile."""
-        if not await self.publisher.write_heads([replica.id]):
-            raise ClaimLost(
-                f"cannot write the partition head: {self.publisher.last_error or 'another writer changed it'}"
-            )
+        await self._write_head(replica.id)
         if result.is_vacant:
             return result
         reloaded = await self.context.blocking(partial(takeover.reload, replica.name, replica.id, result, epochs))
@@ -421,17 +419,27 @@ class LeadershipManager:
             await self.displaced.keep(reloaded.displaced)
         return reloaded
 
-    def _expect_tiered_offsets(self, replica: Replica, head: Head | None) -> None:
-        """Turn the offsets before the archive into a gap if Kafka still has them, but only in its tiered storage."""
-        part, catalog = replica.id, self.context.catalog
-        tiered = self.broker.find_tiered_only(replica, self.ends.get(part))
+    async def _write_head(self, part: PartitionId) -> None:
+        if not await self.publisher.write_heads([part]):
+            cause = self.publisher.last_error or "another writer changed it"
+            raise ClaimLost(f"cannot write the partition head: {cause}")
+
+    async def _expect_earlier_offsets(self, replica: Replica, head: Head | None) -> None:
+        """Turn the offsets before the archive into a gap if Kafka still has them, and they were skipped.
+
+        They are in Kafka's tiered storage, or the imported replica lacked them. Pins then fill the gap.
+        """
+        part, catalog, ends = replica.id, self.context.catalog, self.ends.get(replica.id)
         row, term = catalog.partition(part), self.ownership.terms.get(part)
-        if tiered is None or row is None or term is None or (head is not None and head.released_to):
+        if ends is None or row is None or term is None or (head is not None and with_begun_at(head).released_to):
             return
-        if tiered[0] < (log_start := row.log_start or 0):
-            term.tiered_start = tiered[0]
+        is_imported = head is not None and head.node is None
+        may_be_skipped = is_imported or self.broker.find_tiered_only(replica, ends) is not None
+        if may_be_skipped and ends.log_start < (log_start := row.log_start or 0):
+            term.earlier_start = ends.log_start
             catalog.set_copied_to(part, log_start)
-            catalog.lower_log_start(part, tiered[0])
+            catalog.lower_log_start(part, ends.log_start)
+            await self._write_head(part)  # before a recovery point can cover these offsets
             self.rearranged.set()
 
     def _set_first_log_start(self, replica: Replica, *, is_vacant: bool) -> None:

@@ -144,6 +144,12 @@ def describe_first_head(name: TopicPartition, part: PartitionId, node: int | Non
     )
 
 
+def with_begun_at(head: Head) -> Head:
+    """An import records no `begun_at`, and applies no retention. Kafka may still have the offsets before its start."""
+    is_imported = head.node is None and head.begun_at is None and not head.erased_to
+    return replace(head, begun_at=head.log_start) if is_imported else head
+
+
 def with_lower_log_start(head: Head, start: int) -> Head:
     """Lower the log start offset to *start*, unless remote retention has released that offset."""
     if not head.released_to <= start < head.log_start:

@@ -57,6 +57,7 @@ from tierd.watch.model.head_coverage import (
     list_with_gaps,
     missing_ranges,
     unrecorded_gaps,
+    with_begun_at,
     with_entries,
     with_gaps,
     with_lower_log_start,
@@ -123,11 +124,12 @@ class GapFiller:
                 unconnected.append(missing[0])
         return unconnected
 
-    def fill_displaced(self, destination: Destination | None, pinned: PinnedSegments) -> None:
+    def fill_displaced(self, destination: Destination | None, pinned: PinnedSegments) -> list[Span]:
         """Like `fill`, but to a displaced topic."""
-        if destination is not None:
-            filler = replace(self, name=destination.name, part=destination.part, first_start=0)
-            filler.fill(pinned, beyond_end=True, within=destination.span)
+        if destination is None:
+            return []
+        filler = replace(self, name=destination.name, part=destination.part, first_start=0)
+        return filler.fill(pinned, beyond_end=True, within=destination.span)
 
     def record(self, dropped: Sequence[Gap]) -> None:
         """Record in the head why the *dropped* offsets are missing, to the extent that they still are."""
@@ -256,7 +258,7 @@ class GapFiller:
     def _adopt_imported(self, head: Head) -> Head:
         """Continue the head of an import, which no leader has replaced, like a first head. Raises StartRefused."""
         require_unclaimed(self.context.bucket)  # `serve --recover` also writes heads without a node
-        adopted = replace(head, epoch=-1, node=self.context.node)
+        adopted = replace(with_begun_at(head), epoch=-1, node=self.context.node)
         return self._update_head(head, lambda current: adopted if current == head else current, imported=head)
 
     def _update_head(self, head: Head | None, change: Callable[[Head], Head], *, imported: Head | None = None) -> Head:
@@ -489,7 +491,12 @@ class GapFillScheduler:
         """Upload vouched pins that an election discarded from *origin*, except what was erased there. Blocking."""
         epochs = self.erased.read_epochs(filler.part, None)
         destinations = PinDestinations(self.context.bucket, filler.name, origin, epochs, self.context.now_ms())
-        filler.fill_displaced(destinations.prepare_discarded(filler.part, pinned.closed[-1].next_base), pinned)
+        destination = destinations.prepare_discarded(filler.part, pinned.closed[-1].next_base)
+        if refused := filler.fill_displaced(destination, pinned):
+            raise TierdError(
+                f"{filler.name}: the pinned records from offset {refused[0][0]} on contradict the leader epochs of "
+                f"their displaced topic, so they stay in {pinned.directory}"
+            )
 
     def _to_keep(self, *, flush: bool) -> dict[_GapKey, _Work]:
         """Find the unarchived records at erased offsets. With *flush*, those of an active segment are due at once."""

@@ -254,6 +254,7 @@ def test_timeout_and_expiration_boundaries() -> None:
     ongoing = transaction(S.ONGOING)
     assert not state_machine.is_timed_out(ongoing, T + 60_000)
     assert state_machine.is_timed_out(ongoing, T + 60_001)
+    assert [state_machine.is_timed_out(ongoing, T - back_ms) for back_ms in (60_000, 60_001)] == [False, True]
     assert state_machine.is_timed_out(transaction(S.ONGOING, started_ms=None), T + 60_001)
     assert not state_machine.is_timed_out(transaction(S.PREPARE_ABORT), T + 99_999)
     assert not state_machine.is_expired(ongoing, T + 10**9, 100)

@@ -200,9 +200,9 @@ def complete(old: TransactionMetadata, now_ms: int) -> TransactionMetadata:
 
 
 def is_timed_out(txn: TransactionMetadata, now_ms: int) -> bool:
-    """Return whether an open transaction has exceeded its timeout."""
+    """Return whether an open transaction has exceeded its timeout, or the clock was set back by more than that."""
     began_ms = txn.changed_ms if txn.started_ms is None else txn.started_ms
-    return txn.state is State.ONGOING and now_ms - began_ms > txn.timeout_ms
+    return txn.state is State.ONGOING and abs(now_ms - began_ms) > txn.timeout_ms
 
 
 def is_expired(txn: TransactionMetadata, now_ms: int, unused_ms: int) -> bool:

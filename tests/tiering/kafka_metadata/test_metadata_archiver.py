@@ -4,7 +4,7 @@ import asyncio
 import threading
 from dataclasses import replace
 from types import SimpleNamespace
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 import zstandard
@@ -82,7 +82,7 @@ class Fleet:
             log_dirs=SimpleNamespace(cluster_id="cluster"), broker=BrokerState(node, False), inventory=self
         )
         reader = MetadataReader(self.kafka, self.clocks[node], lambda topic: topic != "excluded")
-        archiver = MetadataArchiver(context, reader, WatchedCluster(ids))
+        archiver = MetadataArchiver(context, reader, WatchedCluster(ids, AsyncMock()))
         archiver._is_started = True
         return archiver
 

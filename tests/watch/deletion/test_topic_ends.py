@@ -51,6 +51,37 @@ async def test_deleting_an_archived_topic_reports_nothing(watched, state):
     assert await report(watched) == ([], [])
 
 
+@with_watched_replica()
+async def test_restart_keeps_an_end_that_was_seen_during_a_bucket_outage(watched):
+    await archive(watched, 2)
+    await confirm_in_sync(watched)
+    watched.delete_topic()
+    await watched.harness.pin()
+    await watched.restart()  # the files are still there, but prove nothing to a new run
+    assert await report(watched) == ([], [])
+
+
+@with_watched_replica()
+async def test_unknown_end_begins_after_the_pinned_records(watched):
+    await archive(watched, 2)
+    write(watched.replica, 3)
+    watched.report_ends()
+    for _ in range(2):
+        await watched.harness.pin()
+    await watched.stop()
+    watched.delete_topic()
+    watched.replica.delete()
+    watched.harness = harness = watched.create_harness()
+    await harness.tierer.join_archive()
+    await asyncio.to_thread(harness.inventory.scan)
+    for _ in range(3):
+        watched.clock.advance(1000)
+        await harness.pin()
+        await harness.tierer.pipeline.topic_ends.run_once()
+    await watched.restart()
+    assert await report(watched) == ([], [("orders", 0, 5, None, "unknown end")])
+
+
 @pytest.mark.parametrize("has_files", [False, True])
 @with_watched_replica()
 async def test_end_of_a_topic_that_is_deleted_while_the_node_is_stopped_is_unknown(watched, has_files):

@@ -120,7 +120,8 @@ class RemovedReplicas:
         removed = self.poller.broker.last_scan.replicas.removed
         for replica in removed:
             state = self._states.get(replica.id)
-            if replica.directory not in self._read and not replica.is_provisional and (not state or state.is_in_sync):
+            is_known = replica.directory in self._read or replica.id in self.deleted  # also from an earlier run
+            if not is_known and not replica.is_provisional and (not state or state.is_in_sync):
                 with suppress(OSError):  # Kafka has deleted the files, so the end is unknown
                     log = await self.poller.run_in_thread(partial(self._read_log, replica, state))
                     self._undecided[replica.id] = _Removal(replica, log, self.context.clock.monotonic_ms())

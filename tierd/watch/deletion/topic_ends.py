@@ -228,11 +228,17 @@ class TopicEnds:
                 continue
             if head is not None and head.may_end_later and not has_waited:
                 return False
-            end = 0 if head is None else max(head.end_offset, head.ended_at or 0)
+            end = 0 if head is None else max(head.end_offset, head.ended_at or 0, self._find_pinned_end(head))
             self.context.unverified.store_now(UnverifiedOffsets(topic, part, end, None, reason))
             if head is None or head.node is not None:
                 self._update_head(name, part, partial(_with_end, end, is_final=True), head, 0)
         return True
+
+    def _find_pinned_end(self, head: Head) -> int:
+        """Return the end of this node's confirmed pins. Only a head of watch mode makes a gap if they get lost."""
+        pins = self.removed.pin_manager.pins
+        confirmed = {} if head.node is None else pins.last_confirmed(PartitionId(head.topic_id, head.partition))
+        return max((offset + 1 for offset, _ in confirmed.values()), default=0)
 
     def _predates_scope(self, heads: Sequence[HeadSummary], settings: KafkaTopicSettings | None) -> bool:
         """Return whether the topic was deleted under an earlier release, which did not record ends."""

@@ -254,6 +254,9 @@ def _consume(node, topic, partition, reading):
                     reading.last_stable[topic, partition] = last_stable
                     return
                 offset, attempts = next_offset, attempts * (next_offset == offset)
+                continue
+            with suppress(kafka_client.KafkaError):  # like auto.offset.reset, if retention has passed the consumer
+                offset = max(offset, kafka_client.earliest_offset(node, topic, partition))
         raise OSError(f"the consumer does not get past offset {offset}")
     except OSError as error:
         reading.add_error(f"{topic}-{partition}: {error}", topic, partition, offset)

@@ -24,7 +24,7 @@ class UnverifiedReason(StrEnum):
 
 _DESCRIPTIONS: dict[str, str] = {
     UnverifiedReason.UNKNOWN_START: (
-        "Kafka had deleted them when tierd first saw the partition, and it may have had them after archiving began"
+        "the log lacked them when tierd first saw the partition, but Kafka may have had them after archiving began"
     ),
     UnverifiedReason.UNKNOWN_END: (
         "Kafka deleted the topic before tierd had confirmed its end, so its last records may be missing"

@@ -284,3 +284,16 @@ def test_erased_offsets_are_not_imported_again(
         assert bases(command.bucket, "codec-none") == expected
         assert head(command.bucket, "codec-none")["erased_to"] == erased_to
     command.verified()
+
+
+@pytest.mark.parametrize("is_tiered", [True, False], ids=["tiered storage", "outdated checkpoint"])
+def test_offsets_that_are_only_in_kafkas_tiered_storage_are_reported(importer: ImportCommand, is_tiered: bool) -> None:
+    """Retention trims the leader epochs at once, but the move of a segment to tiered storage does not."""
+    importer.add("codec-none-0")
+    importer.delete_segments("codec-none-0", importer.segments("codec-none-0")[:2])
+    (importer.source / "log-start-offset-checkpoint").write_text("0\n1\ncodec-none 0 10\n")
+    (importer.source / "codec-none-0/leader-epoch-checkpoint").write_text(f"0\n1\n0 {10 if is_tiered else 150}\n")
+    for result in (importer("--dry-run"), importer()):
+        assert (result.code, "offsets 10 to 149 are not imported" in result.out + result.err) == (0, is_tiered)
+    read = tierd(importer.capsys, "cat", "codec-none", "--limit", "1", "--remote", f"file:{importer.bucket}")
+    assert ("offsets 10 to 149 are unverified" in read.err) == is_tiered

@@ -31,6 +31,7 @@ from tierd.remote.errors import ClaimLost
 from tierd.remote.metadata.heads import Head
 from tierd.remote.metadata.topic_ids import list_topic_ids
 from tierd.remote.status.failures import BUCKET_ERRORS, is_permanent
+from tierd.remote.status.unverified import UnverifiedReason
 from tierd.remote.store_factory import Bucket
 from tierd.remote.transfer.priority import Priority
 from tierd.storage.format.file_names import MAX_OFFSET
@@ -299,6 +300,9 @@ class _Importer:
 
     async def _attempt(self, partition: SourcePartition, view: PartitionView, root: Path, *, deep: bool) -> None:
         log, workspace, plan = await self._blocking(partial(self._plan, partition, view.id, root, deep=deep))
+        if plan.tiered is not None:
+            reason = UnverifiedReason.UNKNOWN_START
+            await self._context.unverified.record(partition.name.topic, view.id, *plan.tiered, reason)
         pending = self._pending[view.id] = deque(plan.uploads)
         if pending:
             self._uploaded.add(view.id)

@@ -10,7 +10,7 @@ from tierd.archive.catalog.segment_lifecycle import CopyState
 from tierd.base.ids import PartitionId, Uuid
 from tierd.base.offset_ranges import Span, covers, uncovered
 from tierd.storage.format.file_names import MAX_OFFSET
-from tierd.tools.importing.source_logs import SourceLog, SourcePartition, SourceSegment
+from tierd.tools.importing.source_logs import SourceLog, SourcePartition, SourceSegment, find_tiered_start
 from tierd.tools.importing.staging import Upload, Workspace
 
 
@@ -56,6 +56,8 @@ class PartitionImportPlan:
     """Offsets that the source is proven to have lost, and that the archive does not have."""
     intact: list[Span] = field(default_factory=list)
     """Offsets of which the archive has every record after the uploads, unless compaction removed it."""
+    tiered: Span | None = None
+    """Offsets before the archive that only Kafka's tiered storage may have."""
     blocked_by_transaction: bool = False
     may_be_compacted: bool = False
     """Whether the source or an earlier source of the archive was compacted."""
@@ -94,6 +96,7 @@ def plan_partition(
         plan.log_start = max(log.files.bases[0], archived.erased_to)
     plan.intact = [*archived.spans(dense=True), *((segment.base, segment.extent.next_offset) for segment in segments)]
     _report_holes(partition, log, archived, plan)
+    _report_tiered(partition, log, archived, plan)
     return plan
 
 
@@ -200,3 +203,17 @@ def _report_holes(partition: SourcePartition, log: SourceLog, archived: Archived
                 f"offsets {start} to {stop - 1} are missing from the bucket, and this source cannot supply them;"
                 " import a replica that has them"
             )
+
+
+def _report_tiered(
+    partition: SourcePartition, log: SourceLog, archived: ArchivedLog, plan: PartitionImportPlan
+) -> None:
+    if (tiered_start := find_tiered_start(partition, log)) is None:
+        return
+    start, stop = max(tiered_start, archived.erased_to), min(log.start, plan.log_start)
+    if start < stop:
+        plan.tiered = start, stop
+        plan.warnings.append(
+            f"offsets {start} to {stop - 1} are not imported: the directory lacks them, but Kafka may have them in its "
+            "tiered storage; archive the topic with a mirror before you remove the cluster"
+        )

@@ -29,6 +29,7 @@ from tierd.storage.recovery.directory_inspection import (
 )
 from tierd.storage.view import SegmentView
 from tierd.tiering.topic_ids.assignment import TopicIdResolution, resolve_topic_id
+from tierd.watch.log_dirs.kafka_checkpoints import read_epochs
 
 CLEANUP_POLICY = "cleanup.policy"
 _LISTINGS = 3
@@ -241,6 +242,18 @@ def read_log(partition: SourcePartition, *, deep_from: int | None = None) -> Sou
         active_bytes=0 if partition.include_active else last.valid_bytes,
         errors=tuple(errors),
     )
+
+
+def find_tiered_start(partition: SourcePartition, log: SourceLog) -> int | None:
+    """Return Kafka's log start offset if it precedes the directory's files, as with tiered storage.
+
+    The checkpoint of log start offsets can be out of date, but retention trims the leader epochs at once.
+    """
+    epochs = read_epochs(partition.directory)
+    if partition.log_start is None or not epochs:
+        return None
+    start = max(partition.log_start, epochs[0].start)
+    return start if start < log.start else None
 
 
 def _lost_start(partition: SourcePartition, files: ResolvedFiles) -> tuple[Hole, ...]:

@@ -82,6 +82,37 @@ def test_gap_is_filled_only_from_the_history_that_follows_it(tmp_path, first):
     asyncio.run(run())
 
 
+@pytest.mark.parametrize("first", ["old", "new"])
+def test_truncated_history_does_not_fill_a_gap_that_ends_with_one_of_its_segments(tmp_path, first):
+    """Its later pins show that it was truncated, but not where."""
+
+    async def run():
+        async with fleet(tmp_path, 3) as (old, new, leader):
+            write(old.replica, 2, 2)
+            await pin_and_remove(old)
+            for node in (new, leader):
+                node.replica.elect()
+                write(node.replica, 2)
+            await pin_and_remove(new)
+            leader.replica.elect()
+            write(leader.replica, 2)
+            expire(leader.replica, 4)
+            lead(leader)
+            await leader.start()
+            assert list_gaps(leader) == [("orders", 0, 2, 4)]
+            for node in (old, new) if first == "old" else (new, old):
+                await node.start()
+                await settle(node, leader)
+            await settle(old)
+            assert list_epochs(leader) == [(0, 0), (1, 0), (2, 1), (3, 1), (4, 2), (5, 2)]
+            assert ({offset for span in list_kept(old) for offset in range(*span)}, list_kept(new)) == (
+                {2, 3, 4, 5},
+                [],
+            )
+
+    asyncio.run(run())
+
+
 def test_pins_that_may_be_of_another_history_are_reported_and_can_be_vouched_for(tmp_path):
     async def run():
         async with fleet(tmp_path, 3) as (old, new, leader):

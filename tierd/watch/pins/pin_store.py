@@ -290,6 +290,11 @@ class PinStore:
         pinned = self._parts.get(part)
         return None if pinned is None or pinned.origin is None else PartitionId(pinned.origin, part.partition)
 
+    def list_discarded(self, origin: PartitionId) -> list[Span]:
+        """Return the offsets of the pins that an election discarded from *origin*."""
+        kept = (self.segments(part) for part in self.parts if self.origin_of(part) == origin)
+        return [span for pinned in kept if pinned is not None for span in pinned.spans]
+
     def last_record(self, part: PartitionId) -> tuple[int, int] | None:
         """Return the offset and leader epoch of the last record in the closed segments of *part*."""
         pinned = self._with_closed.get(part)

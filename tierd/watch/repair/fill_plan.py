@@ -32,8 +32,14 @@ class FillPlan:
     """Archived offsets that an election may have truncated."""
 
 
-def plan_fill(head: Head, archived: Sequence[RemoteSegment], epochs: Sequence[EpochStart], span: Span) -> FillPlan:
-    """Plan the upload of the missing offsets *span* from contiguous pins, whose history has these *epochs*."""
+def plan_fill(
+    head: Head, archived: Sequence[RemoteSegment], epochs: Sequence[EpochStart], span: Span, *, continues: bool
+) -> FillPlan:
+    """Plan the upload of the missing offsets *span* from contiguous pins, whose history has these *epochs*.
+
+    If that history *continues* with confirmed records after *span*, only a shared epoch connects it with the archive.
+    Otherwise it is enough that it ends where the later records begin.
+    """
     start, stop = span
     if not epochs:
         return FillPlan(stop)
@@ -43,8 +49,9 @@ def plan_fill(head: Head, archived: Sequence[RemoteSegment], epochs: Sequence[Ep
     if not later:
         return _plan_at_end(head, archived, epochs, span)
     last = _describe_last(epochs, stop)
-    fit_to = max(stop if is_continued(history, last) else find_shared_end(epochs, history) for history in later)
-    fit_to = min(max(start, fit_to), stop)
+    leads_up = not continues and any(is_continued(history, last) for history in later)
+    shared_end = stop if leads_up else max(find_shared_end(epochs, history) for history in later)
+    fit_to = min(max(start, shared_end), stop)
     previous = find_last_record(archived, start)
     witnesses = [head.lineage, epochs] if fit_to > start else [head.lineage]
     if previous is None or previous.offset + 1 < start or any(is_continued(item, previous) for item in witnesses):

@@ -23,7 +23,7 @@ from tierd.archive.inventory.bucket_inventory import BucketInventory
 from tierd.archive.inventory.head_summary import HeadSummary
 from tierd.base.errors import TierdError
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
-from tierd.base.offset_ranges import Span, intersect, merge_spans, uncovered
+from tierd.base.offset_ranges import Span, covers, intersect, merge_spans, uncovered
 from tierd.base.text import counted
 from tierd.remote.errors import ClaimLost
 from tierd.remote.metadata.displaced_topics import is_displaced
@@ -92,6 +92,8 @@ class GapFiller:
     kafka_log: KafkaLog
     first_start: int = 0
     """See `FirstStartOffsets`."""
+    discarded: Sequence[Span] = ()
+    """The offsets of this node's confirmed pins that an election has discarded from the partition."""
 
     def fill(self, pinned: PinnedSegments, *, beyond_end: bool, within: Span = (0, ALL_OFFSETS)) -> list[Span]:
         """Upload the batches of *pinned* that start *within* a range and that the bucket lacks (see `missing_ranges`).
@@ -140,7 +142,9 @@ class GapFiller:
         if span[0] >= span[1] or is_displaced(head.topic, head.topic_id):
             return FillPlan(span[1])
         run = select_contiguous(pinned.closed, span[0])
-        return plan_fill(head, archived, read_history(pinned.directory, run, read_epochs(pinned.directory)), span)
+        epochs = read_history(pinned.directory, run, read_epochs(pinned.directory))
+        continues = covers(merge_spans([*pinned.spans, *self.discarded]), span[1], span[1] + 1)
+        return plan_fill(head, archived, epochs, span, continues=continues)
 
     def _find_divergence(
         self, head: Head, pinned: PinnedSegments, archived: Sequence[RemoteSegment], span: Span
@@ -485,6 +489,7 @@ class GapFillScheduler:
 
     def _fill(self, filler: GapFiller, pinned: PinnedSegments, *, beyond_end: bool) -> None:
         """Blocking."""
+        filler = replace(filler, discarded=self.pins.list_discarded(filler.part))
         self.pins.unconnected[filler.part] = filler.fill(pinned, beyond_end=beyond_end)
 
     def _fill_discarded(self, filler: GapFiller, origin: PartitionId, pinned: PinnedSegments) -> None:

@@ -90,6 +90,7 @@ def test_scan_of_the_bucket_shows_in_status_and_can_be_interrupted(tmp_path, cap
             process.kill()
     assert (tmp_path / "log").read_text().endswith("startup was interrupted while scanning the bucket\n")
     assert tierd(capsys, "status", *location).out.startswith("STOPPED: ")
+    assert not (tmp_path / "data/.kafka_cleanshutdown").exists()  # the next start would trust it over the bucket
 
 
 def _has_pending(notifications: socket.socket) -> bool:

@@ -132,6 +132,7 @@ class _Daemon:
             await self._serve()
         except LoadCancelled as stopped:
             log.info("%s", stopped)
+            clean = clean and self._storage.is_clean  # the logs have not been compared with the bucket
         finally:
             await loop.run_in_executor(None, lambda: self._storage.close(clean=clean))
             self._notifier.close()

@@ -1,7 +1,7 @@
 """Guarantee 11: compares an archive that has come to rest with the whole history of the Kafka model.
 
-A record may be absent only if the user asked for that, or if Kafka removed it and tierd reports its offset. A report
-alone is not enough, so a range that is too wide hides nothing. These records need no report:
+A record may be absent only if the user asked for that, or if tierd reports its offset and Kafka has removed it or
+reused that offset. A report alone is not enough, so a range that is too wide hides nothing. These need no report:
 
 - Those that Kafka had deleted before archiving began.
 - Those that compaction removed before their upload. The final value of each key must still be right.
@@ -94,7 +94,7 @@ class SourceAudit:
                 continue
             if item in ledger.removed_before_start and not has_started:
                 continue
-            if ledger.is_lost_without_trace(partition, item):
+            if ledger.is_lost_without_trace(partition, item) or ledger.is_in_doubt(partition, entries[-1]):
                 continue
             if not ledger.is_out_of_reach(partition, item):
                 raise Violation(f"11: the archive lacks {entries[-1]}, which Kafka still has")

@@ -176,9 +176,16 @@ class ClusterLedger(Ledger):
         partition = self.sources[entry.topic].partitions[entry.partition]
         if item in self.removed_before_start or item.removed_by & {Removal.COMPACTION, Removal.ELECTION}:
             return True
-        if self.is_lost_without_trace(partition, item):
+        if self.is_lost_without_trace(partition, item) or self.is_in_doubt(partition, entry):
             return True
         return self.is_out_of_reach(partition, item) and self._is_unverified(entry)
+
+    def is_in_doubt(self, partition, entry):
+        """Whether the archive may have a discarded record at the entry's offset, and tierd reports that."""
+        is_reused = (
+            partition.is_rewound and sum(item.base <= entry.offset < item.stop for item in partition.appended) > 1
+        )
+        return is_reused and self._is_unverified(entry)
 
     def _is_unverified(self, entry):
         unverified, notices = Reports(qualify), self._read_documents("tierd/notices/").values()
@@ -251,7 +258,8 @@ class ClusterLedger(Ledger):
             time_ms = times_ms[entry.topic, entry.partition]
             if entry.acknowledged_ms >= time_ms or entry in self._uploaded or entry.is_deleted_in_kafka:
                 continue
-            if not self.is_removable(entry):
+            partition = self.sources[entry.topic].partitions[entry.partition]
+            if not self.is_removable(entry) and not self.is_in_doubt(partition, entry):
                 times = [kernel.format_time(1000 * ms) for ms in (time_ms, entry.acknowledged_ms)]
                 raise Violation(f"6: the recovery point {times[0]} lacks {entry}, acknowledged at {times[1]}")
 
@@ -270,7 +278,12 @@ class ClusterLedger(Ledger):
         for entry in self.of(self.list_histories(partition.topic)[-1], partition.number):
             item = self.items[entry]
             is_kept = Removal.COMPACTION not in item.removed_by and not self.is_out_of_reach(partition, item)
-            if is_kept and entry.offset < stop and partition.is_current(item):
+            if (
+                is_kept
+                and entry.offset < stop
+                and partition.is_current(item)
+                and not self.is_in_doubt(partition, entry)
+            ):
                 self.report_archived([entry], reporter)
                 entry.is_stable |= item.is_committed and entry.offset < stable_to
 

@@ -53,6 +53,9 @@ class Restore:
             process = self._archive.run_interrupted(*words, max_steps=self._rng.choice([20, 200]))
             if "partitions" in parse_document(process):
                 break
+            if self._has_completed():  # it was killed before it could print its result
+                for directory in ("data", "data.tierd"):
+                    shutil.rmtree(self._root / directory)
         else:
             process = self._archive.run(*words)
         self._document = parse_document(process)
@@ -65,6 +68,10 @@ class Restore:
         else:
             raise Violation(f"3: {self._reader} exited with {process.exit_code}: {process.err}")
         shutil.rmtree(self._root)
+
+    def _has_completed(self):
+        state = self._root / "data.tierd"
+        return (state / "zookeeper-commands.txt").exists() and not (state / "restore.json").exists()
 
     def _is_damaged(self):
         has_loss = any(topic.has_gap or topic.read(is_committed=False).report.missing for topic in self._archive.topics)

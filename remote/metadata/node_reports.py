@@ -7,6 +7,8 @@ from dataclasses import dataclass, replace
 from tierd.base.clock_guard import CLOCK_LIMIT_MS
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import PartitionId
+from tierd.config.topic_names import SCHEMAS_TOPIC
+from tierd.config.watch import is_archived_by_name
 from tierd.remote.errors import NotFound
 from tierd.remote.metadata.json_document import DocumentCodec, Id
 from tierd.remote.object_keys import Keys, NodeKey
@@ -68,7 +70,7 @@ class HeldRange:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ReportedSelection:
-    """What an instance is configured to leave out of the archive, for `tierd verify --source`."""
+    """What an instance is configured to leave out of the archive."""
 
     include: tuple[str, ...]
     exclude: tuple[str, ...]
@@ -78,6 +80,14 @@ class ReportedSelection:
     """The topics that have `remote.storage.enable=false`."""
     limited: tuple[Id, ...] = ()
     """The topics to which a total retention limit applies, or has applied."""
+
+    def explain_exclusion(self, topic: str, *, is_compacted: bool) -> str | None:
+        """Return why the instance leaves a topic out, or None if it does not."""
+        if not is_archived_by_name(topic, self.include, self.exclude):
+            return "the include and exclude patterns leave it out"
+        if is_compacted and not self.compacted and topic != SCHEMAS_TOPIC:
+            return "it is compacted, and watch.compacted is false"
+        return "remote.storage.enable is false" if topic in self.untiered else None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -46,16 +46,23 @@ class ReplayCut:
         selection: Selection,
         assumed: Iterable[str] = (),
         *,
+        wanted: tuple[str, ...] = (),
+        excluded: tuple[str, ...] = (),
         standby: bool = False,
         at_least_once: bool = False,
     ) -> None:
-        """Raises UsageError if *selection* has a filter, which would split transactions, and RemoteUnavailable."""
+        """*wanted* and *excluded* are the command's topic patterns.
+
+        Raises UsageError if *selection* has a filter, which would split transactions, and RemoteUnavailable.
+        """
         if replace(selection, until_ms=None) != Selection():
             raise UsageError("--consistent replays whole topics, so it cannot be combined with any filter but --until")
         self._archive, self._bucket = archive, archive.inventory.bucket
         self._is_standby, self._is_at_least_once = standby, at_least_once
         self._request = RestoreRequest(
             url=self._bucket.url,
+            wanted=wanted,
+            excluded=excluded,
             until_ms=selection.until_ms and int(selection.until_ms),
             consistent=True,
             assumed_archived=tuple(sorted(set(assumed))),

@@ -5,10 +5,7 @@ from collections.abc import Iterator
 from tierd.archive.verify.findings import Verdict
 from tierd.base.clock import format_timestamp
 from tierd.base.ids import Uuid
-from tierd.config.topic_names import SCHEMAS_TOPIC
 from tierd.config.topic_precedence import LOCAL_ONLY_TOPICS
-from tierd.config.watch import is_archived_by_name
-from tierd.remote.metadata.node_reports import ReportedSelection
 from tierd.remote.metadata.topic_histories import next_history_id
 from tierd.tools.source_check.inputs import ArchiveSummary, Origin, SourceTopic
 from tierd.tools.source_check.results import Finding, State
@@ -48,16 +45,8 @@ def find_exclusion(topic: SourceTopic, archive: ArchiveSummary) -> Finding | Non
     """Return why the topic is not archived, if every current instance reports a reason."""
     if topic.name in LOCAL_ONLY_TOPICS:
         return Finding(State.NOT_SELECTED, Verdict.OK, "internal to Kafka")
-    reasons = [_explain_exclusion(topic, selection) for selection in archive.selections]
-    return Finding(State.NOT_SELECTED, Verdict.OK, reasons[0]) if reasons and all(reasons) else None
-
-
-def _explain_exclusion(topic: SourceTopic, selection: ReportedSelection) -> str:
-    if not is_archived_by_name(topic.name, selection.include, selection.exclude):
-        return "the include and exclude patterns leave it out"
-    if topic.is_compacted and not selection.compacted and topic.name != SCHEMAS_TOPIC:
-        return "it is compacted, and watch.compacted is false"
-    return "remote.storage.enable is false" if topic.name in selection.untiered else ""
+    reasons = [item.explain_exclusion(topic.name, is_compacted=topic.is_compacted) for item in archive.selections]
+    return Finding(State.NOT_SELECTED, Verdict.OK, reasons[0] or "") if reasons and all(reasons) else None
 
 
 def explain_absence(topic: SourceTopic, archive: ArchiveSummary, first_ms: int | None) -> Finding:

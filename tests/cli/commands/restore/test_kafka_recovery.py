@@ -10,8 +10,10 @@ import pytest
 from kit.builders.watch_archive import MINUTE_MS, START_MS, WatchArchive
 from kit.harnesses.cli import CliResult, tierd
 from tierd.base.errors import RemoteUnavailable
+from tierd.base.ids import Uuid
 from tierd.broker.partitions.registry import Registry
 from tierd.cli.commands.restore import command
+from tierd.remote.metadata.node_reports import ReportedSelection, put_node, read_node
 from tierd.remote.object_keys import KafkaSeries
 from tierd.storage.format.batch import parse_header
 from tierd.storage.format.records import iter_records
@@ -130,6 +132,28 @@ def test_consistent_restore_resumes_with_the_same_cut(restore: Restore, monkeypa
         START_MS + 11,
         {"idle": 0, "orders": 3, "payments": 3},
     )
+
+
+@pytest.mark.parametrize(
+    ("policy", "words", "is_guaranteed"),
+    [
+        ("delete", (), False),
+        ("compact", (), True),
+        ("delete", ("--topic", "orders"), True),
+        ("delete", ("--exclude-topic", "*i*"), True),
+    ],
+)
+def test_selected_topic_that_no_node_has_archived_voids_the_guarantee(restore, policy, words, is_guaranteed) -> None:
+    """Its only broker has no running tierd, and a transaction may have written to it."""
+    archive = restore.archive
+    credits = replace(
+        archive.settings_of("idle", {"cleanup.policy": policy}), topic="credits", topic_id=Uuid(b"c" * 16)
+    )
+    archive.put_settings(credits)
+    selection = ReportedSelection(include=("*",), exclude=(), compacted=False)
+    put_node(archive.store, archive.keys, replace(read_node(archive.store, archive.keys, 1), selection=selection))
+    limits = restore.json("--consistent", "--dry-run", *words)["consistent"]["limits"]
+    assert ("nothing is archived of credits, which is selected for archiving" not in limits) == is_guaranteed
 
 
 def test_partition_without_a_recovery_point_is_refused(restore: Restore) -> None:

@@ -111,7 +111,7 @@ def replay(archive: Archive, /, *, topics: TopicArguments, selection: Selection,
     servers = [f"{server.scheme}://{server}" if server.scheme else str(server) for server in values["servers"]]
     properties = load_properties(values["properties_file"], values["properties"], warn)
     cluster = TargetCluster(",".join(servers), properties, values["timeout_ms"] / 1000, clock)  # connects meanwhile
-    cut = _create_cut(reader, selection, values) if values["consistent"] else None
+    cut = _create_cut(reader, topics, selection, values) if values["consistent"] else None
     with stoppable_group(reader.inventory.bucket) as (bucket, group), progress_display(request, clock) as show:
         metadata = None if cut else group.submit(read_metadata, bucket, selection.until_ms)  # during the scan
         results = _choose_topics(reader, topics, values, warn)
@@ -180,11 +180,21 @@ def _is_relative(time_ms: int | None) -> bool:
     return isinstance(time_ms, GivenTime) and parse_time_ms(time_ms.text, now_ms=0) != time_ms
 
 
-def _create_cut(reader: ArchiveReader, selection: Selection, values: dict[str, Any]) -> "ReplayCut":
+def _create_cut(
+    reader: ArchiveReader, topics: TopicArguments, selection: Selection, values: dict[str, Any]
+) -> "ReplayCut":
     from tierd.tools.replay.consistent_cut import ReplayCut  # slow to import
 
     assumed, standby, at_least_once = values["assume_archived"], values["standby"], values["at_least_once"]
-    return ReplayCut(reader, selection, assumed, standby=standby, at_least_once=at_least_once)
+    return ReplayCut(
+        reader,
+        selection,
+        assumed,
+        wanted=topics.wanted,
+        excluded=topics.excluded,
+        standby=standby,
+        at_least_once=at_least_once,
+    )
 
 
 def _choose_topics(

@@ -62,6 +62,8 @@ class CutReport:
         """Yield the reasons why a transaction may be split."""
         if self.request.assumed_archived:
             yield f"the archive of {list_names(self.request.assumed_archived)} is only assumed to be complete"
+        if self.cut.unarchived_topics:
+            yield f"nothing is archived of {list_names(self.cut.unarchived_topics)}, which is selected for archiving"
         if gaps := {*self.cut.with_gaps, *self.with_losses}:
             yield f"offsets are missing in {list_names(sorted(gaps))}"
         if self.cut.is_estimate:

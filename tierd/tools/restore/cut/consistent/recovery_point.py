@@ -89,6 +89,7 @@ def choose_time(
         partition=str(partition) if live and cut_ms == time_ms else None,
         newest_ms=newest_ms,
         deleted_topics=tuple(planned.topic.name for planned in ended),
+        unarchived_topics=tuple(_find_unarchived(plan, reports, described.values(), request)),
     )
 
 
@@ -113,6 +114,22 @@ def _find_deleted(
         is_replaced = original != name and current.get(original, topic_id) != topic_id
         if is_replaced or planned.tombstone or (topic_id in described and described[topic_id].deleted_ms is not None):
             yield planned
+
+
+def _find_unarchived(
+    plan: RestorePlan, reports: Sequence[NodeReport], described: Iterable[KafkaTopicSettings], request: RestoreRequest
+) -> Iterator[str]:
+    """Yield the topics whose brokers have had no running tierd. A mirror's recovery points wait for a new topic."""
+    selections = [report.selection for report in reports if report.selection is not None and not report.mirror]
+    archived = {point.topic_id for report in reports for point in report.recovery_points or ()}
+    archived.update(planned.topic.topic_id for planned in plan.topics)
+    for topic in described:
+        if topic.deleted_ms is not None or topic.topic_id in archived:
+            continue
+        is_requested = request.wants(topic.topic) and not request.excludes(topic.topic)
+        exclusions = (item.explain_exclusion(topic.topic, is_compacted=topic.is_compacted) for item in selections)
+        if is_requested and None in exclusions:
+            yield topic.topic
 
 
 def _is_created_after(planned: TopicPlan, described: KafkaTopicSettings | None, time_ms: int) -> bool:

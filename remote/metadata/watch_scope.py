@@ -4,7 +4,7 @@ It tells a partition whose first records were lost from one that Kafka had trimm
 """
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from tierd.base.ids import Uuid
 from tierd.remote.errors import PreconditionFailed, RemoteUnavailable
@@ -33,7 +33,16 @@ class TrimmedTopic(KafkaTopic):
 
     partitions: tuple[int, ...] = ()
     doubtful: tuple[int, ...] = ()
-    """Further partitions, whose start could not be queried, or which an earlier release may have been watching."""
+    """Further partitions, whose start could not be queried, or whose first records may have been due for archiving."""
+
+    def as_doubtful(self) -> "TrimmedTopic":
+        return replace(self, partitions=(), doubtful=(*self.partitions, *self.doubtful))
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class LeftOutTopic(KafkaTopic):
+    is_compacted: bool = False
+    """Whether Kafka's cleanup policy is the reason, which can change without a node noticing at once."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -44,7 +53,7 @@ class NodeScope:
     include: tuple[str, ...]
     exclude: tuple[str, ...]
     compacted: bool
-    left_out: tuple[KafkaTopic, ...] = ()
+    left_out: tuple[LeftOutTopic, ...] = ()
     """The topics on its broker that pass the patterns, but are compacted or not tiered."""
 
 

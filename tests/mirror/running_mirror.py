@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from broker.file_tier import FileTier
 from broker.running import RunningBroker, settings
 from kit.fakes.clock import FakeClock
-from tierd.base.errors import StartRefused
+from tierd.base.errors import RemoteUnavailable, StartRefused
 from tierd.config.mirror import Mirror as MirrorSettings
 from tierd.mirror.service import Mirror
 from tierd.storage.format.records import iter_records
@@ -46,12 +46,15 @@ class Tier(FileTier):
 @dataclass
 class Archive:
     is_bound: bool = False
+    is_down: bool = False
     recovery_point_ms: int | None = None
     unverified: list = field(default_factory=list)
 
     async def check_cluster(self, cluster_id):
         if cluster_id != "source":
             raise StartRefused(f"another cluster: {cluster_id}")
+        if self.is_down:
+            raise RemoteUnavailable("the bucket is down")
         was_bound, self.is_bound = self.is_bound, True
         return not was_bound
 

@@ -146,6 +146,19 @@ def test_start_of_an_unknown_topic_is_unverified_after_a_recovery(source, start)
     assert (mirror.log("t").gaps, mirror.archive.unverified) == ((), [("t", 0, 6, "unknown start")])
 
 
+def test_start_is_unverified_if_the_bucket_has_delayed_the_first_fetch(source, start):
+    mirror = start()
+    mirror.stop_fetcher()
+    mirror.forget_state()
+    mirror.archive.is_bound, mirror.archive.is_down = False, True
+    mirror.start_fetcher()
+    mirror.advance(30)
+    fill(source.create("t")[0], 10).start = 6
+    mirror.archive.is_down = False
+    mirror.advance(30)
+    assert (mirror.log("t").gaps, mirror.archive.unverified) == ((), [("t", 0, 6, "unknown start")])
+
+
 # --- the end of a deleted topic ---------------------------------------------------------------------------------------
 @pytest.mark.parametrize("outage", ["mirror", "source", "denied", None])
 def test_end_of_a_topic_is_unknown_if_it_was_not_followed_until_its_deletion(source, start, outage):

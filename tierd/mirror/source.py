@@ -23,6 +23,7 @@ _LOG_INTERVAL_MS = 60_000
 _MAX_LOGGED = 20
 _LISTING_ATTEMPTS = 3
 """One finds a stale broker, the next gets the current brokers from another, and the last confirms those."""
+_MAX_FIRST_CHECK_MS = 10_000
 _MAX_UNCONFIRMED_MS = 30_000
 """Kafka lists a dead broker for 9 s, or for 18 s with ZooKeeper. A census may then take several seconds."""
 
@@ -44,7 +45,8 @@ class Source:
         """Why `metadata` may be out of date, once that has lasted for longer than a broker's failure explains."""
         self._unconfirmed_since_ms: int | None = None
         self.is_first_contact = False
-        """Whether no earlier run has seen the source."""
+        """Whether no earlier run has seen the source, and this one did not have to wait for the bucket afterwards."""
+        self._first_response_ms: int | None = None
         self.error: str | None = None
         self.failing_since_ms: int | None = None
         self.is_refused = False
@@ -163,7 +165,11 @@ class Source:
             self.is_refused = self.metadata is not None
             if metadata.cluster_id is None:
                 raise RequestFailed("the source reports no cluster id, which a mirror needs to verify its identity")
-            self.is_first_contact |= await self._check_cluster(metadata.cluster_id)
+            if self._first_response_ms is None:
+                self._first_response_ms = self._clock.monotonic_ms()
+            is_first = await self._check_cluster(metadata.cluster_id)
+            is_delayed = self._clock.monotonic_ms() - self._first_response_ms > _MAX_FIRST_CHECK_MS
+            self.is_first_contact |= is_first and not is_delayed
         self.metadata = metadata
         self.listed_ms = None
         self.is_refused = False

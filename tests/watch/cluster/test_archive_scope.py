@@ -106,7 +106,8 @@ async def test_topic_that_is_included_later_has_no_gap(watched, cause):
     watched.options.clear()
     watched.defaults.pop("remote.storage.enable", None)
     await watched.start()
-    assert await report(watched) == ([], [])
+    # Kafka does not tell whether it deleted the records before or after the change of the cleanup policy.
+    assert await report(watched) == ([], [("late", 0, 0, 4, "unknown start")] if cause == "compacted" else [])
     assert sorted(head.spans for head in watched.harness.inventory.heads.values()) == [(), ((4, 6),)]
 
 

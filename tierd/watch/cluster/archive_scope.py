@@ -15,7 +15,7 @@ from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.base.log_output import FailureLogThrottle
 from tierd.config.watch import is_archived_by_name
 from tierd.remote.metadata.topic_ids import read_topic_ids
-from tierd.remote.metadata.watch_scope import KafkaTopic, NodeScope, TrimmedTopic, WatchScope, update_watch_scope
+from tierd.remote.metadata.watch_scope import LeftOutTopic, NodeScope, TrimmedTopic, WatchScope, update_watch_scope
 from tierd.remote.status.unverified import UnverifiedOffsets, UnverifiedReason
 from tierd.tiering.core.context import TiererContext
 from tierd.watch.cluster.cluster_poller import ClusterPoller
@@ -90,7 +90,7 @@ class ArchiveScope:
         options, broker = self.context.options, self.poller.broker
         assert options.watch is not None
         left_out = (
-            KafkaTopic(topic=name, kafka_topic_id=topic.kafka_id)
+            LeftOutTopic(topic=name, kafka_topic_id=topic.kafka_id, is_compacted=broker.skips_as_compacted(name, topic))
             for name, topic in sorted(broker.topics.items())
             if broker.skips_as_compacted(name, topic) or not broker.is_tiered(name)
         )
@@ -115,8 +115,9 @@ class ArchiveScope:
         entered = unseen | (names & was_left_out.keys())
         found = await self.poller.run_in_thread(partial(cluster.find_trimmed, entered)) if entered else []
         merged = _merge([*found, *(topic for topic in local if topic.topic in entered)])
+        has_new_policy = {name for name, topic in was_left_out.items() if topic.is_compacted} - unseen
         return [
-            topic
+            topic.as_doubtful() if topic.topic in has_new_policy else topic
             for topic in merged
             if topic.topic in unseen or was_left_out[topic.topic].matches(topic.topic, topic.kafka_topic_id)
         ]
@@ -143,7 +144,7 @@ class ArchiveScope:
     ) -> WatchScope:
         stored = stored or self._create()
         if not has_earlier_scope and not stored.is_complete:
-            trimmed = [replace(item, partitions=(), doubtful=(*item.partitions, *item.doubtful)) for item in trimmed]
+            trimmed = [item.as_doubtful() for item in trimmed]
         others = (scope for scope in stored.nodes if scope.node != node.node)
         return replace(stored, nodes=(*others, node), trimmed=tuple(_merge([*stored.trimmed, *trimmed])))
 
@@ -168,9 +169,11 @@ class ArchiveScope:
             entry = None  # it describes an earlier topic of this name, which had no id
         if history is not None and history.reason is not None:
             reason = UnverifiedReason.UNRECOGNIZED_LOG
+        elif entry and name.partition in entry.doubtful:
+            reason = UnverifiedReason.UNKNOWN_START
         elif self._is_outside(scope, name.topic, kafka_id) or (entry and name.partition in entry.partitions):
             return first_offset
-        elif (entry and name.partition in entry.doubtful) or (not scope.nodes and not scope.is_complete):
+        elif not scope.nodes and not scope.is_complete:
             reason = UnverifiedReason.UNKNOWN_START
         else:
             return 0 if scope.nodes else first_offset

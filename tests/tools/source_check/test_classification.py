@@ -124,6 +124,7 @@ def test_unreadable_source_excuses_nothing():
 def test_end_of_an_excluded_topic_and_of_an_import():
     assert classify((0, 50), ArchivedLog(stop=30), unarchived=NOT_SELECTED) == [("NOT_SELECTED", 30, 50)]
     assert classify((40, 50), ArchivedLog(stop=30), IMPORT) == [("MISSING", 30, 40), ("BEHIND", 40, 50)]
+    assert classify((40, 50), ArchivedLog(expected_from=0), IMPORT) == [("UNKNOWN", 0, 40), ("BEHIND", 40, 50)]
 
 
 def test_common_ranges_end_at_the_last_stable_offset():

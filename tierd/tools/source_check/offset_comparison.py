@@ -120,7 +120,7 @@ class TopicComparison:
                 yield Suspicion(*span, detail, if_empty=self._describe_unarchived(source, log, *span))
         for start, stop in uncovered(gaps, promised_to, source.stop):
             if start < source.start and self.archive.origin is Origin.IMPORT:
-                yield _missing(start, min(stop, source.start), "the source has deleted them since the last import")
+                yield _describe_unimported(log, start, min(stop, source.start))
                 start = source.start
             if start < stop:
                 yield self._describe_unarchived(source, log, start, stop)
@@ -136,6 +136,15 @@ class TopicComparison:
             notes.append(f"a transaction is open at offset {source.stable}")
         since_ms = log.complete_ms or finding.since_ms
         return replace(finding, detail="; ".join(filter(None, notes)), behind_by=stop - start, since_ms=since_ms)
+
+
+def _describe_unimported(log: ArchivedLog, start: int, stop: int) -> Finding:
+    """An import without uploads does not record the source's log start offset."""
+    if log.stop:
+        return _missing(start, stop, "the source has deleted them since the last import")
+    return Finding(
+        State.UNKNOWN, Verdict.WARNING, "the source has deleted them, before or after the import", start, stop
+    )
 
 
 def _check_gaps(source: SourceLog, log: ArchivedLog) -> Iterator[Finding | Suspicion]:

@@ -126,6 +126,8 @@ class NodeReport:
     """For the partitions that the instance uploads or recently uploaded. None from a release that did not list them."""
     selection: ReportedSelection | None = None
     """None if the report is from a release that did not record it."""
+    new_topics: tuple[str, ...] = ()
+    """The topics of the cluster that have no head, and that a snapshot of Kafka's settings may not list yet."""
 
 
 NODE = DocumentCodec(NodeReport)

@@ -127,3 +127,18 @@ async def test_recovery_point_passes_the_addition_of_a_partition_only_with_the_t
     await watched.tierer.pipeline.run_once()
     assert await watched.recovery_point_ms() == before_ms + 1000
     assert read_topic(watched.store, watched.harness.bucket.keys, "orders", watched.part.topic_id).partitions == 2
+
+
+@with_watched_replica()
+async def test_report_names_a_new_topic_of_another_broker_until_a_snapshot_must_have_it(watched):
+    async def list_new_topics(after_ms):
+        await watched.cycle(after_ms)
+        await watched.tierer.reporter.write()
+        return read_node(watched.store, watched.harness.bucket.keys, watched.node).new_topics
+
+    watched.replica.append(1)
+    await watched.commit(MAX_AGE_MS)
+    assert await list_new_topics(MAX_AGE_MS) == ()
+    watched.cluster.lead(TopicPartition("credits", 0), 5, node=2)
+    assert await list_new_topics(1000) == ("credits",)
+    assert await list_new_topics(HOUR_MS) == ()

@@ -106,7 +106,7 @@ class ConsistentTime:
     deleted_topics: tuple[str, ...] = ()
     """The topics that Kafka has deleted and that are not known to be archived through the time."""
     unarchived_topics: tuple[str, ...] = ()
-    """The requested topics that are selected for archiving, but of which the bucket has only the settings."""
+    """The requested topics that are selected for archiving, but that have no head or recovery point."""
     complete_ms: int | None = None
     """The time of the earliest COMMIT marker that was removed, or else `time_ms`. None until the logs are read."""
     end_ms: int | None = None

@@ -14,6 +14,7 @@ from tierd.tiering.reports.report_writer import NodeReportWriter
 from tierd.tiering.upload.scheduler import UploadScheduler
 from tierd.watch.pipeline import WatchPipeline
 from tierd.watch.reports.held_ranges import list_append_times_ms, list_held_ranges
+from tierd.watch.reports.new_topics import NewTopicTracker
 from tierd.watch.reports.stopped_topics import StoppedTopicTracker
 from tierd.watch.reports.unacquired_status import UnacquiredStatus
 
@@ -33,6 +34,7 @@ class NodeReporter(NodeReportWriter):
     def __post_init__(self) -> None:
         super().__init__(self.context)
         self._recovery_points = RecoveryPointTracker(self.context, self.pipeline.poller.history)
+        self._new_topics = NewTopicTracker(self.pipeline)
 
     def build_report(self) -> NodeReport:
         """Return the current report, with empty recovery points. Call `unacquired.refresh` first."""
@@ -68,7 +70,7 @@ class NodeReporter(NodeReportWriter):
         await self.unacquired.refresh()
         led = {replica.id: replica.name.topic for replica in self.pipeline.broker.find_led() if replica.id in led_ms}
         self._points = self._recovery_points.collect(led, self.pipeline.find_archived_end, led_ms)
-        return replace(self.build_report(), recovery_points=self._points)
+        return replace(self.build_report(), recovery_points=self._points, new_topics=self._new_topics.collect())
 
     async def _limit_to_partition_counts(self, times_ms: Mapping[PartitionId, int]) -> dict[PartitionId, int]:
         """Limit the time of each topic's first partition to one at which the topic file had all partitions, or omit it.

@@ -156,6 +156,13 @@ def test_selected_topic_that_no_node_has_archived_voids_the_guarantee(restore, p
     assert ("nothing is archived of credits, which is selected for archiving" not in limits) == is_guaranteed
 
 
+@pytest.mark.parametrize(("written_ms", "expected"), [(START_MS + 11, ["credits"]), (START_MS - MINUTE_MS, [])])
+def test_new_topic_that_only_a_report_names_voids_the_guarantee(restore, written_ms, expected) -> None:
+    store, keys = restore.archive.store, restore.archive.keys
+    put_node(store, keys, replace(read_node(store, keys, 1), written_ms=written_ms, new_topics=("credits", "orders")))
+    assert restore.json("--consistent", "--dry-run")["consistent"]["unarchived_topics"] == expected
+
+
 def test_partition_without_a_recovery_point_is_refused(restore: Restore) -> None:
     restore.archive.put(restore.archive.keys.node(1), b"{")
     result = restore("--consistent")

@@ -4,7 +4,7 @@ A partition's recovery point is the time through which it is completely archived
 tierd publishes those of its partitions in a status object in the bucket, its node report.
 """
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 
 from tierd.base.clock import format_utc
 from tierd.base.errors import StartRefused, UsageError
@@ -84,12 +84,13 @@ def choose_time(
             f"{format_utc(newest_ms)}. {_remedy(stale)}. To cut all topics at the earlier time, add --until {time_ms}"
         )
     ended = (item for item in deleted if any(times.get(part.source, -1) < cut_ms for part in item.partitions))
+    unarchived = sorted(_find_unarchived(plan, reports, described.values(), cut_ms))
     return ConsistentTime(
         time_ms=cut_ms,
         partition=str(partition) if live and cut_ms == time_ms else None,
         newest_ms=newest_ms,
         deleted_topics=tuple(planned.topic.name for planned in ended),
-        unarchived_topics=tuple(_find_unarchived(plan, reports, described.values(), request)),
+        unarchived_topics=tuple(name for name in unarchived if request.wants(name) and not request.excludes(name)),
     )
 
 
@@ -117,19 +118,19 @@ def _find_deleted(
 
 
 def _find_unarchived(
-    plan: RestorePlan, reports: Sequence[NodeReport], described: Iterable[KafkaTopicSettings], request: RestoreRequest
-) -> Iterator[str]:
-    """Yield the topics whose brokers have had no running tierd. A mirror's recovery points wait for a new topic."""
+    plan: RestorePlan, reports: Sequence[NodeReport], described: Collection[KafkaTopicSettings], cut_ms: int
+) -> set[str]:
+    """Return the topics whose brokers have had no running tierd. A mirror's recovery points wait for a new topic."""
+    found = {name for report in reports if report.written_ms >= cut_ms for name in report.new_topics}
+    found -= {topic.topic for topic in described}
+    found -= {planned.topic.original_name for planned in plan.topics}
     selections = [report.selection for report in reports if report.selection is not None and not report.mirror]
     archived = {point.topic_id for report in reports for point in report.recovery_points or ()}
     archived.update(planned.topic.topic_id for planned in plan.topics)
-    for topic in described:
-        if topic.deleted_ms is not None or topic.topic_id in archived:
-            continue
-        is_requested = request.wants(topic.topic) and not request.excludes(topic.topic)
-        exclusions = (item.explain_exclusion(topic.topic, is_compacted=topic.is_compacted) for item in selections)
-        if is_requested and None in exclusions:
-            yield topic.topic
+    for topic in (topic for topic in described if topic.deleted_ms is None and topic.topic_id not in archived):
+        if any(item.explain_exclusion(topic.topic, is_compacted=topic.is_compacted) is None for item in selections):
+            found.add(topic.topic)
+    return found
 
 
 def _is_created_after(planned: TopicPlan, described: KafkaTopicSettings | None, time_ms: int) -> bool:

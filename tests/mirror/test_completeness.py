@@ -9,6 +9,7 @@ from mirror.fake_source import FakeSource, SourceLog, encode_cleaned_tombstone
 from mirror.running_mirror import RunningMirror
 from tierd.base.errors import RemoteUnavailable, UsageError
 from tierd.broker.monitoring.source import SourceMonitor
+from tierd.kafka_client.source_cluster import FetchResult
 from tierd.mirror.partition import NotFetchable
 from tierd.status.mirror_progress import FetchState
 from tierd.storage.format.batch import encode_batch
@@ -202,6 +203,23 @@ def test_end_of_a_topic_is_unknown_after_a_short_outage(source, start, outage):
     source.fetch = fetch
     mirror.advance(30)
     assert mirror.archive.unverified == [("t", 20, None, "unknown end")]
+
+
+def test_end_of_a_topic_is_unknown_if_a_quota_has_just_emptied_a_response(source, start):
+    log = fill(source.create("t")[0], 2)
+    mirror = start()
+    fetch = source.fetch
+
+    async def throttle_once(*_):
+        source.fetch = fetch
+        await asyncio.sleep(0.3)
+        fill(log, 3)
+        del source.topics["t"]
+        return FetchResult({}, throttle_ms=300)
+
+    source.fetch = throttle_once
+    mirror.advance()
+    assert mirror.archive.unverified == [("t", 2, None, "unknown end")]
 
 
 def test_end_of_a_topic_is_unknown_if_the_mirror_was_behind(source, start):

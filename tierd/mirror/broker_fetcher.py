@@ -94,6 +94,7 @@ class BrokerFetcher:
         """The number and the wall clock time of the last request whose response is appended."""
         self._answered_ms = 0
         """See `_Request.answered_ms`."""
+        self._throttled_ms: int | None = None
 
     def add(self, partition: MirroredPartition, position: FetchPosition) -> Assignment:
         assignment = Assignment(partition, partition.key, position, self._requests + 1)
@@ -112,6 +113,7 @@ class BrokerFetcher:
             self._behind.pop(assignment, None)
             assignment.partition.interrupted_ms = self._clock.monotonic_ms()
             assignment.partition.interruption_code = error_code
+            assignment.partition.throttled_ms = self._throttled_ms
         if not assignment.ended.done():
             assignment.ended.set_result(outcome)
 
@@ -158,6 +160,8 @@ class BrokerFetcher:
             result = await self._client.fetch(self.broker_id, changes, limits.max_wait_ms, max_bytes)
         answered_ms = min(clock.monotonic_ms(), started_ms + limits.max_wait_ms)
         size_bytes = limits.charge(result)
+        if result.throttle_ms:
+            self._throttled_ms = clock.monotonic_ms()
         if result.throttle_ms or size_bytes > max_bytes // 2:
             self._busy_ms = clock.monotonic_ms()
         elif size_bytes < _SMALL_RESPONSE_BYTES:

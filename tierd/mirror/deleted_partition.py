@@ -55,6 +55,8 @@ def _was_followed_until(partition: MirroredPartition, missing_ms: int) -> bool:
         return False
     was_active = partition.appended_ms is not None and partition.interrupted_ms - partition.appended_ms < _QUIET_MS
     was_waiting = partition.interrupted_ms - partition.seen_ms <= _MAX_SILENCE_MS
+    throttled_ms = partition.throttled_ms  # Kafka empties such a response, even if there are records
+    was_throttled = throttled_ms is not None and partition.interrupted_ms - throttled_ms <= _MAX_SILENCE_MS
     max_delay_ms = _LISTING_DELAYS_MS.get(partition.interruption_code, 0)
     was_ended_by_deletion = missing_ms - partition.interrupted_ms <= max_delay_ms
-    return was_waiting and was_ended_by_deletion and not was_active
+    return was_waiting and was_ended_by_deletion and not was_active and not was_throttled

@@ -47,6 +47,8 @@ class MirroredPartition:
     """See `PartitionProgress.complete_through_ms`."""
     _target: tuple[int, int] | None = None
     """A last stable offset that is not reached yet, and when the source had it."""
+    throttled_ms: int | None = None
+    """The monotonic time of the last response that a quota throttled before the last session ended."""
     seen_ms: int | None = None
     """The monotonic time at which the source last answered for the partition, without the delays of its response."""
     appended_ms: int | None = None

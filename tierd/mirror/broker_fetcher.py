@@ -95,6 +95,7 @@ class BrokerFetcher:
         self._answered_ms = 0
         """See `_Request.answered_ms`."""
         self._throttled_ms: int | None = None
+        """The monotonic time of the last response that a quota throttled."""
 
     def add(self, partition: MirroredPartition, position: FetchPosition) -> Assignment:
         assignment = Assignment(partition, partition.key, position, self._requests + 1)

@@ -24,6 +24,7 @@ _MAX_LOGGED = 20
 _LISTING_ATTEMPTS = 3
 """One finds a stale broker, the next gets the current brokers from another, and the last confirms those."""
 _MAX_FIRST_CHECK_MS = 10_000
+"""If the bucket delays the first fetch for longer, the source may have deleted records since archiving began."""
 _MAX_UNCONFIRMED_MS = 30_000
 """Kafka lists a dead broker for 9 s, or for 18 s with ZooKeeper. A census may then take several seconds."""
 

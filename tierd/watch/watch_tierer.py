@@ -149,13 +149,17 @@ class WatchTierer(BaseTierer):
             self._waiting_segments,
             self.pin_space.warnings,
         )
-        assert options.watch is not None
-        reader = MetadataReader(MetadataClient(options.watch.client), clock, options.watch.is_selected)
-        cluster = WatchedCluster(self.pipeline.ids, self.pipeline.topic_ends.record_missed)
-        self.kafka_metadata = MetadataArchiver(self.context, reader, cluster)
+        self.kafka_metadata = self._build_metadata_archiver()
         self._tailed: tuple[PartitionId, ...] = ()
         self._has_tailed = asyncio.Event()
         self._upload_rate = UploadRate()
+
+    def _build_metadata_archiver(self) -> MetadataArchiver:
+        context, watch = self.context, self.context.options.watch
+        assert watch is not None
+        reader = MetadataReader(MetadataClient(watch.client), context.clock, watch.is_selected)
+        cluster = WatchedCluster(self.pipeline.ids, self.pipeline.topic_ends.record_missed)
+        return MetadataArchiver(context, reader, cluster)
 
     def _build_pipeline(self, access: BrokerAccess, inventory: BucketInventory, changes: ChangeFeed) -> WatchPipeline:
         context, watch = self.context, self.context.options.watch

@@ -77,12 +77,8 @@ def choose_time(
     if missing := [part.name for planned in older for part in planned.partitions if part.source not in times]:
         why = _NOT_MIRRORED if is_mirrored else _NOT_WATCHED
         raise StartRefused(f"no recovery point is known for {list_names(missing)}: {why}. {_remedy(missing)}")
-    stale = [name for point_ms, name in points if point_ms < newest_ms - MAX_LAG_MS]
-    if stale and request.until_ms is None:
-        raise StartRefused(
-            f"{partition} is archived only through {format_utc(time_ms)}, but other partitions through "
-            f"{format_utc(newest_ms)}. {_remedy(stale)}. To cut all topics at the earlier time, add --until {time_ms}"
-        )
+    if request.until_ms is None:
+        _refuse_stale_points(points)
     ended = (item for item in deleted if any(times.get(part.source, -1) < cut_ms for part in item.partitions))
     unarchived = sorted(_find_unarchived(plan, reports, described.values(), cut_ms))
     return ConsistentTime(
@@ -102,6 +98,16 @@ def list_names(names: Sequence[object]) -> str:
 
 def _is_valid(point: RecoveryPoint) -> bool:
     return 0 <= point.time_ms <= _MAX_TIME_MS and bool(point.partitions) and is_topic(point.topic)
+
+
+def _refuse_stale_points(points: Sequence[tuple[int, TopicPartition]]) -> None:
+    """Raise StartRefused if the sorted recovery *points* are more than `MAX_LAG_MS` apart."""
+    (time_ms, partition), (newest_ms, _) = points[0], points[-1]
+    if stale := [name for point_ms, name in points if point_ms < newest_ms - MAX_LAG_MS]:
+        raise StartRefused(
+            f"{partition} is archived only through {format_utc(time_ms)}, but other partitions through "
+            f"{format_utc(newest_ms)}. {_remedy(stale)}. To cut all topics at the earlier time, add --until {time_ms}"
+        )
 
 
 def _find_deleted(
@@ -127,7 +133,9 @@ def _find_unarchived(
     selections = [report.selection for report in reports if report.selection is not None and not report.mirror]
     archived = {point.topic_id for report in reports for point in report.recovery_points or ()}
     archived.update(planned.topic.topic_id for planned in plan.topics)
-    for topic in (topic for topic in described if topic.deleted_ms is None and topic.topic_id not in archived):
+    for topic in described:
+        if topic.deleted_ms is not None or topic.topic_id in archived:
+            continue
         if any(item.explain_exclusion(topic.topic, is_compacted=topic.is_compacted) is None for item in selections):
             found.add(topic.topic)
     return found

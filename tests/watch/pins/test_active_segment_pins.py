@@ -95,6 +95,25 @@ async def test_records_of_a_later_epoch_are_not_confirmed_by_old_end_offsets(wat
     assert all(stop <= 2 for _, stop in watched.spans)
 
 
+@pytest.mark.parametrize("is_compacted", [False, True])
+@with_watched_replica(max_age_ms=-1)
+async def test_closed_segment_of_a_later_epoch_is_not_confirmed_by_old_end_offsets(watched, is_compacted):
+    replica, pipeline = watched.replica, watched.tierer.pipeline
+    replica.append(8)
+    await watched.commit()
+    replica.elect(truncate_to=2)
+    earlier_batches = replica.log
+    replica.append(4)
+    replica.roll()
+    if is_compacted:  # no batch of the new epoch is left
+        (replica.directory / f"{0:020d}.log").write_bytes(earlier_batches)
+    await pipeline.update_pins()
+    assert pipeline.pin_manager.pins.segments(watched.part).stable.spans == []
+    watched.report_ends()
+    await pipeline.poll_cluster()
+    assert pipeline.pin_manager.pins.segments(watched.part).stable.spans == [(0, 6)]
+
+
 @with_watched_replica(max_age_ms=-1)
 async def test_damaged_prefix_record_confirms_nothing(watched):
     watched.replica.append(4)

@@ -171,7 +171,8 @@ class ReplicaPinner:
             for base, next_base in missing:
                 self._pin_segment(base, next_base)
             self._check_deleted(known)
-            self._confirm(0 if ends is None else ends.last_stable)
+            if ends is not None:
+                self._confirm(ends)
             if self.active is not None or ends is not None or self.replica.removed:
                 self._pin_active(durable)
             self._confirm_prefixes(ends)
@@ -430,15 +431,24 @@ class ReplicaPinner:
             and (base not in pins or (pins[base].stable and self._is_rewritten(pins[base])))
         ]
 
-    def _confirm(self, stable_to: int) -> None:
+    def _confirm(self, ends: EndOffsets) -> None:
         """Mark pins as stable, except those before a gap: a lagging replica discards its log, acknowledged or not."""
         following = dict(pairwise(self.replica.bases))
         start = self._find_contiguous_start()
         for base, pin in self.pins.items():
             end = following.get(base, pin.view.next_base)
-            if not pin.stable and base >= start and end <= stable_to and self._reaches(pin.view, end):
+            is_confirmable = not pin.stable and base >= start and end <= ends.last_stable
+            if is_confirmable and self._reaches(pin.view, end) and not self._is_after_epoch(pin, end, ends):
                 is_next_missing = any(pin.records_end <= other < end for other in self.replica.vanished)
                 self.pins[base] = replace(pin.confirmed(end), indexed_to=end if is_next_missing else pin.indexed_to)
+
+    def _is_after_epoch(self, pin: Pin, end: int, ends: EndOffsets) -> bool:
+        """Return whether a later leader has written offsets below *end*, in place of those that *ends* describes."""
+        if pin.last is not None and pin.last[1] > ends.leader_epoch:
+            return True
+        ends_with_compacted_offsets = pin.records_end < end
+        epochs = read_epochs(self.replica.directory) if ends_with_compacted_offsets else ()
+        return any(entry.epoch > ends.leader_epoch and entry.start < end for entry in epochs)
 
     def _reaches(self, segment: SegmentView, end: int) -> bool:
         """Return whether no record exists between the segment's last record and *end*, as after compaction.

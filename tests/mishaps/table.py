@@ -138,6 +138,7 @@ _DATA_ROWS = (
         "host/*/tierd-mirror",
         {name: Target(f"host/{name}/tierd-mirror", _EMPTY, (MIRROR,)) for name in ("data1", "state")},
     ),
+    Row("clock-copy", f"{_DATA}/tierd-clock.json"),  # only a slow clock creates one
     _single("cleaner-offsets", f"{_DATA}/cleaner-offset-checkpoint", _IMMUTABLE),
 )
 

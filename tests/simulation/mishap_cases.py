@@ -1,4 +1,4 @@
-"""Scripted runs that have every mishap once, without bucket faults. A seed has only some of them."""
+"""Scripted runs without bucket faults: every mishap once, and pairs of mishaps that a seed rarely has."""
 
 from simulation import mirror_mishaps_scenario, own_mishaps_scenario
 from simulation.kernel import kernel
@@ -90,6 +90,31 @@ class _Mirror(_EveryMishap, mirror_mishaps_scenario.Scenario):
         kernel.sleep(12)
 
 
+class _SlowClockAndRollback(_Own):
+    """A group commits while the clock is slow. The rollback then loses the state directory's record of that."""
+
+    def __init__(self, rng, root, roll_back, *, is_corrected_first=True):
+        super().__init__(rng, root)
+        self._roll_back = roll_back
+        self._is_corrected_first = is_corrected_first
+
+    def choose_events(self):
+        return [type(self).commit_and_roll_back]
+
+    def commit_and_roll_back(self, node):
+        kernel.set_clock(node.name, -_JUMP_S)
+        kernel.sleep(6)
+        self.commit(node)
+        if self._is_corrected_first:
+            kernel.set_clock(node.name, 0)
+            kernel.sleep(6)
+        daemon = node.daemon
+        self._roll_back(self, node)
+        assert daemon.exit_code is not None
+        kernel.set_clock(node.name, 0)
+        kernel.sleep(20)
+
+
 def _run(scenario):
     scenario.run()
     scenario.check_steps()
@@ -98,4 +123,9 @@ def _run(scenario):
 CASES = {
     "own_has_every_mishap": lambda rng, root: _run(_Own(rng, root)),
     "mirror_has_every_mishap": lambda rng, root: _run(_Mirror(rng, root)),
+    "slow_clock_then_state_rollback": lambda rng, root: _SlowClockAndRollback(rng, root, _Own.roll_back_state).run(),
+    "slow_clock_then_host_rollback": lambda rng, root: _SlowClockAndRollback(rng, root, _Own.roll_back_host).run(),
+    "state_rollback_under_a_slow_clock": lambda rng, root: _SlowClockAndRollback(
+        rng, root, _Own.roll_back_state, is_corrected_first=False
+    ).run(),
 }

@@ -90,6 +90,22 @@ class ClockGuard:
         return 0 if verdict.skew_ms or is_recently_corrected else trusted_ms
 
 
+def add_slow_periods(record: ClockRecord, copy: ClockRecord, now_ms: int) -> ClockRecord:
+    """Return *record* with the slow periods that only a *copy* has, because *record* was lost or rolled back."""
+    slow = record.slow
+    if copy.slow is not None and not _has_period(record, copy.slow):
+        copy = _accept(copy, now_ms, CLOCK_LIMIT_MS)  # the clock may have been corrected since
+        slow = copy.slow or slow
+    corrections = sorted({*record.corrections, *copy.corrections}, key=lambda correction: correction.corrected_ms)
+    trusted_ms = record.trusted_ms if slow is record.slow else min(record.trusted_ms, now_ms)
+    return replace(record, trusted_ms=trusted_ms, slow=slow, corrections=tuple(corrections[-_MAX_CORRECTIONS:]))
+
+
+def _has_period(record: ClockRecord, slow: SlowPeriod) -> bool:
+    known: list[SlowPeriod | ClockCorrection | None] = [record.slow, *record.corrections]
+    return any(period and period.start_ms <= slow.start_ms and slow.stop_ms <= period.stop_ms for period in known)
+
+
 def _add_running_time(record: ClockRecord, elapsed_ms: int) -> ClockRecord:
     trusted_ms = record.trusted_ms + elapsed_ms
     slow = record.slow and replace(record.slow, stop_ms=max(record.slow.stop_ms, trusted_ms))

@@ -4,11 +4,11 @@ import asyncio
 import logging
 
 from tierd.base.clock_guard import SAVE_INTERVAL_MS
-from tierd.base.clock_record import ClockRecord, load_clock_record, save_clock_record
+from tierd.base.clock_record import ClockRecord, load_clock_record
 from tierd.base.disk import Disk
-from tierd.base.errors import DiskFull
 from tierd.broker.broker import Broker
 from tierd.config.state_files import CLOCK
+from tierd.daemon.clock_files import save_clock_files
 from tierd.status.clock import describe_clock
 from tierd.tierer import messages as m
 from tierd.tierer.client import TiererClient
@@ -24,7 +24,8 @@ class ClockMonitor:
     def __init__(self, broker: Broker, tierer: TiererClient | None, disk: Disk) -> None:
         self._guard = broker.components.clock_guard
         self._clock = broker.partitions.clock
-        self._path = broker.settings.state_dir / CLOCK
+        self._state_dir = broker.settings.state_dir
+        self._partitions = broker.partitions
         self._tierer = tierer
         self._disk = disk
         self._bucket_offset_ms: int | None = None
@@ -35,7 +36,7 @@ class ClockMonitor:
         self._was_trusted = True
 
     async def start(self) -> None:
-        self._guard.restore(await asyncio.to_thread(load_clock_record, self._path))
+        self._guard.restore(await asyncio.to_thread(load_clock_record, self._state_dir / CLOCK))
         self._guard.bucket_time_ms = self._bucket_time_ms
         await self._check()
 
@@ -48,7 +49,7 @@ class ClockMonitor:
         if self._saving is not None:
             await self._saving
             self._guard.check()
-            await asyncio.to_thread(self._save, self._guard.record)
+            await self._save(self._guard.record)
 
     def _bucket_time_ms(self) -> int | None:
         return None if self._bucket_offset_ms is None else self._clock.monotonic_ms() + self._bucket_offset_ms
@@ -66,7 +67,7 @@ class ClockMonitor:
         if self._is_save_due():
             self._save_due_ms = self._clock.monotonic_ms() + SAVE_INTERVAL_MS
             self._saved = self._guard.record
-            self._saving = asyncio.ensure_future(asyncio.to_thread(self._save, self._saved))
+            self._saving = asyncio.ensure_future(self._save(self._saved))
             await asyncio.shield(self._saving)
 
     def _is_save_due(self) -> bool:
@@ -74,12 +75,8 @@ class ClockMonitor:
             return True
         return _phase(self._saved) != _phase(self._guard.record)
 
-    def _save(self, record: ClockRecord) -> None:
-        """An outdated record only looks like more downtime, so a failure is not fatal. Blocking."""
-        try:
-            save_clock_record(self._disk, self._path, record)
-        except (DiskFull, OSError) as error:
-            log.warning("cannot save the time in %s: %s", self._path, error)
+    async def _save(self, record: ClockRecord) -> None:
+        await asyncio.to_thread(save_clock_files, self._disk, self._state_dir, self._partitions.directories, record)
 
 
 def _phase(record: ClockRecord) -> tuple[object, ...]:

@@ -160,8 +160,8 @@ async def restore(file: GroupFile, coordinator: GroupCoordinator, end_of: EndOff
                 fields = {"group": group.group, "partition": f"{saved.topic}-{saved.partition}"}
                 log.warning("lowered offset %d to %d, because the log ends there", saved.offset, end, extra=fields)
             commits[saved.topic, saved.partition] = _clamped_commit(saved, end)
-        for batch in _batches(commits):
-            coordinator.commit(await coordinator.shard(group.group), group.group, batch)
+        if commits:
+            _commit_restored(coordinator, await coordinator.shard(group.group), group.group, commits)
         restored.offsets += len(commits)
         groups |= {group.group} if commits else set()
     restored.groups = len(groups)
@@ -196,8 +196,7 @@ class BackupMerge:
             if local is None or (local.offset != commit.offset and self._is_older(local, commit)):
                 restored.setdefault(key.group, {})[key.topic, key.partition] = commit
         for group, commits in restored.items():
-            for batch in _batches(commits):
-                self.coordinator.commit(shard, group, batch)
+            _commit_restored(self.coordinator, shard, group, commits)
         deleted = self._delete_missing(shard, {*saved, *later}) if self.is_same_log else set()
         return {*restored, *deleted}
 
@@ -246,7 +245,12 @@ def to_commit(saved: GroupOffset) -> OffsetCommit:
     )
 
 
-def _batches(commits: Commits) -> Iterator[Commits]:
-    rows = iter(commits.items())
+def _commit_restored(coordinator: GroupCoordinator, shard: Shard, group: str, commits: Commits) -> None:
+    """Commit offsets from a backup. Their retention starts again.
+
+    The backup does not show whether the group had members, which keep old offsets, or whether the clock was slow.
+    """
+    now_ms = coordinator.wall_ms()
+    rows = ((partition, replace(commit, commit_ms=now_ms)) for partition, commit in commits.items())
     while batch := dict(islice(rows, _RESTORE_BATCH_OFFSETS)):
-        yield batch
+        coordinator.commit(shard, group, batch)

@@ -28,6 +28,7 @@ from tierd.config.modes import mode_of
 from tierd.config.state_files import CATALOG, ERASURES, REGISTRY, SET_ASIDE
 from tierd.daemon import registry_state, remote_binding
 from tierd.daemon.claim_identity import new_identity
+from tierd.daemon.clock_files import restore_slow_periods
 from tierd.daemon.erase_journal import EraseJournal
 from tierd.daemon.metadata_backups import MetadataBackupClient
 from tierd.daemon.startup import acl_recovery, disaster_recovery, mirror_marker
@@ -151,6 +152,7 @@ class LocalStorage:
             repairs = self.log_bounds.correct_log_starts(self.disk, self.directories)
             report_repairs(RepairLog(self.registry), repairs, self.clock.now_ms())
         self._directories.load(load)
+        restore_slow_periods(self.disk, self.settings.state_dir, self.directories, self.clock.now_ms())
         if mode_of(self.settings).owns_logs:
             self._prepare_comparison()
 

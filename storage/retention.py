@@ -6,7 +6,7 @@ from dataclasses import dataclass, replace
 from enum import StrEnum
 
 from tierd.base.clock_verdict import TRUSTED_CLOCK, ClockVerdict
-from tierd.base.offset_ranges import merge_spans
+from tierd.base.offset_ranges import intersect, merge_spans
 from tierd.config.topic_settings import TopicSettings
 from tierd.storage.view import PartitionView, SegmentView
 
@@ -132,7 +132,10 @@ def _total_limit(
 ) -> tuple[int, RetentionRule] | None:
     keep_ms, keep_bytes = view.settings.retention_ms, view.settings.retention_bytes
     limits = []
-    anchor_ms = max(0, segment.age_anchor_ms)  # a limit that reaches back before 1970 keeps everything
+    # The timestamps of lost records are unknown, and their report ends with the segment.
+    has_lost_offsets = bool(view.lost) and bool(intersect(view.lost, segment.base, segment.next_base))
+    anchor_ms = segment.append_ms if has_lost_offsets else segment.age_anchor_ms
+    anchor_ms = max(0, anchor_ms)  # a limit that reaches back before 1970 keeps everything
     if keep_ms is not None and (deadline_ms := verdict.deadline_ms(anchor_ms, keep_ms)) is not None:
         limits.append((deadline_ms + 1, RetentionRule.TIME))
     if keep_bytes is not None and total_bytes - segment.size_bytes >= keep_bytes:

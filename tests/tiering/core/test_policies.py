@@ -148,6 +148,16 @@ def test_total_retention_respects_its_limits(case: tuple[PartitionView, int]) ->
         assert target == partition.log_start, "the quick test has no false negatives"
 
 
+def test_segment_with_lost_offsets_expires_by_its_append_time():
+    """The lost records may have been newer than the others, and the segment's expiry would end their report."""
+    intact = view(5, settings=TopicSettings(retention_ms=1000, local_retention_ms=None))
+    intact = replace(intact, closed=(replace(intact.closed[0], append_ms=NOW_MS),))
+    with_gap = replace(intact, lost=((9, 10),))
+    assert log_start_target(intact, [], now_ms=NOW_MS) == 10
+    assert log_start_target(with_gap, [], now_ms=NOW_MS) == 0
+    assert log_start_target(with_gap, [], now_ms=NOW_MS + 1001) == 10
+
+
 def test_future_timestamp_does_not_prevent_deletion() -> None:
     log_view = view(100, 100, settings=settings(local_retention_ms=1000, retention_ms=1000))
     future = tuple(replace(segment, largest_timestamp_ms=4_102_444_800_000) for segment in log_view.closed)

@@ -418,7 +418,7 @@ class Log:
         changed = plan_size_check(segment for segment in suspects if not segment.gone)()
         try:
             for segment in changed:
-                reload_segment(self._context, self._segments, self._gaps, segment)
+                reload_segment(self._context, self._segments, self._gaps, segment, self.log_start)
         finally:
             if changed and self._gaps.found and self.on_loss is not None:
                 self.on_loss()

@@ -53,7 +53,7 @@ def create_empty_log(disk: Disk, directory: Path, base: int, append_ms: int) -> 
         disk.set_mtime(path, append_ms)
 
 
-def reload_segment(context: LogContext, segments: SegmentList, gaps: GapTracker, old: Segment) -> None:
+def reload_segment(context: LogContext, segments: SegmentList, gaps: GapTracker, old: Segment, log_start: int) -> None:
     """Record what the closed segment *old* has lost, and replace it with one that is validated on first use.
 
     Event loop thread only. After DiskFull or OSError, the call can be repeated.
@@ -70,7 +70,9 @@ def reload_segment(context: LogContext, segments: SegmentList, gaps: GapTracker,
     has_txn_index = old.has_txn_index
     if has_txn_index and not old.path(Suffix.TXN_INDEX).exists():
         is_replaced = abort_undecided(context.disk, old.directory, old.base, stop, gaps.add_undecided)
-        has_txn_index = is_replaced or size_bytes is not None  # the remaining batches rebuild it
+        # Otherwise the remaining batches rebuild it, or the bucket's snapshot does (`lost_aborts`).
+        has_evicted_records = log_start < segments.first.base
+        has_txn_index = is_replaced or size_bytes is not None or has_evicted_records
     if size_bytes is None:
         create_empty_log(context.disk, old.directory, old.base, old.append_ms)
     reopen_segment(context, segments, old, size_bytes or 0, has_txn_index=has_txn_index)

@@ -13,6 +13,7 @@ from tierd.base.errors import CorruptFile, DiskFull, RemoteUnavailable
 from tierd.broker.common.ports import RemoteTier
 from tierd.broker.common.tasks import BackgroundTasks
 from tierd.broker.partitions.partition import Partition
+from tierd.storage.log.lost_aborts import needs_remote_snapshot, restore_lost_aborts
 from tierd.storage.state.fetched_outcomes import is_mirrored
 from tierd.storage.state.offset_gaps import Gap
 
@@ -30,6 +31,11 @@ def list_refetchable_gaps(partition: Partition) -> tuple[Gap, ...]:
     return tuple(gap for gap in local_log.found_gaps if gap[0] >= floor)
 
 
+def awaits_remote_snapshot(partition: Partition) -> bool:
+    """Return whether only the bucket knows which transactions were open at a gap. `GapResolver` reads them."""
+    return needs_remote_snapshot(partition.log, partition.copied_to)
+
+
 class GapResolver:
     """Decides whether the bucket can supply offsets that one partition has lost locally. Event loop thread only."""
 
@@ -44,6 +50,8 @@ class GapResolver:
     async def resolve(self) -> bool:
         """Resolve the pending gaps. Return False if some need another attempt. Raise DiskFull or OSError."""
         partition, local_log = self._partition, self._partition.log
+        if not await self._restore_aborts():
+            return False
         candidates = [gap for gap in local_log.found_gaps if self._may_be_remote(gap)]
         self._lose([gap for gap in local_log.found_gaps if gap not in candidates])
         for gap in [gap for gap in candidates if gap[1] <= local_log.local_start]:
@@ -65,9 +73,24 @@ class GapResolver:
             log.error("lost offsets stay unresolved until the bucket has an intact copy of the range", extra=fields)
         return self._is_done  # More gaps may have been found during the LIST.
 
+    async def _restore_aborts(self) -> bool:
+        """Return False while the gaps must wait for the bucket's producer snapshot."""
+        partition, copied_to = self._partition, self._partition.copied_to
+        if self._tier is None or copied_to is None or not awaits_remote_snapshot(partition):
+            return True
+        try:
+            seed = await self._tier.seed(partition.id)
+            is_unchanged = partition.copied_to == copied_to and not (partition.deleted or partition.offline)
+            if is_unchanged and awaits_remote_snapshot(partition):
+                restore_lost_aborts(partition.log, copied_to, seed.snapshot)
+        except (RemoteUnavailable, CorruptFile) as error:
+            log.warning("cannot read the open transactions at a gap: %s", error, extra={"partition": str(partition)})
+        return not awaits_remote_snapshot(partition)
+
     @property
     def _is_done(self) -> bool:
-        return self._partition.log.found_gaps == list_refetchable_gaps(self._partition)
+        partition = self._partition
+        return partition.log.found_gaps == list_refetchable_gaps(partition) and not awaits_remote_snapshot(partition)
 
     def _may_be_remote(self, gap: Gap) -> bool:
         remote = self._partition.remote

@@ -8,7 +8,7 @@ from tierd.base.errors import DiskFull, RemoteUnavailable
 from tierd.base.ids import Uuid
 from tierd.base.offset_ranges import Span, covers
 from tierd.broker.common.ports import RemoteTier, is_fenced
-from tierd.broker.partitions.gap_resolver import list_refetchable_gaps
+from tierd.broker.partitions.gap_resolver import awaits_remote_snapshot, list_refetchable_gaps
 from tierd.broker.partitions.manager import PartitionManager, Topic
 from tierd.broker.partitions.partition import Partition
 from tierd.broker.partitions.repair_log import DELETED_TOPIC, ReportedLoss
@@ -104,11 +104,12 @@ class MirroredLogs:
         partition.fetched_end = max(partition.fetched_end, partition.log.log_end)
         rewind_log(partition.log, offset, seed)
         self._appenders.pop(partition, None)
-        self._give_up_gaps(partition)
         directory = self._partitions.data_dirs.of(partition.log).directory
         assert directory is not None
         directory.write_checkpoints()  # the old flushed offset must not apply to the new batches
         partition.notify_tierer(self._tier)
+        if not awaits_remote_snapshot(partition):  # otherwise the next call does
+            self._give_up_gaps(partition)
         return True
 
     def _find_refetch_start(self, partition: Partition, source_start: int) -> int | None:
@@ -132,6 +133,8 @@ class MirroredLogs:
             self.append(partition, memoryview(b""), (), fetch_offset=end, high_watermark=end)
 
     def _give_up_gaps(self, partition: Partition) -> None:
+        if awaits_remote_snapshot(partition):
+            raise RemoteUnavailable(f"{partition}: waiting for the bucket to show the open transactions at a gap")
         if gaps := list_refetchable_gaps(partition):
             partition.log.judge_gaps(0, 0, gaps)
             log.error("offsets are lost", extra={"partition": str(partition), "gaps": gaps})

@@ -20,6 +20,7 @@ class UnverifiedReason(StrEnum):
     TRANSACTION_END = "transaction end"
     TRUNCATED = "truncated"
     UNRECOGNIZED_LOG = "unrecognized log"
+    LOST_DIRECTORY = "lost directory"
 
 
 _DESCRIPTIONS: dict[str, str] = {
@@ -49,6 +50,10 @@ _DESCRIPTIONS: dict[str, str] = {
     ),
     UnverifiedReason.UNRECOGNIZED_LOG: (
         "tierd did not recognize the topic's log and gave it a new id, so records between the two may be missing"
+    ),
+    UnverifiedReason.LOST_DIRECTORY: (
+        "the partition's directory was missing at a start and its end was unknown, so records from there on may have "
+        "been lost, and their offsets assigned again"
     ),
 }
 

@@ -10,6 +10,7 @@ import pytest
 
 from broker.client import batch
 from e2e.disks import connect, directories, health, read_all, sets, tierd
+from kit.clients import transactions
 from kit.fault_injection import mounts
 from kit.harnesses import daemon_ops
 from kit.harnesses.daemon_ops import until
@@ -114,6 +115,87 @@ def test_lost_segments_come_from_the_bucket_or_are_gaps(tmp_path, while_running)
         with connect(daemon) as client:
             for topic, start, stop in (("uploaded", 0, 0), *expected):
                 assert read_all(client, topic, 0, 50) == [*range(start), *range(stop, 50)]
+
+
+def unverified(daemon):
+    return {(row["topic"], row["start"], row["stop"], row["reason"]) for row in daemon.status()["unverified"]}
+
+
+@pytest.mark.parametrize("while_running", [False, True], ids=["stopped", "running"])
+def test_evicted_records_stay_aborted_after_the_loss_of_the_first_local_segment(tmp_path, while_running):
+    """The abort marker, its index entry and the only local snapshot of the open transaction are lost together."""
+    bucket = tmp_path / "bucket"
+    with tierd(tmp_path / "data", state=tmp_path / "state", remote=bucket) as daemon:
+        create(daemon, "t")
+        transactions.write(transactions.producer(daemon.address, "one"), "t", [bytes(700_000)] * 2, commit=False)
+        until("the abort marker", lambda: daemon.partition("t")["last_stable"] == 3)
+        daemon_ops.copy(daemon)
+        daemon_ops.evict(daemon)
+        daemon.run_command("pause")
+        write_segments(daemon, "t", 1)
+        assert daemon.stop() == 0
+        if while_running:
+            daemon.start()
+        remove(daemon, "t", 1)
+        if not while_running:
+            daemon.start()
+        until("the gap", lambda: listed(daemon) == {("t", 1, 3)})
+        daemon.run_command("resume")
+        daemon.run_command("copy", "--wait", "--roll", expect=BLOCKED)
+        shown = run_tierd("cat", "t", "--remote", f"file:{bucket}", "--json", env={}, timeout_s=120)
+        assert [json.loads(line)["offset"] for line in shown.stdout.splitlines()] == list(range(3, 13))
+        assert unverified(daemon) == {("t", 0, 1, "transaction outcome")}
+
+
+@pytest.mark.parametrize("is_clean", [False, True], ids=["crash", "clean"])
+def test_end_of_a_lost_directory_is_unverified_unless_a_shutdown_has_recorded_it(tmp_path, is_clean):
+    with tierd(tmp_path / "data", state=tmp_path / "state", remote=tmp_path / "bucket") as daemon:
+        create(daemon, "t", "intact")
+        assert daemon.stop() == 0
+        daemon.start()
+        write_segments(daemon, "t", 1)
+        daemon_ops.copy(daemon, roll=True)
+        (daemon.stop if is_clean else daemon.kill)()
+        shutil.rmtree(daemon.data / "t-0")
+        for _ in range(2):  # the second start adds no range
+            daemon.start()
+            write_segments(daemon, "t", 1)
+            daemon_ops.copy(daemon)
+            assert unverified(daemon) == (set() if is_clean else {("t", 10, 11, "lost directory")})
+            daemon.kill()
+
+
+@pytest.mark.parametrize("knows_topic", [False, True])
+def test_topic_that_returns_after_a_rollback_of_its_deletion_is_unverified(tmp_path, knows_topic):
+    state, bucket = tmp_path / "state", tmp_path / "bucket"
+    with tierd(tmp_path / "data", state=state, remote=bucket) as daemon:
+        create(daemon, "t", "intact")
+        daemon_ops.copy(daemon)
+        assert daemon.stop() == 0
+        shutil.copytree(state, tmp_path / "old-state")
+        daemon.start()
+        write_segments(daemon, "t", 1)
+        (topic_file,) = bucket.glob("tierd/topics/t-*")
+        before_deletion = topic_file.read_bytes()
+        daemon_ops.delete(daemon, "t")
+        assert daemon.stop() == 0
+        topic_file.write_bytes(before_deletion)
+        shutil.rmtree(state)
+        if knows_topic:
+            (tmp_path / "old-state").rename(state)
+        daemon.start()
+        assert unverified(daemon) == {("t", 0, 1, "lost directory")}
+
+
+def test_lost_directory_without_a_bucket_is_a_note(tmp_path):
+    with tierd(tmp_path / "data", state=tmp_path / "state") as daemon:
+        create(daemon, "t")
+        assert daemon.stop() == 0
+        daemon.start()
+        daemon.kill()
+        shutil.rmtree(daemon.data / "t-0")
+        daemon.start()
+        assert "the directory of t-0 was missing" in daemon.run_command("status").stdout
 
 
 def test_gap_without_a_bucket_is_listed_and_accepted(tmp_path):

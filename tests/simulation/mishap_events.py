@@ -36,12 +36,12 @@ class MishapEvents(ABC):
 
     @contextmanager
     def stopped(self, node, *, is_clean=None):
-        """Keep the daemon down. Yield whether it has shut down cleanly."""
+        """Keep the daemon down."""
         node.is_down = True
         if self.rng.random() < 0.5 if is_clean is None else is_clean:
             node.stop()
         node.crash()
-        yield node.daemon.exit_code == 0
+        yield
         node.is_down = False
 
     def take_snapshot(self, node):
@@ -52,9 +52,8 @@ class MishapEvents(ABC):
                 self._topic_files.setdefault(key, self.bucket.store.get(key))
 
     def remove_partition(self, node):
-        """After a crash, no other place would know the offsets of the directory's last records."""
-        with self.stopped(node, is_clean=True) as is_clean:
-            if is_clean and (directories := _list_partitions(node)):
+        with self.stopped(node):
+            if directories := _list_partitions(node):
                 self._remove(node, [self.rng.choice(directories)])
 
     def remove_segment(self, node):

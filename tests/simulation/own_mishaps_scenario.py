@@ -3,6 +3,7 @@
 A mishap happens only if another place knows what it destroys, so every loss must be reported: guarantee 7.
 """
 
+import json
 from contextlib import contextmanager, suppress
 
 import zstandard
@@ -189,11 +190,22 @@ class Scenario(MishapEvents, own_scenario.Scenario):
                 self._deleted.append(lambda topic, partition, offset, name=name: topic == name)
 
     # --- after the faults --------------------------------------------------------------------------------------------
+    def _add_lost_directories(self, reports):
+        """Such a notice reports the offsets from its start on that were assigned before it, and no later ones."""
+        keys = (key for key in self.bucket.keys(".json") if key.startswith("tierd/notices/"))
+        for notice in (json.loads(self.bucket.store.get(key)) for key in keys):
+            if notice["unverified"]["reason"] == "lost directory":
+                place = notice["topic"], notice["partition"]
+                acknowledged = (entry for entry in self.ledger.of(*place) if entry.acknowledged_ms is not None)
+                earlier = [entry.offset for entry in acknowledged if entry.acknowledged_ms <= notice["noticed_ms"]]
+                reports.add(*place, notice["start"], max(earlier, default=-1) + 1, "lost directory")
+
     def _check_ledger(self):
         node, reports = self.owner, Reports()
         reports.add_verification(node.command("verify", "--deep")[1])
         reports.add_gaps(node.command("gaps", "list")[1])
         reports.add_status(node.command("status")[1])
+        self._add_lost_directories(reports)
         reading = readers.cat(self.bucket, self.ledger.topics, "--isolation", "read_uncommitted")
         self.checker.check_losses_reported(reading, reports)
         for place in reading.records:

@@ -27,7 +27,6 @@ def register_mirror_handlers(process: TiererProcess, tierer: MirrorTierer) -> No
     process.rpc.register(
         m.ReportSource.handled_by(report_source),
         m.ArchiveSourceMetadata.handled_by(archive_metadata),
-        m.RecordUnverified.handled_by(lambda request, _: tierer.context.unverified.record_all(request.ranges)),
         m.BindSourceCluster.handled_by(lambda request, _: tierer.bind_source_cluster(request.cluster_id)),
         m.GetRecoveryPoint.handled_by(lambda request, _: tierer.reporter.find_recovery_point(request.part)),
         m.GetDeleteRetention.handled_by(find_delete_retention),

@@ -71,6 +71,7 @@ class OwnModeHandlers:
             m.VerifyRange.handled_by(self._verify_range),
             m.WriteBackup.handled_by(lambda request, _: tierer.write_backup(request.series, request.raw)),
             m.WriteCoverage.handled_by(lambda request, _: tierer.write_coverage(request.report)),
+            m.RecordUnverified.handled_by(lambda request, _: tierer.context.unverified.record_all(request.ranges)),
             m.FlushMetadata.handled_by(self._flush_metadata),
             m.ReadBackup.handled_by(lambda request, _: tierer.read_backup(request.series)),
             m.ReadKafkaSnapshot.handled_by(lambda request, _: tierer.read_kafka_snapshot(request.series)),

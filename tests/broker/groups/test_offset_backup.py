@@ -87,6 +87,8 @@ def test_restore_clamps_offsets_to_log_end_and_is_idempotent() -> None:
         again = harness.restart()
         got = await fetched(again)
         assert [got["t1", 0].committed_offset, got["t1", 1].committed_offset] == [50, 20]
+        commits = (await again.coordinator.shard("g")).commits["g"]
+        assert min(commit.commit_ms for commit in commits.values()) > file.taken_ms, "their retention starts again"
         assert "gone" not in (await again.coordinator.shard("gone")).group_ids()
 
     run(scenario())

@@ -2,7 +2,7 @@
 
 import asyncio
 import logging
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
 from tierd.base.clock import Clock
@@ -45,6 +45,9 @@ from tierd.storage.logdir.log_directory import LogDirectory
 from tierd.wire.errors import ErrorCode
 
 log = logging.getLogger(__name__)
+
+OnMissing = Callable[[Iterable[PartitionId]], None]
+"""Receives the partitions of one topic whose directories have disappeared, before they are created again."""
 
 
 @dataclass(slots=True)
@@ -181,7 +184,7 @@ class PartitionManager:
             return ErrorCode.KAFKA_STORAGE_ERROR
         return ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
 
-    def load(self) -> None:
+    def load(self, on_missing: OnMissing | None = None) -> None:
         """Reconcile the registry with the data directories: finish deletions, adopt topics, create missing logs.
 
         Partitions that may be in an offline directory are not recreated. Raise OSError, or StartRefused if a topic has
@@ -203,7 +206,7 @@ class PartitionManager:
         for topic, logs in found.items():
             rows[topic] = self._row_for(topic, logs, rows.get(topic))
         for row in rows.values():
-            self.open_topic(row, found.get(row.name, {}))
+            self.open_topic(row, found.get(row.name, {}), on_missing=on_missing)
         self.offline_partitions.save_placements((partition.id, partition.log) for partition in self)
         for row, logs in topics_without_id(self.directories, self._topics, self.clock.now_ms()):
             self.open_topic(row, logs, read_only=True)
@@ -236,9 +239,12 @@ class PartitionManager:
             self.registry.set_partitions(row.id, row.partitions)
         return row
 
-    def open_topic(self, row: TopicRow, logs: Mapping[int, Log], *, read_only: bool = False) -> Topic:
+    def open_topic(
+        self, row: TopicRow, logs: Mapping[int, Log], *, read_only: bool = False, on_missing: OnMissing | None = None
+    ) -> Topic:
         topic = Topic(row, self.defaults.resolve(row.name, row.config, adopted=row.adopted), read_only=read_only)
         logs, tiered = dict(logs), topic.settings.remote_storage_enable
+        missing = []
         for number in range(row.partitions):
             if number in logs:
                 continue
@@ -247,7 +253,11 @@ class PartitionManager:
                 topic.offline[number] = outage
             # An internal topic needs all its partitions, even if it was adopted.
             elif not row.adopted or topic.internal or self.offline_partitions.is_lost(part, tiered=tiered):
-                logs[number] = self._create_missing_log(topic, number)
+                missing.append(part)
+        if missing and on_missing is not None:
+            on_missing(filter(self.offline_partitions.has_placement, missing))
+        for part in missing:
+            logs[part.partition] = self._create_missing_log(topic, part.partition)
         for number, local_log in sorted(logs.items()):
             self.add_partition(topic, number, local_log)
         return self._register(topic)

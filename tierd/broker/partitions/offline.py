@@ -75,6 +75,10 @@ class OfflinePartitions:
             offline = [other for other in offline if other.id is None]
         return (offline[0] if len(offline) == 1 else None), bool(offline)
 
+    def has_placement(self, part: PartitionId) -> bool:
+        """Return whether the partition has had a directory. Otherwise its creation was interrupted."""
+        return part in self._placements
+
     def is_lost(self, part: PartitionId, *, tiered: bool) -> bool:
         """Return whether a missing partition must be recreated: its directory was declared lost, or it is *tiered* and
         has vanished from an online directory. The bucket then determines its next offset."""

@@ -16,7 +16,7 @@ from tierd.base.ids import TopicPartition
 from tierd.broker.broker import Broker
 from tierd.broker.maintenance.tierer_callbacks import TiererCallbacks
 from tierd.broker.partitions.data_dirs import DataDir
-from tierd.broker.partitions.manager import PartitionManager
+from tierd.broker.partitions.manager import OnMissing, PartitionManager
 from tierd.broker.partitions.registry import Registry, settings_for, topic_id_for
 from tierd.broker.partitions.repair_log import RepairLog
 from tierd.broker.topics.archive_mode import ArchivedTopics, remote_only_log_factory
@@ -35,6 +35,7 @@ from tierd.daemon.startup import acl_recovery, disaster_recovery, mirror_marker
 from tierd.daemon.startup.data_directories import DataDirectories, open_registry
 from tierd.daemon.startup.host_repair import HostRepair, delete_replaced_topics, list_corrections
 from tierd.daemon.startup.log_bounds import LogBoundsRecord
+from tierd.daemon.startup.lost_directories import LostDirectories
 from tierd.daemon.startup.promotion import Promotion, require_all_online
 from tierd.daemon.startup.repair_reports import report_repairs
 from tierd.daemon.startup.repeated_deletions import journal_repeated_erasures, keep_orphaned_records
@@ -61,6 +62,7 @@ from tierd.tierer.watch_session import WatchSession
 from tierd.tiering.model.mirror_options import mirror_options
 from tierd.tiering.model.options import OpenReport, OpenRequest, TiererOptions
 from tierd.tiering.model.watch_options import watch_options
+from tierd.tiering.startup.comparison import list_added_logs
 from tierd.worker.client import LOW_PRIORITY_COMMAND, WorkerClient
 
 log = logging.getLogger(__name__)
@@ -247,16 +249,18 @@ async def assemble_own_mode(
         apply_retention=apply_retention,
         is_mirror=is_mirror or storage.promote,
     )
-    partitions = _load_partitions(storage)
+    is_replaced = recovering is not None or promotion is not None  # they restore the groups themselves
+    lost_directories = LostDirectories(registry, is_expected=is_mirror or is_replaced or take_over)
+    partitions = _load_partitions(storage, lost_directories.add)
     if promotion is not None:
         require_all_online(partitions)
     if take_over and recovering is None:
         _require_partitions(settings, partitions)
     local_epoch = max((partition.log.leader_epoch for partition in partitions), default=-1)
-    is_replaced = recovering is not None or promotion is not None  # they restore the groups themselves
     repair = HostRepair(partitions, storage.log_bounds, local_epoch, has_groups=not (is_mirror or is_replaced))
     if settings.remote.url is None:
         await partitions.begin(local_epoch + 1, {}, None, corrections=repair.compare_without_bucket())
+        await lost_directories.report(partitions, storage.log_bounds, None)
         repair.record_bounds()
         broker = _build_broker(storage, partitions, None)
         await broker.abort_inherited_transactions()
@@ -291,6 +295,7 @@ async def assemble_own_mode(
         await repair.restore_access(report, MetadataBackupClient(tierer), settings.access)
         if recovering is not None:
             await recovering.create_topics(partitions, report, tierer)
+        lost_directories.add(part for part, _ in list_added_logs(report.repairs))
         await disaster_recovery.create_missing_topics(partitions, report.repairs, tierer)
         if promotion is not None:
             await promotion.configure_topics(partitions, tierer)
@@ -303,6 +308,7 @@ async def assemble_own_mode(
             diverged=report.diverged,
             corrections=list_corrections(report.repairs),
         )
+        await lost_directories.report(partitions, storage.log_bounds, tierer)
         broker = _build_broker(storage, partitions, tierer)
         await repair.restore_groups(report, MetadataBackupClient(tierer), broker)
         repair.record_bounds()
@@ -329,7 +335,7 @@ async def _start_tierer(tierer: TiererClient, session: Session[Opened], scan_con
         raise
 
 
-def _load_partitions(storage: LocalStorage) -> PartitionManager:
+def _load_partitions(storage: LocalStorage, on_missing: OnMissing | None = None) -> PartitionManager:
     settings = storage.settings
     partitions = PartitionManager(
         storage.registry,
@@ -339,7 +345,7 @@ def _load_partitions(storage: LocalStorage) -> PartitionManager:
         node_id=settings.node_id,
         unusable=storage.unusable,
     )
-    partitions.load()
+    partitions.load(on_missing)
     storage.record_directories()
     return partitions
 

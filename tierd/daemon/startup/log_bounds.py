@@ -110,6 +110,10 @@ class LogBoundsRecord:
             self._registry.put(_KEY, _encode(bounds))
             self.bounds = bounds
 
+    def is_final_before(self, epoch: int) -> bool:
+        """Return whether the run before the one with this *epoch* has saved its final bounds."""
+        return self._registry.get(_CLOSED_EPOCH) == str(epoch - 1)
+
     def save_final(self, bounds: Mapping[PartitionId, LogBounds], epoch: int) -> None:
         """Save the bounds after the last change of the run with this *epoch*."""
         self.save(bounds)

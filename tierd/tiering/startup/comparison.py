@@ -74,7 +74,7 @@ class _Comparison:
         repairs = [repair for topic in self.state.topics for repair in self._compare_topic(topic)]
         repairs += self._compare_topic_files()
         repairs += self._find_missing_topics()
-        added = dict(_list_added_logs(repairs))
+        added = dict(list_added_logs(repairs))
         for part, local in {**self.data.logs, **added}.items():
             if is_internal(local.topic):
                 repairs += self._compare_internal_log(part, local)
@@ -313,7 +313,7 @@ class _Comparison:
             yield Repair(RepairKind.RESTORE_ACCESS)
 
 
-def _list_added_logs(repairs: Sequence[Repair]) -> Iterator[tuple[PartitionId, LocalLog]]:
+def list_added_logs(repairs: Sequence[Repair]) -> Iterator[tuple[PartitionId, LocalLog]]:
     """Yield the empty logs that *repairs* create."""
     for repair in repairs:
         if repair.kind is RepairKind.RESTORE_TOPIC and repair.state is not None:

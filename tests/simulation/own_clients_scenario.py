@@ -356,13 +356,14 @@ class Scenario:
             self._consumers.seek_to_offsets(place)
 
     def _lose_segment(self, key, place, lost):
-        """That may affect only its records, and the transactions that end in it."""
+        """That may affect only its records, and the transactions that are open at its start."""
         kernel.record("", f"{key} is lost")
         suffixes = self.rng.choice([[".log"], _OBJECT_SUFFIXES])
         self.bucket.store.delete([key.removesuffix(".log") + suffix for suffix in suffixes])
         for entry in self.ledger.logs[place].entries:
-            has_lost_marker = entry.transaction and any(offset in lost for offset in entry.transaction.markers[place])
-            if entry.offset in lost or has_lost_marker:
+            markers = entry.transaction.markers[place] if entry.transaction else ()
+            is_open_at_gap = any(entry.offset < lost.start <= marker for marker in markers)
+            if entry.offset in lost or is_open_at_gap:
                 entry.damaged_by = "the loss of its object"
 
     def _list_sole_segments(self):

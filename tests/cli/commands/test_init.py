@@ -59,6 +59,13 @@ def test_commented_examples_are_valid_settings(init, tmp_path, broker, mode):
     assert report.warnings == ()
 
 
+def test_pin_limit_can_be_set_together_with_the_pin_method(init, tmp_path, broker):
+    """Unquoted, `pin.max.bytes` would make `pin` a TOML table."""
+    assert init(*broker, "--set", "watch.pin=descriptors", "--set", "watch.pin.max.bytes=1GiB").code == 0
+    report = load_for_serving(CommandLineOptions(config=tmp_path / "etc" / "tierd.toml"))
+    assert report.require_settings().watch.pin_max_bytes == 1 << 30
+
+
 def test_watch_mode_asks_for_a_pin_limit_unless_one_is_given(init, tmp_path, broker):
     assert "Choose watch.pin.max.bytes" in init(*broker).out
     assert "FILL KAFKA'S DISK" in (tmp_path / "etc" / "tierd.toml").read_text()

@@ -16,6 +16,8 @@ class _Entry(NamedTuple):
     example: Value
     comment: str = ""
     modes: tuple[str, ...] = (OWN, WATCH, MIRROR)
+    is_quoted: bool = False
+    """Needed if the name of another setting is a prefix of *key*."""
 
 
 _PIN_LIMIT = """\
@@ -41,7 +43,7 @@ _TABLES: Mapping[str, tuple[_Entry, ...]] = {
         _Entry("log.dirs", ["/var/lib/kafka/data"], modes=(WATCH,)),
         _Entry("bootstrap", "127.0.0.1:9092", modes=(WATCH,)),
         _Entry("topics.exclude", ["tmp-*"], "Topics that are not archived.", (WATCH,)),
-        _Entry("pin.max.bytes", "100GiB", _PIN_LIMIT, (WATCH,)),
+        _Entry("pin.max.bytes", "100GiB", _PIN_LIMIT, (WATCH,), is_quoted=True),
     ),
     "watch.client": (
         _Entry("security.protocol", "sasl_ssl", "librdkafka properties for the connection to Kafka.", (WATCH,)),
@@ -146,7 +148,8 @@ def render_sample_config() -> str:
 def _render_table(entries: list[_Entry], values: Mapping[str, Value]) -> Iterator[str]:
     for entry in entries:
         yield from (f"# {line}" for line in entry.comment.splitlines())
-        yield f"{'' if entry.key in values else '# '}{entry.key} = {_toml(values.get(entry.key, entry.example))}"
+        name = _toml(entry.key) if entry.is_quoted else entry.key
+        yield f"{'' if entry.key in values else '# '}{name} = {_toml(values.get(entry.key, entry.example))}"
     for key, value in values.items():
         if all(key != entry.key for entry in entries):
             yield f"{_toml(key)} = {_toml(value)}"  # quoted, because one setting's name can be a prefix of another's

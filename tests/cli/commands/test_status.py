@@ -136,6 +136,12 @@ def test_outage_of_500_partitions_fits_one_screen_without_a_terminal(capsys, tmp
     assert lines[-1].endswith("more not shown; --partitions shows everything)")
 
 
+def test_verdict_counts_the_unverified_ranges_whose_notes_do_not_fit(capsys, tmp_path):
+    unverified = [{**ROW, "reason": reason, "detail": "offsets 0 to 9"} for reason in ("continuity", "tombstones")]
+    lines = print_status(capsys, tmp_path, warnings=[f"warning {n}" for n in range(30)], unverified=unverified)
+    assert lines[0].endswith(", 2 unverified ranges")
+
+
 def test_many_different_problems_are_capped_unless_asked_for(capsys, tmp_path):
     problems = [{"kind": "failed", "where": "orders-3", "detail": "x" * 10 + chr(256 + n)} for n in range(100)]
     lines = print_status(capsys, tmp_path, problems=problems, health=DEGRADED)

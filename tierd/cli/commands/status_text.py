@@ -107,6 +107,8 @@ def _format_verdict(summary: Summary) -> str:
         facts += [f"epoch {document['epoch']}", f"claim {document['claim']}" if document["claim"] else "no bucket"]
     if describe_mode(summary.mode).mirrors_cluster:
         facts.insert(2, f"{summary.mode} mode")
+    if document["unverified"]:  # their notes may not fit on the screen
+        facts.append(counted(len(document["unverified"]), "unverified range"))
     return f"{summary.verdict.upper()}: {', '.join(facts)}"
 
 

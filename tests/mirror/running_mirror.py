@@ -51,10 +51,10 @@ class Archive:
     unverified: list = field(default_factory=list)
 
     async def check_cluster(self, cluster_id):
-        if cluster_id != "source":
-            raise StartRefused(f"another cluster: {cluster_id}")
         if self.is_down:
             raise RemoteUnavailable("the bucket is down")
+        if cluster_id != "source":
+            raise StartRefused(f"another cluster: {cluster_id}")
         was_bound, self.is_bound = self.is_bound, True
         return not was_bound
 

@@ -160,6 +160,26 @@ def test_start_is_unverified_if_the_bucket_has_delayed_the_first_fetch(source, s
     assert (mirror.log("t").gaps, mirror.archive.unverified) == ((), [("t", 0, 6, "unknown start")])
 
 
+@pytest.mark.parametrize("cluster_id", ["source", "mistyped"])
+def test_topic_that_is_deleted_while_the_bucket_delays_the_first_fetch_has_an_unknown_end(source, start, cluster_id):
+    mirror = start(exclude=("excluded",))
+    mirror.stop_fetcher()
+    mirror.forget_state()
+    mirror.archive.is_bound, mirror.archive.is_down = False, True
+    source.cluster_id = cluster_id
+    for name in ("brief", "excluded", "t"):
+        fill(source.create(name)[0], 3)
+    mirror.start_fetcher()
+    mirror.advance(30)
+    mirror.stop_fetcher()
+    del source.topics["brief"], source.topics["excluded"]
+    source.cluster_id = "source"
+    mirror.archive.is_down = False
+    resume(mirror)
+    assert len(mirror.values()) == 3
+    assert mirror.archive.unverified == ([("brief", 0, None, "unknown end")] if cluster_id == "source" else [])
+
+
 # --- the end of a deleted topic ---------------------------------------------------------------------------------------
 @pytest.mark.parametrize("outage", ["mirror", "source", "denied", None])
 def test_end_of_a_topic_is_unknown_if_it_was_not_followed_until_its_deletion(source, start, outage):

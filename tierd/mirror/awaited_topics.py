@@ -1,6 +1,7 @@
 """Remembers the topics that the source has listed, but that have no local log yet. Event loop thread only.
 
-A re-created topic waits until its predecessor is uploaded. If the source deletes it first, it has an unknown end.
+A re-created topic waits until its predecessor is uploaded, and a mirror's first topics wait until the bucket has
+accepted their cluster. If the source deletes such a topic first, it has an unknown end.
 """
 
 from dataclasses import dataclass
@@ -22,12 +23,12 @@ class AwaitedTopics:
     source: Source
     archive: MirrorArchive
 
-    def add(self, name: str, listed: TopicMetadata, local_id: Uuid) -> bool:
-        """Note *listed* if the local topic of its name is another one. Return whether that is new."""
+    def add(self, name: str, listed: TopicMetadata, local_id: Uuid | None, cluster_id: str | None = None) -> bool:
+        """Note *listed* unless it is the local topic of its name. Return whether that is new."""
         is_unknown = not listed.error and listed.topic_id != NO_ID and listed.topic_id not in self.state.retired
-        if not is_unknown or find_earlier_ids(local_id, listed.topic_id) is not None:
+        if not is_unknown or (local_id is not None and find_earlier_ids(local_id, listed.topic_id) is not None):
             return False
-        awaited = AwaitedTopic(name, len(listed.partitions))
+        awaited = AwaitedTopic(name, len(listed.partitions), cluster_id)
         is_new = self.state.awaited.get(str(listed.topic_id)) != awaited
         self.state.awaited[str(listed.topic_id)] = awaited
         return is_new
@@ -40,6 +41,9 @@ class AwaitedTopics:
         """Record the awaited topics whose deletion all brokers confirm. Raise TierdError or OSError."""
         for key, awaited in list(self.state.awaited.items()):
             name, topic_id = awaited.name, Uuid.parse(key)
+            if awaited.cluster_id not in (None, metadata.cluster_id):  # the bootstrap servers were wrong
+                self.remove(topic_id)
+                continue
             if name in metadata.topics and metadata.topics[name].topic_id == topic_id:
                 continue
             if not is_deleted(topic_id, await self.source.describe_on_each_broker(name)):

@@ -26,6 +26,8 @@ class PendingRefetch(NamedTuple):
 class AwaitedTopic(NamedTuple):
     name: str
     partitions: int
+    cluster_id: str | None = None
+    """Set if the topic was listed before the cluster was accepted as the source."""
 
 
 class SavedState:

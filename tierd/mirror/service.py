@@ -5,11 +5,12 @@ import logging
 from collections.abc import Collection, Container, Iterator
 from contextlib import suppress
 
-from tierd.base.errors import TierdError, UsageError
+from tierd.base.errors import RemoteUnavailable, TierdError, UsageError
 from tierd.base.ids import PartitionId, Uuid
 from tierd.broker.broker import Broker
 from tierd.broker.partitions.manager import Topic
 from tierd.kafka_client.source_cluster import (
+    ClusterMetadata,
     OffsetKind,
     PartitionMetadata,
     SourceCluster,
@@ -50,7 +51,7 @@ class Mirror:
 
     def __init__(self, broker: Broker, client: SourceCluster, archive: MirrorArchive) -> None:
         self._broker, self._client, self._archive = broker, client, archive
-        self._source = Source(broker, client, archive.check_cluster)
+        self._source = Source(broker, client, self._check_cluster)
         self._state = SavedState(broker.partitions.registry)
         self._starts = StartOffsets(self._state)
         self._awaited = AwaitedTopics(self._state, self._source, archive)
@@ -131,6 +132,19 @@ class Mirror:
             with suppress(TierdError, OSError):  # Older evidence is still true.
                 await self._state.save_evidence(followed, (str(local.id) for local in self._broker.partitions))
 
+    async def _check_cluster(self, metadata: ClusterMetadata) -> bool:
+        """See `MirrorArchive.check_cluster`. While it waits for the bucket, remember the topics that are missed."""
+        assert metadata.cluster_id is not None
+        try:
+            return await self._archive.check_cluster(metadata.cluster_id)
+        except RemoteUnavailable:
+            for name, listed in metadata.topics.items():
+                if self._wants(name, listed):
+                    local = self._broker.partitions.topic(name)
+                    self._awaited.add(name, listed, None if local is None else local.id, metadata.cluster_id)
+            await self._state.save()
+            raise
+
     def _get_listed(self, name: str) -> TopicMetadata | None:
         return None if self._source.metadata is None else self._source.metadata.topics.get(name)
 
@@ -181,7 +195,9 @@ class Mirror:
             await self._awaited.record_deleted(source.metadata)
 
     def _is_selected(self, name: str) -> bool:
-        listed = self._get_listed(name)
+        return self._wants(name, self._get_listed(name))
+
+    def _wants(self, name: str, listed: TopicMetadata | None) -> bool:
         return self._broker.settings.mirror.wants(name) and not (listed is not None and listed.is_internal)
 
     def _advance_listed_ms(self) -> None:

@@ -32,7 +32,9 @@ _MAX_UNCONFIRMED_MS = 30_000
 class Source:
     """What the partitions share: the metadata, the limits, and each broker's fetcher and queries."""
 
-    def __init__(self, broker: Broker, client: SourceCluster, check_cluster: Callable[[str], Awaitable[bool]]) -> None:
+    def __init__(
+        self, broker: Broker, client: SourceCluster, check_cluster: Callable[[ClusterMetadata], Awaitable[bool]]
+    ) -> None:
         self._broker, self._client, self._check_cluster = broker, client, check_cluster
         self._clock = broker.partitions.clock
         self.tasks = asyncio.TaskGroup()
@@ -168,7 +170,7 @@ class Source:
                 raise RequestFailed("the source reports no cluster id, which a mirror needs to verify its identity")
             if self._first_response_ms is None:
                 self._first_response_ms = self._clock.monotonic_ms()
-            is_first = await self._check_cluster(metadata.cluster_id)
+            is_first = await self._check_cluster(metadata)
             is_delayed = self._clock.monotonic_ms() - self._first_response_ms > _MAX_FIRST_CHECK_MS
             self.is_first_contact |= is_first and not is_delayed
         self.metadata = metadata

@@ -51,7 +51,6 @@ def test_name_is_a_topic_unless_that_partition_exists(tmp_path, capsys):
         assert tierd(capsys, "gaps", "accept", "other", "--why", "w", *daemon.location_args).code == 2
 
 
-@pytest.mark.full
 def test_topic_includes_all_retired_histories(tmp_path, capsys):
     with ExitStack() as stack:
         source = Daemon(tmp_path / "source", warm=True)
@@ -68,7 +67,10 @@ def test_topic_includes_all_retired_histories(tmp_path, capsys):
             daemon_ops.until("the topic is retired", lambda: "day-7" not in daemon_ops.topics(mirror))
             mirror.stop()
         assert list_open(capsys, mirror.start()) == [("day-7", 0)] * 2
+        copied = json.loads(mirror.run_command("copy", "--wait", "--json", expect=3).stdout)
+        assert [(row["topic"], row["reason"]) for row in copied["left"]] == [("day-7", "lost")] * 2
         assert accept(capsys, mirror, "day-7") == [("day-7", 0)] * 2
+        mirror.run_command("copy", "--wait")
         assert list_open(capsys, mirror) == []
         daemon_ops.until("the health is ok", lambda: mirror.status()["health"]["status"] == "ok")
         assert tierd(capsys, "verify", "--remote", remote).code == 0

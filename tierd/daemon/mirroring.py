@@ -5,9 +5,8 @@ from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 
 from tierd.base.errors import TierdError
-from tierd.base.ids import PartitionId, Uuid
+from tierd.base.ids import NO_ID, PartitionId, Uuid
 from tierd.broker.broker import Broker
-from tierd.broker.monitoring.problems import list_problems
 from tierd.broker.monitoring.source import SourceMonitor
 from tierd.config.model import Settings
 from tierd.daemon import registry_state
@@ -17,12 +16,12 @@ from tierd.kafka_client.source_cluster import SourceCluster
 from tierd.mirror.service import Mirror
 from tierd.remote.status.failures import Failure, Operation, printable
 from tierd.remote.status.unverified import UnverifiedOffsets
+from tierd.remote.status.views import Waiting, WaitReason
 from tierd.status.mirror_progress import FetchState
-from tierd.status.problems import ProblemKind
 from tierd.tierer import messages as m
 from tierd.tierer.client import TiererClient
 from tierd.tierer.mirror_reporter import MirrorReporter
-from tierd.tiering.model.command_results import CommandResult, Outcome, with_failures
+from tierd.tiering.model.command_results import CommandResult, Outcome, UnfinishedPartition, with_failures
 from tierd.tiering.startup.owner_check import require_source_cluster
 from tierd.web.control_socket import Progress
 
@@ -115,7 +114,7 @@ class Mirroring:
         elif result.outcome in (Outcome.DONE, Outcome.PINNED, failure.outcome):
             result = replace(result, outcome=failure.outcome, detail=failure.detail)
         result = with_failures(result, [row for row in self._list_unfetched(unfinished) if row not in result.failures])
-        return replace(result, detail=result.detail or self._describe_gaps())
+        return self._with_retired_losses(result)
 
     async def _catch_up(self, timeout_ms: int | None, progress: Progress) -> Mapping[PartitionId, str]:
         """Run `Mirror.catch_up` and report its progress. Raise TimeoutError or TierdError."""
@@ -148,7 +147,14 @@ class Mirroring:
                 topic, number, error = row.name.topic, row.name.partition, reason or row.reason or row.state
                 yield Failure(operation=Operation.ARCHIVE, error=error, topic=topic, partition=number)
 
-    def _describe_gaps(self) -> str:
-        """Return a warning of the losses that are not accepted. No upload can undo them, so they are no failure."""
-        lost = [row for row in list_problems(self._broker.partitions) if row.kind is ProblemKind.LOST]
-        return "; ".join([*map(str, lost[:1]), *(["`tierd status` lists more lost offsets"] if lost[1:] else [])])
+    def _with_retired_losses(self, result: CommandResult) -> CommandResult:
+        """Add the gaps of ended histories that are not accepted. The tierer reports those of the local topics."""
+        lost = []
+        for loss in self._broker.partitions.repair_log.list_losses(live_topic_ids=()):
+            if loss.accepted_ms is None:
+                waiting = Waiting(WaitReason.LOST, f"{loss.why}; see `tierd gaps accept`")
+                lost.append(UnfinishedPartition(PartitionId(NO_ID, loss.partition), loss.topic, None, waiting))
+        result = replace(result, left=(*result.left, *lost))
+        if lost and result.outcome is Outcome.DONE:
+            return replace(result, outcome=Outcome.PINNED, detail=lost[0].waiting.detail)
+        return result

@@ -122,6 +122,7 @@ class WatchTierer(BaseTierer):
         self.pipeline = self._build_pipeline(access, inventory, changes)
         self.pin_manager, self.leadership = self.pipeline.pin_manager, self.pipeline.leadership
         self.context.failures.add_source(self.pipeline.unarchived.list_failures)
+        self.context.failures.add_source(self.pipeline.topic_ends.list_failures)
         self.gaps: ClusterGaps = ClusterGaps(
             self.context,
             self.scheduler,

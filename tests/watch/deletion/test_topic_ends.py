@@ -8,12 +8,13 @@ import pytest
 from kit.builders.kafka_log_dirs import write_partition
 from kit.builders.kafka_replica import KafkaReplica
 from kit.harnesses.truncation import archive, list_open_notices, restart_with_empty_log
-from kit.harnesses.watch_findings import lead, list_gaps, list_unverified, settle, write
+from kit.harnesses.watch_findings import expire, lead, list_gaps, list_unverified, settle, write
 from kit.harnesses.watch_tierer import KEYS
 from kit.harnesses.watched_replica import WatchedReplica, create_fleet, with_watched_replica
 from tierd.base.ids import TopicPartition, Uuid
 from tierd.remote.metadata.heads import update_head
 from tierd.remote.metadata.kafka_topic_settings import KafkaTopicSettings
+from tierd.remote.status.failures import Failure, Operation
 from tierd.watch.model.replicas import Placement
 
 
@@ -225,6 +226,48 @@ async def test_last_records_that_no_node_uploads_are_a_gap(watched, is_by_links)
     watched.options["vouched"] = ("orders",)
     await watched.restart()
     assert await report(watched) == ([] if is_by_links else [("orders", 0, 2, 5)], [])
+
+
+async def copy(watched):
+    result = await watched.copy(roll=False)
+    return result.outcome, [failure.offsets for failure in result.failures]
+
+
+@pytest.mark.parametrize("keeps_pins", [False, True])
+@with_watched_replica()
+async def test_copy_fails_from_the_loss_of_the_last_records_until_it_is_accepted(watched, keeps_pins):
+    watched.options["pin_by_links"] = keeps_pins
+    await watched.restart()
+    await archive(watched, 2)
+    await confirm_in_sync(watched)
+    watched.replica.append(3)
+    await watched.commit()
+    watched.delete_topic()
+    await watched.harness.pin()
+    await watched.stop()
+    watched.replica.delete()
+    await watched.start()
+    expected = ("done", []) if keeps_pins else ("pinned", [(2, 5)])
+    assert await copy(watched) == expected, "other nodes still have time to upload them"
+    assert await report(watched) == ([] if keeps_pins else [("orders", 0, 2, 5)], [])
+    assert await copy(watched) == expected
+    if not keeps_pins:
+        await watched.tierer.gaps.accept("orders", 0, None, None, who="test", why="test", dry=False)
+    assert await copy(watched) == ("done", [])
+
+
+@with_watched_replica()
+async def test_copy_lists_a_gap_together_with_another_failure(watched):
+    await archive(watched, 2)
+    await watched.stop()
+    write(watched.replica, 3, 1)
+    expire(watched.replica, 5)
+    lead(watched)
+    await watched.start()
+    await settle(watched)
+    other = Failure(operation=Operation.ARCHIVE, error="another failure", topic="other", partition=0)
+    watched.tierer.context.failures.add_source(lambda: [other])
+    assert await copy(watched) == ("pinned", [None, (2, 5)])
 
 
 @with_watched_replica()

@@ -64,6 +64,7 @@ class WatchCopy:
         result = await self._archive(targets, deadline_ms, report)
         if result.outcome is Outcome.DONE:
             result = self._with_unarchived(result, targets, roll=roll)
+        if result.outcome in (Outcome.DONE, Outcome.PINNED):
             result = await self._with_losses(result)
         result = await tierer.kafka_metadata.complete_copy(result, self._time_left_ms(deadline_ms), required=roll)
         if result.outcome in (Outcome.DONE, Outcome.PINNED):
@@ -179,10 +180,10 @@ class WatchCopy:
         return result
 
     async def _with_losses(self, result: CommandResult) -> CommandResult:
-        """Add the gaps of the led partitions that are not accepted, and that no node can fill."""
+        """Add the gaps of the led and the deleted partitions that are not accepted, and that no node can fill."""
         left = list(result.left)
         failures = []
-        for part, gap in await self.tierer.gaps.list_led_losses(self._list_pinned):
+        for part, gap in await self.tierer.gaps.list_losses(self._list_pinned):
             error = f"offsets {gap.start} to {gap.stop - 1} are lost; see `tierd gaps list`"
             left.append(UnfinishedPartition(part, gap.topic, gap.start, Waiting(WaitReason.LOST, error)))
             failures.append(

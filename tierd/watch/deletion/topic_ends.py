@@ -7,7 +7,7 @@ gap. Unless the leader's node saw it, the later offsets are an unverified range.
 import asyncio
 import logging
 import os
-from collections.abc import Callable, Hashable, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -25,7 +25,7 @@ from tierd.remote.metadata.heads import Head, HeadFields, read_head, update_head
 from tierd.remote.metadata.kafka_topic_settings import KafkaTopicSettings, read_kafka_topic_settings
 from tierd.remote.metadata.topic_files import read_topic
 from tierd.remote.metadata.topic_ids import read_topic_ids
-from tierd.remote.status.failures import Operation
+from tierd.remote.status.failures import Failure, Operation
 from tierd.remote.status.unverified import UnverifiedOffsets, UnverifiedReason
 from tierd.tiering.core.context import TiererContext
 from tierd.tiering.kafka_metadata.missed_topics import list_missed_ends
@@ -60,6 +60,8 @@ class TopicEnds:
     """The topics that seemed deleted, but were not at the last check."""
     _settled: set[Uuid] = field(default_factory=set)
     """The deleted topics that need no further check."""
+    _written: dict[PartitionId, Head] = field(default_factory=dict)
+    """The heads to which this node has added an end that no scan of the bucket has shown yet."""
     _candidates: tuple[object, _Candidates] | None = None
     _lock: asyncio.Lock = field(default_factory=asyncio.Lock)
     _log_throttle: FailureLogThrottle = field(default_factory=FailureLogThrottle)
@@ -79,23 +81,44 @@ class TopicEnds:
         else:
             context.failures.succeeded(Operation.MAINTENANCE, _SUBJECT)
 
+    def list_failures(self) -> Iterator[Failure]:
+        """Report the last offsets that this node, their last leader, cannot upload, until they become a gap."""
+        scanned = self.leadership.inventory.heads
+        for part in [part for part in self._written if part in scanned and scanned[part].ended_at is not None]:
+            del self._written[part]
+        heads: dict[PartitionId, HeadFields] = {**self._find_candidates().short, **self._written}
+        for part, head in heads.items():
+            has_pins = self.removed.pin_manager.pins.has_pins(part)  # they are uploaded, or reported as stranded
+            tail = head.find_deleted_tail(head.end_offset)
+            if tail is not None and head.node == self.context.node and not has_pins:
+                error = (
+                    f"Kafka deleted the topic before offsets {tail[0]} to {tail[1] - 1} were uploaded, and this node "
+                    "has no pins of them; they become a gap unless another node uploads them"
+                )
+                yield Failure(
+                    operation=Operation.ARCHIVE, error=error, topic=head.topic, partition=head.partition, offsets=tail
+                )
+
     # --- ends that this node has seen --------------------------------------------------------------------------------
     async def _record_final_logs(self) -> None:
+        async def record(final: FinalLog) -> None:
+            head = await self.context.blocking(partial(self._record_final_log, final))
+            if head is not None and _is_short(head):
+                self._written[final.part] = head
+
         if logs := list(self.removed.deleted.values()):
-            await self.context.bucket.transfers.for_each(
-                logs, lambda final: self.context.blocking(partial(self._record_final_log, final))
-            )
+            await self.context.bucket.transfers.for_each(logs, record)
             await self.removed.forget([final.part for final in logs])
 
-    def _record_final_log(self, final: FinalLog) -> None:
-        """Blocking."""
+    def _record_final_log(self, final: FinalLog) -> Head | None:
+        """Return the head if it has got an end. Blocking."""
         bucket, head = self.context.bucket, self._read_head(final.name, final.part)
         if head is not None:
             if head.node is None or head.erased_all:
-                return
+                return None
             self._check_history(head, final)
         if not final.was_in_sync:  # another broker may have led the partition, and had more records
-            return
+            return None
         if (
             head is not None
             or final.stop
@@ -103,7 +126,8 @@ class TopicEnds:
         ):
             start = min(final.start, final.stop)
             change = partial(_with_end, final.stop, is_final=final.was_leader)
-            self._update_head(final.name, final.part, change, head, start)
+            return self._update_head(final.name, final.part, change, head, start)
+        return None
 
     def _check_history(self, head: Head, final: FinalLog) -> None:
         """No leader will compare the archive with the log after an election since the head was written."""
@@ -286,7 +310,7 @@ class TopicEnds:
         change: Callable[[Head], Head],
         known: Head | None = None,
         first_offset: int | None = None,
-    ) -> None:
+    ) -> Head:
         """Apply *change* under the head's epoch and node. With a *first_offset*, a missing head is created."""
         context = self.context
         if known is None and first_offset is not None:
@@ -302,7 +326,9 @@ class TopicEnds:
             return replace(new, incarnation=Uuid(os.urandom(16)), updated_ms=context.clock.now_ms())
 
         store, keys = context.bucket.store, context.bucket.keys
-        update_head(store, keys, changed, topic=name.topic, topic_id=part.topic_id, partition=part.partition)
+        return update_head(
+            store, keys, changed, topic=name.topic, topic_id=part.topic_id, partition=part.partition
+        ).head
 
 
 def _is_short(head: HeadFields) -> bool:

@@ -1,6 +1,7 @@
 """`tierd gaps` in watch mode, which also covers partitions that another broker leads or that have no leader."""
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 
@@ -9,7 +10,7 @@ from tierd.archive.inventory.head_summary import HeadSummary
 from tierd.archive.inventory.holder_index import HolderIndex
 from tierd.base.ids import PartitionId, TopicPartition
 from tierd.base.offset_ranges import Span, covers, merge_spans
-from tierd.remote.metadata.heads import Gap
+from tierd.remote.metadata.heads import Gap, read_head
 from tierd.remote.status.failures import BUCKET_ERRORS
 from tierd.tiering.core.context import TiererContext
 from tierd.tiering.metadata.publisher import MetadataPublisher
@@ -50,10 +51,10 @@ class ClusterGaps(GapManager):
     async def list_gaps(self) -> tuple[GapRow, ...]:
         return await self._with_holders(await self._list_by_partition())
 
-    async def list_led_losses(
+    async def list_losses(
         self, list_pinned: Callable[[PartitionId], Iterable[Span]]
     ) -> list[tuple[PartitionId, GapRow]]:
-        """Return the gaps of the partitions that this broker leads, unless they are accepted or a node holds them.
+        """Return the gaps of the led and the deleted partitions, unless they are accepted or a node holds them.
 
         The catalog does not show what was filled from pins until the partition is loaded again.
         """
@@ -64,8 +65,26 @@ class ClusterGaps(GapManager):
                 elsewhere = merge_spans((*list_pinned(row.part), *(() if head is None else head.spans)))
                 if not covers(elsewhere, lost.start, lost.stop):
                     rows.append((row.part, unaccepted_row(row.topic, row.part.partition, lost)))
+        for part, head in await self._reload_deleted_heads():
+            pinned = merge_spans(list_pinned(part))
+            unpinned = (lost for lost in _open_gaps(head) if not covers(pinned, lost.start, lost.stop))
+            rows += [(part, unaccepted_row(head.topic, head.partition, lost)) for lost in unpinned]
         with_holders = zip(rows, await self._with_holders(rows), strict=True)
         return [(part, row) for (part, _), row in with_holders if not row.held_by]
+
+    async def _reload_deleted_heads(self) -> list[tuple[PartitionId, HeadSummary]]:
+        """Return the heads of the deleted partitions with a gap, which may have been accepted since the last scan."""
+        bucket = self._context.bucket
+        heads = {part: head for part, head in self._unled_heads() if head.ended_at is not None and _open_gaps(head)}
+
+        async def reload(part: PartitionId) -> None:
+            read = partial(read_head, bucket.store, bucket.keys, heads[part].topic, part.topic_id, part.partition)
+            if (stored := await self._context.blocking(read)) is not None:
+                heads[part] = replace(heads[part], gaps=stored.head.gaps)
+
+        with suppress(*BUCKET_ERRORS):
+            await bucket.transfers.for_each(list(heads), reload)
+        return list(heads.items())
 
     async def _list_by_partition(self, topic: str | None = None) -> list[tuple[PartitionId, GapRow]]:
         rows = await super()._list_by_partition(topic)

@@ -384,6 +384,15 @@ def test_election_after_the_whole_archive_has_expired(
     assert (mirror.row().state, mirror.archive.unverified) == (state, unverified)
 
 
+def test_truncation_of_the_whole_archive_may_have_reused_its_expired_offsets(source, start):
+    log = fill(source.create("t")[0], 10)
+    mirror = start()
+    mirror.log("t").move_log_start(4)
+    log.elect(2, end=0)
+    mirror.advance()
+    assert (mirror.row().state, mirror.archive.unverified) == (FetchState.STOPPED, [("t", 0, 4, "continuity")])
+
+
 def test_truncation_that_compaction_has_hidden_is_unverified_after_a_recovery(source, start):
     log = fill(source.create("t")[0], 10)
     mirror = start()

@@ -26,7 +26,7 @@ class Truncated(TierdError):
         super().__init__(message)
         self.offset = offset
         self.unverified = unverified
-        """The offsets below *offset* that the source no longer has, if the truncation may begin among them."""
+        """The offsets below *offset* that either side no longer has, if the truncation may begin among them."""
 
 
 class BatchUnavailable(NotFetchable):
@@ -67,8 +67,8 @@ class ContinuityCheck:
         """Return where to fetch. Call `refresh_offsets` first. Raise Truncated, another TierdError or OSError."""
         partition, local_log = self.partition, self.partition.local.log
         start, end = partition.start, local_log.log_end
-        # If the whole archive has expired, the source can still reuse its offsets for records that have not.
-        first = local_log.log_start if local_log.log_start < end else partition.first_offset or 0
+        # The source can also reuse the archive's expired offsets, for records that have not expired.
+        first = min(local_log.log_start, partition.first_offset or 0)
         self.unverified = None
         if start >= end:
             if first < end and await self._may_retention_hide_truncation():

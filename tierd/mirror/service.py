@@ -353,7 +353,8 @@ class Mirror:
         if not is_incomplete and not is_stopped and not await tasks[0].may_be_compacted():
             raise UsageError(
                 f"topic {name} is not compacted, and no partition is stopped, unverified, or lacks offsets that the "
-                "source still has, so there is nothing to resolve"
+                "source still has, so there is nothing to resolve; if `tierd verify` has found missing segments, run "
+                "`tierd verify --heal` first"
             )
         starts = await asyncio.gather(*(task.find_refetch_start() for task in tasks))
         if not dry_run and local.id not in self._state.retired:

@@ -21,6 +21,7 @@ class UnverifiedReason(StrEnum):
     TRUNCATED = "truncated"
     UNRECOGNIZED_LOG = "unrecognized log"
     LOST_DIRECTORY = "lost directory"
+    ARCHIVING_STOPPED = "archiving stopped"
 
 
 _DESCRIPTIONS: dict[str, str] = {
@@ -54,6 +55,10 @@ _DESCRIPTIONS: dict[str, str] = {
     UnverifiedReason.LOST_DIRECTORY: (
         "the partition's directory was missing at a start and its end was unknown, so records from there on may have "
         "been lost, and their offsets assigned again"
+    ),
+    UnverifiedReason.ARCHIVING_STOPPED: (
+        "the topic was no longer selected when Kafka deleted it, so they are not archived, although some may have been "
+        "written while it was"
     ),
 }
 

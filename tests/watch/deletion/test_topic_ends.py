@@ -228,6 +228,20 @@ async def test_last_records_that_no_node_uploads_are_a_gap(watched, is_by_links)
     assert await report(watched) == ([] if is_by_links else [("orders", 0, 2, 5)], [])
 
 
+@pytest.mark.parametrize("pending", [0, 3])
+@with_watched_replica()
+async def test_unarchived_records_of_a_topic_that_became_compacted_are_unverified_after_its_deletion(watched, pending):
+    await archive(watched, 2)
+    watched.replica.append(pending)
+    await watched.commit()
+    watched.cluster.settings = {"compacted": True}
+    await watched.restart()
+    watched.cluster.in_sync = frozenset({watched.node})
+    await watched.cycle()
+    watched.delete_topic()
+    assert await report(watched) == ([], [("orders", 0, 2, 5, "archiving stopped")] if pending else [])
+
+
 async def copy(watched):
     result = await watched.copy(roll=False)
     return result.outcome, [failure.offsets for failure in result.failures]

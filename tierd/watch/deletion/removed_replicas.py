@@ -48,6 +48,8 @@ class FinalLog:
     """False if that is unknown, because tierd was stopped, the cluster was unreachable or the broker isolated."""
     was_leader: bool = False
     """Only the leader's log proves the end, because a follower may have fallen out of sync since the last poll."""
+    left_out_to: int = 0
+    """The log end offset if the topic was left out."""
 
     @property
     def name(self) -> TopicPartition:
@@ -166,12 +168,14 @@ class RemovedReplicas:
         pinned = pins.segments(replica.id)
         first_base = replica.bases[0] if pinned is None else min(replica.bases[0], pinned.closed[0].base)
         epochs = pins.restore_epochs(replica.id, read_epochs(replica.directory))
+        is_left_out = state is not None and not state.is_archived
         return FinalLog(
             topic=replica.name.topic,
             topic_id=replica.id.topic_id,
             partition=replica.id.partition,
             start=max(first_base, pins.first_starts.of(replica.id)),
-            stop=stop if state is None or state.is_archived else 0,
+            stop=0 if is_left_out else stop,
+            left_out_to=stop if is_left_out else 0,
             epochs=tuple(epochs),
             was_in_sync=state is not None and (self.in_sync.is_confirmed(replica.id) or not state.is_replicated),
             was_leader=state is not None and state.has_led_to(stop, epochs),

@@ -117,6 +117,7 @@ class TopicEnds:
             if head.node is None or head.erased_all:
                 return None
             self._check_history(head, final)
+            self._check_left_out(head, final)
         if not final.was_in_sync:  # another broker may have led the partition, and had more records
             return None
         if (
@@ -128,6 +129,13 @@ class TopicEnds:
             change = partial(_with_end, final.stop, is_final=final.was_leader)
             return self._update_head(final.name, final.part, change, head, start)
         return None
+
+    def _check_left_out(self, head: Head, final: FinalLog) -> None:
+        """A topic with a head was selected once, and may have had records that were not uploaded by then."""
+        if head.end_offset < final.left_out_to:
+            reason = UnverifiedReason.ARCHIVING_STOPPED
+            offsets = UnverifiedOffsets(final.topic, final.part, head.end_offset, final.left_out_to, reason)
+            self.context.unverified.store_now(offsets)
 
     def _check_history(self, head: Head, final: FinalLog) -> None:
         """No leader will compare the archive with the log after an election since the head was written."""

@@ -242,6 +242,24 @@ def test_end_of_a_topic_is_unknown_if_a_quota_has_just_emptied_a_response(source
     assert mirror.archive.unverified == [("t", 2, None, "unknown end")]
 
 
+def test_end_of_a_topic_is_unknown_if_its_new_leader_has_not_answered_a_fetch(source, start, monkeypatch):
+    monkeypatch.setattr("tierd.mirror.fetch_limits.MAX_WAIT_MS", 20)  # the fake does not end a wait early
+    log = fill(source.create("t")[0], 2)
+    mirror = start()
+    fetch = source.fetch
+
+    async def delete_before_first_response(broker_id, *arguments):
+        if broker_id == 2 and "t" in source.topics:
+            fill(log, 3)
+            del source.topics["t"]
+        return await fetch(broker_id, *arguments)
+
+    source.fetch = delete_before_first_response
+    log.elect(2)
+    mirror.advance()
+    assert mirror.archive.unverified == [("t", 2, None, "unknown end")]
+
+
 def test_end_of_a_topic_is_unknown_if_the_mirror_was_behind(source, start):
     log = fill(source.create("t")[0], 2)
     mirror = start()

@@ -109,10 +109,11 @@ class BrokerFetcher:
         """Nothing is appended for *assignment* after this. Ending it again has no effect."""
         if self._assignments.get(assignment.key) is assignment:
             self.update_completeness(assignment)
+            was_followed = self.is_confirmed(assignment)
             del self._assignments[assignment.key]
             self._changes[assignment.key] = None
             self._behind.pop(assignment, None)
-            assignment.partition.interrupted_ms = self._clock.monotonic_ms()
+            assignment.partition.interrupted_ms = self._clock.monotonic_ms() if was_followed else None
             assignment.partition.interruption_code = error_code
             assignment.partition.throttled_ms = self._throttled_ms
         if not assignment.ended.done():

@@ -54,7 +54,7 @@ class MirroredPartition:
     appended_ms: int | None = None
     """The monotonic time of the last response that had records."""
     interrupted_ms: int | None = None
-    """The monotonic time at which the last fetch session ended."""
+    """The monotonic time at which the last fetch session ended. None if the broker had not answered in it."""
     interruption_code: int = ErrorCode.NONE
     """The partition's error in the response that ended that session, if any."""
     stalls: int = 0

@@ -13,10 +13,12 @@ from tierd.base.clock_guard import add_slow_periods
 from tierd.base.clock_record import ClockRecord, load_clock_record, save_clock_record
 from tierd.base.disk import Disk
 from tierd.base.errors import DiskFull
-from tierd.config.state_files import CLOCK, CLOCK_COPY
+from tierd.config.state_files import CLOCK
 from tierd.storage.logdir.log_directory import LogDirectory
 
 log = logging.getLogger(__name__)
+
+CLOCK_COPY = "tierd-clock.json"
 
 
 def save_clock_files(disk: Disk, state_dir: Path, directories: Iterable[LogDirectory], record: ClockRecord) -> None:

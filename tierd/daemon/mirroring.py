@@ -7,6 +7,7 @@ from dataclasses import replace
 from tierd.base.errors import TierdError
 from tierd.base.ids import NO_ID, PartitionId, Uuid
 from tierd.broker.broker import Broker
+from tierd.broker.monitoring.problems import list_problems
 from tierd.broker.monitoring.source import SourceMonitor
 from tierd.config.model import Settings
 from tierd.daemon import registry_state
@@ -18,6 +19,7 @@ from tierd.remote.status.failures import Failure, Operation, printable
 from tierd.remote.status.unverified import UnverifiedOffsets
 from tierd.remote.status.views import Waiting, WaitReason
 from tierd.status.mirror_progress import FetchState
+from tierd.status.problems import ProblemKind
 from tierd.tierer import messages as m
 from tierd.tierer.client import TiererClient
 from tierd.tierer.mirror_reporter import MirrorReporter
@@ -114,7 +116,8 @@ class Mirroring:
         elif result.outcome in (Outcome.DONE, Outcome.PINNED, failure.outcome):
             result = replace(result, outcome=failure.outcome, detail=failure.detail)
         result = with_failures(result, [row for row in self._list_unfetched(unfinished) if row not in result.failures])
-        return self._with_retired_losses(result)
+        result = self._with_retired_losses(result)
+        return replace(result, detail=result.detail or self._describe_gaps())
 
     async def _catch_up(self, timeout_ms: int | None, progress: Progress) -> Mapping[PartitionId, str]:
         """Run `Mirror.catch_up` and report its progress. Raise TimeoutError or TierdError."""
@@ -158,3 +161,8 @@ class Mirroring:
         if lost and result.outcome is Outcome.DONE:
             return replace(result, outcome=Outcome.PINNED, detail=lost[0].waiting.detail)
         return result
+
+    def _describe_gaps(self) -> str:
+        """Return a warning of the losses that have not failed the command, as in a topic that is not uploaded."""
+        lost = [row for row in list_problems(self._broker.partitions) if row.kind is ProblemKind.LOST]
+        return "; ".join([*map(str, lost[:1]), *(["`tierd status` lists more lost offsets"] if lost[1:] else [])])

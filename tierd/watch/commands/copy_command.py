@@ -183,7 +183,10 @@ class WatchCopy:
         """Add the gaps of the led and the deleted partitions that are not accepted, and that no node can fill."""
         left = list(result.left)
         failures = []
+        explained = {(failure.topic, failure.partition, failure.offsets) for failure in result.failures}
         for part, gap in await self.tierer.gaps.list_losses(self._list_pinned):
+            if (gap.topic, gap.partition, (gap.start, gap.stop)) in explained:
+                continue
             error = f"offsets {gap.start} to {gap.stop - 1} are lost; see `tierd gaps list`"
             left.append(UnfinishedPartition(part, gap.topic, gap.start, Waiting(WaitReason.LOST, error)))
             failures.append(

@@ -257,6 +257,7 @@ class Scenario(ClusterHosts):
         indexes = self.bucket.keys(".keys")
         listed = set() if limit else self.displaced.list_archived(name)
         written = list(ledger.entries.values())
+        deleted = {history for history, topic in ledger.sources.items() if topic.is_deleted}
         code, result = node.command("erase", name, *limit, "--yes", timeout_s=30)
         if code == _EXIT_USAGE:  # tierd does not know the topic
             ledger.erasing.remove(name)
@@ -268,7 +269,10 @@ class Scenario(ClusterHosts):
         rows = [row for row in result["partitions"] if row["topic"] == name]
         for row in rows:
             self.checker.check_index_erased(indexes, row)
-            ledger.record_erasure(qualify(name, row["topic_id"]), row["partition"], row["erased_to"])
+            history = qualify(name, row["topic_id"])
+            ledger.record_erasure(history, row["partition"], row["erased_to"])
+            if history in deleted and not limit:  # the request also covers the records that no node has seen
+                ledger.deleted_topics.add(history)
         return rows
 
     # --- after the faults --------------------------------------------------------------------------------------------

@@ -116,6 +116,12 @@ def test_wrong_timestamps_do_not_distort_the_lag_of_a_mirror_that_was_current(mi
     assert mirror.lag_ms() == 5_000
 
 
+def test_transaction_whose_marker_the_source_lacks_is_a_problem_with_a_remedy(mirror):
+    mirror.set(position=1, unmarked_offset=0)
+    state, (reason,) = mirror.health()
+    assert (state, "run `tierd refetch t`" in reason) == ("degraded", True)
+
+
 def test_transaction_that_stays_open_in_the_source_is_lag_and_can_expire(mirror):
     for position in (1, 2, 3):
         mirror.set(position=position, source_last_stable=position, source_high_watermark=9)

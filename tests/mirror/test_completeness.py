@@ -13,6 +13,7 @@ from tierd.kafka_client.source_cluster import FetchResult
 from tierd.mirror.partition import NotFetchable
 from tierd.status.mirror_progress import FetchState
 from tierd.storage.format.batch import encode_batch
+from tierd.storage.format.batch_header import TRANSACTIONAL
 from tierd.storage.format.records import Record
 from tierd.tierer.mirror_reporter import describe_source
 
@@ -515,6 +516,21 @@ def test_refetch_without_topic_ids_starts_where_the_source_does(source, start):
     mirror.upload()
     mirror.advance()
     assert (mirror.log("t").gaps, list(mirror.values())) == ((), list(range(4, 10)))
+
+
+def test_transaction_that_is_open_at_the_end_of_the_source_is_a_reason_to_refetch(source, start):
+    source.config["cleanup.policy"] = "delete"
+    log = source.create("t")[0]
+    producer = {"producer_id": 7, "producer_epoch": 0, "base_sequence": 0, "attributes": TRANSACTIONAL}
+    log.batches.append(encode_batch([Record(0, 1_000, b"k", b"v")], leader_epoch=0, **producer))
+    log.end = log.last_stable = 1
+    fill(log, 2)
+    mirror = start()
+    assert (mirror.row().position, mirror.row().unmarked_offset) == (1, None), "its marker may follow"
+    log.last_stable = None
+    mirror.advance()
+    assert (mirror.row().position, mirror.row().unmarked_offset) == (3, 0)
+    assert mirror.run(mirror.mirror.refetch("t", dry_run=True))["topic"] == "t"
 
 
 def test_refetch_needs_a_reason(source, start):

@@ -169,9 +169,12 @@ class Scenario(ClusterHosts):
         return code, result
 
     def resolve_truncations(self, node):
-        """Fetch a topic again if one of its partitions has stopped."""
+        """Fetch a topic again if one of its partitions has stopped, or waits for a marker that Kafka has lost."""
         status = node.observe()
-        for problem in (problem for problem in (status["problems"] if status else ()) if problem["kind"] == "stopped"):
+        for problem in status["problems"] if status else ():
+            lacks_marker = problem["kind"] == "not fetched" and problem["offsets"] is not None
+            if problem["kind"] != "stopped" and not lacks_marker:
+                continue
             row = next(row for row in status["partitions"] if row["topic"] == problem["topic"])
             history = qualify(row["topic"], row["topic_id"])
             partition = self.ledger.sources[history].partitions[problem["partition"]]

@@ -114,7 +114,15 @@ class PartitionTask:
             state=FetchState.RETIRING if is_retiring else FetchState.STOPPED if partition.is_stopped else state,
             reason="the topic is removed locally once it is uploaded" if is_retiring else reason,
             is_reconnecting=self._is_reconnecting(),
+            unmarked_offset=self._find_unmarked_offset(),
         )
+
+    def _find_unmarked_offset(self) -> int | None:
+        """Only ended transactions are fetched, so one that is still open at the source's end has lost its marker."""
+        local_log = self.partition.local.log
+        if local_log.first_open is None or local_log.log_end != self.partition.high_watermark:
+            return None
+        return local_log.first_open[0] if self.has_fetched(local_log.log_end) else None
 
     def _is_reconnecting(self) -> bool:
         partition = self.partition

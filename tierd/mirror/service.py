@@ -349,7 +349,7 @@ class Mirror:
         tasks = [task for _, task in sorted(self._partitions[name].items())]
         rows = [task.progress(is_retiring=False) for task in tasks]
         is_incomplete = any(task.has_refetchable_loss() or task.partition.local.id in unverified for task in tasks)
-        is_stopped = any(row.reason for row in rows)
+        is_stopped = any(row.reason or row.unmarked_offset is not None for row in rows)
         if not is_incomplete and not is_stopped and not await tasks[0].may_be_compacted():
             raise UsageError(
                 f"topic {name} is not compacted, and no partition is stopped, unverified, or lacks offsets that the "

@@ -39,6 +39,8 @@ class PartitionProgress:
     state: FetchState = FetchState.FETCHING
     reason: str | None = None
     """Why the partition is not fetching, and what to do. It may contain text from the source."""
+    unmarked_offset: int | None = None
+    """The first offset of a transaction whose marker the source has lost, if no offset is free for another one."""
     is_reconnecting: bool = False
     """Whether it waits for a reason that a leader change explains, and has not waited for longer than one takes."""
 

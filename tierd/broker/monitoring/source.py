@@ -272,6 +272,12 @@ class SourceMonitor:
             if (history := self._histories.get(part)) is not None and history.risk and _count_backlog(fetched):
                 detail = f"{_format_backlog(fetched)} may expire in the source before they are fetched: {history.risk}"
                 yield Problem.of_partition(ProblemKind.EXPIRING, fetched.name, detail)
+            if (start := fetched.unmarked_offset) is not None:
+                detail = (
+                    f"uploads wait for the marker of the transaction at offset {start}, which the source no longer "
+                    f"has; run `tierd refetch {fetched.name.topic}`"
+                )
+                yield Problem.of_partition(ProblemKind.NOT_FETCHED, fetched.name, detail, (start, fetched.position))
 
 
 def describe_fetch_state(state: FetchState, reason: str | None) -> str:

@@ -444,10 +444,13 @@ class ReplicaPinner:
 
     def _is_after_epoch(self, pin: Pin, end: int, ends: EndOffsets) -> bool:
         """Return whether a later leader has written offsets below *end*, in place of those that *ends* describes."""
-        if pin.last is not None and pin.last[1] > ends.leader_epoch:
-            return True
+        has_later_batch = pin.last is not None and pin.last[1] > ends.leader_epoch
         ends_with_compacted_offsets = pin.records_end < end
-        epochs = read_epochs(self.replica.directory) if ends_with_compacted_offsets else ()
+        if not has_later_batch and not ends_with_compacted_offsets:
+            return False
+        epochs = read_epochs(self.replica.directory)
+        if has_later_batch:  # without an election, it is from a log that was copied from another cluster
+            return not epochs or epochs[-1].epoch > ends.leader_epoch
         return any(entry.epoch > ends.leader_epoch and entry.start < end for entry in epochs)
 
     def _reaches(self, segment: SegmentView, end: int) -> bool:

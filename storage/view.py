@@ -128,6 +128,8 @@ class LogSeed:
 
     snapshot: bytes
     leader_epochs: bytes
+    needs_thaw: bool = False
+    """Whether `snapshot` is empty only because the stored one is in an archive storage class."""
 
 
 @dataclass(slots=True)

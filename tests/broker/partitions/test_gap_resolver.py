@@ -6,10 +6,11 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from kit.builders.logs import SMALL, TP, DataDirectory, fill, slice_bytes
+from kit.builders.logs import SMALL, T0, TP, DataDirectory, batch, fill, slice_bytes
 from tierd.base.errors import RemoteUnavailable
 from tierd.base.ids import PartitionId
 from tierd.broker.monitoring.problems import collect_stored_offsets
@@ -20,10 +21,12 @@ from tierd.remote.status.views import RemotePartition
 from tierd.status.problems import ProblemKind
 from tierd.status.stored_problems import find_stored_problems
 from tierd.storage.errors import RepairInProgress
+from tierd.storage.format.batch_header import TRANSACTIONAL
 from tierd.storage.format.file_names import CLEAN_SHUTDOWN, RECOVERY_POINT_CHECKPOINT, Suffix, segment_file
+from tierd.storage.format.snapshot_file import encode_snapshot
 from tierd.storage.segment.repair_queue import RepairTask
 from tierd.storage.state.segment_inventory import INVENTORY_FILE
-from tierd.storage.view import PartitionView
+from tierd.storage.view import LogSeed, PartitionView
 
 TIERED = replace(SMALL, remote_storage_enable=True)
 Gap = tuple[int, int]
@@ -288,3 +291,32 @@ def test_unresolved_gap_problem_explains_the_wait(tmp_path: Path) -> None:
     assert "has lost offsets 0 to 9; they will be uploaded again" in detail()
     local_log.settings = replace(local_log.settings, remote_log_copy_disable=True)
     assert detail().endswith("not uploaded again as long as remote.log.copy.disable=true")
+
+
+def test_gap_with_lost_aborts_waits_until_the_bucket_returns_its_snapshot(tmp_path):
+    data_dir = DataDirectory(tmp_path, TIERED)
+    directory = data_dir.open()
+    log = data_dir.new_log(directory)
+    log.append(batch(1, producer=(7, 0, 0), attributes=TRANSACTIONAL), now_ms=T0, in_transaction=True)
+    log.roll()
+    log.end_transaction(7, 0, 0, commit=False, now_ms=T0)
+    log.roll()
+    snapshot = (log.directory / segment_file(1, Suffix.SNAPSHOT)).read_bytes()
+    job = log.unflushed()
+    job.run()
+    log.flushed(job)
+    assert log.evict(1) == 1
+    directory.close(clean=True)
+    for path in log.directory.glob(f"{1:020d}.*"):
+        path.unlink()
+    directory = data_dir.open()
+    log = directory.logs[TP]
+    partition = Partition(log, PartitionId(log.topic_id, 0), internal=False)
+    partition.remote = RemotePartition(
+        id=partition.id, start=0, copied_to=1, log_start=0, size_bytes=5, leader_epoch=None
+    )
+    seeds = [RemoteUnavailable("down"), LogSeed(encode_snapshot([]), b"", needs_thaw=True), LogSeed(snapshot, b"")]
+    resolver = gap_resolver.GapResolver(partition, Mock(seed=AsyncMock(side_effect=seeds)))
+    assert [asyncio.run(resolver.resolve()) for _ in seeds] == [False, False, True]
+    assert (log.gaps, log.undecided_ranges) == (((1, 2),), ((0, 1),))
+    directory.close(clean=False)

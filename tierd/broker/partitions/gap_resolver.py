@@ -81,7 +81,7 @@ class GapResolver:
         try:
             seed = await self._tier.seed(partition.id)
             is_unchanged = partition.copied_to == copied_to and not (partition.deleted or partition.offline)
-            if is_unchanged and awaits_remote_snapshot(partition):
+            if is_unchanged and not seed.needs_thaw and awaits_remote_snapshot(partition):
                 restore_lost_aborts(partition.log, copied_to, seed.snapshot)
         except (RemoteUnavailable, CorruptFile) as error:
             log.warning("cannot read the open transactions at a gap: %s", error, extra={"partition": str(partition)})

@@ -342,7 +342,7 @@ class OwnTierer(BaseTierer):
             return await self.context.blocking(lambda: load_seed(self.context.bucket, segments))
         except ObjectArchived as error:
             log.error("cannot restore the producer state; existing producers are treated as new ones: %s", error)
-            return build_seed((), segments)
+            return replace(build_seed((), segments), needs_thaw=True)
 
     def _backup_failures(self) -> Iterator[Failure]:
         for files in self._backup_writers.values():

@@ -296,7 +296,8 @@ class OutageScenario(Scenario):
             if not offsets or partition.topic.is_compacted or partition.is_rewound:
                 continue
             for entry in self.ledger.of(*place):
-                if entry.is_committed and min(offsets) < entry.offset < max(offsets) and entry.offset not in offsets:
+                is_visible = entry.is_committed and partition.is_current(self.ledger.items[entry])
+                if is_visible and min(offsets) < entry.offset < max(offsets) and entry.offset not in offsets:
                     raise Violation(f"5: a consumer of {node.name} skips {entry}")
 
     def _check_vouching(self):

@@ -167,7 +167,7 @@ def test_long_wait_is_an_error_only_without_progress(
     with Client(broker.address) as client:
         for _ in range(5):
             client.fetch_many([("big", 0, 0, LIMIT), ("live", 0, 0, LIMIT)])
-            clock.advance(20_000)
+            broker.call(lambda: clock.advance(20_000))  # after the read that an error response starts
             if is_downloading:
                 tier.last_download_ms = clock.monotonic_ms()
         assert client.fetch_many([("big", 0, 0, LIMIT), ("live", 0, 0, LIMIT)])[0].error_code == expected

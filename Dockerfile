@@ -1,4 +1,4 @@
-# docs/container.md describes this image. BASE can be any Debian 12 root file system.
+# docs/setup/container.md describes this image. BASE can be any Debian 12 root file system.
 ARG BASE=debian:bookworm-slim
 
 FROM $BASE AS build

@@ -1,6 +1,6 @@
 """Benchmarks that compare tierd with minimal baselines and with Kafka.
 
-`make bench` runs `bench.sections`, which lists the commands behind docs/performance.md.
+`make bench` runs `bench.sections`, which lists the commands behind docs/reference/performance.md.
 """
 
 import sys

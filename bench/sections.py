@@ -1,4 +1,4 @@
-"""`make bench [SECTIONS=...]`: runs the benchmarks behind each section of docs/performance.md, in that page's order."""
+"""`make bench [SECTIONS=...]`: runs the benchmarks of each section of docs/reference/performance.md, in order."""
 
 import shutil
 import subprocess

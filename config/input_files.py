@@ -1,4 +1,4 @@
-"""Reads the files that settings and options name, in bounded time and memory (docs/limits.md).
+"""Reads the files that settings and options name, in bounded time and memory (docs/reference/limits.md).
 
 Every refusal is an OSError whose `strerror` is the reason, so callers report it like any other unreadable file.
 """

@@ -1,7 +1,7 @@
 """The daemon's settings as an immutable, typed model.
 
 Each field is annotated with its path in tierd.toml, its value type and its description. `load.load` builds a
-`Settings`, and docs/settings.md is generated from these annotations.
+`Settings`, and docs/reference/settings.md is generated from these annotations.
 """
 
 from collections.abc import Iterator, Mapping

@@ -1,7 +1,7 @@
 """Parses booleans, choices and lists, and normalizes typed or pasted text for the other parsers.
 
-docs/values.md lists the accepted spellings. Every function raises ValueError with a message that omits the value,
-because the caller prints it and knows whether it is secret.
+docs/reference/values.md lists the accepted spellings. Every function raises ValueError with a message that omits the
+value, because the caller prints it and knows whether it is secret.
 """
 
 import json

@@ -1,6 +1,6 @@
 """Parses points in time: dates with a time zone, epoch milliseconds, or a duration before now.
 
-docs/values.md lists the accepted spellings.
+docs/reference/values.md lists the accepted spellings.
 """
 
 import re

@@ -1,6 +1,6 @@
 """Parses and formats numbers, sizes, rates and durations such as `64MiB`, `10MiB/s` and `1h30m`.
 
-docs/values.md lists the accepted spellings. Arithmetic is exact, and the parsers raise only ValueError.
+docs/reference/values.md lists the accepted spellings. Arithmetic is exact, and the parsers raise only ValueError.
 """
 
 import re

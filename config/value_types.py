@@ -1,7 +1,7 @@
 """The value types of settings: numbers, booleans, choices and text. Each parses, validates and formats its values.
 
-`read` accepts values from tierd.toml or `--set`, in any spelling of docs/values.md. `read_kafka` accepts a client's
-text and is as strict as Kafka, with Kafka's own messages (see produce-cases.jsonl). Both raise ValueError.
+`read` accepts values from tierd.toml or `--set`, in any spelling of docs/reference/values.md. `read_kafka` accepts a
+client's text and is as strict as Kafka, with Kafka's own messages (see produce-cases.jsonl). Both raise ValueError.
 """
 
 import sys

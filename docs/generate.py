@@ -32,8 +32,8 @@ and errors to stderr. With `--json`, an error is also printed to stdout as `{"er
 """
 _SETTINGS = """# Settings reference
 
-[Configuration](configuration.md) explains where to set these and which source wins, and [Values](values.md) how to
-write them. Settings marked *Live* can be [reloaded](configuration.md#reloading) without a restart.
+[Configuration](../setup/configuration.md) explains where to set these and which source wins, and [Values](values.md)
+how to write them. Settings marked *Live* can be [reloaded](../setup/configuration.md#reloading) without a restart.
 
 In `tierd.toml`, a dotted name can be written bare, quoted, or as nested tables. Any setting except a secret can also
 be given as `--set KEY=VALUE`.
@@ -56,7 +56,7 @@ Kafka client. On the command line, write `--set retention.ms=30d` or `--set 'top
 
 `__consumer_offsets` and Kafka's other internal topics are never uploaded, and patterns and defaults do not apply to
 them. A local retention limit cannot exceed the total limit. It is capped if it comes from a pattern or from a source
-of lower [precedence](configuration.md#sources-and-precedence) than the total limit, and rejected otherwise.
+of lower [precedence](../setup/configuration.md#sources-and-precedence) than the total limit, and rejected otherwise.
 
 | Name | Allowed values | Default | Description |
 |---|---|---|---|"""
@@ -70,7 +70,7 @@ value that is unknown is omitted."""
 
 def pages() -> dict[Path, str]:
     generators = {"commands.md": _commands, "settings.md": _settings, "metrics.md": _metrics}
-    references = {HERE / name: "\n".join([NOTE, *lines()]) + "\n" for name, lines in generators.items()}
+    references = {HERE / "reference" / name: "\n".join([NOTE, *lines()]) + "\n" for name, lines in generators.items()}
     units = {HERE.parent / "systemd" / f"{unit.name}.service": render_unit(unit) for unit in packaged_units()}
     return references | units | {HERE / "tierd.toml": render_sample_config()}
 

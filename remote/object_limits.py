@@ -1,4 +1,4 @@
-"""The size limits of metadata objects (docs/limits.md).
+"""The size limits of metadata objects (docs/reference/limits.md).
 
 Every store checks the size of a response before it reads the body, and every writer checks what it is about to store.
 A limit may be raised but never lowered, because stored objects must stay readable.

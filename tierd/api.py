@@ -1,4 +1,7 @@
-"""The Python API for reading an archive without a broker (docs/reading.md). Its entry point is `tierd.open_archive`."""
+"""The Python API for reading an archive without a broker (docs/read/reading.md).
+
+Its entry point is `tierd.open_archive`.
+"""
 
 import json
 import logging

@@ -175,7 +175,9 @@ def test_table_in_the_manual_is_true():
         "Endpoint": parse_endpoint_url,
     }
     rows = re.findall(
-        r"^\| ([\w ]+) \| (`.*) \| (`.*) \|$", (Path(__file__).parents[2] / "docs/values.md").read_text(), re.M
+        r"^\| ([\w ]+) \| (`.*) \| (`.*) \|$",
+        (Path(__file__).parents[2] / "docs/reference/values.md").read_text(),
+        re.M,
     )
     assert [row[0] for row in rows] == list(parsers)
     for name, accepted, refused in rows:

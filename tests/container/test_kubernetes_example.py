@@ -38,7 +38,7 @@ def test_probes_reach_the_http_port_and_records_are_not_exposed():
 
 
 def test_variables_of_the_manual_open_the_listener():
-    block = re.search(r"```yaml\n(.*?)```", (REPOSITORY / "docs" / "container.md").read_text(), re.DOTALL)[1]
+    block = re.search(r"```yaml\n(.*?)```", (REPOSITORY / "docs/setup/container.md").read_text(), re.DOTALL)[1]
     added = {variable["name"]: variable["value"] for variable in yaml.safe_load(block)}
     listener = load_for_serving(CommandLineOptions(environment=ENVIRONMENT | added)).require_settings().listener
     assert listener.address.is_wildcard

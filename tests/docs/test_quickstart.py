@@ -161,7 +161,7 @@ def test_own_mode_page_works_as_written(tmp_path):
     require_kcat()
     if minio.command() is None:
         pytest.skip("needs MinIO")
-    work = follow(read_steps("docs/quickstart.md"), tmp_path, Path(minio.command()).parent)
+    work = follow(read_steps("docs/start/quickstart.md"), tmp_path, Path(minio.command()).parent)
     restored = list((work / "restored/orders-0").glob("*.log"))
     (uploaded,) = (work / "minio/archive/quickstart").glob("orders-*/0/*.log")
     assert [path.name[:20] for path in restored] == [uploaded.name[:20]]
@@ -171,9 +171,9 @@ def test_own_mode_page_works_as_written(tmp_path):
 @pytest.mark.kafka
 def test_watch_mode_and_mirror_mode_pages_work_as_written(tmp_path):
     """The mirror's page starts with the broker of watch mode's page, and leaves it unchanged."""
-    steps = read_steps("docs/quickstart-watch.md")
+    steps = read_steps("docs/start/quickstart-watch.md")
     at = next(number for number, step in enumerate(steps) if step.command.startswith("tierd "))
-    steps[at:at] = [*read_steps("docs/quickstart-mirror.md"), Step("", 0, "unset TIERD_CONFIG")]
+    steps[at:at] = [*read_steps("docs/start/quickstart-mirror.md"), Step("", 0, "unset TIERD_CONFIG")]
     work = follow(steps, tmp_path, write_kafka_scripts(tmp_path / "bin"))
     segment = "orders-0/00000000000000000000.log"
     assert (work / "restored-logs" / segment).read_bytes() == (work / "kafka-logs" / segment).read_bytes()
@@ -184,7 +184,7 @@ def test_watch_mode_and_mirror_mode_pages_work_as_written(tmp_path):
 @pytest.mark.e2e
 def test_archive_mode_page_works_as_written(tmp_path):
     require_kcat()
-    work = follow(read_steps("docs/quickstart-archive.md"), tmp_path)
+    work = follow(read_steps("docs/start/quickstart-archive.md"), tmp_path)
     assert [path.relative_to(work).parts[0] for path in work.rglob("orders-*/**/*.log")] == ["bucket"]
 
 

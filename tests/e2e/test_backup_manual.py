@@ -1,4 +1,4 @@
-"""Runs the commands of docs/backup.md against a daemon with SASL users."""
+"""Runs the commands of docs/recover/lost-tierd-host.md against a daemon with SASL users."""
 
 import os
 import re
@@ -39,7 +39,7 @@ LATER = {"new": {}, "kv": {"cleanup.policy": "compact"}, "own": {"max.message.by
 
 def follow(section: str, root: Path) -> str:
     """Run a section's commands with the test's paths and user. The caller stops and starts the daemon."""
-    page = (REPOSITORY / "docs" / "backup.md").read_text()
+    page = (REPOSITORY / "docs/recover/lost-tierd-host.md").read_text()
     script = page.partition(f"## {section}\n")[2].partition("```sh\n")[2].partition("```")[0]
     assert script
     script = re.sub(r"/var/lib/tierd|/var/backups", str(root), re.sub(r"systemctl .*", "", script))

@@ -74,7 +74,7 @@ def test_startup_and_compaction_benchmarks_run(tmp_path: Path) -> None:
 
 
 def test_sections_are_those_of_the_manual_and_have_valid_commands():
-    page = (ROOT / "docs" / "performance.md").read_text()
+    page = (ROOT / "docs/reference/performance.md").read_text()
     headings, names = re.findall(r"^## (.*)", page, re.MULTILINE), re.findall(r"`SECTIONS=(\w+)`", page)
     assert headings == [*(heading for heading, _ in sections.SECTIONS.values()), "Method"]
     assert names == list(sections.SECTIONS)

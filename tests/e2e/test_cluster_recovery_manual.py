@@ -1,4 +1,4 @@
-"""Runs the commands of docs/cluster-recovery.md, as printed, from the restore to a cluster of three nodes."""
+"""Runs the commands of docs/recover/lost-kafka-cluster.md, as printed, from the restore to a cluster of three nodes."""
 
 import os
 import re
@@ -25,7 +25,7 @@ from tierd.base.ids import Uuid
 
 pytestmark = [pytest.mark.e2e, pytest.mark.kafka, pytest.mark.full, pytest.mark.timeout(900)]
 
-PAGE = (REPOSITORY / "docs" / "cluster-recovery.md").read_text()
+PAGE = (REPOSITORY / "docs/recover/lost-kafka-cluster.md").read_text()
 SCRIPTS = {
     "kafka-storage.sh": "kafka.tools.StorageTool",
     "kafka-configs.sh": "kafka.admin.ConfigCommand",

@@ -28,7 +28,7 @@ VALUES = {
 
 @pytest.mark.programs
 def test_promtool_accepts_the_rules_their_tests_and_the_documented_configuration(tmp_path):
-    (snippet,) = re.findall(r"```yaml\n(.*?)```", (ROOT / "docs" / "monitoring.md").read_text(), re.DOTALL)
+    (snippet,) = re.findall(r"```yaml\n(.*?)```", (ROOT / "docs/operate/monitoring.md").read_text(), re.DOTALL)
     (tmp_path / "prometheus.yml").write_text(snippet)
     (tmp_path / "alerts.yml").symlink_to(RULES_FILE)
     for words in (("check", "config", tmp_path / "prometheus.yml"), ("test", "rules", TESTS_FILE)):

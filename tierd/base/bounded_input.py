@@ -1,4 +1,4 @@
-"""Reads files and parses JSON within size and nesting limits (docs/limits.md)."""
+"""Reads files and parses JSON within size and nesting limits (docs/reference/limits.md)."""
 
 import json
 from itertools import accumulate

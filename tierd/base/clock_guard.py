@@ -1,4 +1,4 @@
-"""Decides whether the wall clock may be relied on to delete data (docs/retention.md, "Wrong clocks").
+"""Decides whether the wall clock may be relied on to delete data (docs/operate/retention.md, "Wrong clocks").
 
 Every deletion by time asks a `ClockGuard`. The broker and the tierer each have one. Both start from the record that
 the broker saves and see the same clocks, so they agree without exchanging verdicts.

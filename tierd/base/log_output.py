@@ -30,7 +30,7 @@ class KeyValueFormatter(logging.Formatter):
 
 
 class JsonFormatter(logging.Formatter):
-    """Formats a record as one line of ASCII JSON with fixed keys (docs/monitoring.md, "Logs")."""
+    """Formats a record as one line of ASCII JSON with fixed keys (docs/operate/monitoring.md, "Logs")."""
 
     def __init__(self, process: str) -> None:
         super().__init__()

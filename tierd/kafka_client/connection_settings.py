@@ -95,7 +95,7 @@ def connection_settings(given: Mapping[str, str]) -> ConnectionSettings:
     for name, value in properties.items():
         if value and _SECURITY.fullmatch(name) and not _HONORED.fullmatch(name) and not is_oidc_property(name, value):
             raise UnsupportedProperty(
-                name, f"the client property {name} is not supported in mirror mode; see docs/kafka-connections.md"
+                name, f"the client property {name} is not supported in mirror mode; see docs/setup/kafka-connections.md"
             )
     if "security.protocol" not in properties and any(map(_SECURITY.fullmatch, properties)):
         raise UsageError(

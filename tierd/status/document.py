@@ -1,4 +1,4 @@
-"""The type of the document that `tierd status --json` prints. Keys are released; docs/json.md describes them.
+"""The type of the document that `tierd status --json` prints. Keys are released; docs/reference/json.md describes them.
 
 End offsets are exclusive, and None means unknown or not applicable.
 """

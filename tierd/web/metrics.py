@@ -1,6 +1,6 @@
 """Prometheus metrics: their definitions, and the rendering of one snapshot per scrape.
 
-`METRICS` is the complete list. docs/metrics.md is generated from it, and samples of other metrics are rejected.
+`METRICS` is the complete list. docs/reference/metrics.md is generated from it, and other metrics are rejected.
 """
 
 from collections import Counter

@@ -10,7 +10,7 @@ import pytest
 
 from kit.harnesses.cli import tierd
 
-IAM_PAGE = Path(__file__).resolve().parents[3] / "docs" / "iam.md"
+IAM_PAGE = Path(__file__).resolve().parents[3] / "docs/bucket/iam.md"
 _HOST_CHECKS = ("service user", "free space", "fsync", "open files", "inotify", "decoder")
 """Their warnings depend on the machine that runs the tests."""
 

@@ -14,7 +14,7 @@ PARTITIONS_PER_TURN = 25
 """The number of partitions to examine before yielding to the event loop."""
 _NO_ID = (
     f"{NO_TOPIC_ID}; if Kafka never assigned one, stop tierd and run `tierd assign-ids`; otherwise start with the "
-    "--state and --remote that belong to this directory, or restore the file (docs/import.md)"
+    "--state and --remote that belong to this directory, or restore the file (docs/setup/import.md)"
 )
 
 

@@ -1,4 +1,4 @@
-"""The options that decode records in Schema Registry framing (docs/schemas.md)."""
+"""The options that decode records in Schema Registry framing (docs/read/schemas.md)."""
 
 import os
 from collections.abc import Callable

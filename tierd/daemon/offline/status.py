@@ -46,7 +46,7 @@ from tierd.storage.logdir.log_directory import NO_TOPIC_ID
 from tierd.storage.state.offset_gaps import GapFile, RecordedGaps
 from tierd.tiering.core.upload_pause import read_pause
 
-_NO_ID = f"{NO_TOPIC_ID}; if Kafka never assigned one, run `tierd assign-ids` (docs/import.md)"
+_NO_ID = f"{NO_TOPIC_ID}; if Kafka never assigned one, run `tierd assign-ids` (docs/setup/import.md)"
 
 
 def offline_status(settings: Settings) -> StatusDocument:

@@ -1,7 +1,7 @@
 """Compares the data directories, the state directory and the bucket at startup. No I/O.
 
 Each of them may be outdated or incomplete. What one lacks is restored from another, or recorded as a gap. A recorded
-deletion wins, and an offset that any of them knows is not assigned again. See docs/disks.md.
+deletion wins, and an offset that any of them knows is not assigned again. See docs/operate/disks.md.
 """
 
 from collections.abc import Collection, Iterator, Sequence

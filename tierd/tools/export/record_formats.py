@@ -1,4 +1,4 @@
-"""Formats blocks of records as lines of JSON, as tab-separated text, or by a template (docs/reading.md). No I/O.
+"""Formats blocks of records as lines of JSON, as tab-separated text, or by a template (docs/read/reading.md). No I/O.
 
 The first two are lossless: the bytes of every key, value and header can be recovered, and null differs from empty.
 The C module formats packed records, unless they have decoded fields.

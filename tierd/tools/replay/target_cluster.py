@@ -78,7 +78,7 @@ class TargetCluster:
     def explain(self, action: str, error: KafkaError) -> TargetError:
         text = f"cannot {action} at {printable(self.servers)}: {self._admin.format_error(error)}"
         if error.code() in DENIED:
-            text += "; docs/kafka-connections.md lists the required ACLs, and a tierd accepts writes only in own mode"
+            text += "; docs/setup/kafka-connections.md lists the ACLs, and a tierd accepts writes only in own mode"
         elif (cause := self._admin.find_cause(error)) is not None:
             text += f"; last connection error: {self._admin.format_error(cause)}"
         return TargetError(text, error.code())

@@ -59,7 +59,9 @@ _TABLES: Mapping[str, tuple[_Entry, ...]] = {
     ),
     "listener": (
         _Entry(
-            "address", "127.0.0.1:9092", "For Kafka clients. Before you open it to a network, see docs/security.md."
+            "address",
+            "127.0.0.1:9092",
+            "For Kafka clients. Before you open it to a network, see docs/setup/security.md.",
         ),
     ),
     "http": (_Entry("address", "127.0.0.1:9644", "The status page, /health and /metrics, without authentication."),),

@@ -449,7 +449,7 @@ def test_documented_acls_are_sufficient(capsys, source, tmp_path):
 
         for topic in ("copy", PROGRESS):
             allow("TOPIC", topic, "CREATE", "READ", "WRITE", "DESCRIBE_CONFIGS")
-            assert "required ACLs" in replay(*login, code=1)["error"]
+            assert "lists the ACLs" in replay(*login, code=1)["error"]
         allow("TRANSACTIONAL_ID", "tierd-replay-", "WRITE", pattern="PREFIXED")
         allow("GROUP", "allowed", "READ")
         assert replay(*login)["records"] == 3

@@ -152,6 +152,7 @@ class KafkaSeries(StrEnum):
 
     GROUPS = "groups"
     TOPICS = "topics"
+    ACCESS = "access"
 
 
 @dataclass(frozen=True, slots=True)

@@ -11,6 +11,7 @@ from tierd.base.errors import CorruptFile
 from tierd.base.ids import Uuid
 from tierd.remote.metadata.group_offset_files import GroupFile, GroupOffset, GroupOffsets, parse_groups, to_lines
 from tierd.remote.metadata.json_lines import read_lines, write_lines
+from tierd.remote.metadata.kafka_group_inventory import GroupInventory, encode_inventory, parse_inventory
 from tierd.remote.metadata.kafka_snapshots import list_snapshots, read_snapshots
 from tierd.remote.object_keys import KafkaSeries, Keys
 from tierd.remote.store import ObjectStore
@@ -34,16 +35,20 @@ class KafkaGroupFile:
     once, after the groups' offsets and just before `taken_ms`. None from an import or an earlier release."""
     ends_requested_ms: int | None = None
     """When `end_offsets` were requested. They may lack what was written after that. None from release 0.2.0."""
+    inventory: GroupInventory | None = None
+    """None from release 0.2.0, and from an import."""
 
 
 def encode_kafka_groups(file: KafkaGroupFile) -> bytes:
     imported = None if file.imported is None else [[number, *at] for number, at in sorted(file.imported.items())]
-    ends: dict[str, object] = {}
+    optional: dict[str, object] = {}
     if file.end_offsets is not None:
-        ends["end_offsets"] = {str(key): row for key, row in file.end_offsets.items()}
+        optional["end_offsets"] = {str(key): row for key, row in file.end_offsets.items()}
     if file.ends_requested_ms is not None:
-        ends["ends_requested_ms"] = file.ends_requested_ms
-    return write_lines(to_lines(file.offsets.taken_ms, file.offsets.groups, imported=imported, **ends))
+        optional["ends_requested_ms"] = file.ends_requested_ms
+    if file.inventory is not None:
+        optional["inventory"] = encode_inventory(file.inventory)
+    return write_lines(to_lines(file.offsets.taken_ms, file.offsets.groups, imported=imported, **optional))
 
 
 def parse_kafka_groups(raw: bytes, where: str) -> KafkaGroupFile:
@@ -59,10 +64,11 @@ def parse_kafka_groups(raw: bytes, where: str) -> KafkaGroupFile:
             imported = {int(number): LogPosition(int(epoch), int(end)) for number, epoch, end in imported}
         if ends is not None:
             ends = {Uuid.parse(key): [None if end is None else int(end) for end in row] for key, row in ends.items()}
-    except (ValueError, OverflowError, TypeError, AttributeError) as error:
-        reason = f"invalid field `imported`, `end_offsets` or `ends_requested_ms`: {error!r}"
+        inventory = parse_inventory(header["inventory"]) if "inventory" in header else None
+    except (ValueError, OverflowError, KeyError, TypeError, AttributeError) as error:
+        reason = f"invalid field `imported`, `end_offsets`, `ends_requested_ms` or `inventory`: {error!r}"
         raise CorruptFile(where, 0, reason) from error
-    return KafkaGroupFile(offsets, imported, ends, requested_ms)
+    return KafkaGroupFile(offsets, imported, ends, requested_ms, inventory)
 
 
 def read_kafka_group_offsets(store: ObjectStore, keys: Keys, until_ms: int | None = None) -> GroupFile | None:
@@ -75,14 +81,14 @@ def read_kafka_group_offsets(store: ObjectStore, keys: Keys, until_ms: int | Non
     """
     found = None
     for file in read_snapshots(store, list_snapshots(store, keys, KafkaSeries.GROUPS), parse_kafka_groups):
-        found = file.offsets if found is None else _add_missing_offsets(file.offsets, found)
+        found = file.offsets if found is None else add_missing_offsets(file.offsets, found)
         # The files before an imported one lack the groups of the brokers that were imported later.
         if until_ms is None or found.taken_ms <= until_ms or file.imported is not None:
             break
     return found
 
 
-def _add_missing_offsets(file: GroupFile, later: GroupFile) -> GroupFile:
+def add_missing_offsets(file: GroupFile, later: GroupFile) -> GroupFile:
     def identify(group: GroupOffsets, entry: GroupOffset) -> object:
         return group.group, entry.topic_id or entry.topic, entry.partition
 

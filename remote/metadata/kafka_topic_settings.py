@@ -49,6 +49,8 @@ class KafkaTopicSettings:
     """When the topic was found deleted."""
     earlier_delete_retention: tuple[EarlierRetention, ...] = ()
     """Those that are lower than all later values, oldest first."""
+    became_compacted: bool = False
+    """Whether the topic is compacted, but an earlier snapshot showed it without compaction."""
 
     @property
     def effective(self) -> dict[str, str]:
@@ -88,7 +90,7 @@ _CODEC = DocumentCodec(KafkaTopicSettings)
 
 
 def _encode_topic(topic: KafkaTopicSettings) -> Any:
-    omitted = set() if topic.earlier_delete_retention else {"earlier_delete_retention"}
+    omitted = {name for name in ("earlier_delete_retention", "became_compacted") if not getattr(topic, name)}
     return _TOPIC.dump_python(topic, mode="json", exclude=omitted)
 
 

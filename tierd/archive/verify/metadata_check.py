@@ -10,6 +10,7 @@ from tierd.remote.errors import AccessRefused, NotFound, ObjectArchived
 from tierd.remote.metadata.acl_quota_files import parse_access
 from tierd.remote.metadata.corrupt_read_retry import retry_if_corrupt
 from tierd.remote.metadata.group_offset_files import parse_groups
+from tierd.remote.metadata.kafka_access import parse_kafka_access
 from tierd.remote.metadata.kafka_group_offsets import parse_kafka_groups
 from tierd.remote.metadata.kafka_topic_settings import parse_kafka_topics
 from tierd.remote.metadata.node_reports import NODE
@@ -40,6 +41,7 @@ def metadata_folders(keys: Keys) -> tuple[MetadataFolder, ...]:
     return (
         MetadataFolder(keys.kafka_folder(KafkaSeries.GROUPS), parse_kafka_groups, is_series=True, tolerated=()),
         MetadataFolder(keys.kafka_folder(KafkaSeries.TOPICS), parse_kafka_topics, is_series=True, tolerated=()),
+        MetadataFolder(keys.kafka_folder(KafkaSeries.ACCESS), parse_kafka_access, is_series=True),
         MetadataFolder(keys.numbered_folder(Series.GROUPS), parse_groups, is_series=True),
         MetadataFolder(keys.numbered_folder(Series.ACCESS), parse_access, is_series=True),
         MetadataFolder(keys.topic_ids_folder, TOPIC_IDS.parse, is_series=False),

@@ -96,7 +96,11 @@ def _describe_live(
     before = next((entry for entry in reversed(previous) if _is_same_topic(entry, live)), None)
     if (known := seen.configs.get(name) or before) is not None:
         live = replace(live, overrides=known.overrides, inherited=known.inherited)
-    return live if before is None else _with_earlier_retention(live, before, seen.now_ms)
+    if before is None:
+        return live
+    was_uncompacted = before.became_compacted or ("cleanup.policy" in before.effective and not before.is_compacted)
+    live = replace(live, became_compacted=live.is_compacted and was_uncompacted)
+    return _with_earlier_retention(live, before, seen.now_ms)
 
 
 def _with_earlier_retention(live: KafkaTopicSettings, before: KafkaTopicSettings, now_ms: int) -> KafkaTopicSettings:

@@ -1,4 +1,4 @@
-"""Reads and writes the snapshots of Kafka's group offsets or topic settings (remote/LAYOUT.md, "Kafka snapshots").
+"""Reads and writes the snapshots of a Kafka cluster's metadata (remote/LAYOUT.md, "Kafka snapshots").
 
 Blocking.
 """
@@ -13,6 +13,7 @@ from tierd.archive.catalog.catalog import Catalog
 from tierd.base.clock_guard import ClockGuard
 from tierd.base.errors import DiskFull
 from tierd.config.topic_settings import HOUR_MS
+from tierd.remote.metadata.kafka_access import parse_kafka_access
 from tierd.remote.metadata.kafka_group_offsets import parse_kafka_groups
 from tierd.remote.metadata.kafka_snapshots import ListedSnapshot, list_snapshots, put_snapshot, read_snapshots
 from tierd.remote.metadata.kafka_topic_settings import parse_kafka_topics
@@ -30,6 +31,11 @@ PRUNE_EVERY = 20
 """The writer of each file whose sequence is a multiple of this deletes the obsolete ones."""
 _CUT_MARGIN_MS = 20 * 60_000
 """How far transactions and clock differences are assumed to move a consistent cut back from the recovery point."""
+_PARSERS: dict[KafkaSeries, Callable[[bytes, str], object]] = {
+    KafkaSeries.GROUPS: parse_kafka_groups,
+    KafkaSeries.TOPICS: parse_kafka_topics,
+    KafkaSeries.ACCESS: parse_kafka_access,
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -137,7 +143,7 @@ def read_newest_snapshot(bucket: Bucket, series: KafkaSeries) -> bytes | None:
     """Return the newest file that can be parsed, or None. Raises NewerFormat, RemoteUnavailable."""
 
     def validate(raw: bytes, where: str) -> bytes:
-        (parse_kafka_groups if series is KafkaSeries.GROUPS else parse_kafka_topics)(raw, where)
+        _PARSERS[series](raw, where)
         return raw
 
     return next(read_snapshots(bucket.store, list_snapshots(bucket.store, bucket.keys, series), validate), None)

@@ -1,0 +1,102 @@
+"""The ACLs, quotas and SCRAM user names of a Kafka cluster (LAYOUT.md, "Kafka snapshots").
+
+The rows have the form of those in `acl_quota_files`. Nothing here is derived from a password.
+"""
+
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from typing import Any, Generic, TypeVar
+
+import zstandard
+
+from tierd.base.errors import CorruptFile
+from tierd.base.text import counted
+from tierd.remote.metadata.acl_quota_files import AclRow, QuotaRow
+from tierd.remote.metadata.json_document import VERSION, DocumentCodec, check_version
+from tierd.remote.metadata.json_lines import MAX_ROWS_PER_LINE, describe_parse_error, read_lines, write_lines
+from tierd.remote.metadata.kafka_read_state import ReadState
+
+Row = TypeVar("Row")
+
+UserRow = tuple[str, str]
+"""A user name and a mechanism for which it has a password, such as `SCRAM-SHA-512`."""
+
+TABLE_NOUNS = {"acls": "ACL", "quotas": "quota", "users": "SCRAM user"}
+_ROW_CODECS: Mapping[str, DocumentCodec[Any]] = {
+    "acls": DocumentCodec(list[AclRow]),
+    "quotas": DocumentCodec(list[QuotaRow]),
+    "users": DocumentCodec(list[UserRow]),
+}
+
+
+@dataclass(frozen=True, slots=True)
+class AccessTable(Generic[Row]):
+    """All ACLs, all quotas or all users. Empty `rows` mean that there are none only if `is_current`."""
+
+    state: ReadState
+    """The outcome of the latest request."""
+    rows: tuple[Row, ...] = ()
+    """From the latest complete response, sorted."""
+    read_ms: int | None = None
+    """A time at which the source had exactly these rows. None if they were never read."""
+
+    @property
+    def is_current(self) -> bool:
+        return self.state in (ReadState.READ, ReadState.NO_AUTHORIZER)
+
+    @property
+    def is_stale(self) -> bool:
+        """Whether the rows were read once, but could not be read since `read_ms`."""
+        return not self.is_current and self.read_ms is not None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class KafkaAccessFile:
+    taken_ms: int
+    acls: AccessTable[AclRow]
+    quotas: AccessTable[QuotaRow]
+    """Each entity is a JSON object from type (`user`, `client-id` or `ip`) to name, with null for the default."""
+    users: AccessTable[UserRow]
+
+    @property
+    def tables(self) -> dict[str, AccessTable[Any]]:
+        return {"acls": self.acls, "quotas": self.quotas, "users": self.users}
+
+
+def encode_kafka_access(file: KafkaAccessFile) -> bytes:
+    return write_lines(_to_lines(file))
+
+
+def _to_lines(file: KafkaAccessFile) -> Iterator[object]:
+    states = {name: {"state": table.state, "read_ms": table.read_ms} for name, table in file.tables.items()}
+    yield {"version": VERSION, "taken_ms": file.taken_ms, **states}
+    for name, table in file.tables.items():
+        for start in range(0, len(table.rows), MAX_ROWS_PER_LINE):
+            yield {name: table.rows[start : start + MAX_ROWS_PER_LINE]}
+    yield {"rows": sum(len(table.rows) for table in file.tables.values())}
+
+
+def parse_kafka_access(raw: bytes, where: str) -> KafkaAccessFile:
+    """Raises NewerFormat, or CorruptFile if the file is invalid or truncated."""
+    rows: dict[str, list[Any]] = {name: [] for name in _ROW_CODECS}
+    try:
+        lines = read_lines(raw, where)
+        head = next(lines)
+        check_version(head["version"], where)
+        for line in lines:
+            if "rows" in line:
+                count = sum(map(len, rows.values()))
+                if line["rows"] != count or next(lines, None) is not None:
+                    raise CorruptFile(where, 0, f"found {counted(count, 'row')}, expected {line['rows']!r}")
+                tables = {name: _to_table(head[name], found) for name, found in rows.items()}
+                return KafkaAccessFile(taken_ms=int(head["taken_ms"]), **tables)
+            for name, codec in _ROW_CODECS.items():
+                rows[name] += codec.validate(line.get(name, []), where)
+    except (ValueError, OverflowError, KeyError, TypeError, StopIteration, zstandard.ZstdError) as error:
+        raise CorruptFile(where, 0, f"not a snapshot of ACLs and quotas: {describe_parse_error(error)}") from error
+    raise CorruptFile(where, 0, "the file is truncated: its last line is missing")
+
+
+def _to_table(header: Mapping[str, Any], rows: list[Any]) -> AccessTable[Any]:
+    read_ms = None if header["read_ms"] is None else int(header["read_ms"])
+    return AccessTable(ReadState.parse(header["state"]), tuple(rows), read_ms)

@@ -82,7 +82,7 @@ def build_authorization_checks(components: BrokerComponents) -> dict[ApiKey, Api
 
 def _topic_handlers(components: BrokerComponents, advertised: AdvertisedAddress) -> _Handlers:
     settings, topics, partitions = components.settings, components.topics, components.partitions
-    alter, replicas = AlterConfigs(topics, partitions), ReplicaPolicy.of(settings)
+    alter, replicas = AlterConfigs(topics, partitions), ReplicaPolicy.of(settings, partitions.registry)
     return {
         ApiKey.CREATE_TOPICS: CreateTopics(
             topics, partitions, replicas=replicas, default_partitions=settings.num_partitions

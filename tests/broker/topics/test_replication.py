@@ -18,6 +18,8 @@ def test_production_settings(tmp_path: Path, accepts: bool) -> None:
         address = "{}:{}".format(*broker.address)
         admin = AdminClient({"bootstrap.servers": address})
         admin.create_topics([NewTopic("grown", 1)])["grown"].result(60)
+        with pytest.raises(KafkaException, match="TOPIC_ALREADY_EXISTS"):
+            admin.create_topics([NewTopic("grown", 25, 3)])["grown"].result(60)
         replicated = NewTopic("replicated", 1, 3, config={"min.insync.replicas": "2"})
         results = admin.create_topics([replicated, NewTopic("assigned", 2, replica_assignment=[[2, 3], [3, 4]])])
         results |= admin.create_partitions([NewPartitions("grown", 2, replica_assignment=[[1, 2, 3]])])

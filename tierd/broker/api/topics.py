@@ -52,6 +52,7 @@ class CreateTopics:
         return {"topics": rows}
 
     async def _create(self, requested: Any, validate_only: bool) -> dict[str, object]:
+        self._topics.check_name(requested.name)  # first, as in Kafka: Connect creates its topics at every start
         partitions = self._partition_count(requested)
         config = _config(requested)
         if validate_only:

@@ -58,12 +58,16 @@ class TopicManager:
         for row in await self._changes.in_thread(registry.deleted):
             await self._report_deleted(row)
 
-    def check(self, name: str, partitions: int, config: Mapping[str, str]) -> dict[str, str]:
-        """Validate a new topic and return its normalized config. Raise TopicError."""
+    def check_name(self, name: str) -> None:
+        """Raise TopicError if the name of a new topic is invalid or in use."""
         if (reason := find_name_error(name)) is not None:
             raise TopicError(ErrorCode.INVALID_TOPIC_EXCEPTION, reason)
         if self._partitions.topic(name) is not None:
             raise TopicError(ErrorCode.TOPIC_ALREADY_EXISTS, f"Topic '{name}' already exists.")
+
+    def check(self, name: str, partitions: int, config: Mapping[str, str]) -> dict[str, str]:
+        """Validate a new topic and return its normalized config. Raise TopicError."""
+        self.check_name(name)
         key = collision_key(name)
         for topic in self._partitions.topics():
             if collision_key(topic.name) == key:

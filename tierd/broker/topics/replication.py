@@ -3,11 +3,18 @@
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from tierd.broker.partitions.registry import Registry
 from tierd.broker.topics.manager import TopicError
 from tierd.config.model import Settings
 from tierd.wire.errors import ErrorCode
 
 _REMEDY = "tierd keeps one replica; set tierd.accept.any.replication.factor=true to accept such requests."
+_REPLACES_KAFKA = "replaces.kafka"
+
+
+def accept_cluster_factors(registry: Registry) -> None:
+    """Record that this broker replaces a Kafka cluster, whose applications keep their replication factors."""
+    registry.put(_REPLACES_KAFKA, "true")
 
 
 @dataclass(frozen=True, slots=True)
@@ -18,8 +25,9 @@ class ReplicaPolicy:
     accepts_any: bool
 
     @classmethod
-    def of(cls, settings: Settings) -> "ReplicaPolicy":
-        return cls(settings.node_id, settings.accept_any_replication_factor)
+    def of(cls, settings: Settings, registry: Registry) -> "ReplicaPolicy":
+        replaces_kafka = bool(registry.get(_REPLACES_KAFKA))
+        return cls(settings.node_id, settings.accept_any_replication_factor or replaces_kafka)
 
     def check(self, factor: int, assignments: Sequence[Sequence[int]]) -> None:
         """Raise TopicError if the request is refused. A *factor* of -1 means the default."""

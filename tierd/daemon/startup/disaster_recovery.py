@@ -16,6 +16,7 @@ from tierd.broker.broker import Broker
 from tierd.broker.disaster_recovery import restore_groups, restore_partitions, restore_topics
 from tierd.broker.partitions.manager import PartitionManager
 from tierd.broker.partitions.registry import INHERITED, Registry, TopicRow
+from tierd.broker.topics.replication import accept_cluster_factors
 from tierd.daemon.metadata_backups import MetadataBackupClient
 from tierd.daemon.startup.kafka_settings import apply_kafka_settings
 from tierd.remote.metadata.group_offset_files import GroupFile, GroupOffset
@@ -46,6 +47,8 @@ class DisasterRecovery:
         if report.claim.state is not ClaimState.HELD:
             raise RemoteUnavailable(f"cannot claim the bucket: {report.claim.detail}; restart to continue the recovery")
         settings = None if self.is_mirror else await MetadataBackupClient(tierer).newest_kafka_topics()
+        if settings is not None:
+            accept_cluster_factors(self.registry)
         archived = _live_topics(report.topics)
         configured = apply_kafka_settings(archived, settings, partitions.defaults, apply_retention=self.apply_retention)
         rows = [

@@ -16,6 +16,7 @@ from tierd.broker.broker import Broker
 from tierd.broker.common.coordinator_ports import OFFSETS_TOPIC
 from tierd.broker.partitions.manager import PartitionManager
 from tierd.broker.partitions.registry import INHERITED, Registry, TopicRow
+from tierd.broker.topics.replication import accept_cluster_factors
 from tierd.broker.transactions.producer_ids import skip_earlier_ids
 from tierd.config.source_policy import SourcePolicy
 from tierd.config.topic_precedence import TopicDefaults
@@ -48,6 +49,7 @@ class Promotion:
                 "once it is reachable"
             )
         registry_state.begin_promotion(partitions.registry)
+        accept_cluster_factors(partitions.registry)
         warn_of_outdated_topics(partitions.registry)
         file = await MetadataBackupClient(tierer).newest_kafka_topics()
         archived = {} if file is None else file.by_id()

@@ -3,6 +3,7 @@
 from pathlib import Path
 
 from tierd.broker.partitions.registry import INHERITED, Registry, TopicRow
+from tierd.broker.topics.replication import accept_cluster_factors
 from tierd.tools.restore.journal import RestoreJournal
 from tierd.tools.restore.plan import RestorePlan
 from tierd.tools.restore.topic_settings import SettingsPlan
@@ -32,6 +33,8 @@ def register_topics(
             )
         if groups is not None and groups.name not in registered:
             registry.add(groups)
+        if any(topic.source is not None for topic in settings.topics.values()):
+            accept_cluster_factors(registry)
         registry.put(INHERITED, "restore")
     finally:
         registry.close()

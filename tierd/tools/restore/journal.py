@@ -58,6 +58,8 @@ class RestoreRequest:
     """The topics that a consistent restore treats as archived completely."""
     apply_retention: bool = False
     include_deleted: bool = False
+    acls: bool = False
+    """Whether the archived ACLs and quotas are applied."""
 
     @property
     def is_for_kafka(self) -> bool:
@@ -85,6 +87,7 @@ class RestoreRequest:
             *([] if self.zookeeper_broker is None else [f"--zookeeper-broker {self.zookeeper_broker}"]),
             *(["--apply-retention"] if self.apply_retention else []),
             *(["--include-deleted"] if self.include_deleted else []),
+            *(["--acls"] if self.acls else []),
         ]
         return ", ".join([f"{self.url}, {what}{until}{ends}{how}", *flags])
 

@@ -110,6 +110,7 @@ _IGNORED_FILES = frozenset({file_names.LOCK, "lost+found"})
     type=IntegerType(0, 2**31 - 1),
     help="Restore for the broker with this id in a new ZooKeeper-mode cluster.",
 )
+@click.option("--acls", is_flag=True, help="With --kafka, apply the archived ACLs and quotas.")
 @click.option("--apply-retention", is_flag=True, help="Apply Kafka's archived retention, which deletes older records.")
 @click.option("--thaw", is_flag=True, help="Only request readable copies of objects in Glacier.")
 @click.option("--thaw-days", metavar="N", type=DaysType(1), default=7, help="Days to keep them. Default: 7.")
@@ -133,6 +134,7 @@ def restore(
     keep_ids: bool,
     kafka: bool,
     zookeeper_broker: int | None,
+    acls: bool,
     apply_retention: bool,
     thaw: bool,
     thaw_days: int,
@@ -185,6 +187,7 @@ def restore(
         assumed_archived=tuple(sorted(set(assume_archived))),
         apply_retention=apply_retention,
         include_deleted=include_deleted,
+        acls=acls,
     )
     check_request(request)
     job = _open_journal(settings, settings.data_dirs[0], request)

@@ -28,6 +28,8 @@ def check_request(request: RestoreRequest) -> None:
         raise UsageError("--kafka and --zookeeper-broker cannot be combined: --kafka is for KRaft clusters")
     if request.include_deleted and request.keep_ids:
         raise UsageError("--include-deleted and --keep-ids cannot be combined: the deletion applies to the old ids")
+    if request.acls and not request.kafka:
+        raise UsageError("--acls requires --kafka: the ACLs are added to the bootstrap.checkpoint of a KRaft cluster")
     if request.assumed_archived and not request.consistent:
         raise UsageError("--assume-archived requires --consistent")
 

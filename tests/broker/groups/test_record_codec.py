@@ -11,20 +11,19 @@ from tierd.base.errors import CorruptFile
 from tierd.base.ids import Uuid
 from tierd.broker.groups.classic.model import GroupRecord, MemberRecord
 from tierd.broker.groups.log_replay import GroupReplay
-from tierd.broker.groups.record_codec import (
-    CommitKey,
-    OffsetCommit,
-    decode_commit,
-    decode_group,
-    decode_key,
-    encode_commit,
-    encode_commit_key,
-    encode_group,
-    encode_group_key,
-)
+from tierd.broker.groups.record_codec import decode_group, encode_group
 from tierd.broker.topics.key_partitioner import partition_of
 from tierd.storage.format.batch import ControlType, encode_batch, encode_control_batch, iter_batches
 from tierd.storage.format.records import Record, iter_records
+from tierd.wire.offset_records import (
+    CommitKey,
+    OffsetCommit,
+    decode_commit,
+    decode_key,
+    encode_commit,
+    encode_commit_key,
+    encode_group_key,
+)
 
 TRANSACTIONAL = 0x10
 

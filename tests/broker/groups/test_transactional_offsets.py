@@ -5,12 +5,12 @@ from typing import Any
 import pytest
 
 from tierd.broker.groups.classic.model import GroupLimits
-from tierd.broker.groups.record_codec import CommitKey, encode_commit_key
 from tierd.broker.groups.transactional_offsets import TransactionalOffsets
 from tierd.storage.format.batch import ControlType, encode_control_batch, iter_batches
 from tierd.storage.format.records import iter_records
 from tierd.wire.api_versions import ApiKey
 from tierd.wire.errors import ErrorCode
+from tierd.wire.offset_records import CommitKey, encode_commit_key
 
 from .fake_log import FakeLog
 from .fake_verifier import FakeVerifier

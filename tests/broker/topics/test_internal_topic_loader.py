@@ -8,7 +8,6 @@ import pytest
 from broker.client import Client
 from broker.running import RunningBroker, running
 from tierd.broker.common.coordinator_ports import OFFSETS_TOPIC
-from tierd.broker.groups.record_codec import CommitKey, encode_commit_key
 from tierd.broker.monitoring.problems import list_problems
 from tierd.broker.transactions.ports import STATE_TOPIC
 from tierd.broker.transactions.record_codec import encode_key
@@ -17,6 +16,7 @@ from tierd.status.problems import ProblemKind
 from tierd.storage.format.batch import encode_batch
 from tierd.storage.format.records import Record
 from tierd.wire.api_versions import ApiKey
+from tierd.wire.offset_records import CommitKey, encode_commit_key
 
 COORDINATOR_NOT_AVAILABLE = 15
 ONE_PARTITION: dict[str, Any] = {"offsets_topic_partitions": 1, "transactions": TransactionSettings(topic_partitions=1)}

@@ -14,11 +14,11 @@ from tierd.broker.groups.classic.group import ClassicGroup
 from tierd.broker.groups.classic.model import Member, State
 from tierd.broker.groups.coordinator import GroupCoordinator
 from tierd.broker.groups.errors import CoordinatorNotAvailable
-from tierd.broker.groups.record_codec import CommitKey
 from tierd.broker.groups.shard import Shard
 from tierd.wire.api_versions import ApiKey
 from tierd.wire.errors import ErrorCode
 from tierd.wire.header import RequestHeader
+from tierd.wire.offset_records import CommitKey
 
 _CLASSIC, _CONSUMER = "classic", "consumer"
 _YIELD_EVERY: Final = 50

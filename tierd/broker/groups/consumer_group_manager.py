@@ -13,10 +13,11 @@ from tierd.broker.groups.consumer.regex_subscriptions import RegexMatchCache
 from tierd.broker.groups.consumer.state_machine import apply_heartbeat, apply_leave, remove_members
 from tierd.broker.groups.coordinator import GroupCoordinator
 from tierd.broker.groups.errors import CoordinatorNotAvailable, GroupMemoryFull
-from tierd.broker.groups.record_codec import encode_group, encode_group_key
+from tierd.broker.groups.record_codec import encode_group
 from tierd.broker.groups.shard import Shard
 from tierd.broker.groups.timer_queue import TimerQueue
 from tierd.wire.errors import ErrorCode
+from tierd.wire.offset_records import encode_group_key
 
 log = logging.getLogger(__name__)
 

@@ -23,7 +23,7 @@ from tierd.broker.groups.consumer.records import Row, diff_records
 from tierd.broker.groups.errors import CoordinatorNotAvailable, GroupRecordTooLarge
 from tierd.broker.groups.log_replay import GroupReplay
 from tierd.broker.groups.memory_limit import Commits, GroupMemory, commit_bytes, offsets_bytes, offsets_growth_bytes
-from tierd.broker.groups.record_codec import CommitKey, encode_commit, encode_commit_key, encode_group, encode_group_key
+from tierd.broker.groups.record_codec import encode_group
 from tierd.broker.groups.shard import Shard
 from tierd.broker.groups.timer_queue import TimerQueue
 from tierd.broker.topics.internal_topic_loader import LazyLoader, ReplayableLog, replay_partition
@@ -33,6 +33,7 @@ from tierd.storage.format.batch import encode_batch
 from tierd.storage.format.batch_header import TRANSACTIONAL
 from tierd.storage.format.records import Record
 from tierd.wire.errors import ErrorCode
+from tierd.wire.offset_records import CommitKey, encode_commit, encode_commit_key, encode_group_key
 
 log = logging.getLogger(__name__)
 

@@ -5,7 +5,7 @@ from typing import Final, Protocol
 
 from tierd.broker.groups.classic.model import GroupLimits
 from tierd.broker.groups.errors import GroupMemoryFull
-from tierd.broker.groups.record_codec import OffsetCommit
+from tierd.wire.offset_records import OffsetCommit
 
 _COMMIT_BYTES: Final = 400
 

@@ -16,12 +16,12 @@ from tierd.base.errors import CorruptFile, TierdError
 from tierd.base.ids import NO_ID, PartitionId
 from tierd.broker.groups.coordinator import GroupCoordinator, OffsetsLog
 from tierd.broker.groups.memory_limit import Commits
-from tierd.broker.groups.record_codec import CommitKey, OffsetCommit, decode_key
 from tierd.broker.groups.shard import Shard
 from tierd.broker.topics.internal_topic_loader import iter_checked_records
 from tierd.remote.metadata.group_offset_files import GroupFile, GroupOffset, GroupOffsets, encode_groups
 from tierd.remote.status.failures import Failure, Operation
 from tierd.remote.status.views import Claim, ClaimState
+from tierd.wire.offset_records import CommitKey, OffsetCommit, decode_key
 
 log = logging.getLogger(__name__)
 

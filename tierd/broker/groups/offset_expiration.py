@@ -22,8 +22,8 @@ from tierd.broker.groups.classic.group import ClassicGroup
 from tierd.broker.groups.classic.model import State
 from tierd.broker.groups.coordinator import GroupCoordinator
 from tierd.broker.groups.errors import CoordinatorNotAvailable
-from tierd.broker.groups.record_codec import CommitKey, OffsetCommit
 from tierd.broker.groups.shard import Shard
+from tierd.wire.offset_records import CommitKey, OffsetCommit
 
 log = logging.getLogger(__name__)
 

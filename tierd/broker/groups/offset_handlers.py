@@ -12,10 +12,10 @@ from tierd.broker.common.tasks import iter_yielding
 from tierd.broker.groups.consumer.model import TopicIdPartition
 from tierd.broker.groups.coordinator import GroupCoordinator
 from tierd.broker.groups.errors import CoordinatorNotAvailable, GroupMemoryFull, GroupRecordTooLarge
-from tierd.broker.groups.record_codec import CommitKey, OffsetCommit
 from tierd.broker.groups.shard import Shard
 from tierd.wire.errors import ErrorCode
 from tierd.wire.header import RequestHeader
+from tierd.wire.offset_records import CommitKey, OffsetCommit
 
 log = logging.getLogger(__name__)
 

@@ -3,7 +3,7 @@
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator
 
-from tierd.broker.groups.record_codec import CommitKey, OffsetCommit
+from tierd.wire.offset_records import CommitKey, OffsetCommit
 
 
 class PendingOffsets:

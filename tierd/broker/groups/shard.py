@@ -6,8 +6,8 @@ from tierd.base.ids import NO_ID, Uuid
 from tierd.broker.groups.classic.group import ClassicGroup
 from tierd.broker.groups.consumer.group import ConsumerGroup
 from tierd.broker.groups.pending_offsets import PendingOffsets
-from tierd.broker.groups.record_codec import CommitKey, OffsetCommit
 from tierd.wire.errors import ErrorCode
+from tierd.wire.offset_records import CommitKey, OffsetCommit
 
 
 @dataclass(slots=True)

@@ -11,7 +11,6 @@ from tierd.broker.groups.errors import CoordinatorNotAvailable, GroupMemoryFull,
 from tierd.broker.groups.memory_limit import Commits, commit_bytes, offsets_growth_bytes
 from tierd.broker.groups.offset_handlers import OffsetHandlers, ValidatedOffsets, commit_error_code, topic_result
 from tierd.broker.groups.pending_offsets import supersedes
-from tierd.broker.groups.record_codec import CommitKey, OffsetCommit
 from tierd.broker.groups.shard import Shard
 from tierd.broker.transactions.error_translation import translate_error
 from tierd.broker.transactions.ports import TransactionVerifier, VerificationQuery
@@ -19,6 +18,7 @@ from tierd.storage.errors import ProducerFenced
 from tierd.wire.api_versions import ApiKey
 from tierd.wire.errors import ErrorCode
 from tierd.wire.header import RequestHeader
+from tierd.wire.offset_records import CommitKey, OffsetCommit
 
 
 class TransactionalOffsets:

@@ -18,10 +18,10 @@ from typing import Final
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import TopicPartition
 from tierd.broker.common.coordinator_ports import group_by_topic
-from tierd.broker.common.record_cursor import RecordCursor
 from tierd.broker.transactions.metadata import State, TransactionMetadata
 from tierd.wire.errors import BadFrame
 from tierd.wire.primitives import I16, I32, compact_string, require_non_null, string, uvarint
+from tierd.wire.record_cursor import RecordCursor
 
 _HEAD: Final = struct.Struct(">hqhib")  # version, producer id, epoch, timeout, state
 _TIMES: Final = struct.Struct(">qq")

@@ -14,7 +14,6 @@ from tierd.base.errors import CorruptFile
 from tierd.base.ids import NO_ID, TopicPartition
 from tierd.broker.common.coordinator_ports import OFFSETS_TOPIC
 from tierd.broker.groups.log_replay import GroupReplay
-from tierd.broker.groups.record_codec import CommitKey
 from tierd.remote.metadata.group_offset_files import GroupOffset
 from tierd.remote.metadata.kafka_group_offsets import LogPosition
 from tierd.storage.errors import UnknownFormat
@@ -29,6 +28,7 @@ from tierd.storage.recovery.directory_inspection import (
 )
 from tierd.tools.importing.group_offsets import OffsetsPartition, SourceOffsets
 from tierd.tools.importing.source_logs import Notice
+from tierd.wire.offset_records import CommitKey
 
 _ATTEMPTS = 3
 _RETRY_PAUSE_S = 0.05

@@ -15,9 +15,9 @@ from typing import Final, NamedTuple
 
 from tierd.base.errors import TierdError
 from tierd.broker.common.coordinator_ports import group_by_topic
-from tierd.broker.common.record_cursor import RecordCursor
 from tierd.wire.errors import BadFrame
 from tierd.wire.primitives import I16, I32, string
+from tierd.wire.record_cursor import RecordCursor
 
 CONSUMER: Final = "consumer"
 """The only protocol type whose metadata is parsed. That of others, such as Connect, is opaque."""

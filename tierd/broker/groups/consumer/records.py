@@ -23,7 +23,6 @@ from typing import Final
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import ID_BYTES, Uuid
 from tierd.broker.common.coordinator_ports import group_by_topic
-from tierd.broker.common.record_cursor import RecordCursor
 from tierd.broker.groups.consumer.model import (
     ClassicMetadata,
     ConsumerMember,
@@ -34,6 +33,7 @@ from tierd.broker.groups.consumer.model import (
 )
 from tierd.wire.errors import BadFrame
 from tierd.wire.primitives import I16, I32, compact_string, string, uvarint
+from tierd.wire.record_cursor import RecordCursor
 
 Row = tuple[bytes, bytes | None]
 """A record's key and value. A value of None is a tombstone."""

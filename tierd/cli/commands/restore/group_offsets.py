@@ -43,7 +43,7 @@ def write_groups(
     Raise DiskFull or OSError.
     """
     from tierd.broker.groups.offset_backup import to_commit  # slow to import
-    from tierd.broker.groups.record_codec import CommitKey, encode_commit, encode_commit_key
+    from tierd.wire.offset_records import CommitKey, encode_commit, encode_commit_key
 
     records: dict[int, list[tuple[bytes, bytes]]] = defaultdict(list)
     times = {commit.commit_ms for group in clamped.groups for commit in group.offsets}

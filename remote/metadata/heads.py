@@ -37,6 +37,8 @@ class Gap:
     who: str = ""
     """The operator who accepted the loss, or the name of the setting that allowed it."""
     accepted_ms: int | None = None
+    purged_by: str | None = None
+    """The group that had consumed and purged these records of its repartition topic. They are then no loss."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -12,7 +12,7 @@ from tierd.archive.verify.findings import Finding, FindingKind, Verdict
 from tierd.base.ids import Uuid
 from tierd.base.offset_ranges import Span, merge_spans, uncovered
 from tierd.base.text import counted
-from tierd.remote.metadata.heads import ALL_OFFSETS, HeadFields
+from tierd.remote.metadata.heads import ALL_OFFSETS, Gap, HeadFields
 from tierd.storage.format.batch_header import BatchHeader
 from tierd.storage.segment.sparse_index import OffsetEntries, TimeEntries
 
@@ -34,6 +34,8 @@ class LossEvidence:
     """Compaction may have removed records below this offset, and none at or above it. None: not recorded."""
     lost: tuple[Span, ...] = ()
     """Offsets that are recorded as lost, whether or not an operator has accepted the loss."""
+    purged: tuple[Gap, ...] = ()
+    """The parts of `lost` that an application had consumed and purged, ascending."""
 
     @classmethod
     def of(cls, head: HeadFields | None, config: Mapping[str, str]) -> "LossEvidence":
@@ -50,7 +52,8 @@ class LossEvidence:
         if head is None:
             return cls(compacted_below=compacted_below)
         lost = merge_spans([*head.lost, *((gap.start, gap.stop) for gap in head.gaps)])
-        return cls(log_start=head.log_start, compacted_below=compacted_below, lost=tuple(lost))
+        purged = tuple(gap for gap in head.gaps if gap.purged_by is not None)
+        return cls(log_start=head.log_start, compacted_below=compacted_below, lost=tuple(lost), purged=purged)
 
 
 @dataclass(slots=True)

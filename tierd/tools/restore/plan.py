@@ -14,8 +14,10 @@ from tierd.archive.records.unverified import select_unverified
 from tierd.archive.verify.missing_offsets import LossEvidence
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
+from tierd.base.offset_ranges import Span, uncovered
 from tierd.remote.errors import NotFound
 from tierd.remote.metadata.claims import OwnerClaim
+from tierd.remote.metadata.heads import Gap
 from tierd.remote.metadata.topic_files import TopicFile
 from tierd.remote.object_keys import HeadKey, Key, ObjectKind, TopicFileKey
 from tierd.remote.segment.manifest import EpochStart
@@ -86,17 +88,27 @@ class PartitionRestorePlan:
         return sum(prefix.size_bytes + prefix.segment.indexes_bytes for prefix in self.prefixes)
 
     @property
+    def purged(self) -> tuple[Gap, ...]:
+        """The ranges that an application purged before they were archived, ascending. Includes those after a cut."""
+        return tuple(gap for gap in self.evidence.purged if gap.stop > self.log_start)
+
+    @property
     def missing(self) -> tuple[tuple[int, int], ...]:
+        """The offsets that no segment has, except for the purged ones."""
         ends = (self.log_start, *(prefix.stop for prefix in self.prefixes))
         holes = ((end, prefix.base) for end, prefix in zip(ends, self.prefixes, strict=False) if end < prefix.base)
         removed = [(ends[-1], self.log_end)] if ends[-1] < self.log_end and self.emptied is None else []
-        return (*holes, *removed, *self.lost_end)
+        return (*self._without_purged((*holes, *removed)), *self.lost_end)
 
     @property
     def lost_end(self) -> tuple[tuple[int, int], ...]:
         """Offsets after the last segment that are recorded as lost, unless the cut comes before them."""
         after = ((max(start, self.log_end), stop) for start, stop in self.evidence.lost if stop > self.log_end)
-        return () if self.is_cut else tuple(after)
+        return () if self.is_cut else self._without_purged(after)
+
+    def _without_purged(self, spans: Iterable[Span]) -> tuple[Span, ...]:
+        purged = [(gap.start, gap.stop) for gap in self.purged]
+        return tuple(rest for span in spans for rest in uncovered(purged, *span))
 
     def start_at(self, offset: int) -> "PartitionRestorePlan":
         """Return the plan without the offsets below *offset*, the bucket's new log start offset."""

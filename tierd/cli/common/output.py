@@ -70,19 +70,21 @@ def stderr_console() -> "Console":
 
 
 @contextmanager
-def progress_bars() -> Iterator["Progress"]:
-    """Show progress bars that count bytes. They are drawn only on a terminal and removed at the end."""
-    from rich.progress import BarColumn, DownloadColumn, Progress, TextColumn, TimeElapsedColumn, TransferSpeedColumn
+def progress_bars(*, shows_bytes: bool = True) -> Iterator["Progress"]:
+    """Show progress bars with bytes or a percentage. They are drawn only on a terminal and removed at the end."""
+    from rich.progress import BarColumn, Progress, TaskProgressColumn, TextColumn, TimeElapsedColumn  # slow to import
+
+    from tierd.cli.common.bytes_column import BytesColumn
 
     columns = (
         TextColumn("{task.description}"),
         BarColumn(),
-        DownloadColumn(binary_units=True),
-        TransferSpeedColumn(),
+        BytesColumn() if shows_bytes else TaskProgressColumn(),
         TimeElapsedColumn(),
         TextColumn("{task.fields[detail]}"),
     )
     console = stderr_console()
+    console.soft_wrap = True  # a message above the bars may have a command to copy
     with Progress(*columns, console=console, disable=not console.is_terminal, transient=True) as bars:
         yield bars
 

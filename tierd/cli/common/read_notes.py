@@ -1,5 +1,6 @@
 """What the commands that read records share: the option --encoding, and messages about the read."""
 
+import sys
 from collections.abc import Mapping, Sequence
 
 import click
@@ -23,7 +24,8 @@ encoding_option = click.option(
 
 def print_message(label: str, message: object) -> None:
     """Print a line to stderr. The message may contain text from the bucket."""
-    click.echo(f"{label}: {printable(str(message), _MAX_MESSAGE_CHARS)}", err=True)
+    # A progress bar replaces `sys.stderr` to print above itself, and click's own stream would bypass that.
+    click.echo(f"{label}: {printable(str(message), _MAX_MESSAGE_CHARS)}", file=sys.stderr, err=True)
 
 
 def join_not_covered(by_topic: Mapping[str, Sequence[NotCovered]]) -> list[NotCovered]:

@@ -6,7 +6,7 @@ from contextlib import contextmanager
 
 from tierd.base.clock import Clock
 from tierd.base.text import counted
-from tierd.cli.common.output import age, progress_bars
+from tierd.cli.common.output import age, progress_bars, size
 from tierd.tools.replay.request import ReplayRequest
 from tierd.tools.replay.topic_replay import TopicReplay
 
@@ -19,7 +19,8 @@ def progress_display(request: ReplayRequest, clock: Clock) -> Iterator[Callable[
     if sys.stderr is None or not sys.stderr.isatty():
         yield lambda _: None
         return
-    with progress_bars() as bars:
+    # The bar measures stored bytes, which differ from the reported size by compression, markers and filters.
+    with progress_bars(shows_bytes=False) as bars:
         task, due_ms = bars.add_task("checking", total=None, detail=""), 0
 
         def show(topics: Sequence[TopicReplay]) -> None:
@@ -27,7 +28,9 @@ def progress_display(request: ReplayRequest, clock: Clock) -> Iterator[Callable[
             if clock.monotonic_ms() < due_ms:
                 return
             due_ms = clock.monotonic_ms() + _INTERVAL_MS
-            details = [f"{age(int(left_s * 1000))} left"] if (left_s := bars.tasks[0].time_remaining) else []
+            details = [size(sum(topic.result.size_bytes for topic in topics))]
+            if left_s := bars.tasks[0].time_remaining:
+                details.append(f"{age(int(left_s * 1000))} left")
             if len(topics) > 1:
                 details.append(f"{sum(topic.is_read for topic in topics)}/{len(topics)} topics")
             else:

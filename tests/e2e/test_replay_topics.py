@@ -6,6 +6,7 @@ from dataclasses import replace
 from itertools import count
 
 import pytest
+from confluent_kafka import Producer
 from confluent_kafka.admin import AclBinding
 
 from kit.harnesses.cli import tierd
@@ -291,3 +292,53 @@ def test_output_for_many_topics_is_short_and_names_what_the_archive_lacks(replay
 def test_contradicting_options_are_usage_errors(replay, words, expected):
     replay.add("a", "b")
     assert expected in replay(*words.split(), code=2)["error"]
+
+
+def schema_record(offset, subject, schema_id, text, **key_fields):
+    """Without a *text*, it is a tombstone."""
+    version = {"subject": subject, "version": 1}
+    key = json.dumps({"keytype": "SCHEMA", **version, "magic": 1, **key_fields}, separators=(",", ":")).encode()
+    value = text and json.dumps({**version, "id": schema_id, "schema": f'"{text}"'}).encode()
+    return Record(offset, T0_MS, key, value)
+
+
+def fill_registry(replay, *records):
+    replay.target.create(f"{replay.prefix}_schemas", config={"retention.ms": "-1"})
+    producer = Producer(replay.target.properties)
+    for record in records:
+        producer.produce(f"{replay.prefix}_schemas", record.value, record.key)
+    assert producer.flush(60) == 0
+
+
+@pytest.fixture
+def schemas(replay):
+    return replay.sources.setdefault("_schemas", SourceTopic(replay.folder, 1, "_schemas"))
+
+
+@pytest.mark.parametrize("words", [(), ("-X", "compression.type=gzip")])
+def test_redpanda_schemas_do_not_depend_on_their_new_offsets(replay, schemas, words):
+    schemas.add([schema_record(0, "a", 1, "int", seq=0, node=1)])
+    schemas.add([schema_record(1, "raced", 1, "long", seq=0, node=2)])
+    assert "are left out" in replay.text("--all", *words).err
+    schemas.add([schema_record(2, "a", 1, None, seq=0, node=1), schema_record(3, "a", 1, "long", seq=3, node=1)])
+    assert [replay("--all", *words)["records"] for _ in range(2)] == [2, 0]
+    expected = [schema_record(0, "a", 1, text) for text in ("int", None, "long")]
+    assert contents(replay.target.read(f"{replay.prefix}_schemas")) == contents({0: expected})
+
+
+@pytest.mark.parametrize(
+    ("existing", "error"),
+    [(("b", 1, "long"), "another schema under id 1"), (("a", 2, "long"), "version 1 of subject a with id 2")],
+)
+def test_conflicting_schemas_are_refused(replay, schemas, existing, error):
+    schemas.add([schema_record(0, "a", 1, "string")])
+    fill_registry(replay, schema_record(0, *existing))
+    for words in ((), ("--append",)):
+        assert error in replay("_schemas", *words, code=4)["error"]
+
+
+def test_equal_deleted_and_unrelated_schemas_are_no_conflict(replay, schemas):
+    schemas.add([schema_record(0, "a", 1, "string")])
+    existing = [("deleted", 1, "int"), ("deleted", 1, None), ("b", 1, "string"), ("c", 2, "int"), (":.x:a", 1, "int")]
+    fill_registry(replay, *(schema_record(0, *row) for row in existing), schema_record(0, "moved", 1, "int", seq=0))
+    assert "registry ignores 1 schema" in replay.text("_schemas", "--append").err

@@ -11,6 +11,7 @@ from tierd.remote.metadata.kafka_topic_settings import KafkaTopicSettings
 from tierd.tools.replay import target_policy
 from tierd.tools.replay.target_creation import plan_topics
 from tierd.tools.replay.target_policy import TargetTopic
+from tierd.tools.replay.target_replicas import replica_warnings
 from tierd.tools.replay.target_settings import describe_not_applied, find_not_applied, plan_target_settings
 from tierd.tools.restore.topic_settings import SkippedSetting
 
@@ -20,8 +21,10 @@ DIFFERENCE = "message.timestamp.difference.max.ms"
 class ManagedCluster:
     """Responds to validate-only requests. *policy* returns the error message for a topic's settings, or None."""
 
-    def __init__(self, policy=lambda _: None, broker=()):
+    def __init__(self, policy=lambda _: None, broker=(), brokers=1, only_default=False):
         self.policy, self.broker, self.requests = policy, dict(broker), 0
+        self.broker_ids = list(range(brokers))
+        self.only_default = only_default
 
     def broker_settings(self):
         return self.broker
@@ -30,6 +33,7 @@ class ManagedCluster:
         assert validate_only
         self.requests += 1
         messages = {topic.name: self.policy(topic.requested) for topic in planned}
+        messages |= {topic.name: "Wrong factor" for topic in planned if self.only_default and topic.requested_replicas}
         return {name: KafkaError(KafkaError.POLICY_VIOLATION, text) for name, text in messages.items() if text}
 
     def format_error(self, error):
@@ -168,3 +172,37 @@ def test_more_partitions_and_unexpected_compaction_are_reported():
 def test_progress_topic_must_not_delete():
     with pytest.raises(StartRefused, match=r"cleanup\.policy=compact"):
         target_policy.check_progress_topic(TargetTopic("progress", "id", 1, {"cleanup.policy": "compact,delete"}))
+
+
+@pytest.mark.parametrize(
+    ("brokers", "default", "option", "expected"),
+    [(5, "1", None, 3), (3, "", None, 3), (2, "1", None, 2), (1, "1", None, 1), (5, "4", None, 4), (5, "4", 1, 1)],
+)
+def test_new_target_gets_the_archived_replication_factor_or_a_warning(brokers, default, option, expected):
+    cluster = ManagedCluster(broker={"default.replication.factor": default}, brokers=brokers)
+    target = plan_topics(cluster, {"copy": (1, archive({"min.insync.replicas": "2"}))}, option)["copy"]
+    assert target.replicas == (target.requested_replicas or int(default)) == expected
+    assert ("min.insync.replicas" in target.requested) == (expected >= 2)
+    assert len(list(replica_warnings([(target, 3)], target, brokers))) == (expected < 3)
+
+
+def test_refused_replication_factor_becomes_the_default_unless_it_was_given():
+    cluster = ManagedCluster(brokers=3, only_default=True)
+    target, lacking = plan(archive({}), cluster)
+    assert (target.requested_replicas, lacking) == (None, {})
+    assert "is the cluster's default, but was 3" in next(replica_warnings([(target, 3)], target, 3))
+    assert isinstance(plan_topics(cluster, {"copy": (1, archive({}))}, 3)["copy"], StartRefused)
+
+
+def test_progress_topic_with_fewer_replicas_than_a_target_is_reported():
+    target = TargetTopic("copy", "id", 1, {}, replicas=3)
+    (warning,) = replica_warnings([(target, None)], replace(target, name="p", replicas=1), 3)
+    assert "progress topic p has replication factor 1" in warning
+
+
+@pytest.mark.parametrize(("policy", "named"), [("compact", []), ("compact,delete", ["retention.ms=5"])])
+def test_retention_is_named_only_if_the_cleanup_policy_uses_it(policy, named):
+    archived = archive({"cleanup.policy": policy}, {"cleanup.policy": "compact"}, {"retention.ms": "5"})
+    target, lacking = plan(archived)
+    assert (target.requested["retention.ms"], list(lacking)) == ("-1", named)
+    assert find_not_applied(archived, replace(target, settings={"cleanup.policy": policy, "retention.ms": "5"})) == []

@@ -106,6 +106,10 @@ class BatchBuilder:
         batches = self._merge(stored, stored.start, stored.stop) if is_thinned else self._keep_or_merge(stored)
         return batches if self._rules.is_paced else list(batches)
 
+    def rebuild(self, records: RecordColumns, codec: int) -> Iterable[PreparedBatch]:
+        """Return the batches for *records* that differ from the stored ones."""
+        return self._encode(records, codec) if records else ()
+
     def truncate(self, batches: Iterable[PreparedBatch], count: int) -> Iterator[PreparedBatch]:
         """Yield the batches for the first *count* records."""
         for batch in batches:

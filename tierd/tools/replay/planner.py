@@ -3,9 +3,10 @@
 An error of one topic is stored in its result, so that all refusals can be reported at once. Others are raised.
 """
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
 
-from tierd.base.errors import UsageError
+from tierd.base.errors import TierdError, UsageError
 from tierd.remote.status.failures import printable
 from tierd.tools.replay.request import ReplayResult
 from tierd.tools.replay.source_metadata import SourceMetadata
@@ -16,6 +17,7 @@ from tierd.tools.replay.target_creation import create_topics, plan_topics
 from tierd.tools.replay.target_history import HistoryLoader
 from tierd.tools.replay.target_policy import TargetTopic
 from tierd.tools.replay.target_records import ProgressAppender
+from tierd.tools.replay.target_replicas import replica_warnings
 from tierd.tools.replay.target_settings import PROGRESS_SETTINGS, describe_not_applied, find_not_applied
 from tierd.tools.replay.topic_replay import ReplayContext, TopicReplay
 from tierd.tools.replay.writer import Writer
@@ -51,15 +53,24 @@ class ReplayPlanner:
         renamed = {result.topic for result in named if result.topic != result.target}
         results[:] = [result for result in results if result.topic not in renamed or result.topic != result.target]
         topics = self._plan_reads([result for result in results if result.error is None])
-        wanted = {topic.key.target: (len(topic.source.partitions), topic.settings) for topic in topics}
-        wanted[progress_name] = (1, PROGRESS_SETTINGS)
-        planned = targets | plan_topics(cluster, {name: item for name, item in wanted.items() if name not in targets})
+        planned = targets | self._plan_missing(topics, targets)
         self._progress_topic = unless_error(planned[progress_name])
         for topic in topics:
             with topic.result.catch():
                 topic.check_target(unless_error(planned[topic.key.target]))
         self._writer.check([topic.key for topic in without_error(topics)])
         return without_error(topics)
+
+    def _plan_missing(
+        self, topics: Sequence[TopicReplay], existing: Mapping[str, TargetTopic]
+    ) -> dict[str, TargetTopic | TierdError]:
+        """The progress topic gets as many replicas as any target."""
+        factors = [topic.settings.replicas for topic in topics] + [topic.replicas for topic in existing.values()]
+        progress_settings = replace(PROGRESS_SETTINGS, replicas=max(filter(None, factors), default=None))
+        wanted = {topic.key.target: (len(topic.source.partitions), topic.settings) for topic in topics}
+        wanted[self._request.progress_topic] = (1, progress_settings)
+        missing = {name: item for name, item in wanted.items() if name not in existing}
+        return plan_topics(self._cluster, missing, self._request.replicas)
 
     def _plan_reads(self, results: Sequence[ReplayResult]) -> list[TopicReplay]:
         context, groups, cut = self._context, self._request.groups, self._context.cut
@@ -118,7 +129,7 @@ class ReplayPlanner:
                 topic.resume(unless_error(histories[topic.key]))
 
     def create(self, topics: Sequence[TopicReplay]) -> None:
-        """Create the missing topics unless this is a dry run, and name the settings that the targets lack."""
+        """Create the missing topics unless this is a dry run, and name what the targets lack."""
         cluster, name = self._cluster, self._progress_topic.name
         planned = [item for item in (self._progress_topic, *(topic.target for topic in topics)) if item.is_planned]
         created = {item.name: item for item in planned}
@@ -135,6 +146,11 @@ class ReplayPlanner:
                     topic.check_target(result.created)
                     topic.check_oldest_records()
             result.not_applied = find_not_applied(topic.settings, topic.target)
+            result.replicas = topic.target.replicas
+            result.archived_replicas = topic.settings.replicas
+        factors = [(topic.target, topic.settings.replicas) for topic in topics]
+        for line in replica_warnings(factors, self._progress_topic, len(cluster.broker_ids)):
+            self._context.warn(line)
         lacking = {topic.result.target: topic.result.not_applied for topic in topics}
         for line in describe_not_applied(lacking, cluster.servers):
             self._context.warn(line)

@@ -6,7 +6,6 @@ from itertools import groupby
 
 from tierd.archive.records.interleaved_read import InterleavedRead
 from tierd.base.errors import TierdError
-from tierd.config.topic_names import SCHEMAS_TOPIC
 from tierd.tools.replay.group_offsets import TargetOffsetCommitter
 from tierd.tools.replay.pacing import RateLimit
 from tierd.tools.replay.planner import ReplayPlanner, without_error
@@ -131,4 +130,4 @@ class Replayer:
 
 
 def _has_schemas(topic: TopicReplay) -> bool:
-    return topic.source.original_name == SCHEMAS_TOPIC
+    return topic.has_schemas

@@ -32,6 +32,8 @@ class ReplayRequest:
     groups: tuple[str, ...] | None
     """The groups whose offsets to translate. Empty for all."""
     overwrite_offsets: bool
+    replicas: int | None
+    """The replication factor of new topics. None for the archived one."""
 
 
 @dataclass(slots=True)
@@ -46,6 +48,8 @@ class ReplayResult:
     created: TargetTopic | None = None
     is_restarted: bool = False
     not_applied: Sequence[SkippedSetting] = ()
+    replicas: int | None = None
+    archived_replicas: int | None = None
     earlier_records: int = 0
     records: int = 0
     size_bytes: int = 0

@@ -171,14 +171,18 @@ class TargetCluster:
         def combine(name: str) -> TargetTopic:
             topic = require(topics[name])
             topic_id = None if topic.id == ids.NO_ID else str(topic.id)
-            return TargetTopic(name, topic_id, topic.partitions, _values(require(configs[name])))
+            settings = _values(require(configs[name]))
+            return TargetTopic(name, topic_id, topic.partitions, settings, replicas=topic.replication_factor)
 
         return {name: attempt(combine, name) for name in names}
 
     def create_topics(self, planned: Sequence[TargetTopic], *, validate_only: bool) -> dict[str, KafkaError]:
         """Create the topics that do not exist, and return the errors of those that the cluster refuses."""
         topics = {
-            item.name: NewTopic(item.name, item.partitions, config=dict(item.requested or {})) for item in planned
+            item.name: NewTopic(
+                item.name, item.partitions, item.requested_replicas or -1, config=dict(item.requested or {})
+            )
+            for item in planned
         }
 
         def check(name: str, response: Future[None]) -> None:

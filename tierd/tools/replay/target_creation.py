@@ -8,6 +8,7 @@ from confluent_kafka import KafkaError
 from tierd.base.errors import StartRefused, TierdError
 from tierd.tools.replay.target_cluster import TargetCluster
 from tierd.tools.replay.target_policy import TargetTopic
+from tierd.tools.replay.target_replicas import choose_replicas
 from tierd.tools.replay.target_settings import MIN_ISR, REFUSED, ArchivedSettings, SettingsSearch
 from tierd.tools.restore.topic_settings import SkipKind
 
@@ -26,22 +27,42 @@ _RETENTION_UNITS_MS = {"log.retention.hours": 3_600_000, "log.retention.minutes"
 
 
 def plan_topics(
-    cluster: TargetCluster, wanted: Mapping[str, tuple[int, ArchivedSettings]]
+    cluster: TargetCluster, wanted: Mapping[str, tuple[int, ArchivedSettings]], replicas: int | None = None
 ) -> dict[str, TargetTopic | TierdError]:
     """Return the topics that `create_topics` would create with these partition counts and settings.
 
-    The result is an error for one that the cluster refuses whatever its settings. Raises TargetError.
+    *replicas* overrides the archived replication factors. The result is an error for a topic that the cluster refuses
+    whatever its settings. Raises TargetError.
     """
     broker = cluster.broker_settings() if wanted else {}
-    defaults, replicas = _topic_defaults(broker), broker.get("default.replication.factor")
+    factors = {
+        name: replicas or choose_replicas(archived.replicas, _default_replicas(broker), len(cluster.broker_ids))
+        for name, (_, archived) in wanted.items()
+    }
+    planned = _search_settings(cluster, broker, wanted, factors)
+    if replicas is None:  # a managed cluster may accept only its own factor
+        refused = {name: wanted[name] for name in wanted if factors[name] and isinstance(planned[name], TierdError)}
+        planned |= _search_settings(cluster, broker, refused, dict.fromkeys(refused))
+    return planned
+
+
+def _search_settings(
+    cluster: TargetCluster,
+    broker: Mapping[str, str],
+    wanted: Mapping[str, tuple[int, ArchivedSettings]],
+    factors: Mapping[str, int | None],
+) -> dict[str, TargetTopic | TierdError]:
+    defaults = _topic_defaults(broker)
     planned, searches = dict[str, TargetTopic](), dict[str, SettingsSearch]()
     for name, (partitions, archived) in wanted.items():
         settings, refused = dict(archived.requested), {}
-        if int(settings.get(MIN_ISR, 1)) > int(replicas or 1):
+        replicas = factors[name] or _default_replicas(broker)
+        if int(settings.get(MIN_ISR, 1)) > (replicas or 1):
             del settings[MIN_ISR]
-            reason = f"the cluster's default replication factor is {replicas or 'not readable'}"
+            reason = f"the replication factor is {replicas or 'not readable'}"
             refused[MIN_ISR] = reason, SkipKind.OTHER
-        planned[name], searches[name] = TargetTopic(name, None, partitions, {}, {}, refused), SettingsSearch(settings)
+        planned[name] = TargetTopic(name, None, partitions, {}, {}, refused, replicas, factors[name])
+        searches[name] = SettingsSearch(settings)
     refusals: dict[str, TierdError] = {}
     while pending := {name: search for name, search in searches.items() if not (search.is_done or name in refusals)}:
         candidates = [replace(planned[name], requested=search.candidate) for name, search in pending.items()]
@@ -71,6 +92,11 @@ def create_topics(cluster: TargetCluster, planned: Iterable[TargetTopic]) -> dic
 def _explain_refusal(cluster: TargetCluster, name: str, error: KafkaError) -> TierdError:
     failure = cluster.explain(f"create topic {name}", error)
     return StartRefused(f"{failure}; create the topic yourself") if error.code() in _REFUSED_SETTINGS else failure
+
+
+def _default_replicas(broker: Mapping[str, str]) -> int | None:
+    text = broker.get("default.replication.factor")
+    return int(text) if text else None
 
 
 def _topic_defaults(broker: Mapping[str, str]) -> dict[str, str]:

@@ -27,6 +27,10 @@ class TargetTopic:
     """The settings to create the topic with. None if it exists."""
     refused: Mapping[str, tuple[str, SkipKind]] = field(default_factory=dict)
     """Why this run creates the topic without a setting, by its name."""
+    replicas: int | None = None
+    """The replication factor. None if the topic is planned with a default that is not readable."""
+    requested_replicas: int | None = None
+    """The factor to create the topic with. None for the cluster's default."""
 
     @property
     def is_planned(self) -> bool:

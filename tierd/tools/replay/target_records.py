@@ -40,6 +40,11 @@ def find_nonempty(cluster: TargetCluster, topics: Sequence[TargetTopic]) -> set[
     return {message.topic() for message in _read_committed(cluster, topics, first_only=True)}
 
 
+def read_records(cluster: TargetCluster, topic: TargetTopic) -> list[tuple[int, bytes | None, bytes | None]]:
+    """Return the offset, key and value of each committed record of a small topic."""
+    return [(message.offset() or 0, message.key(), message.value()) for message in _read_committed(cluster, [topic])]
+
+
 def read_progress(
     cluster: TargetCluster, topic: TargetTopic, targets: Iterable[str]
 ) -> dict[str, list[ProgressRecord]]:

@@ -12,7 +12,7 @@ from tierd.remote.metadata.kafka_topic_settings import KafkaTopicSettings
 from tierd.remote.status.failures import printable
 from tierd.tiering.metadata.kafka_restore_policy import explain_unsupported
 from tierd.tools.replay.target_policy import TargetTopic
-from tierd.tools.restore.topic_settings import SkipKind, SkippedSetting, choose_settings
+from tierd.tools.restore.topic_settings import SkipKind, SkippedSetting, choose_settings, find_ineffective
 
 MIN_ISR = "min.insync.replicas"
 _POLICY, _TIMESTAMP_TYPE = "cleanup.policy", "message.timestamp.type"
@@ -34,6 +34,8 @@ class ArchivedSettings:
     """What the archived topic had."""
     reasons: Mapping[str, str] = field(default_factory=dict)
     """Why an archived setting is not requested, by its name."""
+    replicas: int | None = None
+    """The replication factor. None unless the topic was archived from Kafka."""
 
 
 PROGRESS_SETTINGS = ArchivedSettings({_POLICY: "compact", "segment.ms": "14400000", "segment.bytes": "67108864"})
@@ -44,6 +46,7 @@ def plan_target_settings(config: Mapping[str, str], source: KafkaTopicSettings |
     """Apply the rules of a restore, and those for records that arrive through the network into a whole cluster."""
     applied, skipped = choose_settings(config, source, is_for_kafka=True, keeps_all=True, apply_retention=False)
     archived = config.keys() | (() if source is None else source.effective.keys())
+    archived -= find_ineffective(applied)
     values = {name: applied[name] for name in applied.keys() & archived} | {item.name: item.value for item in skipped}
     requested = {_POLICY: "delete", **applied, **_KEEP_TIMESTAMPS}
     reasons = {
@@ -56,7 +59,7 @@ def plan_target_settings(config: Mapping[str, str], source: KafkaTopicSettings |
     for name in _KEEP_TIMESTAMPS.keys() & applied.keys():
         if applied[name] != requested[name]:
             reasons[name] = f"it would {'replace' if name == _TIMESTAMP_TYPE else 'reject'} archived timestamps"
-    return ArchivedSettings(requested, values, reasons)
+    return ArchivedSettings(requested, values, reasons, None if source is None else source.replication_factor)
 
 
 class SettingsSearch:

@@ -15,7 +15,8 @@ from tierd.archive.records.partition_log import PartitionLog
 from tierd.base.clock import Clock
 from tierd.base.errors import StartRefused
 from tierd.base.text import counted
-from tierd.tools.replay import target_policy
+from tierd.config.topic_names import SCHEMAS_TOPIC
+from tierd.tools.replay import schema_records, target_policy
 from tierd.tools.replay.group_offsets import GroupOutcome, GroupResult, TopicOffsets, translate_offsets
 from tierd.tools.replay.offset_translation import SourceOffset, Translation, cut_points
 from tierd.tools.replay.progress import Progress, ReplayKey, TargetHistory
@@ -24,6 +25,7 @@ from tierd.tools.replay.request import ReplayRequest, ReplayResult
 from tierd.tools.replay.source_metadata import SourceMetadata
 from tierd.tools.replay.target_cluster import TargetCluster
 from tierd.tools.replay.target_policy import TargetTopic
+from tierd.tools.replay.target_records import read_records
 from tierd.tools.replay.topic_writer import TopicWriter
 from tierd.tools.replay.writer import Writer
 from tierd.tools.restore.archived_metadata import ArchivedMetadata
@@ -70,6 +72,7 @@ class TopicReplay:
         """None in a dry run."""
         self._earlier_bytes, self.is_read = 0, False
         self._checker: RecordChecker
+        self._rules: BatchRules
         self._left_out: Collection[LeftOut] = ()
         self._extended: set[int] = set()
         """The partitions that get records in this run."""
@@ -82,11 +85,33 @@ class TopicReplay:
         """All replays of this topic into the target, whatever their filters."""
         return {key: item for key, item in self.history.replays.items() if key.topic_id == self.key.topic_id}
 
+    @property
+    def has_schemas(self) -> bool:
+        return self.source.original_name == SCHEMAS_TOPIC
+
     def check_target(self, target: TargetTopic) -> None:
         self.target = target
         target_policy.check_target(target, self._all_plans, self._request.selection)
         for warning in target_policy.target_warnings(target, len(self.source.partitions), self.settings.values):
             self._context.warn(warning)
+        if self.has_schemas and not target.is_planned:
+            self._check_schemas()
+
+    def _check_schemas(self) -> None:
+        name = self.target.name
+        existing = read_records(self._context.cluster, self.target)
+        if not existing:
+            return
+        reader = self._archive.read(self.result.topic, self._request.selection)
+        with closing(reader.events(skip_missing=True)) as events:
+            blocks = (event.records for event in events if isinstance(event, RecordBlock))
+            archived = (row for block in blocks for row in zip(block.offsets, block.keys, block.values, strict=True))
+            schema_records.check_schema_ids(archived, existing, name)
+        if count := schema_records.count_ignored_versions(existing):
+            self._context.warn(
+                f"Redpanda's registry ignores {counted(count, 'schema')} in {name} whose `seq` is not their offset; "
+                "if an earlier release of tierd replayed them, delete that topic and repeat the command"
+            )
 
     def resume(self, history: TargetHistory) -> None:
         """Plan to continue after the progress in *history*."""
@@ -141,13 +166,14 @@ class TopicReplay:
             self._context.warn(notice)
         if self.writer is not None:
             self.writer.begin(self.target, self._progress, self.history.stale_keys, self._cuts, self._left_out)
-        return self._checker.batch_rules(
+        self._rules = self._checker.batch_rules(
             encodes=writer.librdkafka_property is None,
             max_batch_bytes=writer.max_batch_bytes,
             records_per_s=None if self._request.dry_run else self._request.records_per_s,
             bytes_per_s=None if self._request.dry_run else self._request.bytes_per_s,
             cuts=self._cuts,
         )
+        return self._rules
 
     def send(self, event: Event) -> None:
         if isinstance(event, MissingRecords):
@@ -157,7 +183,10 @@ class TopicReplay:
         if writer is not None and (passed := self._passed.pop(partition, None)):
             # The range and a position after it share a checkpoint, which precedes any later record.
             writer.advance(partition, event.records.offsets[0] if event.records else event.next_offset, passed)
-        for batch in event.batches:
+        batches = event.batches
+        if self.has_schemas:
+            batches = schema_records.remove_sequence_numbers(batches, self._rules, self._context.warn)
+        for batch in batches:
             altered = self._checker.check(batch)
             if writer is not None:
                 writer.write(batch, altered)

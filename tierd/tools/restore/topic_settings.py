@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from enum import Enum, auto
 
 from tierd.config.topic_definitions import TopicConfigError, check_overrides
+from tierd.config.topic_names import SCHEMAS_TOPIC
 from tierd.config.topic_precedence import is_internal
 from tierd.remote.metadata.kafka_topic_settings import KafkaTopicFile, KafkaTopicSettings
 from tierd.tiering.metadata.kafka_restore_policy import explain_unsupported, split_settings
@@ -94,7 +95,7 @@ def choose_settings(
     own = config
     applied, skipped = dict(_NO_RETENTION) if is_for_kafka or keeps_all else {}, list[SkippedSetting]()
     if source is not None:
-        split = split_settings(source, config)
+        split = split_settings(source, {} if _has_uncompacted_history(source) else config)
         applied |= split.applied
         for name, value in split.retention.items():
             if apply_retention or value == _NO_RETENTION.get(name):
@@ -116,7 +117,18 @@ def choose_settings(
             applied |= check_overrides({name: value})
         except TopicConfigError:
             skipped.append(SkippedSetting(name, value, "this version of tierd does not accept it"))
-    return applied, skipped
+    ineffective = find_ineffective(applied)
+    return applied, [item for item in skipped if item.name not in ineffective]
+
+
+def _has_uncompacted_history(source: KafkaTopicSettings) -> bool:
+    """The topic file has only the current policy. A schema registry refuses to start without compaction."""
+    return source.became_compacted and source.topic != SCHEMAS_TOPIC
+
+
+def find_ineffective(settings: Mapping[str, str]) -> set[str]:
+    """Return the names of the retention limits if the cleanup policy ignores them."""
+    return set(_NO_RETENTION) if settings.get("cleanup.policy") == "compact" else set()
 
 
 def _plan_topic(planned: TopicPlan, source: KafkaTopicSettings | None, request: RestoreRequest) -> RestoredSettings:

@@ -16,6 +16,7 @@ from tierd.base.errors import UsageError
 from tierd.base.text import counted
 from tierd.config.topic_names import SCHEMAS_TOPIC
 from tierd.tools.schemas.model import Schema, SchemaId, strip_context
+from tierd.tools.schemas.sequence_numbers import is_out_of_sequence
 
 _MAX_LEADING_INVALID = 1000
 _MAP_FIELDS = ("tags", "properties", "params")
@@ -82,7 +83,7 @@ class ArchivedSchemas:
         ids: list[SchemaId] = [int(value["id"]), _derive_guid(value)]
         schema = Schema.parse(value, origin=topic, offset=offset, registered_ms=-1 if value.get("deleted") else time_ms)
         versions = self._versions.setdefault((topic, schema.subject, int(value["version"])), [])
-        if versions and key.get("seq") not in (None, offset):
+        if versions and is_out_of_sequence(key, raw_value, offset):
             return  # Redpanda ignores a write that lost a race, and repeats it with another id
         versions.append(schema)
         self._subjects.add(strip_context(schema.subject))

@@ -21,6 +21,7 @@ from tierd.cli.common.parameter_types import (
     ByteRateType,
     DurationType,
     GivenTime,
+    IntegerType,
     ListType,
     RateType,
     flatten,
@@ -43,6 +44,7 @@ if TYPE_CHECKING:
     from tierd.tools.replay.consistent_cut import ReplayCut
 
 _MAX_TIMEOUT_MS = 1_800_000
+_MAX_REPLICAS = 32_767
 _PROGRESS_TOPIC = "tierd-replay-progress"
 
 
@@ -54,6 +56,8 @@ _PROGRESS_TOPIC = "tierd-replay-progress"
     "--to-topic", metavar="NAME", help="Target of one topic; created if needed. Default: TOPIC without an id."
 )
 @click.option("--topic-prefix", metavar="TEXT", default="", help="Put this before the name of each target.")
+@click.option("--replication-factor", "replicas", metavar="N", type=IntegerType(1, _MAX_REPLICAS),
+              help="Replicas of new topics. Default: as archived, but at least the cluster's default.")  # fmt: skip
 @selection_options
 @click.option("--consistent", is_flag=True, help="End all partitions at the latest time that is archived in each.")
 @click.option("--assume-archived", metavar="TOPIC", type=ListType(), multiple=True, callback=flatten,
@@ -173,6 +177,7 @@ def _build_request(selection: Selection, values: dict[str, Any]) -> ReplayReques
         bytes_per_s=values["bandwidth"],
         groups=values["groups"] if values["groups"] or values["all_groups"] else None,
         overwrite_offsets=values["overwrite_offsets"],
+        replicas=values["replicas"],
     )
 
 

@@ -184,6 +184,8 @@ def _topic_document(request: ReplayRequest, result: ReplayResult) -> dict[str, A
         "dry_run": request.dry_run,
         "complete": result.is_complete,
         "created": result.created is not None,
+        "replication_factor": result.replicas,
+        "archived_replication_factor": result.archived_replicas,
         "restarted": result.is_restarted,
         "not_applied": [item.row() for item in result.not_applied],
         "transactional_id": None if request.at_least_once else result.transactional_id,

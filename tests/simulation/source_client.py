@@ -25,6 +25,7 @@ from tierd.mirror.topic_plan import _history_ids
 
 _OFFSET_OUT_OF_RANGE, _UNKNOWN_TOPIC, _LEADER_NOT_AVAILABLE, _NOT_LEADER = 1, 3, 5, 6
 _FENCED_LEADER_EPOCH, _UNKNOWN_LEADER_EPOCH, _OFFSET_NOT_AVAILABLE, _UNKNOWN_TOPIC_ID = 74, 75, 78, 100
+_TOPIC_AUTHORIZATION_FAILED = 29
 _POLL_S = 0.25
 
 
@@ -93,7 +94,7 @@ class SourceClient:
     def close(self):
         pass
 
-    async def fetch_metadata(self):
+    async def fetch_metadata(self, names=None):
         await self._travel()
         if self._rng.random() < self._network.switch_rate:
             self.switch_metadata_server()
@@ -101,7 +102,9 @@ class SourceClient:
         if not self._is_reachable(self._metadata_servers[0]):
             raise RequestFailed("cannot connect to any broker")
         broker = self._cluster.brokers[self._metadata_servers[0]]
-        metadata = await self._describe(broker, list(broker.topics))
+        if names is None:
+            names = [name for name in broker.topics if not self._cluster.is_hidden(name)]
+        metadata = await self._describe(broker, names)
         self._listed_brokers = metadata.brokers
         return metadata
 
@@ -125,7 +128,9 @@ class SourceClient:
                 leader, epoch, in_sync = partition.known[broker.id]
                 leader, error = (leader, 0) if leader in brokers else (None, _LEADER_NOT_AVAILABLE)
                 partitions[partition.number] = PartitionMetadata(leader, epoch, error, tuple(sorted(in_sync)))
-            topics[topic.name] = TopicMetadata(Uuid.parse(topic.id), partitions)
+            topics[topic.name] = TopicMetadata(Uuid.parse(topic.id), partitions, topic.is_internal)
+        for name in filter(self._cluster.is_hidden, names):
+            topics[name] = TopicMetadata(NO_ID, {}, error=_TOPIC_AUTHORIZATION_FAILED)
         await self._travel()
         return ClusterMetadata(self._cluster.id, {n: Broker("127.0.0.1", n) for n in brokers}, topics)
 
@@ -191,6 +196,7 @@ class SourceClient:
 
     def _read(self, broker_id, name, position, *, is_probe=False):
         try:
+            self._authorize_read(name.topic)
             replica, state = self._find(broker_id, name, position.current_leader_epoch, needs_leader=False)
         except _Rejected as error:
             return FetchedPartition(error.args[0])
@@ -238,7 +244,13 @@ class SourceClient:
         await self._travel()
         return found
 
+    def _authorize_read(self, topic):
+        if topic in self._cluster.denied:
+            raise _Rejected(_TOPIC_AUTHORIZATION_FAILED)
+
     def _find_partition(self, broker_id, name):
+        if self._cluster.is_hidden(name.topic):
+            raise _Rejected(_TOPIC_AUTHORIZATION_FAILED)
         topic = self._cluster.brokers[broker_id].topics.get(name.topic)
         if topic is None or topic.id != str(name.topic_id):
             raise _Rejected(_UNKNOWN_TOPIC_ID)

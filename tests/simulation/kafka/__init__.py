@@ -7,6 +7,7 @@
 | `log_dir`  | A broker's log directory: modification times, delayed deletion and creation events   |
 | `replica`  | One partition directory: appends, rolls, truncation, retention and segment swaps     |
 | `cluster`  | Leaders, replication and transactions, and the history of every record               |
+| `groups`   | `__consumer_offsets`: the partition of a group, and the coordinator's records        |
 | `admin`    | The responses that librdkafka's admin client would return                            |
 | `workload` | Random operations on a cluster                                                       |
 

@@ -94,6 +94,8 @@ class AdminClient:
         return reachable[0]
 
     def _find_topic(self, name: str) -> Topic:
+        if self._cluster.is_hidden(name):
+            raise KafkaException(KafkaError(KafkaError.TOPIC_AUTHORIZATION_FAILED))
         if (topic := self._connect().topics.get(name)) is None:
             raise KafkaException(KafkaError(KafkaError.UNKNOWN_TOPIC_OR_PART))
         return topic
@@ -101,6 +103,8 @@ class AdminClient:
     def _read_metadata(self) -> Any:
         broker, brokers, topics = self._connect(), self._cluster.brokers, {}
         for topic in broker.topics.values():
+            if self._cluster.is_hidden(topic.name):
+                continue
             topics[topic.name] = SimpleNamespace(error=None, partitions={})
             for partition in topic.partitions:
                 leader, _, in_sync = partition.known[broker.id]

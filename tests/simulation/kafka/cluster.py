@@ -15,12 +15,19 @@ from simulation.kafka.formats import ABORT_KEY, COMMIT_KEY, MARKER_VALUE, Batch,
 from simulation.kafka.log_dir import LogDir
 from simulation.kafka.replica import Replica
 
+OFFSETS_TOPIC = "__consumer_offsets"
+
 
 class Removal(Enum):
     RETENTION = "retention or DeleteRecords"
     COMPACTION = "compaction"
     ELECTION = "an election"
     DELETION = "the deletion of the topic"
+
+
+class Permission(Enum):
+    DESCRIBE = "Describe"
+    READ = "Read"
 
 
 @dataclass(eq=False)
@@ -38,7 +45,7 @@ class Transaction:
 
 @dataclass(eq=False)
 class Written:
-    """A data record. No two have the same value, except tombstones."""
+    """A data record. No two in the users' topics have the same value, except tombstones."""
 
     record: Record
     leader_epoch: int
@@ -73,15 +80,21 @@ class Topic:
     """Whether Kafka moves its segments to a remote tier of its own."""
     partitions: list["Partition"] = field(default_factory=list)
     deleted_ms: int | None = None
+    further_settings: dict[str, str] = field(default_factory=dict)
 
     @property
     def is_deleted(self) -> bool:
         return self.deleted_ms is not None
 
     @property
+    def is_internal(self) -> bool:
+        return self.name == OFFSETS_TOPIC
+
+    @property
     def settings(self) -> dict[str, str]:
         policy = ["compact"] * self.is_compacted + ["delete"] * self.has_retention
-        return {"cleanup.policy": ",".join(policy), "remote.storage.enable": str(self.is_tiered).lower()}
+        settings = {"cleanup.policy": ",".join(policy), "remote.storage.enable": str(self.is_tiered).lower()}
+        return settings | self.further_settings
 
 
 @dataclass(eq=False)
@@ -159,7 +172,10 @@ class Cluster:
         self.id = self._make_id()
         self.delete_retention_ms = rng.choice((0, 10_000, 86_400_000))
         self.topics: list[Topic] = []
-        """Deleted ones included."""
+        """Those of the users, deleted ones included."""
+        self.internal_topics: list[Topic] = []
+        self.denied: dict[str, Permission] = {}
+        """By topic, the permission that tierd lacks."""
         self.brokers = {
             n: Broker(n, LogDir(root / f"kafka-{n}", now_ms, delete_delay_ms)) for n in range(1, brokers + 1)
         }
@@ -174,6 +190,18 @@ class Cluster:
     def partitions(self) -> list[Partition]:
         return [partition for topic in self.topics if not topic.is_deleted for partition in topic.partitions]
 
+    @property
+    def all_topics(self) -> list[Topic]:
+        return [*self.topics, *self.internal_topics]
+
+    @property
+    def all_partitions(self) -> list[Partition]:
+        """`partitions`, and those of the internal topics."""
+        return [partition for topic in self.all_topics if not topic.is_deleted for partition in topic.partitions]
+
+    def is_hidden(self, topic: str) -> bool:
+        return self.denied.get(topic) is Permission.DESCRIBE
+
     # --- topics and brokers ------------------------------------------------------------------------------------------
     def create_topic(
         self,
@@ -186,7 +214,7 @@ class Cluster:
     ) -> Topic:
         """At least one broker must be connected. A topic that is not compacted always has retention."""
         topic = Topic(name, self._make_id(), is_compacted, has_retention or not is_compacted, is_tiered)
-        self.topics.append(topic)
+        (self.internal_topics if topic.is_internal else self.topics).append(topic)
         self.add_partitions(topic, partitions)
         return topic
 
@@ -224,7 +252,7 @@ class Cluster:
         """Restart a connected broker with empty logs. It still leads the partitions that it led, as if uncleanly."""
         for partition, _ in self._list_replicas(broker):
             self.lose_replica(partition, broker)
-        for partition in self.partitions:
+        for partition in self.all_partitions:
             if partition.state.leader == broker.id:
                 self.elect(partition, broker.id)
         self._propagate()
@@ -246,7 +274,7 @@ class Cluster:
                 replica.reopen()
         was_stopped, broker.is_running, broker.is_isolated = not broker.is_running, True, False
         self._propagate()
-        for partition in self.partitions:
+        for partition in self.all_partitions:
             if was_stopped and partition.state.leader == broker.id:
                 self.elect(partition, broker.id)
 
@@ -336,10 +364,10 @@ class Cluster:
         for broker in filter(lambda broker: broker.is_connected, self.brokers.values()):
             broker.topics = {
                 topic.name: replace(topic, partitions=list(topic.partitions))
-                for topic in self.topics
+                for topic in self.all_topics
                 if not topic.is_deleted
             }
-            for partition in (partition for topic in self.topics for partition in topic.partitions):
+            for partition in (partition for topic in self.all_topics for partition in topic.partitions):
                 if partition.topic.is_deleted:
                     self._remove_replica(partition, broker)
                     continue
@@ -364,17 +392,19 @@ class Cluster:
         transaction: Transaction | None = None,
         *,
         is_tombstone: bool = False,
+        values: Sequence[bytes | None] | None = None,
         leader: int | None = None,
         roll_bytes: int = 2**30,
-    ) -> None:
+    ) -> list[Written]:
         """Append one batch, if the leader is running. *leader* can name a broker that only believes that it leads."""
         leader = partition.state.leader if leader is None else leader
         if not self.brokers[leader].is_running:
-            return
+            return []
         replica, epoch, now_ms, fields = partition.replicas[leader], partition.known[leader].epoch, self.now_ms(), {}
+        values = values or [None if is_tombstone else self._make_value() for _ in keys]
         records = tuple(
-            Record(offset, self.choose_timestamp(now_ms), key, None if is_tombstone else self._make_value())
-            for offset, key in enumerate(keys, replica.end)
+            Record(offset, now_ms if partition.topic.is_internal else self.choose_timestamp(now_ms), key, value)
+            for offset, (key, value) in enumerate(zip(keys, values, strict=True), replica.end)
         )
         if transaction is not None:
             state = replica.producers.get(transaction.producer_id, ProducerState())
@@ -393,6 +423,7 @@ class Cluster:
             _mark_removed(partition.written[-len(records) :], Removal.ELECTION)
         self._append(replica, batch, roll_bytes)
         self._advance_high_watermark(partition, leader)
+        return partition.written[-len(records) :]
 
     def end_transaction(self, transaction: Transaction, *, commit: bool) -> None:
         """Decide the outcome. A partition whose leader is stopped gets its marker after the next election."""
@@ -400,6 +431,12 @@ class Cluster:
         for partition in transaction.partitions:
             if not partition.topic.is_deleted and self.brokers[partition.state.leader].is_running:
                 self._write_marker(partition, transaction)
+
+    def send_marker(self, partition: Partition, transaction: Transaction) -> None:
+        """Write one marker of a decided transaction, if it is open in the log of a running leader."""
+        is_open = partition.leader.is_in_transaction(transaction.producer_id)
+        if is_open and self.brokers[partition.state.leader].is_running:
+            self._write_marker(partition, transaction)
 
     def _write_markers(self, partition: Partition) -> None:
         """End the transactions that are decided, but open in the new leader's log.
@@ -503,7 +540,7 @@ class Cluster:
         return [broker.id for broker in self.brokers.values() if broker.is_connected]
 
     def _list_replicas(self, broker: Broker) -> list[tuple[Partition, Replica]]:
-        partitions: Iterator[Partition] = (partition for topic in self.topics for partition in topic.partitions)
+        partitions: Iterator[Partition] = (partition for topic in self.all_topics for partition in topic.partitions)
         return [(p, p.replicas[broker.id]) for p in partitions if broker.id in p.replicas]
 
     def _make_value(self) -> bytes:

@@ -71,6 +71,9 @@ class Replica:
     def all_segments(self) -> list[Segment]:
         return [*self.offloaded, *self.segments]
 
+    def is_in_transaction(self, producer_id: int) -> bool:
+        return self.producers.get(producer_id, ProducerState()).open_since >= 0
+
     def read(self, start: int = 0) -> Iterator[Batch]:
         return (batch for segment in self.all_segments for batch in segment.batches if batch.stop > start)
 

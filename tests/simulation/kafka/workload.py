@@ -85,7 +85,7 @@ class Workload:
         for broker in self.cluster.brokers.values():
             self.cluster.reconnect(broker)
         self._finish_all()
-        for partition in self.cluster.partitions:
+        for partition in self.cluster.all_partitions:
             self._replicate(partition)
 
     # --- topics ------------------------------------------------------------------------------------------------------
@@ -255,7 +255,7 @@ class Workload:
         self._elect_one_of(partition, partition.state.in_sync)
 
     def _demote(self, broker: int) -> None:
-        for partition in self.cluster.partitions:
+        for partition in self.cluster.all_partitions:
             if partition.state.leader == broker:
                 eligible = (
                     self.cluster.brokers.keys() if self._elect_unclean in self._weights else partition.state.in_sync
@@ -291,7 +291,7 @@ class Workload:
             broker.is_isolated = True
         else:
             self.cluster.stop(broker, is_clean=how == "stopped")
-        for partition in self.cluster.partitions:
+        for partition in self.cluster.all_partitions:
             if partition.state.leader == broker.id:
                 self._elect(partition)
             else:

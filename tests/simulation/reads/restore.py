@@ -53,7 +53,7 @@ class Restore:
             process = self._archive.run_interrupted(*words, max_steps=self._rng.choice([20, 200]))
             if "partitions" in parse_document(process):
                 break
-            if self._has_completed():  # it was killed before it could print its result
+            if has_completed(self._root):  # it was killed before it could print its result
                 for directory in ("data", "data.tierd"):
                     shutil.rmtree(self._root / directory)
         else:
@@ -68,10 +68,6 @@ class Restore:
         else:
             raise Violation(f"3: {self._reader} exited with {process.exit_code}: {process.err}")
         shutil.rmtree(self._root)
-
-    def _has_completed(self):
-        state = self._root / "data.tierd"
-        return (state / "zookeeper-commands.txt").exists() and not (state / "restore.json").exists()
 
     def _is_damaged(self):
         has_loss = any(topic.has_gap or topic.read(is_committed=False).report.missing for topic in self._archive.topics)
@@ -103,7 +99,7 @@ class Restore:
     def _check_partition(self, topic, row):
         """Return the committed records of the restored partition."""
         partition = row["partition"]
-        batches, records = _read_partition(self._root / "data" / f"{row['topic']}-{partition}", row["log_start"])
+        batches, records = read_partition(self._root / "data" / f"{row['topic']}-{partition}", row["log_start"])
         reference = topic.read()
         report = Report(missing=[Missing(partition, lost["start"], lost["stop"] or math.inf) for lost in row["lost"]])
         report.add_notes(note for note in self._document["not_covered"] if note["topic"] == row["topic"])
@@ -167,7 +163,7 @@ class Restore:
         return max((offsets.stop for offsets in batches if offset in offsets), default=offset + 1)
 
     def _check_groups(self, restored, rows, cut_ms):
-        offsets = _read_group_offsets(self._root / "data")
+        offsets = read_group_offsets(self._root / "data")
         for topic, by_partition in restored.items():
             for partition, records in by_partition.items():
                 row = rows[topic.id, partition]
@@ -192,6 +188,11 @@ class Restore:
         return (group, row["topic"], row["partition"]) in lowered
 
 
+def has_completed(root):
+    state = root / "data.tierd"
+    return (state / "zookeeper-commands.txt").exists() and not (state / "restore.json").exists()
+
+
 def _list_batch_offsets(raw):
     """Read only the headers, because a scenario may have corrupted the records."""
     position = 0
@@ -205,7 +206,7 @@ def _is_readable(topic, entry):
     return any(topic.find_entry(record) is entry for record in topic.read().records.get(entry.partition, ()))
 
 
-def _read_partition(directory, log_start):
+def read_partition(directory, log_start):
     """Return the batches, and the records that a `read_committed` consumer gets."""
     batches = [batch for path in sorted(directory.glob("*.log")) for batch in decode_batches(path.read_bytes())]
     aborted = [entry[:2] for path in directory.glob("*.txnindex") for entry in decode_aborted(path.read_bytes())]
@@ -215,7 +216,7 @@ def _read_partition(directory, log_start):
     return batches, records
 
 
-def _read_group_offsets(data):
+def read_group_offsets(data):
     """Return the offsets in the restored `__consumer_offsets`, by group, topic and partition."""
     offsets = {}
     for path in sorted(data.glob("__consumer_offsets-*/*.log")):

@@ -9,8 +9,10 @@ from dataclasses import replace
 import pytest
 from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, ConfigResource
 
+from kit.golden import golden
 from kit.harnesses.daemon_ops import until
 from kit.servers import kafka as real_kafka
+from simulation.kafka import groups
 from simulation.kafka.cluster import Cluster, Removal, Transaction
 from simulation.kafka.formats import decode_aborted, decode_batches
 from simulation.kafka.workload import Workload
@@ -64,6 +66,24 @@ def test_every_replica_ends_with_the_committed_records(seed, tmp_path):
             assert not any(measure_segment(files.segment(base)).damage for base in files.bases)
             for path in replica.directory.glob("*.snapshot"):
                 parse_snapshot(path.read_bytes())
+
+
+def test_group_records_match_those_of_a_real_broker():
+    root = golden("kafka") / "clean"
+    topic_id = (root / "multi-0" / "partition.metadata").read_text().split()[-1]
+    (log,) = root.glob("__consumer_offsets-0/*.log")
+    *_, commit, group = (batch.records[0] for batch in decode_batches(log.read_bytes()))
+    assert commit.key == groups.encode_offset_key("g1", "multi", 0)
+    assert commit.value == groups.encode_offset(4, 30, 0x1A22BA01921, topic_id, leader_epoch=0)
+    assert group.value == groups.encode_empty_group(2, group.timestamp_ms)
+
+
+@pytest.mark.parametrize(
+    ("group", "expected"), [("hello", 99_162_322), ("Hello World", 862_545_276), ("polygenelubricants", 0)]
+)
+def test_group_hash_is_the_absolute_value_of_the_java_hash(group, expected):
+    """These are positive, negative and the smallest integer."""
+    assert groups.hash_group(group) == expected
 
 
 def read_segments(directory, started_ms):

@@ -181,6 +181,7 @@ class Cluster:
         }
         self.choose_timestamp: Callable[[int], int] = lambda now_ms: now_ms
         """Returns the timestamp that a producer gives a record."""
+        self.after_deletion: Callable[[Topic], None] = lambda topic: None
         self._value_numbers = count()
         for broker in self.brokers.values():
             text = f"version=1\nnode.id={broker.id}\ncluster.id={self.id}\ndirectory.id={self._make_id()}\n"
@@ -230,6 +231,7 @@ class Cluster:
         for partition in topic.partitions:
             _mark_removed(partition.written, Removal.DELETION)
         self._propagate()
+        self.after_deletion(topic)
         # A deletion takes time, so the next topic of the name is newer than the last record of this one.
         done_ns = max(broker.files.last_ns for broker in self.brokers.values()) + 1_000_000
         for broker in self.brokers.values():

@@ -4,7 +4,7 @@ import base64
 import struct
 from collections.abc import Mapping
 
-from simulation.kafka.cluster import OFFSETS_TOPIC, Cluster, Partition, Transaction, Written
+from simulation.kafka.cluster import OFFSETS_TOPIC, Cluster, Partition, Topic, Transaction, Written
 
 Offsets = Mapping[Partition, int | None]
 """None deletes an offset."""
@@ -42,8 +42,7 @@ class OffsetsTopic:
         keys = [struct.pack(">h", kind) + _string(group) for kind in (_CLASSIC_GROUP, _CONSUMER_GROUP)]
         if generation is None:
             return self._append(group, dict.fromkeys(keys))
-        state = struct.pack(">ihhqi", generation, -1, -1, self._cluster.now_ms(), 0)
-        values = struct.pack(">h", 3) + _string("consumer") + state, struct.pack(">hib", 0, generation, 0)
+        values = encode_empty_group(generation, self._cluster.now_ms()), struct.pack(">hib", 0, generation, 0)
         return self._append(group, dict(zip(keys, values, strict=True)))
 
     def _append(
@@ -51,6 +50,28 @@ class OffsetsTopic:
     ) -> list[Written]:
         partition, values = self.find_partition(group), list(records.values())
         return self._cluster.produce(partition, list(records), transaction, values=values, roll_bytes=self.roll_bytes)
+
+
+class GroupCoordinator:
+    """Commits without transactions and without waiting. As in Kafka, the first commit creates the topic."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self._cluster = cluster
+        self._topic: OffsetsTopic | None = None
+        cluster.after_deletion = self._delete_offsets
+
+    def commit(self, group: str, partition: Partition, offset: int | None) -> None:
+        """It has no effect while the group's coordinator is stopped."""
+        self._topic = self._topic or OffsetsTopic(self._cluster, 2)
+        if self._topic.append_offsets(group, {partition: offset}):
+            for follower in [*self._cluster.brokers] * 2:
+                self._cluster.fetch(self._topic.find_partition(group), follower, roll_bytes=self._topic.roll_bytes)
+            publish_offsets(group, {partition: offset})
+
+    def _delete_offsets(self, topic: Topic) -> None:
+        for partition in topic.partitions:
+            for group in list(partition.group_offsets):
+                self.commit(group, partition, None)
 
 
 def publish_offsets(group: str, offsets: Offsets) -> None:
@@ -74,14 +95,18 @@ def encode_offset_key(group: str, topic: str, partition: int) -> bytes:
     return struct.pack(">h", _OFFSET_COMMIT) + _string(group) + _string(topic) + struct.pack(">i", partition)
 
 
-def encode_offset(version: int, offset: int, commit_ms: int, topic_id: str) -> bytes:
-    """Without a leader epoch or metadata. Version 1 has an expiry time, and version 4 a tagged topic id."""
+def encode_offset(version: int, offset: int, commit_ms: int, topic_id: str, leader_epoch: int = -1) -> bytes:
+    """Without metadata. Version 1 has an expiry time, and version 4 a tagged topic id."""
     if version == 1:
         return struct.pack(">hqhqq", version, offset, 0, commit_ms, commit_ms + 7 * _DAY_MS)
     if version == 3:
-        return struct.pack(">hqihq", version, offset, -1, 0, commit_ms)
+        return struct.pack(">hqihq", version, offset, leader_epoch, 0, commit_ms)
     tagged_fields = bytes([1, 0, 16]) + base64.urlsafe_b64decode(f"{topic_id}==")
-    return struct.pack(">hqibq", version, offset, -1, 1, commit_ms) + tagged_fields
+    return struct.pack(">hqibq", version, offset, leader_epoch, 1, commit_ms) + tagged_fields
+
+
+def encode_empty_group(generation: int, now_ms: int) -> bytes:
+    return struct.pack(">h", 3) + _string("consumer") + struct.pack(">ihhqi", generation, -1, -1, now_ms, 0)
 
 
 def _string(text: str) -> bytes:

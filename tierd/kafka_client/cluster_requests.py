@@ -1,0 +1,273 @@
+"""The admin requests that librdkafka lacks: groups of every type, share offsets, quotas, and ACLs of every type."""
+
+import asyncio
+import json
+from collections import defaultdict
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
+
+from tierd.base.errors import UsageError
+from tierd.base.ids import TopicPartition
+from tierd.kafka_client.source_cluster import AuthenticationFailed, RequestFailed, UnsupportedRequest
+from tierd.remote.metadata.acl_quota_files import AclRow, QuotaRow
+from tierd.remote.metadata.kafka_access import UserRow
+from tierd.remote.metadata.kafka_read_state import ReadState
+from tierd.remote.status.failures import printable
+from tierd.wire.api_versions import ApiKey
+from tierd.wire.errors import ErrorCode
+
+if TYPE_CHECKING:
+    from tierd.kafka_client.kio_client import KioClient
+
+T = TypeVar("T")
+
+SHARE: Final = "share"
+STREAMS: Final = "streams"
+NO_START_OFFSET: Final = -1
+"""Kafka's response for a share partition without stored state, and in some releases if it cannot read that state."""
+
+_FIND_COORDINATOR: Final = ApiKey.FIND_COORDINATOR, range(1, 4)
+_LIST_GROUPS: Final = ApiKey.LIST_GROUPS, range(1, 6)
+_DESCRIBE_ACLS: Final = ApiKey.DESCRIBE_ACLS, range(1, 4)
+_CREATE_ACLS: Final = ApiKey.CREATE_ACLS, range(1, 4)
+_DESCRIBE_QUOTAS: Final = ApiKey.DESCRIBE_CLIENT_QUOTAS, range(2)
+_ALTER_QUOTAS: Final = ApiKey.ALTER_CLIENT_QUOTAS, range(2)
+_DESCRIBE_USERS: Final = ApiKey.DESCRIBE_USER_SCRAM_CREDENTIALS, range(1)
+_DESCRIBE_SHARE_OFFSETS: Final = 90, range(1)
+_ALTER_SHARE_OFFSETS: Final = 91, range(1)
+
+_ACL_FIELDS: Final = (
+    *("resource_type", "resource_pattern_type", "resource_name"),
+    *("principal", "host", "operation", "permission_type"),
+)
+_ANY: Final = 1
+_GROUP_KEY: Final = 0
+_ROWS_PER_REQUEST: Final = 1000
+"""A KRaft controller refuses to write more than 10,000 records at once."""
+_MECHANISMS: Final = {1: "SCRAM-SHA-256", 2: "SCRAM-SHA-512"}
+_STATES: Final[Mapping[int, ReadState]] = {
+    ErrorCode.TOPIC_AUTHORIZATION_FAILED: ReadState.DENIED,
+    ErrorCode.GROUP_AUTHORIZATION_FAILED: ReadState.DENIED,
+    ErrorCode.CLUSTER_AUTHORIZATION_FAILED: ReadState.DENIED,
+    ErrorCode.SECURITY_DISABLED: ReadState.NO_AUTHORIZER,
+    ErrorCode.UNSUPPORTED_VERSION: ReadState.UNSUPPORTED,
+}
+
+
+class UnsupportedLogin(RequestFailed):
+    """Only librdkafka can connect with the client properties."""
+
+
+class ErrorResponse(RequestFailed):
+    """Kafka has responded with the error `code`."""
+
+    def __init__(self, code: int, message: str) -> None:
+        super().__init__(message)
+        self.code = code
+
+
+def classify_failure(failure: RequestFailed) -> ReadState:
+    if isinstance(failure, ErrorResponse):
+        return _STATES.get(failure.code, ReadState.FAILED)
+    if isinstance(failure, UnsupportedLogin):
+        return ReadState.UNSUPPORTED_LOGIN
+    return ReadState.UNSUPPORTED if isinstance(failure, UnsupportedRequest) else ReadState.FAILED
+
+
+class ListedGroup(NamedTuple):
+    type: str
+    """`classic`, `consumer`, SHARE, STREAMS or a later one."""
+    state: str = ""
+    """Such as `Empty` or `Stable`. Kafka reports it from release 2.6 on."""
+    protocol_type: str = ""
+
+
+class GroupListing(NamedTuple):
+    groups: Mapping[str, ListedGroup]
+    failures: Sequence[RequestFailed] = ()
+    """Of the brokers that did not list their groups."""
+
+
+class ClusterRequests:
+    """All calls block, raise RequestFailed, and do not retry. Use it from one thread at a time, without an event loop.
+
+    Each call opens and closes its connections, because nothing would renew their logins between calls.
+    """
+
+    def __init__(self, properties: Mapping[str, str], timeout_s: float) -> None:
+        """*properties* include `bootstrap.servers`. *timeout_s* applies to each request."""
+        self._properties = properties
+        self._timeout_s = timeout_s
+        self._client: KioClient | None = None
+        self.cluster_id: str | None = None
+        """If it is set, a call fails if another cluster responds."""
+
+    def list_groups(self) -> GroupListing:
+        return self._run(_list_groups)
+
+    def describe_share_offsets(self, groups: Collection[str]) -> dict[str, dict[TopicPartition, int] | RequestFailed]:
+        """Return each group's start offsets, which may be NO_START_OFFSET. A group that does not exist has none."""
+        return self._run(lambda client: _describe_share_groups(client, groups))
+
+    def alter_share_offsets(self, group: str, offsets: Mapping[TopicPartition, int]) -> None:
+        """Set start offsets, and create the group if necessary. It must have no members."""
+        self._run(lambda client: _alter_share_offsets(client, group, offsets))
+
+    def describe_acls(self) -> list[AclRow]:
+        types = dict.fromkeys(("resource_type_filter", "pattern_type_filter", "operation", "permission_type"), _ANY)
+        names = dict.fromkeys(("resource_name_filter", "principal_filter", "host_filter"))
+        rows = []
+        for resource in _check(self._send(_DESCRIBE_ACLS, **types, **names)).resources:
+            pattern = resource.resource_type, resource.pattern_type, resource.resource_name
+            rows += [(*pattern, acl.principal, acl.host, acl.operation, acl.permission_type) for acl in resource.acls]
+        return rows
+
+    def create_acls(self, acls: Sequence[AclRow]) -> None:
+        """After an error, any of them may have been created. One that exists already is no error."""
+        for start in range(0, len(acls), _ROWS_PER_REQUEST):
+            creations = [dict(zip(_ACL_FIELDS, acl, strict=True)) for acl in acls[start : start + _ROWS_PER_REQUEST]]
+            _check_all(self._send(_CREATE_ACLS, creations=creations).results, len(creations))
+
+    def describe_quotas(self) -> list[QuotaRow]:
+        rows = []
+        for entry in _check(self._send(_DESCRIBE_QUOTAS, components=(), strict=False)).entries or ():
+            names = {part.entity_type: part.entity_name for part in entry.entity}
+            entity = json.dumps(names, sort_keys=True, ensure_ascii=False)
+            rows += [(entity, limit.key, limit.value) for limit in entry.values]
+        return rows
+
+    def alter_quotas(self, quotas: Sequence[QuotaRow]) -> None:
+        """Set these quotas, and keep all others. After an error, any of them may have been set."""
+        changes = defaultdict(list)
+        for entity, key, value in quotas:
+            changes[entity].append({"key": key, "value": value, "remove": False})
+        entries = [{"entity": _to_entity(entity), "ops": ops} for entity, ops in changes.items()]
+        for start in range(0, len(entries), _ROWS_PER_REQUEST):
+            batch = entries[start : start + _ROWS_PER_REQUEST]
+            _check_all(self._send(_ALTER_QUOTAS, entries=batch, validate_only=False).entries, len(batch))
+
+    def describe_users(self) -> list[UserRow]:
+        return [
+            (result.user, _MECHANISMS.get(info.mechanism, str(info.mechanism)))
+            for result in _check(self._send(_DESCRIBE_USERS, users=None)).results
+            if result.error_code != ErrorCode.RESOURCE_NOT_FOUND
+            for info in _check(result).credential_infos
+        ]
+
+    def _send(self, api: tuple[int, range], **fields: Any) -> Any:
+        return self._run(lambda client: client.send(api, **fields))
+
+    def _run(self, work: Callable[["KioClient"], Awaitable[T]]) -> T:
+        async def connect_and_work(client: "KioClient") -> T:
+            try:
+                cluster_id = (await client.connect()).cluster_id
+                if self.cluster_id not in (None, cluster_id):
+                    raise RequestFailed(printable(f"cluster {cluster_id} responded instead of {self.cluster_id}"))
+                return await work(client)
+            finally:
+                client.disconnect()
+
+        try:
+            return asyncio.run(connect_and_work(self._open()))
+        except AuthenticationFailed:
+            self._client = None  # the next call reads the certificates again
+            raise
+
+    def _open(self) -> "KioClient":
+        from tierd.kafka_client.connection_settings import UnsupportedProperty  # slow to import
+        from tierd.kafka_client.kio_client import KioClient
+
+        try:
+            self._client = self._client or KioClient(self._properties, self._timeout_s)
+        except UnsupportedProperty as error:
+            raise UnsupportedLogin(f"not supported with the value of the client property {error.name}") from None
+        except UsageError as error:
+            raise UnsupportedLogin(str(error)) from None
+        return self._client
+
+
+async def _list_groups(client: "KioClient") -> GroupListing:
+    groups: dict[str, ListedGroup] = {}
+    failures: list[RequestFailed] = []
+
+    async def list_on(broker_id: int) -> None:
+        try:
+            response = _check(await client.send(_LIST_GROUPS, broker_id, states_filter=(), types_filter=()))
+        except RequestFailed as failure:
+            failures.append(failure)
+            return
+        for group in response.groups:
+            kind = getattr(group, "group_type", "").lower() or "classic"
+            groups[group.group_id] = ListedGroup(kind, getattr(group, "group_state", ""), group.protocol_type)
+
+    await asyncio.gather(*map(list_on, client.broker_ids))
+    return GroupListing(groups, failures)
+
+
+async def _find_coordinator(client: "KioClient", group: str) -> int:
+    return int(_check(await client.send(_FIND_COORDINATOR, key=group, key_type=_GROUP_KEY)).node_id)
+
+
+async def _describe_share_groups(
+    client: "KioClient", groups: Collection[str]
+) -> dict[str, dict[TopicPartition, int] | RequestFailed]:
+    results: dict[str, dict[TopicPartition, int] | RequestFailed]
+    results = dict.fromkeys(groups, RequestFailed("the response omits the group"))
+    by_coordinator = defaultdict(list)
+    for group in groups:
+        try:
+            by_coordinator[await _find_coordinator(client, group)].append(group)
+        except ErrorResponse as failure:
+            results[group] = failure
+
+    async def describe_on(broker_id: int, names: list[str]) -> None:
+        wanted = [{"group_id": name, "topics": None} for name in names]
+        try:
+            response = await client.send(_DESCRIBE_SHARE_OFFSETS, broker_id, groups=wanted)
+        except RequestFailed as failure:
+            results.update(dict.fromkeys(names, failure))
+            return
+        results.update((group.group_id, _to_start_offsets(group)) for group in response.groups)
+
+    await asyncio.gather(*(describe_on(*item) for item in by_coordinator.items()))
+    return results
+
+
+def _to_start_offsets(group: Any) -> dict[TopicPartition, int] | RequestFailed:
+    try:
+        return {
+            TopicPartition(topic.topic_name, row.partition_index): _check(row).start_offset
+            for topic in _check(group).topics
+            for row in topic.partitions
+        }
+    except ErrorResponse as failure:
+        return {} if group.error_code == ErrorCode.GROUP_ID_NOT_FOUND else failure
+
+
+async def _alter_share_offsets(client: "KioClient", group: str, offsets: Mapping[TopicPartition, int]) -> None:
+    rows = defaultdict(list)
+    for name, offset in offsets.items():
+        rows[name.topic].append({"partition_index": name.partition, "start_offset": offset})
+    topics = [{"topic_name": topic, "partitions": partitions} for topic, partitions in rows.items()]
+    coordinator = await _find_coordinator(client, group)
+    response = _check(await client.send(_ALTER_SHARE_OFFSETS, coordinator, group_id=group, topics=topics))
+    _check_all([row for topic in response.responses for row in topic.partitions], len(offsets))
+
+
+def _to_entity(text: str) -> list[dict[str, str | None]]:
+    return [{"entity_type": kind, "entity_name": name} for kind, name in json.loads(text).items()]
+
+
+def _check(result: Any) -> Any:
+    """Return a response or a part of one, unless it has an error code."""
+    if not result.error_code:
+        return result
+    name, message = result.error_code.name.upper(), getattr(result, "error_message", None)
+    raise ErrorResponse(int(result.error_code), printable(f"{name}: {message}") if message else name)
+
+
+def _check_all(results: Sequence[Any], expected: int) -> None:
+    for result in results:
+        _check(result)
+    if len(results) != expected:
+        raise RequestFailed(f"the response has {len(results)} results instead of {expected}")

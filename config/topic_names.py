@@ -11,6 +11,10 @@ OFFSETS_TOPIC = "__consumer_offsets"
 SCHEMAS_TOPIC = "_schemas"
 """The default topic in which Confluent Schema Registry, Karapace and Redpanda store their schemas."""
 _LEGAL = re.compile(r"[a-zA-Z0-9._-]+")
+_REPARTITION_SUFFIX = re.compile(
+    r"-(repartition|subscription-(registration|response)-topic|SUBSCRIPTION-(REGISTRATION|RESPONSE)-\d+-topic)$"
+)
+"""The longer suffixes are those of foreign-key joins."""
 
 
 def find_name_error(name: str) -> str | None:
@@ -34,6 +38,16 @@ def find_name_error(name: str) -> str | None:
 def collision_key(name: str) -> str:
     """Return a key that is equal for colliding names. Kafka's metric names do not distinguish '.' from '_'."""
     return name.replace(".", "_")
+
+
+def is_repartition_topic(topic: str) -> bool:
+    """Whether Kafka Streams would give this name to a topic from which it purges what it has consumed."""
+    return _REPARTITION_SUFFIX.search(topic) is not None
+
+
+def is_repartition_topic_of(topic: str, group: str) -> bool:
+    """Like `is_repartition_topic`, for the application whose consumer group is *group*."""
+    return topic.startswith(f"{group}-") and is_repartition_topic(topic.removeprefix(f"{group}-"))
 
 
 def is_pattern(text: str) -> bool:

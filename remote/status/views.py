@@ -72,6 +72,8 @@ class RemotePartition:
     never_uploaded: tuple[tuple[int, int], ...] = ()
     """The ranges that the head records as lost before their upload. The host may have forgotten them."""
     corrupt_segment: CorruptSegment | None = None
+    purged: tuple[tuple[int, int], ...] = ()
+    """The parts of `accepted` that an application had consumed and purged. They are no loss."""
 
 
 class WaitReason(StrEnum):
@@ -99,6 +101,7 @@ class WaitReason(StrEnum):
     CLOCK = "clock"
     BEHIND = "behind"
     SOURCE = "source"
+    PURGE_CHECK = "purge check"
 
 
 @dataclass(frozen=True, slots=True)

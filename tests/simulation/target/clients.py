@@ -12,9 +12,10 @@ from simulation.kafka.formats import Batch, Record
 from simulation.kernel import kernel
 from simulation.target.cluster import CLUSTERS, Error
 from tierd.kafka_client import admin
+from tierd.kafka_client.cluster_requests import GroupListing
 from tierd.kafka_client.producer_client import ProducerClient
 from tierd.kafka_client.source_cluster import RequestFailed
-from tierd.tools.replay import target_records, writer
+from tierd.tools.replay import target_records, target_requests, writer
 
 _MAX_LATE_S = 3
 
@@ -29,6 +30,7 @@ def connect():
     admin.AdminClient = create_admin
     target_records.Consumer = _Consumer
     target_records.Producer = _PlainProducer
+    target_requests.ClusterRequests = _Requests
     writer.ProducerClient = _ProducerClient
 
 
@@ -111,6 +113,16 @@ class _Admin(_Client):
     def fetch_group_offsets(self, groups):
         offsets = self._cluster.group_offsets
         return {group: [(*place, offset, None) for place, offset in offsets[group].items()] for group in groups}
+
+
+class _Requests(_Client):
+    """No group of the target has members."""
+
+    def __init__(self, properties, _timeout_s):
+        super().__init__(properties)
+
+    def list_groups(self):
+        return GroupListing({})
 
 
 class _Consumer(_Client):

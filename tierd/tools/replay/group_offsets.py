@@ -24,8 +24,14 @@ from tierd.tools.replay.target_cluster import UNREACHABLE, TargetError
 from tierd.tools.replay.target_groups import TargetGroups
 from tierd.tools.replay.target_policy import TargetTopic
 from tierd.tools.replay.target_records import ProgressAppender
+from tierd.tools.replay.target_share_groups import TargetShareGroups
 
-_HAS_MEMBERS = (KafkaError.UNKNOWN_MEMBER_ID, KafkaError.REBALANCE_IN_PROGRESS, KafkaError.ILLEGAL_GENERATION)
+_HAS_MEMBERS = (
+    KafkaError.UNKNOWN_MEMBER_ID,
+    KafkaError.REBALANCE_IN_PROGRESS,
+    KafkaError.ILLEGAL_GENERATION,
+    KafkaError.NON_EMPTY_GROUP,
+)
 
 
 class GroupOutcome(StrEnum):
@@ -99,6 +105,11 @@ class TopicOffsets(NamedTuple):
     history: TargetHistory
     translations: Mapping[SourceOffset, Translation | None]
 
+    def select(self, *, is_share: bool) -> "TopicOffsets":
+        """Return those of the share groups, or of the others."""
+        selected = {source: item for source, item in self.translations.items() if source.is_share == is_share}
+        return self._replace(translations=selected)
+
 
 class _GroupUpdate:
     """The offsets of one group in one target."""
@@ -111,6 +122,11 @@ class _GroupUpdate:
     @property
     def is_pending(self) -> bool:
         return any(result.outcome is GroupOutcome.SET for result in self.results)
+
+    @property
+    def needs_request(self) -> bool:
+        """A planned topic has no offsets, but a dry run must find out whether the cluster has share groups."""
+        return not self.topic.target.is_planned or self.results[0].source.is_share
 
     @property
     def commits(self) -> dict[int, tuple[int, str]]:
@@ -152,7 +168,7 @@ class _GroupUpdate:
 class TargetOffsetCommitter:
     """Sets the offsets of all groups in all targets with a few concurrent requests."""
 
-    groups: TargetGroups
+    groups: TargetGroups | TargetShareGroups
     progress: ProgressAppender
     overwrite: bool
     dry_run: bool
@@ -160,7 +176,7 @@ class TargetOffsetCommitter:
     def commit(self, topics: Sequence[TopicOffsets]) -> dict[str, list[GroupResult]]:
         """Return the results by target, including a group's failure. Raises TargetError for the cluster's."""
         updates = [update for topic in topics for update in _split_by_group(topic)]
-        committed = self.groups.fetch_offsets({item.group for item in updates if not item.topic.target.is_planned})
+        committed = self.groups.fetch_offsets({item.group for item in updates if item.needs_request})
         for update in updates:
             if isinstance(found := committed.get(update.group, {}), TargetError):
                 update.fail(found)

@@ -22,6 +22,8 @@ class SourceOffset(NamedTuple):
     metadata: str
     lowered: LoweredOffset | None = None
     """Set if `offset` is below the committed one."""
+    is_share: bool = False
+    """Whether it is the start offset of a share group."""
 
 
 class Translation(NamedTuple):

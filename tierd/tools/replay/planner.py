@@ -34,6 +34,8 @@ class ReplayPlanner:
     def __init__(self, context: ReplayContext, writer: Writer) -> None:
         self._context, self._cluster, self._request, self._writer = context, context.cluster, context.request, writer
         self._progress_topic: TargetTopic
+        self.metadata: SourceMetadata
+        """Set if `plan` returns any topic."""
 
     def plan(self, results: list[ReplayResult]) -> list[TopicReplay]:
         """Return the topics that pass the checks which need no progress. *results* loses those that another resumes."""
@@ -83,13 +85,15 @@ class ReplayPlanner:
         until_ms = self._request.selection.until_ms if cut is None else cut.groups_ms
         bucket = context.archive.inventory.bucket
         archived = read_metadata(bucket, until_ms) if context.metadata is None else context.metadata.result()
-        metadata = SourceMetadata(context.archive, archived, sources, groups, until_ms)
+        metadata = self.metadata = SourceMetadata(context.archive, archived, sources, groups, until_ms)
         for source in sources if len(sources) > 1 else ():
             if source.name == source.original_name and metadata.is_deleted(source):
                 context.warn(
                     f"topic {source.name} was deleted in its cluster, but is replayed; --exclude-topic omits it"
                 )
         topics = [TopicReplay(context, result, metadata) for result in results]
+        for line in metadata.selected_inventory.describe_unarchived():
+            context.warn(line)
         found = {entry.group for topic in topics for entry in topic.offsets}
         where = sources[0].name if len(sources) == 1 else "these topics"
         if unknown := set(groups or ()) - found:

@@ -1,4 +1,4 @@
-"""One run of `tierd replay`: checks all targets, produces the remaining records and sets group offsets. Blocking."""
+"""One run of `tierd replay`: checks all targets, sends the remaining records, and sets offsets and ACLs. Blocking."""
 
 from collections.abc import Callable, Sequence
 from contextlib import closing
@@ -6,14 +6,18 @@ from itertools import groupby
 
 from tierd.archive.records.interleaved_read import InterleavedRead
 from tierd.base.errors import TierdError
+from tierd.remote.metadata.kafka_group_inventory import GroupInventory
 from tierd.tools.replay.group_offsets import TargetOffsetCommitter
 from tierd.tools.replay.pacing import RateLimit
 from tierd.tools.replay.planner import ReplayPlanner, without_error
-from tierd.tools.replay.request import ReplayResult
+from tierd.tools.replay.request import AccessResult, ReplayResult
+from tierd.tools.replay.target_access import TargetAccess
 from tierd.tools.replay.target_groups import TargetGroups
 from tierd.tools.replay.target_records import ProgressAppender
+from tierd.tools.replay.target_share_groups import TargetShareGroups
 from tierd.tools.replay.topic_replay import ReplayContext, TopicReplay
 from tierd.tools.replay.writer import Writer
+from tierd.tools.restore.access_policy import summarize_access
 
 
 class Replayer:
@@ -28,6 +32,13 @@ class Replayer:
         )
         self._planner = ReplayPlanner(context, self._writer)
         self._topics: list[TopicReplay] = []
+        self.access: AccessResult | None = None
+        """Set by a run with `--acls` that has passed its checks."""
+
+    @property
+    def inventory(self) -> GroupInventory:
+        """What the archive knows about the selected groups. The run must have passed its checks."""
+        return self._planner.metadata.selected_inventory
 
     def run(self, results: list[ReplayResult]) -> bool:
         """Fill in *results*. Return False if a topic has failed a check, in which case nothing was written.
@@ -57,9 +68,20 @@ class Replayer:
             planner.load_progress(topics, is_fenced=is_fenced)
             if any(result.error for result in results):
                 return False
+            access = self._check_access()
             planner.create(topics)
             self._replay(is_serial=is_serial)
+        if access is not None:
+            self.access = access.apply()
         return True
+
+    def _check_access(self) -> TargetAccess | None:
+        """Without `--acls`, only say what the archive has."""
+        if self._request.acls:
+            return TargetAccess(self._context, self._topics, self._planner.metadata.list_groups())
+        for line in summarize_access(self._context.access.result()):
+            self._context.warn(line)
+        return None
 
     def _replay(self, *, is_serial: bool) -> None:
         """An error that belongs to no topic, such as an outage, fails each one that has work left."""
@@ -118,15 +140,19 @@ class Replayer:
 
     def _set_offsets(self, topics: Sequence[TopicReplay]) -> None:
         request, cluster = self._request, self._context.cluster
-        committer = TargetOffsetCommitter(
-            groups=TargetGroups(cluster),
-            progress=ProgressAppender(cluster, request.progress_topic),
-            overwrite=request.overwrite_offsets,
-            dry_run=request.dry_run,
-        )
-        committed = committer.commit([topic.translate_offsets() for topic in topics]) if topics else {}
-        for result in (topic.result for topic in topics):
-            result.groups = sorted([*result.groups, *committed[result.target]], key=lambda item: item.source)
+        progress = ProgressAppender(cluster, request.progress_topic)
+        offsets = [topic.translate_offsets() for topic in topics]
+        consumer_groups = TargetGroups(cluster, self.inventory.streams_groups)
+        for is_share in (False, True):
+            committer = TargetOffsetCommitter(
+                groups=TargetShareGroups(cluster) if is_share else consumer_groups,
+                progress=progress,
+                overwrite=request.overwrite_offsets,
+                dry_run=request.dry_run,
+            )
+            committed = committer.commit([item.select(is_share=is_share) for item in offsets])
+            for result in (topic.result for topic in topics):
+                result.groups = sorted([*result.groups, *committed[result.target]], key=lambda item: item.source)
 
 
 def _has_schemas(topic: TopicReplay) -> bool:

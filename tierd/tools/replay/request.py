@@ -12,6 +12,7 @@ from tierd.base.errors import RemoteUnavailable, TierdError
 from tierd.remote.status.unverified import UnverifiedRange
 from tierd.tools.replay.group_offsets import GroupOutcome, GroupResult
 from tierd.tools.replay.target_policy import TargetTopic
+from tierd.tools.restore.access_policy import AccessPlan
 from tierd.tools.restore.topic_settings import SkippedSetting
 
 
@@ -34,6 +35,7 @@ class ReplayRequest:
     overwrite_offsets: bool
     replicas: int | None
     """The replication factor of new topics. None for the archived one."""
+    acls: bool
 
 
 @dataclass(slots=True)
@@ -69,8 +71,13 @@ class ReplayResult:
 
     @property
     def is_complete(self) -> bool:
+        return self.is_usable(skip_missing=False)
+
+    def is_usable(self, *, skip_missing: bool) -> bool:
+        """Whether the target has its group offsets and all records, or with *skip_missing* all readable ones."""
+        lacks_records = bool(self.unaccepted) and not skip_missing
         failures = (GroupOutcome.ACTIVE, GroupOutcome.INCOMPLETE, GroupOutcome.FAILED)
-        return not (self.error or self.unaccepted or any(group.outcome in failures for group in self.groups))
+        return not (self.error or lacks_records or any(group.outcome in failures for group in self.groups))
 
     @contextmanager
     def catch(self) -> Iterator[None]:
@@ -81,3 +88,13 @@ class ReplayResult:
             raise
         except TierdError as error:
             self.error = error.with_traceback(None)  # its frames would keep blocks of records
+
+
+@dataclass(slots=True)
+class AccessResult:
+    """What `--acls` has added to the target, or would in a dry run."""
+
+    plan: AccessPlan = field(default_factory=AccessPlan)
+    acls: int = 0
+    quotas: int = 0
+    errors: list[str] = field(default_factory=list)

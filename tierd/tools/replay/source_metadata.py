@@ -1,16 +1,23 @@
 """The archived settings and group offsets of the topics that `tierd replay` reads. Blocking."""
 
 from collections import defaultdict
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import replace
+from functools import cached_property
 from types import MappingProxyType
 
 from tierd.archive.records.archive_reader import ArchiveReader
 from tierd.base.errors import TierdError
-from tierd.remote.metadata.group_offset_files import GroupOffset
+from tierd.remote.metadata.group_offset_files import GroupOffset, GroupOffsets
+from tierd.remote.metadata.kafka_group_inventory import GroupInventory
 from tierd.remote.status.views import ArchivedTopic
 from tierd.tools.replay.offset_translation import SourceOffset, select_offsets
 from tierd.tools.replay.target_settings import ArchivedSettings, plan_target_settings
+from tierd.tools.restore.archived_groups import read_archived_groups
 from tierd.tools.restore.archived_metadata import ArchivedMetadata, add_deleted_offsets
+
+_Commits = defaultdict[object, list[tuple[str, GroupOffset]]]
+"""By topic id, or by name for a commit without one."""
 
 
 class SourceMetadata:
@@ -28,17 +35,40 @@ class SourceMetadata:
         bucket, ids = archive.inventory.bucket, {topic.topic_id for topic in topics}
         self._until_ms = until_ms
         self._settings = {} if metadata.settings is None else metadata.settings.by_id()
-        self._commits: dict[object, list[tuple[str, GroupOffset]]] = defaultdict(list)
-        """By topic id, or by name for a commit without one."""
+        self._bucket = bucket
+        self._groups = groups
+        self._all_offsets = metadata.offsets
+        self._commits: _Commits = defaultdict(list)
+        self._share_starts: _Commits = defaultdict(list)
         if groups is None:
             return
         if metadata.are_offsets_unreadable:
             raise TierdError(f"the group offsets in {bucket.url} are corrupt; run `tierd verify`, or omit --groups")
         tombstones = [item for item in archive.inventory.deleted if item.topic_id in ids]
         file = add_deleted_offsets(bucket, metadata, tombstones, until_ms).offsets
-        for group in () if file is None else file.groups:
-            for entry in group.offsets if not groups or group.group in groups else ():
-                self._commits[entry.topic_id or entry.topic].append((group.group, entry))
+        self._commits = _index_by_topic(() if file is None else file.groups, groups)
+        self._share_starts = _index_by_topic(self.inventory.share_groups, groups)
+
+    @cached_property
+    def inventory(self) -> GroupInventory:
+        return read_archived_groups(self._bucket, self._until_ms).inventory
+
+    @property
+    def selected_inventory(self) -> GroupInventory:
+        """The inventory without what the archive lacks of the groups that this run does not set."""
+        if self._groups is None:
+            return GroupInventory()
+        if not self._groups:
+            return self.inventory
+        unarchived = {name: state for name, state in self.inventory.unarchived.items() if name in self._groups}
+        return replace(self.inventory, unarchived=unarchived)
+
+    def list_groups(self) -> set[str]:
+        """Return the names of all groups of the source, whichever this run sets."""
+        consumers = () if self._all_offsets is None else self._all_offsets.groups
+        names = {group.group for group in (*consumers, *self.inventory.share_groups)}
+        names.update(name for commits in self._commits.values() for name, _ in commits)
+        return names.union(self.inventory.streams_groups, self.inventory.unarchived)
 
     def is_deleted(self, topic: ArchivedTopic) -> bool:
         """Whether Kafka has reported the topic as deleted."""
@@ -52,4 +82,16 @@ class SourceMetadata:
     ) -> list[SourceOffset]:
         """*stops* are the ends of the partitions at a consistent cut."""
         commits = [*self._commits[topic.name], *self._commits[topic.topic_id]]
-        return select_offsets(commits, topic, partitions, stops, self._until_ms)
+        committed = select_offsets(commits, topic, partitions, stops, self._until_ms)
+        starts = select_offsets(self._share_starts[topic.topic_id], topic, partitions, stops, self._until_ms)
+        shares = [entry._replace(is_share=True) for entry in starts]
+        share_groups = {entry.group for entry in shares}  # a name has one type, but can be reused after a deletion
+        return [entry for entry in committed if entry.group not in share_groups] + shares
+
+
+def _index_by_topic(groups: Iterable[GroupOffsets], wanted: Collection[str]) -> _Commits:
+    commits: _Commits = defaultdict(list)
+    for group in groups:
+        for entry in group.offsets if not wanted or group.group in wanted else ():
+            commits[entry.topic_id or entry.topic].append((group.group, entry))
+    return commits

@@ -147,6 +147,10 @@ class TargetCluster:
         )
         return {} if isinstance(entries, KafkaError) else _values(entries)
 
+    def list_topics(self) -> set[str]:
+        """Return the names of those that the user may describe."""
+        return set(self.call("list the topics", self._admin.fetch_metadata).topics)
+
     def find_topics(self, names: Iterable[str], *, are_new: bool = False) -> dict[str, TargetTopic]:
         """Omit the topics that do not exist. With *are_new*, wait for them instead."""
         return {name: unless_error(topic) for name, topic in self.describe_topics(names, are_new=are_new).items()}

@@ -1,6 +1,6 @@
 """The requests of `tierd replay` about the consumer groups of the target cluster. Blocking, with time limits."""
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from concurrent.futures import Future
 from typing import Any, TypeVar
 
@@ -9,6 +9,7 @@ from confluent_kafka import ConsumerGroupTopicPartitions, KafkaError, KafkaExcep
 from tierd.kafka_client.admin import attempt, require
 from tierd.kafka_client.group_offset_client import GroupOffset, GroupOffsetClient
 from tierd.tools.replay.target_cluster import TargetCluster, TargetError, only_result
+from tierd.tools.replay.target_requests import TargetRequests
 
 K = TypeVar("K")
 T = TypeVar("T")
@@ -17,7 +18,9 @@ T = TypeVar("T")
 class TargetGroups:
     """Each method requests many groups at once, and returns their errors instead of raising them."""
 
-    def __init__(self, cluster: TargetCluster) -> None:
+    def __init__(self, cluster: TargetCluster, streams_groups: Collection[str]) -> None:
+        """librdkafka cannot describe the *streams_groups*, which use the Streams protocol."""
+        self._streams_groups = streams_groups
         self._cluster, self._offsets = cluster, GroupOffsetClient(cluster.admin_properties, cluster.timeout_s)
 
     def fetch_offsets(self, groups: Iterable[str]) -> dict[str, dict[tuple[str, int], int] | TargetError]:
@@ -43,7 +46,9 @@ class TargetGroups:
             )
             return {group: convert(response) for group, response in responses.items()}
 
-        return self._explain_each("describe the group", self._cluster.call_each(groups, request))
+        described = self._explain_each("describe the group", self._cluster.call_each(groups, request))
+        active = TargetRequests(self._cluster).find_active(described.keys() & self._streams_groups)
+        return described | dict.fromkeys(active, True)
 
     def commit_offsets(
         self, commits: Mapping[tuple[str, str], Mapping[int, tuple[int, str]]]

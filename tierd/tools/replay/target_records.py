@@ -3,8 +3,9 @@
 Blocking, with time limits. Everything here raises TargetError.
 """
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import closing
+from types import MappingProxyType
 
 from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaError, KafkaException, Message, Producer, TopicPartition
 
@@ -35,9 +36,17 @@ _PRODUCER = {
 }
 
 
-def find_nonempty(cluster: TargetCluster, topics: Sequence[TargetTopic]) -> set[str | None]:
-    """Return the names of the topics that have a committed record."""
-    return {message.topic() for message in _read_committed(cluster, topics, first_only=True)}
+def find_nonempty(
+    cluster: TargetCluster, topics: Sequence[TargetTopic], below: Mapping[tuple[str, int], int] = MappingProxyType({})
+) -> set[str]:
+    """Return the names of the topics that have a committed record. *below* limits the offsets of some partitions."""
+    found = set()
+    for message in _read_committed(cluster, topics, first_only=True):
+        topic = message.topic() or ""
+        stop = below.get((topic, message.partition() or 0))
+        if stop is None or (message.offset() or 0) < stop:
+            found.add(topic)
+    return found
 
 
 def read_records(cluster: TargetCluster, topic: TargetTopic) -> list[tuple[int, bytes | None, bytes | None]]:
@@ -61,7 +70,7 @@ def read_progress(
 def _read_committed(
     cluster: TargetCluster, topics: Sequence[TargetTopic], *, first_only: bool = False
 ) -> Iterator[Message]:
-    """Yield the committed records at least up to the current last stable offsets, or one of each topic."""
+    """Yield the committed records at least up to the current last stable offsets, or the first of each partition."""
     stable = cluster.stable_offsets(topics)
     stops = {(name, number): stop for name in stable for number, stop in stable[name].items() if stop}
     if not stops:
@@ -77,8 +86,8 @@ def _read_committed(
                 if error is None:
                     yield message
                     if first_only:
-                        consumer.pause([TopicPartition(*name) for name in stops if name[0] == topic])
-                        stops = {name: stop for name, stop in stops.items() if name[0] != topic}
+                        consumer.pause([TopicPartition(topic, number)])
+                        stops.pop((topic, number), None)
                 elif error.code() == _EOF and (message.offset() or 0) >= stops.get((topic, number), 0):
                     stops.pop((topic, number), None)
                 elif error.code() not in (_EOF, KafkaError.GROUP_AUTHORIZATION_FAILED, *TRANSIENT):

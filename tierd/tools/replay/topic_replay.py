@@ -28,6 +28,7 @@ from tierd.tools.replay.target_policy import TargetTopic
 from tierd.tools.replay.target_records import read_records
 from tierd.tools.replay.topic_writer import TopicWriter
 from tierd.tools.replay.writer import Writer
+from tierd.tools.restore.access_policy import ArchivedAccess
 from tierd.tools.restore.archived_metadata import ArchivedMetadata
 
 if TYPE_CHECKING:
@@ -46,6 +47,7 @@ class ReplayContext:
     cut: "ReplayCut | None"
     metadata: Future[ArchivedMetadata] | None
     """None with a cut, which decides the time of the group offsets."""
+    access: Future[ArchivedAccess]
     clock: Clock
     warn: Callable[[str], None]
 
@@ -84,6 +86,12 @@ class TopicReplay:
     def _replays(self) -> dict[ReplayKey, Progress]:
         """All replays of this topic into the target, whatever their filters."""
         return {key: item for key, item in self.history.replays.items() if key.topic_id == self.key.topic_id}
+
+    @property
+    def first_offsets(self) -> dict[int, int]:
+        """By partition, the target's offset of the first record that any run has replayed from this topic."""
+        starts = [(span.partition, span.target_start) for item in self._replays.values() for span in item.spans]
+        return dict(sorted(starts, reverse=True))
 
     @property
     def has_schemas(self) -> bool:

@@ -38,6 +38,7 @@ from tierd.tools.replay.request import ReplayRequest, ReplayResult
 from tierd.tools.replay.source_policy import check_name, default_target
 from tierd.tools.replay.target_cluster import TargetCluster
 from tierd.tools.replay.topic_replay import ReplayContext
+from tierd.tools.restore.archived_access import read_archived_access
 from tierd.tools.restore.archived_metadata import read_metadata
 
 if TYPE_CHECKING:
@@ -67,9 +68,10 @@ _PROGRESS_TOPIC = "tierd-replay-progress"
 @click.option("--restart", is_flag=True, help="Begin again in a target whose records were all deleted.")
 @click.option("--at-least-once", is_flag=True, help="Use no transactions; a failure may then duplicate records.")
 @click.option("--skip-missing", is_flag=True, help="Continue after records that cannot be read; still exits with 1.")
-@click.option("--groups", "all_groups", is_flag=True, help="Translate and commit the archived consumer group offsets.")
+@click.option("--groups", "all_groups", is_flag=True, help="Translate and set the archived offsets of all groups.")
 @click.option("--group", "groups", metavar="NAME", multiple=True, help="Like --groups, for one group; may be repeated.")
 @click.option("--overwrite-offsets", is_flag=True, help="Also replace offsets that consumers have set in the target.")
+@click.option("--acls", is_flag=True, help="Apply the archived ACLs and quotas, and list users that need a password.")
 @click.option("--rate", metavar="N", type=RateType(), help="Maximum records per second.")
 @click.option("--bandwidth", metavar="BYTES", type=ByteRateType(1), help="Maximum bytes per second, such as 10MiB.")
 @click.option(
@@ -118,8 +120,9 @@ def replay(archive: Archive, /, *, topics: TopicArguments, selection: Selection,
     cut = _create_cut(reader, topics, selection, values) if values["consistent"] else None
     with stoppable_group(reader.inventory.bucket) as (bucket, group), progress_display(request, clock) as show:
         metadata = None if cut else group.submit(read_metadata, bucket, selection.until_ms)  # during the scan
+        access = group.submit(read_archived_access, bucket)
         results = _choose_topics(reader, topics, values, warn)
-        replayer = Replayer(ReplayContext(reader, cluster, request, cut, metadata, clock, warn), show)
+        replayer = Replayer(ReplayContext(reader, cluster, request, cut, metadata, access, clock, warn), show)
         try:
             is_started = replayer.run(results)
         except KeyboardInterrupt:
@@ -133,7 +136,17 @@ def replay(archive: Archive, /, *, topics: TopicArguments, selection: Selection,
     incomplete = [item.topic for item in results if item.error or item.unaccepted]
     accepted = {f"{gap.topic}-{gap.partition}" for item in results for gap in item.missing if gap.is_accepted}
     cut_report = cut.report(incomplete, accepted) if cut else None
-    return Report(request, results, cut_report, list(notes), is_single=bool(topics.single)).print(as_json=as_json)
+    report = Report(
+        request,
+        results,
+        cut_report,
+        list(notes),
+        is_single=bool(topics.single),
+        inventory=replayer.inventory,
+        archived_access=access.result(),
+        access=replayer.access,
+    )
+    return report.print(as_json=as_json)
 
 
 def _check_options(topics: TopicArguments, selection: Selection, values: dict[str, Any]) -> None:
@@ -157,6 +170,11 @@ def _check_options(topics: TopicArguments, selection: Selection, values: dict[st
         raise UsageError("--overwrite-offsets requires --groups or --group")
     if (values["standby"] or values["assume_archived"]) and not values["consistent"]:
         raise UsageError(f"{'--standby' if values['standby'] else '--assume-archived'} requires --consistent")
+    if values["acls"] and values["standby"]:
+        raise UsageError(
+            "--acls and --standby cannot be combined: the standby would keep ACLs that the source revokes later; "
+            "add --acls to the last run"
+        )
     if values["restart"] and values["append"]:
         raise UsageError("--restart and --append cannot be combined: --restart needs an empty target")
 
@@ -178,6 +196,7 @@ def _build_request(selection: Selection, values: dict[str, Any]) -> ReplayReques
         groups=values["groups"] if values["groups"] or values["all_groups"] else None,
         overwrite_offsets=values["overwrite_offsets"],
         replicas=values["replicas"],
+        acls=values["acls"],
     )
 
 

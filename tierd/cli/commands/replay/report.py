@@ -13,11 +13,13 @@ from tierd.base.text import counted
 from tierd.cli.common.output import plain_table, print_json, size
 from tierd.cli.common.read_notes import join_not_covered, print_message, print_not_covered, print_unverified
 from tierd.kafka_client.admin import describe_names
+from tierd.remote.metadata.kafka_group_inventory import GroupInventory
 from tierd.remote.status.failures import printable
 from tierd.tiering.metadata.kafka_restore_policy import describe_lowered
 from tierd.tools.replay.group_offsets import GroupOutcome
 from tierd.tools.replay.record_checker import ALTERATIONS
-from tierd.tools.replay.request import ReplayRequest, ReplayResult
+from tierd.tools.replay.request import AccessResult, ReplayRequest, ReplayResult
+from tierd.tools.restore.access_policy import ArchivedAccess, to_access_json
 
 if TYPE_CHECKING:
     from tierd.tools.restore.cut.consistent.cut_report import CutReport
@@ -61,6 +63,14 @@ class Report:
     """They were printed during the run, so only the JSON document has them."""
     is_single: bool
     """Whether the command names exactly one topic, which has a report without a list of topics."""
+    inventory: GroupInventory
+    archived_access: ArchivedAccess
+    access: AccessResult | None
+    """None without `--acls`."""
+
+    @property
+    def _is_complete(self) -> bool:
+        return all(result.is_complete for result in self.results) and not (self.access and self.access.errors)
 
     def print(self, *, as_json: bool) -> Exit:
         results, cut = self.results, self.cut
@@ -72,16 +82,18 @@ class Report:
         for line in self._describe_problems():
             print_message("tierd", line)
         if as_json:
-            print_json(self._build_document() | {"consistent": cut and cut.document(), "notes": self.notes})
+            print_json(self._build_document() | self._describe_run())
         else:
-            click.echo("\n".join([*self._summarize(), *self._summarize_groups(), *(cut.lines() if cut else ())]))
+            lines = [*self._summarize(), *self._summarize_groups(), *(cut.lines() if cut else ())]
+            click.echo("\n".join([*lines, *self._summarize_access()]))
         if any(isinstance(result.error, RemoteUnavailable) for result in results):
             return Exit.BUCKET_SILENT
-        return Exit.DONE if all(result.is_complete for result in results) else Exit.FAILED
+        return Exit.DONE if self._is_complete else Exit.FAILED
 
     def _describe_problems(self) -> Iterator[str]:
         results = self.results
         yield from _describe_errors(results)
+        yield from self.access.errors if self.access else ()
         missing = [(item, item in result.skipped_earlier) for result in results for item in result.unaccepted]
         yield from (f"{_SKIPPED if is_earlier else ''}{item}" for item, is_earlier in missing)
         if not (self.request.skip_missing or all(is_earlier for _, is_earlier in missing)):
@@ -140,12 +152,39 @@ class Report:
         found: dict[tuple[str, GroupOutcome, str], list[str]] = defaultdict(list)
         for result in self.results:
             for item in result.groups:
-                label = "all groups" if is_long and item.outcome in _DONE else f"group {printable(item.source.group)}"
+                name = f"{'share group' if item.source.is_share else 'group'} {printable(item.source.group)}"
+                label = "all groups" if is_long and item.outcome in _DONE else name
                 found[label, item.outcome, item.error or ""].append(result.target)
         for (label, outcome, error), targets in sorted(found.items()):
             text = "would be set" if self.request.dry_run and outcome is GroupOutcome.SET else _GROUP_OUTCOMES[outcome]
             where = "" if self.is_single or outcome in _DONE else f" in {describe_names('topic', set(targets))}"
             yield f"{label}: {counted(len(targets), 'offset')}{where} {text}" + (error and f": {error}")
+
+    def _summarize_access(self) -> Iterator[str]:
+        if (access := self.access) is not None:
+            verb = "would add" if self.request.dry_run else "added"
+            state = "; NOT COMPLETE" if access.errors else ""
+            yield f"{verb} {counted(access.acls, 'ACL')} and {counted(access.quotas, 'quota')}{state}"
+            yield from access.plan.describe_logins()
+
+    def _describe_run(self) -> dict[str, Any]:
+        """Return the JSON keys that belong to no topic."""
+        access = self.access or AccessResult()
+        return {
+            "complete": self._is_complete,
+            "consistent": self.cut and self.cut.document(),
+            "unarchived_groups": dict(sorted(self.inventory.unarchived.items())),
+            "access": {
+                "archived": to_access_json(self.archived_access),
+                "applied": self.access is not None and not (access.errors or self.request.dry_run),
+                "acls": access.acls,
+                "quotas": access.quotas,
+                "users_without_password": access.plan.users,
+                "other_principals": access.plan.other_principals,
+                "errors": access.errors,
+            },
+            "notes": self.notes,
+        }
 
     def _build_document(self) -> dict[str, Any]:
         request, results = self.request, self.results
@@ -153,7 +192,6 @@ class Report:
             return _topic_document(request, results[0])
         return {
             "dry_run": request.dry_run,
-            "complete": all(item.is_complete for item in results),
             **_totals(results),
             "topics": [_topic_document(request, item) | {"error": item.error and str(item.error)} for item in results],
         }
@@ -199,6 +237,7 @@ def _topic_document(request: ReplayRequest, result: ReplayResult) -> dict[str, A
         "groups": [
             {
                 "group": item.source.group,
+                "share": item.source.is_share,
                 "partition": item.source.partition,
                 "source_offset": (item.source.lowered.committed if item.source.lowered else item.source.offset),
                 "lowered": item.source.lowered and asdict(item.source.lowered),

@@ -140,7 +140,8 @@ class _Consumer(_Client):
         return self._messages.pop(0) if self._messages else kernel.sleep(timeout_s)
 
     def pause(self, names):
-        self._messages = [one for one in self._messages if one.topic() not in {name.topic for name in names}]
+        paused = {(name.topic, name.partition) for name in names}
+        self._messages = [item for item in self._messages if (item.topic(), item.partition()) not in paused]
 
     def close(self):
         pass

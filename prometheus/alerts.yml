@@ -80,6 +80,14 @@ groups:
           summary: "Many attempts to upload a segment fail"
           runbook: docs/troubleshooting.md#tierduploaderrors
 
+      - alert: TierdRecoveryPointOld
+        expr: time() - tierd_recovery_point_timestamp_seconds > 2 * 3600
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "A consistent recovery would lose over two hours of records, or be refused"
+          runbook: docs/troubleshooting.md#tierdrecoverypointold
+
       - alert: TierdArchiveLagHigh
         expr: max without (partition) (tierd_oldest_unarchived_seconds) > 2 * 3600
         for: 10m

@@ -106,6 +106,16 @@ tests:
         eval_time: 2h30m
         exp_samples: [{labels: '{instance="bad"}', value: 1}]
 
+  - name: TierdRecoveryPointOld
+    interval: 1m
+    input_series:
+      - {series: 'tierd_recovery_point_timestamp_seconds{instance="bad"}', values: 0x210}
+      - {series: 'tierd_recovery_point_timestamp_seconds{instance="good"}', values: -3900+60x210}
+    promql_expr_test:
+      - expr: count by (instance) (count_over_time(ALERTS{alertname="TierdRecoveryPointOld",alertstate="firing"}[3h]))
+        eval_time: 2h30m
+        exp_samples: [{labels: '{instance="bad"}', value: 1}]
+
   - name: TierdArchiveLagHigh
     interval: 1m
     input_series:

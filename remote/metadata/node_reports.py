@@ -44,6 +44,20 @@ class RecoveryPoint:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class ReportedWait:
+    """What keeps a partition's recovery point from advancing. Only `tierd status` uses it."""
+
+    topic_id: Id
+    partition: int
+    reason: str
+    detail: str
+
+    @property
+    def part(self) -> PartitionId:
+        return PartitionId(self.topic_id, self.partition)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class ArchivedEnds:
     """States that these partitions had segments in the bucket. It remains as evidence if their objects are deleted."""
 
@@ -119,6 +133,8 @@ class NodeReport:
     recovery_points: tuple[RecoveryPoint, ...] | None = None
     """For the partitions that the broker leads or recently led, idle and empty ones included. Several nodes may report
     a partition, and the latest time applies. None if the report is from a release that did not track them."""
+    waits: tuple[ReportedWait, ...] | None = None
+    """For a few partitions whose recovery points are missing or the oldest. None from an earlier release."""
     stopped_topics: tuple[StoppedTopic, ...] = ()
     mirror: bool = False
     """Whether a mirror wrote it. `node` is then its own id, and `partitions` includes the empty ones."""
@@ -131,6 +147,11 @@ class NodeReport:
 
 
 NODE = DocumentCodec(NodeReport)
+
+
+def is_stale(report: NodeReport, now_ms: int) -> bool:
+    """Whether the report is too old to be trusted, or so far in the future that its age is unknown."""
+    return abs(now_ms - report.written_ms) > STALE_AFTER_MS
 
 
 def is_future_time(time_ms: int, now_ms: int | None) -> bool:

@@ -57,7 +57,8 @@ def test_own_and_archive_mode_have_the_same_keys_when_stopped(tmp_path, capsys):
         assert (deleted["topic"], deleted["due_ms"] - deleted["deleted_ms"]) == ("old", 86_400_000)
         lines = tierd(capsys, "status", *daemon.location_args).out.splitlines()
         assert lines[0].startswith("OK: ")
-        assert [(line.split()[0], line.split()[-1]) for line in lines[3:6]] == [
+        assert lines[1] == "Recovery point: now (nothing is waiting for upload)"
+        assert [(line.split()[0], line.split()[-1]) for line in lines[4:7]] == [
             ("keyed", "ok"),
             ("orders", "ok"),
             ("old", "deleting"),
@@ -82,7 +83,7 @@ def test_watch_mode_has_the_same_keys_when_stopped(tmp_path, capsys):
 def test_mirror_never_reports_that_it_has_everything_without_its_source(tmp_path, capsys):
     def topic_line():
         lines = tierd(capsys, "status", *mirror.location_args).out.splitlines()
-        return lines[0].partition(":")[0], *lines[3].split()[-2:]
+        return lines[0].partition(":")[0], *lines[lines.index("") + 2].split()[-2:]
 
     with running(tmp_path / "source", None) as source:
         daemon_ops.fill(source, "orders", 1)

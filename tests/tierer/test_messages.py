@@ -46,6 +46,7 @@ from tierd.remote.status.views import (
     WaitReason,
 )
 from tierd.remote.wrappers.latency import Latencies
+from tierd.status.recovery_point import RecoveryState, RecoveryStatus
 from tierd.storage.retention import RetainedSegment, RetentionRule
 from tierd.storage.view import AbortedTxn, FollowedPartition, LogSeed, SegmentView, TimestampOffset
 from tierd.tierer import messages as m
@@ -64,6 +65,7 @@ from tierd.tiering.model.erasure import (
     RemainderKind,
     TopicLiveness,
 )
+from tierd.tiering.model.kafka_resume import ContinuedLog, ResumePoint
 from tierd.tiering.model.mirror_options import SourceState, SourceTopic
 from tierd.tiering.model.options import OpenReport, OpenRequest, RunIdentity, TiererOptions
 from tierd.tiering.model.repairs import Repair, RepairKind
@@ -245,6 +247,11 @@ def samples() -> list[tuple[Any, ...]]:
         (m.TopicRemoved(PART.topic_id),),
         (m.OpenArchive(), (ARCHIVED,)),
         (m.PollTopics(), m.TopicChanges((ARCHIVED,), (PART.topic_id,), "why")),
+        (m.GetRecoveryStatus(0, 1), RecoveryStatus(state=RecoveryState.AVAILABLE, time_ms=1, cause="active")),
+        (
+            m.ChooseResumePoint((ContinuedLog(part=PART, start=0, end=5, intact_end=3),)),
+            ResumePoint(offsets=b"x", notes=("n",)),
+        ),
         (m.GetFleet(), m.Fleet((NODE,), {"orders-0": 1}, {2: "not JSON"})),
         (m.GetExcludedTopics(), (ExcludedTopic("t", "internal", "why", None),)),
         (m.GetOwnReport(), m.Fleet((NODE,), {"orders-0": 1})),

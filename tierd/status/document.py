@@ -114,6 +114,7 @@ class BrokerStatus(TypedDict):
 
 
 class StatusDocument(BrokerStatus, FleetStatus):
+    recovery_point: Row | None
     starting: bool
     mode: str | None
     health: HealthRow | None
@@ -164,6 +165,7 @@ def create_partition_row(topic: str, topic_id: str | None, partition: int) -> Pa
 def create_document(version: str, *, running: bool) -> StatusDocument:
     """Return the document of a daemon of which nothing else is known."""
     return {
+        "recovery_point": None,
         "version": version,
         "running": running,
         "starting": False,

@@ -19,6 +19,7 @@ from tierd.remote.status.views import ClaimState, WaitReason
 from tierd.status.document import PartitionRow, ProblemRow, Row, StatusDocument
 from tierd.status.offset_ranges import Location, find_offset_ranges
 from tierd.status.older_documents import load_document
+from tierd.status.recovery_point import RecoveryText, describe_recovery
 from tierd.status.text import describe_refusal, format_time, format_wait, size
 
 Item = TypeVar("Item")
@@ -194,6 +195,15 @@ class Summary:
     @property
     def _is_tierer_unresponsive(self) -> bool:
         return self.document["tierer_responding"] is False
+
+    @property
+    def recovery(self) -> RecoveryText | None:
+        """None if the daemon is an earlier release."""
+        if (row := self.document["recovery_point"]) is None:
+            return None
+        has_gaps = any(partition["remote_gaps"] for partition in self.document["partitions"])
+        is_lag_known = describe_mode(self.mode).accepts_writes and not self.totals.has_unknown_lag and not has_gaps
+        return describe_recovery(row, self.totals.lag_ms if is_lag_known else None)
 
     @property
     def pause(self) -> str | None:

@@ -24,12 +24,14 @@ from tierd.remote.status.unverified import UnverifiedOffsets, UnverifiedRange
 from tierd.remote.status.views import ArchivedTopic, Claim, RemotePartition, RemoteStatus, TopicOrigin
 from tierd.remote.wrappers.latency import Latencies
 from tierd.status.outage import Outage
+from tierd.status.recovery_point import RecoveryStatus
 from tierd.storage.view import AbortedTxn, FollowedPartition, LogSeed, PartitionView, TimestampOffset
 from tierd.tiering.admin.why import Explanation
 from tierd.tiering.core.bucket_usage import StoredRow, UsageRow
 from tierd.tiering.core.upload_pause import Pause, PauseResult
 from tierd.tiering.model.command_results import CommandProgress, CommandResult, KeyUsage
 from tierd.tiering.model.erasure import ErasePlan, EraseResult, EraseTarget, Erasure, LocalSegments
+from tierd.tiering.model.kafka_resume import ContinuedLog, ResumePoint
 from tierd.tiering.model.mirror_options import SourceState
 from tierd.tiering.model.options import OpenReport, OpenRequest, TiererOptions
 from tierd.tiering.model.repairs import Repair
@@ -482,6 +484,13 @@ class ReadKafkaSnapshot(Request[bytes | None]):
     series: KafkaSeries
 
 
+@dataclass(frozen=True)
+class ChooseResumePoint(Request[ResumePoint]):
+    """A request for the offsets at which Kafka's groups skip no input whose output is missing from *logs*."""
+
+    logs: tuple[ContinuedLog, ...]
+
+
 # --- own mode: tierer to broker (see `LocalTier`) --------------------------------------------------------------------
 @dataclass(frozen=True)
 class EvictLocal(Request[int]):
@@ -618,6 +627,16 @@ class Fleet:
 @dataclass(frozen=True)
 class GetFleet(Request[Fleet]):
     """A request for the reports that watch mode instances have written to the bucket, for `tierd status`."""
+
+
+@dataclass(frozen=True)
+class GetRecoveryStatus(Request[RecoveryStatus]):
+    """A request for the recovery point of the whole archive. A mirror also handles it."""
+
+    max_age_ms: int
+    """The bucket is read again if the last read is this old."""
+    wait_ms: int
+    """Once a read has taken this long, the previous result is returned."""
 
 
 @dataclass(frozen=True)

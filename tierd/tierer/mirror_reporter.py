@@ -11,11 +11,12 @@ from tierd.base.errors import RemoteUnavailable, TierdError
 from tierd.base.ids import NO_ID, Uuid
 from tierd.remote.metadata.node_reports import MAX_CLOCK_SKEW_MS
 from tierd.remote.status.failures import printable
+from tierd.remote.status.views import Waiting, WaitReason
 from tierd.status.mirror_progress import FetchState, MirrorProgress, PartitionProgress
 from tierd.tierer import messages as m
 from tierd.tierer.client import TiererClient
 from tierd.tiering.model.command_results import CommandResult, Outcome
-from tierd.tiering.model.mirror_options import SourceState, SourceTopic
+from tierd.tiering.model.mirror_options import SourceState, SourceTopic, SourceWait
 
 log = logging.getLogger(__name__)
 
@@ -102,7 +103,18 @@ def _describe_topic(topic_id: Uuid, partitions: list[PartitionProgress], listed_
         source_topic_id=None if source_id == NO_ID else source_id,
         samples=() if listed_ms is None else tuple((number, end, min(ms, listed_ms)) for number, end, ms in samples),
         stop_reason=next((item.reason for item in partitions if item.state is FetchState.STOPPED), None),
+        waits=tuple(SourceWait(item.name.partition, wait) for item in partitions if (wait := _explain_wait(item))),
     )
+
+
+def _explain_wait(item: PartitionProgress) -> Waiting | None:
+    if item.reason is not None:
+        return Waiting(WaitReason.SOURCE, item.reason)
+    if item.lag_offsets:
+        return Waiting(WaitReason.BEHIND, f"the mirror is {item.lag_offsets:,} offsets behind the source")
+    if (item.source_high_watermark or 0) > item.position:
+        return Waiting(WaitReason.OPEN_TRANSACTION, f"it begins at offset {item.position} in the source")
+    return None
 
 
 def _sample(item: PartitionProgress) -> tuple[int, int, int] | None:

@@ -10,16 +10,18 @@
 
 import asyncio
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
 
 from tierd.archive.catalog.catalog import Catalog
 from tierd.archive.inventory.bucket_inventory import BucketInventory
 from tierd.archive.inventory.bucket_poller import BucketPoller
+from tierd.archive.inventory.recovery_reader import RecoveryReader
 from tierd.base.ids import PartitionId
 from tierd.config.state_files import CACHE, COPIES, DELETED_TOPICS
 from tierd.remote.segment.keyring import load_key_ring
+from tierd.remote.status.views import ArchivedTopic
 from tierd.remote.store_factory import Bucket
 from tierd.remote.wrappers.read_only import ReadOnlyStore
 from tierd.tierer import messages as m
@@ -30,6 +32,7 @@ from tierd.tierer.own_handlers import BrokerProxy, OwnModeHandlers
 from tierd.tierer.poller_handlers import register_archive_handlers, register_poller_handlers
 from tierd.tierer.process import TiererProcess
 from tierd.tierer.read_handlers import ReadHandlers
+from tierd.tierer.recovery_handler import RecoveryHandler
 from tierd.tierer.resources import Resources, open_catalog, reader_options
 from tierd.tierer.watch_handlers import WatchModeHandlers
 from tierd.tiering.engine.base_tierer import BaseTierer
@@ -71,6 +74,7 @@ async def assemble_own_mode(process: TiererProcess, options: TiererOptions) -> N
     OwnModeHandlers(process, tierer).register()
     if isinstance(tierer, MirrorTierer):
         register_mirror_handlers(process, tierer)
+        _serve_recovery_status(process, resources.bucket, resources.catalog, list_scanned=lambda: ())
     process.spawn(ScheduledIndexer(tierer.context).run())
     purge_cache = partial(reader.purge, resources.catalog.find_committed)
     eraser = OwnEraser(tierer.context, tierer.publisher, tierer.scheduler, purge_cache)
@@ -177,7 +181,17 @@ def _serve_inventory(
     # left Kafka's log and the pins, so no local segment could be uploaded again.
     ReadHandlers(reader, on_corrupt=lambda part, _: inventory.damaged.add(part)).register(process.rpc)
     register_poller_handlers(process, poller)
+    _serve_recovery_status(process, inventory.bucket, inventory.catalog, list_scanned=lambda: poller.topics)
     return reader, poller
+
+
+def _serve_recovery_status(
+    process: TiererProcess, bucket: Bucket, catalog: Catalog, *, list_scanned: Callable[[], Sequence[ArchivedTopic]]
+) -> None:
+    reader = RecoveryReader(bucket, catalog, process.clock)
+    handler = RecoveryHandler(lambda: bucket.transfers.run(partial(reader.read, list_scanned())), process.clock)
+    process.cleanup.callback(handler.close)
+    process.rpc.register(m.GetRecoveryStatus.handled_by(handler.get))
 
 
 def _open_reader(

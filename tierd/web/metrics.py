@@ -67,6 +67,17 @@ _FAILURES_DOC = (
 METRICS: tuple[MetricRule, ...] = (
     MetricRule("tierd_up", _GAUGE, "1 while the broker process responds."),
     MetricRule("tierd_build_info", _GAUGE, "Always 1; the version is in the label.", ("version",)),
+    MetricRule(
+        "tierd_recovery_point_timestamp_seconds",
+        _GAUGE,
+        "Mirror and watch mode: Unix time to which a consistent recovery of the whole cluster would return, or 0 if it "
+        "would be refused. It keeps its value during a bucket outage. Absent until the bucket has a topic.",
+    ),
+    MetricRule(
+        "tierd_group_snapshot_timestamp_seconds",
+        _GAUGE,
+        "Mirror and watch mode: Unix time of the last snapshot of group offsets. An idle cluster needs no new one.",
+    ),
     MetricRule("tierd_owner_epoch", _GAUGE, "Current leader epoch, which increases at each startup."),
     MetricRule("tierd_claim", _GAUGE, _CLAIM_DOC, ("state",)),
     MetricRule("tierd_tierer_up", _GAUGE, "1 while the tierer process is responsive. Absent without a bucket."),

@@ -80,6 +80,9 @@ def test_all_nodes_are_shown_without_writing(capsys: pytest.CaptureFixture[str],
     before = sorted(tmp_path.rglob("*"))
     result = tierd(capsys, "status", "--remote", url)
     lines = result.out.splitlines()
+    assert lines[1].startswith("Recovery point: 3h 5m ago")
+    assert lines[2] == "  held back by t-1: node 3 on host-3 has not reported for 3h 5m"
+    del lines[1:4]
     assert lines.pop(3) == "  a\\nb"
     assert (result.code, lines[0]) == (0, f"{url}: 6 watch mode nodes of Kafka cluster c1")
     assert lines[1].endswith("ago: no archive lag; 2 non-empty partitions")
@@ -113,9 +116,9 @@ def test_problems_are_printed_in_full_one_per_line(capsys: pytest.CaptureFixture
     problems += ["3 partitions have pinned records; see the manual", "topic u is now compacted"]
     now_ms = SystemClock().now_ms()
     url = write_bucket(tmp_path, report(1, now_ms, trouble="; ".join(problems)))
-    assert tierd(capsys, "status", "--remote", url).out.splitlines()[2:] == [f"  {line}" for line in problems]
+    assert tierd(capsys, "status", "--remote", url).out.splitlines()[3:] == [f"  {line}" for line in problems]
     url = write_bucket(tmp_path / "b", report(1, now_ms, trouble="x" * 9_000 + "; t-0: y" * 59))
-    lines = tierd(capsys, "status", "--remote", url).out.splitlines()[2:]
+    lines = tierd(capsys, "status", "--remote", url).out.splitlines()[3:]
     assert (len(lines), len(lines[0]), lines[-1]) == (51, 4_005, "  and 10 more; --json lists all")
 
 

@@ -124,6 +124,8 @@ class BucketInventory:
     coverage: ReportedCoverage = field(default_factory=ReportedCoverage)
     vanished: Mapping[PartitionId, VanishedPartition] = field(default_factory=dict)
     """The partitions of live topics whose objects are all missing. Their offsets are lost, as far as they are known."""
+    topics: Mapping[Uuid, ArchivedTopic] = field(default_factory=dict)
+    """The result of the last successful scan."""
     deleted_topics: Mapping[Uuid, ArchivedTopic] = field(default_factory=dict)
     """Their names are not unique. A partition is empty once its head has been deleted."""
     created_topics: frozenset[Uuid] = frozenset()
@@ -266,7 +268,8 @@ class BucketInventory:
         self.erased_heads = {part: head for part, head in by_head.items() if head.erased_to or head.erased_all}
         self._drop({row.part for row in self.catalog.partitions()} - set(scanned))
         self.deleted_topics = _build_topics(deleted, scanned) if self.scans_deleted else {}
-        return _build_topics(topics, scanned)
+        self.topics = _build_topics(topics, scanned)
+        return dict(self.topics)
 
     def _find_vanished(
         self, present: Iterable[PartitionId], names: Collection[str] | None, deleted_ids: Container[Uuid]

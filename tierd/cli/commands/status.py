@@ -8,14 +8,18 @@ from typing import Any
 
 import click
 
+from tierd.base.clock import SystemClock
 from tierd.base.errors import UsageError
 from tierd.cli.commands.status_text import Layout, format_details, format_overview
 from tierd.cli.common.control_client import NotRunning, send_request
 from tierd.cli.common.options import has_files, json_option, location_options, remote_option, set_option, topic_option
 from tierd.cli.common.output import print_document, print_json
 from tierd.config.load import CommandLineOptions, load
+from tierd.config.model import Settings
+from tierd.config.modes import describe_mode
 from tierd.config.topic_names import find_unmatched, matches_any
 from tierd.daemon.offline.status import offline_status
+from tierd.status.document import StatusDocument
 from tierd.status.summary import summarize
 
 _MIN_WIDTH = 40
@@ -34,7 +38,9 @@ _TOPIC_LISTS = ("partitions", "deleted_topics", "excluded_topics")
 def status(
     options: CommandLineOptions, topics: tuple[str, ...], show_partitions: bool, show_internal: bool, as_json: bool
 ) -> int:
-    """Show a verdict, each topic's local and remote size and its archive lag, and the current problems.
+    """Show a verdict, the recovery point, each topic's sizes and archive lag, and the current problems.
+
+    The recovery point is the time to which a consistent recovery from the bucket would return now.
 
     The daemon does not have to be running. The exit code is 0 whatever the verdict. End offsets are exclusive. Unknown
     values are shown as - (null in JSON). --topic shows the partitions of the selected topics. Without it, --json has
@@ -58,7 +64,7 @@ def status(
     except NotRunning:
         if not has_files(settings):
             raise
-        document = offline_status(settings)
+        document = _read_stopped_status(settings)
     names = _match_topics(document, topics)
     selected = _select_topics(document, names) if names else document
     if as_json:
@@ -68,6 +74,16 @@ def status(
     format_text = format_details if topics or show_partitions else format_overview
     click.echo("\n".join(format_text(summarize(document), layout)))
     return 0
+
+
+def _read_stopped_status(settings: Settings) -> StatusDocument:
+    from tierd.daemon.offline.recovery_point import read_offline_recovery  # slow to import
+
+    clock = SystemClock()
+    document = offline_status(settings)
+    recovery = read_offline_recovery(settings, describe_mode(document["mode"]), clock)
+    document["recovery_point"] = recovery.row(clock.now_ms())
+    return document
 
 
 def _match_topics(document: Mapping[str, Any], patterns: Collection[str]) -> set[str]:

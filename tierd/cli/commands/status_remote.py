@@ -9,12 +9,14 @@ from typing import Any
 import click
 
 from tierd import __version__
+from tierd.archive.inventory.bucket_inventory import BucketInventory
 from tierd.archive.inventory.recorded_problems import scan_recorded_problems
+from tierd.archive.inventory.recovery_reader import RecoveryReader
 from tierd.archive.inventory.temporary_inventory import open_inventory
-from tierd.base.clock import SystemClock
+from tierd.base.clock import Clock, SystemClock
 from tierd.base.errors import TierdError
 from tierd.base.text import counted
-from tierd.cli.commands.status_text import format_commands
+from tierd.cli.commands.status_text import format_commands, format_recovery
 from tierd.cli.common.fleet_output import format_fleet
 from tierd.cli.common.options import require_bucket_url
 from tierd.config.load import CommandLineOptions, load
@@ -22,6 +24,7 @@ from tierd.remote.metadata.archive_id import read_archive
 from tierd.remote.metadata.node_reports import read_nodes
 from tierd.remote.status.failures import printable
 from tierd.remote.store_factory import advise_on_empty_location
+from tierd.status.recovery_point import RecoveryState, RecoveryStatus, describe_recovery
 from tierd.status.summary import describe_unverified
 from tierd.status.text import sanitize
 from tierd.tiering.admin.fleet import build_fleet_rows, build_unreadable_rows
@@ -45,7 +48,9 @@ def read_remote_status(options: CommandLineOptions) -> dict[str, object]:
         if archive is None and not reports and not unreadable:
             raise TierdError(describe_unused_bucket(url))
         problems, unverified = scan_recorded_problems(inventory, settings.remote)
+        recovery = _read_recovery(inventory, clock)
     return {
+        "recovery_point": recovery.row(clock.now_ms()),
         "version": __version__,
         "url": url,
         "kafka_cluster": None if archive is None else archive.kafka_cluster,
@@ -54,6 +59,14 @@ def read_remote_status(options: CommandLineOptions) -> dict[str, object]:
         "problems": [problem.row() for problem in problems],
         "unverified": [item.row() for item in unverified],
     }
+
+
+def _read_recovery(inventory: BucketInventory, clock: Clock) -> RecoveryStatus:
+    """The rest of the status is shown even if the reader's policy denies one of the objects that this needs."""
+    try:
+        return RecoveryReader(inventory.bucket, inventory.catalog, clock).read(inventory.topics.values())
+    except TierdError as error:
+        return RecoveryStatus(state=RecoveryState.UNKNOWN, error=str(error))
 
 
 def describe_unused_bucket(url: str) -> str:
@@ -65,7 +78,7 @@ def print_remote_status(document: Mapping[str, Any]) -> None:
     source = "" if cluster is None else f" of Kafka cluster {printable(cluster)}"
     kind = "mirror" if any(node["mirror"] for node in document["fleet"]) else "watch mode node"
     click.echo(f"{document['url']}: {counted(nodes, kind)}{source}")
-    for line in format_fleet(document):
+    for line in (*format_recovery(describe_recovery(document["recovery_point"])), *format_fleet(document)):
         click.echo(line)
     if not nodes:
         click.echo(

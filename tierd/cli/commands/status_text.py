@@ -12,6 +12,7 @@ from tierd.cli.common.output import plain_table
 from tierd.config.modes import describe_mode
 from tierd.remote.status.views import ClaimState, WaitReason
 from tierd.status.document import PartitionRow, ProblemRow, Row
+from tierd.status.recovery_point import RecoveryText
 from tierd.status.summary import Cause, Summary, TopicSummary, Totals, describe_deleted_topic, omit_repeated
 from tierd.status.text import abbreviate_names, cut_middle, format_lag, format_wait, sanitize, shorten, size
 from tierd.watch.model.excluded_topics import ExcludedTopic, summarize_exclusions
@@ -95,6 +96,13 @@ def _format_banner(summary: Summary, width: int | None) -> Iterator[str]:
     yield from _wrap(_format_verdict(summary), width)
     if summary.pause is not None:
         yield from _wrap(summary.pause if width is None else shorten(summary.pause, 2 * width), width)
+    if (recovery := summary.recovery) is not None:
+        yield from format_recovery(recovery, width)
+
+
+def format_recovery(text: RecoveryText, width: int | None = None) -> Iterator[str]:
+    for indent, line in (("", str(text)), *(("  ", detail) for detail in text.details)):
+        yield from _wrap(line if width is None else shorten(line, 2 * width), width, indent)
 
 
 def _format_verdict(summary: Summary) -> str:

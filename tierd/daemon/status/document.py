@@ -13,6 +13,7 @@ from tierd.config.modes import mode_of
 from tierd.daemon.status.archiving_failures import all_failures, list_notice_problems, query_outage
 from tierd.daemon.status.excluded_topics import list_excluded_topics
 from tierd.daemon.status.health_monitor import HealthMonitor
+from tierd.daemon.status.recovery_point import query_recovery
 from tierd.status.clock import describe_clock_note
 from tierd.status.document import BucketRow, FleetStatus, Row, StatusDocument
 from tierd.status.outage import build_failure_row
@@ -24,7 +25,12 @@ Built = TypeVar("Built")
 
 
 async def collect_status(
-    broker: Broker, tierer: TiererClient | None, warnings: Sequence[str], fleet: Awaitable[FleetStatus]
+    broker: Broker,
+    tierer: TiererClient | None,
+    warnings: Sequence[str],
+    fleet: Awaitable[FleetStatus],
+    *,
+    recovery_max_age_ms: int = 0,
 ) -> StatusDocument:
     """Return the document of `tierd status --json`.
 
@@ -33,12 +39,13 @@ async def collect_status(
     monitor = HealthMonitor(broker, tierer)
     uploader = tierer if mode_of(broker.settings).writes_bucket else None
     outage = await query_outage(tierer)
-    of_broker, (failures, failure_problems), excluded, conditions, fleet_keys = await asyncio.gather(
+    of_broker, (failures, failure_problems), excluded, conditions, fleet_keys, recovery = await asyncio.gather(
         build_status(broker.partitions, tierer, broker.source, outage),
         all_failures(broker, tierer),
         list_excluded_topics(broker, tierer),
         _query_conditions(uploader),
         fleet,
+        query_recovery(tierer, mode_of(broker.settings), recovery_max_age_ms),
     )
     if uploader is not None and conditions is None:
         of_broker["tierer_responding"] = False
@@ -59,6 +66,7 @@ async def collect_status(
     clock_note = describe_clock_note(broker.components.clock_guard.check())
     pause = None if tierer is None else tierer.heartbeat.health.pause
     return {
+        "recovery_point": recovery.row(broker.partitions.clock.now_ms()),
         **of_broker,
         **fleet_keys,
         "failures": failure_rows,

@@ -17,6 +17,7 @@ from tierd.broker.monitoring.status import build_status
 from tierd.broker.partitions.data_dirs import DataDir
 from tierd.config.modes import mode_of
 from tierd.daemon.status.archiving_failures import all_failures, export_failures, list_notice_problems
+from tierd.daemon.status.recovery_point import POLLED_MAX_AGE_MS, build_recovery_samples, query_recovery
 from tierd.remote.status.failures import Failure, Operation
 from tierd.remote.status.views import ClaimState
 from tierd.remote.wrappers.latency import BOUNDS_MS
@@ -174,19 +175,28 @@ class HealthMonitor:
         return list(dict.fromkeys(filter(None, reasons)))
 
     async def samples(self) -> Iterable[Sample]:
-        document, (failures, failure_problems) = await asyncio.gather(
+        document, (failures, failure_problems), recovery_samples = await asyncio.gather(
             build_status(self._broker.partitions, self._tierer, self._broker.source),
             all_failures(self._broker, self._tierer),
+            self._recovery_samples(),
         )
         per_partition = (sample for row in document["partitions"] for sample in partition_samples(row))
         return [
             *self._process_samples(),
+            *recovery_samples,
             *self._problem_samples([*failure_problems, *self._list_other_problems()]),
             *self._failure_samples(failures),
             *await self._bucket_samples(),
             *await self._archiving_samples(),
             *per_partition,
         ]
+
+    async def _recovery_samples(self) -> Iterable[Sample]:
+        """Archive mode has none, because the bucket that it serves may have ended long ago."""
+        mode = mode_of(self._broker.settings)
+        if not mode.has_source:
+            return ()
+        return build_recovery_samples(await query_recovery(self._tierer, mode, POLLED_MAX_AGE_MS))
 
     async def _bucket_samples(self) -> list[Sample]:
         """Return the tierer's bucket request counters, or nothing while it is unresponsive."""

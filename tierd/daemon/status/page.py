@@ -14,6 +14,7 @@ from tierd.config.modes import mode_of
 from tierd.daemon.status.cost import query_cost
 from tierd.daemon.status.document import collect_status
 from tierd.daemon.status.fleet import build_fleet_status
+from tierd.daemon.status.recovery_point import POLLED_MAX_AGE_MS
 from tierd.status.document import TIERER_WAIT_S
 from tierd.status.summary import Summary
 from tierd.tierer import messages as m
@@ -51,9 +52,10 @@ class SnapshotSource:
             has_own_report=mode_of(self._broker.settings).follows_cluster,
             read_stored=self._stored_fleet.get,
         )
-        document, cost = await asyncio.gather(
-            collect_status(self._broker, self._tierer, self._list_warnings(), fleet), self._cost.get()
+        status = collect_status(
+            self._broker, self._tierer, self._list_warnings(), fleet, recovery_max_age_ms=POLLED_MAX_AGE_MS
         )
+        document, cost = await asyncio.gather(status, self._cost.get())
         summary = Summary(document)
         for _ in summary.fill():
             await asyncio.sleep(0)

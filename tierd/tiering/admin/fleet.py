@@ -3,7 +3,7 @@
 from collections.abc import Mapping, Sequence
 
 from tierd.base.ids import PartitionId
-from tierd.remote.metadata.node_reports import STALE_AFTER_MS, NodeReport, find_latest_times
+from tierd.remote.metadata.node_reports import STALE_AFTER_MS, NodeReport, find_latest_times, is_stale
 
 _COPIED_KEYS = (
     *("node", "host", "tierd", "written_ms", "partitions", "waiting_segments", "waiting_bytes", "oldest_waiting_ms"),
@@ -30,11 +30,6 @@ def build_fleet_rows(reports: Sequence[NodeReport], now_ms: int) -> list[dict[st
 def build_unreadable_rows(errors: Mapping[int, str]) -> list[dict[str, object]]:
     """Return the entries of `unreadable_nodes`, given the error for each node id."""
     return [{"node": node, "error": error} for node, error in sorted(errors.items())]
-
-
-def is_stale(report: NodeReport, now_ms: int) -> bool:
-    """Whether the report is too old to be trusted, or so far in the future that its age is unknown."""
-    return abs(now_ms - report.written_ms) > STALE_AFTER_MS
 
 
 def _archive_lag_ms(report: NodeReport, now_ms: int) -> int | None:

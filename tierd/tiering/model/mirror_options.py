@@ -3,10 +3,11 @@
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from tierd.base.ids import Uuid
+from tierd.base.ids import PartitionId, Uuid
 from tierd.config.mirror import Mirror
 from tierd.config.watch import is_archived_by_name
 from tierd.kafka_client.client_properties import load_source_properties
+from tierd.remote.status.views import Waiting, WaitReason
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -25,6 +26,12 @@ def mirror_options(mirror: Mirror) -> MirrorOptions:
     return MirrorOptions(include=mirror.include, exclude=mirror.exclude, client=client)
 
 
+@dataclass(frozen=True, slots=True)
+class SourceWait:
+    partition: int
+    waiting: Waiting
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SourceTopic:
     topic: str
@@ -35,6 +42,8 @@ class SourceTopic:
     """A partition, an offset, and a wall clock time at which the source's high watermark was at or below that offset.
     Partitions whose local log is not known to agree with the source are omitted."""
     stop_reason: str | None = None
+    waits: tuple[SourceWait, ...] = ()
+    """The partitions that are not fetched up to the source's high watermark, each with the reason."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -47,3 +56,10 @@ class SourceState:
     unreachable_since_ms: int | None = None
     unfetched_since_ms: int | None = None
     problems: tuple[str, ...] = ()
+
+    def explain_wait(self, part: PartitionId) -> Waiting | None:
+        """Return why the source has, or may have, records that the partition's local log lacks."""
+        if self.cluster_id is None or self.unreachable_since_ms is not None:
+            return Waiting(WaitReason.SOURCE, "the source cluster is unavailable")
+        waits = next((topic.waits for topic in self.topics if topic.topic_id == part.topic_id), ())
+        return next((wait.waiting for wait in waits if wait.partition == part.partition), None)

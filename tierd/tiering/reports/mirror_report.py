@@ -7,12 +7,14 @@ from tierd import __version__
 from tierd.base.errors import RemoteUnavailable
 from tierd.base.ids import PartitionId
 from tierd.remote.metadata.node_reports import NodeReport, RecoveryPoint, StoppedTopic, find_latest_times
+from tierd.remote.status.views import Waiting, WaitReason
 from tierd.tiering.core.context import TiererContext
 from tierd.tiering.core.high_watermark_history import HighWatermarkHistory
 from tierd.tiering.metadata.publisher import MetadataPublisher
 from tierd.tiering.model.mirror_options import SourceState
 from tierd.tiering.reports.recovery_points import RecoveryPointTracker, find_archived_end
 from tierd.tiering.reports.report_writer import NodeReportWriter
+from tierd.tiering.reports.reported_waits import list_waits
 from tierd.tiering.upload.scheduler import UploadScheduler
 
 _UNKNOWN_END = 2**63
@@ -64,6 +66,7 @@ class MirrorReportWriter(NodeReportWriter):
         points = await self._collect_points({view.id: view.name.topic for view in tiered})
         tiered = [view for view in tiered if view.id in views]  # a topic may have been retired meanwhile
         waiting = [segment for view in tiered if view.closed for segment in self._scheduler.uncopied(view.id)]
+        followed = {view.id: view.name.topic for view in tiered}
         report = NodeReport(
             node=context.options.node_id,
             host=socket.gethostname(),
@@ -77,6 +80,7 @@ class MirrorReportWriter(NodeReportWriter):
             trouble=self._describe_problems(),
             unarchived_since_ms=min(self._iter_unarchived_since(find_latest_times(points)), default=None),
             recovery_points=points,
+            waits=list_waits(followed, points, views, self._explain_wait),
             mirror=True,
             stopped_topics=tuple(
                 StoppedTopic(topic=topic.topic, topic_id=topic.topic_id, reason=topic.stop_reason, seen_ms=now_ms)
@@ -87,6 +91,17 @@ class MirrorReportWriter(NodeReportWriter):
         if not await context.ownership.verify():  # afterwards, so that a write which follows a takeover is still true
             raise RemoteUnavailable(context.claim_status.why_not_owned)
         return report
+
+    def _explain_wait(self, part: PartitionId) -> Waiting | None:
+        """The source is the cause unless an upload of the local log would advance the recovery point."""
+        view, options = self.context.views[part], self.context.options.mirror
+        assert options is not None
+        if not options.is_selected(view.name.topic):
+            return Waiting(WaitReason.UNTIERED, "the include and exclude patterns leave it out")
+        archived_ms = self._history.last_time_at(part, find_archived_end(self.context.catalog, part))
+        would_advance = self._history.last_time_at(part, view.log_end) != archived_ms
+        in_source = None if would_advance else self.source.explain_wait(part)
+        return in_source or self._scheduler.waiting(part)
 
     def _iter_unarchived_since(self, points_ms: Mapping[PartitionId, int]) -> Iterator[int]:
         """Records that may not even be fetched are at most as old as their partition's recovery point."""

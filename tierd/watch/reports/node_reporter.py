@@ -6,11 +6,13 @@ from dataclasses import dataclass, replace
 
 from tierd import __version__
 from tierd.base.ids import PartitionId
-from tierd.remote.metadata.node_reports import NodeReport, RecoveryPoint
+from tierd.remote.metadata.node_reports import NodeReport, RecoveryPoint, ReportedWait
+from tierd.remote.status.views import Waiting, WaitReason
 from tierd.storage.view import SegmentView
 from tierd.tiering.core.context import TiererContext
 from tierd.tiering.reports.recovery_points import RecoveryPointTracker
 from tierd.tiering.reports.report_writer import NodeReportWriter
+from tierd.tiering.reports.reported_waits import list_waits
 from tierd.tiering.upload.scheduler import UploadScheduler
 from tierd.watch.pipeline import WatchPipeline
 from tierd.watch.reports.held_ranges import list_append_times_ms, list_held_ranges
@@ -70,7 +72,26 @@ class NodeReporter(NodeReportWriter):
         await self.unacquired.refresh()
         led = {replica.id: replica.name.topic for replica in self.pipeline.broker.find_led() if replica.id in led_ms}
         self._points = self._recovery_points.collect(led, self.pipeline.find_archived_end, led_ms)
-        return replace(self.build_report(), recovery_points=self._points, new_topics=self._new_topics.collect())
+        return replace(
+            self.build_report(),
+            recovery_points=self._points,
+            waits=self._list_waits(led),
+            new_topics=self._new_topics.collect(),
+        )
+
+    def _list_waits(self, confirmed: Mapping[PartitionId, str]) -> tuple[ReportedWait, ...]:
+        """*confirmed* has the partitions whose recovery points could advance in this report."""
+        views = self.context.views
+        unacquired = {row.remote.id: row.waiting for row in self.unacquired.list_rows()}
+        unconfirmed = Waiting(WaitReason.SOURCE, self.pipeline.poller.error or "Kafka has not confirmed its state yet")
+
+        def explain(part: PartitionId) -> Waiting | None:
+            if part not in confirmed:
+                return unconfirmed
+            return self.scheduler.waiting(part) if part in views else unacquired.get(part)
+
+        led = {replica.id: replica.name.topic for replica in self.pipeline.broker.find_led()}
+        return list_waits(led, self._points, views, explain)
 
     async def _limit_to_partition_counts(self, times_ms: Mapping[PartitionId, int]) -> dict[PartitionId, int]:
         """Limit the time of each topic's first partition to one at which the topic file had all partitions, or omit it.

@@ -10,6 +10,7 @@ from itertools import islice
 from tierd.base.text import counted
 from tierd.config.modes import describe_mode
 from tierd.status.document import DirectoryRow, Row
+from tierd.status.recovery_point import RecoveryText
 from tierd.status.summary import Cause, Summary, Totals, Verdict, describe_deleted_topic, omit_repeated
 from tierd.status.text import age, describe_prices, format_lag, format_time, money, shorten, size
 from tierd.web.page.bars import PATTERNS, render_usage
@@ -134,6 +135,8 @@ def _render_cause(cause: Cause) -> Html:
 def _render_tiles(snapshot: Snapshot) -> Iterator[Html]:
     summary = snapshot.summary
     totals, directories = summary.totals, summary.document["directories"]
+    if (recovery := summary.recovery) is not None:
+        yield _render_recovery(recovery)
     yield _render_tile("Archive lag", format_lag(totals.lag_ms), _explain_lag(totals))
     if describe_mode(summary.mode).reads_broker_files:
         spaces = summary.document["pin_space"] or ()
@@ -160,6 +163,12 @@ def _render_tiles(snapshot: Snapshot) -> Iterator[Html]:
         yield _render_tile(title, _format_cost(storage, currency), detail)
     else:
         yield _render_tile("Estimated cost", usage, f"requests and traffic this month{prices}")
+
+
+def _render_recovery(text: RecoveryText) -> Html:
+    figure = tag("dd", text.figure, tag("small", _render_text(text.meaning)))
+    details = tag("dd", *(tag("p", _render_text(detail)) for detail in text.details), class_="details")
+    return tag("div", tag("dt", "Recovery point"), figure, details if text.details else None, class_="recovery")
 
 
 def _format_cost(amount: float, currency: str) -> str:

@@ -1,0 +1,91 @@
+"""The recovery point of `tierd status --remote` agrees with `restore --consistent`, and names its cause."""
+
+import json
+from dataclasses import replace
+
+import pytest
+
+from kit.builders.watch_archive import MINUTE_MS, WatchArchive
+from kit.harnesses.cli import tierd
+from tierd.base.clock import SystemClock, format_utc
+from tierd.remote.metadata.node_reports import ReportedWait, StoppedTopic, put_node, read_node
+
+POINT_MS = SystemClock().now_ms() - 10 * MINUTE_MS
+
+
+@pytest.fixture
+def archive(tmp_path):
+    archive = WatchArchive(tmp_path / "bucket")
+    archive.add_topic("orders")
+    archive.add_topic("sums")
+    report(archive, 1, {"orders": POINT_MS + MINUTE_MS})
+    report(archive, 2, {"sums": POINT_MS})
+    return archive
+
+
+def report(archive, node, times_ms, **changes):
+    archive.report(node, **times_ms)
+    fields = {"written_ms": SystemClock().now_ms(), "waits": (), "archived_ends": (), **changes}
+    put_node(archive.store, archive.keys, replace(read_node(archive.store, archive.keys, node), **fields))
+
+
+@pytest.fixture
+def compare(archive, capsys, tmp_path):
+    def compare():
+        """Return `recovery_point` after checking it against a dry run."""
+        row = json.loads(tierd(capsys, "status", "--remote", archive.url, "--json").out)["recovery_point"]
+        restore = tierd(capsys, "restore", "--remote", archive.url, "--to", tmp_path / "d", "--consistent", "--dry-run")
+        assert (restore.code == 0) == (row["state"] == "available"), restore.err
+        if restore.code == 0:
+            assert format_utc(row["time_ms"]) in restore.out + restore.err
+        else:
+            assert f"{row['topic']}-{row['partition']}" in restore.err
+        return row
+
+    return compare
+
+
+def test_oldest_partition_of_any_node_decides_and_its_node_gives_the_cause(archive, compare, capsys):
+    wait = ReportedWait(topic_id=archive.logs["sums"].topic_id, partition=0, reason="pinned", detail="open\x1b[2J")
+    report(archive, 2, {"sums": POINT_MS}, waits=(wait,))
+    archive.commit(POINT_MS)
+    row = compare()
+    assert (row["time_ms"], row["topic"], row["cause"]) == (POINT_MS, "sums", "pinned")
+    lines = tierd(capsys, "status", "--remote", archive.url).out.splitlines()
+    assert lines[1].endswith(f" ago ({format_utc(POINT_MS)})")
+    assert lines[2] == "  held back by sums-0: open\\x1b[2J"
+    assert "last snapshot" in lines[3]
+
+
+def test_node_that_is_down_holds_it_back_until_another_takes_over(archive, compare):
+    report(archive, 2, {"sums": POINT_MS}, written_ms=POINT_MS)
+    assert compare()["cause"] == "node down"
+    report(archive, 3, {"sums": POINT_MS + 2 * MINUTE_MS})
+    assert compare()["topic"] == "orders"
+
+
+@pytest.mark.parametrize(("created_ms", "state"), [(1, "refused"), (POINT_MS + 1, "available")], ids=["old", "new"])
+def test_partition_without_a_point_counts_if_it_existed(archive, compare, created_ms, state):
+    archive.add_topic("other", created_ms=created_ms)
+    assert compare()["state"] == state
+
+
+def test_partition_that_only_the_settings_show_counts(archive, compare):
+    archive.put_settings(replace(archive.settings_of("sums", {}), partitions=2))
+    row = compare()
+    assert (row["state"], row["time_ms"], row["partition"]) == ("refused", None, 1)
+
+
+def test_topic_that_is_days_behind_refuses_the_recovery_unless_kafka_has_deleted_it(archive, compare):
+    now_ms = SystemClock().now_ms()
+    stopped = StoppedTopic(topic="sums", topic_id=archive.logs["sums"].topic_id, reason="excluded", seen_ms=now_ms)
+    report(archive, 2, {"sums": POINT_MS - 3_000 * MINUTE_MS}, stopped_topics=(stopped,), written_ms=now_ms)
+    row = compare()
+    assert (row["state"], row["cause"], row["detail"]) == ("refused", "not archived", "excluded")
+    archive.put_settings(replace(archive.settings_of("sums", {}), deleted_ms=1))
+    assert compare()["time_ms"] == POINT_MS + MINUTE_MS
+
+
+def test_topic_of_which_nothing_is_archived_is_named(archive, compare):
+    report(archive, 2, {"sums": POINT_MS}, new_topics=("fresh",))
+    assert compare()["unarchived_topics"] == ["fresh"]

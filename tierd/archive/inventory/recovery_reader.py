@@ -1,0 +1,110 @@
+"""Reads the recovery point of a whole archive from its metadata objects, without listing segments. Blocking."""
+
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import replace
+from functools import partial
+
+from tierd.archive.catalog.catalog import Catalog
+from tierd.archive.inventory.bucket_inventory import NameCandidate, assign_names
+from tierd.archive.inventory.document_cache import DocumentCache
+from tierd.archive.inventory.recovery_status import assess_recovery
+from tierd.archive.inventory.recovery_time import RecoveredTopic, is_mirrored, is_promoted
+from tierd.archive.listing.reported_coverage import ReportedCoverage
+from tierd.base.clock import Clock
+from tierd.config.topic_settings import MAX_PARTITIONS
+from tierd.remote.metadata.archive_id import read_archive
+from tierd.remote.metadata.claims import read_newest_claim
+from tierd.remote.metadata.kafka_snapshots import list_snapshots
+from tierd.remote.metadata.kafka_topic_settings import read_kafka_topic_settings
+from tierd.remote.metadata.node_reports import NodeReport, read_nodes
+from tierd.remote.metadata.topic_files import TOPIC, TopicFile
+from tierd.remote.object_keys import KafkaSeries, TopicFileKey
+from tierd.remote.status.views import ArchivedTopic
+from tierd.remote.store_factory import Bucket
+from tierd.status.recovery_point import RecoveryState, RecoveryStatus
+
+
+class RecoveryReader:
+    """Only one call may run at a time. Unchanged topic files are read once."""
+
+    def __init__(self, bucket: Bucket, catalog: Catalog, clock: Clock) -> None:
+        self._bucket = bucket
+        self._catalog = catalog
+        self._clock = clock
+        self._files = DocumentCache(lambda key: TOPIC.get(bucket.store, key)[0])
+
+    def read(self, scanned: Iterable[ArchivedTopic]) -> RecoveryStatus:
+        """*scanned* is the last scan into the catalog, which also shows the topics that have no topic file.
+
+        Raises the bucket's errors.
+        """
+        store, keys = self._bucket.store, self._bucket.keys
+        reports = list(read_nodes(store, keys, on_unreadable=lambda *_: None))  # `status` lists those separately
+        if not self._follows_cluster(reports):
+            return RecoveryStatus(state=RecoveryState.PER_PARTITION)
+        settings = read_kafka_topic_settings(store, keys)
+        counts = ReportedCoverage.of(reports, settings, None).count_partitions()
+        topics = [
+            replace(topic, partitions=max(topic.partitions, counts.get(topic.topic_id, 0)))
+            for topic in self._list_topics(scanned)
+        ]
+        status = assess_recovery(topics, reports, settings, self._clock.now_ms())
+        snapshots = list_snapshots(store, keys, KafkaSeries.GROUPS)
+        return replace(status, group_snapshot_ms=snapshots[-1].modified_ms if snapshots else None)
+
+    def _follows_cluster(self, reports: Sequence[NodeReport]) -> bool:
+        """Return whether the archive is that of a Kafka cluster, whose writers should publish recovery points."""
+        store, keys = self._bucket.store, self._bucket.keys
+        if reports:
+            return not (is_mirrored(reports) and is_promoted(reports, read_newest_claim(store, keys)))
+        if (claim := read_newest_claim(store, keys)) is not None:
+            return claim.mirror
+        archive = read_archive(store, keys)
+        return archive is not None and archive.kafka_cluster is not None
+
+    def _list_topics(self, scanned: Iterable[ArchivedTopic]) -> Iterator[RecoveredTopic]:
+        files = self._read_topic_files()
+        deleted = {file.topic_id for file in files if file.deleted_ms is not None}
+        unscanned = {topic.topic_id: topic for topic in _describe_files([f for f in files if f.deleted_ms is None])}
+        for topic in scanned:
+            described = unscanned.pop(topic.topic_id, None)
+            if topic.topic_id not in deleted:
+                yield RecoveredTopic(
+                    name=topic.name,
+                    original_name=topic.original_name,
+                    topic_id=topic.topic_id,
+                    partitions=max(len(topic.partitions), 0 if described is None else described.partitions),
+                    created_ms=topic.created_ms,
+                    may_predate=partial(self._may_predate, topic),
+                )
+        yield from unscanned.values()
+
+    def _read_topic_files(self) -> list[TopicFile]:
+        store, keys = self._bucket.store, self._bucket.keys
+        listed = [info for info in store.list(keys.topics_folder) if isinstance(keys.parse(info.key), TopicFileKey)]
+        with self._bucket.transfers.group() as group:
+            files = self._files.refresh(listed, group)
+        return [file for key, file in files.items() if key == keys.topic_file(file.topic, file.topic_id)]
+
+    def _may_predate(self, topic: ArchivedTopic, time_ms: int) -> bool:
+        return any(
+            part.log_start
+            or part.remote.leader_epoch
+            or any(item.epoch for item in part.epochs)
+            or any(segment.append_ms < time_ms for segment in self._catalog.views(part.remote.id))
+            for part in topic.partitions
+        )
+
+
+def _describe_files(files: Sequence[TopicFile]) -> Iterator[RecoveredTopic]:
+    names = assign_names(
+        NameCandidate(file.topic, file.topic_id, file.created_ms, file.retired_ms is not None) for file in files
+    )
+    for file in files:
+        yield RecoveredTopic(
+            name=names[file.topic_id],
+            original_name=file.topic,
+            topic_id=file.topic_id,
+            partitions=min(file.partitions, MAX_PARTITIONS),
+            created_ms=file.created_ms,
+        )

@@ -1,0 +1,66 @@
+"""Says what a consistent recovery of all topics would do now, and what holds it back. No I/O."""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+
+from tierd.archive.inventory.recovery_time import RecoveredTopic, find_recovery_time, name_partitions
+from tierd.base.ids import PartitionId, TopicPartition
+from tierd.remote.metadata.kafka_topic_settings import KafkaTopicFile
+from tierd.remote.metadata.node_reports import NodeReport, find_latest_times, is_stale
+from tierd.remote.status.views import WaitReason
+from tierd.status.recovery_point import HoldCause, RecoveryState, RecoveryStatus
+from tierd.status.text import age
+
+
+def assess_recovery(
+    topics: Sequence[RecoveredTopic], reports: Sequence[NodeReport], settings: KafkaTopicFile | None, now_ms: int
+) -> RecoveryStatus:
+    found = find_recovery_time(topics, reports, settings)
+    if without_point := name_partitions(topics) if found is None else found.without_point:
+        return _with_cause(RecoveryStatus(state=RecoveryState.REFUSED), without_point, reports, now_ms)
+    if found is None:
+        return RecoveryStatus(state=RecoveryState.EMPTY)
+    status = RecoveryStatus(
+        state=RecoveryState.REFUSED if found.stale else RecoveryState.AVAILABLE,
+        time_ms=found.time_ms,
+        unarchived_topics=found.unarchived_topics,
+    )
+    if not found.has_live_topics:
+        return status
+    return _with_cause(status, {found.oldest.part: found.oldest.name}, reports, now_ms)
+
+
+def _with_cause(
+    status: RecoveryStatus, names: Mapping[PartitionId, TopicPartition], reports: Sequence[NodeReport], now_ms: int
+) -> RecoveryStatus:
+    """Name the first of these partitions, which is also the first that its node explains."""
+    part = min(names, key=names.__getitem__)
+    cause, detail = _find_cause(part, reports, now_ms)
+    return replace(status, topic=names[part].topic, partition=part.partition, cause=str(cause), detail=detail)
+
+
+def _find_cause(part: PartitionId, reports: Sequence[NodeReport], now_ms: int) -> tuple[str, str]:
+    newest_first = sorted(reports, key=lambda report: -report.written_ms)
+    current = [report for report in newest_first if not is_stale(report, now_ms)]
+    for report in current:
+        for stopped in report.stopped_topics:
+            if stopped.topic_id == part.topic_id and stopped.seen_ms == report.written_ms:
+                return HoldCause.NOT_ARCHIVED, stopped.reason
+        for wait in report.waits or ():
+            if wait.part == part:
+                return wait.reason, wait.detail
+    last = _find_last_reporter(part, newest_first)
+    if last is not None and is_stale(last, now_ms):
+        node = "the mirror" if last.mirror else f"node {last.node}"
+        return HoldCause.NODE_DOWN, f"{node} on {last.host} has not reported for {age(now_ms - last.written_ms)}"
+    if last is not None and last.waits is None:
+        return WaitReason.UNKNOWN, f"node {last.node} runs an earlier release, which reports no cause"
+    return HoldCause.NOT_ARCHIVED, "no running tierd reports it; it is new, excluded, imported, or its node is down"
+
+
+def _find_last_reporter(part: PartitionId, reports: Sequence[NodeReport]) -> NodeReport | None:
+    """Return the report with the partition's latest point, or else one that has waited for its first."""
+    times = [find_latest_times(report.recovery_points or ()).get(part, -1) for report in reports]
+    if (latest_ms := max(times, default=-1)) >= 0:
+        return reports[times.index(latest_ms)]
+    return next((report for report in reports if any(wait.part == part for wait in report.waits or ())), None)

@@ -1,0 +1,183 @@
+"""The time to which a consistent recovery returns, for `restore`, `replay` and `status`. No I/O.
+
+A partition's recovery point is the time through which it is completely archived. In watch mode and mirror mode, each
+tierd publishes those of its partitions in a status object in the bucket, its node report.
+"""
+
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from tierd.base.ids import PartitionId, TopicPartition, Uuid
+from tierd.config.topic_settings import DAY_MS
+from tierd.remote.metadata.claims import OwnerClaim
+from tierd.remote.metadata.displaced_topics import is_displaced
+from tierd.remote.metadata.kafka_topic_settings import KafkaTopicFile, KafkaTopicSettings
+from tierd.remote.metadata.node_reports import NodeReport, RecoveryPoint, find_latest_times
+from tierd.storage.format.file_names import is_topic
+
+MAX_LAG_MS = DAY_MS
+"""A partition that is this far behind another has probably stopped being archived."""
+_MAX_TIME_MS = 253_402_300_799_999
+"""The end of the year 9999."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RecoveredTopic:
+    """A topic of the bucket that the recovery includes."""
+
+    name: str
+    original_name: str
+    """It differs from `name` if a newer topic has taken it."""
+    topic_id: Uuid
+    partitions: int
+    created_ms: int
+    has_tombstone: bool = False
+    may_predate: Callable[[int], bool] = lambda _: False
+    """Returns whether its logs suggest that it existed before a time: by an older segment, a deletion or an
+    election."""
+
+    @property
+    def partition_ids(self) -> Iterator[PartitionId]:
+        return (PartitionId(self.topic_id, number) for number in range(self.partitions))
+
+
+class PartitionPoint(NamedTuple):
+    time_ms: int
+    name: TopicPartition
+    part: PartitionId
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RecoveryTime:
+    time_ms: int
+    """The oldest point, or the requested time if that is earlier."""
+    oldest: PartitionPoint
+    newest_ms: int
+    has_live_topics: bool
+    without_point: Mapping[PartitionId, TopicPartition]
+    """The partitions that may have had records by then, but have no point. They rule out a consistent recovery."""
+    stale: Sequence[TopicPartition]
+    """The partitions that are more than `MAX_LAG_MS` behind the newest."""
+    ended_topics: tuple[str, ...]
+    """The deleted topics that are not archived through that time."""
+    unarchived_topics: tuple[str, ...]
+    """The topics that are selected for archiving, but of which the bucket has nothing."""
+
+
+def find_recovery_time(
+    topics: Sequence[RecoveredTopic],
+    reports: Sequence[NodeReport],
+    settings: KafkaTopicFile | None,
+    *,
+    until_ms: int | None = None,
+    assumed_archived: Collection[str] = (),
+) -> RecoveryTime | None:
+    """Return the latest time through which the bucket has all *topics*, or None if none of them has a point.
+
+    Deleted and displaced topics do not count, nor do those in *assumed_archived*.
+    """
+    reported = [point for report in reports for point in report.recovery_points or () if _is_valid(point)]
+    # Partitions that the bucket does not have yet count too, because a transaction may have written to them.
+    times = find_latest_times(reported)
+    described = {} if settings is None else settings.by_id()
+    deleted = list(_find_deleted(topics, reported, described))
+    displaced = [topic for topic in topics if is_displaced(topic.original_name, topic.topic_id)]
+    ignored = {topic.topic_id for topic in (*deleted, *displaced)}
+    live = {
+        item.topic_id: item for item in topics if item.topic_id not in ignored and item.name not in assumed_archived
+    }
+    points = sorted(
+        PartitionPoint(time_ms, TopicPartition(live[part.topic_id].name, part.partition), part)
+        for part, time_ms in times.items()
+        if part.topic_id in live
+    )
+    if ignored and not live and reported:  # any time after the deletions will do
+        points = [_find_newest(reported)]
+    if not points:
+        return None
+    oldest, newest_ms = points[0], points[-1].time_ms
+    cut_ms = oldest.time_ms if until_ms is None else min(oldest.time_ms, until_ms)
+    incomplete = [topic for topic in live.values() if any(part not in times for part in topic.partition_ids)]
+    # A mirror knows only when it first saw a topic, which may have had records for a long time by then.
+    if not is_mirrored(reports):
+        incomplete = [item for item in incomplete if not _is_created_after(item, described.get(item.topic_id), cut_ms)]
+    ended = (topic for topic in deleted if any(times.get(part, -1) < cut_ms for part in topic.partition_ids))
+    return RecoveryTime(
+        time_ms=cut_ms,
+        oldest=oldest,
+        newest_ms=newest_ms,
+        has_live_topics=bool(live),
+        without_point={part: name for part, name in name_partitions(incomplete).items() if part not in times},
+        stale=[point.name for point in points if point.time_ms < newest_ms - MAX_LAG_MS],
+        ended_topics=tuple(topic.name for topic in ended),
+        unarchived_topics=tuple(sorted(_find_unarchived(topics, reports, described.values(), cut_ms))),
+    )
+
+
+def name_partitions(topics: Iterable[RecoveredTopic]) -> dict[PartitionId, TopicPartition]:
+    return {part: TopicPartition(topic.name, part.partition) for topic in topics for part in topic.partition_ids}
+
+
+def is_mirrored(reports: Iterable[NodeReport]) -> bool:
+    return any(report.mirror for report in reports)
+
+
+def is_promoted(reports: Iterable[NodeReport], newest_claim: OwnerClaim | None) -> bool:
+    """Return whether own mode has continued a mirror's archive, so that it has records after the recovery points."""
+    return is_mirrored(reports) and newest_claim is not None and not newest_claim.mirror
+
+
+def _is_valid(point: RecoveryPoint) -> bool:
+    return 0 <= point.time_ms <= _MAX_TIME_MS and bool(point.partitions) and is_topic(point.topic)
+
+
+def _find_newest(points: Iterable[RecoveryPoint]) -> PartitionPoint:
+    newest = max(points, key=lambda point: point.time_ms)
+    number = newest.partitions[0]
+    return PartitionPoint(newest.time_ms, TopicPartition(newest.topic, number), PartitionId(newest.topic_id, number))
+
+
+def _find_deleted(
+    topics: Iterable[RecoveredTopic], points: Iterable[RecoveryPoint], described: Mapping[Uuid, KafkaTopicSettings]
+) -> Iterator[RecoveredTopic]:
+    """Yield the topics that Kafka has reported as deleted, or whose name has passed to a newer topic."""
+    current = {point.topic: point.topic_id for point in sorted(points, key=lambda point: point.time_ms)}
+    for topic in topics:
+        topic_id = topic.topic_id
+        is_replaced = topic.original_name != topic.name and current.get(topic.original_name, topic_id) != topic_id
+        is_deleted_in_kafka = topic_id in described and described[topic_id].deleted_ms is not None
+        if is_replaced or topic.has_tombstone or is_deleted_in_kafka:
+            yield topic
+
+
+def _find_unarchived(
+    topics: Sequence[RecoveredTopic],
+    reports: Sequence[NodeReport],
+    described: Collection[KafkaTopicSettings],
+    cut_ms: int,
+) -> set[str]:
+    """Return the topics whose brokers have had no running tierd. A mirror's recovery points wait for a new topic."""
+    found = {name for report in reports if report.written_ms >= cut_ms for name in report.new_topics}
+    found -= {topic.topic for topic in described}
+    found -= {topic.original_name for topic in topics}
+    selections = [report.selection for report in reports if report.selection is not None and not report.mirror]
+    archived = {point.topic_id for report in reports for point in report.recovery_points or ()}
+    archived.update(topic.topic_id for topic in topics)
+    for topic in described:
+        if topic.deleted_ms is not None or topic.topic_id in archived:
+            continue
+        if any(item.explain_exclusion(topic.topic, is_compacted=topic.is_compacted) is None for item in selections):
+            found.add(topic.topic)
+    return found
+
+
+def _is_created_after(topic: RecoveredTopic, described: KafkaTopicSettings | None, time_ms: int) -> bool:
+    """Return whether the topic did not exist before *time_ms*.
+
+    Its creation time is that of a replica's directory, which is too late if the partition has moved. If Kafka has no
+    topic ids, it is only the time at which tierd first saw the topic.
+    """
+    if topic.created_ms < time_ms or (described is not None and described.kafka_topic_id is None):
+        return False
+    return not topic.may_predate(time_ms)

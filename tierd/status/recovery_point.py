@@ -1,0 +1,108 @@
+"""The recovery point of a whole archive, as `tierd status`, the status page and the metrics report it."""
+
+from collections.abc import Iterator
+from dataclasses import asdict, dataclass
+from enum import StrEnum
+
+from tierd.base.clock import format_timestamp
+from tierd.base.text import counted
+from tierd.status.document import Row
+from tierd.status.text import age
+
+
+class RecoveryState(StrEnum):
+    """What `restore --consistent` of all topics would do. The values appear in JSON output."""
+
+    AVAILABLE = "available"
+    REFUSED = "refused"
+    PER_PARTITION = "per partition"
+    """Neither a mirror nor watch mode writes the bucket, so each partition returns to its own last upload."""
+    EMPTY = "empty"
+    UNKNOWN = "unknown"
+
+
+class HoldCause(StrEnum):
+    """What holds a recovery point back, besides the values of `WaitReason`. They appear in JSON output."""
+
+    NEXT_REPORT = "next report"
+    NODE_DOWN = "node down"
+    NOT_ARCHIVED = "not archived"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RecoveryStatus:
+    """The fields are keys of `recovery_point` in the status document, which docs/reference/json.md describes."""
+
+    state: RecoveryState
+    time_ms: int | None = None
+    """If the recovery is refused, the point of the partition that is too far behind, or None if it has none."""
+    topic: str | None = None
+    partition: int | None = None
+    cause: str | None = None
+    detail: str | None = None
+    unarchived_topics: tuple[str, ...] = ()
+    group_snapshot_ms: int | None = None
+    error: str | None = None
+    """Why the bucket cannot be read now. The other fields are then from the last successful read."""
+
+    def row(self, now_ms: int) -> Row:
+        return asdict(self) | {
+            "age_ms": _find_age_ms(self.time_ms, now_ms),
+            "group_snapshot_age_ms": _find_age_ms(self.group_snapshot_ms, now_ms),
+        }
+
+
+def _find_age_ms(time_ms: int | None, now_ms: int) -> int | None:
+    return None if time_ms is None else max(0, now_ms - time_ms)
+
+
+@dataclass(frozen=True, slots=True)
+class RecoveryText:
+    """Unsanitized text for people."""
+
+    figure: str
+    meaning: str
+    details: tuple[str, ...] = ()
+
+    def __str__(self) -> str:
+        return f"Recovery point: {self.figure} ({self.meaning})"
+
+
+def describe_recovery(row: Row, lag_ms: int | None = None) -> RecoveryText:
+    """Describe `recovery_point`. *lag_ms* is the largest archive lag, if that of every partition is known."""
+    match row["state"]:
+        case RecoveryState.AVAILABLE:
+            time = format_timestamp(row["time_ms"])
+            meaning = f"{time}, when the bucket was last read" if row["error"] else time
+            return RecoveryText(f"{age(row['age_ms'])} ago", meaning, tuple(_list_details(row)))
+        case RecoveryState.REFUSED:
+            return RecoveryText("none", "a consistent recovery of all topics is refused", tuple(_list_details(row)))
+        case RecoveryState.PER_PARTITION if lag_ms == 0:
+            return RecoveryText("now", "nothing is waiting for upload")
+        case RecoveryState.PER_PARTITION:
+            figure = "per partition" if lag_ms is None else f"up to {age(lag_ms)} ago"
+            return RecoveryText(figure, "each partition returns to its last upload")
+        case RecoveryState.EMPTY:
+            return RecoveryText("none", "no topic is archived")
+    return RecoveryText("unknown", row["error"])
+
+
+def _list_details(row: Row) -> Iterator[str]:
+    if row["topic"] is not None:
+        yield f"{_describe_partition(row)}: {row['detail']}"
+    if topics := row["unarchived_topics"]:
+        others = f" and {counted(len(topics) - 1, 'more topic')}" if topics[1:] else ""
+        yield f"incomplete: nothing is archived of {topics[0]}{others}"
+    yield f"group offsets: {_describe_groups(row)}"
+
+
+def _describe_partition(row: Row) -> str:
+    name = f"{row['topic']}-{row['partition']}"
+    if row["state"] == RecoveryState.AVAILABLE:
+        return f"held back by {name}"
+    return f"{name} has no recovery point" if row["time_ms"] is None else f"{name} is {age(row['age_ms'])} behind"
+
+
+def _describe_groups(row: Row) -> str:
+    age_ms = row["group_snapshot_age_ms"]
+    return "no snapshot" if age_ms is None else f"last snapshot {age(age_ms)} ago"

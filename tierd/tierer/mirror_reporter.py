@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from tierd.base.clock import Clock
 from tierd.base.errors import RemoteUnavailable, TierdError
 from tierd.base.ids import NO_ID, Uuid
+from tierd.config.topic_names import is_repartition_topic
 from tierd.remote.metadata.node_reports import MAX_CLOCK_SKEW_MS
 from tierd.remote.status.failures import printable
 from tierd.remote.status.views import Waiting, WaitReason
@@ -97,12 +98,14 @@ def _describe_topic(topic_id: Uuid, partitions: list[PartitionProgress], listed_
     """No sample is later than *listed_ms*, because a transaction may since have written to an unknown partition."""
     samples = filter(None, map(_sample, partitions))
     source_id = partitions[0].source_topic_id
+    starts = ((item.name.partition, item.source_log_start) for item in partitions if item.source_log_start)
     return SourceTopic(
         topic=partitions[0].name.topic,
         topic_id=topic_id,
         source_topic_id=None if source_id == NO_ID else source_id,
         samples=() if listed_ms is None else tuple((number, end, min(ms, listed_ms)) for number, end, ms in samples),
         stop_reason=next((item.reason for item in partitions if item.state is FetchState.STOPPED), None),
+        log_starts=tuple(starts) if is_repartition_topic(partitions[0].name.topic) else (),
         waits=tuple(SourceWait(item.name.partition, wait) for item in partitions if (wait := _explain_wait(item))),
     )
 

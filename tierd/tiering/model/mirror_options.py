@@ -44,6 +44,8 @@ class SourceTopic:
     stop_reason: str | None = None
     waits: tuple[SourceWait, ...] = ()
     """The partitions that are not fetched up to the source's high watermark, each with the reason."""
+    log_starts: tuple[tuple[int, int], ...] = ()
+    """For a repartition topic, each partition with its log start offset in the source."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

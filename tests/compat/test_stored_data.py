@@ -64,6 +64,7 @@ def test_own_mode_upgrade_keeps_everything_and_continues(release, expected, tmp_
     assert not list((tmp_path / "state").glob("set-aside/*"))
 
 
+@pytest.mark.outer_releases
 def test_own_mode_bucket_recovers_without_local_state(release, expected, tmp_path, capsys):
     installation, archived = unpack(release, "own", tmp_path, capsys), expected["own"]["archived"]
     objects = installation.segment_objects()

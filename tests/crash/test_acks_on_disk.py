@@ -11,6 +11,7 @@ import pytest
 
 from kit.builders.logs import SMALL, T0, TOPIC_ID, DataDirectory, batch
 from kit.fakes.power_cut_disk import PowerCut, PowerCutDisk
+from kit.seeds import seeds
 from tierd.base.ids import PartitionId, TopicPartition
 from tierd.broker.common.counters import Counters
 from tierd.broker.partitions.group_commit import GroupCommitter
@@ -108,7 +109,7 @@ def test_concurrent_producers_share_an_fsync(tmp_path: Path) -> None:
     print(f"{observed.appends / observed.counters.commits:.1f} appends per flush")
 
 
-@pytest.mark.parametrize("part", range(4))
+@pytest.mark.parametrize("part", seeds(4, in_ci=1))
 def test_acknowledged_or_visible_records_survive_a_power_cut(part: int, tmp_path: Path) -> None:
     whole = tmp_path / "whole"
     whole.mkdir()

@@ -179,6 +179,7 @@ def test_batches_have_the_requested_size(size: int) -> None:
 
 @pytest.mark.e2e
 @pytest.mark.parametrize(("kind", "tls"), [("produce", False), ("fetch", True)])
+@pytest.mark.full
 def test_many_connections_are_measured(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kind: str, tls: bool) -> None:
     monkeypatch.setattr(connections, "CONNECTIONS", (1, 20))
     monkeypatch.setattr(connections, "SECONDS", 0.2)

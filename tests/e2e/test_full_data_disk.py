@@ -14,7 +14,9 @@ from tierd.wire.errors import ErrorCode
 pytestmark = pytest.mark.e2e
 
 
-@pytest.mark.parametrize("reserve", ["4MiB", "0"], ids=["down to the reserve", "down to the last byte"])
+@pytest.mark.parametrize(
+    "reserve", [pytest.param("4MiB", marks=pytest.mark.full), "0"], ids=["down to the reserve", "down to the last byte"]
+)
 def test_full_disk_rejects_writes_until_segments_are_evicted(tmp_path: Path, reserve: str) -> None:
     options = sets(segment_bytes="1MiB", tierd_disk_reserve_bytes=reserve, file_delete_delay_ms="0")
     with (

@@ -88,7 +88,9 @@ def produce_again(daemon: Daemon, end: int) -> None:
     assert (response.error_code, response.base_offset) == (0, end)
 
 
-@pytest.mark.parametrize("killed", [False, True], ids=["while it runs", "and at a start"])
+@pytest.mark.parametrize(
+    "killed", [pytest.param(False, marks=pytest.mark.full), True], ids=["while it runs", "and at a start"]
+)
 def test_eviction_frees_space_on_a_completely_full_disk(tmp_path: Path, killed: bool) -> None:
     with on_a_small_disk(tmp_path) as (disk, daemon):
         end = produce(daemon, 90)

@@ -22,6 +22,7 @@ from kit.workloads.replay_kills import check_whole_batches_are_replayed
 
 pytestmark = [pytest.mark.e2e, pytest.mark.kafka, pytest.mark.s3, pytest.mark.timeout(900)]
 
+OLD_VERSIONS = ["2.8.2", pytest.param("3.9.1", marks=pytest.mark.full)]
 TOPIC, GROUP = "orders", "billing"
 PARTITIONS, USED_PARTITIONS = 3, (0, 1)
 CODECS = ("none", "gzip", "snappy", "lz4", "zstd")
@@ -84,7 +85,7 @@ def try_replay(broker, folder):
     return None
 
 
-@pytest.fixture(scope="module", params=[*kafka.ZOOKEEPER_VERSIONS, "4.3"])
+@pytest.fixture(scope="module", params=[*OLD_VERSIONS, "4.3"])
 def source(request, tmp_path_factory, minio_bucket):
     version, home = request.param, tmp_path_factory.mktemp("kafka")
     watched = minio_bucket.with_prefix(f"versions-{version}-watch")
@@ -130,7 +131,7 @@ def test_watch(source, tmp_path):
     assert_archive_is_complete(source, source.watched, tmp_path, closed_only=True)
 
 
-@pytest.mark.parametrize("source", kafka.ZOOKEEPER_VERSIONS, indirect=True)
+@pytest.mark.parametrize("source", OLD_VERSIONS, indirect=True)
 def test_replay_sends_whole_batches(source):
     if source.replay_error is not None:
         raise source.replay_error

@@ -90,7 +90,7 @@ def test_topic_names_are_accepted_up_to_the_limit(tmp_path, minio_bucket, capsys
         assert restored_partitions("after") == ["other"]
 
 
-@pytest.mark.parametrize("length", [230, 249])
+@pytest.mark.parametrize("length", [pytest.param(230, marks=pytest.mark.full), 249])
 def test_adopted_topic_with_a_long_name_reports_the_limit(tmp_path, minio_bucket, length):
     remote_bucket = minio_bucket.with_prefix(f"adopted-{length}")
     shutil.copytree(golden("kafka") / "clean" / "codec-none-0", tmp_path / "data" / f"{'n' * length}-0")

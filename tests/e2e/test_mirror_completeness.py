@@ -101,6 +101,7 @@ def test_slow_tiered_storage_is_no_proof_that_records_do_not_exist(source, creat
     until("verify fails", lambda: tierd(capsys, "verify", "--remote", mirror.remote).code == 1, timeout_s=60)
 
 
+@pytest.mark.full
 def test_mirror_reads_tiered_storage_about_as_often_as_a_consumer(source, create_mirror, capsys):
     source.create("wide", 60, tiered_kafka.TOPIC_CONFIG)
     source.write("wide", range(20), 60)

@@ -22,6 +22,7 @@ SETS = (
 )
 
 
+@pytest.mark.full
 def test_upload_resumes_after_an_outage(tmp_path: Path, weed_server: SeaweedServer, s3_link: TcpProxy) -> None:
     remote_bucket = bucket.in_s3(weed_server, "outage")
     sets = (*SETS, "--set", f"remote.s3.endpoint={s3_link.endpoint}", "--set", "remote.s3.region=us-east-1")

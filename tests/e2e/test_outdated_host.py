@@ -285,7 +285,7 @@ def test_erasure_is_repeated_after_a_rollback(tierd: Daemon, tmp_path: Path, end
 
 
 @pytest.mark.s3
-@pytest.mark.parametrize("names", [(DATA,), (DATA, STATE)], ids=["data", "host"])
+@pytest.mark.parametrize("names", [pytest.param((DATA,), marks=pytest.mark.full), (DATA, STATE)], ids=["data", "host"])
 def test_erased_records_do_not_outlast_a_start_without_the_bucket(
     tmp_path: Path, weed_server: SeaweedServer, s3_link: TcpProxy, names: tuple[str, ...]
 ) -> None:

@@ -134,6 +134,7 @@ def test_old_formats_recorded_from_kafka(capsys, compare, tmp_path):
         assert rows == answer["records"]
 
 
+@pytest.mark.full
 def test_buckets_recorded_from_aivens_plugin(compare, tmp_path):
     key = shutil.copy(golden("aiven") / "keys" / "private.pem", tmp_path / "key1.pem")
     bucket, extra = aiven_bucket(tmp_path / "bucket", *VARIANTS), [f"--set=remote.encryption.key.files={key}"]

@@ -83,6 +83,7 @@ def test_restore_with_original_ids_continues_in_the_same_bucket(tmp_path: Path) 
 
 
 @pytest.mark.kafka
+@pytest.mark.full
 def test_freshly_formatted_kafka_serves_and_appends(tmp_path: Path) -> None:
     """Kafka treats the directory as cleanly shut down, so it recovers and rebuilds nothing."""
     bucket = aiven_bucket(tmp_path / "bucket", "plain", "txn")

@@ -141,11 +141,14 @@ def test_minio(life_cycle, minio_server):
     life_cycle(minio_server, "minio", set())
 
 
+@pytest.mark.full
 def test_minio_2024(life_cycle, old_minio_server):
     life_cycle(old_minio_server, "minio-2024", {"CRC-32C of parts"})
 
 
-@pytest.mark.parametrize("name", PROVIDERS)
+@pytest.mark.parametrize(
+    "name", [name if name in {"b2", "gcs"} else pytest.param(name, marks=pytest.mark.full) for name in PROVIDERS]
+)
 def test_emulated_provider(life_cycle, minio_server, name):
     life_cycle(minio_server, name, MISSING[name], PROVIDERS[name](), ("--set", OPT_IN) if name == "b2" else ())
 

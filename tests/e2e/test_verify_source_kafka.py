@@ -69,6 +69,7 @@ def start(kafka, tmp_path):
     kafka.delay_reads(0)
 
 
+@pytest.mark.full
 def test_finds_records_that_the_release_took_for_absent_in_a_slow_source(kafka, release, start, capsys):
     kafka.wait_until_remote("slow", REMOTE["slow"])
     kafka.delay_reads(700)
@@ -80,6 +81,7 @@ def test_finds_records_that_the_release_took_for_absent_in_a_slow_source(kafka, 
     assert (found.document["verdict"], found.ranges("slow")) == ("WARNING", [("behind", 0, 1000)])
 
 
+@pytest.mark.full
 def test_finds_live_keys_that_the_retention_of_the_release_has_dropped(kafka, release, start, capsys):
     Target(kafka.address).create("keys", config={"cleanup.policy": "compact"})
     produce(kafka.address, "keys", 100, timestamp=int(time.time() * 1000) - 90 * DAY_MS)

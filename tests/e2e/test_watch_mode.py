@@ -92,6 +92,7 @@ def check_segments(faults: ClusterFaults) -> None:
 
 
 @pytest.mark.timeout(900)
+@pytest.mark.full
 def test_archive_has_every_record_exactly_once(
     faults: ClusterFaults, tmp_path: Path, report_figure: Callable[[str], None]
 ) -> None:

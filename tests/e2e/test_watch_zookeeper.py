@@ -69,6 +69,7 @@ def unmounted(remote_bucket):
         hidden.rename(remote_bucket.folder)
 
 
+@pytest.mark.full
 def test_history_of_a_topic_name(broker, remote_bucket, tmp_path):
     writer = TopicWriter(broker.address, "t", 2)
     fill(writer, "imported")

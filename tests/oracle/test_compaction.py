@@ -45,6 +45,7 @@ WAIT_S = 60
 
 
 @pytest.mark.timeout(300)
+@pytest.mark.full
 def test_three_compaction_rounds_match_kafka(tmp_path: Path) -> None:
     histories = [
         KeyedWorkload(Random(number), keys=5 + 4 * number, codecs=codecs, clock_ms=now_ms() - HOUR_MS, large=0.2)

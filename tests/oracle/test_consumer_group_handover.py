@@ -50,6 +50,7 @@ def commit(consumer: confluent_kafka.Consumer, offset: int) -> None:
             return
 
 
+@pytest.mark.full
 def test_member_keeps_its_assignment_and_is_not_fenced(tmp_path: Path) -> None:
     with kafka_running(tmp_path / "kafka", SETTINGS) as kafka:
         admin = AdminClient({"bootstrap.servers": kafka.address})

@@ -210,6 +210,7 @@ def leave_transaction_open(address: str, topic: str) -> None:
     producer.flush(30)
 
 
+@pytest.mark.full
 def test_directory_goes_from_kafka_to_tierd_and_back(tmp_path: Path) -> None:
     with kafka_running(tmp_path / "first", KAFKA) as kafka:
         write_with_kafka(kafka)

@@ -21,6 +21,7 @@ T0 = 1_700_000_000_000
 BASE = 100
 
 
+@pytest.mark.full
 def test_dump_log_segments_accepts_a_segment_and_its_indexes(tmp_path: Path) -> None:
     log, index = b"", []
     offset = BASE

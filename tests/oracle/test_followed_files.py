@@ -82,6 +82,7 @@ def _must_equal(found: list[bytes | None], wanted: list[bytes]) -> None:
     assert [(value or b"")[:8] for value in found] == [value[:8] for value in wanted]
 
 
+@pytest.mark.full
 def test_followed_log_returns_every_record_written(kafka: Kafka, tmp_path: Path) -> None:
     values = [
         [f"{number}-{i}".encode() + bytes(9000) for i in range(RECORDS_PER_TRANSACTION)]

@@ -291,6 +291,7 @@ def led_by_one_of_two(cluster: Cluster, topic: str) -> PartitionId:
     return part
 
 
+@pytest.mark.full
 def test_replay_survives_ten_kills(tmp_path: Path, cluster: Cluster) -> None:
     """It is in this module to share the cluster."""
     check_replay_survives_ten_kills(tmp_path, cluster.bootstrap)

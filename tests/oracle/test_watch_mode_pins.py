@@ -101,6 +101,7 @@ def messages_in(pinned: PinnedSegments) -> Iterator[Message]:
                 yield Message(item.offset, item.key or b"", item.value or b"", item.timestamp_ms)
 
 
+@pytest.mark.full
 def test_pins_survive_retention_and_topic_deletion(tmp_path: Path) -> None:
     with running(tmp_path, FAST_RETENTION) as kafka:
         admin = AdminClient({"bootstrap.servers": kafka.address, "log_level": 0})

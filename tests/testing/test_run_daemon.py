@@ -77,6 +77,7 @@ def test_directory_bucket_survives_a_kill_and_is_removed_at_the_end(monkeypatch)
 
 
 @pytest.mark.s3
+@pytest.mark.full
 def test_minio_bucket(monkeypatch, tmp_path):
     if minio.command() is None:
         pytest.skip("needs MinIO")

@@ -187,6 +187,7 @@ def test_unresponsive_tierer_is_killed_and_restarted(tmp_path: Path) -> None:
     asyncio.run(run())
 
 
+@pytest.mark.full
 def test_second_startup_finds_earlier_uploads_with_or_without_the_catalog(tmp_path: Path) -> None:
     async def run() -> None:
         first = Daemon(tmp_path)
@@ -206,6 +207,7 @@ def test_second_startup_finds_earlier_uploads_with_or_without_the_catalog(tmp_pa
     asyncio.run(run())
 
 
+@pytest.mark.full
 def test_foreign_claim_refuses_startup_unless_recovering(tmp_path: Path) -> None:
     async def run() -> None:
         first = Daemon(tmp_path)
@@ -236,6 +238,7 @@ def test_foreign_claim_refuses_startup_unless_recovering(tmp_path: Path) -> None
     asyncio.run(run())
 
 
+@pytest.mark.full
 def test_claim_is_pending_until_the_bucket_is_reachable(tmp_path: Path) -> None:
     (port,) = free_ports(1)
     server = ThreadedMotoServer("127.0.0.1", port, verbose=False)

@@ -75,7 +75,16 @@ def damage(random, store, key, *, has_checksums):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", ["aiven", "plain", "zstd", "encrypted", "zstd encrypted"])
+@pytest.mark.parametrize(
+    "kind",
+    [
+        "aiven",
+        "plain",
+        pytest.param("zstd", marks=pytest.mark.full),
+        pytest.param("encrypted", marks=pytest.mark.full),
+        "zstd encrypted",
+    ],
+)
 @pytest.mark.parametrize("seed", [1, pytest.param(2, marks=pytest.mark.full)])
 def test_random_damage_is_reported_in_a_bounded_number_of_requests(tmp_path, kind, seed):
     random, log = Random(f"{kind} {seed}"), PartitionBuilder("t")

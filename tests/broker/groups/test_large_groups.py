@@ -27,6 +27,7 @@ async def gathered(group: LargeGroup, *, static: bool = False) -> None:
     await group.stabilize()
 
 
+@pytest.mark.full
 def test_rebalance_storms_assign_every_partition_once() -> None:
     async def scenario() -> None:
         group = LargeGroup(CoordinatorHarness(limits=LIMITS))
@@ -41,6 +42,7 @@ def test_rebalance_storms_assign_every_partition_once() -> None:
     run(scenario())
 
 
+@pytest.mark.full
 def test_restarting_all_static_members_causes_no_rebalance() -> None:
     async def scenario() -> None:
         group = LargeGroup(CoordinatorHarness(limits=LIMITS))
@@ -55,6 +57,7 @@ def test_restarting_all_static_members_causes_no_rebalance() -> None:
     run(scenario())
 
 
+@pytest.mark.full
 def test_broker_restart_during_rebalance_keeps_members_and_offsets() -> None:
     async def scenario() -> None:
         group = LargeGroup(CoordinatorHarness(limits=LIMITS))

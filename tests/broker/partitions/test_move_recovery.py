@@ -180,7 +180,11 @@ def memory(tmp_path: Path) -> Iterator[Path]:
     shutil.rmtree(path)
 
 
-@pytest.mark.parametrize("power", [None, "all", 1, 2], ids=["kill", "power, all lost", "power, some", "power, others"])
+@pytest.mark.parametrize(
+    "power",
+    [None, pytest.param("all", marks=pytest.mark.full), 1, pytest.param(2, marks=pytest.mark.full)],
+    ids=["kill", "power, all lost", "power, some", "power, others"],
+)
 def test_crash_at_every_step_leaves_one_complete_copy(memory: Path, power: Any) -> None:
     steps = 0
     for at in itertools.count(1, 3 if isinstance(power, int) else 1):

@@ -15,6 +15,7 @@ from broker.client import Client, batch
 from broker.running import RunningBroker, settings
 from kit.fakes.power_cut_disk import PowerCut, PowerCutDisk
 from kit.harnesses.power_cut_machine import hang_up
+from kit.seeds import seeds
 from tierd.base.clock import SystemClock
 from tierd.config.coordinators import TransactionSettings
 from tierd.storage.format.batch import ControlType, parse_control
@@ -147,7 +148,7 @@ def run_until_power_cut(root: Path, acked: Acknowledged, dies_after: int | None)
     return disk
 
 
-@pytest.mark.parametrize("part", range(3))
+@pytest.mark.parametrize("part", seeds(3, in_ci=1))
 def test_transactions_are_atomic_across_power_loss(tmp_path: Path, part: int) -> None:
     whole = run_until_power_cut(tmp_path / "whole", Acknowledged(), None)
     decided = 0

@@ -14,6 +14,7 @@ import pytest
 
 from kit.builders.logs import SMALL, T0, TP, DataDirectory, batch, log_bytes
 from kit.fakes.power_cut_disk import PowerCut, PowerCutDisk
+from kit.seeds import seeds
 from tierd.storage.format.batch import iter_batches, parse_header
 from tierd.storage.format.snapshot_file import encode_snapshot
 from tierd.storage.log.log import Log
@@ -122,7 +123,7 @@ def count_steps(root: Path) -> int:
     return disk.steps
 
 
-@pytest.mark.parametrize("part", range(4))
+@pytest.mark.parametrize("part", seeds(4, in_ci=1))
 def test_power_cut_at_every_step(part: int, tmp_path: Path) -> None:
     steps = count_steps(tmp_path / "whole")
     assert steps > 100

@@ -21,6 +21,7 @@ PROBE_PREFIX = "probe-"
 _TOPIC = re.compile(r"[a-zA-Z0-9._-]{1,249}")
 _NUMBER = re.compile(r"0|[1-9][0-9]{0,9}")
 _DIGITS = re.compile(r"[0-9]+")
+_COMMIT_FILE_NAME = re.compile(r"([0-9]{10})-([0-9]{1,19})-(checkpoint|changes)\.zst")
 _INDEX_NAME = re.compile(r"([0-9]{20})-([0-9]{20})-([0-9]{10})-([0-9]{10})-(.{22})\.keys")
 
 
@@ -161,6 +162,16 @@ class KafkaSnapshotKey:
     sequence: int
 
 
+@dataclass(frozen=True, slots=True)
+class CommitFileKey:
+    """The key of one of a node's files in the commit history."""
+
+    node: int
+    sequence: int
+    time_ms: int
+    is_checkpoint: bool
+
+
 Key = (
     SegmentObject
     | TopicFileKey
@@ -176,6 +187,7 @@ Key = (
     | NumberedKey
     | NodeKey
     | KafkaSnapshotKey
+    | CommitFileKey
 )
 
 
@@ -313,6 +325,14 @@ class Keys:
     def kafka_snapshot(self, series: KafkaSeries, sequence: int) -> str:
         return f"{self.kafka_folder(series)}{sequence:0{SEQUENCE_DIGITS}d}.zst"
 
+    def commits_folder(self, node: int | None = None) -> str:
+        """Return the folder of the commit history, or of one node's files in it."""
+        return f"{self.own_folder}kafka/commits/" + ("" if node is None else f"{node}/")
+
+    def commit_file(self, key: CommitFileKey) -> str:
+        kind = "checkpoint" if key.is_checkpoint else "changes"
+        return f"{self.commits_folder(key.node)}{key.sequence:0{SEQUENCE_DIGITS}d}-{key.time_ms}-{kind}.zst"
+
     def parse(self, key: str) -> Key | None:
         """Parse an object key into its typed parts. Return None if neither tierd nor Aiven's plugin writes such a
         key."""
@@ -395,14 +415,30 @@ def _parse_own(parts: list[str]) -> Key | None:
             return None if node is None else NodeKey(node)
         case [folder, name] if folder in list(Series):
             return _parse_numbered(Series(folder), name)
-        case ["kafka", folder, name] if folder in list(KafkaSeries) and name.endswith(".zst"):
-            sequence = _parse_digits(name.removesuffix(".zst"), SEQUENCE_DIGITS)
-            return None if sequence is None else KafkaSnapshotKey(KafkaSeries(folder), sequence)
+        case ["kafka", *rest]:
+            return _parse_kafka(rest)
         case ["partitions" | "notices" as kind, folder, name] if name.endswith(".json"):
             return (_parse_notice if kind == "notices" else _parse_head)(folder, name.removesuffix(".json"))
         case ["partitions" | "index" as kind, folder, raw_partition, name]:
             return (_parse_index if kind == "index" else _parse_page)(folder, raw_partition, name)
     return None
+
+
+def _parse_kafka(parts: list[str]) -> Key | None:
+    match parts:
+        case [folder, name] if folder in list(KafkaSeries) and name.endswith(".zst"):
+            sequence = _parse_digits(name.removesuffix(".zst"), SEQUENCE_DIGITS)
+            return None if sequence is None else KafkaSnapshotKey(KafkaSeries(folder), sequence)
+        case ["commits", raw_node, name]:
+            return _parse_commit_file(raw_node, name)
+    return None
+
+
+def _parse_commit_file(raw_node: str, name: str) -> CommitFileKey | None:
+    node, match = _parse_number(raw_node), _COMMIT_FILE_NAME.fullmatch(name)
+    if node is None or match is None:
+        return None
+    return CommitFileKey(node, int(match[1]), int(match[2]), match[3] == "checkpoint")
 
 
 def _parse_head(folder: str, name: str) -> HeadKey | None:

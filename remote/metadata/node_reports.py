@@ -10,6 +10,7 @@ from tierd.base.ids import PartitionId
 from tierd.config.topic_names import SCHEMAS_TOPIC
 from tierd.config.watch import is_archived_by_name
 from tierd.remote.errors import NotFound
+from tierd.remote.metadata.commit_coverage import CommitCoverage
 from tierd.remote.metadata.json_document import DocumentCodec, Id
 from tierd.remote.object_keys import Keys, NodeKey
 from tierd.remote.store import ObjectStore
@@ -144,6 +145,8 @@ class NodeReport:
     """None if the report is from a release that did not record it."""
     new_topics: tuple[str, ...] = ()
     """The topics of the cluster that have no head, and that a snapshot of Kafka's settings may not list yet."""
+    commit_history: CommitCoverage | None = None
+    """None if the report is from a release that did not archive `__consumer_offsets`."""
 
 
 NODE = DocumentCodec(NodeReport)

@@ -34,7 +34,9 @@ def test_every_view_shows_the_time_that_a_restore_chooses(tmp_path, capsys):
     url = f"file:{tmp_path / 'bucket'}"
     with running(tmp_path / "source", None) as source:
         daemon_ops.fill(source, "orders", 1)
-        mirror = MirrorDaemon(tmp_path / "data", url, extra=["--set=http.address=127.0.0.1:0"], bootstrap=source.address)
+        mirror = MirrorDaemon(
+            tmp_path / "data", url, extra=["--set=http.address=127.0.0.1:0"], bootstrap=source.address
+        )
         try:
             daemon_ops.copy(mirror.start(), roll=True)
             assert await_cause(mirror, "next report")["state"] == "available"

@@ -127,8 +127,8 @@ class SourceCluster(Protocol):
     (UNKNOWN_TOPIC_ID, INCONSISTENT_TOPIC_ID or UNKNOWN_TOPIC_OR_PARTITION). This needs a cluster with topic ids.
     """
 
-    async def fetch_metadata(self) -> ClusterMetadata:
-        """Return all topics that the client may describe, according to any one broker, which may lag behind."""
+    async def fetch_metadata(self, names: list[str] | None = None) -> ClusterMetadata:
+        """Return the topics *names*, or all that the client may describe, from any one broker, which may lag behind."""
 
     def switch_metadata_server(self) -> None:
         """Have `fetch_metadata` try the other brokers before the one that it has used."""

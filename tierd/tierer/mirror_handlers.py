@@ -13,7 +13,7 @@ def register_mirror_handlers(process: TiererProcess, tierer: MirrorTierer) -> No
     async def report_source(request: m.ReportSource, _: Call) -> None:
         tierer.source_changed(request.state)
         if request.writes_report:
-            await tierer.reporter.write()
+            await tierer.reporter.write(is_thorough=True)
 
     async def archive_metadata(request: m.ArchiveSourceMetadata, _: Call) -> CommandResult:
         return await tierer.complete_copy(request.result, request.timeout_ms, required=request.required)
@@ -34,3 +34,4 @@ def register_mirror_handlers(process: TiererProcess, tierer: MirrorTierer) -> No
         m.RetireTopic.handled_by(lambda request, _: tierer.retire_topic(request.topic_id)),
     )
     process.spawn(tierer.archive_metadata())
+    process.spawn(tierer.archive_commits())

@@ -16,6 +16,7 @@ from tierd.tierer import messages as m
 from tierd.tierer.process import TiererProcess
 from tierd.tiering.model.command_results import CommandResult, Outcome
 from tierd.tiering.startup.encryption_key_check import require_keys_decrypt
+from tierd.watch.cluster.offsets_topic import WatchedOffsetsTopic
 from tierd.watch.commands.copy_command import WatchCopy
 from tierd.watch.commands.retention_preview import preview_cluster
 from tierd.watch.watch_tierer import WatchTierer
@@ -82,6 +83,7 @@ class WatchModeHandlers:
         self._process.spawn(poller.run(incremental=True))
         self._process.spawn(self._follow_rearranged())
         self._process.spawn(tierer.kafka_metadata.run())
+        self._process.spawn(tierer.reporter.commits.run(WatchedOffsetsTopic(self._pipeline.poller)))
         self._pipeline.polled.set()
 
     async def _follow_rearranged(self) -> None:

@@ -63,8 +63,8 @@ from tierd.watch.reports.stopped_topics import StoppedTopicTracker
 from tierd.watch.reports.topic_exclusions import TopicExclusions
 from tierd.watch.reports.unacquired_status import UnacquiredStatus
 
-_THREADS = 5
-"""One thread each for disk scans, cluster queries, queries of other brokers, end offset polling and admin commands."""
+_THREADS = 6
+"""One each for disk scans, cluster queries, queries of other brokers, end offsets, offset commits and commands."""
 _TAIL_POLL_S = 0.1
 _MONITOR_INTERVAL_MS = 10_000
 
@@ -310,6 +310,7 @@ class WatchTierer(BaseTierer):
         return [
             *self.pipeline.notes(),
             *self.kafka_metadata.notes(),
+            *self.reporter.commits.notes(),
             *describe_backlog(waiting, self._upload_rate.bytes_s, is_failing=any(map(self._is_failing, sizes))),
             *super().notes(),
         ]

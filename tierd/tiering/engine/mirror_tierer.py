@@ -19,6 +19,7 @@ from tierd.remote.metadata.kafka_topic_settings import KafkaTopicSettings
 from tierd.remote.metadata.topic_files import TopicFile
 from tierd.remote.metadata.topic_ids import TopicHistory
 from tierd.remote.object_keys import Series
+from tierd.tiering.commit_history.fetched_source import FetchedOffsetsTopic
 from tierd.tiering.core.source_policies import index_policies, save_policies
 from tierd.tiering.engine.own_tierer import OwnTierer
 from tierd.tiering.engine.periodic_jobs import Job
@@ -40,7 +41,7 @@ _START_POLL_S = 0.1
 
 
 class MirrorTierer(OwnTierer):
-    """Call `open`, keep `archive_metadata` running, and pass on the fetcher's progress with `source_changed`."""
+    """Call `open`, keep both `archive_` methods running, and pass on the fetcher's progress with `source_changed`."""
 
     _found_unbound = False
     """Whether this process has seen the archive without a source cluster. A write's response can be lost."""
@@ -80,7 +81,7 @@ class MirrorTierer(OwnTierer):
         await super()._on_stopping()
 
     def notes(self) -> list[str]:
-        return [*self.kafka_metadata.notes(), *super().notes()]
+        return [*self.kafka_metadata.notes(), *self.reporter.commits.notes(), *super().notes()]
 
     async def bind_source_cluster(self, cluster_id: str) -> bool:
         """Record the source in the bucket, and return whether this run is the first to do so.
@@ -98,10 +99,18 @@ class MirrorTierer(OwnTierer):
     # --- the source's groups and settings -----------------------------------------------------------------------------
     async def archive_metadata(self) -> None:
         """Run until cancelled."""
-        while not self.context.held or self.cluster_id is None:
-            await asyncio.sleep(_START_POLL_S)
+        await self._await_source()
         self._spawn(self.notices.tick())
         await self.kafka_metadata.run()
+
+    async def archive_commits(self) -> None:
+        """Run until cancelled."""
+        await self._await_source()
+        await self.reporter.commits.run(FetchedOffsetsTopic(self._options.client, lambda: self.cluster_id))
+
+    async def _await_source(self) -> None:
+        while not self.context.held or self.cluster_id is None:
+            await asyncio.sleep(_START_POLL_S)
 
     async def complete_copy(self, result: CommandResult, timeout_ms: int | None, *, required: bool) -> CommandResult:
         """Like `MetadataArchiver.complete_copy`. It also writes the topic files that this has changed."""

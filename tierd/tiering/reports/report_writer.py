@@ -11,6 +11,7 @@ from tierd.base.log_output import FailureLogThrottle
 from tierd.remote.metadata.coverage_report import group_archived_ends, ungroup_archived_ends
 from tierd.remote.metadata.node_reports import NodeReport, ReportedSelection, find_latest_times, put_node, read_node
 from tierd.remote.status.failures import Operation, summarize
+from tierd.tiering.commit_history.commit_archiver import CommitArchiver
 from tierd.tiering.core.context import TiererContext
 
 log = logging.getLogger(__name__)
@@ -23,6 +24,7 @@ class NodeReportWriter(ABC):
 
     def __init__(self, context: TiererContext) -> None:
         self.context = context
+        self.commits = CommitArchiver(context)
         self._last_attempt: tuple[int, object] = (0, None)
         """The monotonic time of the last write, and the summary of what it reported."""
         self._log_throttle = FailureLogThrottle()
@@ -60,13 +62,13 @@ class NodeReportWriter(ABC):
         if self.context.clock.monotonic_ms() - last_ms >= min(_REPORT_INTERVAL_MS, interval_ms):
             await self.write()
 
-    async def write(self) -> None:
-        """Write the report to the bucket. A failure is recorded, not raised."""
+    async def write(self, *, is_thorough: bool = False) -> None:
+        """Write the report to the bucket. A failure is recorded, not raised. See `CommitArchiver.flush`."""
         async with self._writing:
             if self.context.held:
-                await self._write()
+                await self._write(is_thorough)
 
-    async def _write(self) -> None:
+    async def _write(self, is_thorough: bool) -> None:
         context, bucket, now_ms = self.context, self.context.bucket, self.context.clock.monotonic_ms()
         self._last_attempt = now_ms, self._summarize()
         try:
@@ -74,10 +76,13 @@ class NodeReportWriter(ABC):
                 previous = await context.blocking(lambda: read_node(bucket.store, bucket.keys, context.options.node_id))
                 if previous is not None:
                     self._load(previous)
+                    if previous.commit_history is not None:
+                        self.commits.load(previous.commit_history)
                     self._archived_ends = ungroup_archived_ends(previous.archived_ends or ())
                     self._limited = set(previous.selection.limited if previous.selection else ())
                 self._has_read_previous = True
             report = self._add_selection(await self._add_archived_ends(await self._collect()))
+            report = replace(report, commit_history=await self.commits.flush(is_thorough=is_thorough))
             await context.blocking(lambda: put_node(bucket.store, bucket.keys, report))
         except TierdError as error:
             if (times := self._log_throttle.failed(Operation.NODE_REPORT)) is not None:

@@ -12,6 +12,7 @@ from itertools import groupby, pairwise
 from tierd.remote.errors import AccessRefused, RequestRefused
 from tierd.remote.features.versioning import ObjectVersion, VersionedStore, as_versioned_store
 from tierd.remote.object_keys import (
+    CommitFileKey,
     HeadKey,
     IndexKey,
     KafkaSnapshotKey,
@@ -91,7 +92,7 @@ def _classify_replaced(keys: Keys, name: str) -> tuple[bool, str]:
 
 def _classify_deleted(keys: Keys, name: str, partitions: KnownPartitions) -> tuple[bool, str]:
     key = keys.parse(name)
-    if isinstance(key, PageKey | IndexKey | NumberedKey | KafkaSnapshotKey) or is_probe(keys, name):
+    if isinstance(key, PageKey | IndexKey | NumberedKey | KafkaSnapshotKey | CommitFileKey) or is_probe(keys, name):
         return True, "deleted by tierd"
     if not isinstance(key, HeadKey | SegmentObject):
         return False, "deleted by another client"

@@ -19,16 +19,16 @@ from tierd.archive.segments.transaction_history import Outcome
 from tierd.base.errors import CorruptFile, StartRefused, UsageError
 from tierd.base.ids import PartitionId, Uuid
 from tierd.remote.errors import NotFound
-from tierd.remote.metadata.kafka_topic_settings import read_kafka_topic_settings
-from tierd.remote.metadata.node_reports import read_nodes
 from tierd.remote.status.views import ArchivedTopic
 from tierd.remote.store_factory import Bucket
 from tierd.storage.format.snapshot_file import open_transactions
 from tierd.tiering.download.segment_prefix import producers_after
 from tierd.tools.replay.progress import Progress
-from tierd.tools.restore.cut.consistent.cut_finder import cut_plan, explain_unreadable
+from tierd.tools.restore.archived_metadata import ArchivedMetadata
+from tierd.tools.restore.cut.consistent.cut_finder import explain_unreadable
+from tierd.tools.restore.cut.consistent.cut_planner import CutPlanner
 from tierd.tools.restore.cut.consistent.cut_report import CutReport
-from tierd.tools.restore.cut.consistent.recovery_point import choose_time, list_names
+from tierd.tools.restore.cut.consistent.recovery_point import list_names
 from tierd.tools.restore.journal import ConsistentTime, RestoreRequest
 from tierd.tools.restore.plan import PartitionRestorePlan, plan_topics
 from tierd.tools.restore.topic_selection import TopicSelection
@@ -67,11 +67,12 @@ class ReplayCut:
             consistent=True,
             assumed_archived=tuple(sorted(set(assumed))),
         )
-        # In a running cluster, a report that is read after the listing may cover segments that the listing lacks.
-        self._reports = list(read_nodes(self._bucket.store, self._bucket.keys))
+        self._planner = CutPlanner(self._bucket, self._request)
         archive.forget_scan()
         archive.read_depth = None
         self.time: ConsistentTime
+        self.metadata: ArchivedMetadata
+        """The settings, and the group offsets at the cut."""
         self.open: dict[Uuid, set[LeftOut]] = {}
         """By topic id, the transactions that are open at the cut and not known to have been aborted after it."""
         self._held_back: set[str] = set()
@@ -95,12 +96,12 @@ class ReplayCut:
         return {n: self._archive.cuts[PartitionId(topic.topic_id, n)].stop for n in range(len(topic.partitions))}
 
     def apply(self, topics: Sequence[ArchivedTopic]) -> None:
-        """Make all later reads of *topics* end at the cut. Raises as `choose_time` and `cut_plan` do."""
+        """Make all later reads of *topics* end at the cut. Raises as `CutPlanner.cut` does."""
         bucket, request, contents = self._bucket, self._request, self._archive.contents(item.name for item in topics)
         topics = [self._archive.topic(item.name) for item in topics]
         plan = plan_topics(contents, request, TopicSelection(topics, frozenset()))
-        time = choose_time(plan, self._reports, read_kafka_topic_settings(bucket.store, bucket.keys), request)
-        plan, self.time = cut_plan(bucket, plan, time, request, lambda _: None)
+        plan, time = self._planner.cut(plan, lambda _: None)
+        self.metadata, self.time = self._planner.read_metadata(plan, time)
         parts = list(plan.partitions)
         logs = [load_partition_log(contents, item, n) for item in topics for n in range(len(item.partitions))]
         with bucket.transfers.group() as group:
@@ -158,7 +159,9 @@ class ReplayCut:
                 f"interrupted while the archive grows, resume it with --until {self.time.time_ms}"
             )
 
-    def report(self, incomplete: Collection[str] = (), with_gaps: Collection[str] = ()) -> CutReport:
+    def report(
+        self, incomplete: Collection[str] = (), with_gaps: Collection[str] = (), *, has_groups: bool = True
+    ) -> CutReport:
         """*incomplete* names the topics that failed or lack records, and *with_gaps* partitions with accepted gaps."""
         reasons = (
             ("the replay of {} is incomplete", incomplete),
@@ -168,7 +171,7 @@ class ReplayCut:
             ("--standby stopped early in {}; make the last run without it", self._held_back),
         )
         limits = [text.format(list_names(sorted(names))) for text, names in reasons if names]
-        return CutReport(self.time, self._request, with_gaps, limits, "replayed")
+        return CutReport(self.time, self._request, with_gaps, limits, "replayed", has_groups)
 
 
 def check_left_out(

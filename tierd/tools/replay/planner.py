@@ -84,7 +84,10 @@ class ReplayPlanner:
                 context.warn(note)
         until_ms = self._request.selection.until_ms if cut is None else cut.groups_ms
         bucket = context.archive.inventory.bucket
-        archived = read_metadata(bucket, until_ms) if context.metadata is None else context.metadata.result()
+        if cut is not None:
+            archived = cut.metadata
+        else:
+            archived = read_metadata(bucket, until_ms) if context.metadata is None else context.metadata.result()
         metadata = self.metadata = SourceMetadata(context.archive, archived, sources, groups, until_ms)
         for source in sources if len(sources) > 1 else ():
             if source.name == source.original_name and metadata.is_deleted(source):

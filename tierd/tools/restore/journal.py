@@ -1,8 +1,9 @@
 """The journal of an unfinished restore: its parameters and the new topic ids, which a resumed run must reuse."""
 
 import os
-from collections.abc import Iterable
-from dataclasses import dataclass, replace
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field, replace
+from enum import StrEnum
 from pathlib import Path
 
 from tierd.archive.records.not_covered import NotCovered
@@ -92,6 +93,23 @@ class RestoreRequest:
         return ", ".join([f"{self.url}, {what}{until}{ends}{how}", *flags])
 
 
+class InexactReason(StrEnum):
+    """Why a group's offsets may not match the restored records. The values appear in JSON output."""
+
+    NO_HISTORY = "no_history"
+    HANGING_TRANSACTION = "hanging_transaction"
+    REUSED_NAME = "reused_name"
+    INPUT_MISSING = "input_missing"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class InexactGroup:
+    group: str
+    age_ms: int | None
+    """How long before the cut its offsets were read. None if one of them is not known for any earlier time."""
+    reason: InexactReason
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ConsistentTime:
     """The time at which a consistent restore cuts the logs, and the findings of that cut. Part of the JSON output."""
@@ -115,13 +133,22 @@ class ConsistentTime:
     end_ms: int | None = None
     """The time before which the logs lack nothing."""
     groups_ms: int | None = None
-    """The latest time whose group offsets skip no input of which the output is removed."""
+    """The latest time whose snapshot of the group offsets skips no input of which the output is removed."""
     is_ordered: bool = False
     """Whether no commit is kept that follows a removed one. The cuts of earlier releases did not ensure this."""
     by_timestamps: tuple[str, ...] = ()
     """The partitions whose end depends on the producers' timestamps."""
     unreliable: tuple[str, ...] = ()
     """Those of them for which archived end offsets contradict the timestamps, or do not exist."""
+    moved_for: str | None = None
+    """What the archive lacks at the recovery point, if `time_ms` is earlier for that reason."""
+    has_transactions: bool = False
+    """Whether transactions were committed shortly before the time."""
+    commit_ends: Mapping[int, int] = field(default_factory=dict)
+    """The end of each partition of `__consumer_offsets` whose history reaches the time."""
+    has_commit_history: bool = False
+    """Whether that is true of all of them."""
+    inexact_groups: tuple[InexactGroup, ...] = ()
 
     @property
     def offsets_ms(self) -> int:

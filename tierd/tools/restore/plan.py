@@ -219,10 +219,11 @@ class RestorePlan:
         )
 
     def with_partitions(self, partitions: Iterable[PartitionRestorePlan]) -> "RestorePlan":
-        """Return the plan with each partition replaced by the one in *partitions* that has the same source."""
+        """Return the plan with each partition replaced by the one in *partitions* that has the same source, if any."""
         by_source = {plan.source: plan for plan in partitions}
         topics = (
-            replace(topic, partitions=tuple(by_source[old.source] for old in topic.partitions)) for topic in self.topics
+            replace(topic, partitions=tuple(by_source.get(old.source, old) for old in topic.partitions))
+            for topic in self.topics
         )
         return replace(self, topics=tuple(topics))
 

@@ -14,6 +14,7 @@ from confluent_kafka.admin import BrokerMetadata, ClusterMetadata, ConfigEntry, 
 
 from tierd.base.clock import Clock
 from tierd.base.ids import NO_ID, TopicPartition, Uuid
+from tierd.config.topic_names import OFFSETS_TOPIC
 from tierd.kafka_client.admin import TIMEOUT_S, create_admin, describe_names, omit_errors, require
 from tierd.remote.metadata.watch_scope import TrimmedTopic
 from tierd.watch.cluster.deletion_evidence import TopicLookup
@@ -62,6 +63,8 @@ class ClusterClient:
         self._clock = clock
         self.led_by: Mapping[int | None, frozenset[TopicPartition]] = {}
         """All partitions of the cluster by leader, as of the last successful call of `topics`."""
+        self.offsets_placements: Mapping[int, Placement] = {}
+        """The partitions of `__consumer_offsets`, as of the same call."""
         self._details: dict[str, _Details] = {}
         self._assignments: dict[str, _Assignment] = {}
         self._placements: dict[str, Mapping[int, Placement]] = {}
@@ -111,6 +114,7 @@ class ClusterClient:
         before, self._assignments = self._assignments, {name: _assignment(topic) for name, topic in metadata.items()}
         if self._assignments != before:
             self.led_by = _group_by_leader(metadata)
+            self.offsets_placements = _placements(metadata[OFFSETS_TOPIC]) if OFFSETS_TOPIC in metadata else {}
             self._placements = {
                 name: placements
                 for name, placements in self._placements.items()
@@ -160,6 +164,11 @@ class ClusterClient:
         except KafkaException as error:
             raise self._admin.explain_unavailable(error.args[0]) from error
         return TopicLookup(str(cluster.cluster_id), topic_ids, errors, partition_counts)
+
+    def is_denied(self, topic: str) -> bool:
+        """Return whether Kafka states that this client may not describe *topic*."""
+        response = self._admin.describe_topics([topic])[topic]
+        return isinstance(response, KafkaError) and response.code() == KafkaError.TOPIC_AUTHORIZATION_FAILED
 
     def find_trimmed(self, names: Collection[str]) -> list[TrimmedTopic]:
         """Return the partitions of these topics that are not known to start at offset 0. Raises ClusterUnavailable."""

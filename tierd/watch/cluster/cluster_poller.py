@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import NamedTuple, TypeVar
 
 from tierd.base.clock import Clock
-from tierd.base.ids import PartitionId, Uuid
+from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.base.log_output import FailureLogThrottle
 from tierd.kafka_client.admin import ClusterUnavailable
 from tierd.storage.format import file_names
@@ -155,6 +155,7 @@ class ClusterPoller:
     _doubtful: dict[PartitionId, str] = field(default_factory=dict)
     """The topic of each replica that suggests that the cached topic settings are out of date."""
     _led_ms: Mapping[PartitionId, int] = field(default_factory=dict)
+    _confirming: asyncio.Lock = field(default_factory=asyncio.Lock)
     _replicas_at_refresh: object = None
     refreshed_ms: int = 0
     """The monotonic time at which the current metadata was requested."""
@@ -254,11 +255,17 @@ class ClusterPoller:
         broker, led, started_ms = self.broker, self.broker.find_led(), self.clock.monotonic_ms()
         placements = ((replica.name, broker.get_placement(replica)) for replica in led)
         doubtful = {name for name, placement in placements if placement and placement.in_sync - {broker.node}}
-        if doubtful and self.error is None:
-            doubtful -= await self.run_in_thread(lambda: self.cluster.confirm_led(broker.node))
+        doubtful = await self.find_unconfirmed(doubtful)
         times_ms = {item.id: self._led_ms.get(item.id) if item.name in doubtful else started_ms for item in led}
         self._led_ms = {part: time_ms for part, time_ms in times_ms.items() if time_ms is not None}
         return self._led_ms
+
+    async def find_unconfirmed(self, led: set[TopicPartition]) -> set[TopicPartition]:
+        """Return those of the partitions for which no other broker agrees that this one is their leader."""
+        if not led or self.error is not None:
+            return led
+        async with self._confirming:
+            return led - await self.run_in_thread(lambda: self.cluster.confirm_led(self.broker.node))
 
     async def poll_changed_ends(self, parts: Iterable[PartitionId]) -> dict[PartitionId, EndOffsets]:
         """Query the end offsets of *parts*, and return those that have advanced."""

@@ -71,7 +71,7 @@ class WatchCopy:
             if roll:
                 await asyncio.sleep(max(0, started_ms + _SKEW_WAIT_MS - tierer.context.clock.monotonic_ms()) / 1000)
             await pipeline.run_once()  # so that the recovery points of idle partitions are later than the group offsets
-            await tierer.reporter.write()
+            await tierer.reporter.write(is_thorough=True)
         return replace(result, segments=totals.segments - segments, bytes=totals.bytes - size_bytes)
 
     async def _flush(self, *, wait: bool) -> dict[PartitionId, int]:

@@ -135,7 +135,7 @@ def replay(archive: Archive, /, *, topics: TopicArguments, selection: Selection,
         return print_refusal(results, as_json=as_json)
     incomplete = [item.topic for item in results if item.error or item.unaccepted]
     accepted = {f"{gap.topic}-{gap.partition}" for item in results for gap in item.missing if gap.is_accepted}
-    cut_report = cut.report(incomplete, accepted) if cut else None
+    cut_report = cut.report(incomplete, accepted, has_groups=request.groups is not None) if cut else None
     report = Report(
         request,
         results,

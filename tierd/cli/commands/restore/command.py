@@ -55,17 +55,14 @@ from tierd.config.model import Settings
 from tierd.config.state_files import CATALOG, REGISTRY, RESTORE
 from tierd.remote.errors import KeyMissing
 from tierd.remote.metadata.group_offset_files import GroupFile
-from tierd.remote.metadata.kafka_topic_settings import read_kafka_topic_settings
-from tierd.remote.metadata.node_reports import read_nodes
 from tierd.remote.store_factory import Bucket
 from tierd.storage.format import file_names
 from tierd.storage.fs.directory_lock import DirectoryLock
 from tierd.storage.fs.posix_disk import PosixDisk, make_directory
 from tierd.tools.restore import journal
 from tierd.tools.restore.archived_metadata import add_deleted_offsets, read_metadata
-from tierd.tools.restore.cut.consistent.cut_finder import cut_plan
+from tierd.tools.restore.cut.consistent.cut_planner import CutPlanner
 from tierd.tools.restore.cut.consistent.cut_report import CutReport
-from tierd.tools.restore.cut.consistent.recovery_point import choose_time
 from tierd.tools.restore.cut.until.cut_finder import UntilCutFinder
 from tierd.tools.restore.dropped_transactions import predict_dropped
 from tierd.tools.restore.encryption_keys import check_keys
@@ -214,18 +211,16 @@ def restore(
 def _plan(inventory: BucketInventory, job: RestoreJournal, *, dry_run: bool) -> RestoreSummary:
     request = job.asked
     with stoppable_group(inventory.bucket) as (bucket, group):
-        reading = None if request.consistent else group.submit(read_metadata, bucket, job.cut_ms)
-        if request.consistent and job.consistent is None:
-            # In a running cluster, a report that is read after the listing may cover segments that the listing lacks.
-            reports = list(read_nodes(bucket.store, bucket.keys))
-            described = group.submit(read_kafka_topic_settings, bucket.store, bucket.keys)
-            plan = make_plan(inventory, request, job.planned)
-            job = replace(job, consistent=choose_time(plan, reports, described.result(), request))
+        if request.consistent:
+            planner = CutPlanner(bucket, request)
+            plan, job = _plan_logs(inventory, job, planner)
+            assert job.consistent is not None
+            metadata, cut = planner.read_metadata(plan, job.consistent)
+            job = replace(job, consistent=cut)
         else:
-            plan = make_plan(inventory, request, job.planned)
-        job = replace(job, planned=plan.planned_topics)
-        plan, job = _apply_bounds(plan, inventory.bucket, job)
-        reading = reading or group.submit(read_metadata, bucket, job.cut_ms)
+            reading = group.submit(read_metadata, bucket, job.cut_ms)
+            plan, job = _plan_logs(inventory, job, None)
+            metadata = reading.result()
         check_ids(plan, job)
         _check_keys(bucket, plan, dry_run=dry_run)
         for line in restore_warnings(plan, request):
@@ -237,7 +232,7 @@ def _plan(inventory: BucketInventory, job: RestoreJournal, *, dry_run: bool) -> 
         dropped = dict(predicted) if dry_run else {}
     job = job.with_ids(planned.topic.topic_id for planned in plan.topics)
     tombstones = [planned.tombstone for planned in plan.topics if planned.tombstone is not None]
-    metadata = add_deleted_offsets(inventory.bucket, reading.result(), tombstones, job.cut_ms)
+    metadata = add_deleted_offsets(inventory.bucket, metadata, tombstones, job.cut_ms)
     return RestoreSummary(
         plan=plan,
         job=job,
@@ -266,17 +261,21 @@ def _warn_about_space(to: Path, plan: RestorePlan) -> None:
         click.echo(f"WARNING: the restore would fail: {error}", err=True)
 
 
-def _apply_bounds(plan: RestorePlan, bucket: Bucket, job: RestoreJournal) -> tuple[RestorePlan, RestoreJournal]:
-    """Cut *plan* at the requested ends, or at those of an interrupted run, and record them in the journal."""
+def _plan_logs(
+    inventory: BucketInventory, job: RestoreJournal, planner: CutPlanner | None
+) -> tuple[RestorePlan, RestoreJournal]:
+    """Plan the logs up to the requested ends, or to those of an interrupted run, and record them in the journal."""
+    plan = make_plan(inventory, job.asked, job.planned)
+    job = replace(job, planned=plan.planned_topics)
     if not (job.asked.cuts or job.ends):
         return plan, replace(job, ends=plan.ends, end_findings=plan.end_findings) if job.asked.is_for_kafka else job
     with progress_bar("restore") as update_progress:
         report = _progress_callback(update_progress)
-        if job.consistent is not None and not job.ends:
-            plan, consistent = cut_plan(bucket, plan, job.consistent, job.asked, report)
+        if planner is not None and not job.ends:
+            plan, consistent = planner.cut(plan, report)
             job = replace(job, consistent=consistent)
         else:
-            finder = UntilCutFinder(bucket, None, report)
+            finder = UntilCutFinder(inventory.bucket, None, report)
             plan = plan.with_partitions(
                 finder.run(plan.partitions, requested_bounds(plan, job), settled=bool(job.ends))
             )

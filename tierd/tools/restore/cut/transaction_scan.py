@@ -76,7 +76,7 @@ class TransactionScan:
     """By producer id."""
     ended: list[Transaction] = field(default_factory=list)
     """In the order of their markers."""
-    _last_marker_ms: int = -1
+    last_marker_ms: int = -1
 
     def load(self, producers: Iterable[ProducerEntry]) -> "TransactionScan":
         """Start from the state in a producer snapshot."""
@@ -90,13 +90,13 @@ class TransactionScan:
                     open_ms=entry.timestamp_ms,
                 )
             elif entry.coordinator_epoch is not None:  # its last batch is a marker
-                self._last_marker_ms = max(self._last_marker_ms, entry.timestamp_ms)
+                self.last_marker_ms = max(self.last_marker_ms, entry.timestamp_ms)
         return self
 
     def add(self, header: BatchHeader, batch: bytes | memoryview) -> bool:
         """Apply the next batch. Return whether it begins a transaction."""
         if header.control:
-            self._last_marker_ms, outcome = header.max_timestamp_ms, read_marker(header, batch).outcome
+            self.last_marker_ms, outcome = header.max_timestamp_ms, read_marker(header, batch).outcome
             if outcome is not Outcome.UNKNOWN and (txn := self.open.pop(header.producer_id, None)):
                 marker = header.base_offset, header.max_timestamp_ms, header.producer_epoch
                 self.ended.append(txn.with_marker(*marker, is_commit=outcome is Outcome.COMMITTED))
@@ -108,7 +108,7 @@ class TransactionScan:
                 first=header.base_offset,
                 open_ms=header.max_timestamp_ms,
                 began_ms=None if header.delete_horizon else min(header.base_timestamp_ms, header.max_timestamp_ms),
-                not_before_ms=self._last_marker_ms,
+                not_before_ms=self.last_marker_ms,
             )
             return True
         return False

@@ -56,6 +56,10 @@ class CommitBoundaries:
         self._sequences = {key: _MarkerSequence(found) for key, found in by_epoch.items()}
         self._commits = [txn for found in by_epoch.values() for txn in found if txn.is_commit]
 
+    @property
+    def has_commits(self) -> bool:
+        return bool(self._commits)
+
     def cut(self, ends: Mapping[PartitionId, int]) -> CommitCuts:
         """Lower *ends* until no transaction has a COMMIT marker in only some partitions, or in the last *skew_ms*.
 

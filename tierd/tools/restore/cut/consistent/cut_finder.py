@@ -27,7 +27,8 @@ from tierd.tools.restore.cut.consistent.commit_boundaries import (
     CommitBoundaries,
     CommitCuts,
 )
-from tierd.tools.restore.cut.consistent.end_offset_history import ClusterEnds, EndOffsetHistory, read_end_offsets
+from tierd.tools.restore.cut.consistent.end_offset_history import ClusterEnds, EndOffsetHistory
+from tierd.tools.restore.cut.consistent.offset_logs import OffsetLogs
 from tierd.tools.restore.cut.consistent.segment_timeline import MAX_DELAY_MS, SegmentTimeline, Window
 from tierd.tools.restore.cut.transaction_scan import (
     SPREAD_MS,
@@ -37,8 +38,8 @@ from tierd.tools.restore.cut.transaction_scan import (
     TransactionScan,
     has_transactional_producer,
 )
-from tierd.tools.restore.journal import ConsistentTime, RestoreRequest
-from tierd.tools.restore.plan import PartitionRestorePlan, RestorePlan
+from tierd.tools.restore.journal import ConsistentTime
+from tierd.tools.restore.plan import PartitionRestorePlan
 from tierd.tools.restore.restorer import RestoreProgress
 
 _CONTEXT_MS = MAX_SEARCH_MS + SPREAD_MS
@@ -112,7 +113,8 @@ class _Log:
         """Whether offsets are missing before the first batch that is known to be after the time."""
         cut, archived_end = self.cut, self.prefixes[-1].stop if self.prefixes else self.plan.log_start
         if cut == self.plan.log_end:
-            return bool(self.plan.missing) or archived_end < cut
+            is_purged = any(gap.start <= archived_end < gap.stop for gap in self.plan.purged)
+            return bool(self.plan.missing) or (archived_end < cut and not is_purged)
         return any(start <= cut for start, _ in self.plan.missing)
 
     def index_of(self, offset: int) -> int:
@@ -160,6 +162,7 @@ class ConsistentCutFinder:
     """Whether the operator chose the time. It then moves only for a transaction, or for timestamps that are wrong."""
     assumed: Collection[str] = ()
     """The topics whose archive counts as complete, wherever Kafka's logs ended."""
+    offsets: OffsetLogs = field(default_factory=OffsetLogs)
     _incomplete: set[PartitionId] = field(default_factory=set)
     """The partitions whose archive is known to lack offsets. That is reported, and does not move the cut."""
     _reader: CutSegmentReader = field(init=False)
@@ -185,7 +188,9 @@ class ConsistentCutFinder:
             list(group.imap(self._read_window, placed))
             unproven = [log for log in placed if log.unproven]
             ends = {log.plan.source: log.end for log in placed}
-            if unproven and (exact := self._find_exact_ends(logs, time_ms - self._step_back_ms(unproven, cuts))):
+            lacks_input = self.offsets.lacks_consumed_input(boundaries.find_kept(cuts), ends)
+            step_back_ms = MAX_DELAY_MS if lacks_input else self._step_back_ms(unproven, cuts)
+            if unproven and (exact := self._find_exact_ends(logs, time_ms - step_back_ms)):
                 archived, cuts = exact
                 time_ms, groups_ms = archived.requested_ms, archived.time_ms
                 ends, unproven = dict(cuts.ends), []
@@ -204,18 +209,22 @@ class ConsistentCutFinder:
             end_ms=min(time_ms, cuts.earliest_ms),
             groups_ms=groups_ms,
             is_ordered=cuts.is_ordered,
+            has_transactions=boundaries.has_commits,
+            commit_ends={number: cuts.ends[log.id] for number, log in self.offsets.logs.items()},
             by_timestamps=tuple(str(log.plan.name) for log in unproven),
             unreliable=tuple(str(log.plan.name) for log in unproven if log.is_misdated or log.window.start_ms is None),
         )
 
     # --- transactions ------------------------------------------------------------------------------------------------
     def _cut_commits(self, logs: Sequence[_Log]) -> tuple[CommitBoundaries, CommitCuts]:
-        began = (log.with_start(part).began_ms or 0 for log in logs for part in log.unfinished)
+        began = [log.with_start(part).began_ms or 0 for log in logs for part in log.unfinished]
+        began += (part.open_ms for part in self.offsets.list_unfinished(self.until_ms))
         earliest_ms = max(min([self.until_ms, *began]), self.until_ms - MAX_DELAY_MS)
         while True:
             since_ms = earliest_ms - 2 * _CONTEXT_MS
             boundaries = self._read_boundaries(logs, since_ms)
-            cuts = boundaries.cut({log.plan.source: log.broker_cut for log in logs})
+            ends = {log.plan.source: log.broker_cut for log in logs}
+            cuts = boundaries.cut(ends | self.offsets.find_ends(self.until_ms))
             if cuts.earliest_ms - _CONTEXT_MS >= since_ms:
                 return boundaries, cuts
             earliest_ms = 2 * cuts.earliest_ms - self.until_ms  # doubling the distance bounds the number of rounds
@@ -223,8 +232,10 @@ class ConsistentCutFinder:
     def _read_boundaries(self, logs: Sequence[_Log], since_ms: int) -> CommitBoundaries:
         with self.bucket.transfers.group() as group:
             list(group.imap(lambda log: self._read_since(log, since_ms), logs))
-        ended = (txn for log in logs for txn in log.ended())
+        ended = [txn for log in logs for txn in log.ended()]
+        ended += self.offsets.list_ended(since_ms, self.until_ms)
         unfinished = [log.with_start(part) for log in logs for part in log.unfinished]
+        unfinished += self.offsets.list_unfinished(self.until_ms)
         return CommitBoundaries(ended, unfinished, self.until_ms, self.skew_ms)
 
     def _at_time(self, logs: Sequence[_Log], time_ms: int, cuts: CommitCuts, kept: Iterable[Transaction]) -> list[_Log]:
@@ -271,7 +282,8 @@ class ConsistentCutFinder:
             ends = {log.plan.source: end for log, end in found if end is not None and end <= log.marker_end}
             if len(ends) == len(logs):
                 boundaries = self._read_boundaries(logs, archived.time_ms - _CONTEXT_MS)
-                if (cuts := boundaries.cut_exactly(ends, archived.time_ms)) is not None:
+                cuts = boundaries.cut_exactly(ends | self.offsets.find_ends(archived.time_ms), archived.time_ms)
+                if cuts is not None and not self.offsets.lacks_consumed_input(boundaries.find_kept(cuts), ends):
                     return archived, cuts
         return None
 
@@ -379,29 +391,6 @@ class ConsistentCutFinder:
             return producers_after(self.bucket, log.prefixes, at).entries()
         except (NotFound, CorruptFile) as error:
             raise explain_unreadable(log.plan, error) from error
-
-
-def cut_plan(
-    bucket: Bucket,
-    plan: RestorePlan,
-    time: ConsistentTime,
-    request: RestoreRequest,
-    report: Callable[[RestoreProgress], None],
-) -> tuple[RestorePlan, ConsistentTime]:
-    """Return *plan* cut at *time*, and *time* with the findings. Raises as `ConsistentCutFinder.run` does.
-
-    Deleted topics are cut separately, so that the markers which they never got do not move the other topics back.
-    """
-    names = set(time.deleted_topics)
-    live = (part for part in plan.partitions if part.name.topic not in names)
-    deleted = (part for part in plan.partitions if part.name.topic in names)
-    history, is_requested = EndOffsetHistory(read_end_offsets(bucket)), time.time_ms == request.until_ms
-    plans, found = ConsistentCutFinder(
-        bucket, time, report, history=history, is_requested=is_requested, assumed=request.assumed_archived
-    ).run(live)
-    assert found.end_ms is not None
-    others, _ = ConsistentCutFinder(bucket, replace(time, time_ms=found.end_ms), report).run(deleted)
-    return plan.with_partitions([*plans, *others]), found
 
 
 def _is_after(prefix: SegmentPrefix, time_ms: int) -> bool:

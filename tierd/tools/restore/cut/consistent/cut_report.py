@@ -6,9 +6,16 @@ from typing import Any
 
 from tierd.archive.records.not_covered import NotCovered, NotCoveredKind
 from tierd.base.clock import format_utc
+from tierd.remote.status.failures import printable
 from tierd.status.text import age
 from tierd.tools.restore.cut.consistent.recovery_point import list_names
-from tierd.tools.restore.journal import ConsistentTime, RestoreRequest
+from tierd.tools.restore.journal import ConsistentTime, InexactReason, RestoreRequest
+
+_INEXACT_REASONS = {
+    InexactReason.NO_HISTORY: "its commits up to the cut are not archived",
+    InexactReason.HANGING_TRANSACTION: "a hanging transaction has some of its offsets",
+    InexactReason.REUSED_NAME: "one of its topics was created again near the cut",
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -20,6 +27,8 @@ class CutReport:
     other_limits: Sequence[str] = ()
     """The command's own reasons why transactions may be incomplete."""
     participle: str = "restored"
+    has_groups: bool = True
+    """Whether the command sets group offsets."""
 
     def document(self) -> dict[str, Any]:
         limits = [*self._transaction_limits(), *self._order_limits()]
@@ -31,11 +40,8 @@ class CutReport:
         limits = [f"WARNING: transactions may be incomplete: {limit}" for limit in self._transaction_limits()]
         yield from limits or [f"each transaction is committed in all of its {done} partitions or in none"]
         yield from (f"WARNING: {limit}" for limit in self._order_limits())
-        if names := [name for name in cut.by_timestamps if name not in cut.unreliable]:
-            yield (
-                f"between two archived end offsets, record timestamps decided the end of {list_names(names)}; if a "
-                f"producer's clock was wrong, a record there may be {done} without its cause"
-            )
+        if self.has_groups:
+            yield from self._describe_groups()
         if cut.deleted_topics:
             yield f"replaced and deleted topics are {done} outside this guarantee: {list_names(cut.deleted_topics)}"
 
@@ -49,6 +55,8 @@ class CutReport:
         end_ms = min(cut.time_ms, cut.end_ms or cut.time_ms)
         if cut.partition is not None:
             reason = f"the recovery point of {cut.partition}"
+        elif cut.moved_for is not None:
+            reason = f"the last time for which the archive has {cut.moved_for}"
         elif cut.time_ms == self.request.until_ms:
             reason = "the time requested with --until"
         else:
@@ -57,6 +65,22 @@ class CutReport:
             reason = f"the last consistent point before {reason}"
         newest = f"{age(cut.newest_ms - end_ms)} before the latest recovery point"
         return f"cut at {format_utc(end_ms)} ({end_ms} ms), {reason}, {newest}"
+
+    def _describe_groups(self) -> Iterator[str]:
+        cut = self.cut
+        for item in cut.inexact_groups:
+            if item.reason is InexactReason.INPUT_MISSING:
+                detail = f"its results include input that is not {self.participle}"
+            else:
+                offsets = "unknown" if item.age_ms is None else f"up to {age(item.age_ms)} older than the cut"
+                detail = f"its offsets are {offsets}, because {_INEXACT_REASONS[item.reason]}"
+            yield f"WARNING: group {printable(item.group)} is not exact: {detail}"
+        if any(item.reason is not InexactReason.INPUT_MISSING for item in cut.inexact_groups):
+            yield "a group with older offsets processes records again, and a stateful application counts them twice"
+        elif cut.has_transactions and not cut.has_commit_history:
+            yield "offset commits are not archived up to the cut, so a group that had only just started has no offsets"
+        elif cut.has_transactions and not cut.inexact_groups:
+            yield f"each group has the offsets that its last {self.participle} transaction committed"
 
     def _transaction_limits(self) -> Iterator[str]:
         """Yield the reasons why a transaction may be split."""

@@ -1,0 +1,145 @@
+"""The files of the commit history: the offset commits in a Kafka cluster's `__consumer_offsets`. No I/O.
+
+See LAYOUT.md, "Commit history". The fields of the named tuples are stored by position.
+"""
+
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from typing import Any, Final, NamedTuple
+
+import zstandard
+
+from tierd.base.errors import CorruptFile
+from tierd.remote.metadata.json_document import VERSION, check_version
+from tierd.remote.metadata.json_lines import MAX_ROWS_PER_LINE, describe_parse_error, read_lines, write_lines
+
+
+class Position(NamedTuple):
+    """The place after a batch in a partition of `__consumer_offsets`."""
+
+    offset: int
+    fingerprint: int
+    """Identifies that batch and the topic selection, so that ranges of different histories are never joined."""
+
+
+LOG_START: Final = Position(0, 0)
+
+
+class CommitPoint(NamedTuple):
+    """States that the partition's high watermark had not passed *position* at a time on the writer's clock."""
+
+    partition: int
+    position: Position
+    time_ms: int
+
+
+class CommittedOffset(NamedTuple):
+    group: str
+    topic: str
+    partition: int
+    offset: int | None
+    """None if the offset was deleted."""
+    leader_epoch: int | None = None
+    metadata: str = ""
+
+
+class CommitBatch(NamedTuple):
+    base_offset: int
+    time_ms: int
+    producer_id: int | None
+    """None unless the batch belongs to a transaction."""
+    producer_epoch: int
+    offsets: tuple[CommittedOffset, ...]
+
+
+class TransactionMarker(NamedTuple):
+    base_offset: int
+    time_ms: int
+    producer_id: int
+    producer_epoch: int
+    is_commit: bool
+
+
+Entry = CommitBatch | TransactionMarker
+
+
+@dataclass(frozen=True, slots=True)
+class CommitRange:
+    """The entries of a partition between two positions."""
+
+    partition: int
+    start: Position | None
+    """None for a checkpoint, which has the compacted entries of the whole log before `stop`."""
+    stop: Position
+    entries: Sequence[Entry]
+
+
+@dataclass(frozen=True, slots=True)
+class CommitFile:
+    points: Sequence[CommitPoint]
+    ranges: Sequence[CommitRange]
+
+
+def count_rows(entries: Iterable[Entry]) -> int:
+    """Return the number of offsets and markers."""
+    return sum(len(entry.offsets) if isinstance(entry, CommitBatch) else 1 for entry in entries)
+
+
+def encode_commit_file(file: CommitFile) -> bytes:
+    """Raises LimitExceeded."""
+    return write_lines(_to_lines(file))
+
+
+def _to_lines(file: CommitFile) -> Iterator[dict[str, object]]:
+    ranges = [(item.partition, item.start, item.stop, len(item.entries)) for item in file.ranges]
+    yield {"version": VERSION, "points": file.points, "ranges": ranges}
+    line: list[Entry] = []
+    rows = 0
+    for entry in (entry for item in file.ranges for entry in item.entries):
+        line.append(entry)
+        rows += count_rows([entry])
+        if rows >= MAX_ROWS_PER_LINE:
+            yield {"entries": line}
+            line, rows = [], 0
+    yield {"entries": line}
+
+
+def parse_commit_file(raw: bytes, where: str) -> CommitFile:
+    """Raises NewerFormat, or CorruptFile if the file is invalid or truncated."""
+    try:
+        lines = read_lines(raw, where)
+        header = next(lines)
+        check_version(header["version"], where)
+        points = [CommitPoint(int(number), _parse_position(at), int(ms)) for number, at, ms in header["points"]]
+        entries = [_parse_entry(*row) for line in lines for row in line["entries"]]
+        ranges, taken = [], 0
+        for partition, raw_start, raw_stop, count in header["ranges"]:
+            start = None if raw_start is None else _parse_position(raw_start)
+            stop = _parse_position(raw_stop)
+            if start is not None and start.offset >= stop.offset:
+                raise ValueError("a range is empty")
+            ranges.append(CommitRange(int(partition), start, stop, entries[taken : taken + count]))
+            taken += count
+    except (StopIteration, KeyError, ValueError, TypeError, OverflowError, zstandard.ZstdError) as error:
+        raise CorruptFile(where, 0, f"not a file of offset commits: {describe_parse_error(error)}") from error
+    if taken != len(entries):
+        raise CorruptFile(where, 0, f"it has {len(entries)} entries, but its header counts {taken}")
+    return CommitFile(points, ranges)
+
+
+def _parse_position(row: Any) -> Position:
+    return Position(*map(int, row))
+
+
+def _parse_entry(base_offset: int, time_ms: int, producer_id: Any, epoch: int, content: Any) -> Entry:
+    if isinstance(content, bool):
+        return TransactionMarker(int(base_offset), int(time_ms), int(producer_id), int(epoch), content)
+    offsets = tuple(
+        CommittedOffset(str(group), str(topic), int(partition), _optional(offset), _optional(leader_epoch), str(text))
+        for group, topic, partition, offset, leader_epoch, text in content
+    )
+    return CommitBatch(int(base_offset), int(time_ms), _optional(producer_id), int(epoch), offsets)
+
+
+def _optional(number: Any) -> int | None:
+    return None if number is None else int(number)

@@ -1,0 +1,191 @@
+"""Follows `__consumer_offsets`, and stores the new commits before each node report. Event loop thread only.
+
+A report's recovery points are collected first, so the history normally reaches beyond them. No failure is raised, and
+a report waits only briefly, because the archiving of records must not depend on this.
+"""
+
+import asyncio
+import logging
+from collections.abc import Collection, Mapping
+from contextlib import closing, suppress
+from functools import partial
+
+from tierd.base.errors import CorruptFile, TierdError
+from tierd.config.topic_names import OFFSETS_TOPIC
+from tierd.kafka_client.admin import describe_names
+from tierd.remote.metadata.commit_coverage import MAX_STEP_BACK_MS, CommitCoverage
+from tierd.remote.metadata.commit_files import CommitPoint
+from tierd.remote.status.failures import printable
+from tierd.tiering.commit_history.followed_partition import CommitFilter, FollowedPartition
+from tierd.tiering.commit_history.history_writer import HistoryWriter
+from tierd.tiering.commit_history.source import LogEnd, OffsetsTopicDenied, OffsetsTopicSource
+from tierd.tiering.commit_history.stored_history import StoredHistory
+from tierd.tiering.core.context import TiererContext
+
+log = logging.getLogger(__name__)
+
+MAX_UNWRITTEN_ROWS = 100_000
+_POLL_S = 5
+"""Short, in order to read a segment before Kafka compacts it."""
+_DENIED_POLL_S = 60
+_WAIT_S, _THOROUGH_WAIT_S = 1, 10
+_READS_PER_STEP = 5
+_PAUSE_PER_DECODING_TIME = 2
+"""Decoding holds the interpreter lock, so a backlog gets at most a third of the time."""
+
+
+class CommitArchiver:
+    def __init__(self, context: TiererContext) -> None:
+        self._context = context
+        self._writer = HistoryWriter(context.bucket, context.options.node_id, context.clock, context.clock_guard)
+        self._partitions: dict[int, FollowedPartition] = {}
+        self._partition_count: int | None = None
+        self._points: dict[int, CommitPoint] = {}
+        self._advanced_ms: dict[int, int] = {}
+        """By followed partition, the monotonic time of its last point, or at which it was assigned."""
+        self._error: Exception | None = None
+        self._hanging: Collection[str] = ()
+        self._logged_problem: str | None = None
+        self._is_running = False
+        self._is_requested = asyncio.Event()
+        self._is_thorough = False
+        self._next_write_done = asyncio.Event()
+
+    # --- the node report ---------------------------------------------------------------------------------------------
+    def load(self, previous: CommitCoverage) -> None:
+        """Continue from the report of an earlier run."""
+        self._points = {point.partition: point for point in previous.points} | self._points
+        self._partition_count = self._partition_count or previous.partition_count
+
+    async def flush(self, *, is_thorough: bool) -> CommitCoverage:
+        """Try to store all commits so far. *is_thorough* waits longer, and checks that the earlier files exist."""
+        self._is_thorough |= is_thorough
+        self._is_requested.set()
+        if self._is_running:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(_THOROUGH_WAIT_S if is_thorough else _WAIT_S):
+                    await self._next_write_done.wait()
+        points = tuple(sorted(self._points.values()))
+        return CommitCoverage(partition_count=self._partition_count, points=points, problem=self._describe_problem())
+
+    def notes(self) -> list[str]:
+        problem = self._describe_problem()
+        return [] if problem is None else [f"group offsets would not be exact after a recovery: {problem}"]
+
+    def _describe_problem(self) -> str | None:
+        error = None if self._error is None else printable(str(self._error))
+        if isinstance(self._error, OffsetsTopicDenied | CorruptFile):
+            return error
+        now_ms = self._context.clock.monotonic_ms()
+        stalled = [number for number, time_ms in self._advanced_ms.items() if now_ms - time_ms > MAX_STEP_BACK_MS]
+        if stalled and self._context.outages.current() is None:
+            return f"{OFFSETS_TOPIC}-{min(stalled)} has not been read to its end" + (f": {error}" if error else "")
+        if self._hanging:
+            groups = describe_names("group", self._hanging)
+            return f"a hanging transaction has offsets of {groups}; see kafka-transactions.sh find-hanging"
+        return None
+
+    # --- following the topic -----------------------------------------------------------------------------------------
+    async def run(self, source: OffsetsTopicSource) -> None:
+        """Run until cancelled."""
+        self._is_running = True
+        with closing(source):
+            while True:
+                has_backlog = await self.step(source)
+                delay_s = _DENIED_POLL_S if isinstance(self._error, OffsetsTopicDenied) else _POLL_S
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(0 if has_backlog else delay_s):
+                        await self._is_requested.wait()
+
+    async def step(self, source: OffsetsTopicSource) -> bool:
+        """Read the new commits, and store them if `flush` has been called. Return whether more can be read at once."""
+        is_requested, done = self._is_requested.is_set(), self._next_write_done
+        self._is_requested.clear()
+        self._next_write_done = asyncio.Event()
+        has_backlog = False
+        try:
+            if self._context.held and not self._context.stopping:
+                has_backlog = await self._follow(source, writes=is_requested)
+        except Exception as error:
+            is_expected = isinstance(error, TierdError | OSError) or self._context.stopping
+            if not is_expected and type(error) is not type(self._error):
+                log.warning("cannot archive %s", OFFSETS_TOPIC, exc_info=error)
+            self._error = error
+        done.set()
+        if (problem := self._describe_problem()) not in (None, self._logged_problem):
+            log.warning("%s", *self.notes())
+        self._logged_problem = problem
+        return has_backlog
+
+    async def _follow(self, source: OffsetsTopicSource, *, writes: bool) -> bool:
+        clock = self._context.clock
+        for _ in range(_READS_PER_STEP):
+            if sum(item.unwritten_rows for item in self._partitions.values()) >= MAX_UNWRITTEN_ROWS:
+                await self._write((), 0)  # while this fails, the rest waits in Kafka
+            requested_ms = clock.now_ms()
+            topic = await source.describe()
+            self._partition_count = topic.partition_count
+            await self._assign(topic.assigned)
+            advanced, decoding_ms = await self._read(source, topic.ends)
+            complete = {number for number, end in topic.ends.items() if self._partitions[number].has_reached(end)}
+            if not (has_backlog := bool(advanced - complete)):
+                break
+            await asyncio.sleep(_PAUSE_PER_DECODING_TIME * decoding_ms / 1000)
+        if writes and self._partitions:
+            await self._write(complete.intersection(await source.confirm_leaders()), requested_ms)
+        return has_backlog
+
+    async def _assign(self, numbers: Collection[int]) -> None:
+        context, options = self._context, self._context.options
+        patterns = options.watch or options.mirror
+        assert patterns is not None
+        selection = CommitFilter(patterns.include, patterns.exclude, keeps_epochs=options.mirror is None)
+        self._advanced_ms = {n: self._advanced_ms.get(n, context.clock.monotonic_ms()) for n in numbers}
+        self._partitions = {n: p for n, p in self._partitions.items() if n in numbers and p.selection == selection}
+        if added := sorted(set(numbers) - self._partitions.keys()):
+            self._partitions |= await context.blocking(partial(self._resume, added, selection))
+
+    def _resume(self, numbers: Collection[int], selection: CommitFilter) -> dict[int, FollowedPartition]:
+        """Continue the history of an earlier run, or of another node. Blocking."""
+        now_ms = self._context.clock.now_ms()
+        stored = StoredHistory(self._context.bucket)
+        stored.load(now_ms, now_ms, later_files=1)
+        resumed = {}
+        for number in numbers:
+            points = stored.list_points(number)
+            resumed[number] = FollowedPartition(number, selection, stored.assemble(points[-1]) if points else None)
+        return resumed
+
+    async def _read(self, source: OffsetsTopicSource, ends: Mapping[int, LogEnd]) -> tuple[set[int], int]:
+        """Read once, the shortest backlog first. Return the partitions that have advanced, and the decoding time."""
+        partitions, clock = self._partitions, self._context.clock
+        behind = [number for number, end in ends.items() if not partitions[number].has_reached(end)]
+        behind.sort(key=lambda number: ends[number].high_watermark - partitions[number].position.offset)
+        offsets = {n: offset for n in behind if (offset := partitions[n].find_read_offset(ends[n])) is not None}
+        records = await source.read(offsets) if offsets else {}
+        advanced, corruption, started_ms = set(), None, clock.monotonic_ms()
+        for number in behind:
+            partition = partitions[number]
+            before = partition.position, partition.is_loading
+            try:
+                await asyncio.to_thread(partition.apply, records.get(number, memoryview(b"")), ends[number])
+            except CorruptFile as error:
+                corruption = error
+            if (partition.position, partition.is_loading) != before:
+                advanced.add(number)
+        self._error = corruption
+        return advanced, clock.monotonic_ms() - started_ms
+
+    async def _write(self, complete: Collection[int], time_ms: int) -> None:
+        checks_files, self._is_thorough = self._is_thorough, False
+        loaded = [item for item in self._partitions.values() if not item.is_loading]
+
+        def write() -> tuple[list[CommitPoint], set[str]]:
+            points = self._writer.write(loaded, complete, time_ms, checks_files=checks_files)
+            current = (item for item in loaded if item.number in complete)
+            return points, {group for item in current for group in item.find_hanging_groups(time_ms)}
+
+        points, self._hanging = await self._context.blocking(write)
+        for point in points:
+            self._points[point.partition] = point
+            self._advanced_ms[point.partition] = self._context.clock.monotonic_ms()

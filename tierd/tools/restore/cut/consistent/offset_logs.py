@@ -1,0 +1,94 @@
+"""The partitions of `__consumer_offsets` as further partitions of a consistent cut. No I/O.
+
+They are not restored. Their markers take part in `commit_boundaries` like any others, so a transaction's offsets are
+kept exactly if its records are.
+"""
+
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass, field
+from typing import Final
+
+from tierd.base.ids import ID_BYTES, PartitionId, Uuid
+from tierd.remote.metadata.commit_coverage import HANGING_AFTER_MS
+from tierd.remote.metadata.node_reports import MAX_CLOCK_SKEW_MS
+from tierd.tiering.commit_history.entries import Commit, iter_newest_first
+from tierd.tiering.commit_history.stored_history import PartitionHistory
+from tierd.tools.restore.cut.transaction_scan import Transaction
+from tierd.tools.restore.plan import PartitionRestorePlan
+
+Inputs = Mapping[tuple[str, int], PartitionRestorePlan]
+"""The planned partitions, by the topic name and number under which groups committed at the time of the cut."""
+
+_TOPIC_ID: Final = Uuid(b"\xff" * ID_BYTES)
+
+
+class OffsetLog:
+    """The commits to the *inputs* in one partition of `__consumer_offsets`."""
+
+    def __init__(self, number: int, history: PartitionHistory, inputs: Inputs) -> None:
+        self.id = PartitionId(_TOPIC_ID, number)
+        self.compacted_to = history.compacted_to
+        self._stop = history.stop.offset
+        self.commits: list[Commit] = []
+        """Newest first."""
+        by_marker = {}
+        for batch, marker in iter_newest_first(history.entries):
+            if offsets := tuple(item for item in batch.offsets if (item.topic, item.partition) in inputs):
+                self.commits.append(Commit(batch._replace(offsets=offsets), marker))
+                if batch.producer_id is not None:
+                    by_marker[batch.producer_id, marker] = self._to_transaction(self.commits[-1])
+        self.transactions = list(by_marker.values())
+
+    def _to_transaction(self, commit: Commit) -> Transaction:
+        batch, marker = commit
+        assert batch.producer_id is not None
+        txn = Transaction(
+            partition=self.id,
+            producer_id=batch.producer_id,
+            epoch=batch.producer_epoch,
+            first=batch.base_offset,
+            open_ms=batch.time_ms,
+            not_before_ms=batch.time_ms - MAX_CLOCK_SKEW_MS,
+        )
+        if marker is None:
+            return txn
+        return txn.with_marker(marker.base_offset, marker.time_ms, marker.producer_epoch, is_commit=marker.is_commit)
+
+    def find_end(self, time_ms: int) -> int:
+        """Return the offset of the first marker from *time_ms* on."""
+        return min((txn.marker_offset for txn in self.transactions if txn.marker_ms >= time_ms), default=self._stop)
+
+
+@dataclass(frozen=True, slots=True)
+class OffsetLogs:
+    logs: Mapping[int, OffsetLog] = field(default_factory=dict)
+    """By number, the partitions whose history reaches the time of the cut."""
+    inputs: Inputs = field(default_factory=dict)
+
+    def find_ends(self, time_ms: int) -> dict[PartitionId, int]:
+        return {log.id: log.find_end(time_ms) for log in self.logs.values()}
+
+    def list_ended(self, since_ms: int, until_ms: int) -> Iterator[Transaction]:
+        for log in self.logs.values():
+            end = log.find_end(until_ms)
+            yield from (txn for txn in log.transactions if txn.marker_ms >= since_ms and not txn.is_cut_at(end))
+
+    def list_unfinished(self, time_ms: int) -> Iterator[Transaction]:
+        """Yield the transactions that were open at *time_ms*. A hanging one must not move the cut back."""
+        for log in self.logs.values():
+            end = log.find_end(time_ms)
+            unfinished = (txn for txn in log.transactions if txn.is_cut_at(end))
+            yield from (txn for txn in unfinished if time_ms - HANGING_AFTER_MS <= txn.open_ms < time_ms)
+
+    def lacks_consumed_input(self, kept: Iterable[Transaction], ends: Mapping[PartitionId, int]) -> bool:
+        """Return whether one of the *kept* transactions has consumed archived records after the *ends*."""
+        markers = {(txn.partition, txn.marker_offset) for txn in kept}
+        for log in self.logs.values():
+            for batch, marker in log.commits:
+                if marker is None or (log.id, marker.base_offset) not in markers:
+                    continue
+                for item in batch.offsets:
+                    plan = self.inputs[item.topic, item.partition]
+                    if item.offset is not None and ends[plan.source] < item.offset <= plan.source_end:
+                        return True
+        return False

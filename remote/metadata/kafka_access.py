@@ -62,6 +62,16 @@ class KafkaAccessFile:
     def tables(self) -> dict[str, AccessTable[Any]]:
         return {"acls": self.acls, "quotas": self.quotas, "users": self.users}
 
+    @property
+    def unread_tables(self) -> dict[str, AccessTable[Any]]:
+        """Those that may lack something.
+
+        A cluster without a request for quotas or users has none, but one without ACL requests may have other rules.
+        """
+        absent: AccessTable[Any] = AccessTable(ReadState.UNSUPPORTED)
+        unread = {name: table for name, table in self.tables.items() if not table.is_current}
+        return {name: table for name, table in unread.items() if name == "acls" or table != absent}
+
 
 def encode_kafka_access(file: KafkaAccessFile) -> bytes:
     return write_lines(_to_lines(file))

@@ -81,11 +81,23 @@ class ListedGroup(NamedTuple):
     """Such as `Empty` or `Stable`. Kafka reports it from release 2.6 on."""
     protocol_type: str = ""
 
+    @property
+    def commits_offsets(self) -> bool:
+        """Kafka Connect's workers and schema registries use their groups only to coordinate."""
+        return self.type in ("classic", "consumer", STREAMS) and self.protocol_type not in ("connect", "sr")
+
+    @property
+    def is_known(self) -> bool:
+        return self.type in ("classic", "consumer", STREAMS, SHARE)
+
 
 class GroupListing(NamedTuple):
     groups: Mapping[str, ListedGroup]
     failures: Sequence[RequestFailed] = ()
     """Of the brokers that did not list their groups."""
+
+    def select(self, group_type: str) -> set[str]:
+        return {name for name, group in self.groups.items() if group.type == group_type}
 
 
 class ClusterRequests:
@@ -180,7 +192,7 @@ class ClusterRequests:
         try:
             self._client = self._client or KioClient(self._properties, self._timeout_s)
         except UnsupportedProperty as error:
-            raise UnsupportedLogin(f"not supported with the value of the client property {error.name}") from None
+            raise UnsupportedLogin(f"tierd cannot send this request with the given value of {error.name}") from None
         except UsageError as error:
             raise UnsupportedLogin(str(error)) from None
         return self._client

@@ -5,6 +5,7 @@ from dataclasses import dataclass, field
 
 from tierd.base.ids import TopicPartition, Uuid
 from tierd.kafka_client.admin import ClusterUnavailable
+from tierd.kafka_client.cluster_requests import GroupListing, ListedGroup
 from tierd.tiering.kafka_metadata.metadata_client import (
     ClusterListing,
     FetchedOffset,
@@ -23,6 +24,10 @@ class Cluster:
 
     topics: dict[str, Uuid | None] = field(default_factory=lambda: {"t": OLD})
     groups: dict[str, dict[str, int]] = field(default_factory=lambda: {"g": {"t": 5}})
+    share_groups: dict[str, dict[str, int]] = field(default_factory=dict)
+    group_types: dict[str, str] = field(default_factory=dict)
+    listing_failures: list[Exception] = field(default_factory=list)
+    access: dict[str, object] = field(default_factory=lambda: {"acls": [], "quotas": [], "users": []})
     ends: dict[str, int] = field(default_factory=dict)
     overrides: dict[str, str] = field(default_factory=dict)
     unreadable: dict[str, Unreadable] = field(default_factory=dict)
@@ -41,12 +46,15 @@ class Cluster:
         if self.cluster_id is None:
             raise ClusterUnavailable("no response")
         groups = self.groups.keys() - self.unlisted
+        types = dict.fromkeys(self.share_groups, "share") | self.group_types
+        typed = {name: ListedGroup(kind) for name, kind in types.items() if name not in self.unlisted}
         return ClusterListing(
             cluster_id=self.cluster_id,
             brokers=(1, 2, 3),
             topics=dict.fromkeys(self.topics, 1),
             led=[TopicPartition(topic, 0) for topic in self.topics],
             groups=groups,
+            typed=GroupListing(typed, self.listing_failures),
         )
 
     def describe_topics(self, names):
@@ -58,9 +66,18 @@ class Cluster:
 
     def fetch_offsets(self, groups):
         self.fetched += len(groups)
+        return self._fetch(groups, self.groups)
+
+    def fetch_share_offsets(self, groups):
+        return self._fetch(groups, self.share_groups)
+
+    def describe_access(self):
+        return dict(self.access)
+
+    def _fetch(self, groups, offsets):
         found = {
             group: self.unreadable.get(group)
-            or {TopicPartition(t, 0): FetchedOffset(at, None, "") for t, at in self.groups.get(group, {}).items()}
+            or {TopicPartition(t, 0): FetchedOffset(at, None, "") for t, at in offsets.get(group, {}).items()}
             for group in groups
         }
         hook, self.after_fetch = self.after_fetch, lambda: None

@@ -1,4 +1,4 @@
-"""Archives the Kafka cluster's group offsets and topic settings (remote/LAYOUT.md, "Kafka snapshots").
+"""Archives the Kafka cluster's groups, topic settings, ACLs and quotas (remote/LAYOUT.md, "Kafka snapshots").
 
 It runs independently of the uploads, so neither waits for the other. Event loop thread only.
 """
@@ -16,6 +16,8 @@ from tierd.config.unmatched_patterns import describe_unmatched
 from tierd.kafka_client.admin import ClusterUnavailable
 from tierd.remote.errors import PreconditionFailed
 from tierd.remote.metadata.group_offset_files import GroupFile, GroupOffsets
+from tierd.remote.metadata.kafka_access import encode_kafka_access, parse_kafka_access
+from tierd.remote.metadata.kafka_group_inventory import GroupInventory
 from tierd.remote.metadata.kafka_group_offsets import KafkaGroupFile, encode_kafka_groups, parse_kafka_groups
 from tierd.remote.metadata.kafka_topic_settings import (
     KafkaTopicFile,
@@ -27,7 +29,14 @@ from tierd.remote.metadata.topic_ids import TopicHistory, list_topic_ids, read_t
 from tierd.remote.object_keys import KafkaSeries
 from tierd.remote.status.failures import BUCKET_ERRORS, Operation, printable
 from tierd.tiering.core.context import TiererContext
-from tierd.tiering.kafka_metadata.metadata_merge import ArchiveIds, collect_end_offsets, merge_groups, merge_topics
+from tierd.tiering.kafka_metadata.access_merge import describe_unread_access, is_write_due, merge_access
+from tierd.tiering.kafka_metadata.metadata_merge import (
+    ArchiveIds,
+    collect_end_offsets,
+    merge_groups,
+    merge_inventory,
+    merge_topics,
+)
 from tierd.tiering.kafka_metadata.metadata_reader import MetadataReader
 from tierd.tiering.kafka_metadata.metadata_schedule import PollSchedule
 from tierd.tiering.metadata.kafka_snapshot_series import SnapshotSeries
@@ -71,6 +80,9 @@ class MetadataArchiver:
         self._topics = SnapshotSeries(
             bucket, catalog, KafkaSeries.TOPICS, parse_kafka_topics, encode_kafka_topics, context.clock_guard
         )
+        self._access = SnapshotSeries(
+            bucket, catalog, KafkaSeries.ACCESS, parse_kafka_access, encode_kafka_access, context.clock_guard
+        )
         self._histories: dict[str, tuple[str, Sequence[TopicHistory] | None]] = {}
         """The ETag and content of each topic id file. The content of a corrupt one is None."""
         self._schedule = PollSchedule()
@@ -78,12 +90,13 @@ class MetadataArchiver:
         self._lock = asyncio.Lock()
         self._denied: Sequence[str] = ()
         self._failed: Sequence[str] = ()
+        self._unread_access: Sequence[str] = ()
         self._unmatched: Sequence[str] = ()
         self._log_throttle = FailureLogThrottle()
 
     def notes(self) -> list[str]:
         """Return the warnings of the last poll, and the topic patterns that matched nothing in it."""
-        return [*self._list_warnings(), *self._unmatched]
+        return [*self._list_warnings(), *self._unread_access, *self._unmatched]
 
     def _list_warnings(self) -> list[str]:
         return [*self._denied, *self._failed]
@@ -145,7 +158,8 @@ class MetadataArchiver:
             outcome, problem = Outcome.FAILED, f"{_SUBJECT} are not up to date: {printable(repr(error))}"
         else:
             self._context.failures.succeeded(Operation.KAFKA_METADATA)
-            outcome, problem = Outcome.PINNED if self._failed else result.outcome, "; ".join(self._list_warnings())
+            outcome = Outcome.PINNED if self._failed else result.outcome
+            problem = "; ".join([*self._list_warnings(), *self._unread_access])
         detail = "; ".join(filter(None, (result.detail, problem)))
         return replace(result, outcome=outcome if required else result.outcome, detail=detail)
 
@@ -170,6 +184,18 @@ class MetadataArchiver:
         await self._archive(is_thorough=is_thorough)
         if self._failed and not had_failed:
             await self._archive(is_thorough=is_thorough)
+        await self._archive_access(is_thorough=is_thorough)
+
+    async def _archive_access(self, *, is_thorough: bool) -> None:
+        """This comes last, so that no error in it keeps offsets from being archived."""
+        loaded = await self._context.blocking(partial(self._access.load, reread=is_thorough))
+        responses, requested_ms = await self._reader.read_access()
+        file = await self._reader.run_in_thread(partial(merge_access, loaded.content, responses, requested_ms))
+        notes = list(describe_unread_access(file, responses, self._reader.section))
+        _log_new_notes(notes, self._unread_access)
+        self._unread_access = notes
+        if loaded.is_damaged or is_write_due(loaded.content, file):
+            await self._context.blocking(partial(self._access.write, loaded, file))
 
     async def _archive(self, *, is_thorough: bool) -> None:
         """Poll once. *is_thorough* reads the settings of all topics, and replaces files that have become corrupt."""
@@ -180,8 +206,11 @@ class MetadataArchiver:
         )
         old_topics = () if topic_file.content is None else topic_file.content.topics
         old_groups = () if group_file.content is None else group_file.content.offsets.groups
+        old_inventory = (group_file.content and group_file.content.inventory) or GroupInventory()
         try:
-            poll = await self._reader.read(self._cluster.cluster_id, old_topics, old_groups, all_configs=is_thorough)
+            poll = await self._reader.read(
+                self._cluster.cluster_id, old_topics, old_groups, old_inventory, all_configs=is_thorough
+            )
         except ClusterUnavailable as error:
             self._set_warnings(self._denied, [f"cannot read {_SUBJECT}: {printable(str(error))}"])
             raise
@@ -194,6 +223,7 @@ class MetadataArchiver:
         ids = self._cluster.describe_ids(histories)
         topics = await self._reader.run_in_thread(partial(merge_topics, old_topics, seen, ids))
         groups = await self._reader.run_in_thread(partial(merge_groups, old_groups, seen, topics, ids))
+        inventory = merge_inventory(old_inventory, seen, topics, ids)
         if topics != old_topics or topic_file.is_damaged:
             await context.blocking(partial(self._topics.write, topic_file, KafkaTopicFile(seen.now_ms, topics)))
         context.policies.set_archived(topics)
@@ -201,10 +231,13 @@ class MetadataArchiver:
         await self._cluster.topics_archived(topics)
         ends = await self._reader.run_in_thread(partial(collect_end_offsets, seen, topics))
         is_changed = group_file.is_damaged or ends != ((group_file.content and group_file.content.end_offsets) or {})
+        is_changed = is_changed or inventory != old_inventory
         is_changed = is_changed or await self._reader.run_in_thread(partial(_differ, groups, old_groups))
         if is_changed:
             offsets = GroupFile(seen.now_ms, groups)
-            content = KafkaGroupFile(offsets, end_offsets=ends, ends_requested_ms=seen.ends_requested_ms)
+            content = KafkaGroupFile(
+                offsets, end_offsets=ends, ends_requested_ms=seen.ends_requested_ms, inventory=inventory
+            )
             await context.blocking(partial(self._groups.write, group_file, content))
         is_lowest = context.options.node_id <= min(poll.brokers, default=context.options.node_id)
         self._schedule.record_poll(has_written=is_changed, is_lowest_broker=is_lowest)
@@ -216,9 +249,7 @@ class MetadataArchiver:
         table = "watch" if options.mirror is None else "mirror"
         describe = partial(describe_unmatched, table, source.include, source.exclude, topics)
         notes = [printable(note) for note in await self._reader.run_in_thread(describe)]
-        for note in notes:
-            if note not in self._unmatched:
-                log.warning("%s", note)
+        _log_new_notes(notes, self._unmatched)
         self._unmatched = notes
 
     def _refresh_histories(self, topics: Collection[str]) -> None:
@@ -250,6 +281,12 @@ class MetadataArchiver:
             trace = None if isinstance(error, BUCKET_ERRORS) else error
             log.warning("cannot upload %s: %s", _SUBJECT, error, extra={"times": times}, exc_info=trace)
         self._context.failures.failed(Operation.KAFKA_METADATA, error)
+
+
+def _log_new_notes(notes: Iterable[str], earlier: Collection[str]) -> None:
+    for note in notes:
+        if note not in earlier:
+            log.warning("%s", note)
 
 
 def _differ(one: Iterable[GroupOffsets], other: Iterable[GroupOffsets]) -> bool:

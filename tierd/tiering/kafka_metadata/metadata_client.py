@@ -1,29 +1,41 @@
-"""Kafka admin client that reads consumer group offsets and topic settings for the archive.
+"""Kafka admin client that reads group offsets, topic settings, ACLs, quotas and user names for the archive.
 
 It has its own connections, because a broker answers the requests of one connection in order and end offset queries must
 not wait for these.
 """
 
-from collections.abc import Collection, Mapping
-from dataclasses import dataclass
+from collections.abc import Callable, Collection, Mapping
+from dataclasses import dataclass, field
 from enum import Enum, auto
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypeVar
 
 from confluent_kafka import KafkaError, KafkaException
 from confluent_kafka.admin import AclOperation, ConfigEntry, ConfigSource
 
 from tierd.base.ids import NO_ID, TopicPartition, Uuid
 from tierd.kafka_client.admin import DENIED, TIMEOUT_S, DescribedTopic, create_admin, omit_errors
+from tierd.kafka_client.cluster_requests import ClusterRequests, GroupListing, classify_failure
 from tierd.kafka_client.group_offset_client import GroupOffsetClient, GroupResult
+from tierd.kafka_client.source_cluster import RequestFailed
+from tierd.remote.metadata.kafka_read_state import ReadState
+from tierd.tiering.kafka_metadata.access_merge import AccessResponses
+
+T = TypeVar("T")
 
 _ALWAYS_RECORDED: Final = ("cleanup.policy", "retention.ms", "retention.bytes")
 
 
 class Unreadable(Enum):
-    """Why a topic or a group could not be read. Neither reason says whether it exists."""
+    """Why a topic or a group could not be read. No reason says whether it exists."""
 
     DENIED = auto()
     FAILED = auto()
+    UNSUPPORTED = auto()
+    UNSUPPORTED_LOGIN = auto()
+
+    @property
+    def state(self) -> ReadState:
+        return ReadState[self.name]
 
 
 class HighWatermark(NamedTuple):
@@ -60,11 +72,13 @@ class ClusterListing:
     led: Collection[TopicPartition] = ()
     """The partitions that have a leader."""
     groups: Collection[str] = ()
-    """Never known to be complete: Kafka omits those of a broker that is down."""
+    """Those that commit offsets. Never known to be complete: Kafka omits those of a broker that is down."""
     may_list_all_groups: bool = True
     """Without the Describe permission on the cluster, Kafka silently lists only the groups that the user may read."""
     group_errors: Collection[str] = ()
     """The errors of the brokers that did not list their groups."""
+    typed: GroupListing = field(default_factory=lambda: GroupListing({}))
+    """The groups of every type. librdkafka, which supports more logins, lists only the consumer groups."""
 
 
 class MetadataClient:
@@ -77,6 +91,7 @@ class MetadataClient:
         self._keeps_epochs = keeps_epochs
         self._admin = create_admin(properties, timeout_s)
         self._offsets = GroupOffsetClient(self._admin.properties, timeout_s)
+        self._requests = ClusterRequests(properties, timeout_s)
 
     def list_cluster(self, *, reconnect: bool) -> ClusterListing:
         """Raises ClusterUnavailable.
@@ -96,6 +111,12 @@ class MetadataClient:
             operations = cluster.result().authorized_operations or ()
         except KafkaException as error:
             raise self._admin.explain_unavailable(error.args[0]) from error
+        self._requests.cluster_id = metadata.cluster_id
+        typed = _attempt(self._requests.list_groups)
+        if isinstance(typed, RequestFailed):
+            typed = GroupListing({}, [typed])
+        committing = {name for name, group in typed.groups.items() if group.commits_offsets}
+        committing.update(group.group_id for group in groups.valid)
         return ClusterListing(
             cluster_id=metadata.cluster_id,
             brokers=set(metadata.brokers),
@@ -107,7 +128,8 @@ class MetadataClient:
                 if partition.leader >= 0
             ],
             # librdkafka cannot query the empty group id, which only obsolete clients use.
-            groups={group.group_id for group in groups.valid if group.group_id},
+            groups=committing - {""},
+            typed=typed,
             may_list_all_groups=AclOperation.DESCRIBE in operations,
             group_errors=[e.str() for e in groups.errors if e.code() != KafkaError.CLUSTER_AUTHORIZATION_FAILED],
         )
@@ -128,6 +150,19 @@ class MetadataClient:
         Kafka omits the offsets of topics that the user may not describe, and those of open transactions.
         """
         return {group: self._to_commits(result) for group, result in self._offsets.fetch(groups).items()}
+
+    def fetch_share_offsets(self, groups: Collection[str]) -> dict[str, Commits | Unreadable]:
+        """Like `fetch_offsets`, for the start offsets of share groups. These may be NO_START_OFFSET."""
+        results = _attempt(lambda: self._requests.describe_share_offsets(groups))
+        return {name: _to_starts(results if isinstance(results, RequestFailed) else results[name]) for name in groups}
+
+    def describe_access(self) -> AccessResponses:
+        requests = self._requests
+        return {
+            "acls": _attempt(requests.describe_acls),
+            "quotas": _attempt(requests.describe_quotas),
+            "users": _attempt(requests.describe_users),
+        }
 
     def fetch_high_watermarks(self, partitions: Collection[TopicPartition]) -> dict[TopicPartition, HighWatermark]:
         """Query all leaders at once. Partitions without a response are omitted."""
@@ -173,3 +208,16 @@ def _to_description(topic: DescribedTopic | KafkaError) -> TopicDescription | Un
 
 def _classify(error: KafkaError) -> Unreadable:
     return Unreadable.DENIED if error.code() in DENIED else Unreadable.FAILED
+
+
+def _to_starts(result: Mapping[TopicPartition, int] | RequestFailed) -> Commits | Unreadable:
+    if isinstance(result, RequestFailed):
+        return next((reason for reason in Unreadable if reason.state is classify_failure(result)), Unreadable.FAILED)
+    return {name: FetchedOffset(offset, None, "") for name, offset in result.items()}
+
+
+def _attempt(request: Callable[[], T]) -> T | RequestFailed:
+    try:
+        return request()
+    except RequestFailed as failure:
+        return failure

@@ -8,7 +8,9 @@ from dataclasses import dataclass, field, replace
 
 from tierd.base.ids import TopicPartition, Uuid
 from tierd.config.topic_settings import DAY_MS
+from tierd.kafka_client.cluster_requests import NO_START_OFFSET
 from tierd.remote.metadata.group_offset_files import GroupOffset, GroupOffsets
+from tierd.remote.metadata.kafka_group_inventory import GroupInventory
 from tierd.remote.metadata.kafka_topic_settings import EarlierRetention, KafkaTopicSettings
 from tierd.remote.metadata.topic_ids import TopicHistory
 from tierd.tiering.kafka_metadata.metadata_client import Commits, HighWatermark, TopicConfig, TopicDescription
@@ -40,6 +42,9 @@ class Observation:
     """None for a topic that does not exist. Each was the same before and after the offsets and settings were read."""
     configs: Mapping[str, TopicConfig] = field(default_factory=dict)
     groups: Mapping[str, Commits] = field(default_factory=dict)
+    share_groups: Mapping[str, Commits] = field(default_factory=dict)
+    inventory: GroupInventory = field(default_factory=GroupInventory)
+    """Without its share groups, which `merge_inventory` adds."""
     high_watermarks: Mapping[TopicPartition, HighWatermark] = field(default_factory=dict)
     ends_requested_ms: int | None = None
     """When the high watermarks were requested."""
@@ -156,6 +161,14 @@ def merge_groups(
     return tuple(group for group in merged if group.offsets)
 
 
+def merge_inventory(
+    previous: GroupInventory, seen: Observation, topics: Sequence[KafkaTopicSettings], ids: ArchiveIds
+) -> GroupInventory:
+    """Start offsets follow the same rules as committed offsets."""
+    share_groups = merge_groups(previous.share_groups, replace(seen, groups=seen.share_groups), topics, ids)
+    return replace(seen.inventory, share_groups=share_groups)
+
+
 def collect_end_offsets(seen: Observation, topics: Iterable[KafkaTopicSettings]) -> dict[Uuid, list[int | None]]:
     """Return this poll's high watermarks by topic id. Archived ones are never kept: they are of another time."""
     ends = {name: end.offset for name, end in seen.high_watermarks.items()}
@@ -180,6 +193,9 @@ class _OffsetMerger:
             if (topic_id := self.live.get(name.topic)) is None:
                 continue
             entry = before.get(key := (name.topic, topic_id.raw, name.partition))
+            if commit.offset == NO_START_OFFSET:
+                offsets |= {} if entry is None else {key: entry}
+                continue
             if entry is None or (entry.offset, entry.leader_epoch, entry.metadata) != commit:
                 entry = GroupOffset(name.topic, topic_id, name.partition, *commit, self.seen.now_ms)
             offsets[key] = _with_log_epoch(entry, self.seen.high_watermarks.get(name))

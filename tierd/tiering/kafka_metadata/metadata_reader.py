@@ -12,10 +12,14 @@ from confluent_kafka import KafkaException
 from tierd.base.clock import Clock
 from tierd.config.source_policy import SourcePolicy
 from tierd.kafka_client.admin import ClusterUnavailable, describe_names
+from tierd.kafka_client.cluster_requests import SHARE, STREAMS, classify_failure
 from tierd.remote.metadata.group_offset_files import GroupOffsets
+from tierd.remote.metadata.kafka_group_inventory import GroupInventory
+from tierd.remote.metadata.kafka_read_state import ReadState
 from tierd.remote.metadata.kafka_topic_settings import KafkaTopicSettings
 from tierd.remote.status.failures import printable
 from tierd.tiering.core.source_policies import DescribedPolicy
+from tierd.tiering.kafka_metadata.access_merge import AccessResponses
 from tierd.tiering.kafka_metadata.metadata_client import (
     ClusterListing,
     Commits,
@@ -41,7 +45,7 @@ class Poll:
     topic_names: Collection[str]
     """All topics that the cluster lists, selected or not."""
     denied: Sequence[str]
-    """A warning for each missing permission."""
+    """A warning for each missing permission, and for whatever else another poll may never resolve."""
     failed: Sequence[str]
     """A warning for everything else that could not be read."""
 
@@ -53,7 +57,7 @@ class MetadataReader:
         self, client: MetadataClient, clock: Clock, is_selected: Callable[[str], bool], section: str = "watch"
     ) -> None:
         """Messages refer to the settings in *section*."""
-        self._section = section
+        self.section = section
         self._client = client
         self._clock = clock
         self._is_selected = is_selected
@@ -78,12 +82,13 @@ class MetadataReader:
         cluster_id: str | None,
         topics: Sequence[KafkaTopicSettings],
         groups: Sequence[GroupOffsets],
+        inventory: GroupInventory,
         *,
         all_configs: bool,
     ) -> Poll:
         """Read the selected topics and all groups. Raises ClusterUnavailable.
 
-        The archived *topics* and *groups* are queried by name, because absence from a listing proves nothing.
+        The archived topics and groups are queried by name, because absence from a listing proves nothing.
         """
         client = self._client
         reconnect, self._has_failed = self._has_failed, True
@@ -91,10 +96,10 @@ class MetadataReader:
         if listing.cluster_id != cluster_id:
             raise ClusterUnavailable(
                 f"the archive belongs to Kafka cluster {cluster_id}, but cluster {listing.cluster_id} responded; "
-                f"check {self._section}.bootstrap"
+                f"check {self.section}.bootstrap"
             )
         live = {topic.topic: topic for topic in topics if topic.deleted_ms is None}
-        consumed = {entry.topic for group in groups for entry in group.offsets}
+        consumed = {entry.topic for group in (*groups, *inventory.share_groups) for entry in group.offsets}
         deleted = {topic.topic for topic in topics} - live.keys()
         names = {*filter(self._is_selected, listing.topics), *live, *(consumed - deleted)}
         is_full = all_configs or reconnect or self._polls % DESCRIBE_ALL_EVERY == 0
@@ -107,8 +112,14 @@ class MetadataReader:
         configs = await self._query(client.describe_configs, due)
         offsets = await self._query(client.fetch_offsets, {*listing.groups, *(g.group for g in groups if g.group)})
         commits = _readable(offsets)
+        share_names = {*listing.typed.select(SHARE), *(group.group for group in inventory.share_groups)}
+        shares = await self._query(client.fetch_share_offsets, share_names)
+        starts = _readable(shares)
+        unread = {name: Unreadable.UNSUPPORTED for name, group in listing.typed.groups.items() if not group.is_known}
+        unread |= {name: why for name, why in (*offsets.items(), *shares.items()) if isinstance(why, Unreadable)}
         # Offsets and settings are queried by name, which may have passed to a new topic in the meantime.
         used = await self.run_in_thread(partial(_find_changed_topics, groups, commits, live))
+        used |= _find_changed_topics(inventory.share_groups, starts, live)
         used |= {name for name, config in _readable(configs).items() if not _is_archived(live.get(name), config)}
         for name, again in (await self._query(client.describe_topics, used & existing.keys())).items():
             if not isinstance(again, TopicDescription) or again.kafka_id != existing[name].kafka_id:
@@ -123,13 +134,21 @@ class MetadataReader:
             topics=_readable(described),
             configs=_readable(configs),
             groups=commits,
+            share_groups=starts,
+            inventory=_build_inventory(inventory, listing, offsets, unread),
             high_watermarks=ends,
             ends_requested_ms=requested_ms,
         )
-        denied = _describe_denied(listing, described, self._configs_denied, offsets, self._section)
-        failed = list(_describe_failed(listing, described, configs, offsets))
+        denied = list(_describe_denied(listing, described, self._configs_denied, unread, self.section))
+        denied += _describe_unsupported(listing, unread)
+        failed = list(_describe_failed(listing, described, configs, unread))
         self._has_failed = bool(failed)
-        return Poll(seen, listing.brokers, listing.topics.keys(), list(denied), failed)
+        return Poll(seen, listing.brokers, listing.topics.keys(), denied, failed)
+
+    async def read_access(self) -> tuple[AccessResponses, int]:
+        """Return the ACLs, quotas and users of the cluster that `read` has checked, and the time of the requests."""
+        requested_ms = self._clock.now_ms()
+        return await self.run_in_thread(self._client.describe_access), requested_ms
 
     async def read_policies(self, names: Collection[str]) -> dict[str, DescribedPolicy]:
         """Implements `PolicyReader`. It may overlap with `read`.
@@ -163,6 +182,20 @@ class MetadataReader:
             if all(value is Unreadable.FAILED for value in batch.values()):
                 break
         return found
+
+
+def _build_inventory(
+    previous: GroupInventory, listing: ClusterListing, offsets: Mapping[str, object], unread: Mapping[str, Unreadable]
+) -> GroupInventory:
+    state = ReadState.READ if listing.may_list_all_groups else ReadState.DENIED
+    if listing.typed.failures:
+        state = classify_failure(listing.typed.failures[0])
+    unlisted = {name for name in previous.streams_groups if name not in listing.typed.groups and offsets.get(name)}
+    return GroupInventory(
+        streams_groups=frozenset(listing.typed.select(STREAMS) | unlisted),
+        unarchived={name: reason.state for name, reason in unread.items()},
+        listing=state,
+    )
 
 
 def _find_changed_topics(
@@ -233,6 +266,15 @@ def _describe_denied(
         yield f"offsets and settings are not archived: {lacks} the Describe permission on {subject}"
     if configs:
         yield f"settings are not archived: {lacks} the DescribeConfigs permission on {describe_names('topic', configs)}"
+
+
+def _describe_unsupported(listing: ClusterListing, groups: Mapping[str, Unreadable]) -> Iterator[str]:
+    if listing.typed.failures and not listing.group_errors:
+        reason = min(map(str, listing.typed.failures))
+        yield f"Streams-protocol groups and share groups may be missing from the archive: {reason}"
+    for cause in (Unreadable.UNSUPPORTED, Unreadable.UNSUPPORTED_LOGIN):
+        if names := _having(groups, cause):
+            yield f"the offsets of {describe_names('group', names)} are not archived: {cause.state.explanation}"
 
 
 def _describe_failed(

@@ -204,12 +204,9 @@ def _describe_missing(archived: ArchivedAccess) -> str:
 
 
 def _describe_unread(file: KafkaAccessFile) -> Iterator[str]:
-    for name, table in file.tables.items():
-        # A cluster without a request for quotas or users has none, but one without ACL requests may have other rules.
-        is_absent = table.state is ReadState.UNSUPPORTED and name != "acls" and not table.rows
-        if not table.is_current and not is_absent:
-            when = "" if table.read_ms is None else f" after {format_timestamp(table.read_ms)}"
-            yield f"the source's {TABLE_NOUNS[name]}s were not archived{when}, because {table.state.explanation}"
+    for name, table in file.unread_tables.items():
+        when = "" if table.read_ms is None else f" after {format_timestamp(table.read_ms)}"
+        yield f"the source's {TABLE_NOUNS[name]}s were not archived{when}, because {table.state.explanation}"
 
 
 def _name_users(file: KafkaAccessFile) -> set[str]:

@@ -10,6 +10,9 @@ from tierd.config.watch import is_topic_selected
 from tierd.doctor.results import Result, Status, failed, list_names, not_checked, passed, warned
 from tierd.doctor.runner import REQUEST_TIMEOUT_S
 from tierd.kafka_client.client_properties import load_source_properties
+from tierd.kafka_client.cluster_requests import SHARE
+from tierd.remote.metadata.kafka_read_state import ReadState
+from tierd.tiering.kafka_metadata.access_merge import CLUSTER_PERMISSIONS, describe_unread_access, merge_access
 from tierd.tiering.kafka_metadata.metadata_client import ClusterListing, MetadataClient, Unreadable
 
 MAX_GROUPS = 1000
@@ -48,6 +51,7 @@ class KafkaProbes:
             "kafka schemas": self.check_schemas,
             "kafka groups": self.check_groups,
             "kafka cluster": self.check_cluster,
+            "kafka acls": self.check_access,
         }
 
     def check_connection(self) -> Result:
@@ -69,6 +73,21 @@ class KafkaProbes:
             "Describe is denied on the cluster, so groups that tierd may not describe are skipped silently",
             f"grant Describe on the cluster to the user in {self.table}.client",
         )
+
+    def check_access(self) -> Result:
+        responses = self._client.describe_access()
+        file = merge_access(None, responses, now_ms=0)
+        if not (unread := file.unread_tables):
+            if file.acls.state is ReadState.NO_AUTHORIZER:
+                return passed("the cluster has no authorizer; its quotas and user names can be archived")
+            return passed("ACLs, quotas and user names can be archived")
+        problem = "; ".join(describe_unread_access(file, responses, self.table))
+        if needed := {CLUSTER_PERMISSIONS[name] for name, table in unread.items() if table.state is ReadState.DENIED}:
+            operations = " and ".join(sorted(needed))
+            return warned(problem, f"grant {operations} on the cluster to the user in {self.table}.client")
+        if any(table.state is ReadState.FAILED for table in unread.values()):
+            return not_checked(problem, "run again when the cluster is healthy")
+        return warned(problem, "keep a copy of them elsewhere")
 
     def check_topics(self) -> Result:
         names = self._topics()
@@ -97,7 +116,15 @@ class KafkaProbes:
 
     def check_groups(self) -> Result:
         responses = self._client.fetch_offsets(sorted(self.listing.groups)[:MAX_GROUPS])
-        return judge_access("Describe", "group", responses, "their offsets are not archived", self.table)
+        if shares := self.listing.typed.select(SHARE):
+            responses |= self._client.fetch_share_offsets(sorted(shares)[:MAX_GROUPS])
+        result = judge_access("Describe", "group", responses, "their offsets are not archived", self.table)
+        if result.status is not Status.WARN and (failures := self.listing.typed.failures):
+            return warned(
+                f"cannot list Streams-protocol groups and share groups: {failures[0]}",
+                f"if there are any, check the brokers, and give {self.table}.client a login that mirror mode supports",
+            )
+        return result
 
     def _topics(self) -> list[str]:
         """Kafka does not list the topics that the user may not describe, but their directories reveal them."""
@@ -121,7 +148,7 @@ def judge_access(
             f"grant {operation} on them to the user in {table}.client"
             + (f", or add them to {table}.topics.exclude" if kind == "topic" else ""),
         )
-    if unknown := [name for name, response in responses.items() if response is Unreadable.FAILED]:
+    if unknown := [name for name, response in responses.items() if isinstance(response, Unreadable)]:
         return not_checked(
             f"Kafka returned an error for {list_names(unknown)}", "run again when the cluster is healthy"
         )

@@ -21,6 +21,9 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
+AccessResponses = Mapping[str, Sequence[Any] | RequestFailed]
+"""The rows of each table of a `KafkaAccessFile`."""
+
 SHARE: Final = "share"
 STREAMS: Final = "streams"
 NO_START_OFFSET: Final = -1
@@ -72,6 +75,14 @@ def classify_failure(failure: RequestFailed) -> ReadState:
     if isinstance(failure, UnsupportedLogin):
         return ReadState.UNSUPPORTED_LOGIN
     return ReadState.UNSUPPORTED if isinstance(failure, UnsupportedRequest) else ReadState.FAILED
+
+
+def try_request(request: Callable[[], T]) -> T | RequestFailed:
+    """Call *request*, and return its failure instead of raising it."""
+    try:
+        return request()
+    except RequestFailed as failure:
+        return failure
 
 
 class ListedGroup(NamedTuple):
@@ -165,6 +176,14 @@ class ClusterRequests:
             if result.error_code != ErrorCode.RESOURCE_NOT_FOUND
             for info in _check(result).credential_infos
         ]
+
+    def describe_access(self) -> AccessResponses:
+        """Return each failure instead of raising it."""
+        return {
+            "acls": try_request(self.describe_acls),
+            "quotas": try_request(self.describe_quotas),
+            "users": try_request(self.describe_users),
+        }
 
     def _send(self, api: tuple[int, range], **fields: Any) -> Any:
         return self._run(lambda client: client.send(api, **fields))

@@ -1,4 +1,4 @@
-"""`tierd groups`: lists the archived consumer groups and their committed offsets. The bucket is only read."""
+"""`tierd groups`: lists the archived groups and their offsets. The bucket is only read."""
 
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
@@ -26,6 +26,7 @@ from tierd.remote.metadata.topic_files import TopicFile, list_topic_keys, read_t
 from tierd.remote.object_keys import KafkaSeries, Series
 from tierd.remote.store_factory import Bucket, advise_on_empty_location
 from tierd.tiering.metadata.group_and_acl_backups import list_files
+from tierd.tools.restore.archived_groups import read_archived_groups
 from tierd.tools.restore.archived_metadata import add_deleted_offsets, read_metadata
 
 _COLUMNS = ("group", "topic", "partition", "offset", "since (UTC)")
@@ -37,11 +38,14 @@ _MAX_NAME_CHARS = 1000
 @json_option
 @archive_options
 def groups(archive: Archive, group: str | None, as_json: bool) -> int:
-    """List the archived offsets of all consumer groups, or of GROUP, and the age of their snapshot.
+    """List the archived offsets of all groups, or of GROUP, and the age of their snapshot.
 
     These are the offsets with which `tierd restore` and `tierd replay` start. OFFSET is the next offset that the group
     reads. SINCE is the time of the commit or, because Kafka does not report that, when tierd first saw the offset.
     A snapshot is written only when offsets change, and that of an import has the time of its latest commit.
+
+    For a share group, OFFSET is the start offset, below which every record is finished. Warnings name the groups that
+    could not be archived.
 
     Exits with 1 if the newest snapshot is corrupt. The newest intact one is then listed, if there is one.
     """
@@ -51,18 +55,31 @@ def groups(archive: Archive, group: str | None, as_json: bool) -> int:
     offsets: dict[str, list[GroupOffset]] = defaultdict(list)
     for part in file.groups if file else ():
         offsets[part.group] += part.offsets
-    if group is not None and group not in offsets and not problems:
-        close = get_close_matches(group, offsets, n=1)
+    inventory = read_archived_groups(bucket, None).inventory
+    types = dict.fromkeys(inventory.streams_groups, "streams")
+    rows = [_group_row(name, types.get(name, "consumer"), offsets[name]) for name in sorted(offsets)]
+    share_rows = [_group_row(share.group, "share", share.offsets) for share in inventory.share_groups]
+    names = {row["group"] for row in (*rows, *share_rows)}
+    if group is not None and group not in names and not problems:
+        close = get_close_matches(group, names, n=1)
         hint = f"did you mean {_escape(close[0])}?" if close else "`tierd groups` lists its groups"
+        if group in inventory.unarchived:
+            hint = inventory.unarchived[group].explanation
         raise UsageError(f"{bucket.url} has no offsets of group '{_escape(group)}'; {hint}")
+    warnings = list(inventory.describe_unarchived())
     document = {
         "url": bucket.url,
         "taken_ms": None if file is None else file.taken_ms,
         "age_ms": None if file is None else max(0, SystemClock().now_ms() - file.taken_ms),
-        "groups": [_group_row(name, offsets[name]) for name in sorted(offsets) if group in (None, name)],
+        "groups": [row for row in rows if group in (None, row["group"])],
+        "share_groups": [row for row in share_rows if group in (None, row["group"])],
+        "unarchived_groups": [{"group": name, "reason": reason} for name, reason in inventory.unarchived.items()],
+        "warnings": warnings,
         "problems": problems,
     }
     print_document(document, as_json, _print_table)
+    for warning in warnings:
+        click.echo(f"warning: {warning}", err=True)
     for problem in problems:
         click.echo(problem, err=True)
     return Exit.FAILED if problems else Exit.DONE
@@ -102,7 +119,7 @@ def _corrupt(bucket: Bucket) -> Iterator[str]:
                 yield key
 
 
-def _group_row(name: str, offsets: Sequence[GroupOffset]) -> dict[str, Any]:
+def _group_row(name: str, group_type: str, offsets: Sequence[GroupOffset]) -> dict[str, Any]:
     rows = [
         {
             "topic": entry.topic,
@@ -115,11 +132,12 @@ def _group_row(name: str, offsets: Sequence[GroupOffset]) -> dict[str, Any]:
         }
         for entry in sorted(offsets, key=lambda entry: (entry.topic, entry.partition, entry.commit_ms))
     ]
-    return {"group": name, "offsets": rows}
+    return {"group": name, "type": group_type, "offsets": rows}
 
 
 def _print_table(document: Mapping[str, Any]) -> None:
-    entries = [(group["group"], entry) for group in document["groups"] for entry in group["offsets"]]
+    listed = [*document["groups"], *document["share_groups"]]
+    entries = [(_label(group), entry) for group in listed for entry in group["offsets"]]
     if not entries:
         if not document["problems"]:
             click.echo("no archived consumer group offsets")
@@ -132,10 +150,14 @@ def _print_table(document: Mapping[str, Any]) -> None:
         is_name_reused = entry["topic_id"] is not None and len(ids[entry["topic"]]) > 1
         topic = f"{entry['topic']}.{entry['topic_id']}" if is_name_reused else entry["topic"]
         committed = format_timestamp(entry["commit_ms"]).removesuffix(" UTC")
-        rows.append([_escape(group), _escape(topic), str(entry["partition"]), str(entry["offset"]), committed])
+        rows.append([group, _escape(topic), str(entry["partition"]), str(entry["offset"]), committed])
     click.echo("\n".join(plain_table(_COLUMNS, rows, (2, 3))))
     taken = f"{format_timestamp(document['taken_ms'])}, {age(document['age_ms'])} ago"
-    click.echo(f"{counted(len(document['groups']), 'group')} in the snapshot of {taken}")
+    click.echo(f"{counted(len(listed), 'group')} in the snapshot of {taken}")
+
+
+def _label(group: Mapping[str, Any]) -> str:
+    return _escape(group["group"]) + ("" if group["type"] == "consumer" else f" ({group['type']})")
 
 
 def _escape(name: str) -> str:

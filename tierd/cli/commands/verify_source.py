@@ -17,8 +17,17 @@ from tierd.cli.common.output import format_offsets, print_json, progress_bars, s
 from tierd.config.model import Settings
 from tierd.kafka_client.admin import TIMEOUT_S, create_admin
 from tierd.kafka_client.client_properties import load_connection_properties
+from tierd.remote.metadata.kafka_access import TABLE_NOUNS
 from tierd.tools.source_check.inputs import CheckRequest
-from tierd.tools.source_check.results import Finding, GroupResult, PartitionResult, SourceReport, State, TopicResult
+from tierd.tools.source_check.results import (
+    AccessResult,
+    Finding,
+    GroupResult,
+    PartitionResult,
+    SourceReport,
+    State,
+    TopicResult,
+)
 from tierd.tools.source_check.source_check import compare_with_source
 
 _MAX_LINE_CHARS = 1000
@@ -65,6 +74,7 @@ def _to_document(report: SourceReport, request: CheckRequest) -> dict[str, Any]:
         "unverified": [item.row() for item in report.unverified],
         "topics": [_to_topic_row(topic) for topic in report.topics],
         "groups": [{"group": group.group, "offsets": group.offsets, **_to_row(group)} for group in report.groups],
+        "access": [{"kind": table.kind, "rows": table.rows, **_to_row(table)} for table in report.access],
     }
 
 
@@ -87,7 +97,7 @@ def _to_topic_row(topic: TopicResult) -> dict[str, Any]:
     }
 
 
-def _to_row(result: TopicResult | PartitionResult | GroupResult) -> dict[str, Any]:
+def _to_row(result: TopicResult | PartitionResult | GroupResult | AccessResult) -> dict[str, Any]:
     return {
         "state": result.state,
         "verdict": result.verdict,
@@ -105,6 +115,9 @@ def _format_report(report: SourceReport, request: CheckRequest) -> Iterator[str]
         lines = map(_format_finding, group.findings)
         for line in lines if group.findings else [f"{State.EQUAL}: {counted(group.offsets, 'committed offset')}"]:
             yield f"group {group.group}: {line}"
+    for table in report.access:
+        for line in map(_format_finding, table.findings) if table.findings else [f"{State.EQUAL}: {table.rows}"]:
+            yield f"{TABLE_NOUNS[table.kind]}s: {line}"
     yield from (f"{item.topic}-{item.partition}: {Verdict.WARNING}: {item}" for item in report.unverified)
     yield from (f"note: {note}" for note in report.notes)
     partitions = [partition for topic in report.topics for partition in topic.partitions]

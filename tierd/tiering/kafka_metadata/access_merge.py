@@ -1,11 +1,11 @@
 """Combines the ACLs, quotas and user names that one poll has read with the archived ones. Pure."""
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from typing import Any
 
 from tierd.config.topic_settings import HOUR_MS
-from tierd.kafka_client.cluster_requests import classify_failure
+from tierd.kafka_client.cluster_requests import AccessResponses, classify_failure
 from tierd.kafka_client.source_cluster import RequestFailed
 from tierd.remote.metadata.kafka_access import TABLE_NOUNS, AccessTable, KafkaAccessFile
 from tierd.remote.metadata.kafka_read_state import ReadState
@@ -13,9 +13,6 @@ from tierd.remote.metadata.kafka_read_state import ReadState
 REFRESH_MS = HOUR_MS
 """Unchanged rows are written again this often, so that an old file shows that nothing has checked them since."""
 CLUSTER_PERMISSIONS = {"acls": "Describe", "quotas": "DescribeConfigs", "users": "Describe"}
-
-AccessResponses = Mapping[str, Sequence[Any] | RequestFailed]
-"""The rows of each table of a `KafkaAccessFile`."""
 
 
 def merge_access(previous: KafkaAccessFile | None, responses: AccessResponses, now_ms: int) -> KafkaAccessFile:

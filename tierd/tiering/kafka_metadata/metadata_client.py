@@ -4,23 +4,26 @@ It has its own connections, because a broker answers the requests of one connect
 not wait for these.
 """
 
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from enum import Enum, auto
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from confluent_kafka import KafkaError, KafkaException
 from confluent_kafka.admin import AclOperation, ConfigEntry, ConfigSource
 
 from tierd.base.ids import NO_ID, TopicPartition, Uuid
 from tierd.kafka_client.admin import DENIED, TIMEOUT_S, DescribedTopic, create_admin, omit_errors
-from tierd.kafka_client.cluster_requests import ClusterRequests, GroupListing, classify_failure
+from tierd.kafka_client.cluster_requests import (
+    AccessResponses,
+    ClusterRequests,
+    GroupListing,
+    classify_failure,
+    try_request,
+)
 from tierd.kafka_client.group_offset_client import GroupOffsetClient, GroupResult
 from tierd.kafka_client.source_cluster import RequestFailed
 from tierd.remote.metadata.kafka_read_state import ReadState
-from tierd.tiering.kafka_metadata.access_merge import AccessResponses
-
-T = TypeVar("T")
 
 _ALWAYS_RECORDED: Final = ("cleanup.policy", "retention.ms", "retention.bytes")
 
@@ -112,7 +115,7 @@ class MetadataClient:
         except KafkaException as error:
             raise self._admin.explain_unavailable(error.args[0]) from error
         self._requests.cluster_id = metadata.cluster_id
-        typed = _attempt(self._requests.list_groups)
+        typed = try_request(self._requests.list_groups)
         if isinstance(typed, RequestFailed):
             typed = GroupListing({}, [typed])
         committing = {name for name, group in typed.groups.items() if group.commits_offsets}
@@ -153,16 +156,11 @@ class MetadataClient:
 
     def fetch_share_offsets(self, groups: Collection[str]) -> dict[str, Commits | Unreadable]:
         """Like `fetch_offsets`, for the start offsets of share groups. These may be NO_START_OFFSET."""
-        results = _attempt(lambda: self._requests.describe_share_offsets(groups))
+        results = try_request(lambda: self._requests.describe_share_offsets(groups))
         return {name: _to_starts(results if isinstance(results, RequestFailed) else results[name]) for name in groups}
 
     def describe_access(self) -> AccessResponses:
-        requests = self._requests
-        return {
-            "acls": _attempt(requests.describe_acls),
-            "quotas": _attempt(requests.describe_quotas),
-            "users": _attempt(requests.describe_users),
-        }
+        return self._requests.describe_access()
 
     def fetch_high_watermarks(self, partitions: Collection[TopicPartition]) -> dict[TopicPartition, HighWatermark]:
         """Query all leaders at once. Partitions without a response are omitted."""
@@ -214,10 +212,3 @@ def _to_starts(result: Mapping[TopicPartition, int] | RequestFailed) -> Commits 
     if isinstance(result, RequestFailed):
         return next((reason for reason in Unreadable if reason.state is classify_failure(result)), Unreadable.FAILED)
     return {name: FetchedOffset(offset, None, "") for name, offset in result.items()}
-
-
-def _attempt(request: Callable[[], T]) -> T | RequestFailed:
-    try:
-        return request()
-    except RequestFailed as failure:
-        return failure

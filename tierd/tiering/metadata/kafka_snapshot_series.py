@@ -13,6 +13,7 @@ from tierd.archive.catalog.catalog import Catalog
 from tierd.base.clock_guard import ClockGuard
 from tierd.base.errors import DiskFull
 from tierd.config.topic_settings import HOUR_MS
+from tierd.remote.metadata.corrupt_read_retry import retry_if_corrupt
 from tierd.remote.metadata.kafka_access import parse_kafka_access
 from tierd.remote.metadata.kafka_group_offsets import parse_kafka_groups
 from tierd.remote.metadata.kafka_snapshots import ListedSnapshot, list_snapshots, put_snapshot, read_snapshots
@@ -140,13 +141,20 @@ def _find_earliest_cut(bucket: Bucket, now_ms: int) -> int | None:
 
 
 def read_newest_snapshot(bucket: Bucket, series: KafkaSeries) -> bytes | None:
-    """Return the newest file that can be parsed, or None. Raises NewerFormat, RemoteUnavailable."""
+    """Return the newest file that can be parsed, or None. Raises NewerFormat, RemoteUnavailable.
+
+    An older file of ACLs may have revoked ones, so this raises CorruptFile if the newest is corrupt.
+    """
 
     def validate(raw: bytes, where: str) -> bytes:
         _PARSERS[series](raw, where)
         return raw
 
-    return next(read_snapshots(bucket.store, list_snapshots(bucket.store, bucket.keys, series), validate), None)
+    listed = list_snapshots(bucket.store, bucket.keys, series)
+    if listed and series is KafkaSeries.ACCESS:
+        key = listed[-1].key
+        return retry_if_corrupt(lambda: validate(bucket.store.get(key), key))
+    return next(read_snapshots(bucket.store, listed, validate), None)
 
 
 def find_missing_snapshots(bucket: Bucket, catalog: Catalog) -> Iterator[str]:

@@ -4,18 +4,19 @@ Kafka does not tell when an offset was committed. So a group of a kind that is a
 """
 
 from collections import Counter
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 
 from tierd.archive.verify.findings import Verdict
 from tierd.base.ids import TopicPartition, Uuid
 from tierd.base.text import counted
-from tierd.remote.metadata.group_offset_files import GroupFile
+from tierd.remote.metadata.group_offset_files import GroupFile, GroupOffsets
+from tierd.remote.metadata.kafka_group_inventory import GroupInventory
+from tierd.remote.metadata.kafka_read_state import ReadState
 from tierd.tools.source_check.inputs import ReadFailure, SourceGroup
 from tierd.tools.source_check.results import Finding, GroupResult, State
 
-_STREAMS = "tierd does not archive groups of the Streams protocol (group.protocol=streams)"
-_SHARE = "a share group, or a Streams group that has not committed yet; tierd archives neither"
+_NO_INVENTORY = "the archive has no Streams-protocol or share groups, which imports and release 0.2.0 leave out"
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,28 +29,48 @@ class ComparedTopic:
 
 class GroupComparison:
     def __init__(
-        self, snapshot: GroupFile | None, topics: Mapping[str, ComparedTopic], *, has_all_topics: bool
+        self,
+        snapshot: GroupFile | None,
+        topics: Mapping[str, ComparedTopic],
+        inventory: GroupInventory | None = None,
+        *,
+        has_all_topics: bool,
     ) -> None:
         """Offsets in other topics than *topics* are ignored."""
         self._snapshot = snapshot
         self._topics = topics
         self._has_all_topics = has_all_topics
-        self._archived: dict[str, dict[TopicPartition, int]] = {}
-        for group in snapshot.groups if snapshot else ():
-            offsets = self._archived.setdefault(group.group, {})
+        self._inventory = inventory
+        self._committed = self._index(snapshot.groups if snapshot else ())
+        self._starts = self._index(inventory.share_groups if inventory else ())
+
+    def _index(self, groups: Iterable[GroupOffsets]) -> dict[str, dict[TopicPartition, int]]:
+        archived: dict[str, dict[TopicPartition, int]] = {}
+        for group in groups:
+            offsets = archived.setdefault(group.group, {})
             for entry in group.offsets:
-                if entry.topic in topics and entry.topic_id in topics[entry.topic].archived_ids:
+                if entry.topic in self._topics and entry.topic_id in self._topics[entry.topic].archived_ids:
                     offsets[TopicPartition(entry.topic, entry.partition)] = entry.offset
+        return archived
+
+    def _explain_omission(self, group: SourceGroup) -> str | None:
+        """Return why the next snapshot will not have the group's offsets either, or None if it may."""
+        if self._inventory is None:
+            return None if group.is_consumer_group else _NO_INVENTORY
+        if not group.is_consumer_group and self._inventory.listing is ReadState.UNSUPPORTED_LOGIN:
+            return self._inventory.listing.explanation
+        state = self._inventory.unarchived.get(group.name)
+        return None if state is None or state is ReadState.FAILED else state.explanation
 
     def compare(self, group: SourceGroup) -> GroupResult | None:
         """Return None for a group that has nothing to do with the chosen topics."""
         if isinstance(group.offsets, ReadFailure):
             failure = Finding(State.UNKNOWN, Verdict.FAILURE, f"cannot read its offsets: {group.offsets.reason}")
             return GroupResult(group=group.name, offsets=0, findings=[failure])
-        if not group.is_consumer_group and not group.offsets:
-            finding = Finding(State.MISSING, Verdict.FAILURE, _SHARE)
+        if not group.is_consumer_group and not group.offsets and (omission := self._explain_omission(group)):
+            finding = Finding(State.MISSING, Verdict.FAILURE, omission)
             if not self._has_all_topics:
-                finding = Finding(State.UNKNOWN, Verdict.WARNING, f"{_SHARE}, and cannot tell which topics it reads")
+                finding = Finding(State.UNKNOWN, Verdict.WARNING, f"{omission}; cannot tell which topics it reads")
             return GroupResult(group=group.name, offsets=0, findings=[finding])
         offsets = {name: offset for name, offset in group.offsets.items() if name.topic in self._topics}
         if not offsets and not self._has_all_topics:
@@ -57,20 +78,21 @@ class GroupComparison:
         return GroupResult(group=group.name, offsets=len(offsets), findings=list(self._check_offsets(group, offsets)))
 
     def _check_offsets(self, group: SourceGroup, offsets: Mapping[TopicPartition, int]) -> Iterator[Finding]:
-        archived = self._archived.get(group.name, {})
+        omission = self._explain_omission(group)
+        archived = (self._starts if group.is_share_group else self._committed).get(group.name, {})
         changed = [name for name, offset in offsets.items() if archived.get(name) != offset]
         due = []
         for topic, count in sorted(Counter(name.topic for name in changed).items()):
             cause = self._topics[topic].unarchived
-            if cause.state is State.BEHIND or (cause.state is State.UNKNOWN and not group.is_consumer_group):
+            if cause.state is State.BEHIND or (cause.state is State.UNKNOWN and omission):
                 due += [name for name in changed if name.topic == topic]
             else:
                 yield replace(cause, detail=f"{counted(count, 'committed offset')} in topic {topic}: {cause.detail}")
         if not due:
             return
         subject = f"{len(due)} of {counted(len(offsets), 'committed offset')}"
-        if not group.is_consumer_group:
-            yield Finding(State.MISSING, Verdict.FAILURE, f"the archive lacks {subject}: {_STREAMS}")
+        if omission:
+            yield Finding(State.MISSING, Verdict.FAILURE, f"the archive lacks {subject}: {omission}")
         elif self._snapshot is None:
             yield Finding(State.UNKNOWN, Verdict.WARNING, "the archive has no group offsets at all")
         else:

@@ -70,6 +70,8 @@ class SourceGroup:
     is_consumer_group: bool
     """False for a group of the Streams or share protocol."""
     offsets: Mapping[TopicPartition, int] | ReadFailure
+    is_share_group: bool = False
+    """If so, `offsets` are its start offsets."""
 
 
 class Origin(Enum):

@@ -104,12 +104,21 @@ class GroupResult(_Result):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class AccessResult(_Result):
+    kind: str
+    """`acls`, `quotas` or `users`."""
+    rows: int
+    """Their number in the source. A user counts once for each SCRAM mechanism."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class SourceReport:
     archive_id: Uuid | None
     cluster_id: str | None
     started_ms: int
     topics: Sequence[TopicResult]
     groups: Sequence[GroupResult]
+    access: Sequence[AccessResult] = ()
     problems: Sequence[str]
     """The failures that concern no single topic or group."""
     notes: Sequence[str]
@@ -121,7 +130,7 @@ class SourceReport:
 
     @property
     def verdict(self) -> Verdict:
-        verdicts = [result.verdict for result in (*self.topics, *self.groups)]
+        verdicts = [result.verdict for result in (*self.topics, *self.groups, *self.access)]
         verdicts += [Verdict.FAILURE] if self.problems else []
         verdicts += [Verdict.WARNING] if self.unverified else []
         return worst_verdict(verdicts)

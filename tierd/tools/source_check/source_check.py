@@ -19,6 +19,8 @@ from tierd.kafka_client.admin import KafkaAdmin, describe_names
 from tierd.remote.metadata.archive_id import read_archive
 from tierd.remote.metadata.heads import ALL_OFFSETS, read_head
 from tierd.remote.status.views import ArchivedTopic
+from tierd.tools.restore.archived_access import read_archived_access
+from tierd.tools.source_check.access_comparison import compare_access
 from tierd.tools.source_check.archive_snapshot import ArchiveSnapshot
 from tierd.tools.source_check.group_comparison import ComparedTopic, GroupComparison
 from tierd.tools.source_check.inputs import ArchivedLog, CheckRequest, ReadFailure, SourceLog, SourceTopic
@@ -90,7 +92,13 @@ def compare_with_source(
     )
     compare_ranges(bucket, admin, clock, ranges, report_progress)
     snapshot = None if archive.groups is None else archive.groups.offsets
-    comparison = GroupComparison(snapshot, check.describe_topics(), has_all_topics=not request.topics)
+    listed = None if archive.groups is None else archive.groups.inventory
+    comparison = GroupComparison(snapshot, check.describe_topics(), listed, has_all_topics=not request.topics)
+    access = []
+    if not request.topics:
+        stored = read_archived_access(inventory.bucket)
+        archive.problems += filter(None, [stored.error])
+        access = list(compare_access(cluster.requests.describe_access(), stored.file))
     archived_ids = {topic.archived_id for topic in check.topics}
     return SourceReport(
         archive_id=None if identity is None else identity.archive_id,
@@ -98,6 +106,7 @@ def compare_with_source(
         started_ms=started_ms,
         topics=sorted([*failed, *check.collect_results()], key=lambda result: result.topic),
         groups=[result for result in map(comparison.compare, groups) if result is not None],
+        access=access,
         problems=[*archive.problems, *(f"cannot list all groups: {error}" for error in group_errors)],
         notes=list(check.list_notes()),
         unverified=[item for item in archive.unverified if item.part.topic_id in archived_ids],

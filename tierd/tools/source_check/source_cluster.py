@@ -12,7 +12,9 @@ from confluent_kafka.admin import OffsetSpec
 
 from tierd.base.ids import NO_ID, TopicPartition, Uuid
 from tierd.kafka_client.admin import DENIED, KafkaAdmin, omit_errors
+from tierd.kafka_client.cluster_requests import NO_START_OFFSET, SHARE, ClusterRequests, GroupListing
 from tierd.kafka_client.group_offset_client import GroupOffsetClient, GroupResult
+from tierd.kafka_client.source_cluster import RequestFailed
 from tierd.tools.source_check.inputs import ReadFailure, SourceGroup, SourceLog, SourceTopic
 
 Key = TypeVar("Key")
@@ -30,6 +32,7 @@ class SourceCluster:
 
     def __init__(self, admin: KafkaAdmin) -> None:
         self.admin = admin
+        self.requests = ClusterRequests(admin.properties, admin.timeout_s)
 
     def list_topics(self) -> tuple[str | None, list[str]]:
         """Return the cluster id, and the names of the topics that the user may describe."""
@@ -96,7 +99,23 @@ class SourceCluster:
             SourceGroup(name=name, is_consumer_group=name in consumers, offsets=self._to_offsets(results[name]))
             for name in names
         ]
-        return groups, errors
+        shares = self._read_share_groups({group.name for group in groups if group.name in others and not group.offsets})
+        return [shares.get(group.name, group) for group in groups], errors
+
+    def _read_share_groups(self, candidates: set[str]) -> dict[str, SourceGroup]:
+        """Return the share groups among *candidates*. If their types are unknown, return each with that failure."""
+        try:
+            listing = self.requests.list_groups() if candidates else GroupListing({})
+            if listing.failures:
+                raise listing.failures[0]
+            names = candidates & listing.select(SHARE)
+            results = self.requests.describe_share_offsets(names) if names else {}
+        except RequestFailed as failure:
+            results = dict.fromkeys(candidates, failure)
+        return {
+            name: SourceGroup(name=name, is_consumer_group=False, is_share_group=True, offsets=_to_starts(result))
+            for name, result in results.items()
+        }
 
     def _list_non_classic_groups(self, errors: list[str]) -> set[str]:
         """Only the deprecated `list_groups` includes the groups of the Streams and share protocols."""
@@ -166,3 +185,9 @@ class SourceCluster:
 
 def _may_succeed_later(result: object) -> bool:
     return isinstance(result, KafkaError) and result.code() not in DENIED
+
+
+def _to_starts(result: Mapping[TopicPartition, int] | RequestFailed) -> Mapping[TopicPartition, int] | ReadFailure:
+    if isinstance(result, RequestFailed):
+        return ReadFailure(str(result))
+    return {name: offset for name, offset in result.items() if offset != NO_START_OFFSET}

@@ -42,10 +42,11 @@ def remaining_steps(plan: Plan) -> list[Step]:
     if plan.settings.is_watch and "pin_max_bytes" not in plan.settings.watch.model_fields_set:
         choice = "without a limit, pins can fill Kafka's disk during a bucket outage; with one, records can be lost"
         steps.append(step(f"Choose watch.pin.max.bytes in {unit.config}: {choice}."))
+    permissions = "Describe and DescribeConfigs on the cluster and the topics, and Describe on the groups"
     if mode_of(plan.settings).mirrors_cluster:
-        steps.append(
-            step("In Kafka, allow Read, Describe and DescribeConfigs on the topics, and Describe on the groups.")
-        )
+        steps.append(step(f"In Kafka, allow Read on the topics and on __consumer_offsets, {permissions}."))
+    elif plan.settings.is_watch:
+        steps.append(step(f"In Kafka, allow {permissions}."))
     start: list[list[str | Path]] = [["systemctl", "daemon-reload"], ["systemctl", "enable", "--now", unit.name]]
     if plan.unit_file.path.parent != UNIT_DIRECTORY:
         start.insert(0, ["cp", "-i", plan.unit_file.path, f"{UNIT_DIRECTORY}/"])

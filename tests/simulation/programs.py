@@ -22,6 +22,7 @@ from tierd.archive.records import batch_decoder
 from tierd.broker.network.acceptor import Acceptor
 from tierd.cli.main import run
 from tierd.kafka_client import admin
+from tierd.kafka_client.cluster_requests import ClusterRequests, GroupListing
 from tierd.kafka_client.group_offset_client import GroupOffset, GroupOffsetClient
 from tierd.remote import store_factory
 
@@ -45,6 +46,8 @@ def install():
         for module in pkgutil.walk_packages([f"{kio.schema.__path__[0]}/{api}"], f"kio.schema.{api}."):
             importlib.import_module(module.name)
     GroupOffsetClient.fetch = _fetch_group_offsets
+    ClusterRequests.list_groups = lambda _: GroupListing({})
+    ClusterRequests.describe_acls = ClusterRequests.describe_quotas = ClusterRequests.describe_users = lambda _: []
     store_factory.FileStore = Client
     Acceptor.open = _listen
     asyncio.create_subprocess_exec = _start_child

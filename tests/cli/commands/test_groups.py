@@ -76,7 +76,12 @@ def test_one_group_as_json(snapshots):
     assert document == {
         "url": f"file:{snapshots.folder}",
         "taken_ms": COMMIT_MS,
-        "groups": [{"group": "billing", "offsets": [entry | {"metadata": "m", "commit_ms": COMMIT_MS}]}],
+        "groups": [
+            {"group": "billing", "type": "consumer", "offsets": [entry | {"metadata": "m", "commit_ms": COMMIT_MS}]}
+        ],
+        "share_groups": [],
+        "unarchived_groups": [],
+        "warnings": [],
         "problems": [],
     }
 

@@ -76,6 +76,8 @@ class HeadFields:
     gaps: tuple[Gap, ...] = ()
     lost: tuple[tuple[int, int], ...] = ()
     """Ranges [start, stop) that the local log lost before they were uploaded. A segment may still span them."""
+    purged_to: int = 0
+    """For a repartition topic, the last known log start offset in Kafka. The archive keeps the records below it."""
     pending_deletes: tuple[PendingDelete, ...] = ()
     """The deadlines of the segments below the log start offset, ascending. They only affect messages."""
     compacted_below: int | None = None
@@ -109,6 +111,10 @@ class HeadFields:
     def end_offset(self) -> int:
         """The offset at which the archive ends. It is never below the log start offset."""
         return max(self.copied_to or 0, self.log_start)
+
+    @property
+    def purged_spans(self) -> tuple[tuple[int, int], ...]:
+        return tuple((gap.start, gap.stop) for gap in self.gaps if gap.purged_by is not None)
 
     @property
     def released_to(self) -> int:

@@ -7,6 +7,7 @@ from itertools import accumulate
 from operator import attrgetter
 
 from tierd.base.errors import CorruptFile
+from tierd.config.topic_names import is_repartition_topic
 from tierd.storage.errors import CorruptBatch, MarkerInDoubt, OffsetsSkipped, UnsupportedBatch
 from tierd.storage.format.batch import ControlType, batch_size_at, encode_control_batch, parse_control
 from tierd.storage.format.batch_header import (
@@ -237,7 +238,9 @@ class MirrorAppender:
             target.roll()  # an empty segment has no objects, so the bucket shows the gap before a head records it
             target._continue_at(offset)
         fields = {"partition": str(target.name), "start": start, "stop": offset}
-        log.error("the source deleted offsets before they were fetched", extra=fields)
+        # In a repartition topic, the tierer decides whether this is a loss, and logs that.
+        level = logging.INFO if is_repartition_topic(target.name.topic) else logging.ERROR
+        log.log(level, "the source deleted offsets before they were fetched", extra=fields)
 
     def _write_marker(self, marker: Marker) -> None:
         target = self._log

@@ -1,6 +1,6 @@
 """Arithmetic on half-open offset ranges: merging, coverage and gaps."""
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 
 Span = tuple[int, int]
@@ -47,3 +47,8 @@ def uncovered(spans: Iterable[Span], start: int, stop: int) -> list[Span]:
             gaps.append((start, min(begin, stop)))
         start = max(start, end)
     return gaps
+
+
+def subtract(spans: Iterable[Span], removed: Collection[Span]) -> list[Span]:
+    """Return the parts of *spans* that are in none of *removed*."""
+    return [rest for span in spans for rest in uncovered(removed, *span)]

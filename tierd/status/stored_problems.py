@@ -3,11 +3,12 @@
 A running daemon, a stopped one and `tierd status --remote` all use `find_stored_problems`, so they agree.
 """
 
-from collections.abc import Container, Iterator, Sequence
+from collections.abc import Container, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 
 from tierd.base.ids import TopicPartition
-from tierd.base.offset_ranges import Span, covers, merge_spans, uncovered
+from tierd.base.offset_ranges import Span, covers, merge_spans, subtract
+from tierd.config.topic_names import is_repartition_topic
 from tierd.remote.status.gap_holders import describe_holders
 from tierd.remote.status.views import RemotePartition
 from tierd.status.problems import Problem, ProblemKind
@@ -34,6 +35,22 @@ class StoredOffsets:
     is_upload_disabled: bool = False
     awaited_starts: Container[int] = ()
     """In watch mode, the start offsets of those lost ranges at which consumers wait."""
+    is_tiered: bool = True
+
+    def without_purged(self, spans: Iterable[Span]) -> list[Span]:
+        """Return *spans* without the offsets that an application has purged, or for which that is being checked."""
+        remote = self.remote
+        excused = [] if remote is None else list(remote.purged)
+        if self.gaps and self.is_mirrored and self.is_tiered:
+            decided = (*self.unresolved, *(() if remote is None else (*remote.accepted, *remote.never_uploaded)))
+            copied_to = None if remote is None else remote.copied_to
+            excused += find_pending_purges(self.name.topic, self.gaps, decided, copied_to)
+        return subtract(spans, excused)
+
+
+def find_pending_purges(topic: str, gaps: Iterable[Span], decided: Iterable[Span], copied_to: int | None) -> list[Span]:
+    """Return the parts of *gaps* that may still turn out to be purged. Uploads pass a range only after the decision."""
+    return subtract(gaps, [(0, copied_to or 0), *decided]) if is_repartition_topic(topic) else []
 
 
 def find_stored_problems(stored: StoredOffsets) -> Iterator[Problem]:
@@ -41,7 +58,7 @@ def find_stored_problems(stored: StoredOffsets) -> Iterator[Problem]:
     remote = stored.remote
     accepted = (*stored.accepted_locally, *(() if remote is None else remote.accepted))
     gaps = merge_spans((*stored.gaps, *(() if remote is None else remote.never_uploaded)))
-    for span in (lost for gap in gaps for lost in uncovered(stored.unresolved, *gap)):
+    for span in subtract(stored.without_purged(gaps), stored.unresolved):
         if not covers(accepted, *span):
             detail = describe_lost_offsets(*span, is_mirrored=stored.is_mirrored)
             yield Problem.of_partition(ProblemKind.LOST, name, detail, span)
@@ -50,7 +67,7 @@ def find_stored_problems(stored: StoredOffsets) -> Iterator[Problem]:
         yield Problem.of_partition(ProblemKind.UNDECIDED, name, _describe_unresolved(*span, stored), span)
     if remote is None:
         return
-    for span in (rest for lost in remote.lost for rest in uncovered(remote.accepted, *lost)):
+    for span in subtract(remote.lost, (*remote.accepted, *remote.purged)):
         yield Problem.of_partition(ProblemKind.LOST_IN_BUCKET, name, _describe_remote_loss(*span, stored), span)
     if remote.rotten_head is not None:
         detail = f"cannot read its metadata in the bucket: {remote.rotten_head}; rewriting it"

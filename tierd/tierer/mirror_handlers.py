@@ -2,11 +2,13 @@
 
 from functools import partial
 
+from tierd.base.ids import PartitionId
 from tierd.ipc.rpc import Call
 from tierd.tierer import messages as m
 from tierd.tierer.process import TiererProcess
 from tierd.tiering.engine.mirror_tierer import MirrorTierer
 from tierd.tiering.model.command_results import CommandResult
+from tierd.tiering.repair.purge_check import PurgeCheck
 
 
 def register_mirror_handlers(process: TiererProcess, tierer: MirrorTierer) -> None:
@@ -24,6 +26,9 @@ def register_mirror_handlers(process: TiererProcess, tierer: MirrorTierer) -> No
         # During a bucket outage, all transfer threads may be waiting.
         return find() if history.is_loaded else await tierer.context.blocking(find)
 
+    async def resume_uploads(part: PartitionId) -> None:
+        tierer.scheduler.wake(part)
+
     process.rpc.register(
         m.ReportSource.handled_by(report_source),
         m.ArchiveSourceMetadata.handled_by(archive_metadata),
@@ -35,3 +40,4 @@ def register_mirror_handlers(process: TiererProcess, tierer: MirrorTierer) -> No
     )
     process.spawn(tierer.archive_metadata())
     process.spawn(tierer.archive_commits())
+    process.spawn(PurgeCheck(tierer.context, tierer.gaps, tierer, resume_uploads).run())

@@ -15,6 +15,7 @@ from tierd.remote.status.failures import BUCKET_ERRORS, Operation
 from tierd.tierer import messages as m
 from tierd.tierer.process import TiererProcess
 from tierd.tiering.model.command_results import CommandResult, Outcome
+from tierd.tiering.repair.purge_check import PurgeCheck
 from tierd.tiering.startup.encryption_key_check import require_keys_decrypt
 from tierd.watch.cluster.offsets_topic import WatchedOffsetsTopic
 from tierd.watch.commands.copy_command import WatchCopy
@@ -84,6 +85,8 @@ class WatchModeHandlers:
         self._process.spawn(self._follow_rearranged())
         self._process.spawn(tierer.kafka_metadata.run())
         self._process.spawn(tierer.reporter.commits.run(WatchedOffsetsTopic(self._pipeline.poller)))
+        purge_check = PurgeCheck(tierer.context, tierer.gaps, tierer.kafka_metadata, tierer.leadership.refresh_view)
+        self._process.spawn(purge_check.run())
         self._pipeline.polled.set()
 
     async def _follow_rearranged(self) -> None:

@@ -55,6 +55,7 @@ the catalog has a smaller value than any head written since."""
 GAPS = "accepted_gaps"
 _DROPPED = "dropped"
 _NEVER_UPLOADED = "never_uploaded"
+_PURGED = "purged"
 _PREFIX = "key_prefix"
 IN_MEMORY = Path(":memory:")
 """A database with this path is private to its connection."""
@@ -93,6 +94,8 @@ class Catalog:
         self._read_lock = threading.Lock()
         self.gaps = OffsetRanges(self.get(GAPS), lambda text: self.put(GAPS, text))
         """The accepted gaps, as also recorded in the heads."""
+        self.purged = OffsetRanges(self.get(_PURGED), lambda text: self.put(_PURGED, text))
+        """The parts of `gaps` that an application had consumed and purged."""
         self.never_uploaded = OffsetRanges(self.get(_NEVER_UPLOADED), lambda text: self.put(_NEVER_UPLOADED, text))
         """The `lost` ranges of the heads that were loaded. They outlive the local log that recorded them."""
         self.dropped = DroppedOffsets(self.get(_DROPPED))
@@ -501,6 +504,7 @@ class Catalog:
     def drop_partition(self, *parts: PartitionId) -> None:
         for part in parts:
             self.gaps.drop(part)
+            self.purged.drop(part)
             self.never_uploaded.drop(part)
             if self.dropped.of(part):
                 text = self.dropped.json_without(part)

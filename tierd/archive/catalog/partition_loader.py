@@ -161,6 +161,7 @@ class PartitionLoader:
     def _apply_head_offsets(self, part: PartitionId, head: Head) -> None:
         self.catalog.erased.advance({part: head.erased_to})
         self.catalog.never_uploaded.add(part, head.lost)
+        self.catalog.purged.add(part, head.purged_spans)
         if head.log_start:
             self.catalog.set_log_start(part, head.log_start)
             self.catalog.release(part, head.log_start, self.now_ms())  # the original release time is not stored

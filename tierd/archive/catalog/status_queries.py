@@ -47,6 +47,7 @@ def read_uploaded_partition(catalog: Catalog, losses: LostSegments, part: Partit
         remote,
         lost=losses.ranges(part),
         accepted=list_accepted_gaps(catalog, part),
+        purged=catalog.purged.spans(part),
         never_uploaded=tuple(span for span in catalog.never_uploaded.spans(part) if span[1] > (remote.log_start or 0)),
     )
 
@@ -55,7 +56,8 @@ def read_scanned_partition(catalog: Catalog, part: PartitionId) -> RemotePartiti
     """Return the remote state of a partition from the catalog of a bucket scan, which has only readable segments."""
     remote = catalog.remote_partition(part)
     readable = ((segment.base, segment.next_base) for segment in catalog.views(part))
-    return replace(remote, lost=tuple(uncovered(readable, remote.log_start or 0, remote.copied_to or 0)))
+    lost = uncovered(readable, remote.log_start or 0, remote.copied_to or 0)
+    return replace(remote, lost=tuple(lost), purged=catalog.purged.spans(part))
 
 
 def list_accepted_gaps(catalog: Catalog, part: PartitionId) -> tuple[tuple[int, int], ...]:

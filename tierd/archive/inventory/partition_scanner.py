@@ -114,6 +114,9 @@ class PartitionScanner:
             view = replace(view, awaited=tuple(self._pending_gaps(view.remote.lost, authoritative, head)))
             accepted = tuple((gap.start, gap.stop) for gap in head.gaps)
             view = replace(view, remote=replace(view.remote, accepted=accepted))
+        if head is not None and head.purged_spans:
+            view = replace(view, remote=replace(view.remote, purged=head.purged_spans))
+            self.catalog.purged.add(part, head.purged_spans)
         return PartitionInventory(
             view,
             max((row.remote.append_ms for row in authoritative), default=0),

@@ -14,7 +14,7 @@ from tierd.archive.records.not_covered import NotCovered
 from tierd.archive.records.time_range import find_time_range
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import PartitionId, Uuid
-from tierd.base.offset_ranges import Span, merge_spans, uncovered
+from tierd.base.offset_ranges import Span, merge_spans, subtract, uncovered
 from tierd.remote.metadata.heads import ALL_OFFSETS
 from tierd.remote.metadata.kafka_topic_settings import KafkaTopicFile
 from tierd.remote.metadata.page_totals import PageTotals
@@ -153,7 +153,7 @@ def _describe_partition(contents: ArchiveContents, topic: ArchivedTopic, number:
         is_min_timestamp_exact=times.is_min_exact,
         segments=sum(item.segments for item in totals),
         size_bytes=sum(item.size_bytes for item in totals),
-        gaps=_split_gaps(merge_spans([*view.remote.lost, *recorded]), accepted),
+        gaps=_split_gaps(subtract(merge_spans([*view.remote.lost, *recorded]), view.remote.purged), accepted),
         deleted=deleted.select(),
         is_checked=listed_from <= view.log_start,
     )

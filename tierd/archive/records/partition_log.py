@@ -9,12 +9,13 @@ from tierd.archive.inventory.segment_list import ExclusionTest, SegmentList
 from tierd.archive.key_index.excluded_ranges import ExcludedRanges
 from tierd.archive.records.events import MissingCause, MissingRecords
 from tierd.base.ids import PartitionId
-from tierd.base.offset_ranges import Span, uncovered
+from tierd.base.offset_ranges import Span, covers, uncovered
 from tierd.remote.metadata.heads import ALL_OFFSETS
 from tierd.remote.object_keys import ObjectKind
 from tierd.remote.status.views import ArchivedTopic
 
 _ACCEPTED = "their loss has been accepted"
+_PURGED = "their application had consumed and purged them before they were completely archived"
 _ACCEPTABLE = (MissingCause.GAP, MissingCause.CORRUPT, MissingCause.TRANSACTION_UNKNOWN)
 """Any other cause may hide records that exist, even in an accepted range."""
 
@@ -53,9 +54,23 @@ class PartitionLog:
     """The part of `lost` whose loss has been accepted."""
     has_vanished: bool = False
     """Whether all of its objects are missing, so that they may have had offsets after `log_end` too."""
+    purged: Sequence[Span] = ()
+    """The part of `accepted` that an application had consumed and purged."""
+    purged_to: int = 0
+    """For a repartition topic, Kafka has deleted the offsets below this one."""
+
+    def is_purged(self, start: int, stop: int, cause: MissingCause) -> bool:
+        """Return whether a purge explains these missing offsets. It may have removed only their transaction marker."""
+        if cause is MissingCause.TRANSACTION_UNKNOWN:
+            following = next((first for first, _ in self.purged if first >= stop), None)
+            return following is not None and not self.segments.has_gap(start, following)
+        return cause is MissingCause.GAP and covers(self.purged, start, stop)
 
     def report_missing(self, start: int, stop: int, cause: MissingCause, detail: str) -> Iterator[MissingRecords]:
         """Yield offsets [start, stop) as missing, in ranges that are either accepted or not."""
+        if self.is_purged(start, stop, cause):
+            yield MissingRecords(self.topic, self.partition, start, stop, cause, _PURGED, is_accepted=True)
+            return
         at = start
         unaccepted = uncovered(self.accepted if cause in _ACCEPTABLE else (), start, stop)
         for begin, end in (*unaccepted, (stop, stop)):
@@ -103,6 +118,8 @@ def load_partition_log(contents: ArchiveContents, topic: ArchivedTopic, number: 
         segments=contents.segment_list(topic, number, found),
         lost=evidence.lost,
         accepted=() if head is None else tuple((gap.start, gap.stop) for gap in head.gaps),
+        purged=view.remote.purged,
+        purged_to=evidence.purged_to,
         has_vanished=part in inventory.vanished,
         compacted_below=(evidence.compacted_below or 0) if is_recorded else ALL_OFFSETS,
         corrupt_manifest=next((keys.segment(n, ObjectKind.MANIFEST) for n in broken if n.base >= view.log_end), None),

@@ -38,6 +38,8 @@ class FindingKind(StrEnum):
     """Some offsets have no record, which compaction explains."""
     UNVERIFIED = "unverified"
     """The offsets are in an unverified range."""
+    PURGED = "purged"
+    """An application had consumed and purged the records before they were archived."""
     OTHER = "other"
 
 
@@ -71,7 +73,8 @@ def range_verdicts(
 ) -> list[RangeVerdict]:
     """Split the *checked* offsets and those with *findings* into ranges that have the same verdict and reasons.
 
-    A failure inside an accepted gap becomes a warning. Offsets that were not checked and have no finding are omitted.
+    A failure inside an accepted gap becomes a warning, and purged offsets are OK. Offsets that were not checked and
+    have no finding are omitted.
     """
     known = list(merge_gaps((*checked, *((finding.start, finding.stop) for finding in findings))))
     spans = [*known, *((finding.start, finding.stop) for finding in findings), *((gap.start, gap.stop) for gap in gaps)]
@@ -92,6 +95,9 @@ def range_verdicts(
 def _range_verdict(start: int, stop: int, findings: Sequence[Finding], gaps: Sequence[Gap]) -> RangeVerdict:
     verdict = worst_verdict(finding.verdict for finding in findings)
     accepted = next((gap for gap in gaps if gap.start <= start < gap.stop), None)
+    is_absent = all(finding.segment_id is None or finding.kind is FindingKind.RECORDED_LOSS for finding in findings)
+    if accepted is not None and accepted.purged_by is not None and is_absent:
+        return RangeVerdict(Verdict.OK, start, stop, (accepted.reason,), (FindingKind.PURGED,))
     if accepted is not None and verdict is Verdict.FAILURE:
         return RangeVerdict(
             Verdict.WARNING, start, stop, (f"accepted as lost: {accepted.reason}",), (FindingKind.OTHER,)

@@ -36,6 +36,8 @@ class LossEvidence:
     """Offsets that are recorded as lost, whether or not an operator has accepted the loss."""
     purged: tuple[Gap, ...] = ()
     """The parts of `lost` that an application had consumed and purged, ascending."""
+    purged_to: int = 0
+    """For a repartition topic, Kafka has deleted the offsets below this one."""
 
     @classmethod
     def of(cls, head: HeadFields | None, config: Mapping[str, str]) -> "LossEvidence":
@@ -53,7 +55,13 @@ class LossEvidence:
             return cls(compacted_below=compacted_below)
         lost = merge_spans([*head.lost, *((gap.start, gap.stop) for gap in head.gaps)])
         purged = tuple(gap for gap in head.gaps if gap.purged_by is not None)
-        return cls(log_start=head.log_start, compacted_below=compacted_below, lost=tuple(lost), purged=purged)
+        return cls(
+            log_start=head.log_start,
+            compacted_below=compacted_below,
+            lost=tuple(lost),
+            purged=purged,
+            purged_to=head.purged_to,
+        )
 
 
 @dataclass(slots=True)

@@ -106,11 +106,14 @@ class TransactionCheck:
         except (CorruptFile, KeyMissing, NotFound, RequestRefused):
             return []  # the check of that segment reports it
         accepted = [(gap.start, gap.stop) for gap in self.partition.gaps]
+        purged = [(gap.start, gap.stop) for gap in self.partition.gaps if gap.purged_by is not None]
         findings = []
         for (producer_id, first, last), decision in found.items():
             if (start := max(first, self.partition.log_start or 0)) > last:
                 continue
             gap_start = end if decision is None else self._find_loss_of_marker(decision, last)
+            if gap_start is not None and covers(purged, gap_start, gap_start + 1):
+                continue  # its records were purged together with its marker
             if decision is None or gap_start is not None:
                 is_accepted = gap_start is not None and covers(accepted, gap_start, gap_start + 1)
                 outcome, kind = f"has an unknown outcome: {_IN_GAP}", FindingKind.OTHER

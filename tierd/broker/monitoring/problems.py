@@ -62,6 +62,7 @@ def collect_stored_offsets(partition: Partition, *, is_mirrored: bool = False) -
         undecided=local_log.undecided_ranges,
         accepted_locally=[(gap.start, gap.stop) for gap in local_log.accepted_gaps],
         is_mirrored=is_mirrored,
+        is_tiered=partition.tiered,
         is_bucket_only=partition.archived,
         is_upload_disabled=local_log.settings.remote_log_copy_disable,
         awaited_starts=[start for start, _ in lost if local_log.remote_end(start, committed=False) == start],

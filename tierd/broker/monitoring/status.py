@@ -7,10 +7,10 @@ from collections.abc import Iterable, Mapping
 from tierd import __version__
 from tierd.base.errors import CorruptFile, RemoteUnavailable
 from tierd.base.ids import PartitionId
-from tierd.base.offset_ranges import Span
+from tierd.base.offset_ranges import Span, subtract
 from tierd.broker.common.ports import RemoteTier
 from tierd.broker.common.tasks import iter_yielding
-from tierd.broker.monitoring.problems import PARTITIONS_PER_TURN, scan_problems
+from tierd.broker.monitoring.problems import PARTITIONS_PER_TURN, collect_stored_offsets, scan_problems
 from tierd.broker.monitoring.source import SourceMonitor
 from tierd.broker.partitions.data_dirs import DataDir
 from tierd.broker.partitions.manager import PartitionManager
@@ -155,7 +155,7 @@ def _row(
         last_stable=local_log.last_stable,
         log_end=local_log.log_end,
         open_transaction=local_log.pinned_by,
-        gaps=[list(gap) for gap in _gaps(partition)],
+        gaps=[list(gap) for gap in _gaps(partition, is_mirrored=partitions.defaults.mirrored)],
         remote_gaps=list_remote_gaps(remote, () if tierer is None else tierer.accepted_gaps),
         local_bytes=None if isinstance(local_log, FollowedLog) else local_log.size_bytes,  # Unknown in watch mode.
         remote_bytes=_remote_bytes(remote, has_tier and partition.tiered),
@@ -194,15 +194,16 @@ def _local_age_ms(partition: Partition, tierer: RemoteStatus | None, now_ms: int
     return None if first_ms is None else max(0, now_ms - first_ms)
 
 
-def _gaps(partition: Partition) -> tuple[tuple[int, int], ...]:
+def _gaps(partition: Partition, *, is_mirrored: bool) -> list[Span]:
     """Return the lost [start, stop) ranges; in archive and watch mode, those missing from the bucket."""
-    if partition.archived and partition.remote is not None:
-        return partition.remote.lost
-    return partition.log.gaps
+    gaps = partition.remote.lost if partition.archived and partition.remote is not None else partition.log.gaps
+    return collect_stored_offsets(partition, is_mirrored=is_mirrored).without_purged(gaps) if gaps else []
 
 
 def list_remote_gaps(remote: RemotePartition | None, accepted: Iterable[Span]) -> list[list[int]] | None:
-    return None if remote is None else [list(gap) for gap in sorted({*remote.lost, *accepted})]
+    if remote is None:
+        return None
+    return [list(gap) for gap in subtract(sorted({*remote.lost, *accepted}), remote.purged)]
 
 
 def _compaction(partition: Partition) -> CompactionRow | None:

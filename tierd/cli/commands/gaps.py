@@ -121,14 +121,16 @@ def _user_at_host() -> str:
 
 
 def _print_gaps(reply: Reply, *, as_json: bool, label: str = "accepted") -> None:
-    """Print rows of {topic, partition, start, stop, accepted, why, who, accepted_ms, held_by}. `stop` is exclusive."""
+    """Print rows with the fields of `GapRow`. `stop` is exclusive."""
     if as_json:
         print_json(reply.result)
         return
     for row in reply.result:
         why = printable(row["why"])
         detail = f"{label} by {printable(row['who'])}{_accepted_at(row)}: {why}" if row["accepted"] else why
-        if holders := [GapHolder(**{**held, "state": HoldState(held["state"])}) for held in row.get("held_by", ())]:
+        if row.get("purged_by"):
+            detail = f"no loss: {why}"
+        elif holders := [GapHolder(**{**held, "state": HoldState(held["state"])}) for held in row.get("held_by", ())]:
             status = f"{detail}; consumers may skip them, although" if row["accepted"] else "not in the bucket yet:"
             detail = f"{status} {describe_holders(row['start'], row['stop'], holders)}"
         click.echo(f"{row['topic']}-{row['partition']}: {format_offsets(row['start'], row['stop'])}: {detail}")

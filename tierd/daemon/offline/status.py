@@ -108,6 +108,7 @@ def _read_stored_offsets(stored: StoredPartition, quarantine: Path, mode: Mode) 
         undecided=gaps.undecided,
         accepted_locally=[(gap.start, gap.stop) for gap in gaps.accepted],
         is_mirrored=mode.mirrors_cluster,
+        is_tiered=stored.settings.remote_storage_enable,
         is_bucket_only=not mode.owns_logs,
         is_upload_disabled=stored.settings.remote_log_copy_disable,
     )
@@ -191,7 +192,7 @@ def _partition_row(
         "local_start": stored.local_start,
         "copied_to": stored.copied_to,
         "log_end": stored.log_end,
-        "gaps": [list(gap) for gap in gaps],
+        "gaps": [list(gap) for gap in offsets.without_purged(gaps)],
         "remote_gaps": list_remote_gaps(remote, accepted),
         "local_bytes": sum(segment.size_bytes for segment in local.segments) if local else 0,
         "remote_bytes": remote.size_bytes if remote else None if defaults.tiering else 0,

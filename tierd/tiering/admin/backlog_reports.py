@@ -4,6 +4,7 @@ import asyncio
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from tierd.base.offset_ranges import subtract
 from tierd.remote.status.views import Waiting, WaitReason
 from tierd.storage.view import PartitionView, SegmentView
 from tierd.tiering.core.context import TiererContext
@@ -69,7 +70,7 @@ class BacklogReports:
     def _leaves_work(self, view: PartitionView, waiting: Waiting) -> bool:
         if waiting.reason in (WaitReason.ACTIVE, WaitReason.UNTIERED):
             return False
-        return waiting.reason is WaitReason.LOST or bool(self._scheduler.uncopied(view.id))
+        return waiting.reason in (WaitReason.LOST, WaitReason.PURGE_CHECK) or bool(self._scheduler.uncopied(view.id))
 
     def find_local_loss(self, view: PartitionView) -> Waiting | None:
         """Describe the first offsets that tierd's own log lost before their upload, unless that loss is accepted."""
@@ -79,7 +80,8 @@ class BacklogReports:
             start, stop = view.unresolved[0]
             return Waiting(WaitReason.LOST, f"the disk has lost offsets {start} to {stop - 1}; see `tierd status`")
         catalog = self._context.catalog
-        for start, stop in (*view.lost, *catalog.never_uploaded.spans(view.id)):
+        excused = (*catalog.purged.spans(view.id), *self._context.purges.list_in(view))
+        for start, stop in subtract((*view.lost, *catalog.never_uploaded.spans(view.id)), excused):
             if stop > view.log_start and not catalog.is_known_gap(view.id, max(start, view.log_start), stop):
                 detail = f"offsets {start} to {stop - 1} were lost before they were uploaded; see `tierd gaps list`"
                 return Waiting(WaitReason.LOST, detail)

@@ -29,7 +29,9 @@ from tierd.tiering.upload.scheduler import UploadScheduler, UploadTotals
 
 _MAX_ATTEMPTS = 3
 """`copy` gives up on a partition after this many consecutive failures, at least one of them during the command."""
-_BLOCKING_REASONS = frozenset({WaitReason.OPEN_TRANSACTION, WaitReason.PAUSED, WaitReason.LOST, WaitReason.LAG})
+_BLOCKING_REASONS = frozenset(
+    {WaitReason.OPEN_TRANSACTION, WaitReason.PAUSED, WaitReason.LOST, WaitReason.LAG, WaitReason.PURGE_CHECK}
+)
 
 
 def _is_stuck(row: UnfinishedPartition, backlog: CopyBacklog) -> bool:
@@ -81,6 +83,7 @@ class CopyCommand:
         try:
             async with asyncio.timeout(None if timeout_ms is None else timeout_ms / 1000):
                 await self._presence.check_all()
+                await self._context.purges.wait_for_decisions()
                 outcome, detail = await self._wait_for_uploads(backlog, initial_failures, initial_totals, report)
                 if outcome in (Outcome.DONE, Outcome.PINNED):
                     outcome, detail = await self.publish() or (outcome, detail)

@@ -25,6 +25,7 @@ from tierd.tiering.core.failure_tracker import FailureTracker
 from tierd.tiering.core.outage_detector import OutageDetector
 from tierd.tiering.core.ownership import ClaimStatus, Ownership
 from tierd.tiering.core.partition_views import PartitionViews
+from tierd.tiering.core.pending_purges import PendingPurges
 from tierd.tiering.core.source_policies import SourcePolicies
 from tierd.tiering.core.unverified_recorder import UnverifiedRecorder
 from tierd.tiering.core.upload_pause import Pause, read_pause
@@ -57,6 +58,7 @@ class TiererContext:
     policies: SourcePolicies = field(init=False)
     delete_retention: DeleteRetentionHistory = field(init=False)
     views: PartitionViews = field(init=False)
+    purges: PendingPurges = field(init=False)
     claim_status: ClaimStatus = field(init=False)
     ownership: Ownership = field(init=False)
     refusals: RefusedDeletes = field(init=False)
@@ -84,6 +86,7 @@ class TiererContext:
         self.policies = SourcePolicies(self.clock, lambda: self.options)
         self.delete_retention = DeleteRetentionHistory(self.bucket)
         self.views = PartitionViews(self.catalog, self.policies)
+        self.purges = PendingPurges(self.catalog, self.views, is_mirror=self.options.mirror is not None)
         self.claim_status = ClaimStatus(self.failures, lambda claim: self.local.claim_changed(claim))
         self.ownership = create_ownership(self)
         self.refusals = RefusedDeletes(self.catalog)

@@ -4,6 +4,7 @@ from bisect import bisect_right
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 
+from tierd.base.offset_ranges import Span
 from tierd.config.units import show_ms
 from tierd.remote.status.views import ClaimState, Waiting, WaitReason
 from tierd.status.text import age
@@ -35,6 +36,8 @@ class UploadInputs:
     paused: str | None = None
     """A description of the global pause, if there is one."""
     now_ms: int = 0
+    pending_purge: Span | None = None
+    """The first missing offsets of which it is not decided yet whether they are purged or lost."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,6 +72,7 @@ def plan_uploads(view: PartitionView, inputs: UploadInputs, limit: int | None = 
         waiting = (
             _wait_for_expiry(segment, inputs)
             or _wait_for_gap(view, segment, uploaded_to)
+            or _wait_for_purge_check(inputs, segment.next_base)
             or _wait_for_stability(view, segment)
             or _wait_for_slice(view, segment, ready[-1].next_base if ready else uploaded_to)
             or _wait_for_compaction(view, segment, inputs)
@@ -77,7 +81,8 @@ def plan_uploads(view: PartitionView, inputs: UploadInputs, limit: int | None = 
         if waiting is not None:
             return UploadPlan(tuple(ready), waiting, _wait_ends_ms(view, segment, waiting))
         ready.append(segment)
-    return UploadPlan(tuple(ready), _wait_for_roll(view, ready, inputs.now_ms))
+    waiting = _wait_for_purge_check(inputs, view.log_end) or _wait_for_roll(view, ready, inputs.now_ms)
+    return UploadPlan(tuple(ready), waiting)
 
 
 def as_if_rolled(view: PartitionView, now_ms: int) -> PartitionView:
@@ -170,6 +175,14 @@ def _wait_for_gap(view: PartitionView, segment: SegmentView, uploaded_to: int) -
                 WaitReason.LOST, f"the disk has lost offsets {start} to {stop - 1}; looking for another copy"
             )
     return None
+
+
+def _wait_for_purge_check(inputs: UploadInputs, upload_stop: int) -> Waiting | None:
+    if inputs.pending_purge is None or upload_stop <= inputs.pending_purge[0]:
+        return None
+    start, stop = inputs.pending_purge
+    detail = f"offsets {start} to {stop - 1} are missing; checking whether their application had consumed them"
+    return Waiting(WaitReason.PURGE_CHECK, detail, awaits_bucket=True)
 
 
 def _wait_for_stability(view: PartitionView, segment: SegmentView) -> Waiting | None:

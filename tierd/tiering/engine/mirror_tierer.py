@@ -11,7 +11,7 @@ from functools import cached_property
 
 from tierd.archive.catalog.topic_state import TopicState
 from tierd.base.errors import RemoteUnavailable
-from tierd.base.ids import Uuid
+from tierd.base.ids import PartitionId, Uuid
 from tierd.config.topic_names import SCHEMAS_TOPIC
 from tierd.remote.metadata.archive_id import ARCHIVE
 from tierd.remote.metadata.coverage_report import CoverageReport
@@ -130,6 +130,8 @@ class MirrorTierer(OwnTierer):
                 topic_id=topic.topic_id, kafka_topic_id=topic.source_topic_id, created_ms=0, watched=True
             )
             self._histories[topic.topic] = (history,)
+            for number, offset in topic.log_starts:
+                self.context.purges.source_starts[PartitionId(topic.topic_id, number)] = offset
 
     @property
     def cluster_id(self) -> str | None:

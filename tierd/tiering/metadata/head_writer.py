@@ -15,7 +15,7 @@ from tierd.archive.catalog.segment_loader import to_head_entry
 from tierd.archive.catalog.topic_state import TopicState
 from tierd.base.errors import TierdError
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
-from tierd.base.offset_ranges import Span, intersect, merge_spans, uncovered
+from tierd.base.offset_ranges import Span, intersect, merge_spans, subtract, uncovered
 from tierd.remote.errors import ClaimLost, PreconditionFailed, RequestRefused
 from tierd.remote.key_length_limit import is_limit_error
 from tierd.remote.metadata.claims import list_claimed_epochs, read_claim
@@ -170,7 +170,8 @@ class HeadWriter:
             log_start=log_start if old is None else self._merge_log_start(part, old, log_start),
             copied_to=row.copied_to if row else None,
             gaps=merge_gaps(old.gaps if old else known_gaps(context.catalog, part), new_gaps),
-            lost=compute_lost(old, view, log_start, rows),
+            lost=compute_lost(old, view and self._without_pending(view), log_start, rows),
+            purged_to=context.purges.source_starts.get(part, old.purged_to if old else 0),
             pending_deletes=pending_deletes(context.catalog, row),
             compacted_below=self._find_compacted_below(part, old, view),
             erased_to=0 if erased_to == ALL_OFFSETS else erased_to,
@@ -179,6 +180,10 @@ class HeadWriter:
             entries=tuple(to_head_entry(segment) for segment in rows),
         )
         return context.ownership.prepare_head(part, old, new)
+
+    def _without_pending(self, view: PartitionView) -> PartitionView:
+        pending = self._context.purges.list_in(view)
+        return replace(view, lost=tuple(subtract(view.lost, pending))) if pending else view
 
     def _find_compacted_below(self, part: PartitionId, old: Head | None, view: PartitionView | None) -> int | None:
         context = self._context

@@ -54,6 +54,8 @@ class GapRow:
     accepted_ms: int | None = None
     held_by: tuple[GapHolder, ...] = ()
     """In watch mode, the nodes whose pins have some of the offsets."""
+    purged_by: str | None = None
+    """The group that had consumed and purged the records, which are then no loss."""
 
 
 def find_holes(ranges: Iterable[tuple[int, int]], start: int, stop: int) -> list[MissingRange]:
@@ -170,7 +172,7 @@ class GapManager:
         now_ms = self._context.clock.now_ms()
         gaps = tuple(Gap(start=lost.start, stop=lost.stop, reason=why, who=who, accepted_ms=now_ms) for lost in new)
         if not dry:
-            await self._write_gaps(row, gaps)
+            await self.write_gaps(row.part, gaps)
         return tuple(accepted_row(row.topic, row.part.partition, gap) for gap in gaps)
 
     def _all_accepted(self, part: PartitionId, in_head: Sequence[Gap] = ()) -> tuple[Gap, ...]:
@@ -188,12 +190,12 @@ class GapManager:
             new += [lost] if (lost.start, lost.stop) in segments else subtract_accepted([lost], accepted)
         return new
 
-    async def _write_gaps(self, row: CatalogPartition, gaps: Sequence[Gap]) -> None:
+    async def write_gaps(self, part: PartitionId, gaps: Sequence[Gap]) -> None:
         """Write the gaps to the head. Every head write calls `apply_accepted`, so a crash in between loses nothing."""
         context = self._context
-        if not await context.ownership.verify() or not await self._publisher.write_gaps(row.part, gaps):
+        if not await context.ownership.verify() or not await self._publisher.write_gaps(part, gaps):
             why = context.claim.detail or "the bucket is unreachable"
-            raise RemoteUnavailable(f"cannot write the head of {context.views.name_of(row.part)}: {why}")
+            raise RemoteUnavailable(f"cannot write the head of {context.views.name_of(part)}: {why}")
 
     def apply_accepted(self, part: PartitionId, gaps: Sequence[Gap]) -> None:
         """Apply the *gaps* of the partition's head to the catalog, and remove the lost segments inside them."""
@@ -204,13 +206,18 @@ class GapManager:
             return
         rows = context.catalog.segments(part, CopyState.COPY_FINISHED) if lost else []
         inside = [row for row in rows if row.remote.segment_id in lost]
+        context.catalog.purged.add(part, [(gap.start, gap.stop) for gap in new if gap.purged_by is not None])
         context.catalog.accept_gaps(part, [(gap.start, gap.stop) for gap in new], inside)
         for row in inside:
             context.drop_cached(row.remote.segment_id)
         context.losses.clear(part, inside)
         for gap in new:
             fields = {"start": gap.start, "stop": gap.stop, "who": gap.who, "why": gap.reason}
-            log.warning("accepted a gap", extra={"partition": context.views.name_of(part), **fields})
+            fields["partition"] = context.views.name_of(part)
+            if gap.purged_by is None:
+                log.warning("accepted a gap", extra=fields)
+            else:
+                log.info("skipping purged offsets of a repartition topic", extra=fields)
         context.notify_broker(part)
         self._scheduler.wake(part)
 
@@ -227,6 +234,7 @@ class GapManager:
         if context.node is None:
             recorded = merge_spans([*context.catalog.never_uploaded.spans(row.part), *(view.lost if view else ())])
             taken = [(gap.start, gap.stop) for gap in lost]
+            taken += context.purges.list_in(view) if view else ()
             expired = [span for gap in recorded for span in uncovered(taken, *gap)]
         why = LOST_LOCALLY if context.options.mirror is None else NOT_FETCHED
         found = [*lost, *(MissingRange(*span, why) for span in expired)]
@@ -327,6 +335,7 @@ def accepted_row(topic: str, partition: int, gap: Gap) -> GapRow:
         why=gap.reason,
         who=gap.who,
         accepted_ms=gap.accepted_ms,
+        purged_by=gap.purged_by,
     )
 
 

@@ -336,6 +336,7 @@ class UploadScheduler:
             uncompacted_below=self._uncompacted_below.get(part, 0),
             paused=None if self._context.paused is None else str(self._context.paused),
             now_ms=self._context.clock.now_ms(),
+            pending_purge=min(self._context.purges.list_in(self._context.views[part]), default=None),
         )
 
     @property

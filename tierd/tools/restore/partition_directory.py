@@ -8,7 +8,7 @@ import hashlib
 import os
 from collections.abc import Iterator, Mapping, Sequence, Set
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from pathlib import Path
 from uuid import UUID
@@ -229,12 +229,21 @@ class PartitionDirectory:
             log_end=end,
             size_bytes=sum(sizes.values()),
             indexes_bytes=sum(prefix.segment.indexes_bytes for prefix in self.plan.prefixes if sizes.get(prefix.base)),
-            lost=tuple(sorted([*lost, *inside], key=lambda item: item.start)),
+            lost=tuple(sorted(self._apply_purges([*lost, *inside]), key=lambda item: item.start)),
             warnings=tuple(finding for finding in missing if finding.verdict is Verdict.WARNING),
             markers=markers,
             dropped=read_dropped(self.final, prefixes, producers),
             largest_producer_id=max((entry.producer_id for entry in producers), default=None),
         )
+
+    def _apply_purges(self, missing: Sequence[LostRange]) -> Iterator[LostRange]:
+        """Purged offsets are lost only if a group needs them."""
+        purged = [(gap.start, gap.stop) for gap in self.plan.purged]
+        for lost in missing:
+            for start, stop in uncovered(purged, lost.start, lost.stop):
+                yield replace(lost, start=start, stop=stop)
+        for gap in self.plan.needed:
+            yield LostRange(gap.start, gap.stop, gap.reason)
 
     def _lost(self, sizes: Mapping[int, int], end: int, accepted: Sequence[Gap]) -> list[LostRange]:
         found, at = [], self.plan.log_start

@@ -14,7 +14,7 @@ from tierd.archive.records.unverified import select_unverified
 from tierd.archive.verify.missing_offsets import LossEvidence
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
-from tierd.base.offset_ranges import Span, uncovered
+from tierd.base.offset_ranges import Span, subtract
 from tierd.remote.errors import NotFound
 from tierd.remote.metadata.claims import OwnerClaim
 from tierd.remote.metadata.heads import Gap
@@ -67,6 +67,10 @@ class PartitionRestorePlan:
     """Whether a time cut keeps records that are dated after it, because they were appended before it."""
     has_vanished: bool = False
     """Whether all of its objects are missing, so that they may have had offsets after `source_end` too."""
+    consumed: Span | None = None
+    """The offsets that are left out because an application had consumed and purged them."""
+    needed: tuple[Gap, ...] = ()
+    """The parts of `purged` that are a loss, because a group resumes before their end."""
 
     @property
     def is_cut(self) -> bool:
@@ -94,11 +98,12 @@ class PartitionRestorePlan:
 
     @property
     def missing(self) -> tuple[tuple[int, int], ...]:
-        """The offsets that no segment has, except for the purged ones."""
+        """The offsets that no segment has, except for the purged ones that no group needs."""
         ends = (self.log_start, *(prefix.stop for prefix in self.prefixes))
         holes = ((end, prefix.base) for end, prefix in zip(ends, self.prefixes, strict=False) if end < prefix.base)
         removed = [(ends[-1], self.log_end)] if ends[-1] < self.log_end and self.emptied is None else []
-        return (*self._without_purged((*holes, *removed)), *self.lost_end)
+        needed = ((gap.start, gap.stop) for gap in self.needed)
+        return tuple(sorted((*self._without_purged((*holes, *removed)), *needed, *self.lost_end)))
 
     @property
     def lost_end(self) -> tuple[tuple[int, int], ...]:
@@ -107,8 +112,17 @@ class PartitionRestorePlan:
         return () if self.is_cut else self._without_purged(after)
 
     def _without_purged(self, spans: Iterable[Span]) -> tuple[Span, ...]:
-        purged = [(gap.start, gap.stop) for gap in self.purged]
-        return tuple(rest for span in spans for rest in uncovered(purged, *span))
+        return tuple(subtract(spans, [(gap.start, gap.stop) for gap in self.purged]))
+
+    def without_consumed(self, start: int) -> "PartitionRestorePlan":
+        """Return the plan without the offsets below *start*, which an application had consumed and purged."""
+        return replace(
+            self,
+            log_start=start,
+            prefixes=tuple(item for item in self.prefixes if item.stop > start),
+            evidence=replace(self.evidence, log_start=start),
+            consumed=(self.log_start, start),
+        )
 
     def start_at(self, offset: int) -> "PartitionRestorePlan":
         """Return the plan without the offsets below *offset*, the bucket's new log start offset."""
@@ -171,7 +185,9 @@ class RestorePlan:
     @property
     def unverified(self) -> list[UnverifiedRange]:
         ends = {partition.source: partition.log_end for partition in self.partitions if partition.is_cut}
-        return [item for topic in self.topics for item in topic.unverified if item.overlaps(0, ends.get(item.part))]
+        starts = {partition.source: partition.log_start for partition in self.partitions if partition.consumed}
+        found = (item for topic in self.topics for item in topic.unverified)
+        return [item for item in found if item.overlaps(starts.get(item.part, 0), ends.get(item.part))]
 
     @property
     def partitions(self) -> Iterator[PartitionRestorePlan]:

@@ -17,9 +17,11 @@ from tierd.archive.catalog.segment_lifecycle import CopyState
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import PartitionId, TopicPartition
 from tierd.base.offset_ranges import Span, uncovered
+from tierd.config.topic_names import is_repartition_topic
 from tierd.config.topic_precedence import TopicDefaults
 from tierd.config.topic_settings import TopicSettings
 from tierd.remote.errors import NotFound
+from tierd.remote.metadata.heads import ALL_OFFSETS
 from tierd.remote.transfer.priority import Priority
 from tierd.storage.format.batch_header import BatchHeader
 from tierd.storage.view import PartitionView, SegmentView
@@ -182,9 +184,13 @@ class UploadViewBuilder:
                     await self.checks.check_continuity(uploadable, end, held_from)
                     self._is_continuity_checked = True
                 await self.checks.check_compaction(uploadable, tail.prefixes, end, kafka_log)
-            if held_from > end:
+            if is_repartition_topic(replica.name.topic):
+                context.purges.source_starts[replica.id] = ends.log_start
+            if held_from > end and not context.purges.delays_skip(replica.name.topic, replica.id, (end, held_from)):
                 self._skip_gap(end, held_from)
                 end = held_from
+            if is_repartition_topic(replica.name.topic):
+                uploadable = _end_before_hole(uploadable, end)  # so that every hole is checked before it is skipped
             settings = self._resolve_settings()
             since_ms = await self._find_unarchived_since(pinned, tail, end) if ends.high_watermark > end else None
             self.request = self.due_ms = None
@@ -303,7 +309,8 @@ class UploadViewBuilder:
     def _skip_gap(self, start: int, stop: int) -> None:
         """Skip offsets that are not available here. The head shows the gap at once to operators and other instances."""
         fields = {"partition": str(self.replica.name), "start": start, "stop": stop}
-        log.warning("uploads skip offsets that neither the bucket nor this broker has", extra=fields)
+        if not self.context.catalog.purged.covers(self.replica.id, start, stop):
+            log.warning("uploads skip offsets that neither the bucket nor this broker has", extra=fields)
         self.context.catalog.set_copied_to(self.replica.id, stop)
         self.context.catalog.mark_head_dirty(self.replica.id)
         self._holes = None
@@ -369,6 +376,12 @@ class UploadViewBuilder:
         except (NotFound, CorruptFile) as error:
             log.error("cannot recover the valid prefix of a diverged remote segment: %s", error)
             return None
+
+
+def _end_before_hole(pinned: PinnedSegments, start: int) -> PinnedSegments:
+    """Return *pinned* without the segments after the first offset from *start* on that it lacks."""
+    hole_start, _ = uncovered(pinned.spans, start, ALL_OFFSETS)[0]
+    return replace(pinned, closed=tuple(segment for segment in pinned.closed if segment.base < hole_start))
 
 
 def _choose_slice(pinned: PinnedSegments, tail: PinnedTail, start: int, due_to: int) -> SliceRequest | None:

@@ -1,0 +1,188 @@
+"""Collects the evidence for the pending ranges of repartition topics, and records each as purged or lost.
+
+Both decisions are final. Event loop only.
+"""
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Protocol
+
+from tierd.base.errors import TierdError
+from tierd.base.ids import PartitionId
+from tierd.base.offset_ranges import Span, covers
+from tierd.remote.metadata.group_offset_files import GroupOffsets
+from tierd.remote.metadata.heads import Gap
+from tierd.remote.metadata.kafka_group_offsets import parse_kafka_groups
+from tierd.remote.metadata.kafka_snapshots import list_snapshots, read_snapshots
+from tierd.remote.metadata.kafka_topic_settings import KafkaTopicFile, KafkaTopicSettings, parse_kafka_topics
+from tierd.remote.object_keys import KafkaSeries
+from tierd.remote.store_factory import Bucket
+from tierd.storage.view import PartitionView
+from tierd.tiering.core.context import TiererContext
+from tierd.tiering.core.pending_purges import MAX_PENDING_MS
+from tierd.tiering.model.command_results import CommandResult, Outcome
+from tierd.tiering.repair.gap_manager import GapManager
+from tierd.tiering.repair.purge_policy import Purged, PurgeEvidence, Unexplained, judge_purge
+
+log = logging.getLogger(__name__)
+
+_RETRY_S = 3
+_POLL_TIMEOUT_MS = 60_000
+_POLLS_FOR_LOSS = 2
+"""A transaction's offsets become visible shortly after its commit, which the purge may follow at once."""
+
+
+class SnapshotWriter(Protocol):
+    async def complete_copy(self, result: CommandResult, timeout_ms: int | None, *, required: bool) -> CommandResult:
+        """Archive Kafka's current group offsets and topic settings."""
+
+
+@dataclass(slots=True)
+class _Inquiry:
+    """The check of one pending range."""
+
+    view: PartitionView
+    span: Span
+    archived_ms: int
+    """When the last archived record was appended, or 0."""
+    deadline_ms: int
+    """Monotonic."""
+    polls: int = 0
+    """The number of complete snapshots since Kafka is known to have deleted the range."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Snapshots:
+    groups: Sequence[GroupOffsets] = ()
+    topic_files: Sequence[KafkaTopicFile] = ()
+    """Newest first."""
+
+    def find_offsets(self, part: PartitionId) -> dict[str, int]:
+        return {
+            group.group: entry.offset
+            for group in self.groups
+            for entry in group.offsets
+            if (entry.topic_id, entry.partition) == (part.topic_id, part.partition)
+        }
+
+    def list_settings(self, part: PartitionId, since_ms: int) -> list[KafkaTopicSettings]:
+        found: list[KafkaTopicSettings] = []
+        for file in self.topic_files:
+            found += (topic for topic in file.topics if topic.topic_id == part.topic_id)
+            if file.taken_ms <= since_ms:
+                break
+        return found
+
+
+def _read_snapshots(bucket: Bucket, since_ms: int) -> _Snapshots:
+    """Read the newest offsets, and the settings from *since_ms* on. Blocking. Raises TierdError."""
+    store, keys = bucket.store, bucket.keys
+    newest = next(read_snapshots(store, list_snapshots(store, keys, KafkaSeries.GROUPS), parse_kafka_groups), None)
+    if newest is None:
+        return _Snapshots()
+    topic_files = []
+    for file in read_snapshots(store, list_snapshots(store, keys, KafkaSeries.TOPICS), parse_kafka_topics):
+        topic_files.append(file)
+        if file.taken_ms <= since_ms:
+            break
+    share_groups = () if newest.inventory is None else newest.inventory.share_groups
+    return _Snapshots((*newest.offsets.groups, *share_groups), topic_files)
+
+
+@dataclass(slots=True)
+class PurgeCheck:
+    context: TiererContext
+    gaps: GapManager
+    writer: SnapshotWriter
+    resume_uploads: Callable[[PartitionId], Awaitable[None]]
+    _inquiries: dict[tuple[PartitionId, Span], _Inquiry] = field(default_factory=dict)
+
+    async def run(self) -> None:
+        """Run until cancelled."""
+        while True:
+            pending = await self.context.purges.wait_for_pending()
+            self._inquiries = {(view.id, span): self._open_inquiry(view, span) for view, span in pending}
+            await self._check(list(self._inquiries.values()))
+            if self._inquiries:
+                await asyncio.sleep(_RETRY_S)
+
+    def _open_inquiry(self, view: PartitionView, span: Span) -> _Inquiry:
+        if (known := self._inquiries.get((view.id, span))) is not None:
+            return known
+        archived = (segment.append_ms for segment in self.context.catalog.views(view.id) if segment.size_bytes)
+        return _Inquiry(view, span, max(archived, default=0), self.context.clock.monotonic_ms() + MAX_PENDING_MS)
+
+    async def _check(self, inquiries: Sequence[_Inquiry]) -> None:
+        context = self.context
+        deleted = [item for item in inquiries if item.span[1] <= context.purges.source_starts.get(item.view.id, 0)]
+        if deleted and await self._archive_snapshots():
+            for inquiry in deleted:
+                inquiry.polls += 1
+        if not context.held or context.outages.current() is not None:
+            for inquiry in inquiries:
+                inquiry.deadline_ms = context.clock.monotonic_ms() + MAX_PENDING_MS
+            return
+        if not (due := [item for item in inquiries if item.polls or self._is_overdue(item)]):
+            return
+        try:
+            since_ms = min(inquiry.archived_ms for inquiry in due)
+            snapshots = await context.blocking(partial(_read_snapshots, context.bucket, since_ms))
+        except (TierdError, OSError) as error:
+            log.warning("cannot read the evidence for purged records: %s", error)
+            snapshots = _Snapshots()
+            due = list(filter(self._is_overdue, due))
+        await context.bucket.transfers.for_each(due, partial(self._decide, snapshots))
+
+    async def _archive_snapshots(self) -> bool:
+        result = await self.writer.complete_copy(CommandResult(outcome=Outcome.DONE), _POLL_TIMEOUT_MS, required=True)
+        return result.outcome is Outcome.DONE
+
+    def _is_overdue(self, inquiry: _Inquiry) -> bool:
+        return self.context.clock.monotonic_ms() >= inquiry.deadline_ms
+
+    async def _decide(self, snapshots: _Snapshots, inquiry: _Inquiry) -> None:
+        context, part = self.context, inquiry.view.id
+        view = context.views.get(part)
+        if view is None or not covers(context.purges.list_in(view), *inquiry.span):
+            return
+        evidence = PurgeEvidence(
+            topic=view.name.topic,
+            source_start=context.purges.source_starts.get(part, 0),
+            offsets=snapshots.find_offsets(part),
+            settings=snapshots.list_settings(part, inquiry.archived_ms),
+        )
+        verdict = judge_purge(evidence, inquiry.span[1])
+        try:
+            if isinstance(verdict, Purged):
+                await self._record_purge(inquiry, verdict)
+            elif inquiry.polls >= _POLLS_FOR_LOSS or self._is_overdue(inquiry):
+                self._record_loss(inquiry, verdict)
+            else:
+                return
+        except (TierdError, OSError) as error:
+            log.warning("cannot record a gap: %s", error, extra={"partition": str(view.name)})
+            return
+        del self._inquiries[part, inquiry.span]
+        await self.resume_uploads(part)
+
+    async def _record_purge(self, inquiry: _Inquiry, verdict: Purged) -> None:
+        start, stop = inquiry.span
+        gap = Gap(
+            start=start,
+            stop=stop,
+            reason=f"group {verdict.group} had consumed and purged them before they were archived",
+            who="tierd",
+            accepted_ms=self.context.clock.now_ms(),
+            purged_by=verdict.group,
+        )
+        await self.gaps.write_gaps(inquiry.view.id, [gap])
+
+    def _record_loss(self, inquiry: _Inquiry, verdict: Unexplained) -> None:
+        start, stop = inquiry.span
+        self.context.purges.record_loss(inquiry.view.id, inquiry.span)
+        self.context.notify_broker(inquiry.view.id)
+        fields = {"partition": str(inquiry.view.name), "start": start, "stop": stop}
+        log.error("missing offsets of a repartition topic count as lost: %s", verdict.why, extra=fields)

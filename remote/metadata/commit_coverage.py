@@ -6,6 +6,7 @@ from typing import Final
 
 from tierd.remote.metadata.commit_files import CommitPoint
 
+INEXACT_OFFSETS: Final = "group offsets would not be exact after a recovery"
 MAX_STEP_BACK_MS: Final = 5 * 60_000
 """How much data a consistent recovery gives up for exact group offsets."""
 HANGING_AFTER_MS: Final = 15 * 60_000
@@ -25,11 +26,15 @@ class CommitCoverage:
 def find_covered_ms(coverages: Iterable[CommitCoverage | None]) -> int | None:
     """Return the time through which all partitions are archived, given the coverage of each node, or None."""
     known = [coverage for coverage in coverages if coverage is not None]
-    points = sorted((point.time_ms, point.partition) for coverage in known for point in coverage.points)
-    latest_ms = {partition: time_ms for time_ms, partition in points}
-    if len(latest_ms) < count_partitions(known):
+    latest = find_latest_points(known)
+    if len(latest) < count_partitions(known):
         return None
-    return min(latest_ms.values(), default=None)
+    return min((point.time_ms for point in latest), default=None)
+
+
+def find_latest_points(coverages: Iterable[CommitCoverage]) -> list[CommitPoint]:
+    points = sorted((point for coverage in coverages for point in coverage.points), key=lambda point: point.time_ms)
+    return list({point.partition: point for point in points}.values())
 
 
 def count_partitions(coverages: Iterable[CommitCoverage]) -> int:

@@ -28,13 +28,25 @@ from tierd.daemon.startup.settings_check import check_settings, list_addresses
 from tierd.doctor import bucket as bucket_checks
 from tierd.doctor import daemon, decoder, directories, disks, limits
 from tierd.doctor.azure_checklist import AzureChecklist
+from tierd.doctor.commit_history import judge_reports
 from tierd.doctor.directories import Directory
-from tierd.doctor.results import NEEDS_WRITES, Result, blocked_by, failed, list_names, not_checked, passed, warned
+from tierd.doctor.results import (
+    NEEDS_WRITES,
+    Result,
+    Status,
+    blocked_by,
+    failed,
+    list_names,
+    not_checked,
+    passed,
+    warned,
+)
 from tierd.doctor.runner import REQUEST_TIMEOUT_S, Runner
 from tierd.doctor.server_checklist import ServerChecklist
 from tierd.doctor.service import Service, User, acting_as, find_daemon, find_service, judge_service
 from tierd.doctor.stored_state import StoredState, read_stored_state
 from tierd.doctor.systemd_unit import UNIT_DIRECTORIES, Unit, find_unit
+from tierd.remote.metadata.node_reports import read_nodes
 from tierd.remote.store_factory import Bucket, open_store
 from tierd.remote.wrappers.rate_limits import RateLimits
 from tierd.storage.format.file_names import META_PROPERTIES
@@ -397,4 +409,7 @@ class _Checklist:
             return blocked_by("state")
         has_partitions = self._logs is not None and bool(self._logs.partitions)
         cluster_id = self._cluster_id or None
-        return bucket_checks.check_owner(bucket, self._state, cluster_id=cluster_id, has_partitions=has_partitions)
+        owner = bucket_checks.check_owner(bucket, self._state, cluster_id=cluster_id, has_partitions=has_partitions)
+        if owner.status is Status.PASS and mode_of(self._settings).follows_cluster:
+            return judge_reports(read_nodes(bucket.store, bucket.keys)) or owner
+        return owner

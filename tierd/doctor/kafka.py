@@ -5,8 +5,9 @@ from functools import cached_property
 
 from tierd.base.text import counted
 from tierd.config.modes import KafkaSource
-from tierd.config.topic_names import SCHEMAS_TOPIC
+from tierd.config.topic_names import OFFSETS_TOPIC, SCHEMAS_TOPIC
 from tierd.config.watch import is_topic_selected
+from tierd.doctor.commit_history import judge_offsets_topic
 from tierd.doctor.results import Result, Status, failed, list_names, not_checked, passed, warned
 from tierd.doctor.runner import REQUEST_TIMEOUT_S
 from tierd.kafka_client.client_properties import load_source_properties
@@ -50,6 +51,7 @@ class KafkaProbes:
             "kafka configs": self.check_topic_settings,
             "kafka schemas": self.check_schemas,
             "kafka groups": self.check_groups,
+            "kafka commits": self.check_commits,
             "kafka cluster": self.check_cluster,
             "kafka acls": self.check_access,
         }
@@ -125,6 +127,18 @@ class KafkaProbes:
                 f"if there are any, check the brokers, and give {self.table}.client a login that mirror mode supports",
             )
         return result
+
+    def check_commits(self) -> Result:
+        topic = self._client.describe_topics([OFFSETS_TOPIC])[OFFSETS_TOPIC]
+        if topic is Unreadable.FAILED:
+            return not_checked(f"Kafka returned an error for {OFFSETS_TOPIC}", "run again when the cluster is healthy")
+        return judge_offsets_topic(
+            "Describe",
+            self.table,
+            is_denied=topic is Unreadable.DENIED,
+            exists=topic is not None,
+            has_groups=bool(self.listing.groups),
+        )
 
     def _topics(self) -> list[str]:
         """Kafka does not list the topics that the user may not describe, but their directories reveal them."""

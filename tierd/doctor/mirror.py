@@ -6,6 +6,7 @@ from tierd.base.text import counted
 from tierd.config.topic_names import is_pattern
 from tierd.config.topic_settings import HOUR_MS
 from tierd.config.units import show_bytes, show_ms
+from tierd.doctor.commit_history import probe_offsets_topic
 from tierd.doctor.kafka import KafkaProbes, judge_access
 from tierd.doctor.results import Result, Status, list_names, not_checked, passed, warned
 from tierd.kafka_client.source_survey import survey_source
@@ -45,6 +46,9 @@ class MirrorProbes(KafkaProbes):
         surveys = survey_source(self._properties, self._source.wants, sample=False)
         responses = {name: _FETCH_ERRORS.get(survey.fetch_error, Unreadable.FAILED) for name, survey in surveys.items()}
         return judge_access("Read", "topic", responses, "they are not archived", self.table, is_required=True)
+
+    def check_commits(self) -> Result:
+        return probe_offsets_topic(self._properties, self.listing.cluster_id, has_groups=bool(self.listing.groups))
 
     def check_retention(self) -> Result:
         names = self._topics()

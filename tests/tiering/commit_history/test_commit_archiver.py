@@ -7,6 +7,7 @@ import zstandard
 
 from kit.harnesses.commit_history import Follower, OffsetsTopic
 from kit.harnesses.own_tierer import KEYS
+from tierd.archive.listing.commit_history import StoredHistory
 from tierd.base.errors import CorruptFile
 from tierd.remote.memory_store import MemoryStore
 from tierd.remote.metadata.commit_files import encode_commit_file, parse_commit_file
@@ -14,7 +15,6 @@ from tierd.remote.store_factory import Bucket
 from tierd.tiering.commit_history import commit_archiver, history_writer
 from tierd.tiering.commit_history.entries import compact, iter_newest_first
 from tierd.tiering.commit_history.source import OffsetsTopicDenied
-from tierd.tiering.commit_history.stored_history import StoredHistory
 
 HOUR_MS = 3_600_000
 
@@ -122,13 +122,15 @@ def test_newly_selected_topic_gets_its_earlier_commits(bucket, topic, follower):
     assert archive(bucket, follower) == {"g": 1, "h": 2}
 
 
-def test_missing_file_ends_the_history_until_it_is_noticed(bucket, topic, follower):
+@pytest.mark.parametrize("is_thorough", [False, True])
+def test_missing_file_ends_the_history_until_it_is_noticed(bucket, topic, follower, is_thorough):
     for group in "abc":
         topic.commit(group, "t", 1)
         archive(bucket, follower)
     bucket.store.delete([keys(bucket)[1]])
     assert archive(bucket, follower) is None
-    assert archive(bucket, follower, is_thorough=True) == dict.fromkeys("abc", 1)
+    topic.time_ms += 0 if is_thorough else HOUR_MS
+    assert archive(bucket, follower, is_thorough=is_thorough) == dict.fromkeys("abc", 1)
 
 
 @pytest.mark.parametrize("cause", ["isolated", "backlog", "corrupt", "denied"])

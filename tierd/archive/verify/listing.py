@@ -23,7 +23,7 @@ from tierd.archive.listing.vanished_partitions import find_vanished
 from tierd.archive.segments.epoch_checkpoint import read_epoch_checkpoint
 from tierd.archive.segments.segment_cache import read_manifest
 from tierd.archive.segments.stoppable_group import stoppable_group
-from tierd.archive.verify.metadata_check import Unchecked, list_checks, metadata_folders
+from tierd.archive.verify.metadata_check import Unchecked, check_commit_history, list_checks, metadata_folders
 from tierd.archive.verify.partition_check import CorruptManifest, PartitionToVerify, SegmentToVerify
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import Uuid
@@ -71,6 +71,7 @@ class BucketListing:
     kafka_topics: Mapping[Uuid, KafkaTopicSettings] = field(default_factory=dict)
     unverified: tuple[UnverifiedRange, ...] = ()
     """Those of deleted topics are excluded too."""
+    commit_history_warning: str | None = None
 
 
 def list_bucket(
@@ -112,8 +113,9 @@ def list_bucket(
     ]
     files = {key.topic_id: file for key, read in file_reads.items() if isinstance(file := read.result(), TopicFile)}
     deleted = {topic_id for topic_id, file in files.items() if file.deleted_ms is not None}
+    node_reports = [read for read in reads if isinstance(read, NodeReport)]
     coverage = ReportedCoverage.of(
-        [own_report.result(), *(read for read in reads if isinstance(read, NodeReport))],
+        [own_report.result(), *node_reports],
         next((read for read in reads if isinstance(read, KafkaTopicFile)), None),
         store.now_ms(),
     )
@@ -131,6 +133,7 @@ def list_bucket(
         archive=next((read for read in reads if isinstance(read, Archive)), None),
         partitions=tuple(sorted(key for key in {*present, *vanished} if key.topic_id not in deleted)),
         vanished=vanished,
+        commit_history_warning=check_commit_history(bucket, node_reports),
         unverified=tuple(item for item in unverified if item.part.topic_id not in deleted),
         kafka_topics=coverage.kafka_topics,
         claims=tuple(read for read in reads if isinstance(read, OwnerClaim)),

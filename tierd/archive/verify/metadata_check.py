@@ -1,19 +1,21 @@
 """Checks that the metadata objects which verification does not otherwise need can be parsed. Blocking."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import NamedTuple
 
+from tierd.archive.listing.commit_history import StoredHistory
 from tierd.remote.errors import AccessRefused, NotFound, ObjectArchived
 from tierd.remote.metadata.acl_quota_files import parse_access
+from tierd.remote.metadata.commit_coverage import INEXACT_OFFSETS, find_latest_points
 from tierd.remote.metadata.corrupt_read_retry import retry_if_corrupt
 from tierd.remote.metadata.group_offset_files import parse_groups
 from tierd.remote.metadata.kafka_access import parse_kafka_access
 from tierd.remote.metadata.kafka_group_offsets import parse_kafka_groups
 from tierd.remote.metadata.kafka_topic_settings import parse_kafka_topics
-from tierd.remote.metadata.node_reports import NODE
+from tierd.remote.metadata.node_reports import NODE, NodeReport
 from tierd.remote.metadata.notices import NOTICE
 from tierd.remote.metadata.topic_ids import TOPIC_IDS
 from tierd.remote.object_keys import KafkaSeries, Keys, Series
@@ -75,3 +77,19 @@ def list_checks(bucket: Bucket, folder: MetadataFolder) -> list[Callable[[], obj
     except folder.tolerated as error:
         return [partial(_unchecked, folder, error)]
     return [partial(check, key) for key in (keys[-1:] if folder.is_series else keys)]
+
+
+def check_commit_history(bucket: Bucket, reports: Iterable[NodeReport]) -> str | None:
+    """Return a warning if the files of the commit history do not reach the points in the node *reports*."""
+    latest = find_latest_points(report.commit_history for report in reports if report.commit_history is not None)
+    if not latest:
+        return None
+    folder, times_ms = bucket.keys.commits_folder(), [point.time_ms for point in latest]
+    try:
+        stored = StoredHistory(bucket, latest)
+        stored.load(min(times_ms), max(times_ms), later_files=1)
+    except (AccessRefused, ObjectArchived) as error:
+        return f"{folder} was not checked: {error}"
+    if all(point in stored.list_points(point.partition) for point in latest):
+        return None
+    return f"{folder}: a file is missing or corrupt, so {INEXACT_OFFSETS}; `tierd copy --wait` writes a new checkpoint"

@@ -206,6 +206,7 @@ class Verifier:
         warnings = (
             *check_topic_files(self._bucket.keys, listing, self._local.unwritten),
             *self._missing_heads.values(),
+            *filter(None, [listing.commit_history_warning]),
             *(f"{prefix} was not checked: {reason}" for prefix, reason in listing.unchecked.items()),
             *(printable(describe_unverified(item), _MAX_WARNING_CHARS) for item in named),
         )

@@ -10,16 +10,16 @@ from collections.abc import Collection, Mapping
 from contextlib import closing, suppress
 from functools import partial
 
+from tierd.archive.listing.commit_history import StoredHistory
 from tierd.base.errors import CorruptFile, TierdError
 from tierd.config.topic_names import OFFSETS_TOPIC
 from tierd.kafka_client.admin import describe_names
-from tierd.remote.metadata.commit_coverage import MAX_STEP_BACK_MS, CommitCoverage
+from tierd.remote.metadata.commit_coverage import INEXACT_OFFSETS, MAX_STEP_BACK_MS, CommitCoverage
 from tierd.remote.metadata.commit_files import CommitPoint
 from tierd.remote.status.failures import printable
 from tierd.tiering.commit_history.followed_partition import CommitFilter, FollowedPartition
 from tierd.tiering.commit_history.history_writer import HistoryWriter
 from tierd.tiering.commit_history.source import LogEnd, OffsetsTopicDenied, OffsetsTopicSource
-from tierd.tiering.commit_history.stored_history import StoredHistory
 from tierd.tiering.core.context import TiererContext
 
 log = logging.getLogger(__name__)
@@ -58,7 +58,7 @@ class CommitArchiver:
         self._partition_count = self._partition_count or previous.partition_count
 
     async def flush(self, *, is_thorough: bool) -> CommitCoverage:
-        """Try to store all commits so far. *is_thorough* waits longer, and checks that the earlier files exist."""
+        """Try to store all commits so far. *is_thorough* waits longer, and writes a checkpoint."""
         self._is_thorough |= is_thorough
         self._is_requested.set()
         if self._is_running:
@@ -70,7 +70,7 @@ class CommitArchiver:
 
     def notes(self) -> list[str]:
         problem = self._describe_problem()
-        return [] if problem is None else [f"group offsets would not be exact after a recovery: {problem}"]
+        return [] if problem is None else [f"{INEXACT_OFFSETS}: {problem}"]
 
     def _describe_problem(self) -> str | None:
         error = None if self._error is None else printable(str(self._error))
@@ -177,11 +177,11 @@ class CommitArchiver:
         return advanced, clock.monotonic_ms() - started_ms
 
     async def _write(self, complete: Collection[int], time_ms: int) -> None:
-        checks_files, self._is_thorough = self._is_thorough, False
+        renews, self._is_thorough = self._is_thorough, False
         loaded = [item for item in self._partitions.values() if not item.is_loading]
 
         def write() -> tuple[list[CommitPoint], set[str]]:
-            points = self._writer.write(loaded, complete, time_ms, checks_files=checks_files)
+            points = self._writer.write(loaded, complete, time_ms, renews=renews)
             current = (item for item in loaded if item.number in complete)
             return points, {group for item in current for group in item.find_hanging_groups(time_ms)}
 

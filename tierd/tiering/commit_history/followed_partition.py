@@ -13,6 +13,7 @@ from functools import lru_cache
 
 from crc32c import crc32c
 
+from tierd.archive.listing.commit_history import PartitionHistory
 from tierd.archive.segments.transaction_history import Outcome, read_marker
 from tierd.base.errors import CorruptFile
 from tierd.config.topic_names import OFFSETS_TOPIC
@@ -33,7 +34,6 @@ from tierd.storage.format.batch_header import BatchHeader, check_crc
 from tierd.storage.format.records import iter_records
 from tierd.tiering.commit_history.entries import OffsetKey, compact, iter_newest_first
 from tierd.tiering.commit_history.source import LogEnd
-from tierd.tiering.commit_history.stored_history import PartitionHistory
 from tierd.wire.offset_records import CommitKey, decode_commit, decode_key
 
 

@@ -3,6 +3,7 @@
 import logging
 from collections.abc import Collection, Sequence
 
+from tierd.archive.listing.commit_history import ListedFile, list_commit_files
 from tierd.base.clock import Clock
 from tierd.base.clock_guard import ClockGuard
 from tierd.config.topic_settings import HOUR_MS
@@ -12,7 +13,6 @@ from tierd.remote.object_keys import CommitFileKey
 from tierd.remote.status.failures import BUCKET_ERRORS
 from tierd.remote.store_factory import Bucket
 from tierd.tiering.commit_history.followed_partition import FollowedPartition
-from tierd.tiering.commit_history.stored_history import ListedFile, list_commit_files
 from tierd.tiering.metadata.group_and_acl_backups import KEEP_HOURS
 
 log = logging.getLogger(__name__)
@@ -37,11 +37,15 @@ class HistoryWriter:
         self._checked_ms = clock.monotonic_ms()
 
     def write(
-        self, partitions: Sequence[FollowedPartition], complete: Collection[int], time_ms: int, *, checks_files: bool
+        self, partitions: Sequence[FollowedPartition], complete: Collection[int], time_ms: int, *, renews: bool
     ) -> list[CommitPoint]:
-        """Store what is new, and return the points of the partitions that were *complete* at *time_ms*."""
-        is_check_due = checks_files or self._clock.monotonic_ms() - self._checked_ms >= _CHECK_INTERVAL_MS
-        if self._etags and is_check_due:
+        """Store what is new, and return the points of the partitions that were *complete* at *time_ms*.
+
+        *renews* writes a checkpoint, so that the points depend on no earlier file.
+        """
+        if renews:
+            self._etags = {}
+        if self._etags and self._clock.monotonic_ms() - self._checked_ms >= _CHECK_INTERVAL_MS:
             self._check_files()
         used = [item for item in partitions if item.position != LOG_START or item.stored_position is None]
         lacks_checkpoint = any(not (item.has_checkpoint and self._etags) for item in used)

@@ -6,6 +6,7 @@ from random import Random
 import pytest
 
 from kit.builders.watch_archive import GROUP, MINUTE_MS, START_MS, WatchArchive
+from kit.harnesses.cli import tierd
 from kit.harnesses.commit_history import Follower, OffsetsTopic
 from tierd.api import open_archive
 from tierd.base.ids import Uuid
@@ -117,6 +118,7 @@ def test_archive_without_history_names_the_group_and_the_age(app):
 
 @pytest.mark.parametrize(("lag_ms", "offset", "restored"), [(MINUTE_MS, 2, 2), (10 * MINUTE_MS, 1, 3)])
 def test_cut_moves_back_only_a_little_for_a_stalled_history(app, lag_ms, offset, restored):
+    app.topic.time_ms += MINUTE_MS
     app.report()
     app.topic.time_ms += lag_ms
     app.process()
@@ -124,12 +126,14 @@ def test_cut_moves_back_only_a_little_for_a_stalled_history(app, lag_ms, offset,
     assert (app.recover(), app.ends["source"], bool(app.inexact)) == ({GROUP: offset}, restored, offset != restored)
 
 
-def test_history_that_is_corrupt_when_the_restore_resumes(app):
+def test_history_that_is_corrupt_when_the_restore_resumes(app, capsys):
     app.report()
     assert (app.recover(), app.inexact) == ({GROUP: 2}, {})
+    assert "would not be exact" not in tierd(capsys, "verify", "--remote", app.archive.url).out
     (file,) = app.archive.store.list(app.archive.keys.commits_folder())
     assert app.recover(before_resume=lambda: app.archive.put(file.key, b"x")) == {GROUP: 1}
     assert list(app.inexact) == [GROUP]
+    assert "would not be exact" in tierd(capsys, "verify", "--remote", app.archive.url).out
 
 
 def test_commits_that_kafka_had_compacted_are_not_guessed(app):

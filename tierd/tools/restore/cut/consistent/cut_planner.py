@@ -10,6 +10,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from functools import cached_property
 
+from tierd.archive.listing.commit_history import StoredHistory
 from tierd.base.ids import Uuid
 from tierd.remote.errors import AccessRefused, ObjectArchived
 from tierd.remote.metadata.commit_coverage import MAX_STEP_BACK_MS, count_partitions
@@ -19,7 +20,6 @@ from tierd.remote.metadata.group_offset_files import GroupFile
 from tierd.remote.metadata.kafka_topic_settings import KafkaTopicFile, read_kafka_topic_settings
 from tierd.remote.metadata.node_reports import read_nodes
 from tierd.remote.store_factory import Bucket
-from tierd.tiering.commit_history.stored_history import StoredHistory
 from tierd.tools.restore.archived_metadata import ArchivedMetadata, read_metadata
 from tierd.tools.restore.cut.consistent.cut_finder import ConsistentCutFinder
 from tierd.tools.restore.cut.consistent.end_offset_history import EndOffsetHistory, read_end_offsets

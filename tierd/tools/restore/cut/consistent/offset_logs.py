@@ -8,11 +8,11 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Final
 
+from tierd.archive.listing.commit_history import PartitionHistory
 from tierd.base.ids import ID_BYTES, PartitionId, Uuid
 from tierd.remote.metadata.commit_coverage import HANGING_AFTER_MS
 from tierd.remote.metadata.node_reports import MAX_CLOCK_SKEW_MS
 from tierd.tiering.commit_history.entries import Commit, iter_newest_first
-from tierd.tiering.commit_history.stored_history import PartitionHistory
 from tierd.tools.restore.cut.transaction_scan import Transaction
 from tierd.tools.restore.plan import PartitionRestorePlan
 

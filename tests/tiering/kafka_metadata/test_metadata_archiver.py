@@ -16,22 +16,28 @@ from kit.harnesses.kafka_metadata import ArchivedMetadata
 from tierd.base.clock_guard import ClockGuard
 from tierd.base.errors import CorruptFile, RemoteUnavailable
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
+from tierd.kafka_client.cluster_requests import NO_START_OFFSET, ErrorResponse, UnsupportedLogin
+from tierd.kafka_client.source_cluster import RequestFailed, UnsupportedRequest
 from tierd.remote import crc
 from tierd.remote.memory_store import MemoryStore
+from tierd.remote.metadata.acl_quota_files import AccessFile, encode_access
 from tierd.remote.metadata.group_offset_files import GroupFile
+from tierd.remote.metadata.kafka_access import AccessTable
 from tierd.remote.metadata.kafka_group_offsets import (
     KafkaGroupFile,
     encode_kafka_groups,
     parse_kafka_groups,
     read_kafka_group_offsets,
 )
+from tierd.remote.metadata.kafka_read_state import ReadState
 from tierd.remote.metadata.kafka_topic_settings import KafkaTopicSettings, parse_kafka_topics
 from tierd.remote.metadata.node_reports import NodeReport, RecoveryPoint, put_node
 from tierd.remote.metadata.topic_ids import TOPIC_IDS, TopicHistory, TopicIdFile
-from tierd.remote.object_keys import KafkaSeries, Keys
+from tierd.remote.object_keys import KafkaSeries, Keys, Series
 from tierd.remote.store_factory import Bucket
 from tierd.tiering.core.delete_retention_history import DeleteRetentionHistory
 from tierd.tiering.core.failure_tracker import FailureTracker
+from tierd.tiering.kafka_metadata.access_merge import REFRESH_MS
 from tierd.tiering.kafka_metadata.metadata_archiver import MetadataArchiver
 from tierd.tiering.kafka_metadata.metadata_client import (
     FetchedOffset,
@@ -49,10 +55,14 @@ from tierd.tiering.kafka_metadata.metadata_merge import (
 )
 from tierd.tiering.kafka_metadata.metadata_reader import BATCH, DESCRIBE_ALL_EVERY, MetadataReader
 from tierd.tiering.kafka_metadata.metadata_schedule import IDLE_INTERVALS, MAX_SKIPPED_INTERVALS, ConfigRotation
+from tierd.tiering.metadata.kafka_snapshot_series import read_newest_snapshot
 from tierd.tiering.model.command_results import CommandResult, Outcome
+from tierd.tools.restore.archived_access import read_archived_access
+from tierd.tools.restore.archived_groups import read_archived_groups
 from tierd.tools.restore.cut.consistent.end_offset_history import read_end_offsets
 from tierd.watch.broker_state import BrokerState
 from tierd.watch.kafka_metadata import WatchedCluster
+from tierd.wire.errors import ErrorCode
 
 NEW, ASSIGNED, REASSIGNED = (Uuid(letter * 16) for letter in (b"n", b"a", b"r"))
 
@@ -447,3 +457,96 @@ def test_commit_keeps_the_leader_epoch_in_which_it_was_first_seen():
         groups = parse_kafka_groups(raw, "").offsets.groups
         found.append(groups[0].offsets[0].log_epoch)
     assert found == [2, 2, 3, None]
+
+
+def read_starts(fleet, until_ms=None):
+    groups = read_archived_groups(fleet.bucket, until_ms).inventory.share_groups
+    return {group.group: group.offsets[0].offset for group in groups}
+
+
+def test_share_offsets_are_separate_from_committed_ones_and_have_a_history(fleet):
+    fleet.kafka.share_groups = {"jobs": {"t": 3}}
+    fleet.step()
+    cut_ms = fleet.clocks[1].now_ms()
+    fleet.clocks[1].advance(1000)
+    fleet.kafka.share_groups = {"jobs": {"t": 8}, "later": {"t": 9}}
+    fleet.step()
+    assert fleet.archived.entries("jobs") == []
+    assert (read_starts(fleet), read_starts(fleet, cut_ms)) == ({"jobs": 8, "later": 9}, {"jobs": 3, "later": 9})
+    groups = read_archived_groups(fleet.bucket, cut_ms).share_offsets.groups
+    assert [group.offsets[0].commit_ms > cut_ms for group in groups] == [False, True]
+
+
+def test_only_an_explicit_response_removes_a_start_offset(fleet):
+    fleet.kafka.share_groups = {name: {"t": 3} for name in ("deleted", "denied", "no-state", "unlisted")}
+    fleet.step()
+    del fleet.kafka.share_groups["deleted"]
+    fleet.kafka.share_groups |= {"no-state": {"t": NO_START_OFFSET}, "new": {"t": NO_START_OFFSET}}
+    fleet.kafka.unreadable["denied"] = Unreadable.DENIED
+    fleet.kafka.unlisted.add("unlisted")
+    fleet.step()
+    assert read_starts(fleet) == {"denied": 3, "no-state": 3, "unlisted": 3}
+
+
+def test_groups_that_cannot_be_archived_are_recorded_and_fail_no_copy(fleet):
+    fleet.kafka.group_types = {"g": "streams", "novel": "of a later release"}
+    assert "group novel" in fleet.copy().detail
+    assert read_archived_groups(fleet.bucket, None).inventory.unarchived == {"novel": ReadState.UNSUPPORTED}
+    fleet.kafka.group_types, fleet.kafka.listing_failures = {}, [UnsupportedLogin("Kerberos")]
+    assert fleet.copy().outcome is Outcome.DONE
+    inventory = read_archived_groups(fleet.bucket, None).inventory
+    assert (inventory.listing, inventory.streams_groups) == (ReadState.UNSUPPORTED_LOGIN, {"g"})
+
+
+ACL = 2, 3, "t", "User:app", "*", 3, 3
+
+
+def test_unreadable_acls_are_kept_as_stale(fleet):
+    fleet.kafka.access["acls"] = [ACL]
+    fleet.step()
+    read_ms = fleet.clocks[1].now_ms()
+    timeout, denial = RequestFailed("timeout"), ErrorResponse(ErrorCode.CLUSTER_AUTHORIZATION_FAILED, "")
+    for failure, state in ((timeout, ReadState.FAILED), (denial, ReadState.DENIED), (timeout, ReadState.DENIED)):
+        fleet.clocks[1].advance(1000)
+        fleet.kafka.access["acls"] = failure
+        assert fleet.copy().outcome is Outcome.DONE
+        assert read_archived_access(fleet.bucket).file.acls == AccessTable(state, (ACL,), read_ms)
+        assert "ACLs are not archived" in fleet.nodes[1].notes()[0]
+
+
+def test_cluster_without_security_causes_no_notes_and_no_further_writes(fleet):
+    fleet.kafka.access |= {"acls": ErrorResponse(ErrorCode.SECURITY_DISABLED, ""), "users": UnsupportedRequest("")}
+    fleet.step()
+    files = fleet.archived.files()
+    fleet.clocks[1].advance(REFRESH_MS)
+    fleet.step()
+    assert (fleet.nodes[1].notes(), fleet.archived.files()) == ([], files)
+
+
+def test_unchanged_acls_are_dated_again(fleet):
+    fleet.kafka.access["acls"] = [ACL]
+    for elapsed_ms, age_ms in ((0, 0), (1000, 1000), (REFRESH_MS, 0)):
+        fleet.clocks[1].advance(elapsed_ms)
+        fleet.step()
+        assert fleet.clocks[1].now_ms() - read_archived_access(fleet.bucket).file.acls.read_ms == age_ms
+
+
+def test_corrupt_snapshot_does_not_bring_back_a_revoked_acl_and_is_replaced(fleet):
+    for acls in ([ACL], []):
+        fleet.kafka.access["acls"] = acls
+        fleet.step()
+    key = fleet.bucket.keys.kafka_snapshot(KafkaSeries.ACCESS, 1)
+    fleet.bucket.store.put(key, b"x", crc32c=crc.crc32c(b"x"))
+    assert key in read_archived_access(fleet.bucket).error
+    with pytest.raises(CorruptFile):
+        read_newest_snapshot(fleet.bucket, KafkaSeries.ACCESS)
+    fleet.copy()
+    assert read_archived_access(fleet.bucket).file.acls.rows == ()
+
+
+def test_own_acls_replace_those_of_the_source_only_after_a_takeover(fleet):
+    fleet.step()
+    raw = encode_access(AccessFile(taken_ms=1, enforced=True, users=0, acls=(ACL,)))
+    for series, expected in ((Series.ACCESS, ()), (Series.GROUPS, (ACL,))):
+        fleet.bucket.store.put(fleet.bucket.keys.numbered(series, 1, 0), raw, crc32c=crc.crc32c(raw))
+        assert read_archived_access(fleet.bucket).file.acls.rows == expected

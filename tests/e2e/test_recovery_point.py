@@ -47,6 +47,7 @@ def test_every_view_shows_the_time_that_a_restore_chooses(tmp_path, capsys):
             producer.flush()
             time_ms = await_cause(mirror, "pinned")["time_ms"]
             producer.commit_transaction()
+            del producer
             assert await_cause(mirror, "active")["time_ms"] == time_ms
             (value,) = re.findall(r"\ntierd_recovery_point_timestamp_seconds (\S+)", get(mirror, "/metrics"))
             assert float(value) == time_ms / 1000
@@ -61,4 +62,4 @@ def test_every_view_shows_the_time_that_a_restore_chooses(tmp_path, capsys):
     restore = tierd(capsys, "restore", "--remote", url, "--to", tmp_path / "new", "--consistent", "--dry-run")
     assert format_utc(time_ms) in restore.out
     (tmp_path / "bucket").rename(tmp_path / "moved")
-    assert "\nRecovery point: unknown (" in tierd(capsys, "status", *mirror.location_args).out
+    assert "\nRecovery point: none (" in tierd(capsys, "status", *mirror.location_args).out

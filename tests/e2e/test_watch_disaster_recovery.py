@@ -232,6 +232,7 @@ def test_consistent_restore_splits_no_transaction(loss: Loss, run_tierd, new_kaf
     restored = resume(new_kafka, loss, summary)
     cut = summary["consistent"]
     assert (cut["time_ms"], cut["limits"]) == (min(loss.recovery_points.values()), [])
+    assert run_tierd("status")["recovery_point"]["time_ms"] == cut["time_ms"]
     assert cut["end_ms"] >= cut["time_ms"] - 15_000
     for part in PARTS:
         check_records(part, restored[part], loss, cut["end_ms"])

@@ -9,6 +9,9 @@ from tierd.base.text import counted
 from tierd.status.document import Row
 from tierd.status.text import age
 
+_NOTABLE_STEP_MS = 10_000
+"""Transactions alone can move a cut back by this much."""
+
 
 class RecoveryState(StrEnum):
     """What `restore --consistent` of all topics would do. The values appear in JSON output."""
@@ -41,6 +44,10 @@ class RecoveryStatus:
     cause: str | None = None
     detail: str | None = None
     unarchived_topics: tuple[str, ...] = ()
+    exact_offsets_ms: int | None = None
+    """`time_ms`, or the slightly earlier time to which a recovery with transactions returns for exact group offsets."""
+    offsets_problem: str | None = None
+    """Why the group offsets would come from a snapshot instead."""
     group_snapshot_ms: int | None = None
     error: str | None = None
     """Why the bucket cannot be read now. The other fields are then from the last successful read."""
@@ -88,7 +95,9 @@ def describe_recovery(row: Row, lag_ms: int | None = None) -> RecoveryText:
 
 
 def _list_details(row: Row) -> Iterator[str]:
-    if row["topic"] is not None:
+    if row["cause"] == HoldCause.NEXT_REPORT and row["state"] == RecoveryState.AVAILABLE:
+        yield "held back only by the interval between node reports"
+    elif row["topic"] is not None:
         yield f"{_describe_partition(row)}: {row['detail']}"
     if topics := row["unarchived_topics"]:
         others = f" and {counted(len(topics) - 1, 'more topic')}" if topics[1:] else ""
@@ -105,4 +114,10 @@ def _describe_partition(row: Row) -> str:
 
 def _describe_groups(row: Row) -> str:
     age_ms = row["group_snapshot_age_ms"]
-    return "no snapshot" if age_ms is None else f"last snapshot {age(age_ms)} ago"
+    snapshot = "no snapshot" if age_ms is None else f"last snapshot {age(age_ms)} ago"
+    if row["offsets_problem"] is not None:
+        return f"not exact; {snapshot}; {row['offsets_problem']}"
+    if row["exact_offsets_ms"] is None:
+        return snapshot
+    step_ms = row["time_ms"] - row["exact_offsets_ms"]
+    return f"exact; {snapshot}" if step_ms < _NOTABLE_STEP_MS else f"exact at a cut {age(step_ms)} earlier; {snapshot}"

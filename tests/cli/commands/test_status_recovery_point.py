@@ -8,6 +8,8 @@ import pytest
 from kit.builders.watch_archive import MINUTE_MS, WatchArchive
 from kit.harnesses.cli import tierd
 from tierd.base.clock import SystemClock, format_utc
+from tierd.remote.metadata.commit_coverage import CommitCoverage
+from tierd.remote.metadata.commit_files import LOG_START, CommitPoint
 from tierd.remote.metadata.node_reports import ReportedWait, StoppedTopic, put_node, read_node
 
 POINT_MS = SystemClock().now_ms() - 10 * MINUTE_MS
@@ -89,3 +91,22 @@ def test_topic_that_is_days_behind_refuses_the_recovery_unless_kafka_has_deleted
 def test_topic_of_which_nothing_is_archived_is_named(archive, compare):
     report(archive, 2, {"sums": POINT_MS}, new_topics=("fresh",))
     assert compare()["unarchived_topics"] == ["fresh"]
+
+
+@pytest.mark.parametrize(
+    ("behind_minutes", "changes", "text"),
+    [
+        (-1, {}, "exact; no snapshot"),
+        (2, {}, "exact at a cut 2m earlier; no snapshot"),
+        (6, {}, "not exact; no snapshot; the commit history ends 6m earlier"),
+        (0, {"partition_count": 2}, "not exact; no snapshot; the commit history is missing or incomplete"),
+        (0, {"problem": "denied"}, "not exact; no snapshot; denied"),
+    ],
+)
+def test_group_offsets_are_exact_if_the_commit_history_reaches_the_point(
+    archive, capsys, behind_minutes, changes, text
+):
+    point = CommitPoint(partition=0, position=LOG_START, time_ms=POINT_MS - behind_minutes * MINUTE_MS)
+    coverage = replace(CommitCoverage(partition_count=1, points=(point,)), **changes)
+    report(archive, 2, {"sums": POINT_MS}, commit_history=coverage)
+    assert f"\n  group offsets: {text}\n" in tierd(capsys, "status", "--remote", archive.url).out

@@ -142,3 +142,20 @@ async def test_report_names_a_new_topic_of_another_broker_until_a_snapshot_must_
     watched.cluster.lead(TopicPartition("credits", 0), 5, node=2)
     assert await list_new_topics(1000) == ("credits",)
     assert await list_new_topics(HOUR_MS) == ()
+
+
+@with_watched_replica()
+async def test_report_says_what_holds_the_recovery_point_back(watched):
+    async def list_reasons():
+        await watched.tierer.reporter.write()
+        return [wait.reason for wait in read_node(watched.store, watched.harness.bucket.keys, watched.node).waits]
+
+    await watched.cycle(5_000)
+    assert await list_reasons() == ["next report"]
+    watched.replica.append(5)
+    await watched.commit(5_000)
+    await watched.cycle(5_000)
+    assert await list_reasons() == ["active"]
+    watched.cluster.confirm_led = lambda node: frozenset()
+    await watched.cycle(MAX_AGE_MS)
+    assert await list_reasons() == ["source"]

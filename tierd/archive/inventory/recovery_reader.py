@@ -40,14 +40,14 @@ class RecoveryReader:
         """
         store, keys = self._bucket.store, self._bucket.keys
         reports = list(read_nodes(store, keys, on_unreadable=lambda *_: None))  # `status` lists those separately
+        topics = list(self._list_topics(scanned))
+        if not topics:
+            return RecoveryStatus(state=RecoveryState.EMPTY)
         if not self._follows_cluster(reports):
             return RecoveryStatus(state=RecoveryState.PER_PARTITION)
         settings = read_kafka_topic_settings(store, keys)
         counts = ReportedCoverage.of(reports, settings, None).count_partitions()
-        topics = [
-            replace(topic, partitions=max(topic.partitions, counts.get(topic.topic_id, 0)))
-            for topic in self._list_topics(scanned)
-        ]
+        topics = [replace(topic, partitions=max(topic.partitions, counts.get(topic.topic_id, 0))) for topic in topics]
         status = assess_recovery(topics, reports, settings, self._clock.now_ms())
         snapshots = list_snapshots(store, keys, KafkaSeries.GROUPS)
         return replace(status, group_snapshot_ms=snapshots[-1].modified_ms if snapshots else None)

@@ -5,6 +5,7 @@ from dataclasses import replace
 
 from tierd.archive.inventory.recovery_time import RecoveredTopic, find_recovery_time, name_partitions
 from tierd.base.ids import PartitionId, TopicPartition
+from tierd.remote.metadata.commit_coverage import MAX_STEP_BACK_MS, find_covered_ms
 from tierd.remote.metadata.kafka_topic_settings import KafkaTopicFile
 from tierd.remote.metadata.node_reports import NodeReport, find_latest_times, is_stale
 from tierd.remote.status.views import WaitReason
@@ -25,9 +26,26 @@ def assess_recovery(
         time_ms=found.time_ms,
         unarchived_topics=found.unarchived_topics,
     )
+    if not found.stale:
+        status = _with_offsets(status, found.time_ms, reports)
     if not found.has_live_topics:
         return status
     return _with_cause(status, {found.oldest.part: found.oldest.name}, reports, now_ms)
+
+
+def _with_offsets(status: RecoveryStatus, time_ms: int, reports: Sequence[NodeReport]) -> RecoveryStatus:
+    """Add whether the commit history reaches *time_ms*. The problems of nodes that ended before then do not count."""
+    recent = [report.commit_history for report in reports if report.commit_history and report.written_ms >= time_ms]
+    if problems := [coverage.problem for coverage in recent if coverage.problem]:
+        return replace(status, offsets_problem=problems[0])
+    if recent and all(coverage.partition_count == 0 for coverage in recent):
+        return status  # no group has committed yet
+    covered_ms = find_covered_ms(report.commit_history for report in reports)
+    if covered_ms is None:
+        return replace(status, offsets_problem="the commit history is missing or incomplete")
+    if covered_ms < time_ms - MAX_STEP_BACK_MS:
+        return replace(status, offsets_problem=f"the commit history ends {age(time_ms - covered_ms)} earlier")
+    return replace(status, exact_offsets_ms=min(time_ms, covered_ms))
 
 
 def _with_cause(

@@ -80,7 +80,7 @@ class MirrorReportWriter(NodeReportWriter):
             trouble=self._describe_problems(),
             unarchived_since_ms=min(self._iter_unarchived_since(find_latest_times(points)), default=None),
             recovery_points=points,
-            waits=list_waits(followed, points, views, self._explain_wait),
+            waits=list_waits(followed, points, views, self._explain_wait, now_ms),
             mirror=True,
             stopped_topics=tuple(
                 StoppedTopic(topic=topic.topic, topic_id=topic.topic_id, reason=topic.stop_reason, seen_ms=now_ms)

@@ -14,6 +14,9 @@ from tierd.storage.view import PartitionView
 _MAX_PARTITIONS = 10
 """The oldest may not count for a recovery, for example if its topic was just deleted."""
 _MAX_DETAIL_CHARS = 400
+_CURRENT_MS = 30_000
+_UNCONFIRMED = Waiting(WaitReason.SOURCE, "Kafka has not confirmed its end; check that all brokers are reachable")
+"""The cause of a point that is not current although nothing waits for upload."""
 
 
 def list_waits(
@@ -21,6 +24,7 @@ def list_waits(
     points: Iterable[RecoveryPoint],
     views: Mapping[PartitionId, PartitionView],
     explain: Callable[[PartitionId], Waiting | None],
+    now_ms: int,
 ) -> tuple[ReportedWait, ...]:
     """Explain the oldest points and the first missing ones, given the topic name of each partition of this node."""
     times = find_latest_times(points)
@@ -32,7 +36,9 @@ def list_waits(
     oldest = nsmallest(_MAX_PARTITIONS, (part for part in topics if part in times), key=rank)
     waits = []
     for part in (*without_point, *oldest):
-        reason, detail = _describe(explain(part), views.get(part))
+        is_current = now_ms - times.get(part, 0) < _CURRENT_MS
+        waiting = explain(part) or (None if is_current else _UNCONFIRMED)
+        reason, detail = _describe(waiting, views.get(part))
         waits.append(ReportedWait(topic_id=part.topic_id, partition=part.partition, reason=str(reason), detail=detail))
     return tuple(waits)
 

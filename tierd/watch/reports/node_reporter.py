@@ -75,23 +75,21 @@ class NodeReporter(NodeReportWriter):
         return replace(
             self.build_report(),
             recovery_points=self._points,
-            waits=self._list_waits(led),
+            waits=self._list_waits(),
             new_topics=self._new_topics.collect(),
         )
 
-    def _list_waits(self, confirmed: Mapping[PartitionId, str]) -> tuple[ReportedWait, ...]:
-        """*confirmed* has the partitions whose recovery points could advance in this report."""
+    def _list_waits(self) -> tuple[ReportedWait, ...]:
         views = self.context.views
         unacquired = {row.remote.id: row.waiting for row in self.unacquired.list_rows()}
-        unconfirmed = Waiting(WaitReason.SOURCE, self.pipeline.poller.error or "Kafka has not confirmed its state yet")
 
         def explain(part: PartitionId) -> Waiting | None:
-            if part not in confirmed:
-                return unconfirmed
+            if (error := self.pipeline.poller.error) is not None:
+                return Waiting(WaitReason.SOURCE, error)
             return self.scheduler.waiting(part) if part in views else unacquired.get(part)
 
         led = {replica.id: replica.name.topic for replica in self.pipeline.broker.find_led()}
-        return list_waits(led, self._points, views, explain)
+        return list_waits(led, self._points, views, explain, self.context.clock.now_ms())
 
     async def _limit_to_partition_counts(self, times_ms: Mapping[PartitionId, int]) -> dict[PartitionId, int]:
         """Limit the time of each topic's first partition to one at which the topic file had all partitions, or omit it.

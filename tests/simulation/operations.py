@@ -15,6 +15,7 @@ from functools import partial
 from simulation import kafka_client
 from simulation.group_commits import GroupCommits
 from simulation.kernel import Violation, kernel
+from simulation.promotion_output import GroupOutput
 from simulation.reads.cat import check_cat
 from simulation.reads.export import check_export
 from simulation.reads.frozen_archive import FrozenArchive
@@ -34,6 +35,7 @@ class Operations:
         self._cluster = getattr(scenario, "cluster", None)
         self._rng = random.Random(scenario.rng.random())
         self._commits = GroupCommits(self._rng, scenario.nodes)
+        self._output = GroupOutput(self._cluster)
         self._reports = None
         """The node reports at the last restore that concerned a new partition."""
         # Kafka's snapshots also name new partitions, so frequent ones would hide a mirror's slow metadata refresh.
@@ -125,26 +127,35 @@ class Operations:
     # --- consumer groups ---------------------------------------------------------------------------------------------
     @contextmanager
     def checking_promotion(self, node):
-        """After the body has promoted the mirror *node*, each group must continue where the archive has it."""
+        """After the body has promoted the mirror *node*, no group may skip input or go back without a report."""
         before = self.freeze()
         yield
-        served = {row["topic_id"] for row in node.observe()["partitions"]}
-        after = self.freeze()
+        status, after = node.observe(), self.freeze()
+        served = {row["topic_id"] for row in status["partitions"]}
+        is_rewound = any("output is missing" in warning for warning in status.get("warnings") or ())
+        starts = {(row["topic_id"], row["partition"]): row["log_start"] for row in status["partitions"]}
         for (group, topic_id, partition), archived in before.group_offsets.items():
             if topic_id in served and partition in (offsets := getattr(before.find(topic_id), "offsets", ())):
                 topic = after.find(topic_id)
                 offset = kafka_client.committed_offset(node, group, topic.name, partition)
                 where = f"the promoted mirror gives {group} offset {offset} in {topic}-{partition}"
-                if offset is None or offset < min(archived, offsets[partition].stop):
+                if offset is None or (offset < min(archived, offsets[partition].stop) and not is_rewound):
                     raise Violation(f"10: {where}, but the archive had {archived}")
                 passed = [record for record in topic.read().records[partition] if record.offset < offset]
                 self._commits.require_read(where, group, topic, partition, passed)
-                kernel.count("promotion: group offset")
+                if offset > starts[topic_id, partition]:
+                    self._output.require_present(where, group, (topic, partition, offset), after, served)
+                kernel.count("promotion: earlier group offset" if is_rewound else "promotion: group offset")
+
+    def _commit_in_kafka(self, partition, group):
+        offset = self._commits.commit_in_kafka(partition, group)
+        self._output.add_commit(group, partition, offset)
+        return offset
 
     def commit(self):
         rng, scenario = self._rng, self._scenario
         if self._cluster is not None:
-            self._commits.commit_in_kafka(rng.choice(self._cluster.partitions))
+            self._commit_in_kafka(rng.choice(self._cluster.partitions), rng.choice(GroupCommits.GROUPS))
         elif nodes := [node for node in scenario.nodes if node.is_ready]:
             topic = rng.choice(list(scenario.ledger.topics))
             with suppress(OSError):
@@ -159,7 +170,7 @@ class Operations:
                     with suppress(OSError):  # the archive of a mirror also has topics that its source has deleted
                         expected[group, topic.name, partition] = commits.commit_on(owner, topic.name, partition, group)
             for partition in () if owner else self._cluster.partitions:
-                expected[group, partition.topic.name, partition.number] = commits.commit_in_kafka(partition, group)
+                expected[group, partition.topic.name, partition.number] = self._commit_in_kafka(partition, group)
         for _ in range(_GROUPS_ATTEMPTS):
             kernel.sleep(self._groups_interval_ms / 1000 + 5)
             archive = self.freeze()

@@ -2,6 +2,7 @@
 
 from tierd.remote.metadata.acl_quota_files import AccessFile, parse_access
 from tierd.remote.metadata.group_offset_files import GroupFile, parse_groups
+from tierd.remote.metadata.kafka_access import KafkaAccessFile, parse_kafka_access
 from tierd.remote.metadata.kafka_topic_settings import KafkaTopicFile, parse_kafka_topics
 from tierd.remote.object_keys import KafkaSeries, Series
 from tierd.remote.status.views import Claim
@@ -27,10 +28,10 @@ class MetadataBackupClient:
         raw = await self._tierer.call(m.ReadBackup(Series.GROUPS))
         return None if raw is None else parse_groups(raw, "the newest group file")
 
-    async def newest_kafka_groups(self) -> GroupFile | None:
-        """Return the newest intact group offsets that were archived from Kafka, or None."""
-        raw = await self._tierer.call(m.ReadKafkaSnapshot(KafkaSeries.GROUPS))
-        return None if raw is None else parse_groups(raw, "Kafka's newest group offsets")
+    async def newest_kafka_access(self) -> KafkaAccessFile | None:
+        """Return the newest ACLs and quotas that were archived from Kafka, or None. Raise CorruptFile."""
+        raw = await self._tierer.call(m.ReadKafkaSnapshot(KafkaSeries.ACCESS))
+        return None if raw is None else parse_kafka_access(raw, "Kafka's newest ACLs and quotas")
 
     async def newest_kafka_topics(self) -> KafkaTopicFile | None:
         raw = await self._tierer.call(m.ReadKafkaSnapshot(KafkaSeries.TOPICS))

@@ -16,6 +16,7 @@ _HOLDER = "holder"
 _EPOCH = "tier.epoch"
 _ARCHIVE = "archive_id"
 _SOURCE_CLUSTER, _PROMOTION = "mirror.cluster.id", "promotion"
+_PROMOTED_GROUPS = "promotion.groups"
 _MODE, _KNOWN_DIRECTORIES = "mode", "directory.ids"
 
 
@@ -92,6 +93,15 @@ def needs_promotion(registry: Registry, state_dir: Path, *, recover: bool) -> bo
 def begin_promotion(registry: Registry) -> None:
     """Make mirror mode refuse the directory from now on."""
     registry.put(_PROMOTION, MIRROR)
+
+
+def has_promoted_groups(registry: Registry) -> bool:
+    return bool(registry.get(_PROMOTED_GROUPS))
+
+
+def record_promoted_groups(registry: Registry) -> None:
+    """Record that a promotion has imported the ACLs and committed the group offsets, so that it may change the logs."""
+    registry.put(_PROMOTED_GROUPS, "committed")
 
 
 def complete_promotion(registry: Registry) -> None:

@@ -74,6 +74,7 @@ class OwnModeHandlers:
             m.RecordUnverified.handled_by(lambda request, _: tierer.context.unverified.record_all(request.ranges)),
             m.FlushMetadata.handled_by(self._flush_metadata),
             m.ReadBackup.handled_by(lambda request, _: tierer.read_backup(request.series)),
+            m.ChooseResumePoint.handled_by(lambda request, _: tierer.choose_resume_point(request.logs)),
             m.ReadKafkaSnapshot.handled_by(lambda request, _: tierer.read_kafka_snapshot(request.series)),
         )
 

@@ -44,7 +44,8 @@ log = logging.getLogger(__name__)
 @click.option(
     "--promote",
     is_flag=True,
-    help="Continue a mirror in own mode, with the source's offsets and consumer groups. It cannot be undone.",
+    help="Continue a mirror in own mode, with the source's offsets and consumer groups. It cannot be undone, and "
+    "applications may process records twice; `tierd restore --consistent` is exact.",
 )
 @click.option(
     "--apply-retention",

@@ -299,6 +299,7 @@ async def assemble_own_mode(
         await disaster_recovery.create_missing_topics(partitions, report.repairs, tierer)
         if promotion is not None:
             await promotion.configure_topics(partitions, tierer)
+            await promotion.configure_access(partitions, tierer, settings.access)
         begin_phase(partial(_describe_partition_start, partitions))
         await partitions.begin(
             report.claim.epoch,

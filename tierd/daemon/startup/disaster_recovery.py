@@ -7,25 +7,26 @@ finally consumer group offsets.
 
 import logging
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
 from tierd.archive.catalog.topic_state import TopicState
-from tierd.base.clock import format_utc
 from tierd.base.errors import RemoteUnavailable, StartRefused
 from tierd.broker.broker import Broker
-from tierd.broker.disaster_recovery import restore_groups, restore_partitions, restore_topics
+from tierd.broker.disaster_recovery import restore_partitions, restore_topics
 from tierd.broker.partitions.manager import PartitionManager
 from tierd.broker.partitions.registry import INHERITED, Registry, TopicRow
 from tierd.broker.topics.replication import accept_cluster_factors
 from tierd.daemon.metadata_backups import MetadataBackupClient
+from tierd.daemon.startup.archived_groups import restore_archived_groups
+from tierd.daemon.startup.kafka_access import read_kafka_access
 from tierd.daemon.startup.kafka_settings import apply_kafka_settings
-from tierd.remote.metadata.group_offset_files import GroupFile, GroupOffset
+from tierd.daemon.startup.repair_reports import report_notes
 from tierd.remote.status.views import ClaimState
 from tierd.storage.logdir.log_directory import LogDirectory
 from tierd.tierer.client import TiererClient
-from tierd.tiering.metadata.kafka_restore_policy import clamp_offset, merge_group_files
 from tierd.tiering.model.options import OpenReport
 from tierd.tiering.model.repairs import Repair, RepairKind
+from tierd.tools.restore.access_policy import summarize_access
 
 log = logging.getLogger(__name__)
 
@@ -47,7 +48,7 @@ class DisasterRecovery:
         if report.claim.state is not ClaimState.HELD:
             raise RemoteUnavailable(f"cannot claim the bucket: {report.claim.detail}; restart to continue the recovery")
         settings = None if self.is_mirror else await MetadataBackupClient(tierer).newest_kafka_topics()
-        if settings is not None:
+        if settings is not None or report.was_mirrored:
             accept_cluster_factors(self.registry)
         archived = _live_topics(report.topics)
         configured = apply_kafka_settings(archived, settings, partitions.defaults, apply_retention=self.apply_retention)
@@ -60,28 +61,23 @@ class DisasterRecovery:
     async def finish(self, broker: Broker, tierer: TiererClient) -> None:
         """Restore the consumer group offsets and mark the recovery complete. Raise TierdError or OSError."""
         if not self.is_mirror:
-            await restore_archived_groups(broker, tierer, await MetadataBackupClient(tierer).newest_groups())
+            backups = MetadataBackupClient(tierer)
+            own = await backups.newest_groups()
+            await restore_archived_groups(broker, tierer, own)
+            if own is None:
+                await _take_over_from_kafka(broker, backups)
             self.registry.put(INHERITED, "recovery")
         self.registry.put(_MARKER, _DONE)
         log.info("recovered from the bucket", extra={"partitions": len(broker.partitions)})
 
 
-async def restore_archived_groups(broker: Broker, tierer: TiererClient, own: GroupFile | None) -> None:
-    """Commit the group offsets in *own* and those archived from Kafka. Raise TierdError or OSError."""
-    partitions, coordinator = broker.partitions, broker.components.coordinator
-    archived = await MetadataBackupClient(tierer).newest_kafka_groups()
-    file = merge_group_files(own, _adapt_kafka_offsets(archived, partitions, coordinator.wall_ms()))
-    if file is None:
-        log.warning("the bucket has no consumer group offsets: consumers will use auto.offset.reset")
-        return
-    restored = await restore_groups(file, coordinator, partitions)
-    fields = {"groups": restored.groups, "offsets": restored.offsets, "as_of": format_utc(file.taken_ms)}
-    log.info("restored consumer group offsets from the bucket", extra=fields)
-    if restored.clamped or restored.dropped:
-        fields = {"lowered": restored.clamped, "dropped": restored.dropped}
-        log.warning(
-            "some group offsets were past the end of the bucket's logs or belonged to deleted topics", extra=fields
-        )
+async def _take_over_from_kafka(broker: Broker, backups: MetadataBackupClient) -> None:
+    """Back up the groups at once, because another recovery would mistake tierd's records for Kafka's missing ones."""
+    partitions = broker.partitions
+    notes = summarize_access(await read_kafka_access(backups), "create them with kafka-acls.sh and kafka-configs.sh")
+    report_notes(partitions.repair_log, notes, partitions.clock.now_ms())
+    for export in broker.components.exports:
+        await export.step()  # a failure is retried while tierd serves
 
 
 async def create_missing_topics(partitions: PartitionManager, repairs: Iterable[Repair], tierer: TiererClient) -> None:
@@ -138,27 +134,6 @@ def _require_empty(registry: Registry, directories: Iterable[LogDirectory]) -> N
             f"the state directory (--state) has topics, such as {topics[0].name}: --recover needs an empty one; if "
             "only the disks are lost, start with --lost DIR for each former data directory"
         )
-
-
-def _adapt_kafka_offsets(file: GroupFile | None, partitions: PartitionManager, now_ms: int) -> GroupFile | None:
-    """Fit Kafka's offsets to the recovered logs. `restore_groups` then lowers and counts those beyond the log end.
-
-    Their expiry starts again, because Kafka kept them while their group had members, however old they were.
-    """
-    if file is None:
-        return None
-
-    def adapt(group: str, entry: GroupOffset) -> GroupOffset:
-        if (partition := partitions.get(entry.topic, entry.partition)) is not None:
-            # The epoch that this recovery has begun is empty, and Kafka's logs may have had one with the same number.
-            starts = {e.epoch: e.start_offset for e in partition.log.epochs if e.start_offset < partition.log.log_end}
-            entry, lowered = clamp_offset(group, entry, partition.log.log_start, entry.offset, starts)
-            if lowered is not None:
-                log.warning("%s", lowered)
-        return replace(entry, commit_ms=now_ms, expire_ms=None)
-
-    groups = (replace(g, offsets=tuple(adapt(g.group, entry) for entry in g.offsets)) for g in file.groups)
-    return replace(file, groups=tuple(groups))
 
 
 def _live_topics(topics: Iterable[TopicState]) -> list[TopicRow]:

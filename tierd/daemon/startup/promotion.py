@@ -1,7 +1,7 @@
 """Promotion (`serve --promote`): continues a mirror's directory in own mode. It needs the bucket, but not the source.
 
-Every step can be repeated, and the registry records own mode last. Until then, no client is served, and only
-`--promote` starts the directory again. Event loop thread only.
+An interrupted promotion can be repeated, and the registry records own mode last. Until then, no client is served,
+and only `--promote` starts the directory again. Event loop thread only.
 """
 
 import asyncio
@@ -16,15 +16,19 @@ from tierd.broker.broker import Broker
 from tierd.broker.common.coordinator_ports import OFFSETS_TOPIC
 from tierd.broker.partitions.manager import PartitionManager
 from tierd.broker.partitions.registry import INHERITED, Registry, TopicRow
+from tierd.broker.security.acl_quota_backup import AccessBackup
 from tierd.broker.topics.replication import accept_cluster_factors
 from tierd.broker.transactions.producer_ids import skip_earlier_ids
+from tierd.config.authorization import AccessSettings
 from tierd.config.source_policy import SourcePolicy
 from tierd.config.topic_precedence import TopicDefaults
 from tierd.daemon import registry_state
 from tierd.daemon.metadata_backups import MetadataBackupClient
-from tierd.daemon.startup.disaster_recovery import restore_archived_groups
+from tierd.daemon.startup.archived_groups import restore_archived_groups
+from tierd.daemon.startup.kafka_access import import_access, read_kafka_access
 from tierd.daemon.startup.kafka_settings import apply_topic_settings, keep_limits
 from tierd.daemon.startup.mirror_marker import remove_markers
+from tierd.daemon.startup.repair_reports import report_notes
 from tierd.mirror.saved_state import SavedState
 from tierd.remote.metadata.group_offset_files import encode_groups
 from tierd.remote.metadata.kafka_topic_settings import KafkaTopicSettings
@@ -86,14 +90,26 @@ class Promotion:
             )
         return keep_limits(row, mirrored, defaults)
 
+    async def configure_access(
+        self, partitions: PartitionManager, tierer: TiererClient, access: AccessSettings
+    ) -> None:
+        """Import the source's ACLs and quotas, before the broker is built. Raise TierdError or OSError."""
+        if registry_state.has_promoted_groups(partitions.registry):
+            return
+        archived = await read_kafka_access(MetadataBackupClient(tierer))
+        notes = await asyncio.to_thread(import_access, partitions.registry, archived, access)
+        report_notes(partitions.repair_log, notes, partitions.clock.now_ms())
+
     async def finish(self, broker: Broker, tierer: TiererClient) -> None:
         """Commit the source's group offsets, abort open transactions, and record own mode."""
         partitions, registry = broker.partitions, broker.partitions.registry
         skip_earlier_ids(registry, partitions.clock.now_ms())  # Kafka's ids are far lower; another tierd's may not be
-        await restore_archived_groups(broker, tierer, None)
+        if not registry_state.has_promoted_groups(registry):
+            await restore_archived_groups(broker, tierer, None)
+            registry_state.record_promoted_groups(registry)
+        await _publish(broker, tierer)  # before an ABORT marker can reach the bucket
         registry.put(INHERITED, "promotion")
         await broker.abort_inherited_transactions()
-        await _publish(broker, tierer)
         directories = [directory.path for directory in partitions.directories]
         await asyncio.to_thread(remove_markers, self.disk, [*directories, broker.settings.state_dir])
         registry_state.complete_promotion(registry)
@@ -101,8 +117,11 @@ class Promotion:
 
 
 async def _publish(broker: Broker, tierer: TiererClient) -> None:
-    """Write the topic files, then a backup of the groups, which tells readers that Kafka's snapshots are outdated."""
+    """Write the topic files and ACLs, then the groups, whose backup marks Kafka's snapshots as outdated."""
     await tierer.call(m.FlushMetadata())
+    for export in broker.components.exports:
+        if isinstance(export, AccessBackup) and isinstance(error := await export.step(), RemoteUnavailable):
+            raise error
     if broker.partitions.topic(OFFSETS_TOPIC) is None:
         await MetadataBackupClient(tierer).save_groups(encode_groups(broker.partitions.clock.now_ms(), ()))
     for export in broker.components.exports:

@@ -29,6 +29,8 @@ from tierd.tiering.metadata.group_and_acl_backups import (
     read_groups_backup,
 )
 from tierd.tiering.metadata.kafka_snapshot_series import read_newest_snapshot
+from tierd.tiering.metadata.resume_point import choose_resume_point
+from tierd.tiering.model.kafka_resume import ContinuedLog, ResumePoint
 from tierd.tiering.model.options import OpenReport, OpenRequest
 from tierd.tiering.model.repairs import Repair, RepairKind, select_repairs
 from tierd.tiering.startup.bucket_reconciler import BucketReconciler, Reconciliation, ResponseTimer, recover_topics
@@ -134,6 +136,7 @@ class OwnTierer(BaseTierer):
             repairs=(*from_catalog, *result.repairs),
             archive_id=None if archive_id is None else Uuid.parse(archive_id),
             claimed_ms=max((one.claimed_ms for one in claims if one.incarnation != incarnation), default=None),
+            was_mirrored=any(one.mirror for one in claims),
         )
 
     def _on_claim_error(self, error: BaseException, full_bucket_epoch: int | None) -> None:
@@ -334,6 +337,12 @@ class OwnTierer(BaseTierer):
         bucket = self.context.bucket
         raw = await self.context.blocking(lambda: read_newest_snapshot(bucket, series))
         return None if raw is None or await self.context.blocking(lambda: is_promoted(bucket)) else raw
+
+    async def choose_resume_point(self, logs: tuple[ContinuedLog, ...]) -> ResumePoint:
+        """Return where Kafka's groups continue on *logs*. Raises NewerFormat or RemoteUnavailable."""
+        context = self.context
+        choose = partial(choose_resume_point, context.bucket, logs, context.catalog.topics(), set(self._retired))
+        return await context.blocking(choose)
 
     async def seed(self, part: PartitionId) -> LogSeed:
         """Return the producer snapshot and leader epochs at the remote end offset. Raises RemoteUnavailable."""

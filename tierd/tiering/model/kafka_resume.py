@@ -14,6 +14,8 @@ class ContinuedLog:
     end: int
     intact_end: int
     """Where the first transaction without a marker begins, or the log differs from Kafka's, or else `end`."""
+    gaps: tuple[tuple[int, int], ...] = ()
+    """The ranges [start, stop) that Kafka had, but the log lacks."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

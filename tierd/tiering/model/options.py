@@ -134,6 +134,8 @@ class OpenReport:
     """None until the bucket has responded."""
     claimed_ms: int | None = None
     """The time of the latest earlier claim, by its holder's clock. None if there is none or it is unknown."""
+    was_mirrored: bool = False
+    """Whether a mirror has ever claimed the bucket."""
 
     @property
     def diverged(self) -> set[PartitionId]:

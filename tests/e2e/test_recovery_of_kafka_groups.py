@@ -1,0 +1,34 @@
+"""`serve --recover` on a watch mode bucket lets no group skip input whose output is missing or aborted."""
+
+import time
+
+import pytest
+from confluent_kafka.admin import AdminClient, NewTopic
+
+from e2e.test_restore import position
+from kit.builders.kafka_access import put_access
+from kit.builders.watch_archive import GROUP, WatchArchive
+from kit.harnesses.cli import tierd
+from kit.servers.daemon import running
+
+pytestmark = pytest.mark.e2e
+
+
+def test_group_repeats_the_input_of_an_aborted_transaction(tmp_path, capsys):
+    archive, now_ms = WatchArchive(tmp_path / "bucket"), int(time.time() * 1000)
+    payments, sums = map(archive.add_topic, ("payments", "sums"))
+    for _ in range(3):
+        payments.data(now_ms)
+    sums.data(now_ms)
+    sums.data(now_ms, producer=(7, 0))
+    archive.upload()
+    archive.put_settings(*(archive.settings_of(name, {}) for name in archive.logs))
+    put_access(archive)
+    for done in (1, 2, 3):
+        archive.commit(now_ms + done, ends={"payments": 3, "sums": done}, payments=done)
+    with running(tmp_path / "data", archive.url, "--recover") as daemon:
+        assert position(daemon.address, GROUP, "payments") == {"payments": 1}
+        admin = AdminClient({"bootstrap.servers": daemon.address})
+        admin.create_topics([NewTopic("replicated", 1, 3)])["replicated"].result(60)
+        status = tierd(capsys, "status", "--data", tmp_path / "data", "--json").out
+    assert all(text in status for text in ("aborted in sums-0", "restore --consistent", "not applied: 3 ACLs"))

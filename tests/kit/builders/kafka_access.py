@@ -1,0 +1,39 @@
+"""Adds ACLs, quotas, users and share groups to a `WatchArchive`."""
+
+from kit.builders.watch_archive import START_MS, WatchArchive
+from tierd.remote.metadata.group_offset_files import GroupFile, GroupOffset, GroupOffsets
+from tierd.remote.metadata.kafka_access import AccessTable, KafkaAccessFile, encode_kafka_access
+from tierd.remote.metadata.kafka_group_inventory import GroupInventory
+from tierd.remote.metadata.kafka_group_offsets import KafkaGroupFile, encode_kafka_groups
+from tierd.remote.metadata.kafka_read_state import ReadState
+from tierd.remote.object_keys import KafkaSeries
+
+ACLS = (
+    (2, 3, "*", "User:alice", "*", 2, 3),
+    (2, 4, "pay", "User:alice", "*", 2, 2),
+    (3, 3, "*", "User:alice", "*", 2, 3),
+)
+"""Alice may use all groups, and all topics except those that start with `pay`."""
+QUOTAS = (
+    ('{"client-id": null, "user": "alice"}', "producer_byte_rate", 1e6),
+    ('{"ip": "127.0.0.2"}', "connection_creation_rate", 50.0),
+)
+ACCESS = KafkaAccessFile(
+    taken_ms=START_MS,
+    acls=AccessTable(ReadState.READ, ACLS, START_MS),
+    quotas=AccessTable(ReadState.READ, QUOTAS, START_MS),
+    users=AccessTable(ReadState.READ, (("alice", "SCRAM-SHA-256"), ("bob", "SCRAM-SHA-256")), START_MS),
+)
+
+
+def put_access(archive: WatchArchive) -> None:
+    archive.put(archive.keys.kafka_snapshot(KafkaSeries.ACCESS, 1), encode_kafka_access(ACCESS))
+
+
+def put_share_group(archive: WatchArchive, **starts: int) -> None:
+    """Archive the start offsets of the share group `workers`, and that the group `hidden` was denied."""
+    rows = (GroupOffset(name, archive.logs[name].topic_id, 0, at, None, "", START_MS) for name, at in starts.items())
+    shares = (GroupOffsets("workers", tuple(rows)),)
+    inventory = GroupInventory(share_groups=shares, unarchived={"hidden": ReadState.DENIED})
+    file = KafkaGroupFile(GroupFile(START_MS, ()), inventory=inventory)
+    archive.put(archive.keys.kafka_snapshot(KafkaSeries.GROUPS, 1), encode_kafka_groups(file))

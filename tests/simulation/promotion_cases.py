@@ -1,0 +1,82 @@
+"""Scripted promotions of a mirror that lacks some output of a group. The group reads `other` and writes `t`."""
+
+from functools import partial
+from unittest.mock import patch
+
+from simulation import kafka_client
+from simulation.group_commits import GroupCommits
+from simulation.kafka.cluster import Transaction
+from simulation.mirror_cases import Case
+from tierd.base.errors import RemoteUnavailable
+from tierd.daemon import registry_state
+
+_GROUP = GroupCommits.GROUPS[0]
+
+
+class _Application(Case):
+    def __init__(self, rng, root):
+        settings = {"remote.groups.interval.ms": 5_000, "defaults.internal.segment.bytes": 100_000}
+        super().__init__(rng, root, settings=settings)
+        self._input, self._output = self.cluster.partitions[0], self.partition
+        self._commits = GroupCommits(rng, self.nodes)
+
+    def receive(self):
+        self.partition = self._input
+        self.produce("a")
+        self.partition = self._output
+
+    def commit(self):
+        """Commit all input, and wait for its snapshot."""
+        self._commits.commit_in_kafka(self._input, _GROUP)
+        self.wait_for_mirror()
+
+    def promote(self, *flags):
+        self.network.is_down = True
+        self.mirror.start("--promote", *flags)
+        return self.mirror.wait_until_ready()
+
+    def require_offset(self, offset, *, is_rewound):
+        assert kafka_client.committed_offset(self.mirror, _GROUP, "other", 0) == offset
+        warnings = "\n".join(self.mirror.observe()["warnings"])
+        assert ("missing or aborted in t-0" in warnings) == is_rewound, warnings
+        assert "restore --consistent" in warnings
+
+
+def _process_first_of_two(rng, root):
+    case = _Application(rng, root)
+    case.receive()
+    case.produce("a")
+    case.commit()
+    case.receive()
+    case.copy(case.mirror)
+    return case
+
+
+def _promote_before_an_upload(rng, root, *, loses_disk):
+    case = _process_first_of_two(rng, root)
+    case.produce("b")
+    case.commit()
+    case.mirror.wipe() if loses_disk else case.mirror.crash()
+    assert case.promote(*(["--recover", "--take-over"] if loses_disk else [])), case.mirror.daemon.err
+    case.require_offset(1 if loses_disk else 2, is_rewound=loses_disk)
+
+
+def promotion_is_repeated_after_aborting_output(rng, root):
+    """The marker of the group's transaction follows an open one, so the mirror cannot fetch it."""
+    case, output, hanging = _process_first_of_two(rng, root), Transaction(100, 0), Transaction(101, 0)
+    case.produce("b", output)
+    case.produce("c", hanging)
+    case.end(output, commit=True)
+    case.commit()
+    case.mirror.crash()
+    with patch.object(registry_state, "complete_promotion", side_effect=RemoteUnavailable("interrupted")):
+        assert not case.promote()
+    assert case.promote(), case.mirror.daemon.err
+    case.require_offset(1, is_rewound=True)
+
+
+CASES = {
+    "promotion_has_all_output": partial(_promote_before_an_upload, loses_disk=False),
+    "promotion_from_the_bucket_lacks_output": partial(_promote_before_an_upload, loses_disk=True),
+    "promotion_is_repeated_after_aborting_output": promotion_is_repeated_after_aborting_output,
+}

@@ -1,0 +1,63 @@
+"""Which snapshot of Kafka's groups skips no input whose output is missing."""
+
+import pytest
+
+from tierd.base.ids import PartitionId, Uuid
+from tierd.remote.metadata.group_offset_files import GroupFile, GroupOffset, GroupOffsets
+from tierd.remote.metadata.kafka_group_offsets import KafkaGroupFile
+from tierd.tiering.metadata.resume_policy import OutputEvidence, choose_snapshot, rewind_offsets
+from tierd.tiering.model.kafka_resume import ContinuedLog
+
+OUT, OTHER = Uuid(b"o" * 16), Uuid(b"x" * 16)
+PART = PartitionId(OUT, 0)
+
+
+def offsets(taken_ms, topic="in", **by_group):
+    groups = (GroupOffsets(name, (GroupOffset(topic, OUT, 0, at, None, "", 0),)) for name, at in by_group.items())
+    return GroupFile(taken_ms, tuple(groups))
+
+
+def logs(intact_end=10, gaps=()):
+    return {PART: ContinuedLog(part=PART, start=0, end=10, intact_end=intact_end, gaps=gaps)}
+
+
+CASES = {
+    "reached": ([{OUT: [5]}, {OUT: [10]}], {}, 1),
+    "behind": ([{OUT: [5]}, {OUT: [11]}], {}, 0),
+    "aborted": ([{OUT: [5]}, {OUT: [10]}], {"logs": logs(9)}, 0),
+    "always behind": ([{OUT: [11]}, {OUT: [12]}], {"recovery_points": {PART: 9}}, None),
+    "missing partition": ([{OUT: [5, 0]}, {OUT: [5, 1]}], {}, 0),
+    "missing topic": ([{}, {OTHER: [1]}], {}, 0),
+    "expired topic": ([{}, {OTHER: [1]}], {"recovery_points": {PartitionId(OTHER, 0): 1}}, 1),
+    "excluded topic": ([{}, {OTHER: [1]}], {"ignored": {OTHER}}, 1),
+    "refetched topic": ([{}, {OTHER: [11]}], {"ignored": {OTHER}, "successors": {OTHER: OUT}}, 0),
+    "unknown end": ([{OUT: [5]}, {OUT: [None]}], {}, 0),
+    "unknown but archived": ([{OUT: [None]}], {"recovery_points": {PART: 0}}, 0),
+    "unknown but reached later": ([{OUT: [None]}, {OUT: [10, 1]}], {}, 0),
+    "unread topic": ([{OUT: [5]}, {}], {"created_ms": {OUT: 0}}, 0),
+    "later topic": ([{}, {}], {"created_ms": {OUT: 2}}, 1),
+    "no end offsets": ([None, None], {}, 1),
+}
+
+
+@pytest.mark.parametrize(("history", "evidence", "expected"), CASES.values(), ids=CASES)
+def test_newest_complete_snapshot_is_chosen(history, evidence, expected):
+    snapshots = [KafkaGroupFile(offsets(at), end_offsets=ends) for at, ends in enumerate(history)]
+    choice = choose_snapshot(reversed(snapshots), OutputEvidence(**{"logs": logs(), **evidence}))
+    assert (choice.snapshot and choice.snapshot.offsets.taken_ms) == expected
+    assert bool(choice.behind) == (expected != len(history) - 1)
+
+
+@pytest.mark.parametrize(
+    ("consumed", "end", "is_chosen"), [(2, 4, True), (2, 5, False), (6, 10, True), (6, 11, False), (12, 12, True)]
+)
+def test_repartition_topic_needs_its_unconsumed_records(consumed, end, is_chosen):
+    snapshot = KafkaGroupFile(offsets(0, "app-x-repartition", app=consumed), end_offsets={OUT: [end]})
+    choice = choose_snapshot([snapshot], OutputEvidence(logs=logs(gaps=((4, 6),))))
+    assert (choice.snapshot is not None) == is_chosen
+
+
+def test_offsets_only_go_back():
+    newest = offsets(2, moved=9, new=9, reset=1)
+    assert rewind_offsets(newest, offsets(1, deleted=5, moved=5, reset=5)) == offsets(1, moved=5, new=0, reset=1)
+    assert rewind_offsets(newest, None) == offsets(2, moved=0, new=0, reset=0)

@@ -174,6 +174,8 @@ class RestoreJournal:
     topics: tuple[TopicIdMapping, ...] = ()
     groups_id: Id | None = None
     """The topic id of the restored `__consumer_offsets` topic."""
+    share_state_id: Id | None = None
+    """The same for `__share_group_state`."""
     ends: tuple[EndOffset, ...] = ()
     """The end offsets of all partitions, if they are cut or get markers appended. They must not move if the bucket has
     grown by the next run."""
@@ -200,7 +202,12 @@ class RestoreJournal:
         """Return a journal with an id for each of *sources*, keeping the ids already assigned."""
         known = {mapping.source for mapping in self.topics}
         new = (TopicIdMapping(source=old, topic_id=self._id_for(old)) for old in sources if old not in known)
-        return replace(self, topics=(*self.topics, *new), groups_id=self.groups_id or _random_id())
+        return replace(
+            self,
+            topics=(*self.topics, *new),
+            groups_id=self.groups_id or _random_id(),
+            share_state_id=self.share_state_id or _random_id(),
+        )
 
     def _id_for(self, source: Uuid) -> Uuid:
         return source if self.asked.keep_ids else _random_id()

@@ -1,26 +1,36 @@
-"""Adds restored topics and their ids to the `bootstrap.checkpoint` file of a freshly formatted Kafka. No I/O.
+"""Adds restored topics, ACLs and quotas to the `bootstrap.checkpoint` file of a freshly formatted Kafka. No I/O.
 
 `kafka-storage.sh format` writes this file as batches of KRaft metadata records between a header and a footer control
 batch. Each record starts with three varints: frame version 1, the record type and the record version. Kafka would treat
 the directories of a topic that is missing from its metadata as stray.
 """
 
+import hashlib
+import json
 import struct
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
 from tierd.base.errors import CorruptFile
-from tierd.base.ids import Uuid
+from tierd.base.ids import ID_BYTES, Uuid
+from tierd.remote.metadata.acl_quota_files import QuotaRow
 from tierd.storage.format.batch import assign_offset_and_epoch, encode_batch, iter_batches
 from tierd.storage.format.batch_header import parse_header
 from tierd.storage.format.records import Record, iter_records
-from tierd.wire.primitives import I32, compact_string, uvarint
+from tierd.tools.restore.access_policy import AccessPlan, Acl
+from tierd.wire.primitives import I16, I32, compact_string, read_compact_string, uvarint
 
 _FRAME = 1
 _TOPIC = 2
 _PARTITION = 3
 _CONFIG = 4
+_SCRAM_CREDENTIAL = 11
+_FEATURE_LEVEL = 12
+_QUOTA = 14
 _PRODUCER_IDS = 15
+_ACL = 18
+_FRAME_BYTES = 3
+_QUOTA_FIELDS = struct.Struct(">d?")  # value, whether it is removed
 _PRODUCER_IDS_FIELDS = struct.Struct(">iqq")  # broker id, broker epoch, next producer id
 _PARTITION_VERSION = 1
 """The first PartitionRecord version that has the replica's directory id."""
@@ -38,6 +48,31 @@ class BootstrapTopic:
     """For each partition, an epoch higher than any in its log."""
 
 
+@dataclass(frozen=True, slots=True)
+class FormattedCluster:
+    """What `kafka-storage.sh format` has configured."""
+
+    users: frozenset[str]
+    """Those of `--add-scram`."""
+    supports_share_groups: bool
+
+
+def parse_formatted(raw: bytes, where: str) -> FormattedCluster:
+    """Raises CorruptFile if *raw* is not a bootstrap file."""
+    _, records, _ = _split(raw, where)
+    users, supports_share_groups = set[str](), False
+    for record in records:
+        if (kind := _type_of(record)) not in (_SCRAM_CREDENTIAL, _FEATURE_LEVEL):
+            continue
+        value = memoryview(record.value or b"")
+        name, position = read_compact_string(value, _FRAME_BYTES)
+        if kind == _SCRAM_CREDENTIAL and name is not None:
+            users.add(name)
+        elif name == "share.version":
+            supports_share_groups = I16.unpack_from(value, position)[0] > 0
+    return FormattedCluster(frozenset(users), supports_share_groups)
+
+
 def with_topics(
     raw: bytes,
     where: str,
@@ -45,21 +80,21 @@ def with_topics(
     directory_id: Uuid,
     topics: Sequence[BootstrapTopic],
     next_producer_id: int | None = None,
+    access: AccessPlan | None = None,
 ) -> bytes:
     """Return the file *raw* with its topics replaced by *topics*. Raises CorruptFile if it is not a bootstrap file.
 
     Each partition gets one replica, in *directory_id* on *node_id*. Kafka assigns producer ids from *next_producer_id*.
+    It loads the ACLs and quotas of *access* before it accepts clients.
     """
-    batches = [(header, raw[at : at + header.size_bytes]) for at, header in iter_batches(raw, where)]
-    if len(batches) < 2 or not (batches[0][0].control and batches[-1][0].control):
-        reason = "not a Kafka bootstrap file: the header or footer batch is missing"
-        raise CorruptFile(where, 0, f"{reason}; format an empty directory with kafka-storage.sh")
-    (_, head), *middle, (_, foot) = batches
-    records = (record for header, batch in middle for record in iter_records(batch, header, where))
+    head, records, foot = _split(raw, where)
     kept = [record for record in records if not _is_restored_record(record)]
     added = [record for topic in topics for record in _records(topic, node_id, directory_id)]
     if next_producer_id is not None:
         added.append(_framed(_PRODUCER_IDS, 0, _PRODUCER_IDS_FIELDS.pack(node_id, 0, next_producer_id) + _NO_TAGS))
+    if access is not None:
+        added += map(_quota_record, access.quotas)
+        added += map(_acl_record, (*access.deny, *access.allow))
     values = [*(existing.value for existing in kept), *added]
     timestamp_ms = kept[0].timestamp_ms if kept else parse_header(head).max_timestamp_ms
     out, offset = bytearray(head), parse_header(head).next_offset
@@ -72,10 +107,40 @@ def with_topics(
     return bytes(out + end)
 
 
+def _split(raw: bytes, where: str) -> tuple[bytes, list[Record], bytes]:
+    """Return the header batch, the metadata records and the footer batch."""
+    batches = [(header, raw[at : at + header.size_bytes]) for at, header in iter_batches(raw, where)]
+    if len(batches) < 2 or not (batches[0][0].control and batches[-1][0].control):
+        reason = "not a Kafka bootstrap file: the header or footer batch is missing"
+        raise CorruptFile(where, 0, f"{reason}; format an empty directory with kafka-storage.sh")
+    (_, head), *middle, (_, foot) = batches
+    records = (record for header, batch in middle for record in iter_records(batch, header, where))
+    return head, list(records), foot
+
+
 def _is_restored_record(record: Record) -> bool:
     """Return whether the record is of a type that an earlier restore must have added."""
-    types = (_TOPIC, _PARTITION, _CONFIG, _PRODUCER_IDS)
-    return record.value is not None and record.value[:1] == b"\x01" and record.value[1] in types
+    return _type_of(record) in (_TOPIC, _PARTITION, _CONFIG, _QUOTA, _PRODUCER_IDS, _ACL)
+
+
+def _type_of(record: Record) -> int | None:
+    value = record.value or b""
+    return value[1] if len(value) >= _FRAME_BYTES and value[0] == _FRAME else None
+
+
+def _acl_record(acl: Acl) -> bytes:
+    """The ACL's id only has to be unique, so it is derived from its fields."""
+    resource = bytes([acl.resource_type]) + compact_string(acl.name) + bytes([acl.pattern_type])
+    entry = compact_string(acl.principal) + compact_string(acl.host) + bytes([acl.operation, acl.permission])
+    acl_id = hashlib.sha256(resource + entry).digest()[:ID_BYTES]
+    return _framed(_ACL, 0, acl_id + resource + entry + _NO_TAGS)
+
+
+def _quota_record(row: QuotaRow) -> bytes:
+    entity, key, value = row
+    parts = [compact_string(kind) + compact_string(name) + _NO_TAGS for kind, name in json.loads(entity).items()]
+    fields = [uvarint(len(parts) + 1), *parts, compact_string(key), _QUOTA_FIELDS.pack(value, False), _NO_TAGS]
+    return _framed(_QUOTA, 0, b"".join(fields))
 
 
 def _records(topic: BootstrapTopic, node_id: int, directory_id: Uuid) -> Iterator[bytes]:

@@ -247,11 +247,9 @@ def test_topic_settings_are_applied_or_printed(restore: Restore) -> None:
     restore.archive.put_settings(orders, replace(orders, topic="_schemas", topic_id=None, overrides={}))
     out = restore("--kafka", "--dry-run").out
     assert [line.split(" (")[0] for line in out.splitlines() if line.startswith("topic ")] == [
-        "topic orders: replication factor was 3; settings: retention.ms=-1 retention.bytes=-1 "
-        "max.message.bytes=5000000",
         "topic orders: not applied: retention.ms=60000",
         "topic orders: not applied: leader.replication.throttled.replicas=*",
-        'topic orders: not applied: message.format.version="2.8\\u001b"',
+        "topic orders: not applied: message.format.version=2.8\\x1b",
         "topic orders: not applied: min.insync.replicas=2",
         "topic orders: not applied: remote.storage.enable=true",
         "topic orders: not applied: segment.bytes=1000",
@@ -273,7 +271,7 @@ def test_tierd_gets_kafkas_settings_without_its_retention(restore: Restore) -> N
     registry.close()
 
 
-@pytest.mark.parametrize("series", list(KafkaSeries))
+@pytest.mark.parametrize("series", [KafkaSeries.GROUPS, KafkaSeries.TOPICS])
 def test_unreadable_metadata_is_reported(restore: Restore, series: KafkaSeries) -> None:
     restore.archive.put(restore.archive.keys.kafka_snapshot(series, 1), b"broken")
     result = restore()

@@ -15,6 +15,8 @@ from tierd.base.disk import write_atomically
 from tierd.base.errors import DiskFull, StartRefused, UsageError
 from tierd.base.exit_codes import Exit
 from tierd.base.ids import TopicPartition
+from tierd.cli.commands.restore.access import choose_access
+from tierd.cli.commands.restore.dry_run import predict_losses
 from tierd.cli.commands.restore.end_offsets import (
     check_ids,
     check_request,
@@ -23,14 +25,21 @@ from tierd.cli.commands.restore.end_offsets import (
     restore_warnings,
 )
 from tierd.cli.commands.restore.glacier_thaw import thaw_bucket
-from tierd.cli.commands.restore.group_offsets import offsets_topic, write_groups
+from tierd.cli.commands.restore.group_offsets import (
+    encode_commits,
+    offsets_topic,
+    share_state_topic,
+    write_coordinator_topic,
+)
 from tierd.cli.commands.restore.kafka_bootstrap import (
     FORMATTED,
     check_formatted,
     kafka_topics,
     next_producer_id,
+    read_formatted,
     write_bootstrap,
 )
+from tierd.cli.commands.restore.other_groups import OtherGroups
 from tierd.cli.commands.restore.summary import RestoreSummary
 from tierd.cli.commands.restore.topic_registry import register_topics
 from tierd.cli.common.bucket_scan import scan_bucket
@@ -60,6 +69,8 @@ from tierd.storage.format import file_names
 from tierd.storage.fs.directory_lock import DirectoryLock
 from tierd.storage.fs.posix_disk import PosixDisk, make_directory
 from tierd.tools.restore import journal
+from tierd.tools.restore.archived_access import read_archived_access
+from tierd.tools.restore.archived_groups import read_archived_groups
 from tierd.tools.restore.archived_metadata import add_deleted_offsets, read_metadata
 from tierd.tools.restore.cut.consistent.cut_planner import CutPlanner
 from tierd.tools.restore.cut.consistent.cut_report import CutReport
@@ -72,6 +83,7 @@ from tierd.tools.restore.journal import RestoreJournal, RestoreRequest
 from tierd.tools.restore.partition_directory import RestoredPartition
 from tierd.tools.restore.plan import RestorePlan, make_plan
 from tierd.tools.restore.restorer import RestoreProgress, Restorer, check_free_space
+from tierd.tools.restore.share_group_records import encode_group_records, encode_state_records
 from tierd.tools.restore.topic_settings import plan_settings
 from tierd.tools.restore.zookeeper_commands import format_commands
 
@@ -152,6 +164,7 @@ def restore(
 
     With --kafka, the topics are added to the bootstrap.checkpoint of a directory that kafka-storage.sh has formatted
     for a combined broker and controller that has never started. Topics without their own retention keep everything.
+    Share groups get their start offsets. --acls adds the newest archived ACLs and quotas, but no passwords.
     With --zookeeper-broker, commands for zookeeper-shell.sh are written to the state directory instead.
 
     Deleted topics and records are named while their objects exist, and restored with --include-deleted.
@@ -163,7 +176,8 @@ def restore(
     the owner of the bucket is permanently gone.
 
     Exits with 1 if offsets are missing from the bucket or its metadata is unreadable; everything else is restored.
-    The output then says whether repeating the command can add objects that have come back.
+    The output then says whether repeating the command can add objects that have come back. A dry run exits with 0
+    even then: its last line starts with FAILURE, and `ok` is false in its JSON output.
     """
     settings = load(replace(options, data=(to,), is_standalone=True))
     if thaw and excluded:
@@ -193,22 +207,22 @@ def restore(
         act_as_owner(written, create=written, read=input_paths(settings))
     with scan_bucket(settings, url) as inventory:
         inventory.segment_cache = SegmentCache(_SEGMENT_CACHE_BYTES)
-        summary = _plan(inventory, job, dry_run=dry_run)
+        summary = _plan(inventory, job, settings.data_dirs[0], dry_run=dry_run)
         if not dry_run:
             summary = _restore(settings, inventory, summary)
-        elif not (settings.state_dir / RESTORE).exists():  # an interrupted restore needs less than its plan
-            _warn_about_space(settings.data_dirs[0], summary.plan)
+        else:
+            summary = _predict(settings, inventory.bucket, summary)
     if as_json:
         print_json(summary.document())
     else:
-        summary.print_text(settings.data_dirs[0])
+        summary.print_text(settings.data_dirs[0], settings.state_dir)
     if zookeeper_broker is not None and not dry_run:
         command = f"zookeeper-shell.sh HOST:PORT < {settings.state_dir / ZOOKEEPER_COMMANDS}"
         click.echo(f"before the broker's first start, create the topics with: {command}", err=as_json)
     return Exit.FAILED if summary.is_incomplete and not dry_run else Exit.DONE
 
 
-def _plan(inventory: BucketInventory, job: RestoreJournal, *, dry_run: bool) -> RestoreSummary:
+def _plan(inventory: BucketInventory, job: RestoreJournal, to: Path, *, dry_run: bool) -> RestoreSummary:
     request = job.asked
     with stoppable_group(inventory.bucket) as (bucket, group):
         if request.consistent:
@@ -221,8 +235,10 @@ def _plan(inventory: BucketInventory, job: RestoreJournal, *, dry_run: bool) -> 
             reading = group.submit(read_metadata, bucket, job.cut_ms)
             plan, job = _plan_logs(inventory, job, None)
             metadata = reading.result()
+        reading_groups = group.submit(read_archived_groups, bucket, job.cut_ms)
+        access = choose_access(read_archived_access(bucket), plan, request, to)
         check_ids(plan, job)
-        _check_keys(bucket, plan, dry_run=dry_run)
+        has_keys = _check_keys(bucket, plan, dry_run=dry_run)
         for line in restore_warnings(plan, request):
             click.echo(line, err=True)
         notes = plan.not_covered
@@ -233,32 +249,51 @@ def _plan(inventory: BucketInventory, job: RestoreJournal, *, dry_run: bool) -> 
     job = job.with_ids(planned.topic.topic_id for planned in plan.topics)
     tombstones = [planned.tombstone for planned in plan.topics if planned.tombstone is not None]
     metadata = add_deleted_offsets(inventory.bucket, metadata, tombstones, job.cut_ms)
+    groups, archived_groups = _group_offsets(metadata.offsets, plan, job), reading_groups.result()
+    shares = _group_offsets(archived_groups.share_offsets, plan, job)
+    other_groups = OtherGroups(
+        archived=archived_groups,
+        shares=shares,
+        consumer_groups=frozenset(() if groups is None else (item.group for item in groups.groups)),
+        is_for_kafka=request.is_for_kafka,
+        supports_shares=shares is not None and request.kafka and read_formatted(to).supports_share_groups,
+    )
     return RestoreSummary(
         plan=plan,
         job=job,
         metadata=metadata,
         settings=plan_settings(plan, metadata.settings, request),
-        groups=_group_offsets(metadata.offsets, plan, job),
+        groups=groups,
+        other_groups=other_groups,
+        access=access,
         dropped=dropped,
         restored=None,
+        predicted_failures=() if has_keys else ("an encryption key is missing",),
     )
 
 
-def _check_keys(bucket: Bucket, plan: RestorePlan, *, dry_run: bool) -> None:
-    """Raise KeyMissing. A dry run only warns, because sizes and offsets are known without the keys."""
+def _check_keys(bucket: Bucket, plan: RestorePlan, *, dry_run: bool) -> bool:
+    """Raise KeyMissing. A dry run warns and returns False, because sizes and offsets are known without the keys."""
     try:
         check_keys(bucket, plan)
     except KeyMissing as error:
         if not dry_run:
             raise
         click.echo(f"WARNING: the restore would fail, and open transactions cannot be listed: {error}", err=True)
+        return False
+    return True
 
 
-def _warn_about_space(to: Path, plan: RestorePlan) -> None:
+def _predict(settings: Settings, bucket: Bucket, summary: RestoreSummary) -> RestoreSummary:
+    """Add the failures that a dry run can foresee."""
+    failures = [*summary.predicted_failures, *predict_losses(bucket, summary)]
     try:
-        check_free_space(PosixDisk(), to, plan.size_bytes)
+        if not (settings.state_dir / RESTORE).exists():  # an interrupted restore needs less than its plan
+            check_free_space(PosixDisk(), settings.data_dirs[0], summary.plan.size_bytes)
     except DiskFull as error:
         click.echo(f"WARNING: the restore would fail: {error}", err=True)
+        failures.append("the disk has too little free space")
+    return replace(summary, predicted_failures=failures)
 
 
 def _plan_logs(
@@ -323,18 +358,28 @@ def _open_journal(settings: Settings, to: Path, request: RestoreRequest) -> Rest
 def _restore(settings: Settings, inventory: BucketInventory, planned: RestoreSummary) -> RestoreSummary:
     disk, to, file = PosixDisk(), settings.data_dirs[0], settings.state_dir / RESTORE
     plan, job, groups = planned.plan, planned.job, planned.groups
-    offsets = None if groups is None else offsets_topic(settings, job)
+    others = planned.other_groups
+    offsets = offsets_topic(settings, job) if groups is not None or others.restored else None
+    share_state = share_state_topic(job) if others.restored else None
 
     def write_offsets(restored: Sequence[RestoredPartition]) -> Mapping[TopicPartition, int]:
         """Clamp the offsets to what was really restored, which a lost segment or an earlier run may have changed."""
-        nonlocal groups
+        nonlocal groups, others
         actual = (
             replace(item.plan, log_start=item.log_start, log_end=item.log_end - item.markers) for item in restored
         )
-        groups = _group_offsets(planned.metadata.offsets, plan.with_partitions(actual), job)
-        if groups is None or offsets is None:
-            return {}
-        return write_groups(disk, to, offsets, groups, legacy=job.asked.zookeeper_broker is not None)
+        written = plan.with_partitions(actual)
+        groups = _group_offsets(planned.metadata.offsets, written, job)
+        others = replace(others, shares=_group_offsets(others.archived.share_offsets, written, job))
+        ends: dict[TopicPartition, int] = {}
+        if offsets is not None:
+            records = list(encode_commits(groups, legacy=job.asked.zookeeper_broker is not None))
+            records += (record for share in others.restored for record in encode_group_records(share))
+            ends |= write_coordinator_topic(disk, to, offsets, records)
+        if share_state is not None:
+            records = [record for share in others.restored for record in encode_state_records(share)]
+            ends |= write_coordinator_topic(disk, to, share_state, records)
+        return ends
 
     make_directory(disk, to)
     make_directory(disk, settings.state_dir)
@@ -347,17 +392,17 @@ def _restore(settings: Settings, inventory: BucketInventory, planned: RestoreSum
                 inventory.bucket, disk, to, plan, job, None, report, write_offsets, inventory.segment_cache
             ).run()
         if job.asked.is_for_kafka:
-            topics = kafka_topics(plan, planned.settings, job, offsets)
+            topics = kafka_topics(plan, planned.settings, job, filter(None, (offsets, share_state)))
             producer_id = next_producer_id(restored, SystemClock().now_ms())
             if job.asked.zookeeper_broker is None:
-                write_bootstrap(disk, to, topics, producer_id)
+                write_bootstrap(disk, to, topics, producer_id, planned.access.plan)
             else:
                 commands = format_commands(job.asked.zookeeper_broker, topics, producer_id)
                 write_atomically(disk, settings.state_dir / ZOOKEEPER_COMMANDS, commands.encode())
         else:
             register_topics(settings.state_dir / REGISTRY, plan, planned.settings, job, offsets)
         dropped = {partition.plan.name: partition.dropped for partition in restored}
-        summary = replace(planned, groups=groups, dropped=dropped, restored=restored)
+        summary = replace(planned, groups=groups, other_groups=others, dropped=dropped, restored=restored)
         if not summary.is_repeatable:
             disk.unlink(file)
             disk.fsync_dir(settings.state_dir)

@@ -1,7 +1,7 @@
-"""Writes restored consumer group offsets as partitions of `__consumer_offsets`."""
+"""Writes restored group offsets as partitions of `__consumer_offsets` and `__share_group_state`."""
 
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import asdict
 from pathlib import Path
 from typing import Any
@@ -19,6 +19,7 @@ from tierd.storage.format.records import Record
 from tierd.tools.restore.generated_partition import EPOCH, make_partition
 from tierd.tools.restore.group_offsets import RestoredOffsets
 from tierd.tools.restore.journal import RestoreJournal
+from tierd.tools.restore.share_group_records import SHARE_STATE_PARTITIONS, SHARE_STATE_TOPIC, CoordinatorRecord
 
 _BATCH_RECORDS = 100
 
@@ -34,29 +35,38 @@ def offsets_topic(settings: Settings, journal: RestoreJournal) -> TopicRow:
     )
 
 
-def write_groups(
-    disk: Disk, root: Path, topic: TopicRow, clamped: RestoredOffsets, *, legacy: bool
-) -> Mapping[TopicPartition, int]:
-    """Write the committed offsets into `__consumer_offsets` partitions, and return their log end offsets.
+def share_state_topic(journal: RestoreJournal) -> TopicRow:
+    assert journal.share_state_id is not None
+    return TopicRow(
+        id=journal.share_state_id,
+        name=SHARE_STATE_TOPIC,
+        partitions=SHARE_STATE_PARTITIONS,
+        created_ms=SystemClock().now_ms(),
+    )
 
-    Only partitions that hold a group are written. *legacy* selects the record version that Kafka before 3.5 can read.
-    Raise DiskFull or OSError.
-    """
+
+def encode_commits(clamped: RestoredOffsets | None, *, legacy: bool) -> Iterator[CoordinatorRecord]:
+    """*legacy* selects the record version that Kafka before 3.5 can read."""
     from tierd.broker.groups.offset_backup import to_commit  # slow to import
     from tierd.wire.offset_records import CommitKey, encode_commit, encode_commit_key
 
-    records: dict[int, list[tuple[bytes, bytes]]] = defaultdict(list)
-    times = {commit.commit_ms for group in clamped.groups for commit in group.offsets}
-    for group in clamped.groups:
+    for group in () if clamped is None else clamped.groups:
         for commit in group.offsets:
             key = encode_commit_key(CommitKey(group.group, commit.topic, commit.partition))
-            value = encode_commit(to_commit(commit), legacy=legacy)
-            records[partition_of(group.group, topic.partitions)].append((key, value))
-    now_ms = max(times, default=0)
+            yield CoordinatorRecord(group.group, key, encode_commit(to_commit(commit), legacy=legacy))
+
+
+def write_coordinator_topic(
+    disk: Disk, root: Path, topic: TopicRow, content: Iterable[CoordinatorRecord]
+) -> dict[TopicPartition, int]:
+    """Write the partitions that get a record, and return their log end offsets. Raise DiskFull or OSError."""
+    records: dict[int, list[tuple[bytes, bytes]]] = defaultdict(list)
+    for record in content:
+        records[partition_of(record.coordinator_key, topic.partitions)].append((record.key, record.value))
     ends = {}
     for number, rows in sorted(records.items()):
         name = TopicPartition(topic.name, number)
-        ends[name] = make_partition(disk, root, name, topic.id, _batches(rows, now_ms))
+        ends[name] = make_partition(disk, root, name, topic.id, _batches(rows, topic.created_ms))
     return ends
 
 

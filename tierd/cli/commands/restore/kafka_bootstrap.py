@@ -5,22 +5,34 @@ from pathlib import Path
 
 from tierd.base.disk import Disk, write_atomically
 from tierd.base.errors import StartRefused
+from tierd.broker.common.coordinator_ports import OFFSETS_TOPIC
 from tierd.broker.partitions.registry import TopicRow
 from tierd.storage.format import file_names
 from tierd.storage.format.metadata_files import parse_meta_properties
+from tierd.tools.restore.access_policy import AccessPlan
 from tierd.tools.restore.generated_partition import EPOCH
 from tierd.tools.restore.journal import RestoreJournal
-from tierd.tools.restore.kraft_bootstrap import BootstrapTopic, with_topics
+from tierd.tools.restore.kraft_bootstrap import BootstrapTopic, FormattedCluster, parse_formatted, with_topics
 from tierd.tools.restore.partition_directory import RestoredPartition
 from tierd.tools.restore.plan import RestorePlan
+from tierd.tools.restore.share_group_records import SHARE_STATE_TOPIC
 from tierd.tools.restore.topic_settings import SettingsPlan
 
 BOOTSTRAP = "bootstrap.checkpoint"
 METADATA = "__cluster_metadata-0"
 FORMATTED = frozenset({file_names.META_PROPERTIES, BOOTSTRAP, METADATA})
 """The files that `kafka-storage.sh format` creates."""
-_OFFSETS_CONFIG = {"cleanup.policy": "compact", "compression.type": "producer", "segment.bytes": "104857600"}
-"""The settings with which Kafka creates `__consumer_offsets`."""
+_COORDINATOR_CONFIG = {"compression.type": "producer", "segment.bytes": "104857600"}
+_INTERNAL_CONFIGS = {
+    OFFSETS_TOPIC: {"cleanup.policy": "compact", **_COORDINATOR_CONFIG},
+    SHARE_STATE_TOPIC: {
+        "cleanup.policy": "delete",
+        "retention.ms": "-1",
+        "retention.bytes": "-1",
+        **_COORDINATOR_CONFIG,
+    },
+}
+"""The settings that Kafka's coordinators need for their topics."""
 
 
 def check_formatted(to: Path) -> None:
@@ -33,8 +45,16 @@ def check_formatted(to: Path) -> None:
         raise StartRefused(f"Kafka was already started on {to} and will not read {BOOTSTRAP} again: format a new one")
 
 
-def write_bootstrap(disk: Disk, to: Path, topics: Sequence[BootstrapTopic], first_producer_id: int) -> None:
-    """Add *topics* to Kafka's `bootstrap.checkpoint` in *to*, so that Kafka creates them at its first start.
+def read_formatted(to: Path) -> FormattedCluster:
+    """Raise CorruptFile or OSError."""
+    path = to / BOOTSTRAP
+    return parse_formatted(path.read_bytes(), str(path))
+
+
+def write_bootstrap(
+    disk: Disk, to: Path, topics: Sequence[BootstrapTopic], first_producer_id: int, access: AccessPlan | None
+) -> None:
+    """Add *topics* and *access* to Kafka's `bootstrap.checkpoint` in *to*, which Kafka reads at its first start.
 
     Raise CorruptFile, StartRefused, DiskFull or OSError.
     """
@@ -43,14 +63,14 @@ def write_bootstrap(disk: Disk, to: Path, topics: Sequence[BootstrapTopic], firs
     if meta.node_id is None or meta.directory_id is None:
         raise StartRefused(f"{meta_path} lacks node.id or directory.id: format it with Kafka 3.7 or later")
     path = to / BOOTSTRAP
-    raw = with_topics(path.read_bytes(), str(path), meta.node_id, meta.directory_id, topics, first_producer_id)
+    raw = with_topics(path.read_bytes(), str(path), meta.node_id, meta.directory_id, topics, first_producer_id, access)
     write_atomically(disk, path, raw)
 
 
 def kafka_topics(
-    plan: RestorePlan, settings: SettingsPlan, journal: RestoreJournal, groups: TopicRow | None
+    plan: RestorePlan, settings: SettingsPlan, journal: RestoreJournal, internal: Iterable[TopicRow]
 ) -> list[BootstrapTopic]:
-    """Return the topics that Kafka must know, with `__consumer_offsets` (*groups*) if given."""
+    """Return the topics that Kafka must know, with the *internal* ones of its coordinators."""
     topics = [
         BootstrapTopic(
             name=planned.topic.name,
@@ -60,11 +80,9 @@ def kafka_topics(
         )
         for planned in plan.topics
     ]
-    if groups is not None:
-        epochs = [EPOCH + 1] * groups.partitions
-        topics.append(
-            BootstrapTopic(name=groups.name, topic_id=groups.id, config=_OFFSETS_CONFIG, leader_epochs=epochs)
-        )
+    for row in internal:
+        config, epochs = _INTERNAL_CONFIGS[row.name], [EPOCH + 1] * row.partitions
+        topics.append(BootstrapTopic(name=row.name, topic_id=row.id, config=config, leader_epochs=epochs))
     return topics
 
 

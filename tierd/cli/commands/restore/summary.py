@@ -12,8 +12,10 @@ from tierd.archive.verify.findings import FindingKind
 from tierd.base.clock import format_utc
 from tierd.base.ids import TopicPartition
 from tierd.base.text import counted
+from tierd.cli.commands.restore.access import RestoredAccess
 from tierd.cli.commands.restore.group_offsets import format_groups, groups_document
-from tierd.cli.commands.restore.topic_settings import describe_settings, settings_document
+from tierd.cli.commands.restore.other_groups import OtherGroups
+from tierd.cli.commands.restore.topic_settings import describe_replicas, describe_settings, settings_document
 from tierd.cli.common.output import format_offsets, size
 from tierd.tiering.metadata.kafka_restore_policy import describe_lowered
 from tierd.tools.restore.archived_metadata import ArchivedMetadata
@@ -35,9 +37,13 @@ class RestoreSummary:
     metadata: ArchivedMetadata
     settings: SettingsPlan
     groups: RestoredOffsets | None
+    other_groups: OtherGroups
+    access: RestoredAccess
     dropped: Mapping[TopicPartition, Sequence[DroppedTransaction]]
     restored: Sequence[RestoredPartition] | None
     """None in a dry run."""
+    predicted_failures: Sequence[str] = ()
+    """In a dry run, why the restore would not exit with 0."""
 
     @property
     def is_incomplete(self) -> bool:
@@ -67,8 +73,12 @@ class RestoreSummary:
         return {
             "url": self.plan.url,
             "dry_run": restored is None,
+            "ok": not (self.is_incomplete or self.predicted_failures),
+            "predicted_failures": list(self.predicted_failures),
             "bytes": self.plan.size_bytes,
             "groups": groups_document(self.groups),
+            **self.other_groups.document(),
+            "access": self.access.document(dry_run=restored is None),
             "partitions": list(map(_planned_row, self.plan.partitions) if restored is None else map(_row, restored)),
             "dropped_transactions": [
                 asdict(name) | asdict(txn) for name, dropped in self.dropped.items() for txn in dropped
@@ -81,13 +91,13 @@ class RestoreSummary:
             "unverified": [item.row() for item in self.plan.unverified],
         }
 
-    def print_text(self, to: Path) -> None:
+    def print_text(self, to: Path, state_dir: Path) -> None:
         if self.restored is None:
             _print_planned_partitions(self.plan)
         else:
             _print_losses(self.restored)
         lines = (
-            describe_settings(self.settings),
+            describe_settings(self.settings, state_dir, is_for_kafka=self.job.asked.is_for_kafka),
             self._metadata_notes(),
             self._deletion_notes(),
             self._timestamp_notes(),
@@ -99,6 +109,8 @@ class RestoreSummary:
             click.echo(line)
         if self.restored is None:
             click.echo(f"would be restored: {self._format_total(self.plan.size_bytes)}")
+            if self.predicted_failures:
+                click.echo(f"FAILURE: the restore would not succeed: {'; '.join(self.predicted_failures)}")
             return
         total = self._format_total(sum(partition.size_bytes + partition.indexes_bytes for partition in self.restored))
         incomplete = sum(partition.has_unaccepted_loss for partition in self.restored)
@@ -134,7 +146,7 @@ class RestoreSummary:
                 yield f"{name}: {what}; {outcome}"
 
     def _metadata_notes(self) -> Iterator[str]:
-        """Yield what is missing from the group offsets and the topic settings."""
+        """Yield what is missing from the groups, the topic settings and the access rules."""
         if self.metadata.are_offsets_unreadable:
             yield "WARNING: consumer group offsets are in the bucket, but are unreadable and not restored"
         elif self.groups is None:
@@ -149,6 +161,9 @@ class RestoreSummary:
             yield "WARNING: Kafka's topic settings are in the bucket, but are unreadable and not restored"
         elif unknown := [name for name, topic in self.settings.topics.items() if not topic.is_known]:
             yield f"the bucket has no topic settings for {list_names(unknown)}; the defaults apply"
+        yield from describe_replicas(self.settings, is_for_kafka=self.job.asked.is_for_kafka)
+        yield from self.other_groups.lines()
+        yield from self.access.lines(dry_run=self.restored is None)
 
     @property
     def _cut(self) -> CutReport | None:

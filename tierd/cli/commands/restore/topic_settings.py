@@ -2,30 +2,50 @@
 
 import json
 from collections.abc import Iterable, Iterator
+from pathlib import Path
 from typing import Any
 
 from tierd.base.clock import format_timestamp
-from tierd.base.text import counted
-from tierd.tools.restore.topic_settings import SettingsPlan
+from tierd.base.text import counted, list_some
+from tierd.tools.restore.skipped_settings import (
+    describe_skipped,
+    format_kafka_command,
+    format_tierd_command,
+    group_topics,
+)
+from tierd.tools.restore.topic_settings import SettingsPlan, SkipKind
 
 
-def describe_settings(settings: SettingsPlan) -> Iterator[str]:
+def describe_settings(settings: SettingsPlan, state_dir: Path, *, is_for_kafka: bool) -> Iterator[str]:
+    """Yield how the topics differ from the originals. Only the --json document lists the applied settings."""
     for name, topic in settings.topics.items():
         if topic.is_deleted:
             when = "in Kafka" if topic.deleted_ms is None else f"at {format_timestamp(topic.deleted_ms)}"
             yield f"topic {name}: DELETED {when}, but restored as a live topic; --exclude-topic omits it"
         if topic.is_refetched:
             yield f"topic {name}: REPLACED by `tierd refetch`, but restored as a live topic; --exclude-topic omits it"
-        if topic.source is not None:
-            applied = _format_settings(topic.applied.items()) or "none"
-            yield f"topic {name}: replication factor was {topic.source.replication_factor}; settings: {applied}"
-        for reason in dict.fromkeys(item.reason for item in topic.skipped):
-            skipped = _format_settings((item.name, item.value) for item in topic.skipped if item.reason == reason)
-            yield f"topic {name}: not applied: {skipped} ({reason})"
+    for names, skipped in group_topics({name: topic.skipped for name, topic in settings.topics.items()}):
+        yield from describe_skipped(names, skipped)
+        if not (due := [item for item in skipped if item.kind is SkipKind.DELETES_RECORDS]):
+            continue
+        if is_for_kafka:
+            yield f"to apply later: {format_kafka_command(names, due, 'HOST:PORT')}"
+        else:
+            yield f"to apply later: {format_tierd_command(names, due, str(state_dir))}"
     for other in settings.unarchived:
         shape = f"{counted(other.partitions, 'partition')}, replication factor {other.replication_factor}"
         values = _format_settings(sorted(other.effective.items())) or "unknown"
         yield f"topic {_escape(other.topic)}: NOT RESTORED, its records were not archived; {shape}; settings: {values}"
+
+
+def describe_replicas(settings: SettingsPlan, *, is_for_kafka: bool) -> Iterator[str]:
+    """Warn of the topics that had more than the one replica that a restore writes."""
+    factors = {name: topic.source.replication_factor for name, topic in settings.topics.items() if topic.source}
+    remedy = "add brokers, then run kafka-reassign-partitions.sh" if is_for_kafka else "tierd does not replicate"
+    for factor in sorted({factor for factor in factors.values() if factor > 1}):
+        names = [name for name, other in factors.items() if other == factor]
+        subject = counted(len(names), "topic gets", "topics get")
+        yield f"WARNING: {subject} 1 replica instead of {factor}: {list_some(names)}; {remedy}"
 
 
 def settings_document(settings: SettingsPlan) -> dict[str, Any]:

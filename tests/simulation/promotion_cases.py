@@ -15,7 +15,7 @@ _GROUP = GroupCommits.GROUPS[0]
 
 class _Application(Case):
     def __init__(self, rng, root):
-        settings = {"remote.groups.interval.ms": 5_000, "defaults.internal.segment.bytes": 100_000}
+        settings = {"remote.groups.interval.ms": 5_000, "defaults.local.retention.ms": 3_600_000}
         super().__init__(rng, root, settings=settings)
         self._input, self._output = self.cluster.partitions[0], self.partition
         self._commits = GroupCommits(rng, self.nodes)

@@ -5,6 +5,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 
 from tierd.base.clock import format_utc
+from tierd.base.offset_ranges import subtract
 from tierd.base.text import list_some
 from tierd.broker.broker import Broker
 from tierd.broker.disaster_recovery import restore_groups
@@ -12,6 +13,7 @@ from tierd.broker.partitions.manager import PartitionManager
 from tierd.daemon.startup.repair_reports import report_notes
 from tierd.mirror.saved_state import SavedState
 from tierd.remote.metadata.group_offset_files import GroupFile, GroupOffset, parse_groups
+from tierd.remote.status.failures import printable
 from tierd.tierer import messages as m
 from tierd.tierer.client import TiererClient
 from tierd.tiering.metadata.kafka_restore_policy import clamp_offset, merge_group_files
@@ -35,7 +37,7 @@ async def restore_archived_groups(broker: Broker, tierer: TiererClient, own: Gro
     archived, notes = None, list(point.notes)
     if point.offsets is not None:
         archived = _adapt_kafka_offsets(parse_groups(point.offsets, "Kafka's group offsets"), partitions)
-        notes += [*_describe_gaps(partitions), _NOT_EXACT]
+        notes += [*_describe_gaps(partitions), *_describe_needed_purges(archived, partitions), _NOT_EXACT]
     file = merge_group_files(own, archived)
     uses_kafka_offsets = own is None or _name_groups(file) != _name_groups(own)
     if uses_kafka_offsets:
@@ -76,9 +78,25 @@ def _describe_logs(partitions: PartitionManager) -> Iterator[ContinuedLog]:
 
 def _describe_gaps(partitions: PartitionManager) -> Iterator[str]:
     """A gap may be years old, so it does not move the groups back."""
-    names = sorted(str(one) for one in partitions if one.remote and (one.remote.lost or one.remote.never_uploaded))
+    remotes = {str(partition): partition.remote for partition in partitions if partition.remote is not None}
+    names = sorted(
+        name for name, remote in remotes.items() if subtract((*remote.lost, *remote.never_uploaded), remote.purged)
+    )
     if names:
         yield f"groups do not repeat the output that is lost in the gaps of {list_some(names)}; see `tierd gaps`"
+
+
+def _describe_needed_purges(file: GroupFile, partitions: PartitionManager) -> Iterator[str]:
+    """Name the groups that continue before records which were purged without having been archived."""
+    names = set[str]()
+    for group in file.groups:
+        for entry in group.offsets:
+            partition = partitions.get(entry.topic, entry.partition)
+            purged = () if partition is None or partition.remote is None else partition.remote.purged
+            if any(entry.offset < stop for _, stop in purged):
+                names.add(f"{printable(group.group)} in {partition}")
+    if names:
+        yield f"these groups will pass offsets that were purged before they were archived: {list_some(sorted(names))}"
 
 
 def _adapt_kafka_offsets(file: GroupFile, partitions: PartitionManager) -> GroupFile:

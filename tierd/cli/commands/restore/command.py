@@ -82,6 +82,7 @@ from tierd.tools.restore.group_offsets import RestoredOffsets, clamp_offsets
 from tierd.tools.restore.journal import RestoreJournal, RestoreRequest
 from tierd.tools.restore.partition_directory import RestoredPartition
 from tierd.tools.restore.plan import RestorePlan, make_plan
+from tierd.tools.restore.purged_records import apply_purges
 from tierd.tools.restore.restorer import RestoreProgress, Restorer, check_free_space
 from tierd.tools.restore.share_group_records import encode_group_records, encode_state_records
 from tierd.tools.restore.topic_settings import plan_settings
@@ -243,7 +244,6 @@ def _plan(inventory: BucketInventory, job: RestoreJournal, to: Path, *, dry_run:
             click.echo(line, err=True)
         notes = plan.not_covered
         print_not_covered(notes if job.consistent is None else CutReport(job.consistent, request).filter_notes(notes))
-        print_unverified(plan.unverified)
         predicted = group.imap(lambda part: (part.name, predict_dropped(bucket, part)), plan.partitions)
         dropped = dict(predicted) if dry_run else {}
     job = job.with_ids(planned.topic.topic_id for planned in plan.topics)
@@ -251,6 +251,9 @@ def _plan(inventory: BucketInventory, job: RestoreJournal, to: Path, *, dry_run:
     metadata = add_deleted_offsets(inventory.bucket, metadata, tombstones, job.cut_ms)
     groups, archived_groups = _group_offsets(metadata.offsets, plan, job), reading_groups.result()
     shares = _group_offsets(archived_groups.share_offsets, plan, job)
+    resumed = [item for offsets in (groups, shares) if offsets is not None for item in offsets.groups]
+    plan = apply_purges(plan, resumed, include_deleted=request.include_deleted)
+    print_unverified(plan.unverified)
     other_groups = OtherGroups(
         archived=archived_groups,
         shares=shares,

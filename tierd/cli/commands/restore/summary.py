@@ -26,6 +26,7 @@ from tierd.tools.restore.group_offsets import RestoredOffsets
 from tierd.tools.restore.journal import RestoreJournal
 from tierd.tools.restore.partition_directory import RestoredPartition
 from tierd.tools.restore.plan import PartitionRestorePlan, RestorePlan
+from tierd.tools.restore.purged_records import describe_purges
 from tierd.tools.restore.topic_selection import LeftOut
 from tierd.tools.restore.topic_settings import SettingsPlan
 
@@ -123,6 +124,7 @@ class RestoreSummary:
 
     def _deletion_notes(self) -> Iterator[str]:
         yield from self.plan.notes
+        yield from describe_purges(self.plan)
         yield from (f"{item.name}: LOST: {VANISHED}" for item in self.plan.partitions if item.has_vanished)
         for partition in self.plan.partitions:
             if (span := partition.undeleted) is not None:
@@ -198,6 +200,8 @@ def _planned_row(partition: PartitionRestorePlan) -> dict[str, Any]:
         "segments": len(partition.segments),
         "bytes": partition.size_bytes,
         "missing": partition.missing,
+        "consumed": partition.consumed,
+        "purged": [(gap.start, gap.stop) for gap in partition.purged],
     }
 
 

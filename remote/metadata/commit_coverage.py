@@ -19,6 +19,8 @@ class CommitCoverage:
     """Of `__consumer_offsets`: 0 if the cluster lists no such topic, and None if that is unknown."""
     points: tuple[CommitPoint, ...] = ()
     """For the partitions that the instance follows or has followed. The bucket has their entries."""
+    since_ms: int | None = None
+    """When the history last began in a compacted log, with no recent point to which a cut could return instead."""
     problem: str | None = None
     """Why the history is not growing, or not exact."""
 

@@ -1,10 +1,10 @@
 """The files of the commit history: the offset commits in a Kafka cluster's `__consumer_offsets`. No I/O.
 
-See LAYOUT.md, "Commit history". The fields of the named tuples are stored by position.
+See LAYOUT.md, "Commit history". A file stores the fields of each class as an array, in their order.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import astuple, dataclass
 from typing import Any, Final, NamedTuple
 
 import zstandard
@@ -14,7 +14,8 @@ from tierd.remote.metadata.json_document import VERSION, check_version
 from tierd.remote.metadata.json_lines import MAX_ROWS_PER_LINE, describe_parse_error, read_lines, write_lines
 
 
-class Position(NamedTuple):
+@dataclass(frozen=True, slots=True, order=True)
+class Position:
     """The place after a batch in a partition of `__consumer_offsets`."""
 
     offset: int
@@ -25,7 +26,8 @@ class Position(NamedTuple):
 LOG_START: Final = Position(0, 0)
 
 
-class CommitPoint(NamedTuple):
+@dataclass(frozen=True, slots=True, order=True)
+class CommitPoint:
     """States that the partition's high watermark had not passed *position* at a time on the writer's clock."""
 
     partition: int
@@ -91,8 +93,11 @@ def encode_commit_file(file: CommitFile) -> bytes:
 
 
 def _to_lines(file: CommitFile) -> Iterator[dict[str, object]]:
-    ranges = [(item.partition, item.start, item.stop, len(item.entries)) for item in file.ranges]
-    yield {"version": VERSION, "points": file.points, "ranges": ranges}
+    ranges = [
+        (item.partition, item.start and astuple(item.start), astuple(item.stop), len(item.entries))
+        for item in file.ranges
+    ]
+    yield {"version": VERSION, "points": list(map(astuple, file.points)), "ranges": ranges}
     line: list[Entry] = []
     rows = 0
     for entry in (entry for item in file.ranges for entry in item.entries):

@@ -87,6 +87,7 @@ def test_tombstone_that_was_compacted_before_it_was_read(bucket, topic, follower
     topic.commit("g", "t", 2)
     del topic.batches[first], topic.batches[tombstone]
     assert archive(bucket, follower) == {"g": 2}
+    assert follower.flush().since_ms is None
 
 
 def test_no_point_before_the_successors_of_compacted_offsets_are_read(bucket, topic, follower):
@@ -101,6 +102,7 @@ def test_no_point_before_the_successors_of_compacted_offsets_are_read(bucket, to
     del topic.batches[first]
     topic.read = compact_and_read
     assert archive(bucket, follower) == {"g": 2, "other": 1}
+    assert follower.flush().since_ms == topic.time_ms
 
 
 @pytest.mark.parametrize("rewritten", [0, 1, 2])

@@ -41,6 +41,7 @@ class CommitArchiver:
         self._partitions: dict[int, FollowedPartition] = {}
         self._partition_count: int | None = None
         self._points: dict[int, CommitPoint] = {}
+        self._since_ms: int | None = None
         self._advanced_ms: dict[int, int] = {}
         """By followed partition, the monotonic time of its last point, or at which it was assigned."""
         self._error: Exception | None = None
@@ -56,6 +57,7 @@ class CommitArchiver:
         """Continue from the report of an earlier run."""
         self._points = {point.partition: point for point in previous.points} | self._points
         self._partition_count = self._partition_count or previous.partition_count
+        self._since_ms = self._since_ms or previous.since_ms
 
     async def flush(self, *, is_thorough: bool) -> CommitCoverage:
         """Try to store all commits so far. *is_thorough* waits longer, and writes a checkpoint."""
@@ -66,7 +68,12 @@ class CommitArchiver:
                 async with asyncio.timeout(_THOROUGH_WAIT_S if is_thorough else _WAIT_S):
                     await self._next_write_done.wait()
         points = tuple(sorted(self._points.values()))
-        return CommitCoverage(partition_count=self._partition_count, points=points, problem=self._describe_problem())
+        return CommitCoverage(
+            partition_count=self._partition_count,
+            points=points,
+            since_ms=self._since_ms,
+            problem=self._describe_problem(),
+        )
 
     def notes(self) -> list[str]:
         problem = self._describe_problem()
@@ -166,15 +173,21 @@ class CommitArchiver:
         advanced, corruption, started_ms = set(), None, clock.monotonic_ms()
         for number in behind:
             partition = partitions[number]
-            before = partition.position, partition.is_loading
+            position, was_loading = partition.position, partition.is_loading
             try:
                 await asyncio.to_thread(partition.apply, records.get(number, memoryview(b"")), ends[number])
             except CorruptFile as error:
                 corruption = error
-            if (partition.position, partition.is_loading) != before:
+            if (partition.position, partition.is_loading) != (position, was_loading):
                 advanced.add(number)
+            if was_loading and not self._has_recent_point(number):
+                self._since_ms = clock.now_ms()
         self._error = corruption
         return advanced, clock.monotonic_ms() - started_ms
+
+    def _has_recent_point(self, number: int) -> bool:
+        point = self._points.get(number)
+        return point is not None and self._context.clock.now_ms() - point.time_ms <= MAX_STEP_BACK_MS
 
     async def _write(self, complete: Collection[int], time_ms: int) -> None:
         renews, self._is_thorough = self._is_thorough, False

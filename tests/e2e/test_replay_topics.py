@@ -254,7 +254,13 @@ def test_terminal_shows_one_bar_for_all_topics(replay, monkeypatch):
     monkeypatch.setattr("tierd.cli.commands.replay.progress_display._INTERVAL_MS", 0)
     monkeypatch.setenv("TERM", "xterm")
     monkeypatch.setenv("COLUMNS", "120")
-    assert "2/2 topics" in replay.text("--all", "--dry-run").err
+    replay.sources["a"].configure({"retention.ms": "1000"})
+    output = replay.text("--all", "--dry-run").err
+    assert "2/2 topics" in output
+    assert "100%" in output
+    assert "?" not in output.replace("\x1b[?", "")
+    assert output.count("\x1b[2Knote: ") == output.count("note: ") - 1  # the bar is erased; one note follows it
+    assert f"--alter --topic {replay.prefix}a --add-config retention.ms=1000\n" in output
 
 
 def test_output_for_many_topics_is_short_and_names_what_the_archive_lacks(replay):

@@ -15,9 +15,13 @@ from kit.harnesses.own_tierer import KEYS
 from kit.harnesses.records import T0_MS, fill_randomly
 from tierd.base.ids import Uuid
 from tierd.remote.crc import crc32c
-from tierd.remote.metadata.group_offset_files import GroupOffset, GroupOffsets, encode_groups
+from tierd.remote.metadata.group_offset_files import GroupFile, GroupOffset, GroupOffsets, encode_groups
+from tierd.remote.metadata.kafka_access import AccessTable, KafkaAccessFile, encode_kafka_access
+from tierd.remote.metadata.kafka_group_inventory import GroupInventory
+from tierd.remote.metadata.kafka_group_offsets import KafkaGroupFile, encode_kafka_groups
+from tierd.remote.metadata.kafka_read_state import ReadState
 from tierd.remote.metadata.topic_files import TopicFile, put_topic
-from tierd.remote.object_keys import Series
+from tierd.remote.object_keys import KafkaSeries, Series
 from tierd.storage.format.batch import encode_batch
 from tierd.storage.format.records import Record
 
@@ -75,6 +79,35 @@ class SourceTopic:
         self._backups += 1
         raw = encode_groups(self._backups, rows)
         self.store.put(KEYS.numbered(Series.GROUPS, EPOCH, self._backups), raw, crc32c=crc32c(raw))
+
+    def archive_groups(self, *, streams, share, unarchived=()):
+        """Write a snapshot of Kafka's groups, each with an offset in partition 0."""
+
+        def to_rows(groups, metadata):
+            return tuple(
+                GroupOffsets(group, (GroupOffset(self.name, self.topic_id, 0, offset, None, metadata, 1),))
+                for group, offset in groups.items()
+            )
+
+        inventory = GroupInventory(
+            share_groups=to_rows(share, ""), streams_groups=frozenset(streams), unarchived=dict(unarchived)
+        )
+        file = KafkaGroupFile(GroupFile(1, to_rows(streams, "stream time")), inventory=inventory)
+        self._put_snapshot(KafkaSeries.GROUPS, encode_kafka_groups(file))
+
+    def archive_access(self, acls, quotas=(), users=()):
+        rows = {"acls": acls, "quotas": quotas, "users": [(name, "SCRAM-SHA-512") for name in users]}
+        tables = {name: AccessTable(ReadState.READ, tuple(found), 1) for name, found in rows.items()}
+        self._put_snapshot(KafkaSeries.ACCESS, encode_kafka_access(KafkaAccessFile(taken_ms=1, **tables)))
+
+    def _put_snapshot(self, series, raw):
+        self._backups += 1
+        self.store.put(KEYS.kafka_snapshot(series, self._backups), raw, crc32c=crc32c(raw))
+
+
+def topic_acl(name, user="app", *, allows=True):
+    """Return the row of a literal Read ACL."""
+    return 2, 3, name, f"User:{user}", "*", 3, 3 if allows else 2
 
 
 class Target:

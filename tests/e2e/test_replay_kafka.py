@@ -1,0 +1,152 @@
+"""What `tierd replay` recovers besides records, in a real Kafka with an authorizer."""
+
+import json
+from contextlib import closing
+from functools import partial
+
+import pytest
+from confluent_kafka import Producer, ShareConsumer, TopicPartition
+from confluent_kafka.admin import NewTopic
+from kio.schema.streams_group_heartbeat.v0.request import StreamsGroupHeartbeatRequest
+
+from kit.checkers.kafka_responses import KafkaConnection
+from kit.clients import group_protocols
+from kit.harnesses import daemon_ops
+from kit.harnesses.cli import tierd
+from kit.harnesses.daemon_ops import until
+from kit.harnesses.replay import WAIT_S, SourceTopic, Target, topic_acl
+from kit.harnesses.source_check import delete_records, produce
+from kit.servers import kafka, kafka_cluster
+from kit.servers.mirror_daemon import MirrorDaemon
+from tierd.kafka_client.cluster_requests import ClusterRequests
+
+pytestmark = [pytest.mark.e2e, pytest.mark.kafka]
+
+SETTINGS = {
+    "authorizer.class.name": "org.apache.kafka.metadata.authorizer.StandardAuthorizer",
+    "super.users": "User:ANONYMOUS",
+    "group.share.min.heartbeat.interval.ms": "200",
+    "group.share.heartbeat.interval.ms": "200",
+}
+
+
+@pytest.fixture(scope="module")
+def broker(tmp_path_factory):
+    with kafka.running(tmp_path_factory.mktemp("kafka"), SETTINGS) as running:
+        yield running
+        running.kill()
+
+
+def run_replay(capsys, url, address, *words, code=0):
+    done = tierd(capsys, "replay", "--remote", url, "--bootstrap", address, "--json", "--timeout", "60s", *words)
+    assert done.code == code, done
+    return json.loads(done.out)
+
+
+def leave_streams_group(address, group):
+    lists = dict.fromkeys(("active_tasks", "standby_tasks", "warmup_tasks", "client_tags"))
+    offsets = dict.fromkeys(("task_offsets", "task_end_offsets"))
+    request = StreamsGroupHeartbeatRequest(
+        group_id=group, member_id="member", member_epoch=-1, endpoint_information_epoch=0, **lists, **offsets
+    )
+    with KafkaConnection(address) as connection:
+        assert not connection.call(request).error_code
+
+
+def test_share_and_streams_groups_follow_the_archive_until_they_are_used(broker, tmp_path, capsys):
+    source, target = SourceTopic(tmp_path, name="jobs"), Target(broker.address)
+
+    def replay(*words, code=0):
+        rows = run_replay(capsys, source.url, broker.address, "jobs", "--groups", *words, code=code)["groups"]
+        assert [(row["group"], row["share"]) for row in rows] == [("app", False), ("workers", True)]
+        return [row["outcome"] for row in rows]
+
+    source.fill(10)
+    source.archive_groups(streams={"app": 4}, share={"workers": 3})
+    assert [replay("--dry-run"), replay(), replay()] == [["set"] * 2, ["set"] * 2, ["unchanged"] * 2]
+    source.fill(10)
+    source.archive_groups(streams={"app": 14}, share={"workers": 17})
+    assert replay() == ["set"] * 2
+    with target.consumer("app") as consumer:
+        (found,) = consumer.committed([TopicPartition("jobs", 0)], WAIT_S)
+    assert (found.offset, found.metadata) == (target.read("jobs")[0][14].offset, "stream time")
+
+    group_protocols.commit_as_streams_group(broker.address, "app", "jobs", 19)
+    with closing(ShareConsumer({**target.properties, "group.id": "workers"})) as worker:
+        worker.subscribe(["jobs"])
+        received = until("records arrive", lambda: list(worker.poll(1)), timeout_s=WAIT_S)
+        assert [record.key() for record in received] == [b"k17", b"k18", b"k19"]
+        worker.commit_sync()
+        assert replay() in (["kept", "kept"], ["kept", "unchanged"])  # Kafka's stored start offset can lag
+        source.archive_groups(streams={"app": 14}, share={"workers": 12})
+        for words in (["--dry-run"], []):
+            assert replay("--overwrite-offsets", *words, code=1) == ["active"] * 2
+    leave_streams_group(broker.address, "app")
+    assert [replay("--overwrite-offsets"), replay()] == [["set"] * 2, ["unchanged"] * 2]
+
+
+def test_acls_and_quotas_are_added_once(broker, tmp_path, capsys):
+    source, requests = SourceTopic(tmp_path, name="ledger"), ClusterRequests(Target(broker.address).properties, WAIT_S)
+    source.fill(3)
+    acls = {topic_acl("ledger"), topic_acl("ledger", "eve", allows=False)}
+    quotas = [('{"user": "app"}', "producer_byte_rate", 1e6)]
+    source.archive_access(acls, quotas, ["app"])
+    replay = partial(run_replay, capsys, source.url, broker.address, "--all", "--acls")
+    access = replay()["access"]
+    assert (access["acls"], access["quotas"], access["users_without_password"]) == (2, 1, ["app"])
+    until("the broker has the ACLs", lambda: set(requests.describe_acls()) == acls)
+    assert requests.describe_quotas() == quotas
+    assert replay()["access"] == access | {"acls": 0, "quotas": 0}
+
+
+def test_topic_that_became_compacted_keeps_its_history(broker, tmp_path, capsys):
+    cluster = Target(broker.address)
+    cluster.create("users")
+    cluster.create("table", config={"cleanup.policy": "compact", "retention.ms": "1000"})
+    producer = Producer(cluster.properties)
+    producer.produce("users", b"without a key")
+    producer.flush(WAIT_S)
+    produce(broker.address, "users", 5, keys=1)
+    mirror = MirrorDaemon(tmp_path / "mirror", f"file:{tmp_path / 'bucket'}", bootstrap=broker.address)
+    try:
+        daemon_ops.copy(mirror.start(), roll=True)
+        delete_records(cluster, "users", 1)
+        kafka_cluster.Cluster({1: broker}).alter("users", cleanup_policy="compact")
+        until("the broker has the policy", lambda: cluster.settings("users")["cleanup.policy"] == "compact")
+        for _ in range(2):  # a later snapshot must remember the change
+            daemon_ops.copy(mirror, roll=True)
+    finally:
+        mirror.kill()
+    result = run_replay(capsys, mirror.remote, broker.address, "users", "table", "--topic-prefix", "dr-")
+    assert [cluster.settings(name)["cleanup.policy"] for name in ("dr-users", "dr-table")] == ["delete", "compact"]
+    assert result["records"] == 6
+    (command,) = [note for note in result["notes"] if "kafka-configs.sh" in note]
+    assert command.endswith("--topic dr-users --add-config cleanup.policy=compact")
+    words = ("--remote", mirror.remote, "--to", tmp_path / "restored", "--dry-run", "--json")
+    rows = json.loads(tierd(capsys, "restore", *words).out)["topics"]
+    skipped = {row["topic"]: [item["name"] for item in row["not_applied"]] for row in rows}
+    assert (skipped["users"], skipped["table"]) == (["cleanup.policy"], [])
+
+
+@pytest.mark.full
+@pytest.mark.timeout(900)
+def test_targets_and_progress_get_the_archived_replication_factor(tmp_path, capsys):
+    settings = {"default.replication.factor": "1", "min.insync.replicas": "1"}
+    with kafka_cluster.running(tmp_path / "kafka", settings) as cluster:
+        target = Target(cluster.bootstrap)
+        ledger = NewTopic("ledger", 1, 3, config={"min.insync.replicas": "2"})
+        target.admin.create_topics([ledger])["ledger"].result(WAIT_S)
+        produce(cluster.bootstrap, "ledger", 5)
+        mirror = MirrorDaemon(tmp_path / "mirror", f"file:{tmp_path / 'bucket'}", bootstrap=cluster.bootstrap)
+        try:
+            daemon_ops.copy(mirror.start(), roll=True)
+        finally:
+            mirror.kill()
+        replay = partial(run_replay, capsys, mirror.remote, cluster.bootstrap, "ledger", "--to-topic")
+        assert not any("replication factor" in note for note in replay("copy")["notes"])
+        for words in (["--replication-factor=2", "--dry-run"], ["--replication-factor=2"], []):
+            assert any("factor is 2, but was 3" in note for note in replay("fewer", *words)["notes"])
+        assert "replication factor" in replay("more", "--replication-factor=4", code=1)["error"]
+        names = ("copy", "tierd-replay-progress", "fewer")
+        assert [len(cluster.partitions(name)[0].replicas) for name in names] == [3, 3, 2]
+        assert target.settings("copy")["min.insync.replicas"] == "2"

@@ -21,7 +21,6 @@ from tierd.tools.replay.target_replicas import replica_warnings
 from tierd.tools.replay.target_settings import PROGRESS_SETTINGS, describe_not_applied, find_not_applied
 from tierd.tools.replay.topic_replay import ReplayContext, TopicReplay
 from tierd.tools.replay.writer import Writer
-from tierd.tools.restore.archived_metadata import read_metadata
 
 
 def without_error(topics: Iterable[TopicReplay]) -> list[TopicReplay]:
@@ -83,11 +82,11 @@ class ReplayPlanner:
             for note in cut.notes():
                 context.warn(note)
         until_ms = self._request.selection.until_ms if cut is None else cut.groups_ms
-        bucket = context.archive.inventory.bucket
         if cut is not None:
             archived = cut.metadata
         else:
-            archived = read_metadata(bucket, until_ms) if context.metadata is None else context.metadata.result()
+            assert context.metadata is not None
+            archived = context.metadata.result()
         metadata = self.metadata = SourceMetadata(context.archive, archived, sources, groups, until_ms)
         for source in sources if len(sources) > 1 else ():
             if source.name == source.original_name and metadata.is_deleted(source):

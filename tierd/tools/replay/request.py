@@ -60,6 +60,8 @@ class ReplayResult:
     """Like `altered`, this includes earlier runs."""
     skipped_earlier: Sequence[MissingRecords] = ()
     """The part of `missing` that earlier runs have left out permanently."""
+    purge_losses: Sequence[MissingRecords] = ()
+    """The part of `missing` that was purged although a group needs it. It stops no partition."""
     groups: list[GroupResult] = field(default_factory=list)
     not_covered: Sequence[NotCovered] = ()
     unverified: Sequence[UnverifiedRange] = ()

@@ -30,6 +30,7 @@ from tierd.tools.replay.topic_writer import TopicWriter
 from tierd.tools.replay.writer import Writer
 from tierd.tools.restore.access_policy import ArchivedAccess
 from tierd.tools.restore.archived_metadata import ArchivedMetadata
+from tierd.tools.restore.purged_records import ReplayPurges
 
 if TYPE_CHECKING:
     from tierd.tools.replay.consistent_cut import LeftOut, ReplayCut
@@ -67,6 +68,10 @@ class TopicReplay:
         self.settings = metadata.settings(source)
         partitions = {plan.log.partition for plan in self._all_plans}
         self.offsets = metadata.offsets(source, partitions, context.cut.stops(source) if context.cut else {})
+        resumed = ((entry.group, entry.partition, entry.offset) for entry in self.offsets)
+        self._purges = ReplayPurges((plan.log for plan in self._all_plans), resumed)
+        self._starts: Mapping[int, int] = {}
+        """Where this run begins in each partition that it does not read from the start."""
         self._cuts = cut_points(self.offsets)
         self.target: TargetTopic
         self.history, self._progress = TargetHistory(), Progress()
@@ -140,10 +145,12 @@ class TopicReplay:
         result.missing = [now for then in progress.skipped for now in _reassess(then, logs.get(then.partition))]
         result.skipped_earlier = tuple(result.missing)
         result.is_restarted |= history.is_restarted
-        if progress.checkpoints:
+        after_purges = {} if self._archive.include_deleted else self._purges.find_starts()
+        self._starts = after_purges | progress.positions  # a begun partition continues without a hole
+        if progress.checkpoints or self._starts:
             if selection.limit is not None:
                 selection = replace(selection, limit=max(0, selection.limit - progress.records))
-            self.reader = self._archive.read(result.topic, selection, dict(progress.positions))
+            self.reader = self._archive.read(result.topic, selection, self._starts)
         self.check_oldest_records()
 
     def check_oldest_records(self) -> None:
@@ -156,7 +163,7 @@ class TopicReplay:
         if since_ms >= until_ms:
             return
         oldest = replace(selection, since_ms=since_ms, until_ms=until_ms, max_lateness_ms=0, limit=1)
-        with closing(self._archive.read(self.result.topic, oldest, self._progress.positions).events()) as events:
+        with closing(self._archive.read(self.result.topic, oldest, self._starts).events()) as events:
             for event in events:
                 if isinstance(event, RecordBlock) and event.records:
                     self._new_checker().check_timestamps(event.partition, event.records)
@@ -174,6 +181,9 @@ class TopicReplay:
             self._context.warn(notice)
         if self.writer is not None:
             self.writer.begin(self.target, self._progress, self.history.stale_keys, self._cuts, self._left_out)
+            # Even if no record follows, or a later run without --groups would send the purged ones.
+            for partition, start in self._starts.items():
+                self.writer.advance(partition, start, ())
         self._rules = self._checker.batch_rules(
             encodes=writer.librdkafka_property is None,
             max_batch_bytes=writer.max_batch_bytes,
@@ -229,7 +239,9 @@ class TopicReplay:
     def wait(self) -> None:
         """Wait for the last commit, and reduce the counts to what is committed."""
         result = self.result
-        result.missing.sort(key=lambda item: (item.partition, item.start))
+        passed = [item for item in result.missing if item.is_accepted]
+        result.purge_losses = [item for item in self._purges.assess(passed) if not item.is_accepted]
+        result.missing = sorted(self._purges.assess(result.missing), key=lambda item: (item.partition, item.start))
         if self.writer is None:
             return
         try:

@@ -96,7 +96,8 @@ class Report:
         yield from self.access.errors if self.access else ()
         missing = [(item, item in result.skipped_earlier) for result in results for item in result.unaccepted]
         yield from (f"{_SKIPPED if is_earlier else ''}{item}" for item, is_earlier in missing)
-        if not (self.request.skip_missing or all(is_earlier for _, is_earlier in missing)):
+        passed = {item for result in results for item in (*result.skipped_earlier, *result.purge_losses)}
+        if not (self.request.skip_missing or all(item in passed for item, _ in missing)):
             yield _STOPPED
         for kind, description in ALTERATIONS.items():
             if count := sum(result.altered[kind] for result in results):

@@ -1,7 +1,7 @@
 """One topic of a replay: its own checks, its progress, and what is done with each block of its records. Blocking."""
 
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterator, Mapping
 from concurrent.futures import Future
 from contextlib import closing
 from dataclasses import dataclass, replace

@@ -56,6 +56,11 @@ def find_cut(capsys, url, to, *words):
     return json.loads(result.out)["consistent"] if result.code == 0 else {"end_ms": 0}
 
 
+def notes_denial(kafka, archiver):
+    commit(kafka.address, "idle", {"source": 1})
+    return f"permission on {OFFSETS}" in json.dumps(archiver.status())
+
+
 def test_offsets_are_exact_until_the_topic_is_denied(tmp_path, capsys):
     with ExitStack() as stack:
         kafka = stack.enter_context(running(tmp_path / "kafka", SETTINGS))
@@ -98,11 +103,10 @@ def test_offsets_are_exact_until_the_topic_is_denied(tmp_path, capsys):
         listed = json.loads(daemon.run_tierd("ls", "--remote", url, "--json", env=released, timeout_s=START_S).stdout)
         assert [topic["name"] for topic in listed["topics"]] == ["sink", "source"]
 
-        rules = [(ResourceType.TOPIC, OFFSETS, operation) for operation in (AclOperation.READ, AclOperation.DESCRIBE)]
-        with denied(kafka, *rules):
-            sources = {"mirror": f"--bootstrap={kafka.address}", "watch": f"--kafka-config={kafka.configuration}"}
-            for mode, item in daemons.items():
-                until("the note", lambda item=item: f"permission on {OFFSETS}" in json.dumps(item.status()))
+        sources = {"mirror": f"--bootstrap={kafka.address}", "watch": f"--kafka-config={kafka.configuration}"}
+        for (mode, item), operation in zip(daemons.items(), (AclOperation.READ, AclOperation.DESCRIBE), strict=True):
+            with denied(kafka, (ResourceType.TOPIC, OFFSETS, operation)):
+                until("the note", partial(notes_denial, kafka, item))
                 item.run_command("copy", "--wait")
                 found = doctor(capsys, f"--mode={mode}", sources[mode], f"--remote={item.remote}", *item.location_args)
                 assert (found.problems["kafka commits"], found.problems["archive"]) == ("warn", "warn")

@@ -64,7 +64,7 @@ def _describe_logs(partitions: PartitionManager) -> Iterator[ContinuedLog]:
     for partition in (partition for partition in partitions if not partition.internal):
         local, remote = partition.log, partition.remote
         stable_end = local.log_end if local.first_open is None else local.first_open[0]
-        gaps = [(gap.start, gap.stop) for gap in local.gaps]
+        gaps = list(local.gaps)
         if remote is not None:
             gaps += [*remote.lost, *remote.accepted, *remote.never_uploaded]
         yield ContinuedLog(

@@ -411,7 +411,15 @@ class PinManager:
         ranges = list(self._matching_durable_ranges(part))
         if replica is not None and pinned is not None and not self.broker.needs_pins(replica):
             ranges += (span for span in pinned.spans if span[0] in pinned.unconfirmed)
+        ranges += ((item.start, item.stop) for item in self._stranded if item.part == part and self._is_purged(item))
         return ranges
+
+    def _is_purged(self, stranded: StrandedRecords) -> bool:
+        """Return whether an application has consumed and purged those of the records that the bucket lacks."""
+        head, durable = self.durable_ranges(stranded.part)
+        if head is None or not intersect(head.purged_spans, stranded.start, stranded.stop):
+            return False
+        return covers((*head.purged_spans, *durable), stranded.start, stranded.stop)
 
     def _matching_durable_ranges(self, part: PartitionId) -> Sequence[Span]:
         """Return the offset ranges that are erased, or in the bucket with the same history as the replica."""
@@ -479,6 +487,8 @@ class PinManager:
         part, (head, _) = stranded.part, self.durable_ranges(stranded.part)
         if self.pins.origin_of(part) is not None:
             return True
+        if self._is_purged(stranded):
+            return False
         has_leader = not self.broker.is_leaderless(part) or self.broker.is_led_elsewhere(
             stranded.folder.parent.name, part
         )

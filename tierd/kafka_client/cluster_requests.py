@@ -179,8 +179,11 @@ class ClusterRequests:
 
     def describe_access(self) -> AccessResponses:
         """Return each failure instead of raising it."""
+        acls = try_request(self.describe_acls)
+        if isinstance(acls, RequestFailed) and not isinstance(acls, ErrorResponse | UnsupportedRequest):
+            return {"acls": acls, "quotas": acls, "users": acls}  # each further request could take another timeout
         return {
-            "acls": try_request(self.describe_acls),
+            "acls": acls,
             "quotas": try_request(self.describe_quotas),
             "users": try_request(self.describe_users),
         }

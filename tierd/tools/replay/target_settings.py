@@ -1,17 +1,14 @@
 """Decides which archived settings a target topic gets, and describes those that it lacks. No I/O."""
 
 import re
-from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from shlex import quote
-from textwrap import wrap
 
 from tierd.config.topic_definitions import json_value
 from tierd.remote.metadata.kafka_topic_settings import KafkaTopicSettings
-from tierd.remote.status.failures import printable
 from tierd.tiering.metadata.kafka_restore_policy import explain_unsupported
 from tierd.tools.replay.target_policy import TargetTopic
+from tierd.tools.restore.skipped_settings import describe_skipped, format_kafka_command, group_topics
 from tierd.tools.restore.topic_settings import SkipKind, SkippedSetting, choose_settings, find_ineffective
 
 MIN_ISR = "min.insync.replicas"
@@ -21,7 +18,6 @@ _TIMESTAMP_LIMITS = [f"message.timestamp.{name}.max.ms" for name in ("before", "
 _KEEP_TIMESTAMPS = {_TIMESTAMP_TYPE: "CreateTime", **dict.fromkeys(_TIMESTAMP_LIMITS, str(2**63 - 1))}
 REFUSED = "the cluster refuses it, so its default applies"
 _EXISTS = "the topic already exists with another value"
-_MAX_NAMES_CHARS, _MAX_COMMAND_CHARS = 1_000, 10_000
 
 
 @dataclass(frozen=True, slots=True)
@@ -128,32 +124,11 @@ def describe_not_applied(lacking: Mapping[str, Sequence[SkippedSetting]], server
 
     *lacking* has the settings by target. Targets that lack the same ones share their lines.
     """
-    similar: dict[tuple[SkippedSetting, ...], list[str]] = defaultdict(list)
-    for target, skipped in lacking.items():
-        similar[tuple(skipped)].append(target)
-    for skipped, targets in similar.items():
-        for names in map(str.split, wrap(" ".join(targets), _MAX_NAMES_CHARS, break_on_hyphens=False)):
-            label = f"{'topic' if len(names) == 1 else 'topics'} {', '.join(names)}"
-            for reason in dict.fromkeys(item.reason for item in skipped):
-                pairs = (printable(f"{item.name}={item.value}") for item in skipped if item.reason == reason)
-                yield f"{label}: not applied: {', '.join(pairs)} ({reason})"
-            # What a new topic would get does no harm to a replay, which may need it for a large record.
-            for when, is_now in (("now", True), ("after the last replay", False)):
-                due = [item for item in skipped if (item.kind is SkipKind.TOPIC_EXISTS) == is_now]
-                if command := _format_command(due, names, servers):
-                    yield f"to apply {when}: {printable(command, _MAX_COMMAND_CHARS)}"
-
-
-def _format_command(skipped: Sequence[SkippedSetting], names: Sequence[str], servers: str) -> str | None:
-    pairs = ",".join(
-        f"{item.name}=[{item.value}]" if "," in item.value else f"{item.name}={item.value}"
-        for item in skipped
-        if item.kind is not SkipKind.REFUSED and not explain_unsupported(item.name, item.value)
-    )
-    if not pairs:
-        return None
-    topic = names[0] if len(names) == 1 else "$topic"
-    command = (
-        f"kafka-configs.sh --bootstrap-server {quote(servers)} --alter --topic {topic} --add-config {quote(pairs)}"
-    )
-    return command if len(names) == 1 else f"for topic in {' '.join(names)}; do {command}; done"
+    for names, skipped in group_topics(lacking):
+        yield from describe_skipped(names, skipped)
+        accepted = (item for item in skipped if item.kind is not SkipKind.REFUSED)
+        safe = [item for item in accepted if not explain_unsupported(item.name, item.value)]
+        # What a new topic would get does no harm to a replay, which may need it for a large record.
+        for when, is_now in (("now", True), ("after the last replay", False)):
+            if due := [item for item in safe if (item.kind is SkipKind.TOPIC_EXISTS) == is_now]:
+                yield f"to apply {when}: {format_kafka_command(names, due, servers)}"

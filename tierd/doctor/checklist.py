@@ -410,6 +410,6 @@ class _Checklist:
         has_partitions = self._logs is not None and bool(self._logs.partitions)
         cluster_id = self._cluster_id or None
         owner = bucket_checks.check_owner(bucket, self._state, cluster_id=cluster_id, has_partitions=has_partitions)
-        if owner.status is Status.PASS and mode_of(self._settings).follows_cluster:
+        if owner.status is Status.PASS and mode_of(self._settings).has_source:
             return judge_reports(read_nodes(bucket.store, bucket.keys)) or owner
         return owner

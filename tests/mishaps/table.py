@@ -229,6 +229,7 @@ _BUCKET_ROWS = (
     _single("access-file", f"{_METADATA}/access/*.zst", _IMMUTABLE),
     _single("source-groups", f"{_METADATA}/kafka/groups/*.zst", _IMMUTABLE, modes=(MIRROR,)),
     _single("source-topics", f"{_METADATA}/kafka/topics/*.zst", _IMMUTABLE, modes=(MIRROR,)),
+    _single("source-access", f"{_METADATA}/kafka/access/*.zst", _IMMUTABLE, modes=(MIRROR,)),
     Row("notice", f"{_METADATA}/notices/*/*.json"),  # only a mishap creates one
     _single("node-report", f"{_METADATA}/nodes/*.json", modes=(MIRROR,)),
     Row(

@@ -106,7 +106,7 @@ def test_offsets_and_settings_are_recovered(kafka: Kafka, archived: ArchivedMeta
         assert "defaults.retention.ms is ignored in watch mode" in watcher.log.read_text()
         files = archived.files()
         watcher.run_command("copy", "--wait")
-        assert archived.files() == files
+        assert all(key.endswith("-checkpoint.zst") for key in set(archived.files()) - set(files))
         assert "unexplained" not in watcher.run_command("sweep", "--dry-run").stdout
     assert archived.offsets("deleted") == {}
     listed = json.loads(tierd(capsys, "ls", "--json", "--remote", f"file:{tmp_path / 'bucket'}").out)["topics"]

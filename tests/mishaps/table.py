@@ -230,6 +230,7 @@ _BUCKET_ROWS = (
     _single("source-groups", f"{_METADATA}/kafka/groups/*.zst", _IMMUTABLE, modes=(MIRROR,)),
     _single("source-topics", f"{_METADATA}/kafka/topics/*.zst", _IMMUTABLE, modes=(MIRROR,)),
     _single("source-access", f"{_METADATA}/kafka/access/*.zst", _IMMUTABLE, modes=(MIRROR,)),
+    Row("source-commits", f"{_METADATA}/kafka/commits/*/*.zst"),  # this source has no groups; see test_exact_offsets.py
     Row("notice", f"{_METADATA}/notices/*/*.json"),  # only a mishap creates one
     _single("node-report", f"{_METADATA}/nodes/*.json", modes=(MIRROR,)),
     Row(

@@ -177,6 +177,23 @@ def purge_precedes_a_promotion(rng, root):
     assert f"late in {_TOPIC}-0" in app.node.last_output, app.node.last_output
 
 
+def purge_is_the_last_write_before_a_promotion(rng, root):
+    """The head has the decision, but the host is lost before any segment follows it."""
+    app = Application(rng, root, "mirror")
+    app.case.network.is_down = True
+    app.start()
+    app.node.command("pause")
+    app.case.network.is_down = False
+    kernel.sleep(90)
+    app.node.crash()
+    app.node.wipe()
+    app.node.start("--promote", "--recover", "--take-over")
+    assert app.node.wait_until_ready(), app.node.daemon.err
+    assert app.row()["log_end"] == 8
+    assert app.copy() == 0, app.node.last_output
+    app.require_no_alarm()
+
+
 def purge_meets_a_bucket_outage(rng, root):
     """The outage lasts longer than a range may otherwise be pending."""
     app = Application(rng, root, "mirror")
@@ -222,6 +239,7 @@ CASES = {
 } | {
     "mirror_purge_meets_a_bucket_outage": purge_meets_a_bucket_outage,
     "mirror_purge_precedes_a_promotion": purge_precedes_a_promotion,
+    "mirror_purge_is_the_last_write_before_a_promotion": purge_is_the_last_write_before_a_promotion,
     "mirror_gap_reaches_the_remote_status": partial(ordinary_gap_reaches_the_remote_status, stop=4),
     "mirror_short_gap_reaches_the_remote_status": partial(ordinary_gap_reaches_the_remote_status, stop=2),
 }

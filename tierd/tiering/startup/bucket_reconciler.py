@@ -366,6 +366,8 @@ class BucketReconciler:
             parts = self._load_all_segments(claims, listing)
             must_fence = bool(claims or listing.heads)
         self._lower_end_offsets(parts)
+        if not request.is_mirror:
+            self._continue_after_purges(tiered)
         # This must follow the load, because a partition's row implies that its remote end offset is known.
         catalog.ensure_partitions((view.id, view.name.topic, view.settings.tierd_delete_delay_ms) for view in tiered)
         claimed = [claim.epoch for claim in claims]
@@ -400,6 +402,14 @@ class BucketReconciler:
             end = max(0, row.log_start or 0, *gaps, *(last.remote.next_base for last in loaded.authoritative[-1:]))
             if end < row.copied_to <= max(segment.remote.next_base for segment in loaded.superseded):
                 catalog.rewind(part, end)
+
+    def _continue_after_purges(self, views: Iterable[PartitionView]) -> None:
+        """A head may record a purged range after its last segment. New records must not get those offsets."""
+        local_ends = {view.id: view.log_end for view in views}
+        for row in self.catalog.partitions():
+            purged_to = max((stop for _, stop in self.catalog.purged.spans(row.part)), default=0)
+            if local_ends.get(row.part, 0) <= (row.copied_to or 0) < purged_to:
+                self.catalog.set_copied_to(row.part, purged_to)
 
     def _is_last_writer(
         self,

@@ -12,6 +12,7 @@ from confluent_kafka.admin import AdminClient, NewTopic
 from kit.clients.topic_writer import read_to_end
 from kit.harnesses.cli import tierd
 from kit.harnesses.daemon_ops import until
+from kit.harnesses.replay import Target
 from kit.servers import tiered_kafka
 from kit.servers.mirror_daemon import MirrorDaemon
 
@@ -218,3 +219,50 @@ def test_segments_in_glacier_do_not_stop_fetching(source, create_mirror, capsys,
         assert tierd(capsys, "evict", *mirror.location_args).code == 0
         assert (mirror.partition("cold")["local_start"], mirror.status()["unverified"]) == (10 * number, [])
         mirror.kill()
+
+
+def test_records_that_their_application_purged_during_a_restart_are_no_loss(tmp_path, source, create_mirror, capsys):
+    topic, cluster = "app-sums-repartition", Target(source.kafka.address)
+
+    def run(*words, code=0):
+        result = tierd(capsys, *words, "--remote", mirror.remote, "--json")
+        assert result.code == code, result
+        return json.loads(result.out)
+
+    def process(count, consumed_to):
+        source.write(topic, range(count))
+        with cluster.consumer("app") as consumer:
+            consumer.commit(offsets=[confluent_kafka.TopicPartition(topic, 0, consumed_to)], asynchronous=False)
+
+    source.create(topic, config={"retention.ms": "-1"})
+    process(10, consumed_to=5)
+    mirror = create_mirror(topic).start()
+    assert copy(capsys, mirror).code == 0
+    mirror.stop()
+    process(10, consumed_to=15)
+    purged_ms = time.time_ns() // 1_000_000
+    process(10, consumed_to=25)
+    source.expire(topic, 20)
+
+    assert copy(capsys, mirror.start()).code == 0
+    running = json.loads(tierd(capsys, "status", "--json", *mirror.location_args).out)
+    mirror.stop()
+    stopped = json.loads(tierd(capsys, "status", "--json", *mirror.location_args).out)
+    for document in running, stopped, run("status"):
+        assert list_problems(document) == list_unverified(document) == []
+    assert [row["gaps"] for row in (*running["partitions"], *stopped["partitions"])] == [[], []]
+    assert run("verify", "--deep")["verdict"] == "OK"
+    run("verify", "--topic", topic, "--source", source.kafka.address)
+    (restored,) = run("restore", "--consistent", "--to", tmp_path / "restored" / "data")["partitions"]
+    assert (restored["log_start"], restored["log_end"], restored["lost"]) == (20, 30, [])
+
+    replay = "replay", topic, "--groups", "--bootstrap", source.kafka.address, "--to-topic"
+    replayed = run(*replay, "latest", "--consistent")
+    assert (replayed["records"], replayed["missing"], replayed["consistent"]["limits"]) == (10, [], [])
+    assert cluster.committed("app", "latest") == {0: 5}
+    without_groups = [word for word in replay if word != "--groups"]
+    assert run(*without_groups, "latest", "--consistent")["records"] == 0
+    everything = run(*without_groups, "everything")
+    assert (everything["records"], everything["missing"]) == (20, [])
+    (needed,) = run(*replay, "earlier", "--until", purged_ms, code=1)["missing"]
+    assert (needed["start"], needed["stop"], needed["is_accepted"]) == (10, 20, False)

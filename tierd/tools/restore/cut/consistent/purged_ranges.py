@@ -10,6 +10,7 @@ from typing import NamedTuple
 from tierd.base.errors import CorruptFile
 from tierd.remote.errors import NotFound
 from tierd.remote.metadata.group_offset_files import GroupFile
+from tierd.remote.metadata.node_reports import MAX_CLOCK_SKEW_MS
 from tierd.remote.store_factory import Bucket
 from tierd.tiering.download.segment_prefix import producers_after
 from tierd.tools.restore.cut.consistent.end_offset_history import EndOffsetHistory
@@ -54,7 +55,8 @@ def _list_times_before(
     """Yield times at which the log had no record at *offset*, according to end offsets and to an earlier marker."""
     for ends in history:
         if (end := ends.of(plan.source)) is not None and end <= offset:
-            yield ends.requested_ms
+            # A cut uses this snapshot's offsets only from `time_ms` on, and removes the commits just before it anyway.
+            yield min(ends.time_ms, ends.requested_ms + MAX_CLOCK_SKEW_MS)
             break
     earlier = [at for at, prefix in enumerate(plan.prefixes) if prefix.size_bytes and prefix.stop <= offset]
     for at in earlier[-1:]:

@@ -1,47 +1,67 @@
-"""Regenerates images/status-page.png from a real daemon: `PYTHONPATH=tests .venv/bin/python docs/screenshot.py`.
+"""Regenerates images/status-page.png from a real mirror: `PYTHONPATH=tests .venv/bin/python docs/screenshot.py`.
 
-It needs Chromium. The picture ends above the list of disks, which shows paths.
+It needs Chromium, Java 17 and Maven. The picture ends above the list of disks, which shows paths.
 """
 
 import random
 import tempfile
+import time
+from contextlib import ExitStack, closing
 from pathlib import Path
 
-from confluent_kafka import Producer
+from confluent_kafka import Consumer, Producer, TopicPartition
+from confluent_kafka.admin import AdminClient, NewTopic
 
 from kit.clients import chromium
 from kit.harnesses import daemon_ops
-from kit.servers.daemon import Daemon, running
+from kit.servers.kafka import Kafka
+from kit.servers.mirror_daemon import MirrorDaemon
 
 _TARGET = Path(__file__).parent / "images" / "status-page.png"
 _PARTITIONS = {"clicks": 3, "orders": 2, "payments": 1}
 _MIB_PER_PARTITION = {"clicks": 40, "orders": 24, "payments": 10}
+_LAG_S = 20
 
 
 def main() -> None:
-    with tempfile.TemporaryDirectory() as directory:
+    with tempfile.TemporaryDirectory() as directory, ExitStack() as servers:
         home = Path(directory)
-        with running(home / "data", f"file:{home / 'bucket'}", "--set=http.address=127.0.0.1:0") as daemon:
-            fill_tiers(daemon)
-            _TARGET.parent.mkdir(exist_ok=True)
-            chromium.load(daemon_ops.http_url(daemon, "/"), _TARGET, width=1100, height=580)
+        source = Kafka(home / "kafka")
+        servers.callback(source.kill)
+        source.format()
+        _create_topics_and_group(source.start().address)
+        extra = ["--set=http.address=127.0.0.1:0"]
+        mirror = MirrorDaemon(home / "data", f"file:{home / 'bucket'}", extra=extra, bootstrap=source.address)
+        servers.callback(mirror.kill)
+        mirror.start()
+        _fill_tiers(mirror)
+        chromium.load(daemon_ops.http_url(mirror, "/"), _TARGET, width=1100, height=716)
 
 
-def fill_tiers(daemon: Daemon) -> None:
-    """Create topics with records that are only in the bucket, in both tiers, and only on the disk."""
-    for topic, count in _PARTITIONS.items():
-        daemon.run_command("topics", "create", topic, "--partitions", str(count))
+def _create_topics_and_group(address: str) -> None:
+    admin = AdminClient({"bootstrap.servers": address})
+    for created in admin.create_topics([NewTopic(*item) for item in _PARTITIONS.items()]).values():
+        created.result()
+    with closing(Consumer({"bootstrap.servers": address, "group.id": "billing"})) as consumer:
+        consumer.committed([TopicPartition("orders", 0)])  # waits for the coordinator
+        consumer.commit(offsets=[TopicPartition("orders", 0, 0)], asynchronous=False)
+
+
+def _fill_tiers(mirror: MirrorDaemon) -> None:
+    """Give the topics records that are only in the bucket, in both tiers, and only on the disk."""
     sizes = random.Random(3)  # noqa: S311
-    _produce(daemon, sizes, 1.0)
-    daemon_ops.copy(daemon, roll=True)
-    daemon_ops.evict(daemon)
-    _produce(daemon, sizes, 0.4)
-    daemon_ops.copy(daemon, roll=True)
-    _produce(daemon, sizes, 0.15)
+    _produce(mirror.bootstrap, sizes, 1.0)
+    daemon_ops.copy(mirror, roll=True)
+    daemon_ops.evict(mirror)
+    _produce(mirror.bootstrap, sizes, 0.4)
+    daemon_ops.copy(mirror, roll=True)
+    _produce(mirror.bootstrap, sizes, 0.15)
+    time.sleep(_LAG_S)
+    daemon_ops.copy(mirror, roll=False)
 
 
-def _produce(daemon: Daemon, sizes: random.Random, share: float) -> None:
-    producer = Producer({"bootstrap.servers": daemon.address})
+def _produce(address: str, sizes: random.Random, share: float) -> None:
+    producer = Producer({"bootstrap.servers": address})
     for topic, count in _PARTITIONS.items():
         for partition in range(count):
             for _ in range(int(_MIB_PER_PARTITION[topic] * 100 * share * sizes.uniform(0.4, 1.6))):

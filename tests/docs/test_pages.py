@@ -51,6 +51,12 @@ def test_links_and_named_files_exist(page: Path) -> None:
     assert not missing
 
 
+def test_index_links_every_page() -> None:
+    index = ROOT / "docs" / "README.md"
+    linked = {index.parent / link for link, _ in LINK.findall(index.read_text())}
+    assert set(index.parent.rglob("*.md")) - linked == {index}
+
+
 def test_pages_and_sections_named_in_code_exist() -> None:
     named = re.compile(r'\b([A-Z][A-Z-]*|[a-z]+/[\w/-]+)\.md\b(?:,? \(?"([^"\n]+)")?')
     wrong = []

@@ -188,6 +188,12 @@ def test_archive_mode_page_works_as_written(tmp_path):
     assert [path.relative_to(work).parts[0] for path in work.rglob("orders-*/**/*.log")] == ["bucket"]
 
 
+@pytest.mark.e2e
+def test_transcript_of_the_readme_is_real(tmp_path):
+    require_kcat()
+    follow(read_steps("README.md"), tmp_path)
+
+
 def test_varying_parts_and_omitted_lines_match():
     shown = ["wrote /home/user/quickstart/a", "...", "copied: 1 segment, 10.6 KiB"]
     assert differences(shown, ["wrote /tmp/1/quickstart/a", "one", "two", "copied:  1 segment, 9.1 KiB"]) == []

@@ -93,7 +93,7 @@ def backup(tmp_path: Path, remote: BucketFixture, capsys) -> Iterator[Backup]:
         assert tierd(capsys, *add, *daemon.location_args).code == 0
         for topic in ("old", "deleted"):
             daemon_ops.create(daemon, topic, retention_bytes="1")
-        assert follow("Taking a backup", tmp_path) == "ok\n"
+        assert follow("Backing up what the bucket lacks", tmp_path) == "ok\n"
         assert (tmp_path / "tierd-registry.sqlite").stat().st_mode & 0o077 == 0
 
         daemon_ops.alter(daemon, "old", retention_bytes="-1")
@@ -143,7 +143,7 @@ def test_backup_restores_logins_and_loses_no_later_records(backup: Backup, tmp_p
     rows = later_rows(tmp_path)
     if is_lost:
         shutil.rmtree(tmp_path / "data.tierd")
-    follow("Restoring a backup", tmp_path)
+    follow("Restoring the registry", tmp_path)
     backup.check()
     check_later_topics(backup, tmp_path, rows)
 
@@ -159,7 +159,7 @@ def test_later_topics_keep_their_settings_after_a_start_without_the_bucket(
     rows = later_rows(tmp_path)
     if is_lost:
         shutil.rmtree(tmp_path / "data.tierd")
-    follow("Restoring a backup", tmp_path)
+    follow("Restoring the registry", tmp_path)
     s3_link.cut()
     daemon.start()
     assert daemon.status()["claim"] == "pending"
@@ -178,7 +178,7 @@ def test_later_topics_keep_their_settings_after_a_start_without_the_bucket(
 def test_backup_from_before_a_name_was_reused_is_refused_but_has_the_users(backup: Backup, tmp_path: Path) -> None:
     backup.sent["deleted"] = write(backup.daemon, "deleted", 0)
     assert backup.daemon.stop() == 0
-    follow("Restoring a backup", tmp_path)
+    follow("Restoring the registry", tmp_path)
     assert "has several ids" in daemon_ops.expect_startup_refused(backup.daemon)
     (tmp_path / "data.tierd").rename(tmp_path / "moved")
     assert backup.daemon.start().stop() == 0

@@ -1,5 +1,6 @@
-"""Runs the commands of docs/recover/lost-kafka-cluster.md, as printed, from the restore to a cluster of three nodes."""
+"""Runs the commands of docs/recover/lost-kafka-cluster.md and docs/recover/restore-to-disk.md, as printed."""
 
+import json
 import os
 import re
 import shlex
@@ -13,6 +14,7 @@ from pathlib import Path
 import pytest
 
 from e2e.test_restore import config_of, consume_committed, position
+from kit.builders.kafka_access import ACLS, put_access
 from kit.builders.watch_archive import GROUP, WatchArchive
 from kit.harnesses.daemon_ops import until
 from kit.paths import REPOSITORY
@@ -25,7 +27,9 @@ from tierd.base.ids import Uuid
 
 pytestmark = [pytest.mark.e2e, pytest.mark.kafka, pytest.mark.full, pytest.mark.timeout(900)]
 
-PAGE = (REPOSITORY / "docs/recover/lost-kafka-cluster.md").read_text()
+PAGES = "".join(
+    (REPOSITORY / f"docs/recover/{name}.md").read_text() for name in ("lost-kafka-cluster", "restore-to-disk")
+)
 SCRIPTS = {
     "kafka-storage.sh": "kafka.tools.StorageTool",
     "kafka-configs.sh": "kafka.admin.ConfigCommand",
@@ -39,8 +43,8 @@ TOPICS = ("orders", "__consumer_offsets", "__transaction_state")
 RECORDS, COMMITTED = 5, 3
 
 
-def code_blocks(step: int, language: str = "sh") -> list[str]:
-    (section,) = (text for text in PAGE.split("\n## ") if text.startswith(f"{step}. "))
+def code_blocks(heading: str, language: str = "sh") -> list[str]:
+    (section,) = (text for text in re.split(r"\n##+ ", PAGES) if text.startswith(heading))
     return re.findall(rf"```{language}\n(.*?)```", section, re.DOTALL)
 
 
@@ -59,7 +63,7 @@ class Shell:
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[Cluster]:
     """Three nodes that are not formatted yet, with the page's `server.properties` and local addresses."""
-    (template,) = code_blocks(3, "properties")
+    (template,) = code_blocks("Restoring into Kafka", "properties")
     ports, nodes = free_ports(6), {}
     for number, port, controller_port in zip((1, 2, 3), ports[:3], ports[3:], strict=True):
         node = nodes[number] = Kafka(tmp_path / f"node-{number}", port=port, controller_port=controller_port)
@@ -84,6 +88,7 @@ def shell(tmp_path: Path, cluster: Cluster) -> Shell:
     variables = {
         "PATH": f"{folder}{os.pathsep}{os.environ['PATH']}",
         "ARCHIVE": build_archive(tmp_path / "bucket"),
+        "PASSWORD": "secret",
         "LOG_DIR": str(first.data),
         "BOOTSTRAP": first.address,
         "CLUSTER_ID": str(Uuid(b"\1" * 16)),
@@ -92,13 +97,15 @@ def shell(tmp_path: Path, cluster: Cluster) -> Shell:
 
 
 def build_archive(folder: Path) -> str:
-    archive, now_ms = WatchArchive(folder), int(time.time() * 1000)
+    archive, now_ms = WatchArchive(folder), int(time.time() * 1000) - 60_000
     orders = archive.add_topic("orders")
     for _ in range(RECORDS):
         orders.data(now_ms)
     archive.upload()
-    archive.commit(now_ms, orders=COMMITTED)
+    archive.commit(now_ms + 2_000, orders=COMMITTED)
     archive.put_settings(archive.settings_of("orders", {"retention.ms": "604800000"}))
+    archive.report(1, orders=now_ms + 10_000)
+    put_access(archive)
     return archive.url
 
 
@@ -110,13 +117,34 @@ def commit_transaction(address: str) -> None:
     producer.commit_transaction(START_S)
 
 
+def test_empty_cluster_needs_one_command_and_the_passwords(cluster: Cluster, shell: Shell) -> None:
+    node = cluster.nodes[1]
+    authorizer = "authorizer.class.name=org.apache.kafka.metadata.authorizer.StandardAuthorizer"
+    node.configuration.write_text(f"{node.configuration.read_text()}{authorizer}\nsuper.users=User:ANONYMOUS\n")
+    (node.home / "client.properties").write_text("security.protocol=PLAINTEXT\n")
+    shell.run(node, code_blocks("Restoring into Kafka")[0].splitlines()[0])
+    node.start()
+    (replay,), (set_password,) = code_blocks("1. "), code_blocks("2. ")
+
+    first = json.loads(shell.run(node, f"{replay.strip()} --json"))["access"]
+    shell.run(node, set_password)
+    second = json.loads(shell.run(node, f"{replay.strip()} --json"))["access"]
+
+    assert (first["acls"], second["acls"]) == (len(ACLS), 0)
+    assert "alice" in first["users_without_password"]
+    assert "alice" not in second["users_without_password"]
+    assert len(consume_committed(node.address, "orders", 100)) == RECORDS
+    assert position(node.address, GROUP, "orders") == {"orders": COMMITTED}
+
+
 def test_restored_broker_grows_into_a_cluster_that_survives_its_loss(cluster: Cluster, shell: Shell) -> None:
     first, *others = cluster.nodes.values()
-    (restore,), (retention,) = code_blocks(3), code_blocks(6)
-    format_node, add_controller, reassign, verify, finish = code_blocks(5)
-    (describe_quorum,) = re.findall(r"`(kafka-metadata-quorum\.sh [^`]*)`", PAGE)
+    (restore,) = code_blocks("Restoring into Kafka")
+    format_node, add_controller, reassign, verify, finish = code_blocks("Adding brokers")
+    (describe_quorum,) = re.findall(r"`(kafka-metadata-quorum\.sh [^`]*)`", PAGES)
 
-    shell.run(first, restore)
+    (retention,) = re.findall(r"to apply later: (.*)", shell.run(first, restore))
+    print(retention)
     commit_transaction(first.start().address)
     for number, node in enumerate(others, 2):
         shell.run(node, format_node)

@@ -100,6 +100,7 @@ def test_topic_of_which_nothing_is_archived_is_named(archive, compare):
         (2, {}, "exact at a cut 2m earlier; no snapshot"),
         (6, {}, "not exact; no snapshot; the commit history ends 6m earlier"),
         (0, {"partition_count": 2}, "not exact; no snapshot; the commit history is missing or incomplete"),
+        (-2, {"since_ms": POINT_MS + MINUTE_MS}, "not exact; no snapshot; the commit history begins 1m later"),
         (0, {"problem": "denied"}, "not exact; no snapshot; denied"),
     ],
 )

@@ -43,6 +43,8 @@ def _with_offsets(status: RecoveryStatus, time_ms: int, reports: Sequence[NodeRe
     covered_ms = find_covered_ms(report.commit_history for report in reports)
     if covered_ms is None:
         return replace(status, offsets_problem="the commit history is missing or incomplete")
+    if (since_ms := max((coverage.since_ms or 0 for coverage in recent), default=0)) > time_ms:
+        return replace(status, offsets_problem=f"the commit history begins {age(since_ms - time_ms)} later")
     if covered_ms < time_ms - MAX_STEP_BACK_MS:
         return replace(status, offsets_problem=f"the commit history ends {age(time_ms - covered_ms)} earlier")
     return replace(status, exact_offsets_ms=min(time_ms, covered_ms))

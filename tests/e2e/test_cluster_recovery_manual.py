@@ -144,7 +144,6 @@ def test_restored_broker_grows_into_a_cluster_that_survives_its_loss(cluster: Cl
     (describe_quorum,) = re.findall(r"`(kafka-metadata-quorum\.sh [^`]*)`", PAGES)
 
     (retention,) = re.findall(r"to apply later: (.*)", shell.run(first, restore))
-    print(retention)
     commit_transaction(first.start().address)
     for number, node in enumerate(others, 2):
         shell.run(node, format_node)
@@ -156,7 +155,7 @@ def test_restored_broker_grows_into_a_cluster_that_survives_its_loss(cluster: Cl
     shell.run(first, reassign)
     until("the throttle is removed", lambda: "Clearing" in shell.run(first, verify), timeout_s=START_S)
     shell.run(first, finish)
-    shell.run(first, retention)
+    shell.run(first, retention.replace("HOST:PORT", first.address))
 
     for topic in TOPICS:
         assert all(partition.in_sync == {1, 2, 3} for partition in cluster.partitions(topic).values())

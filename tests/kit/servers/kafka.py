@@ -14,6 +14,7 @@ import socket
 import subprocess
 import tempfile
 import threading
+import zlib
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
@@ -79,9 +80,7 @@ def jars(version: str | None = None) -> Path:
     """
     configured = os.environ.get("TIERD_KAFKA_HOME")
     if version is None:
-        current = re.search(r"<kafka.version>(.*)<", (JAVA / "pom.xml").read_text())
-        assert current is not None
-        home = Path(configured or _CACHE / f"kafka-{current[1]}")
+        home = Path(configured or _CACHE / f"kafka-{_read_current_version()}")
         project = ["-f", str(JAVA / "pom.xml")]
     else:
         home = Path(configured or _CACHE) / f"kafka-{version}"
@@ -92,6 +91,22 @@ def jars(version: str | None = None) -> Path:
         _require("mvn")
         _download(project, home, libs)
     return libs
+
+
+def fetch_additional_jars(pom: Path) -> Path:
+    """The directory with the dependencies of *pom*, in which `kafka.version` is the current version."""
+    home = jars().parent
+    libs = home / f"additional-{zlib.crc32(pom.read_bytes()):08x}"
+    if not libs.exists():
+        _require("mvn")
+        _download(["-f", str(pom), f"-Dkafka.version={_read_current_version()}"], home, libs)
+    return libs
+
+
+def _read_current_version() -> str:
+    found = re.search(r"<kafka.version>(.*)<", (JAVA / "pom.xml").read_text())
+    assert found is not None
+    return found[1]
 
 
 def _require(program: str) -> None:
@@ -119,12 +134,18 @@ def _download(project: Sequence[str], home: Path, libs: Path) -> None:
         shutil.rmtree(partial)
 
 
-def java(*arguments: str | Path, stdin: str | None = None, timeout_s: float = TOOL_S, check: bool = True) -> str:
+def java(
+    *arguments: str | Path,
+    stdin: str | None = None,
+    timeout_s: float = TOOL_S,
+    check: bool = True,
+    version: str | None = None,
+) -> str:
     """Run a class with Kafka on the class path, or a single `.java` file, and return its output.
 
     With *check*, a non-zero exit code fails the test and shows the output.
     """
-    command = ["java", *FLAGS, *_LOGGING, "-cp", f"{jars()}/*", *map(str, arguments)]
+    command = ["java", *FLAGS, *_LOGGING, "-cp", f"{jars(version)}/*", *map(str, arguments)]
     done = subprocess.run(
         command,
         input=stdin,
@@ -196,7 +217,8 @@ class Kafka:
         self.configure()
         quorum = [] if VOTERS in self.settings else ["--standalone"]
         cluster = Uuid(b"\x01" + os.urandom(15))  # an id must not begin with '-' on a command line
-        java("kafka.tools.StorageTool", "format", *quorum, "-t", str(cluster), "-c", self.configuration)
+        arguments = ("format", *quorum, "-t", str(cluster), "-c", self.configuration)
+        java("kafka.tools.StorageTool", *arguments, version=self.version)
 
     def start(self) -> "Kafka":
         """Start or restart the broker, and wait until it is ready."""

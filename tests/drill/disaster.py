@@ -1,0 +1,185 @@
+"""Runs the applications on a cluster that a mirror and watch mode archive side by side, and kills all of it."""
+
+import os
+import signal
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing, suppress
+from dataclasses import dataclass
+from pathlib import Path
+from random import Random
+
+from confluent_kafka import ConsumerGroupTopicPartitions, TopicPartition
+from confluent_kafka.admin import NewTopic, OffsetSpec
+
+from drill import applications, clusters
+from drill.clients import INPUT_PARTITIONS, INPUT_TOPICS, Reader, writing_input
+from drill.clusters import WAIT_S
+from kit.harnesses.bucket import in_folder
+from kit.servers.mirror_daemon import MirrorDaemon
+from kit.servers.watch_daemon import WatchDaemon
+from tierd.remote.metadata.node_reports import read_nodes
+
+_MIN_PAYMENTS = 300
+_MAX_AGE_MS = 5000
+_SETTINGS = (
+    f"--set=tierd.archive.max.age.ms={_MAX_AGE_MS}",
+    "--set=remote.groups.interval.ms=5s",
+    "--set=remote.head.interval.ms=2s",
+)
+_MIRROR_SETTINGS = (*_SETTINGS, "--set=mirror.refresh.interval.ms=2s")
+_WATCH_SETTINGS = (*_SETTINGS, "--set=watch.rescan.interval.ms=2s", "--set=watch.compacted=true")
+
+
+@dataclass(frozen=True)
+class Scenario:
+    seed: int
+    """Decides the payments, the moment of the disaster, and the order in which the processes die."""
+    brokers: int = 1
+    version: str | None = None
+    """A release of Kafka before 4.0, or None for the current one."""
+    restarts_mirror: bool = False
+    """Whether the mirror is down while the applications purge their repartition topics."""
+
+    @property
+    def protocols(self):
+        return ("classic",) if self.version else ("classic", "streams")
+
+
+@dataclass(frozen=True)
+class Disaster:
+    """What is left: both buckets, the mirror's disk, the connectors' files and the ledger."""
+
+    scenario: Scenario
+    home: Path
+    ledger: dict
+    required_payments: int
+    """So many had been processed well before the end of both archives. Every recovery must have their state."""
+
+    def get_remote(self, mode):
+        return f"file:{_get_bucket_folder(self.home, mode)}"
+
+
+def run_disaster(home, class_path, scenario):
+    rng = Random(scenario.seed)
+    with ExitStack() as stack:
+        cluster, endpoint = stack.enter_context(clusters.formatted(home / "kafka", scenario.brokers, scenario.version))
+        cluster.start()
+        _create_topics(endpoint, scenario.protocols)
+        clusters.create_acls(endpoint)
+        clusters.set_passwords(endpoint, clusters.USERS)
+
+        mirror = _build_mirror(home, endpoint)
+        daemons = [mirror, *_build_watchers(home, endpoint, cluster)]
+        for daemon in daemons:
+            stack.callback(daemon.kill)
+        with ThreadPoolExecutor(len(daemons)) as threads:
+            list(threads.map(lambda daemon: daemon.start(timeout_s=WAIT_S), daemons))
+
+        ledger = stack.enter_context(writing_input(endpoint, home / applications.SOURCE_FILE, Random(scenario.seed)))
+        running = stack.enter_context(applications.running(home, class_path, endpoint, scenario.protocols))
+        running.create_connectors()
+        processed = _wait_for_progress(running, endpoint, scenario.protocols)
+        if scenario.restarts_mirror:
+            assert mirror.stop(timeout_s=WAIT_S) == 0
+            _wait_for_purge(running, endpoint, scenario.protocols)
+            mirror.start(timeout_s=WAIT_S)
+            processed = _wait_for_progress(running, endpoint, scenario.protocols)
+        # A consistent cut may be somewhat earlier than the recovery points.
+        _wait_until_archived(running, endpoint, time.time() * 1000 + _MAX_AGE_MS)
+
+        last_payment = len(ledger["payments"]) + rng.randrange(500)
+        running.wait_until("the moment of the disaster", lambda: len(ledger["payments"]) >= last_payment)
+        pids = [running.process.pid, *(node.pid for node in cluster.nodes.values())]
+        pids += [pid for daemon in daemons for pid in (daemon.pid, *daemon.tierer_pids())]
+        for pid in rng.sample(pids, len(pids)):
+            with suppress(ProcessLookupError):  # a tierer ends with its daemon
+                os.kill(pid, signal.SIGKILL)
+    return Disaster(scenario, home, ledger, processed)
+
+
+def _build_mirror(home, endpoint):
+    arguments = [*_MIRROR_SETTINGS, "--client-config", str(endpoint.write_client_config(home, "tierd"))]
+    return MirrorDaemon(home / "mirror", _create_bucket(home, "mirror"), extra=arguments, bootstrap=endpoint.sasl)
+
+
+def _build_watchers(home, endpoint, cluster):
+    remote = _create_bucket(home, "watch")
+    arguments = [*_WATCH_SETTINGS, *endpoint.write_tierd_arguments(home, "tierd")]
+    return [
+        WatchDaemon(
+            home / f"watch-{node}", remote, home / f"watch-{node}", arguments, kafka_config=broker.configuration
+        )
+        for node, broker in cluster.nodes.items()
+    ]
+
+
+def _get_bucket_folder(home, mode):
+    return home / f"{mode}-bucket"
+
+
+def _create_bucket(home, mode):
+    folder = _get_bucket_folder(home, mode)
+    folder.mkdir()
+    return f"file:{folder}"
+
+
+def _create_topics(endpoint, protocols):
+    """Streams creates its internal topics itself. One partition of results shows each transaction at once."""
+    compacted = {"cleanup.policy": "compact"}
+    topics = [NewTopic(name, INPUT_PARTITIONS) for name in INPUT_TOPICS]
+    topics += [NewTopic(f"{protocol}-results", 1) for protocol in protocols]
+    topics += [NewTopic(f"connect-{name}", 1, config=compacted) for name in ("configs", "offsets", "status")]
+    admin = clusters.connect_admin(endpoint)
+    for future in admin.create_topics([*topics, NewTopic("lines", 1)]).values():
+        future.result(WAIT_S)
+
+
+def _wait_for_progress(running, endpoint, protocols):
+    """Wait until every application and connector has committed. Return how many payments are in all sums."""
+    admin = clusters.connect_admin(endpoint)
+    results = [f"{protocol}-results" for protocol in protocols]
+
+    def has_sink_committed():
+        (future,) = admin.list_consumer_group_offsets([ConsumerGroupTopicPartitions("connect-sink")]).values()
+        return future.exception(WAIT_S) is None and any(row.offset > 0 for row in future.result().topic_partitions)
+
+    def count_processed():
+        return min(sum(record.key.startswith("sum/") for record in reader.records[topic]) for topic in results)
+
+    with closing(Reader(endpoint, [*results, "connect-offsets"])) as reader:
+        running.wait_until("payments are processed", lambda: reader.poll() and count_processed() >= _MIN_PAYMENTS)
+        running.wait_until("the source has committed", lambda: reader.poll() and any(reader.records["connect-offsets"]))
+        running.wait_until("the sink has committed", has_sink_committed)
+        return count_processed()
+
+
+def _wait_for_purge(running, endpoint, protocols):
+    """Wait until each repartition partition has lost records that were written after this call."""
+    admin = clusters.connect_admin(endpoint)
+    topics = [f"{protocol}-accounts-repartition" for protocol in protocols]
+    partitions = [TopicPartition(topic, number) for topic in topics for number in range(INPUT_PARTITIONS)]
+
+    def list_offsets(which):
+        futures = admin.list_offsets(dict.fromkeys(partitions, which))
+        return {partition: future.result(WAIT_S).offset for partition, future in futures.items()}
+
+    def is_purged():
+        return all(start > ends[partition] + 10 for partition, start in list_offsets(OffsetSpec.earliest()).items())
+
+    ends = list_offsets(OffsetSpec.latest())
+    running.wait_until("the repartition topics are purged", is_purged)
+
+
+def _wait_until_archived(running, endpoint, time_ms):
+    """tierd's recovery points decide only when the disaster may begin. The checks do not use them."""
+    topics = clusters.connect_admin(endpoint).list_topics(timeout=WAIT_S).topics
+    partitions = {(name, number) for name in topics if not name.startswith("__") for number in topics[name].partitions}
+    buckets = [in_folder(_get_bucket_folder(running.home, mode)).bucket for mode in ("mirror", "watch")]
+
+    def is_archived(bucket):
+        points = [point for report in read_nodes(bucket.store, bucket.keys) for point in report.recovery_points]
+        passed = [point for point in points if point.time_ms > time_ms]
+        return partitions <= {(point.topic, number) for point in passed for number in point.partitions}
+
+    running.wait_until("the recovery points have passed", lambda: all(map(is_archived, buckets)))

@@ -1,0 +1,81 @@
+"""The recoveries of the manual. Each is a context manager that yields the `Target` for the applications."""
+
+from contextlib import contextmanager
+from dataclasses import dataclass
+
+from drill import clusters
+from drill.clusters import WAIT_S, Endpoint
+from kit.ports import free_ports
+from kit.servers.daemon import Daemon, run_tierd
+from kit.servers.mirror_daemon import MirrorDaemon
+
+
+@dataclass(frozen=True)
+class Target:
+    endpoint: Endpoint
+    protocols: tuple
+    """The group protocols that it supports."""
+    is_exact: bool = True
+    """If not, input may be processed again, but none may be skipped."""
+
+
+@contextmanager
+def restore(disaster, mode, home):
+    with clusters.formatted(home / "kafka", 1, disaster.scenario.version) as (cluster, endpoint):
+        locations = ("--remote", disaster.get_remote(mode), "--to", cluster.nodes[1].data)
+        _run_tierd(home, "restore", "--kafka", "--consistent", "--acls", *locations)
+        cluster.start()
+        clusters.set_passwords(endpoint, clusters.USERS)
+        assert clusters.list_acls(endpoint) == clusters.build_acls()
+        yield Target(endpoint, disaster.scenario.protocols)
+
+
+@contextmanager
+def replay(disaster, mode, home):
+    scenario = disaster.scenario
+    with clusters.formatted(home / "kafka", scenario.brokers, scenario.version) as (cluster, endpoint):
+        cluster.start()
+        clusters.set_passwords(endpoint, ["admin"])
+        locations = ("--remote", disaster.get_remote(mode), *endpoint.write_tierd_arguments(home, "admin"))
+        _run_tierd(home, "replay", "--all", "--groups", "--consistent", "--acls", "--timeout=2m", *locations)
+        clusters.set_passwords(endpoint, clusters.USERS)
+        assert clusters.list_acls(endpoint) == clusters.build_acls()
+        yield Target(endpoint, scenario.protocols)
+
+
+@contextmanager
+def restore_for_tierd(disaster, mode, home):
+    _run_tierd(home, "restore", "--consistent", "--remote", disaster.get_remote(mode), "--to", home / "data")
+    with _serving(Daemon(home / "data")) as endpoint:
+        yield Target(endpoint, ("classic",))
+
+
+def promote(disaster, mode, home):
+    """A promotion changes the bucket, so it must be the last recovery from it."""
+    return _promoted(disaster.home / "mirror", disaster.get_remote(mode))
+
+
+def promote_without_disk(disaster, mode, home):
+    return _promoted(home / "data", disaster.get_remote(mode), "--recover")
+
+
+@contextmanager
+def _promoted(data, remote, *arguments):
+    lost_source = f"127.0.0.1:{free_ports(1)[0]}"
+    with _serving(MirrorDaemon(data, remote, bootstrap=lost_source).promoted(*arguments)) as endpoint:
+        yield Target(endpoint, ("classic",), is_exact=False)
+
+
+@contextmanager
+def _serving(daemon):
+    try:
+        yield Endpoint(daemon.start(timeout_s=WAIT_S).address)
+    finally:
+        daemon.kill()
+
+
+def _run_tierd(home, *words):
+    result = run_tierd(*map(str, words), env={}, timeout_s=WAIT_S)
+    output = result.stdout + result.stderr
+    (home / "recovery.log").write_text(output)
+    assert result.returncode == 0, f"tierd {words[0]} exited with {result.returncode}:\n{output}"

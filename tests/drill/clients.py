@@ -1,11 +1,9 @@
 """The producer of the applications' input with its ledger, and a reader of committed records."""
 
-import itertools
 import threading
 import time
-from collections import defaultdict
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, contextmanager
+from collections import Counter, defaultdict
+from contextlib import closing
 from typing import NamedTuple
 
 from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaError, Producer, TopicPartition
@@ -17,6 +15,7 @@ ACCOUNTS = [f"account{number}" for number in range(20)]
 INPUT_TOPICS = ("payments", "receipts")
 INPUT_PARTITIONS = 2
 _PAYMENT_INTERVAL_S = 0.02
+_MAX_BACKLOG_PAYMENTS = 300
 _RECEIPT_LAG_PAYMENTS = 100
 """So that the join has payments in its state that get their receipt only after the recovery."""
 
@@ -58,28 +57,41 @@ class InputWriter:
         self._producer.poll(0)
 
 
-@contextmanager
-def writing_input(endpoint, source_file, rng):
-    """Write payments, receipts and numbered lines in the background, and yield the ledger."""
-    stopping = threading.Event()
+class Load:
+    """Writes payments, receipts and numbered lines in a thread, no faster than the applications process them."""
 
-    def write(writer):
+    def __init__(self, endpoint, source_file, protocols, rng):
+        self._writer = InputWriter(endpoint)
+        self._result_topics = [f"{protocol}-results" for protocol in protocols]
+        self._reader = Reader(endpoint, self._result_topics)
+        self._stopping = threading.Event()
+        self.ledger = self._writer.ledger
+        self.processed = 0
+        """The number of payments that are in the committed sums of every application."""
+        self._thread = threading.Thread(target=self._write, args=(source_file, rng))
+        self._thread.start()
+
+    def close(self):
+        self._stopping.set()
+        self._thread.join()
+        self._writer.close()
+        self._reader.close()
+
+    def _write(self, source_file, rng):
+        sums = Counter()
         with source_file.open("x", buffering=1) as lines:
-            for serial in itertools.count():
-                writer.send_payment(serial, rng.choice(ACCOUNTS), rng.randrange(1, 1000))
+            while not self._stopping.wait(_PAYMENT_INTERVAL_S):
+                self._reader.poll(timeout_s=0)
+                for topic in self._result_topics:
+                    sums[topic] += sum(record.key.startswith("sum/") for record in self._reader.records.pop(topic, ()))
+                self.processed = min(sums.values())
+                serial = len(self.ledger["payments"])
+                if serial >= self.processed + _MAX_BACKLOG_PAYMENTS:
+                    continue
+                self._writer.send_payment(serial, rng.choice(ACCOUNTS), rng.randrange(1, 1000))
                 if serial >= _RECEIPT_LAG_PAYMENTS:
-                    writer.send_receipt(serial - _RECEIPT_LAG_PAYMENTS)
+                    self._writer.send_receipt(serial - _RECEIPT_LAG_PAYMENTS)
                 lines.write(f"{serial}\n")
-                if stopping.wait(_PAYMENT_INTERVAL_S):
-                    return
-
-    with closing(InputWriter(endpoint)) as writer, ThreadPoolExecutor(1) as thread:
-        future = thread.submit(write, writer)
-        try:
-            yield writer.ledger
-        finally:
-            stopping.set()
-        future.result()
 
 
 class Reader:
@@ -93,9 +105,9 @@ class Reader:
         self._unfinished = until(f"{topics} exist", lambda: self._list_partitions(topics), timeout_s=WAIT_S)
         self._consumer.assign([TopicPartition(*partition, OFFSET_BEGINNING) for partition in self._unfinished])
 
-    def poll(self):
+    def poll(self, timeout_s=0.1):
         """Return whether the end of each partition has been reached at least once."""
-        for message in self._consumer.consume(100_000, 0.3):
+        for message in self._consumer.consume(10_000, timeout_s):
             if message.error() is None:
                 key, value = ((raw or b"").decode() for raw in (message.key(), message.value()))
                 self.records[message.topic()].append(Record(message.partition(), message.timestamp()[1], key, value))

@@ -13,7 +13,7 @@ from confluent_kafka import ConsumerGroupTopicPartitions, TopicPartition
 from confluent_kafka.admin import NewTopic, OffsetSpec
 
 from drill import applications, clusters
-from drill.clients import INPUT_PARTITIONS, INPUT_TOPICS, Reader, writing_input
+from drill.clients import INPUT_PARTITIONS, INPUT_TOPICS, Load, Reader
 from drill.clusters import WAIT_S
 from kit.harnesses.bucket import in_folder
 from kit.servers.mirror_daemon import MirrorDaemon
@@ -21,11 +21,12 @@ from kit.servers.watch_daemon import WatchDaemon
 from tierd.remote.metadata.node_reports import read_nodes
 
 _MIN_PAYMENTS = 300
-_MAX_AGE_MS = 5000
+_CUT_MARGIN_MS = 2000
+"""A consistent cut may be somewhat earlier than the recovery points."""
 _SETTINGS = (
-    f"--set=tierd.archive.max.age.ms={_MAX_AGE_MS}",
+    "--set=tierd.archive.max.age.ms=10s",
     "--set=remote.groups.interval.ms=5s",
-    "--set=remote.head.interval.ms=2s",
+    "--set=remote.head.interval.ms=3s",
 )
 _MIRROR_SETTINGS = (*_SETTINGS, "--set=mirror.refresh.interval.ms=2s")
 _WATCH_SETTINGS = (*_SETTINGS, "--set=watch.rescan.interval.ms=2s", "--set=watch.compacted=true")
@@ -76,26 +77,28 @@ def run_disaster(home, class_path, scenario):
         with ThreadPoolExecutor(len(daemons)) as threads:
             list(threads.map(lambda daemon: daemon.start(timeout_s=WAIT_S), daemons))
 
-        ledger = stack.enter_context(writing_input(endpoint, home / applications.SOURCE_FILE, Random(scenario.seed)))
+        load = Load(endpoint, home / applications.SOURCE_FILE, scenario.protocols, Random(scenario.seed))
+        stack.callback(load.close)
         running = stack.enter_context(applications.running(home, class_path, endpoint, scenario.protocols))
         running.create_connectors()
-        processed = _wait_for_progress(running, endpoint, scenario.protocols)
+        running.wait_until("payments are processed", lambda: load.processed >= _MIN_PAYMENTS)
+        _wait_for_connectors(running, endpoint)
         if scenario.restarts_mirror:
             assert mirror.stop(timeout_s=WAIT_S) == 0
             _wait_for_purge(running, endpoint, scenario.protocols)
             mirror.start(timeout_s=WAIT_S)
-            processed = _wait_for_progress(running, endpoint, scenario.protocols)
-        # A consistent cut may be somewhat earlier than the recovery points.
-        _wait_until_archived(running, endpoint, time.time() * 1000 + _MAX_AGE_MS)
+        required_payments = load.processed
+        running.wait_until("later transactions commit", lambda: load.processed >= required_payments + _MIN_PAYMENTS)
+        _wait_until_archived(running, endpoint, time.time() * 1000 + _CUT_MARGIN_MS)
 
-        last_payment = len(ledger["payments"]) + rng.randrange(500)
-        running.wait_until("the moment of the disaster", lambda: len(ledger["payments"]) >= last_payment)
+        last_payment = len(load.ledger["payments"]) + rng.randrange(500)
+        running.wait_until("the moment of the disaster", lambda: len(load.ledger["payments"]) >= last_payment)
         pids = [running.process.pid, *(node.pid for node in cluster.nodes.values())]
         pids += [pid for daemon in daemons for pid in (daemon.pid, *daemon.tierer_pids())]
         for pid in rng.sample(pids, len(pids)):
             with suppress(ProcessLookupError):  # a tierer ends with its daemon
                 os.kill(pid, signal.SIGKILL)
-    return Disaster(scenario, home, ledger, processed)
+    return Disaster(scenario, home, load.ledger, required_payments)
 
 
 def _build_mirror(home, endpoint):
@@ -135,23 +138,21 @@ def _create_topics(endpoint, protocols):
         future.result(WAIT_S)
 
 
-def _wait_for_progress(running, endpoint, protocols):
-    """Wait until every application and connector has committed. Return how many payments are in all sums."""
+def _wait_for_connectors(running, endpoint):
+    """Wait until both have committed an offset."""
     admin = clusters.connect_admin(endpoint)
-    results = [f"{protocol}-results" for protocol in protocols]
 
     def has_sink_committed():
         (future,) = admin.list_consumer_group_offsets([ConsumerGroupTopicPartitions("connect-sink")]).values()
         return future.exception(WAIT_S) is None and any(row.offset > 0 for row in future.result().topic_partitions)
 
-    def count_processed():
-        return min(sum(record.key.startswith("sum/") for record in reader.records[topic]) for topic in results)
+    def has_source_committed():
+        reader.poll()
+        return bool(reader.records)
 
-    with closing(Reader(endpoint, [*results, "connect-offsets"])) as reader:
-        running.wait_until("payments are processed", lambda: reader.poll() and count_processed() >= _MIN_PAYMENTS)
-        running.wait_until("the source has committed", lambda: reader.poll() and any(reader.records["connect-offsets"]))
-        running.wait_until("the sink has committed", has_sink_committed)
-        return count_processed()
+    with closing(Reader(endpoint, ["connect-offsets"])) as reader:
+        running.wait_until("the source has committed", has_source_committed)
+    running.wait_until("the sink has committed", has_sink_committed)
 
 
 def _wait_for_purge(running, endpoint, protocols):

@@ -25,7 +25,7 @@ _CUT_MARGIN_MS = 2000
 """A consistent cut may be somewhat earlier than the recovery points."""
 _SETTINGS = (
     "--set=tierd.archive.max.age.ms=10s",
-    "--set=remote.groups.interval.ms=5s",
+    "--set=remote.groups.interval.ms=15s",  # frequent snapshots would often be exact by chance
     "--set=remote.head.interval.ms=3s",
 )
 _MIRROR_SETTINGS = (*_SETTINGS, "--set=mirror.refresh.interval.ms=2s")

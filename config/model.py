@@ -289,7 +289,8 @@ class Settings(Section):
             "tierd.accept.any.replication.factor",
             Boolean(),
             "Accept any replication factor or replica assignment for new partitions, to test applications with their "
-            "production settings. tierd still keeps one replica.",
+            "production settings. tierd still keeps one replica. Always on after a promotion, or a recovery "
+            "from the archive of a Kafka cluster.",
         ),
     ] = False
     offsets_topic_partitions: Annotated[

@@ -87,6 +87,7 @@ def test_promotion_continues_without_the_source(tmp_path, start, source, mirror,
     first, second = (transactions.producer(source.address, name) for name in ("first", "second"))
     transactions.write(first, "t", [b"one", b"two"], commit=True)
     traffic.group_confluent(source.address, "t", "app", 1)
+    daemon_ops.copy(start(mirror), roll=True)
     first.begin_transaction()
     first.produce("t", b"undecided")
     first.flush(transactions.WAIT_S)
@@ -94,7 +95,8 @@ def test_promotion_continues_without_the_source(tmp_path, start, source, mirror,
     second.produce("t", b"open")
     second.flush(transactions.WAIT_S)
     first.commit_transaction(transactions.WAIT_S)  # its marker is behind the last stable offset
-    send_request(start(mirror).control, "copy", wait=True, roll=True)
+    traffic.group_confluent(source.address, "t", "app", 1)  # the promotion aborts what may be its output
+    send_request(mirror.control, "copy", wait=True, roll=True)
     assert mirror.partition("t")["log_end"] == 4
     source.kill()
     mirror.kill()

@@ -1,4 +1,7 @@
-"""A real Kafka enforces the restored ACLs, has the quotas, and resumes a share group at its start offsets."""
+"""A real Kafka enforces the restored ACLs, has the quotas, and resumes a share group at its start offsets.
+
+A mirror of that Kafka enforces the same ACLs after its promotion.
+"""
 
 import json
 import time
@@ -7,12 +10,14 @@ from pathlib import Path
 
 import pytest
 from confluent_kafka import ShareConsumer
-from confluent_kafka.admin import AdminClient
+from confluent_kafka.admin import AdminClient, NewTopic
 
 from kit.builders.kafka_access import ACLS, QUOTAS, put_access, put_share_group
 from kit.builders.watch_archive import WatchArchive
+from kit.harnesses import daemon_ops
 from kit.harnesses.cli import tierd
 from kit.servers import kafka
+from kit.servers.mirror_daemon import MirrorDaemon
 from tierd.kafka_client.cluster_requests import ClusterRequests
 
 pytestmark = [pytest.mark.e2e, pytest.mark.kafka, pytest.mark.timeout(600)]
@@ -47,6 +52,27 @@ def receive_jobs(broker: kafka.Kafka, count: int) -> list[tuple[str, int]]:
     return sorted(received)
 
 
+def check_promotion(broker: kafka.Kafka, home: Path) -> None:
+    """The mirror's listener has no login, so the anonymous user gets Alice's ACLs."""
+    properties = log_in(broker, "admin")
+    ClusterRequests(properties, 60).create_acls([(*acl[:3], "User:ANONYMOUS", *acl[4:]) for acl in ACLS])
+    (home / "client.properties").write_text("".join(f"{key}={value}\n" for key, value in properties.items()))
+    extra = ("--client-config", str(home / "client.properties"), "--set", "authorizer.enable=true")
+    mirror = MirrorDaemon(home / "mirror", f"file:{home / 'mirrored'}", extra=extra, bootstrap=broker.address)
+    try:
+        daemon_ops.copy(mirror.start(), roll=True)
+        broker.kill()
+        mirror.kill()
+        mirror = mirror.promoted().start()
+        admin = AdminClient({"bootstrap.servers": mirror.address})
+        admin.create_topics([NewTopic("connect-offsets", 1, 3)])["connect-offsets"].result(60)
+        assert set(admin.list_topics(timeout=60).topics) == {"connect-offsets", "jobs", "orders"}
+        warnings = "\n".join(mirror.status()["warnings"])
+        assert all(text in warnings for text in ("6 ACLs and 1 quota", "admin, alice", ": workers")), warnings
+    finally:
+        mirror.kill()
+
+
 def test_access_and_share_groups(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     archive = WatchArchive(tmp_path / "bucket")
     for log in map(archive.add_topic, ("jobs", "orders", "payments")):
@@ -69,5 +95,6 @@ def test_access_and_share_groups(tmp_path: Path, capsys: pytest.CaptureFixture[s
         assert set(cluster.describe_acls()) == set(ACLS)
         assert set(cluster.describe_quotas()) == set(QUOTAS)
         assert receive_jobs(broker, 3) == [("jobs", 3), ("jobs", 4), ("orders", 4)]
+        check_promotion(broker, tmp_path)
     finally:
         broker.kill()

@@ -97,7 +97,7 @@ def test_offsets_and_settings_are_recovered(kafka: Kafka, archived: ArchivedMeta
         delete(kafka, "a-reused")
         until("the deletion is archived", lambda: archived.topics("a-reused")[0].deleted_ms)
         fill(kafka, "a-reused")
-        watcher.run_command("copy", "--wait")
+        watcher.run_command("copy", "--wait", "--roll")
         described = json.loads(tierd(capsys, "topics", "describe", "a-orders", "--json", *watcher.location_args).out)
         assert (described["retention_ms"], described["kafka"]["settings"]["retention.ms"]["value"]) == (-1, 86_400_000)
         assert "kafka-topics.sh" in tierd(capsys, "topics", "delete", "a-orders", *watcher.location_args).err

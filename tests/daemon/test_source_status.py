@@ -208,8 +208,9 @@ def test_denied_topic_without_a_log_is_a_problem_that_why_explains(mirror):
 
 @pytest.mark.parametrize(("accepted", "count"), [((), 1), (((3, 5),), 1), (((3, 7),), 0)])
 def test_expired_offsets_are_a_problem_until_their_loss_is_accepted(accepted, count):
-    remote = Mock(accepted=accepted, lost=(), never_uploaded=(), rotten_head=None)
+    remote = Mock(accepted=accepted, lost=(), never_uploaded=(), purged=(), rotten_head=None)
     partition = Mock(log=Mock(gaps=((3, 7),), found_gaps=(), accepted_gaps=(), undecided_ranges=()), remote=remote)
+    partition.name.topic = "orders"
     assert len(list(find_stored_problems(collect_stored_offsets(partition)))) == count
 
 

@@ -50,6 +50,13 @@ def is_repartition_topic_of(topic: str, group: str) -> bool:
     return topic.startswith(f"{group}-") and is_repartition_topic(topic.removeprefix(f"{group}-"))
 
 
+def find_streams_owner(topic: str, groups: Iterable[str]) -> str | None:
+    """Return the application among *groups* to whose changelog or repartition topic Kafka Streams gives this name."""
+    if not (topic.endswith("-changelog") or is_repartition_topic(topic)):
+        return None
+    return max((group for group in groups if topic.startswith(f"{group}-")), key=len, default=None)
+
+
 def is_pattern(text: str) -> bool:
     """Whether *text* has a wildcard, so that it can match more than one name."""
     return any(char in text for char in "*?[")

@@ -29,7 +29,7 @@ from tierd.tools.restore.cut.consistent.cut_finder import explain_unreadable
 from tierd.tools.restore.cut.consistent.cut_planner import CutPlanner
 from tierd.tools.restore.cut.consistent.cut_report import CutReport
 from tierd.tools.restore.cut.consistent.recovery_point import list_names
-from tierd.tools.restore.journal import ConsistentTime, RestoreRequest
+from tierd.tools.restore.journal import ConsistentTime, InexactReason, RestoreRequest
 from tierd.tools.restore.plan import PartitionRestorePlan, plan_topics
 from tierd.tools.restore.topic_selection import TopicSelection
 
@@ -150,6 +150,10 @@ class ReplayCut:
         if self._is_at_least_once and progress.checkpoints:
             self._resumed.add(topic.name)
         return {item for item in transactions if item[0] not in begun}
+
+    def record_approximate(self, groups: Iterable[str]) -> None:
+        """Name the *groups* whose offsets could not be translated exactly."""
+        self.time = self.time.with_inexact(groups, InexactReason.TRANSLATION, None)
 
     def notes(self) -> Iterator[str]:
         if self._interleaved:

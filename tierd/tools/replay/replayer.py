@@ -142,6 +142,9 @@ class Replayer:
         request, cluster = self._request, self._context.cluster
         progress = ProgressAppender(cluster, request.progress_topic)
         offsets = [topic.translate_offsets() for topic in topics]
+        if (cut := self._context.cut) is not None:
+            translations = (pair for item in offsets for pair in item.translations.items())
+            cut.record_approximate(entry.group for entry, found in translations if found and not found.is_exact)
         consumer_groups = TargetGroups(cluster, self.inventory.streams_groups)
         for is_share in (False, True):
             committer = TargetOffsetCommitter(

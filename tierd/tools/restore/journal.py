@@ -100,6 +100,8 @@ class InexactReason(StrEnum):
     HANGING_TRANSACTION = "hanging_transaction"
     REUSED_NAME = "reused_name"
     INPUT_MISSING = "input_missing"
+    TOPIC_MISSING = "topic_missing"
+    TRANSLATION = "translation"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -149,6 +151,10 @@ class ConsistentTime:
     has_commit_history: bool = False
     """Whether that is true of all of them."""
     inexact_groups: tuple[InexactGroup, ...] = ()
+
+    def with_inexact(self, groups: Iterable[str], reason: InexactReason, age_ms: int | None) -> "ConsistentTime":
+        added = (InexactGroup(group=group, age_ms=age_ms, reason=reason) for group in sorted(set(groups)))
+        return replace(self, inexact_groups=(*self.inexact_groups, *added))
 
     @property
     def offsets_ms(self) -> int:

@@ -193,3 +193,21 @@ def test_commits_are_not_given_to_another_topic_of_the_same_name(app):
     app.report()
     app.recover(until_ms)
     assert app.inexact == {GROUP: ("reused_name", None)}
+
+
+@pytest.mark.parametrize(("suffix", "is_named"), [("sums-changelog", True), ("x-repartition", True), ("out", False)])
+def test_application_whose_state_is_not_archived_is_named(app, suffix, is_named):
+    app.report()
+    settings = app.archive.settings_of("source", {})
+    app.archive.put_settings(settings, replace(settings, topic=f"{GROUP}-{suffix}", topic_id=Uuid(b"c" * 16)))
+    assert app.recover() == {GROUP: 2}
+    assert app.inexact == ({GROUP: ("topic_missing", 0)} if is_named else {})
+
+
+def test_cut_does_not_move_back_in_vain(app):
+    del app.topic.batches[0]
+    app.coverage = app.follower.flush()
+    app.topic.time_ms += MINUTE_MS
+    app.process()
+    app.report(follows=False)
+    assert (app.recover(), app.ends["source"], list(app.inexact)) == ({GROUP: 1}, 3, [GROUP])

@@ -12,6 +12,7 @@ from functools import cached_property
 
 from tierd.archive.listing.commit_history import StoredHistory
 from tierd.base.ids import Uuid
+from tierd.config.topic_names import find_streams_owner
 from tierd.remote.errors import AccessRefused, ObjectArchived
 from tierd.remote.metadata.commit_coverage import MAX_STEP_BACK_MS, count_partitions
 from tierd.remote.metadata.commit_files import CommitPoint
@@ -27,7 +28,7 @@ from tierd.tools.restore.cut.consistent.exact_offsets import find_exact_offsets
 from tierd.tools.restore.cut.consistent.offset_logs import Inputs, OffsetLog, OffsetLogs
 from tierd.tools.restore.cut.consistent.purged_ranges import NeededRange, find_needed_ranges
 from tierd.tools.restore.cut.consistent.recovery_point import choose_time
-from tierd.tools.restore.journal import ConsistentTime, RestoreRequest
+from tierd.tools.restore.journal import ConsistentTime, InexactReason, RestoreRequest
 from tierd.tools.restore.plan import PartitionRestorePlan, RestorePlan, TopicPlan
 from tierd.tools.restore.restorer import RestoreProgress
 
@@ -58,17 +59,14 @@ class CutPlanner:
         Deleted topics are cut separately, so that the markers which they never got do not move the other topics back.
         """
         time = choose_time(plan, self._reports, self._settings, self._request)
-        truncated, found = self._cut_live_topics(plan, time, report)
-        if (earlier_ms := self._find_covered_time(plan, found)) is not None:
-            earlier = replace(time, time_ms=earlier_ms, partition=None, moved_for="the groups' offset commits")
-            truncated, found = self._cut_live_topics(plan, earlier, report)
+        truncated, found = self._cut_within_history(plan, time, report)
         while needed := self._find_needed_ranges(plan, truncated, found):
             if not (avoidable := [(time_ms, name) for name, time_ms in needed if time_ms is not None]):
                 found = replace(found, with_gaps=(*found.with_gaps, *(item.partition for item in needed)))
                 break
             earlier_ms, name = min(avoidable)
             earlier = replace(time, time_ms=earlier_ms, partition=None, moved_for=f"the unconsumed records of {name}")
-            truncated, found = self._cut_live_topics(plan, earlier, report)
+            truncated, found = self._cut_within_history(plan, earlier, report)
         assert found.end_ms is not None
         deleted = (part for part in plan.partitions if part.name.topic in time.deleted_topics)
         others, _ = ConsistentCutFinder(self._bucket, replace(time, time_ms=found.end_ms), report).run(deleted)
@@ -82,7 +80,38 @@ class CutPlanner:
         cut = replace(cut, has_commit_history=0 < self._partition_count <= len(logs.logs))
         plans = (part for topic in _list_live(plan, cut) for part in topic.partitions)
         offsets, inexact = find_exact_offsets(metadata.offsets, logs, plans, cut)
-        return replace(metadata, offsets=offsets), replace(cut, inexact_groups=inexact)
+        cut = replace(cut, inexact_groups=inexact)
+        cut = cut.with_inexact(self._find_missing_state(plan, cut, offsets), InexactReason.TOPIC_MISSING, 0)
+        return replace(metadata, offsets=offsets), cut
+
+    def _find_missing_state(self, plan: RestorePlan, cut: ConsistentTime, offsets: GroupFile | None) -> set[str]:
+        """Return the recovered groups of Kafka Streams applications that have an internal topic outside the plan."""
+        described = () if self._settings is None else self._settings.topics
+        _, after = self._ends.around(cut.time_ms)
+        existing = (item for item in described if item.deleted_ms is None or item.deleted_ms > cut.time_ms)
+        missing = {item.topic for item in existing if after is None or item.topic_id in after.offsets}
+        missing -= {planned.topic.original_name for planned in plan.topics}
+        groups = () if offsets is None else offsets.groups
+        names = {group.group for group in groups}
+        planned_ids = {planned.topic.topic_id for planned in plan.topics}
+        recovered = {group.group for group in groups if any(item.topic_id in planned_ids for item in group.offsets)}
+        return recovered.intersection(find_streams_owner(topic, names) for topic in missing)
+
+    def _cut_within_history(
+        self, plan: RestorePlan, time: ConsistentTime, report: Callable[[RestoreProgress], None]
+    ) -> tuple[RestorePlan, ConsistentTime]:
+        """Cut at *time*, or slightly earlier if the commit history then has more of the partitions."""
+        best = self._cut_live_topics(plan, time, report)
+        _, found = best
+        uncovered = self._find_uncovered(plan, found) if found.has_transactions else {}
+        fewest = len(uncovered)
+        while times_ms := [time_ms for time_ms in uncovered.values() if time.time_ms - time_ms <= MAX_STEP_BACK_MS]:
+            earlier = replace(time, time_ms=min(times_ms), partition=None, moved_for="the groups' offset commits")
+            truncated, found = self._cut_live_topics(plan, earlier, report)
+            uncovered = self._find_uncovered(plan, found)
+            if len(uncovered) < fewest:
+                best, fewest = (truncated, found), len(uncovered)
+        return best
 
     def _cut_live_topics(
         self, plan: RestorePlan, time: ConsistentTime, report: Callable[[RestoreProgress], None]
@@ -112,19 +141,14 @@ class CutPlanner:
         plans = (part for topic in _list_live(plan, cut) for part in topic.partitions)
         return list(find_needed_ranges(self._bucket, self._ends, plans, cut, read_offsets))
 
-    def _find_covered_time(self, plan: RestorePlan, cut: ConsistentTime) -> int | None:
-        """Return a slightly earlier time if the history has all commits of transactions then, but not at *cut*."""
-        if not cut.has_transactions:
-            return None
+    def _find_uncovered(self, plan: RestorePlan, cut: ConsistentTime) -> dict[int, int]:
+        """Return the partitions whose history lacks the state at *cut*, with the time of an earlier point, or 0."""
         logs = self._read_logs(plan, cut)
-        uncovered = (set(range(self._partition_count)) - logs.logs.keys()) | _find_compacted(logs, cut)
-        times_ms = []
+        compacted, uncovered = _find_compacted(logs, cut), {}
         for number, points in self._read_points(cut).items():
-            recent = [point.time_ms for point in points if 0 < cut.time_ms - point.time_ms <= MAX_STEP_BACK_MS]
-            usable = (time_ms for time_ms in recent if number not in logs.logs or time_ms < (cut.end_ms or 0))
-            if number in uncovered:
-                times_ms += sorted(usable)[-1:]
-        return min(times_ms, default=None)
+            if number in compacted or number not in logs.logs:
+                uncovered[number] = max((point.time_ms for point in points if point.time_ms < cut.time_ms), default=0)
+        return uncovered
 
     # --- the commit history ------------------------------------------------------------------------------------------
     @cached_property

@@ -11,10 +11,18 @@ from tierd.status.text import age
 from tierd.tools.restore.cut.consistent.recovery_point import list_names
 from tierd.tools.restore.journal import ConsistentTime, InexactReason, RestoreRequest
 
-_INEXACT_REASONS = {
+_SNAPSHOT_REASONS = {
     InexactReason.NO_HISTORY: "its commits up to the cut are not archived",
     InexactReason.HANGING_TRANSACTION: "a hanging transaction has some of its offsets",
     InexactReason.REUSED_NAME: "one of its topics was created again near the cut",
+}
+_OTHER_REASONS = {
+    InexactReason.INPUT_MISSING: "its results include input that is not recovered",
+    InexactReason.TOPIC_MISSING: (
+        "one of its changelog or repartition topics is not recovered, so it would continue without that state; select "
+        "the topic if the archive has it, and otherwise reset the application"
+    ),
+    InexactReason.TRANSLATION: "its offset in the target is only approximate; replay into new topics to avoid that",
 }
 
 
@@ -69,13 +77,11 @@ class CutReport:
     def _describe_groups(self) -> Iterator[str]:
         cut = self.cut
         for item in cut.inexact_groups:
-            if item.reason is InexactReason.INPUT_MISSING:
-                detail = f"its results include input that is not {self.participle}"
-            else:
+            if (detail := _OTHER_REASONS.get(item.reason)) is None:
                 offsets = "unknown" if item.age_ms is None else f"up to {age(item.age_ms)} older than the cut"
-                detail = f"its offsets are {offsets}, because {_INEXACT_REASONS[item.reason]}"
+                detail = f"its offsets are {offsets}, because {_SNAPSHOT_REASONS[item.reason]}"
             yield f"WARNING: group {printable(item.group)} is not exact: {detail}"
-        if any(item.reason is not InexactReason.INPUT_MISSING for item in cut.inexact_groups):
+        if any(item.reason in _SNAPSHOT_REASONS for item in cut.inexact_groups):
             yield "a group with older offsets processes records again, and a stateful application counts them twice"
         elif cut.has_transactions and not cut.has_commit_history:
             yield "offset commits are not archived up to the cut, so a group that had only just started has no offsets"

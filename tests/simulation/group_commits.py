@@ -4,6 +4,7 @@ from collections import defaultdict
 from typing import NamedTuple
 
 from simulation import kafka_client
+from simulation.kafka.groups import GroupCoordinator
 from simulation.kernel import Violation, kernel
 
 
@@ -17,7 +18,8 @@ class GroupCommits:
 
     GROUPS = ("billing", "search", "audit")
 
-    def __init__(self, rng, nodes):
+    def __init__(self, rng, nodes, cluster=None):
+        self._coordinator = cluster and GroupCoordinator(cluster)
         self._rng = rng
         self._nodes = nodes
         self._commits = defaultdict(list)
@@ -28,7 +30,7 @@ class GroupCommits:
         group = group or self._rng.choice(self.GROUPS)
         place = partition.topic.name, partition.number
         offset = self._choose_offset(group, place, partition.leader.log_start, partition.leader.last_stable)
-        partition.group_offsets[group] = offset
+        self._coordinator.commit(group, partition, offset)
         return offset
 
     def commit_on(self, node, topic, partition, group=None):

@@ -34,7 +34,7 @@ class Operations:
         self._scenario = scenario
         self._cluster = getattr(scenario, "cluster", None)
         self._rng = random.Random(scenario.rng.random())
-        self._commits = GroupCommits(self._rng, scenario.nodes)
+        self._commits = GroupCommits(self._rng, scenario.nodes, self._cluster)
         self._output = GroupOutput(self._cluster)
         self._reports = None
         """The node reports at the last restore that concerned a new partition."""

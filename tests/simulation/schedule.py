@@ -5,7 +5,16 @@ from collections import Counter
 
 CASE = "case"
 """Stands for the scripted cases, each of which runs once."""
-_SHARES = {CASE: 4, "own_clients": 4, "watch_outages": 4, "mirror_outages": 3, "recovery": 3, "own": 2}
+_SHARES = {
+    CASE: 4,
+    "own_clients": 4,
+    "watch_outages": 4,
+    "mirror_outages": 3,
+    "recovery": 3,
+    "own": 2,
+    "mirror_apps": 2,
+    "watch_apps": 2,
+}
 """Short seeds with strict checks find most faults. Any other scenario has one share."""
 _LEAST_SEED_S = 1
 """Charged when a seed starts, so that the cores do not all choose one scenario."""

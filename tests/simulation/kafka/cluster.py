@@ -395,6 +395,7 @@ class Cluster:
         *,
         is_tombstone: bool = False,
         values: Sequence[bytes | None] | None = None,
+        timestamp_ms: int | None = None,
         leader: int | None = None,
         roll_bytes: int = 2**30,
     ) -> list[Written]:
@@ -405,7 +406,7 @@ class Cluster:
         replica, epoch, now_ms, fields = partition.replicas[leader], partition.known[leader].epoch, self.now_ms(), {}
         values = values or [None if is_tombstone else self._make_value() for _ in keys]
         records = tuple(
-            Record(offset, now_ms if partition.topic.is_internal else self.choose_timestamp(now_ms), key, value)
+            Record(offset, timestamp_ms or self.choose_timestamp(now_ms), key, value)
             for offset, (key, value) in enumerate(zip(keys, values, strict=True), replica.end)
         )
         if transaction is not None:

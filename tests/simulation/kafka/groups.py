@@ -49,7 +49,14 @@ class OffsetsTopic:
         self, group: str, records: Mapping[bytes, bytes | None], transaction: Transaction | None = None
     ) -> list[Written]:
         partition, values = self.find_partition(group), list(records.values())
-        return self._cluster.produce(partition, list(records), transaction, values=values, roll_bytes=self.roll_bytes)
+        return self._cluster.produce(
+            partition,
+            list(records),
+            transaction,
+            values=values,
+            timestamp_ms=self._cluster.now_ms(),
+            roll_bytes=self.roll_bytes,
+        )
 
 
 class GroupCoordinator:

@@ -239,6 +239,11 @@ RULES = {
     "mirror-first-offset": wrapping("tierd.storage.log.mirror_appender:MirrorAppender", "append", _append_from_start),
     "mirror-listed-partitions": wrapping("tierd.tierer.mirror_reporter", "_describe_topic", _describe_unlisted),
     "compacted-retention": decision("tierd.config.topic_precedence:TopicDefaults", "list_general_limits", otherwise=[]),
+    "exact-offsets": decision(
+        "tierd.tools.restore.cut.consistent.cut_planner",
+        "find_exact_offsets",
+        otherwise=lambda polled, *_: (polled, ()),
+    ),
     "mirror-high-watermark": decision("tierd.tierer.mirror_reporter", "_sample", otherwise=_sample_position),
 }
 

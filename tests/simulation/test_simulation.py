@@ -94,12 +94,45 @@ def test_fixed_seeds_pass_and_repeat_their_runs():
     assert min(result["requests"] for result in results) > 100
     digests = {result["seed"]: result["digest"] for result in results}
     assert len(set(digests.values())) == len(digests)
-    assert all(result["digest"] == digests[result["seed"]] for result in simulate("watch:3", "own:4", "mirror:2"))
+    (repeated,) = simulate("mirror:2")
+    assert repeated["digest"] == digests["mirror:2"]
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("seed", ["own:4", "watch:3", "mirror_apps:3", "watch_apps:5"])
+def test_other_scenarios_repeat_their_runs(seed):
+    (first,), (second,) = simulate(seed), simulate(seed)
+    assert first["digest"] == second["digest"]
+
+
+@pytest.mark.slow
+def test_applications_get_exact_results():
+    results = simulate("mirror_apps:3-4", "watch_apps:5")
+    assert_passed(results)
+    assert all("applications: exact results" in result["counts"] for result in results)
+
+
+@pytest.mark.full
+@pytest.mark.timeout(1200)
+def test_more_seeds_with_applications_pass():
+    assert_passed(simulate("mirror_apps:5-25", "watch_apps:6-15"))
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("scenario", ["mirror_apps", "watch_apps"])
+def test_checker_notices_offsets_from_a_snapshot(scenario):
+    *_, last = simulate(f"{scenario}:1-10", "--disable", "exact-offsets", options=("--jobs", "1"))
+    assert last["failure"].startswith("14: ")
 
 
 @pytest.mark.slow
 def test_fixed_short_seeds_pass():
-    assert_passed(simulate("own_clients:1-3", "mirror_outages:1-5", "watch_outages:1-4"))
+    assert_passed(simulate("own_clients:1-2", "mirror_outages:1-2", "watch_outages:1-2"))
+
+
+@pytest.mark.full
+def test_more_short_seeds_pass():
+    assert_passed(simulate("own_clients:3", "mirror_outages:3-5", "watch_outages:3-4"))
 
 
 @pytest.mark.full
@@ -112,12 +145,12 @@ def test_random_seeds_find_a_silent_omission(rule):
 
 @pytest.mark.slow
 def test_fixed_seeds_with_mishaps_pass():
-    assert_passed(simulate("own_mishaps:1-2", "mirror_mishaps:2"))
+    assert_passed(simulate("own_mishaps:1", "mirror_mishaps:2"))
 
 
 @pytest.mark.full
 def test_more_seeds_with_mishaps_pass():
-    assert_passed(simulate("own_mishaps:3-12", "mirror_mishaps:3-8"))
+    assert_passed(simulate("own_mishaps:2-12", "mirror_mishaps:3-8"))
 
 
 @pytest.mark.slow

@@ -52,8 +52,11 @@ class CreateTopics:
         return {"topics": rows}
 
     async def _create(self, requested: Any, validate_only: bool) -> dict[str, object]:
-        self._topics.check_name(requested.name)  # first, as in Kafka: Connect creates its topics at every start
-        partitions = self._partition_count(requested)
+        try:
+            partitions = self._partition_count(requested)
+        except TopicError:
+            self._topics.check_name(requested.name)  # this error wins, as in Kafka; Connect relies on that
+            raise
         config = _config(requested)
         if validate_only:
             checked = self._topics.check(requested.name, partitions, config)

@@ -119,7 +119,6 @@ class TopicCommands:
         name, config, settings = request["name"], request["config"], self._broker.settings
         partitions = settings.num_partitions if request["partitions"] is None else request["partitions"]
         try:
-            self._topics.check_name(name)
             ReplicaPolicy.of(settings, self._partitions.registry).check(request["replication_factor"], ())
             if request["dry_run"]:
                 checked = self._topics.check(name, partitions, config)

@@ -65,6 +65,7 @@ def test_nodes_are_upgraded_one_at_a_time(tmp_path):
                 archive_on(node)
                 archive_on(1)
                 tierds[1].run_command("verify", "--deep")
+            tierds[1].run_command("copy", "--wait", "--roll")  # or the recovery would move the group back
             for node, broker in kafka.nodes.items():  # one of them is the group's coordinator
                 broker.kill()
                 commit_and_wait(4 + node)

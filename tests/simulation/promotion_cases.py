@@ -75,7 +75,25 @@ def promotion_is_repeated_after_aborting_output(rng, root):
     case.require_offset(1, is_rewound=True)
 
 
+def promotion_lacks_a_new_partition(rng, root):
+    """Only Kafka's snapshots show the partition. Without it, producers would send their keys elsewhere."""
+    case = Case(rng, root, settings={"remote.groups.interval.ms": 5_000, "mirror.refresh.interval.ms": 60_000})
+    case.wait_for_mirror()
+    case.cluster.add_partitions(case.partition.topic, 1)
+    case.wait_for_mirror()
+    assert _count_partitions(case.mirror) == 1
+    case.mirror.crash()
+    case.mirror.start("--promote")
+    assert case.mirror.wait_until_ready(), case.mirror.daemon.err
+    assert _count_partitions(case.mirror) == 2
+
+
+def _count_partitions(node):
+    return sum(row["topic"] == "t" for row in node.observe()["partitions"])
+
+
 CASES = {
+    "promotion_lacks_a_new_partition": promotion_lacks_a_new_partition,
     "promotion_has_all_output": partial(_promote_before_an_upload, loses_disk=False),
     "promotion_from_the_bucket_lacks_output": partial(_promote_before_an_upload, loses_disk=True),
     "promotion_is_repeated_after_aborting_output": promotion_is_repeated_after_aborting_output,

@@ -14,6 +14,7 @@ from tierd.base.errors import RemoteUnavailable, StartRefused
 from tierd.base.ids import PartitionId
 from tierd.broker.broker import Broker
 from tierd.broker.common.coordinator_ports import OFFSETS_TOPIC
+from tierd.broker.disaster_recovery import restore_partitions
 from tierd.broker.partitions.manager import PartitionManager
 from tierd.broker.partitions.registry import INHERITED, Registry, TopicRow
 from tierd.broker.security.acl_quota_backup import AccessBackup
@@ -22,6 +23,7 @@ from tierd.broker.transactions.producer_ids import skip_earlier_ids
 from tierd.config.authorization import AccessSettings
 from tierd.config.source_policy import SourcePolicy
 from tierd.config.topic_precedence import TopicDefaults
+from tierd.config.topic_settings import MAX_PARTITIONS
 from tierd.daemon import registry_state
 from tierd.daemon.metadata_backups import MetadataBackupClient
 from tierd.daemon.startup.archived_groups import restore_archived_groups
@@ -46,7 +48,7 @@ class Promotion:
     """Whether topics get the source's retention limits."""
 
     async def configure_topics(self, partitions: PartitionManager, tierer: TiererClient) -> None:
-        """Give the topics the source's archived settings. Raise TierdError or OSError."""
+        """Give the topics the source's archived settings and partition counts. Raise TierdError or OSError."""
         if tierer.claim.state is not ClaimState.HELD:
             raise RemoteUnavailable(
                 f"cannot promote: {tierer.claim.detail}; the consumer groups are in the bucket, so repeat --promote "
@@ -58,7 +60,9 @@ class Promotion:
         file = await MetadataBackupClient(tierer).newest_kafka_topics()
         archived = {} if file is None else file.by_id()
         for topic in [topic for topic in partitions.topics() if not topic.internal and not topic.read_only]:
-            row = self._plan_row(topic.row, archived.get(topic.id), partitions.defaults)
+            if (source := archived.get(topic.id)) is not None:  # it may have partitions that the mirror has not seen
+                await restore_partitions(partitions, topic, min(source.partitions, MAX_PARTITIONS))
+            row = self._plan_row(topic.row, source, partitions.defaults)
             row = row.with_settings(topic.row.settings.revise(row.config, partitions.clock.now_ms()))
             if row != topic.row:
                 await asyncio.to_thread(partitions.registry.update, row)

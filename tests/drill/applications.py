@@ -15,6 +15,7 @@ from kit.servers import kafka
 
 SOURCE_FILE = "source.txt"
 SINK_FILE = "sink.txt"
+_LOG_FILE = "applications.log"
 _PROBE_INTERVAL_S = 0.25
 _JAVA = Path(__file__).parent / "java"
 _CONNECTORS = {
@@ -43,10 +44,13 @@ class Applications:
         def probe_while_running():
             with suppress(subprocess.TimeoutExpired):
                 self.process.wait(_PROBE_INTERVAL_S)
-            assert self.process.returncode is None, (self.home / "applications.log").read_text()[-6000:]
+            assert self.process.returncode is None, self.read_log()[-6000:]
             return probe()
 
         return until(f"{what} (see {self.home})", probe_while_running, timeout_s=WAIT_S)
+
+    def read_log(self):
+        return (self.home / _LOG_FILE).read_text()
 
     def create_connectors(self):
         self.wait_until("Connect accepts the connectors", lambda: all(map(self._put_connector, _CONNECTORS)))
@@ -78,7 +82,7 @@ def running(home, class_path, endpoint, protocols):
     connect_url = f"http://127.0.0.1:{free_ports(1)[0]}"
     jvm = ["java", *kafka.FLAGS, "-Dorg.slf4j.simpleLogger.showDateTime=true", "-cp", class_path]
     command = [*jvm, "Applications", connect_url, *protocols]
-    with (home / "applications.log").open("x") as log:
+    with (home / _LOG_FILE).open("x") as log:
         process = subprocess.Popen(command, cwd=home, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
     try:
         yield Applications(home, process, connect_url)

@@ -48,6 +48,8 @@ def check_recovery(disaster, target, home, class_path):
     faults = list(_find_connect_faults(recovered["lines"], final["lines"], disaster.home, home))
     for topic in result_topics:
         faults += [f"{topic}: {fault}" for fault in _find_wrong_results(final[topic], expected, target.is_exact)]
+    if "Unsupported offset metadata" in running.read_log():
+        faults.append("Streams cannot decode the metadata of its offsets, and has lost its stream time")
     assert not faults, "\n".join(faults)
     return len(recovered["payments"])
 

@@ -57,10 +57,10 @@ def test_watch_mode_reads_the_other_groups(address):
 
 
 def test_replay_retries_and_then_reports_the_error(address):
-    assert TargetGroups(TargetCluster(address, {}, 30, SystemClock())).fetch_offsets(["moved"]) == {
+    assert TargetGroups(TargetCluster(address, {}, 30, SystemClock()), ()).fetch_offsets(["moved"]) == {
         "moved": {("t", 0): 3}
     }
-    found = TargetGroups(TargetCluster(address, {}, 3, SystemClock())).fetch_offsets(["NOT_COORDINATOR", "stable"])
+    found = TargetGroups(TargetCluster(address, {}, 3, SystemClock()), ()).fetch_offsets(["NOT_COORDINATOR", "stable"])
     assert "cannot read the offsets" in str(found["NOT_COORDINATOR"])
     assert (found["NOT_COORDINATOR"].code, found["stable"]) == (KafkaError.NOT_COORDINATOR, {("t", 0): 7})
 

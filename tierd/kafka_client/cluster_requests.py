@@ -1,4 +1,8 @@
-"""The admin requests that librdkafka lacks: groups of every type, share offsets, quotas, and ACLs of every type."""
+"""The admin requests that librdkafka lacks: groups of every type, share offsets, quotas, and ACLs of every type.
+
+Group offsets with metadata need them too. confluent-kafka appends a NUL to the metadata that it commits, and reads past
+the end of metadata that has none. Kafka Streams, which keeps its stream time there, cannot decode either result.
+"""
 
 import asyncio
 import json
@@ -8,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 
 from tierd.base.errors import UsageError
 from tierd.base.ids import TopicPartition
+from tierd.kafka_client.group_offset_client import GroupOffset
 from tierd.kafka_client.source_cluster import AuthenticationFailed, RequestFailed, UnsupportedRequest
 from tierd.remote.metadata.acl_quota_files import AclRow, QuotaRow
 from tierd.remote.metadata.kafka_access import UserRow
@@ -29,6 +34,8 @@ STREAMS: Final = "streams"
 NO_START_OFFSET: Final = -1
 """Kafka's response for a share partition without stored state, and in some releases if it cannot read that state."""
 
+_OFFSET_COMMIT: Final = ApiKey.OFFSET_COMMIT, range(5, 10)
+_OFFSET_FETCH: Final = ApiKey.OFFSET_FETCH, range(2, 8)
 _FIND_COORDINATOR: Final = ApiKey.FIND_COORDINATOR, range(1, 4)
 _LIST_GROUPS: Final = ApiKey.LIST_GROUPS, range(1, 6)
 _DESCRIBE_ACLS: Final = ApiKey.DESCRIBE_ACLS, range(1, 4)
@@ -45,6 +52,8 @@ _ACL_FIELDS: Final = (
 )
 _ANY: Final = 1
 _GROUP_KEY: Final = 0
+_NO_EPOCH: Final = -1
+_NO_MEMBER: Final = {"generation_id_or_member_epoch": _NO_EPOCH, "member_id": "", "group_instance_id": None}
 _ROWS_PER_REQUEST: Final = 1000
 """A KRaft controller refuses to write more than 10,000 records at once."""
 _MECHANISMS: Final = {1: "SCRAM-SHA-256", 2: "SCRAM-SHA-512"}
@@ -127,6 +136,14 @@ class ClusterRequests:
 
     def list_groups(self) -> GroupListing:
         return self._run(_list_groups)
+
+    def fetch_offsets(self, groups: Collection[str]) -> dict[str, list[GroupOffset] | RequestFailed]:
+        """Return each group's committed offsets."""
+        return self._run(lambda client: _fetch_offsets(client, groups))
+
+    def commit_offsets(self, group: str, topic: str, offsets: Mapping[int, tuple[int, str]]) -> None:
+        """Commit an offset and its metadata in each partition. The group must have no members."""
+        self._run(lambda client: _commit_offsets(client, group, topic, offsets))
 
     def describe_share_offsets(self, groups: Collection[str]) -> dict[str, dict[TopicPartition, int] | RequestFailed]:
         """Return each group's start offsets, which may be NO_START_OFFSET. A group that does not exist has none."""
@@ -240,6 +257,49 @@ async def _list_groups(client: "KioClient") -> GroupListing:
 
 async def _find_coordinator(client: "KioClient", group: str) -> int:
     return int(_check(await client.send(_FIND_COORDINATOR, key=group, key_type=_GROUP_KEY)).node_id)
+
+
+async def _fetch_offsets(client: "KioClient", groups: Collection[str]) -> dict[str, list[GroupOffset] | RequestFailed]:
+    results: dict[str, list[GroupOffset] | RequestFailed] = {}
+    for group in groups:
+        try:
+            coordinator = await _find_coordinator(client, group)
+            response = await client.send(_OFFSET_FETCH, coordinator, group_id=group, topics=None, require_stable=False)
+            results[group] = _to_group_offsets(response)
+        except ErrorResponse as failure:
+            results[group] = failure
+        except RequestFailed as failure:  # each further request could take another timeout
+            return {name: results.get(name, failure) for name in groups}
+    return results
+
+
+def _to_group_offsets(response: Any) -> list[GroupOffset]:
+    offsets = []
+    for topic in _check(response).topics:
+        for row in topic.partitions:
+            _check(row)
+            epoch = getattr(row, "committed_leader_epoch", _NO_EPOCH)
+            epoch = None if epoch == _NO_EPOCH else epoch
+            offsets.append(
+                GroupOffset(topic.name, row.partition_index, row.committed_offset, epoch, row.metadata, None)
+            )
+    return offsets
+
+
+async def _commit_offsets(client: "KioClient", group: str, topic: str, offsets: Mapping[int, tuple[int, str]]) -> None:
+    rows = [
+        {
+            "partition_index": number,
+            "committed_offset": offset,
+            "committed_leader_epoch": _NO_EPOCH,
+            "committed_metadata": metadata,
+        }
+        for number, (offset, metadata) in offsets.items()
+    ]
+    topics = [{"name": topic, "partitions": rows}]
+    coordinator = await _find_coordinator(client, group)
+    response = await client.send(_OFFSET_COMMIT, coordinator, group_id=group, topics=topics, **_NO_MEMBER)
+    _check_all([row for result in response.topics for row in result.partitions], len(offsets))
 
 
 async def _describe_share_groups(

@@ -41,6 +41,7 @@ class GroupOffset(NamedTuple):
     offset: int
     leader_epoch: int | None
     metadata: str | None
+    """From librdkafka, it may end in stray bytes. `ClusterRequests.fetch_offsets` reads it exactly."""
     error: KafkaError | None
 
 
@@ -157,8 +158,16 @@ def _read_offsets(admin: KafkaAdmin, groups: list[str], partitions: Partitions) 
         except KafkaException as error:
             found[group] = {"error": error.args[0]}
         else:
-            found[group] = {"offsets": [[getattr(entry, name) for name in GroupOffset._fields] for entry in entries]}
+            found[group] = {"offsets": [_to_group_offset(entry) for entry in entries]}
     return found
+
+
+def _to_group_offset(entry: Any) -> GroupOffset:
+    try:
+        metadata = entry.metadata
+    except UnicodeDecodeError as error:
+        metadata = error.object[: error.start].decode()
+    return GroupOffset(entry.topic, entry.partition, entry.offset, entry.leader_epoch, metadata, entry.error)
 
 
 def _serve() -> None:

@@ -245,6 +245,7 @@ def test_metadata_of_another_cluster_is_not_archived(run):
 def test_leader_epochs_of_the_source_are_dropped():
     name, client = TopicPartition("t", 0), MetadataClient({"bootstrap.servers": "127.0.0.1:1"}, keeps_epochs=False)
     client._offsets = Mock(fetch=lambda _: {"g": [GroupOffset("t", 0, 5, 7, "note", None)]})
+    client._requests = Mock(fetch_offsets=client._offsets.fetch)
     client._admin = Mock(list_offsets=lambda _: {name: Mock(offset=9, leader_epoch=7)})
     assert client.fetch_offsets(["g"]) == {"g": {name: (5, None, "note")}}
     assert client.fetch_high_watermarks([name]) == {name: (9, None)}

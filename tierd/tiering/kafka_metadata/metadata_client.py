@@ -4,6 +4,7 @@ It has its own connections, because a broker answers the requests of one connect
 not wait for these.
 """
 
+import logging
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from enum import Enum, auto
@@ -18,12 +19,15 @@ from tierd.kafka_client.cluster_requests import (
     AccessResponses,
     ClusterRequests,
     GroupListing,
+    UnsupportedLogin,
     classify_failure,
     try_request,
 )
-from tierd.kafka_client.group_offset_client import GroupOffsetClient, GroupResult
+from tierd.kafka_client.group_offset_client import GroupOffset, GroupOffsetClient, GroupResult
 from tierd.kafka_client.source_cluster import RequestFailed
 from tierd.remote.metadata.kafka_read_state import ReadState
+
+log = logging.getLogger(__name__)
 
 _ALWAYS_RECORDED: Final = ("cleanup.policy", "retention.ms", "retention.bytes")
 
@@ -95,6 +99,7 @@ class MetadataClient:
         self._admin = create_admin(properties, timeout_s)
         self._offsets = GroupOffsetClient(self._admin.properties, timeout_s)
         self._requests = ClusterRequests(properties, timeout_s)
+        self._has_warned_of_metadata = False
 
     def list_cluster(self, *, reconnect: bool) -> ClusterListing:
         """Raises ClusterUnavailable.
@@ -152,7 +157,11 @@ class MetadataClient:
 
         Kafka omits the offsets of topics that the user may not describe, and those of open transactions.
         """
-        return {group: self._to_commits(result) for group, result in self._offsets.fetch(groups).items()}
+        results = self._offsets.fetch(groups)
+        with_metadata = [group for group, result in results.items() if _has_metadata(result)]
+        if with_metadata:
+            results |= self._fetch_with_exact_metadata(with_metadata)
+        return {group: self._to_commits(result) for group, result in results.items()}
 
     def fetch_share_offsets(self, groups: Collection[str]) -> dict[str, Commits | Unreadable]:
         """Like `fetch_offsets`, for the start offsets of share groups. These may be NO_START_OFFSET."""
@@ -170,6 +179,16 @@ class MetadataClient:
             for name, end in ends.items()
             if end.offset >= 0
         }
+
+    def _fetch_with_exact_metadata(self, groups: Collection[str]) -> dict[str, GroupResult]:
+        """Return nothing if only librdkafka can log in."""
+        results = try_request(lambda: self._requests.fetch_offsets(groups))
+        if isinstance(results, UnsupportedLogin):
+            if not self._has_warned_of_metadata:
+                log.warning("the metadata of group offsets may end in stray bytes in the snapshots: %s", results)
+            self._has_warned_of_metadata = True
+            return {}
+        return {name: _to_result(results if isinstance(results, RequestFailed) else results[name]) for name in groups}
 
     def _to_commits(self, result: GroupResult) -> Commits | Unreadable:
         if isinstance(result, KafkaError):
@@ -206,6 +225,14 @@ def _to_description(topic: DescribedTopic | KafkaError) -> TopicDescription | Un
 
 def _classify(error: KafkaError) -> Unreadable:
     return Unreadable.DENIED if error.code() in DENIED else Unreadable.FAILED
+
+
+def _has_metadata(result: GroupResult) -> bool:
+    return not isinstance(result, KafkaError) and any(entry.metadata for entry in result)
+
+
+def _to_result(result: list[GroupOffset] | RequestFailed) -> GroupResult:
+    return KafkaError(KafkaError._FAIL, str(result)) if isinstance(result, RequestFailed) else result
 
 
 def _to_starts(result: Mapping[TopicPartition, int] | RequestFailed) -> Commits | Unreadable:

@@ -1,5 +1,6 @@
 """The requests of `tierd replay` about the consumer groups of the target cluster. Blocking, with time limits."""
 
+import logging
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from concurrent.futures import Future
 from typing import Any, TypeVar
@@ -11,8 +12,11 @@ from tierd.kafka_client.group_offset_client import GroupOffset, GroupOffsetClien
 from tierd.tools.replay.target_cluster import TargetCluster, TargetError, only_result
 from tierd.tools.replay.target_requests import TargetRequests
 
+log = logging.getLogger(__name__)
+
 K = TypeVar("K")
 T = TypeVar("T")
+_Commits = Mapping[tuple[str, str], Mapping[int, tuple[int, str]]]
 
 
 class TargetGroups:
@@ -50,16 +54,45 @@ class TargetGroups:
         active = TargetRequests(self._cluster).find_active(described.keys() & self._streams_groups)
         return described | dict.fromkeys(active, True)
 
-    def commit_offsets(
-        self, commits: Mapping[tuple[str, str], Mapping[int, tuple[int, str]]]
-    ) -> dict[tuple[str, str], TargetError]:
+    def commit_offsets(self, commits: _Commits) -> dict[tuple[str, str], TargetError]:
         """Commit offsets and their metadata, given by group and topic and then by partition. Return the failures.
 
         The cluster refuses this for a group with members.
         """
+        with_metadata = {
+            name: offsets for name, offsets in commits.items() if any(text for _, text in offsets.values())
+        }
+        results = self._commit_with_exact_metadata(with_metadata)
+        remaining = {name: offsets for name, offsets in commits.items() if name not in results}
+        results |= self._commit_with_librdkafka(remaining)
+        explained = self._explain_each("commit the offsets", results)
+        return {name: error for name, error in explained.items() if isinstance(error, TargetError)}
 
+    def _commit_with_exact_metadata(self, commits: _Commits) -> dict[tuple[str, str], object]:
+        """Return nothing if only librdkafka can send the request."""
+        requests = TargetRequests(self._cluster)
+
+        def request(names: list[tuple[str, str]]) -> dict[tuple[str, str], object]:
+            (name,) = names
+            return {name: attempt(requests.send_once, lambda client: client.commit_offsets(*name, commits[name]))}
+
+        results = self._cluster.call_each(commits, request, size=1)
+        for result in results.values():
+            if isinstance(result, KafkaError) and result.code() == KafkaError._UNSUPPORTED_FEATURE:
+                log.warning(
+                    "librdkafka commits the group offsets and appends a NUL to their metadata, "
+                    "so Kafka Streams will not recover its stream time: %s",
+                    result.str(),
+                )
+                return {}
+        return results
+
+    def _commit_with_librdkafka(self, commits: _Commits) -> dict[tuple[str, str], object]:
         def start(group: str, topic: str) -> Any:
-            partitions = [TopicPartition(topic, number, *item) for number, item in commits[group, topic].items()]
+            partitions = [
+                TopicPartition(topic, number, offset, metadata) if metadata else TopicPartition(topic, number, offset)
+                for number, (offset, metadata) in commits[group, topic].items()
+            ]
             request = [ConsumerGroupTopicPartitions(group, partitions)]
             return self._cluster.admin_client.alter_consumer_group_offsets(
                 request, request_timeout=self._cluster.timeout_s
@@ -72,8 +105,7 @@ class TargetGroups:
                 for name in names
             }
 
-        results = self._explain_each("commit the offsets", self._cluster.call_each(commits, request))
-        return {name: error for name, error in results.items() if isinstance(error, TargetError)}
+        return self._cluster.call_each(commits, request)
 
     def _explain_each(self, action: str, results: Mapping[K, T | KafkaError]) -> dict[K, T | TargetError]:
         return {

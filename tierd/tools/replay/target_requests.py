@@ -23,14 +23,14 @@ class TargetRequests:
 
     def call(self, action: str, request: Callable[[ClusterRequests], T]) -> T:
         """Like `TargetCluster.call`. Raises TargetError."""
+        return self._cluster.call(action, lambda: self.send_once(request))
 
-        def send() -> T:
-            try:
-                return request(self._client)
-            except RequestFailed as failure:
-                raise KafkaException(KafkaError(_find_code(failure), str(failure))) from None
-
-        return self._cluster.call(action, send)
+    def send_once(self, request: Callable[[ClusterRequests], T]) -> T:
+        """Raises KafkaException."""
+        try:
+            return request(self._client)
+        except RequestFailed as failure:
+            raise KafkaException(KafkaError(_find_code(failure), str(failure))) from None
 
     def list_groups(self) -> Mapping[str, ListedGroup]:
         """Return the groups of every type. Raises TargetError unless all brokers respond."""

@@ -49,7 +49,7 @@ def test_refused_commit_does_not_affect_other_groups(address):
 
 
 def test_login_that_only_librdkafka_supports_keeps_the_offsets_and_warns(address, caplog):
-    assert commit(address, {"other": "text"}, ONLY_LIBRDKAFKA) == {}
+    assert commit(address, {"other": "text\0"}, ONLY_LIBRDKAFKA) == {}
     assert "appends a NUL" in caplog.text
     found = MetadataClient({"bootstrap.servers": address, **ONLY_LIBRDKAFKA}, 60).fetch_offsets(["other"])
     assert found == {"other": {PARTITION: (7, None, "text")}}

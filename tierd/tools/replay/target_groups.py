@@ -89,10 +89,7 @@ class TargetGroups:
 
     def _commit_with_librdkafka(self, commits: _Commits) -> dict[tuple[str, str], object]:
         def start(group: str, topic: str) -> Any:
-            partitions = [
-                TopicPartition(topic, number, offset, metadata) if metadata else TopicPartition(topic, number, offset)
-                for number, (offset, metadata) in commits[group, topic].items()
-            ]
+            partitions = [_to_partition(topic, number, *item) for number, item in commits[group, topic].items()]
             request = [ConsumerGroupTopicPartitions(group, partitions)]
             return self._cluster.admin_client.alter_consumer_group_offsets(
                 request, request_timeout=self._cluster.timeout_s
@@ -112,6 +109,12 @@ class TargetGroups:
             key: self._cluster.explain(action, item) if isinstance(item, KafkaError) else item
             for key, item in results.items()
         }
+
+
+def _to_partition(topic: str, number: int, offset: int, metadata: str) -> TopicPartition:
+    """confluent-kafka rejects a NUL in the metadata, and appends one even to empty metadata."""
+    text = metadata.partition("\0")[0]
+    return TopicPartition(topic, number, offset, text) if text else TopicPartition(topic, number, offset)
 
 
 def _without_errors(

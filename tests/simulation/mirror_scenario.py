@@ -332,7 +332,8 @@ class Scenario(ClusterHosts):
             self.checker.check_index_erased(indexes, row)
             place = ledger.add_history(row["topic"], row["topic_id"]), row["partition"]
             for entry in (entry for entry in ledger.of(*place) if entry.offset < row["erased_to"]):
-                is_spared = before_ms is not None and entry.timestamp_ms >= before_ms and entry in archived
+                written_ms = min(entry.timestamp_ms, entry.appended_ms)
+                is_spared = before_ms is not None and written_ms >= before_ms and entry in archived
                 if is_spared and not ledger.is_removable(entry):
                     raise Violation(f"1: {entry} is not from before {before_ms}, but was erased")
                 entry.is_erased = True

@@ -147,7 +147,7 @@ class ConsistentTime:
     has_transactions: bool = False
     """Whether transactions were committed shortly before the time."""
     commit_ends: Mapping[int, int] = field(default_factory=dict)
-    """The end of each partition of `__consumer_offsets` whose history reaches the time."""
+    """The end of each partition of `__consumer_offsets` that has a history for the time."""
     has_commit_history: bool = False
     """Whether that is true of all of them."""
     inexact_groups: tuple[InexactGroup, ...] = ()

@@ -175,7 +175,7 @@ def test_archived_end_offsets_split_no_transaction_and_bound_the_group_offsets(t
         bucket = bucket_of([(log, cluster.archive(number, until_ms)) for number, log in enumerate(cluster.logs)])
         whole = RestoreHarness(bucket, tmp_path).plan().partitions
         plans, cut = ConsistentCutFinder(bucket, time_at(until_ms), skew_ms=20, history=history).run(whole)
-        ends, exact = [plan.log_end for plan in plans], exact + (cut.end_ms == cut.groups_ms)
+        ends, exact = [plan.log_end for plan in plans], exact + any(cut.end_ms == item.time_ms for item in history)
         assert close_under_order(cluster, ends) == ends, seed
         assert cut.groups_ms is not None
         assert cut.end_ms is not None

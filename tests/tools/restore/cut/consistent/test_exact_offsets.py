@@ -211,3 +211,31 @@ def test_cut_does_not_move_back_in_vain(app):
     app.process()
     app.report(follows=False)
     assert (app.recover(), app.ends["source"], list(app.inexact)) == ({GROUP: 1}, 3, [GROUP])
+
+
+@pytest.mark.parametrize("follows", [False, True])
+@pytest.mark.parametrize("earlier", [0, 1])
+def test_snapshot_between_the_markers_of_a_transaction_skips_nothing(tmp_path, follows, earlier):
+    app, producer = Application(tmp_path), (8, 0)
+    if earlier:
+        app.process()
+        app.poll()
+    app.topic.time_ms += 1000
+    app.committed = app.source.data(app.topic.time_ms) + 1
+    app.sink.data(app.topic.time_ms, producer=producer)
+    app.topic.commit(GROUP, "source", app.committed, producer)
+    app.topic.marker(app.topic.time_ms, (8, 1))
+    app.poll()
+    app.sink.marker(app.topic.time_ms + 400, (8, 1))
+    app.report(follows=follows)
+    assert (app.recover().get(GROUP, 0), app.ends["sink"]) == (earlier, 2 * earlier)
+
+
+def test_history_may_lag_a_little_without_transactions(app):
+    app.topic.time_ms += 10 * MINUTE_MS
+    app.report()
+    app.topic.time_ms += MINUTE_MS
+    app.committed = app.source.data(app.topic.time_ms) + 1
+    app.poll()
+    app.report(follows=False)
+    assert (app.recover(), app.inexact) == ({GROUP: 3}, {})

@@ -38,6 +38,9 @@ class CommitCuts:
     is_ordered: bool = False
     """Whether all commits that are kept are before `earliest_ms`."""
 
+    def removes(self, txn: Transaction) -> bool:
+        return txn.is_cut_at(self.ends[txn.partition])
+
 
 class CommitBoundaries:
     """The transactions around the time *until_ms*.
@@ -82,7 +85,7 @@ class CommitBoundaries:
         return max([cuts.earliest_ms - self._skew_ms, *(txn.marker_ms + 1 for txn in self.find_kept(cuts))])
 
     def find_kept(self, cuts: CommitCuts) -> Iterator[Transaction]:
-        return (txn for txn in self._commits if not txn.is_cut_at(cuts.ends[txn.partition]))
+        return (txn for txn in self._commits if not cuts.removes(txn))
 
     def cut_exactly(self, ends: Mapping[PartitionId, int], time_ms: int) -> CommitCuts | None:
         """Return the cut at *ends*, where the logs ended at *time_ms*, or None if they are not between commits."""

@@ -196,6 +196,8 @@ class ConsistentCutFinder:
                 ends, unproven = dict(cuts.ends), []
             else:
                 groups_ms = self._find_groups_time(logs, ends, min(time_ms, cuts.earliest_ms), boundaries, cuts)
+            if not self.offsets.reaching(self.until_ms).has_all_partitions:
+                groups_ms = self._find_time_before_removed(logs, groups_ms, cuts)
             list(group.imap(lambda log: self._read_position(log, ends[log.plan.source]), placed))
         truncated = [
             log.truncated_plan(ends[log.plan.source], first.end if is_lowered else ends[log.plan.source])
@@ -299,6 +301,19 @@ class ConsistentCutFinder:
         for archived in self.history.until(time_ms):
             is_restored = all((self._find_end(log.plan, archived) or 0) <= ends[log.plan.source] for log in logs)
             if is_restored and boundaries.precedes(archived.time_ms, cuts):
+                return archived.time_ms
+            time_ms = archived.time_ms - 1
+        return time_ms
+
+    def _find_time_before_removed(self, logs: Sequence[_Log], time_ms: int, cuts: CommitCuts) -> int:
+        """Return the time of the last snapshot until *time_ms* before the records of all removed transactions.
+
+        A transaction's offsets appear with its marker in `__consumer_offsets`, which may long precede the others.
+        """
+        removed = [txn for log in logs for txn in log.unfinished]
+        removed += (txn for log in logs for txn in log.ended() if txn.is_commit and cuts.removes(txn))
+        for archived in self.history.until(time_ms):
+            if all((archived.of(txn.partition) or 0) <= txn.first for txn in removed):
                 return archived.time_ms
             time_ms = archived.time_ms - 1
         return time_ms

@@ -34,6 +34,8 @@ from tierd.tools.restore.restorer import RestoreProgress
 
 log = logging.getLogger(__name__)
 
+_MAX_LAG_MS = 90_000
+"""Nodes report at different times. Without recent transactions, snapshots can supply this much of the history."""
 _LATER_FILES = 64
 """How many files after the cut may be needed for a point, while the writer was catching up."""
 
@@ -77,7 +79,9 @@ class CutPlanner:
         metadata = read_metadata(self._bucket, cut.offsets_ms)
         logs = self._read_logs(plan, cut)
         logs = replace(logs, logs={number: item for number, item in logs.logs.items() if number in cut.commit_ends})
-        cut = replace(cut, has_commit_history=0 < self._partition_count <= len(logs.logs))
+        if cut.has_transactions:
+            logs = logs.reaching(cut.time_ms)
+        cut = replace(cut, has_commit_history=logs.has_all_partitions)
         plans = (part for topic in _list_live(plan, cut) for part in topic.partitions)
         offsets, inexact = find_exact_offsets(metadata.offsets, logs, plans, cut)
         cut = replace(cut, inexact_groups=inexact)
@@ -143,7 +147,7 @@ class CutPlanner:
 
     def _find_uncovered(self, plan: RestorePlan, cut: ConsistentTime) -> dict[int, int]:
         """Return the partitions whose history lacks the state at *cut*, with the time of an earlier point, or 0."""
-        logs = self._read_logs(plan, cut)
+        logs = self._read_logs(plan, cut).reaching(cut.time_ms)
         compacted, uncovered = _find_compacted(logs, cut), {}
         for number, points in self._read_points(cut).items():
             if number in compacted or number not in logs.logs:
@@ -173,9 +177,10 @@ class CutPlanner:
     def _read_logs(self, plan: RestorePlan, cut: ConsistentTime) -> OffsetLogs:
         inputs, logs = self._find_inputs(plan, cut), {}
         for number, points in self._read_points(cut).items():
-            if first := next((point for point in points if point.time_ms >= cut.time_ms), None):
-                logs[number] = OffsetLog(number, self._stored.assemble(first), inputs)
-        return OffsetLogs(logs, inputs)
+            if recent := [point for point in points if point.time_ms >= cut.time_ms - _MAX_LAG_MS]:
+                point = next((point for point in recent if point.time_ms >= cut.time_ms), recent[-1])
+                logs[number] = OffsetLog(point, self._stored.assemble(point), inputs)
+        return OffsetLogs(logs, inputs, self._partition_count)
 
     def _find_inputs(self, plan: RestorePlan, cut: ConsistentTime) -> Inputs:
         """Commits name their topic, so omit a topic if another one may have had its name at the time of the cut."""

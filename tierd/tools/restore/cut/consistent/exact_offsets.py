@@ -61,10 +61,12 @@ def find_exact_offsets(
     end_ms = cut.end_ms or cut.time_ms
     taken_ms = end_ms if snapshot is None else snapshot.taken_ms
     versions, inexact = _index_versions(logs), dict[str, InexactGroup]()
+    complete_ms = min(log.complete_ms for log in logs.logs.values()) if logs.has_all_partitions else None
     for key in sorted(polled.keys() | versions.keys()):
         name, part = key
         if part in inputs:
-            offset, reason = _OffsetChoice(cut, end_ms, by_id[part], polled.get(key)).choose(versions.get(key, ()))
+            choice = _OffsetChoice(cut, end_ms, by_id[part], polled.get(key))
+            offset, reason = choice.choose(versions.get(key, ()), complete_ms)
         else:
             offset, reason = polled[key], InexactReason.REUSED_NAME
         if offset is not None:
@@ -104,7 +106,12 @@ class _OffsetChoice:
     polled: GroupOffset | None
     """The snapshot's offset. It may be from after the cut, and `clamp_offset` then resets it."""
 
-    def choose(self, versions: Sequence[_Version]) -> _Result:
+    def choose(self, versions: Sequence[_Version], complete_ms: int | None) -> _Result:
+        """*complete_ms* is the time through which all partitions have a history, if they have one."""
+        polled = self._earlier_offset
+        complete_ms = versions[0].log.complete_ms if versions else complete_ms
+        if polled is not None and complete_ms is not None and polled.commit_ms > complete_ms:
+            return _Result(polled)
         if len({version.log.id for version in versions}) > 1:  # partitions were added to `__consumer_offsets`
             return _Result(self.polled, InexactReason.NO_HISTORY)
         for version in versions:
@@ -117,7 +124,7 @@ class _OffsetChoice:
             ).base_offset < version.log.compacted_to
             if has_replaced_earlier and not version.commit.is_open:
                 return _Result(self.polled, InexactReason.NO_HISTORY)
-        if self._earlier_offset is not None or not (versions or self.cut.has_commit_history):
+        if polled is not None or complete_ms is None:
             return _Result(self.polled, InexactReason.NO_HISTORY)
         return _Result(self.polled)
 

@@ -5,12 +5,13 @@ kept exactly if its records are.
 """
 
 from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Final
 
 from tierd.archive.listing.commit_history import PartitionHistory
 from tierd.base.ids import ID_BYTES, PartitionId, Uuid
 from tierd.remote.metadata.commit_coverage import HANGING_AFTER_MS
+from tierd.remote.metadata.commit_files import CommitPoint
 from tierd.remote.metadata.node_reports import MAX_CLOCK_SKEW_MS
 from tierd.tiering.commit_history.entries import Commit, iter_newest_first
 from tierd.tools.restore.cut.transaction_scan import Transaction
@@ -25,8 +26,9 @@ _TOPIC_ID: Final = Uuid(b"\xff" * ID_BYTES)
 class OffsetLog:
     """The commits to the *inputs* in one partition of `__consumer_offsets`."""
 
-    def __init__(self, number: int, history: PartitionHistory, inputs: Inputs) -> None:
-        self.id = PartitionId(_TOPIC_ID, number)
+    def __init__(self, point: CommitPoint, history: PartitionHistory, inputs: Inputs) -> None:
+        self.id = PartitionId(_TOPIC_ID, point.partition)
+        self.complete_ms = point.time_ms
         self.compacted_to = history.compacted_to
         self._stop = history.stop.offset
         self.commits: list[Commit] = []
@@ -62,8 +64,16 @@ class OffsetLog:
 @dataclass(frozen=True, slots=True)
 class OffsetLogs:
     logs: Mapping[int, OffsetLog] = field(default_factory=dict)
-    """By number, the partitions whose history reaches the time of the cut."""
+    """By number, the partitions whose history reaches the time of the cut, or ends shortly before it."""
     inputs: Inputs = field(default_factory=dict)
+    partition_count: int = 0
+
+    def reaching(self, time_ms: int) -> "OffsetLogs":
+        return replace(self, logs={number: log for number, log in self.logs.items() if log.complete_ms >= time_ms})
+
+    @property
+    def has_all_partitions(self) -> bool:
+        return 0 < self.partition_count == len(self.logs)
 
     def find_ends(self, time_ms: int) -> dict[PartitionId, int]:
         return {log.id: log.find_end(time_ms) for log in self.logs.values()}

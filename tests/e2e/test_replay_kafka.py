@@ -5,7 +5,7 @@ from contextlib import closing
 from functools import partial
 
 import pytest
-from confluent_kafka import Producer, ShareConsumer, TopicPartition
+from confluent_kafka import Producer, ShareConsumer
 from confluent_kafka.admin import NewTopic
 from kio.schema.streams_group_heartbeat.v0.request import StreamsGroupHeartbeatRequest
 
@@ -67,8 +67,7 @@ def test_share_and_streams_groups_follow_the_archive_until_they_are_used(broker,
     source.fill(10)
     source.archive_groups(streams={"app": 14}, share={"workers": 17})
     assert replay() == ["set"] * 2
-    with target.consumer("app") as consumer:
-        (found,) = consumer.committed([TopicPartition("jobs", 0)], WAIT_S)
+    (found,) = ClusterRequests(target.properties, WAIT_S).fetch_offsets(["app"])["app"]
     assert (found.offset, found.metadata) == (target.read("jobs")[0][14].offset, "stream time")
 
     group_protocols.commit_as_streams_group(broker.address, "app", "jobs", 19)

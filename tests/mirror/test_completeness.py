@@ -669,6 +669,18 @@ def test_dead_broker_does_not_hold_back_the_recovery_points(source, start, broke
     assert read_sample_ms(mirror) > died_ms
 
 
+@pytest.mark.parametrize("age_ms", [0, 60_000, -600_000])
+def test_topic_that_appears_was_empty_only_if_its_records_are_new(source, start, age_ms):
+    source.create("other")
+    mirror = start()
+    created_ms = mirror.clock.now_ms()
+    source.create("t")[0].produce(b"v", timestamp_ms=created_ms - age_ms)
+    mirror.advance(15)
+    assert mirror.values() == [b"v"]
+    times = {item.name.topic: item.empty_ms for item in mirror.mirror.progress().partitions.values()}
+    assert times == {"other": None, "t": None if age_ms else created_ms}
+
+
 def test_responses_of_a_replaced_leader_do_not_count_after_the_last_listing(source, start):
     log = source.create("t")[0]
     mirror = start()

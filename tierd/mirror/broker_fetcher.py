@@ -240,6 +240,7 @@ class BrokerFetcher:
             partition.appended_ms = self._clock.monotonic_ms()
             if is_empty:
                 partition.tombstones.advance(requested_ms)
+                partition.note_first_batches(fetched.records, now_ms)
             if assignment in self._behind:
                 self._busy_ms = partition.appended_ms
         partition.note_progress(requested_ms)

@@ -6,8 +6,10 @@ from tierd.base.errors import TierdError
 from tierd.broker.partitions.partition import Partition
 from tierd.kafka_client.source_cluster import FetchedPartition, PartitionMetadata, SourcePartition, error_name
 from tierd.mirror.tombstone_window import TombstoneWindow
+from tierd.remote.metadata.node_reports import MAX_CLOCK_SKEW_MS
 from tierd.remote.status.unverified import UnverifiedOffsets, UnverifiedReason
-from tierd.storage.format.batch_header import BatchHeader
+from tierd.storage.format.batch import iter_batches
+from tierd.storage.format.batch_header import BatchHeader, parse_header
 from tierd.wire.errors import ErrorCode
 
 
@@ -45,6 +47,10 @@ class MirroredPartition:
     """Compaction has left no batch between the log end offset and this one. Fetching never skips to it."""
     complete_ms: int | None = None
     """See `PartitionProgress.complete_through_ms`."""
+    unlisted_ms: int | None = None
+    """If it has appeared during this run, the wall clock time of the last listing without it."""
+    empty_ms: int | None = None
+    """See `PartitionProgress.empty_ms`."""
     _target: tuple[int, int] | None = None
     """A last stable offset that is not reached yet, and when the source had it."""
     throttled_ms: int | None = None
@@ -98,6 +104,17 @@ class MirroredPartition:
         self.log_start = max(self.log_start or 0, fetched.log_start_offset or 0)
         self.last_stable = max(self.last_stable or 0, fetched.last_stable_offset or 0)
         self.high_watermark = max(self.high_watermark or 0, fetched.high_watermark or 0)
+
+    def note_first_batches(self, records: memoryview, now_ms: int) -> None:
+        """Decide whether a partition that was not listed is new, or was only hidden by an ACL.
+
+        A transaction's marker shows when it was committed. Other records have only their producer's timestamp.
+        """
+        if self.unlisted_ms is None or parse_header(records).base_offset:
+            return
+        dated = (header for _, header in iter_batches(records) if header.control or not header.transactional)
+        if (first := next(dated, None)) and self.unlisted_ms <= first.max_timestamp_ms <= now_ms + MAX_CLOCK_SKEW_MS:
+            self.empty_ms = self.unlisted_ms
 
     def note_progress(self, requested_ms: int) -> None:
         """Advance `complete_ms` after the response to a request that was sent at *requested_ms* has been appended."""

@@ -111,6 +111,7 @@ class PartitionTask:
             source_last_stable=partition.last_stable,
             source_high_watermark=partition.high_watermark,
             complete_through_ms=partition.complete_ms,
+            empty_ms=partition.empty_ms,
             state=FetchState.RETIRING if is_retiring else FetchState.STOPPED if partition.is_stopped else state,
             reason="the topic is removed locally once it is uploaded" if is_retiring else reason,
             is_reconnecting=self._is_reconnecting(),

@@ -302,6 +302,8 @@ class Mirror:
                 first_offset = self._starts.find_first_offset(local.id, number)
                 tombstones = TombstoneWindow(local.row.created_ms)
                 partition = MirroredPartition(part, key, metadata, first_offset=first_offset, tombstones=tombstones)
+                is_first_history = key.topic_id == local.id
+                partition.unlisted_ms = self._listed_ms if is_first_history else None
                 self._state.load_evidence(partition)
                 tasks[number] = PartitionTask(partition, self._broker, self._source, self._state, self._archive)
                 if local.id not in self._state.retired:

@@ -36,6 +36,8 @@ class PartitionProgress:
     complete_through_ms: int | None = None
     """The wall clock time at which the source's last stable offset was at or below `position`: the local log has all
     that a `read_committed` consumer could read then. It advances for idle partitions. None until known in this run."""
+    empty_ms: int | None = None
+    """If the source created the partition during this run, a wall clock time before its first record."""
     state: FetchState = FetchState.FETCHING
     reason: str | None = None
     """Why the partition is not fetching, and what to do. It may contain text from the source."""

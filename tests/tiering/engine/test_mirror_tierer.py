@@ -427,3 +427,14 @@ def test_recovery_point_waits_for_the_metadata_and_for_the_topic_file_of_a_new_p
         assert await mirror.tierer.reporter.find_recovery_point(mirror.part) == fetched_ms
 
     run(work)
+
+
+def test_new_partition_has_a_recovery_point_before_its_first_upload(run):
+    async def work(mirror):
+        empty_ms = mirror.clock.now_ms()
+        mirror.fetched(empty_ms=empty_ms)
+        assert await mirror.point() == empty_ms
+        await mirror.upload_all()
+        assert mirror.fetched(empty_ms=empty_ms) == await mirror.point()
+
+    run(work)

@@ -37,6 +37,10 @@ class MirrorReportWriter(NodeReportWriter):
         for topic in source.topics:
             for number, offset, time_ms in topic.samples:
                 self._history.record(PartitionId(topic.topic_id, number), offset, time_ms + to_monotonic_ms)
+            self._recovery_points.load(
+                RecoveryPoint(topic=topic.topic, topic_id=topic.topic_id, partitions=(number,), time_ms=time_ms)
+                for number, time_ms in topic.empty_times
+            )
 
     def forget(self, part: PartitionId) -> None:
         self._history.forget(part)

@@ -38,7 +38,7 @@ class RecoveryPointTracker:
         self._clock_offset_ms = self.context.clock.now_ms() - self.context.clock.monotonic_ms()
 
     def load(self, points: Iterable[RecoveryPoint]) -> None:
-        """Add the points of an earlier run. Each applies until the records from before this run are uploaded."""
+        """Add the points of an earlier run or of new partitions. Each applies until a sample has been uploaded."""
         for point in points:
             for number in point.partitions:
                 self._points.setdefault(PartitionId(point.topic_id, number), (point.topic, point.time_ms))

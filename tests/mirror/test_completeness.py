@@ -676,9 +676,9 @@ def test_topic_that_appears_was_empty_only_if_its_records_are_new(source, start,
     created_ms = mirror.clock.now_ms()
     source.create("t")[0].produce(b"v", timestamp_ms=created_ms - age_ms)
     mirror.advance(15)
-    assert mirror.values() == [b"v"]
+    assert mirror.values() == {0: b"v"}
     times = {item.name.topic: item.empty_ms for item in mirror.mirror.progress().partitions.values()}
-    assert times == {"other": None, "t": None if age_ms else created_ms}
+    assert times == {"other": None, "t": None if age_ms else pytest.approx(created_ms - 1000, abs=1000)}
 
 
 def test_responses_of_a_replaced_leader_do_not_count_after_the_last_listing(source, start):

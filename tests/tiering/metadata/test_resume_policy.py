@@ -61,3 +61,10 @@ def test_offsets_only_go_back():
     newest = offsets(2, moved=9, new=9, reset=1)
     assert rewind_offsets(newest, offsets(1, deleted=5, moved=5, reset=5)) == offsets(1, moved=5, new=0, reset=1)
     assert rewind_offsets(newest, None) == offsets(2, moved=0, new=0, reset=0)
+
+
+def test_all_partitions_behind_the_newest_snapshot_are_named():
+    """An operator may reset a group that writes to none of them."""
+    history = [{OUT: [11], OTHER: [1]}, {OUT: [5], OTHER: [1]}, {OUT: [5]}]
+    snapshots = [KafkaGroupFile(offsets(0), end_offsets=ends) for ends in history]
+    assert choose_snapshot(snapshots, OutputEvidence(logs=logs())).behind == [PART, PartitionId(OTHER, 0)]

@@ -37,7 +37,7 @@ async def restore_archived_groups(broker: Broker, tierer: TiererClient, own: Gro
     archived, notes = None, list(point.notes)
     if point.offsets is not None:
         archived = _adapt_kafka_offsets(parse_groups(point.offsets, "Kafka's group offsets"), partitions)
-        notes += [*_describe_gaps(partitions), *_describe_needed_purges(archived, partitions), _NOT_EXACT]
+        notes = [_NOT_EXACT, *notes, *_describe_gaps(partitions), *_describe_needed_purges(archived, partitions)]
     file = merge_group_files(own, archived)
     uses_kafka_offsets = own is None or _name_groups(file) != _name_groups(own)
     if uses_kafka_offsets:

@@ -90,13 +90,17 @@ def _log_rewound(newest: GroupFile, rewound: GroupFile) -> bool:
 
 
 def _describe_rewind(choice: SnapshotChoice, newest_ms: int, names: Mapping[Uuid, str]) -> str:
-    behind = _list_names([f"{names.get(part.topic_id, part.topic_id)}-{part.partition}" for part in choice.behind])
+    """The advice is safe only for an operator who knows all affected partitions, so they are logged in full."""
+    partitions = sorted(f"{names.get(part.topic_id, part.topic_id)}-{part.partition}" for part in choice.behind)
+    for partition in partitions:
+        log.warning("output is missing for the newest archived group offsets", extra={"partition": partition})
+    behind = _list_names(partitions)
     where = "ALL groups restart at the log start offset"
     if choice.snapshot is not None:
         where = f"groups continue from their offsets of {format_utc(choice.snapshot.offsets.taken_ms)}"
     return (
         f"{where}, not from those of {format_utc(newest_ms)}, because later output is missing or aborted in {behind}; "
-        "if a group does not write there, you can reset it to the newest offsets, which this startup has logged"
+        "the log lists all such partitions and the newest offsets, to which you can reset a group that writes to none"
     )
 
 

@@ -34,7 +34,7 @@ class SnapshotChoice:
     snapshot: KafkaGroupFile | None
     """None if output is missing for every snapshot. One without end offsets could not be checked."""
     behind: Sequence[PartitionId]
-    """The partitions that rule out the next newer snapshot. Empty if the newest is chosen."""
+    """The partitions that rule out the newest snapshot. Empty if that is chosen."""
 
 
 def choose_snapshot(newest_first: Iterable[KafkaGroupFile], evidence: OutputEvidence) -> SnapshotChoice:
@@ -50,7 +50,7 @@ def choose_snapshot(newest_first: Iterable[KafkaGroupFile], evidence: OutputEvid
         lacking = list(_find_lacking(snapshot.offsets, bounds, evidence))
         if not lacking:
             return SnapshotChoice(snapshot, behind)
-        behind = lacking
+        behind = behind or lacking
     return SnapshotChoice(None, behind)
 
 

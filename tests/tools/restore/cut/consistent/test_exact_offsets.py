@@ -181,18 +181,21 @@ def test_consumed_input_is_restored_although_its_producers_clock_is_ahead(app):
     assert not app.inexact
 
 
-def test_commits_are_not_given_to_another_topic_of_the_same_name(app):
+@pytest.mark.parametrize("has_records", [False, True])
+def test_commits_are_not_given_to_another_topic_of_the_same_name(app, has_records):
     app.report()
     until_ms = app.topic.time_ms
     deleted = replace(app.archive.settings_of("source", {}), deleted_ms=until_ms + 1)
     app.topic.time_ms += MINUTE_MS
     app.source = app.archive.add_topic("source", created_ms=app.topic.time_ms, topic_id=Uuid(b"n" * 16))
+    if has_records:
+        app.source.data(until_ms - 1000)
     app.archive.put_settings(deleted, app.archive.settings_of("source", {}))
     app.process()
     app.poll()
     app.report()
-    app.recover(until_ms)
-    assert app.inexact == {GROUP: ("reused_name", None)}
+    assert app.recover(until_ms) == {GROUP: 1}
+    assert app.inexact == ({GROUP: ("reused_name", None)} if has_records else {})
 
 
 @pytest.mark.parametrize(("suffix", "is_named"), [("sums-changelog", True), ("x-repartition", True), ("out", False)])

@@ -78,7 +78,9 @@ class CutReport:
         cut = self.cut
         for item in cut.inexact_groups:
             if (detail := _OTHER_REASONS.get(item.reason)) is None:
-                offsets = "unknown" if item.age_ms is None else f"up to {age(item.age_ms)} older than the cut"
+                offsets = (
+                    "unknown" if item.age_ms is None else f"up to {age(max(item.age_ms, 1000))} older than the cut"
+                )
                 detail = f"its offsets are {offsets}, because {_SNAPSHOT_REASONS[item.reason]}"
             yield f"WARNING: group {printable(item.group)} is not exact: {detail}"
         if any(item.reason in _SNAPSHOT_REASONS for item in cut.inexact_groups):

@@ -68,7 +68,8 @@ def find_exact_offsets(
             choice = _OffsetChoice(cut, end_ms, by_id[part], polled.get(key))
             offset, reason = choice.choose(versions.get(key, ()), complete_ms)
         else:
-            offset, reason = polled[key], InexactReason.REUSED_NAME
+            is_empty = by_id[part].log_end <= by_id[part].log_start
+            offset, reason = polled[key], None if is_empty else InexactReason.REUSED_NAME
         if offset is not None:
             by_group[name].append(offset)
         if reason is not None:

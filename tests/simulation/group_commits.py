@@ -19,6 +19,7 @@ class GroupCommits:
     GROUPS = ("billing", "search", "audit")
 
     def __init__(self, rng, nodes, cluster=None):
+        """With *cluster*, commits in the Kafka model are also written to its `__consumer_offsets`."""
         self._coordinator = cluster and GroupCoordinator(cluster)
         self._rng = rng
         self._nodes = nodes
@@ -30,7 +31,10 @@ class GroupCommits:
         group = group or self._rng.choice(self.GROUPS)
         place = partition.topic.name, partition.number
         offset = self._choose_offset(group, place, partition.leader.log_start, partition.leader.last_stable)
-        self._coordinator.commit(group, partition, offset)
+        if self._coordinator is None:
+            partition.group_offsets[group] = offset
+        else:
+            self._coordinator.commit(group, partition, offset)
         return offset
 
     def commit_on(self, node, topic, partition, group=None):

@@ -107,7 +107,7 @@ def test_other_scenarios_repeat_their_runs(seed):
 
 @pytest.mark.slow
 def test_applications_get_exact_results():
-    results = simulate("mirror_apps:4", "mirror_apps:10", "watch_apps:5")
+    results = simulate("mirror_apps:4", "mirror_apps:20", "watch_apps:15")
     assert_passed(results)
     assert all("applications: exact results" in result["counts"] for result in results)
 
@@ -115,7 +115,7 @@ def test_applications_get_exact_results():
 @pytest.mark.full
 @pytest.mark.timeout(1200)
 def test_more_seeds_with_applications_pass():
-    assert_passed(simulate("mirror_apps:3-25", "watch_apps:6-15"))
+    assert_passed(simulate("mirror_apps:3-25", "mirror_apps:49", "watch_apps:5-14"))
 
 
 @pytest.mark.full

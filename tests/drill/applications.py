@@ -75,13 +75,13 @@ def read_lines(path):
 
 
 @contextmanager
-def running(home, class_path, endpoint, protocols):
+def running(home, class_path, endpoint, protocols, commit_interval_ms=1000):
     """Run the applications without any local state. The connectors' files are in *home*."""
     for user in (*protocols, "connect"):
         endpoint.write_client_config(home, user)
     connect_url = f"http://127.0.0.1:{free_ports(1)[0]}"
     jvm = ["java", *kafka.FLAGS, "-Dorg.slf4j.simpleLogger.showDateTime=true", "-cp", class_path]
-    command = [*jvm, "Applications", connect_url, *protocols]
+    command = [*jvm, "Applications", connect_url, str(commit_interval_ms), *protocols]
     with (home / _LOG_FILE).open("x") as log:
         process = subprocess.Popen(command, cwd=home, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
     try:

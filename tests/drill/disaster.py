@@ -18,18 +18,18 @@ from drill.clusters import WAIT_S
 from kit.harnesses.bucket import in_folder
 from kit.servers.mirror_daemon import MirrorDaemon
 from kit.servers.watch_daemon import WatchDaemon
+from tierd.remote.metadata.kafka_group_offsets import read_kafka_group_offsets
 from tierd.remote.metadata.node_reports import read_nodes
 
 _MIN_PAYMENTS = 300
-_CUT_MARGIN_MS = 2000
-"""A consistent cut may be somewhat earlier than the recovery points."""
+_CUT_MARGIN_MS = 3000
 _SETTINGS = (
     "--set=tierd.archive.max.age.ms=10s",
     "--set=remote.groups.interval.ms=15s",  # frequent snapshots would often be exact by chance
     "--set=remote.head.interval.ms=3s",
 )
 _MIRROR_SETTINGS = (*_SETTINGS, "--set=mirror.refresh.interval.ms=2s")
-_WATCH_SETTINGS = (*_SETTINGS, "--set=watch.rescan.interval.ms=2s", "--set=watch.compacted=true")
+_WATCH_SETTINGS = (*_SETTINGS, "--set=watch.rescan.interval.ms=5s", "--set=watch.compacted=true")
 
 
 @dataclass(frozen=True)
@@ -41,6 +41,11 @@ class Scenario:
     """A release of Kafka before 4.0, or None for the current one."""
     restarts_mirror: bool = False
     """Whether the mirror is down while the applications purge their repartition topics."""
+
+    @property
+    def commit_interval_ms(self):
+        """Three brokers on two cores take longer for a commit than the default interval of 100 ms."""
+        return 100 if self.brokers == 1 else 1000
 
     @property
     def protocols(self):
@@ -79,7 +84,9 @@ def run_disaster(home, class_path, scenario):
 
         load = Load(endpoint, home / applications.SOURCE_FILE, scenario.protocols, Random(scenario.seed))
         stack.callback(load.close)
-        running = stack.enter_context(applications.running(home, class_path, endpoint, scenario.protocols))
+        running = stack.enter_context(
+            applications.running(home, class_path, endpoint, scenario.protocols, scenario.commit_interval_ms)
+        )
         running.create_connectors()
         running.wait_until("payments are processed", lambda: load.processed >= _MIN_PAYMENTS)
         _wait_for_connectors(running, endpoint)
@@ -88,11 +95,11 @@ def run_disaster(home, class_path, scenario):
             _wait_for_purge(running, endpoint, scenario.protocols)
             mirror.start(timeout_s=WAIT_S)
         required_payments = load.processed
-        running.wait_until("later transactions commit", lambda: load.processed >= required_payments + _MIN_PAYMENTS)
-        _wait_until_archived(running, endpoint, time.time() * 1000 + _CUT_MARGIN_MS)
+        running.wait_until("later transactions commit", lambda: load.processed >= required_payments + 100)
+        _wait_until_archived(running, endpoint)
 
-        last_payment = len(load.ledger["payments"]) + rng.randrange(500)
-        running.wait_until("the moment of the disaster", lambda: len(load.ledger["payments"]) >= last_payment)
+        disaster_s = time.monotonic() + rng.uniform(0, 10)
+        running.wait_until("the moment of the disaster", lambda: time.monotonic() >= disaster_s)
         pids = [running.process.pid, *(node.pid for node in cluster.nodes.values())]
         pids += [pid for daemon in daemons for pid in (daemon.pid, *daemon.tierer_pids())]
         for pid in rng.sample(pids, len(pids)):
@@ -172,15 +179,25 @@ def _wait_for_purge(running, endpoint, protocols):
     running.wait_until("the repartition topics are purged", is_purged)
 
 
-def _wait_until_archived(running, endpoint, time_ms):
-    """tierd's recovery points decide only when the disaster may begin. The checks do not use them."""
+def _wait_until_archived(running, endpoint):
+    """Wait until a consistent cut is later than this call. It may return to a snapshot before the recovery points.
+
+    tierd's reports decide only when the disaster may begin. The checks do not use them.
+    """
+    start_ms = time.time() * 1000
     topics = clusters.connect_admin(endpoint).list_topics(timeout=WAIT_S).topics
     partitions = {(name, number) for name in topics if not name.startswith("__") for number in topics[name].partitions}
     buckets = [in_folder(_get_bucket_folder(running.home, mode)).bucket for mode in ("mirror", "watch")]
+
+    def have_later_snapshots():
+        snapshots = [read_kafka_group_offsets(bucket.store, bucket.keys) for bucket in buckets]
+        return all(snapshot is not None and snapshot.taken_ms > start_ms for snapshot in snapshots)
 
     def is_archived(bucket):
         points = [point for report in read_nodes(bucket.store, bucket.keys) for point in report.recovery_points]
         passed = [point for point in points if point.time_ms > time_ms]
         return partitions <= {(point.topic, number) for point in passed for number in point.partitions}
 
+    running.wait_until("both buckets have a later snapshot", have_later_snapshots)
+    time_ms = time.time() * 1000 + _CUT_MARGIN_MS
     running.wait_until("the recovery points have passed", lambda: all(map(is_archived, buckets)))

@@ -22,8 +22,8 @@ import org.apache.kafka.streams.state.BuiltInDslStoreSuppliers;
 /**
  * Runs a Connect worker and one Streams application per group protocol. An application's id is its protocol.
  *
- * Arguments: CONNECT_URL PROTOCOL... The working directory has a file USER.properties with the connection settings of
- * each application and of "connect".
+ * Arguments: CONNECT_URL COMMIT_INTERVAL_MS PROTOCOL... The working directory has a file USER.properties with the
+ * connection settings of each application and of "connect".
  */
 public class Applications {
     private static final Duration WINDOW = Duration.ofSeconds(5);
@@ -32,8 +32,8 @@ public class Applications {
 
     public static void main(String[] arguments) throws Exception {
         Thread.currentThread().setUncaughtExceptionHandler((thread, error) -> exit(error));
-        for (int i = 1; i < arguments.length; i++) {
-            startStreams(arguments[i]);
+        for (int i = 2; i < arguments.length; i++) {
+            startStreams(arguments[i], arguments[1]);
         }
         startConnect(arguments[0]);
     }
@@ -68,11 +68,12 @@ public class Applications {
         return Long.toString(Long.parseLong(left) + Long.parseLong(right));
     }
 
-    private static void startStreams(String protocol) throws Exception {
+    private static void startStreams(String protocol, String commitIntervalMs) throws Exception {
         Properties settings = Utils.loadProps(protocol + ".properties");
         settings.put("application.id", protocol);
         settings.put("group.protocol", protocol);
         settings.put("processing.guarantee", "exactly_once_v2");
+        settings.put("commit.interval.ms", commitIntervalMs);
         settings.put("default.key.serde", Serdes.StringSerde.class);
         settings.put("default.value.serde", Serdes.StringSerde.class);
         settings.put("state.dir", "state");

@@ -22,11 +22,11 @@ def check_recovery(disaster, target, home, class_path):
     endpoint = target.endpoint
     result_topics = [f"{protocol}-results" for protocol in target.protocols]
     changelogs = [f"{protocol}-sums-changelog" for protocol in target.protocols]
-    recovered = read_topics(endpoint, [*INPUT_TOPICS, "lines", *changelogs])
+    recovered = read_topics(endpoint, [*INPUT_TOPICS, "lines", *result_topics, *changelogs])
     _check_input(recovered, disaster.ledger)
-    for topic in ("payments", *changelogs):
-        count = len(recovered[topic])
-        assert count >= disaster.required_payments, f"{topic} has {count} of {disaster.required_payments} records"
+    assert len(recovered["payments"]) >= disaster.required_payments, "archived payments are missing"
+    for results, changelog in zip(result_topics, changelogs, strict=True):
+        _check_state(recovered[results], recovered[changelog], disaster.required_payments)
 
     final_payments = _complete_input(endpoint, recovered, first_serial=len(disaster.ledger["payments"]))
     (home / SOURCE_FILE).write_text((disaster.home / SOURCE_FILE).read_text() + f"{_FINAL_LINE}\n")
@@ -59,6 +59,15 @@ def _check_input(recovered, ledger):
         found = [record for record in recovered[topic] if record.partition == partition]
         sent = [record for record in ledger[topic] if record.partition == partition]
         assert found == sent[: len(found)], f"{topic}-{partition} is not a prefix of the ledger"
+
+
+def _check_state(results, changelog, required_payments):
+    """The changelog may be compacted already, so only its last values count."""
+    updates = [record for record in results if record.key.startswith("sum/")]
+    assert len(updates) >= required_payments, f"only {len(updates)} of {required_payments} results were recovered"
+    state = {f"sum/{record.key}": int(record.value) for record in changelog}
+    for update in updates[:required_payments]:
+        assert state.get(update.key, 0) >= int(update.value), f"the recovered state lacks {update}"
 
 
 def _complete_input(endpoint, recovered, first_serial):

@@ -56,7 +56,7 @@ def promote(disaster, mode, home):
 
 
 def promote_without_disk(disaster, mode, home):
-    return _promoted(home / "data", disaster.get_remote(mode), "--recover")
+    return _promoted(home / "data", disaster.get_remote(mode), "--recover", "--take-over")
 
 
 @contextmanager

@@ -89,6 +89,20 @@ class Thread:
         return self._task is not None and not self._task.is_done
 
 
+class Timer(Thread):
+    def __init__(self, interval, function):
+        super().__init__(target=function)
+        self._interval_s = interval
+        self._cancelled = threading.Event()
+
+    def cancel(self):
+        self._cancelled.set()
+
+    def run(self):
+        if not self._cancelled.wait(self._interval_s):
+            super().run()
+
+
 def _task_id():
     return _MAIN_THREAD_ID if kernel.task is None else kernel.task.id
 
@@ -244,6 +258,7 @@ def install():
 
     threading.Lock = threading._allocate_lock = Lock
     threading.RLock, threading.Thread, threading.local = threading._PyRLock, Thread, Local
+    threading.Timer = Timer
     threading.get_ident, threading.current_thread = _task_id, Thread
     queue.SimpleQueue = queue._PySimpleQueue
     concurrent.futures.Future.__hash__ = _serial_number

@@ -212,7 +212,7 @@ def test_offsets_file_sets_the_end_offsets(restore: RestoreCommand, tmp_path: Pa
         "plain-0: offsets 0 to 99, 2 segments, 12.3 KiB; the last offset in the bucket is 239"
     )
     assert result.out.splitlines()[1].endswith(
-        ", ending before an open transaction; the last offset in the bucket is 215"
+        ", ending earlier in order not to split a transaction; the last offset in the bucket is 215"
     )
     rows = json.loads(restore("--json", "--offsets", file).out)["partitions"]
     assert rows[0]["log_end"] == 100

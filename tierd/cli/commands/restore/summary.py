@@ -215,7 +215,7 @@ def _row(restored: RestoredPartition) -> dict[str, Any]:
 def _print_planned_partitions(plan: RestorePlan) -> None:
     for partition in plan.partitions:
         contents = f"{counted(len(partition.segments), 'segment')}, {size(partition.size_bytes)}"
-        reason = ", ending before an open transaction" if partition.is_end_lowered else ""
+        reason = ", ending earlier in order not to split a transaction" if partition.is_end_lowered else ""
         cut = f"{reason}; the last offset in the bucket is {partition.source_end - 1}" if partition.is_cut else ""
         click.echo(f"{partition.name}: {format_offsets(partition.log_start, partition.log_end)}, {contents}{cut}")
         for start, stop in partition.missing:

@@ -242,3 +242,12 @@ def test_history_may_lag_a_little_without_transactions(app):
     app.poll()
     app.report(follows=False)
     assert (app.recover(), app.inexact) == ({GROUP: 3}, {})
+
+
+def test_history_that_has_grown_when_the_restore_resumes(app):
+    del app.topic.batches[0]
+    app.coverage = app.follower.flush()
+    app.topic.time_ms += MINUTE_MS
+    app.process()
+    app.report(follows=False)
+    assert (app.recover(before_resume=app.report), list(app.inexact)) == ({GROUP: 1}, [GROUP])

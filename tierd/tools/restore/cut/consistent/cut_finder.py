@@ -203,6 +203,7 @@ class ConsistentCutFinder:
             log.truncated_plan(ends[log.plan.source], first.end if is_lowered else ends[log.plan.source])
             for first, log in zip(logs, placed, strict=True)
         ]
+        usable = self.offsets.select_usable(self.until_ms, has_transactions=boundaries.has_commits)
         return truncated, replace(
             self.time,
             is_estimate=cuts.is_estimate,
@@ -212,7 +213,7 @@ class ConsistentCutFinder:
             groups_ms=groups_ms,
             is_ordered=cuts.is_ordered,
             has_transactions=boundaries.has_commits,
-            commit_ends={number: cuts.ends[log.id] for number, log in self.offsets.logs.items()},
+            commit_ends={number: cuts.ends[log.id] for number, log in usable.logs.items()},
             by_timestamps=tuple(str(log.plan.name) for log in unproven),
             unreliable=tuple(str(log.plan.name) for log in unproven if log.is_misdated or log.window.start_ms is None),
         )

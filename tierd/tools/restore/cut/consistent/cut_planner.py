@@ -4,18 +4,14 @@ The cut moves to an earlier time if only that lets the applications continue wit
 CutPointUnreadable, KeyMissing, NewerFormat and RemoteUnavailable.
 """
 
-import logging
 from collections import defaultdict
 from collections.abc import Callable
 from dataclasses import replace
 from functools import cached_property
 
-from tierd.archive.listing.commit_history import StoredHistory
 from tierd.base.ids import Uuid
 from tierd.config.topic_names import find_streams_owner
-from tierd.remote.errors import AccessRefused, ObjectArchived
-from tierd.remote.metadata.commit_coverage import MAX_STEP_BACK_MS, count_partitions
-from tierd.remote.metadata.commit_files import CommitPoint
+from tierd.remote.metadata.commit_coverage import MAX_STEP_BACK_MS
 from tierd.remote.metadata.displaced_topics import is_displaced
 from tierd.remote.metadata.group_offset_files import GroupFile
 from tierd.remote.metadata.kafka_topic_settings import KafkaTopicFile, read_kafka_topic_settings
@@ -25,30 +21,23 @@ from tierd.tools.restore.archived_metadata import ArchivedMetadata, read_metadat
 from tierd.tools.restore.cut.consistent.cut_finder import ConsistentCutFinder
 from tierd.tools.restore.cut.consistent.end_offset_history import EndOffsetHistory, read_end_offsets
 from tierd.tools.restore.cut.consistent.exact_offsets import find_exact_offsets
-from tierd.tools.restore.cut.consistent.offset_logs import Inputs, OffsetLog, OffsetLogs
+from tierd.tools.restore.cut.consistent.offset_log_reader import OffsetLogReader
+from tierd.tools.restore.cut.consistent.offset_logs import Inputs, OffsetLogs
 from tierd.tools.restore.cut.consistent.purged_ranges import NeededRange, find_needed_ranges
 from tierd.tools.restore.cut.consistent.recovery_point import choose_time
 from tierd.tools.restore.journal import ConsistentTime, InexactReason, RestoreRequest
 from tierd.tools.restore.plan import PartitionRestorePlan, RestorePlan, TopicPlan
 from tierd.tools.restore.restorer import RestoreProgress
 
-log = logging.getLogger(__name__)
-
-_MAX_LAG_MS = 90_000
-"""Nodes report at different times. Without recent transactions, snapshots can supply this much of the history."""
-_LATER_FILES = 64
-"""How many files after the cut may be needed for a point, while the writer was catching up."""
-
 
 class CutPlanner:
-    """Create it before the segments are listed: a node report that is read later may cover segments that are not."""
+    """Create it before the segments are listed: a later node report may cover segments that the listing lacks."""
 
     def __init__(self, bucket: Bucket, request: RestoreRequest) -> None:
         self._bucket = bucket
         self._request = request
         self._reports = list(read_nodes(bucket.store, bucket.keys))
-        self._coverages = [report.commit_history for report in self._reports if report.commit_history is not None]
-        self._partition_count = count_partitions(self._coverages)
+        self._commits = OffsetLogReader(bucket, self._reports)
         self._ends = EndOffsetHistory(read_end_offsets(bucket))
 
     @cached_property
@@ -79,8 +68,7 @@ class CutPlanner:
         metadata = read_metadata(self._bucket, cut.offsets_ms)
         logs = self._read_logs(plan, cut)
         logs = replace(logs, logs={number: item for number, item in logs.logs.items() if number in cut.commit_ends})
-        if cut.has_transactions:
-            logs = logs.reaching(cut.time_ms)
+        logs = logs.select_usable(cut.time_ms, has_transactions=cut.has_transactions)
         cut = replace(cut, has_commit_history=logs.has_all_partitions)
         plans = (part for topic in _list_live(plan, cut) for part in topic.partitions)
         offsets, inexact = find_exact_offsets(metadata.offsets, logs, plans, cut)
@@ -149,38 +137,13 @@ class CutPlanner:
         """Return the partitions whose history lacks the state at *cut*, with the time of an earlier point, or 0."""
         logs = self._read_logs(plan, cut).reaching(cut.time_ms)
         compacted, uncovered = _find_compacted(logs, cut), {}
-        for number, points in self._read_points(cut).items():
+        for number, points in self._commits.read_points(cut).items():
             if number in compacted or number not in logs.logs:
                 uncovered[number] = max((point.time_ms for point in points if point.time_ms < cut.time_ms), default=0)
         return uncovered
 
-    # --- the commit history ------------------------------------------------------------------------------------------
-    @cached_property
-    def _stored(self) -> StoredHistory:
-        return StoredHistory(self._bucket, (point for coverage in self._coverages for point in coverage.points))
-
-    def _read_points(self, cut: ConsistentTime) -> dict[int, list[CommitPoint]]:
-        points: dict[int, list[CommitPoint]] = {}
-        for later_files in (1, _LATER_FILES) if self._partition_count else ():
-            since_ms = min(cut.end_ms or cut.time_ms, cut.time_ms) - MAX_STEP_BACK_MS
-            try:
-                self._stored.load(since_ms, cut.time_ms, later_files)
-            except (AccessRefused, ObjectArchived) as error:
-                log.warning("cannot read the commit history: %s", error)
-                self._partition_count = 0
-                return {}
-            points = {number: self._stored.list_points(number) for number in range(self._partition_count)}
-            if all(found and found[-1].time_ms >= cut.time_ms for found in points.values()):
-                break
-        return points
-
     def _read_logs(self, plan: RestorePlan, cut: ConsistentTime) -> OffsetLogs:
-        inputs, logs = self._find_inputs(plan, cut), {}
-        for number, points in self._read_points(cut).items():
-            if recent := [point for point in points if point.time_ms >= cut.time_ms - _MAX_LAG_MS]:
-                point = next((point for point in recent if point.time_ms >= cut.time_ms), recent[-1])
-                logs[number] = OffsetLog(point, self._stored.assemble(point), inputs)
-        return OffsetLogs(logs, inputs, self._partition_count)
+        return self._commits.read_logs(self._find_inputs(plan, cut), cut)
 
     def _find_inputs(self, plan: RestorePlan, cut: ConsistentTime) -> Inputs:
         """Commits name their topic, so omit a topic if another one may have had its name at the time of the cut."""

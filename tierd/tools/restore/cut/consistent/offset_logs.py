@@ -71,6 +71,10 @@ class OffsetLogs:
     def reaching(self, time_ms: int) -> "OffsetLogs":
         return replace(self, logs={number: log for number, log in self.logs.items() if log.complete_ms >= time_ms})
 
+    def select_usable(self, time_ms: int, *, has_transactions: bool) -> "OffsetLogs":
+        """Without recent transactions, snapshots can supply the rest of a history that ends shortly before the cut."""
+        return self.reaching(time_ms) if has_transactions else self
+
     @property
     def has_all_partitions(self) -> bool:
         return 0 < self.partition_count == len(self.logs)

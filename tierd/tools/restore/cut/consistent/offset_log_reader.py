@@ -1,0 +1,56 @@
+"""Reads as much of the commit history as a cut needs. Blocking. Raises RemoteUnavailable."""
+
+import logging
+from collections.abc import Iterable
+from functools import cached_property
+
+from tierd.archive.listing.commit_history import StoredHistory
+from tierd.remote.errors import AccessRefused, ObjectArchived
+from tierd.remote.metadata.commit_coverage import MAX_STEP_BACK_MS, count_partitions
+from tierd.remote.metadata.commit_files import CommitPoint
+from tierd.remote.metadata.node_reports import NodeReport
+from tierd.remote.store_factory import Bucket
+from tierd.tools.restore.cut.consistent.offset_logs import Inputs, OffsetLog, OffsetLogs
+from tierd.tools.restore.journal import ConsistentTime
+
+log = logging.getLogger(__name__)
+
+_MAX_LAG_MS = 90_000
+"""Nodes report at different times, so a healthy history may end this long before the cut."""
+_LATER_FILES = 64
+"""How many files after the cut may be needed for a point, while the writer was catching up."""
+
+
+class OffsetLogReader:
+    def __init__(self, bucket: Bucket, reports: Iterable[NodeReport]) -> None:
+        self._bucket = bucket
+        self._coverages = [report.commit_history for report in reports if report.commit_history is not None]
+        self._partition_count = count_partitions(self._coverages)
+
+    @cached_property
+    def _stored(self) -> StoredHistory:
+        return StoredHistory(self._bucket, (point for coverage in self._coverages for point in coverage.points))
+
+    def read_points(self, cut: ConsistentTime) -> dict[int, list[CommitPoint]]:
+        """Return the points around *cut* up to which each partition is complete, oldest first."""
+        points: dict[int, list[CommitPoint]] = {}
+        for later_files in (1, _LATER_FILES) if self._partition_count else ():
+            since_ms = min(cut.end_ms or cut.time_ms, cut.time_ms) - MAX_STEP_BACK_MS
+            try:
+                self._stored.load(since_ms, cut.time_ms, later_files)
+            except (AccessRefused, ObjectArchived) as error:
+                log.warning("cannot read the commit history: %s", error)
+                self._partition_count = 0
+                return {}
+            points = {number: self._stored.list_points(number) for number in range(self._partition_count)}
+            if all(found and found[-1].time_ms >= cut.time_ms for found in points.values()):
+                break
+        return points
+
+    def read_logs(self, inputs: Inputs, cut: ConsistentTime) -> OffsetLogs:
+        logs = {}
+        for number, points in self.read_points(cut).items():
+            if recent := [point for point in points if point.time_ms >= cut.time_ms - _MAX_LAG_MS]:
+                point = next((point for point in recent if point.time_ms >= cut.time_ms), recent[-1])
+                logs[number] = OffsetLog(point, self._stored.assemble(point), inputs)
+        return OffsetLogs(logs, inputs, self._partition_count)

@@ -9,7 +9,6 @@ from tierd.base.errors import StartRefused
 from tierd.base.ids import TopicPartition
 from tierd.broker.api.delete_records import DeleteRecords
 from tierd.broker.common.audit_log import AuditFileSink, AuditLogSink, Auditor, Denial
-from tierd.broker.common.coordinator_ports import OFFSETS_TOPIC
 from tierd.broker.common.counters import Counters
 from tierd.broker.common.ports import BatchValidator, RemoteTier, Worker
 from tierd.broker.fetch.handler import FetchHandler
@@ -45,6 +44,7 @@ from tierd.broker.transactions.ports import STATE_TOPIC
 from tierd.broker.transactions.producer_ids import ProducerIdManager
 from tierd.config.model import Settings
 from tierd.config.modes import mode_of
+from tierd.config.topic_names import OFFSETS_TOPIC
 
 
 class MetadataBackupTier(OffsetBackupStore, AccessBackupStore, Protocol):

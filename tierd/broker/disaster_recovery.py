@@ -11,7 +11,6 @@ from dataclasses import replace
 from functools import partial
 
 from tierd.base.ids import PartitionId
-from tierd.broker.common.coordinator_ports import OFFSETS_TOPIC
 from tierd.broker.groups.coordinator import GroupCoordinator, OffsetsLog
 from tierd.broker.groups.errors import CoordinatorNotAvailable
 from tierd.broker.groups.offset_backup import BackupMerge, RestoreCounts, restore
@@ -23,6 +22,7 @@ from tierd.broker.topics.key_partitioner import partition_of
 from tierd.broker.transactions.coordinator import TransactionCoordinator
 from tierd.broker.transactions.ports import Marker, MarkerChannel
 from tierd.config.topic_definitions import TopicConfigError
+from tierd.config.topic_names import OFFSETS_TOPIC
 from tierd.remote.metadata.group_offset_files import GroupFile, GroupOffset, GroupOffsets
 from tierd.storage.state.fetched_outcomes import is_mirrored
 

@@ -9,9 +9,9 @@ from confluent_kafka.admin import AdminClient
 from broker.client import Client
 from broker.running import RunningBroker, running
 from kit.clients import traffic
-from tierd.broker.common.coordinator_ports import OFFSETS_TOPIC
 from tierd.broker.groups.classic.model import GroupRecord
 from tierd.broker.groups.record_codec import decode_group
+from tierd.config.topic_names import OFFSETS_TOPIC
 from tierd.storage.format.records import iter_records
 from tierd.wire.api_versions import ApiKey
 from tierd.wire.errors import ErrorCode

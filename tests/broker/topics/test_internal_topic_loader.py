@@ -7,11 +7,11 @@ import pytest
 
 from broker.client import Client
 from broker.running import RunningBroker, running
-from tierd.broker.common.coordinator_ports import OFFSETS_TOPIC
 from tierd.broker.monitoring.problems import list_problems
 from tierd.broker.transactions.ports import STATE_TOPIC
 from tierd.broker.transactions.record_codec import encode_key
 from tierd.config.coordinators import TransactionSettings
+from tierd.config.topic_names import OFFSETS_TOPIC
 from tierd.status.problems import ProblemKind
 from tierd.storage.format.batch import encode_batch
 from tierd.storage.format.records import Record

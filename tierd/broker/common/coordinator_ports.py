@@ -8,7 +8,6 @@ from tierd.base.ids import Uuid
 from tierd.wire.errors import ErrorCode
 from tierd.wire.header import RequestHeader
 
-OFFSETS_TOPIC: Final = "__consumer_offsets"
 NO_OFFSET: Final = {"committed_offset": -1, "committed_leader_epoch": -1, "metadata": ""}
 
 Fields = dict[str, object]

@@ -5,7 +5,7 @@ from typing import Any
 
 from tierd.base.errors import TierdError
 from tierd.base.ids import TopicPartition
-from tierd.broker.common.coordinator_ports import OFFSETS_TOPIC, Fields
+from tierd.broker.common.coordinator_ports import Fields
 from tierd.broker.groups.coordinator import GroupCoordinator
 from tierd.broker.groups.errors import CoordinatorNotAvailable, GroupMemoryFull, GroupRecordTooLarge
 from tierd.broker.groups.memory_limit import Commits, commit_bytes, offsets_growth_bytes
@@ -14,6 +14,7 @@ from tierd.broker.groups.pending_offsets import supersedes
 from tierd.broker.groups.shard import Shard
 from tierd.broker.transactions.error_translation import translate_error
 from tierd.broker.transactions.ports import TransactionVerifier, VerificationQuery
+from tierd.config.topic_names import OFFSETS_TOPIC
 from tierd.storage.errors import ProducerFenced
 from tierd.wire.api_versions import ApiKey
 from tierd.wire.errors import ErrorCode

@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from tierd.base.errors import DiskFull
 from tierd.base.ids import NO_ID, TopicPartition
-from tierd.broker.common.coordinator_ports import OFFSETS_TOPIC, Fields, Handler, TopicLookup, group_by_topic
+from tierd.broker.common.coordinator_ports import Fields, Handler, TopicLookup, group_by_topic
 from tierd.broker.common.regex import InvalidPattern, Pattern
 from tierd.broker.common.tasks import iter_yielding
 from tierd.broker.topics.key_partitioner import partition_of
@@ -17,6 +17,7 @@ from tierd.broker.transactions.error_translation import translate_error
 from tierd.broker.transactions.metadata import State, TransactionMetadata
 from tierd.broker.transactions.ports import VerificationQuery
 from tierd.broker.transactions.state_machine import TV2, Producer, ProducerIdSource, TransactionError
+from tierd.config.topic_names import OFFSETS_TOPIC
 from tierd.config.topic_precedence import is_internal
 from tierd.wire.api_versions import ApiKey
 from tierd.wire.errors import ErrorCode

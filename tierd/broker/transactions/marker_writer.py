@@ -7,7 +7,6 @@ from typing import Protocol
 from tierd.base.clock import Clock
 from tierd.base.errors import TierdError
 from tierd.base.ids import TopicPartition
-from tierd.broker.common.coordinator_ports import OFFSETS_TOPIC
 from tierd.broker.common.error_codes import error_code_for
 from tierd.broker.common.ports import RemoteTier, is_fenced
 from tierd.broker.common.tasks import iter_yielding
@@ -15,6 +14,7 @@ from tierd.broker.partitions.group_commit import GroupCommitter
 from tierd.broker.partitions.manager import PartitionManager
 from tierd.broker.partitions.partition import Partition
 from tierd.broker.transactions.ports import Marker
+from tierd.config.topic_names import OFFSETS_TOPIC
 from tierd.storage.errors import AppendRefused, StorageFailed
 from tierd.wire.errors import ErrorCode
 

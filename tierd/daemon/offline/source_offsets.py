@@ -12,8 +12,8 @@ from pathlib import Path
 
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import NO_ID, TopicPartition
-from tierd.broker.common.coordinator_ports import OFFSETS_TOPIC
 from tierd.broker.groups.log_replay import GroupReplay
+from tierd.config.topic_names import OFFSETS_TOPIC
 from tierd.remote.metadata.group_offset_files import GroupOffset
 from tierd.remote.metadata.kafka_group_offsets import LogPosition
 from tierd.storage.errors import UnknownFormat

@@ -8,11 +8,11 @@ from dataclasses import asdict
 from tierd.base.clock import format_utc
 from tierd.base.text import counted
 from tierd.broker.broker import Broker
-from tierd.broker.common.coordinator_ports import OFFSETS_TOPIC
 from tierd.broker.disaster_recovery import merge_groups
 from tierd.broker.groups.offset_backup import OffsetBackup
 from tierd.broker.partitions.manager import PartitionManager
 from tierd.broker.partitions.registry import Registry
+from tierd.config.topic_names import OFFSETS_TOPIC
 from tierd.daemon.metadata_backups import MetadataBackupClient
 from tierd.daemon.startup.repair_reports import report_notes
 from tierd.storage.log.log import Log

@@ -10,12 +10,12 @@ from functools import partial
 from tierd.base.errors import DiskFull
 from tierd.base.ids import PartitionId, Uuid
 from tierd.broker.broker import Broker
-from tierd.broker.common.coordinator_ports import OFFSETS_TOPIC
 from tierd.broker.partitions.log_startup import LogCorrection
 from tierd.broker.partitions.manager import PartitionManager
 from tierd.broker.partitions.registry import INHERITED, Registry, TopicRow
 from tierd.broker.partitions.repair_log import RepairLog
 from tierd.config.authorization import AccessSettings
+from tierd.config.topic_names import OFFSETS_TOPIC
 from tierd.daemon.metadata_backups import MetadataBackupClient
 from tierd.daemon.startup import acl_recovery, group_recovery
 from tierd.daemon.startup.log_bounds import LogBoundsRecord

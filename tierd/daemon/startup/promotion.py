@@ -13,7 +13,6 @@ from tierd.base.disk import Disk
 from tierd.base.errors import RemoteUnavailable, StartRefused
 from tierd.base.ids import PartitionId
 from tierd.broker.broker import Broker
-from tierd.broker.common.coordinator_ports import OFFSETS_TOPIC
 from tierd.broker.disaster_recovery import restore_partitions
 from tierd.broker.partitions.manager import PartitionManager
 from tierd.broker.partitions.registry import INHERITED, Registry, TopicRow
@@ -22,6 +21,7 @@ from tierd.broker.topics.replication import accept_cluster_factors
 from tierd.broker.transactions.producer_ids import skip_earlier_ids
 from tierd.config.authorization import AccessSettings
 from tierd.config.source_policy import SourcePolicy
+from tierd.config.topic_names import OFFSETS_TOPIC
 from tierd.config.topic_precedence import TopicDefaults
 from tierd.config.topic_settings import MAX_PARTITIONS
 from tierd.daemon import registry_state

@@ -10,6 +10,7 @@ from functools import cached_property
 
 from tierd.archive.catalog.topic_state import TopicState
 from tierd.base.ids import PartitionId, Uuid
+from tierd.config.topic_names import OFFSETS_TOPIC
 from tierd.config.topic_precedence import is_internal
 from tierd.remote.metadata.claims import OwnerClaim
 from tierd.remote.metadata.heads import Head
@@ -22,7 +23,6 @@ from tierd.tiering.startup.witnesses import BucketWitness, DataWitness, GroupBac
 
 NEVER = 2**63 - 1
 """The first append to an offline partition. It supersedes nothing, so all its records stay valid when it returns."""
-_OFFSETS_TOPIC = "__consumer_offsets"
 _EMPTY = LogBounds()
 
 
@@ -273,7 +273,7 @@ class _Comparison:
         if assigned <= local.bounds.end:
             return
         kind = RepairKind.REPORT_RECENT_STATE_LOST
-        if local.topic == _OFFSETS_TOPIC and not self.start.is_mirror:
+        if local.topic == OFFSETS_TOPIC and not self.start.is_mirror:
             backup = None if self.bucket is None else self.bucket.groups
             if backup is not None and backup.log_ends.get(part, 0) >= assigned:
                 return
@@ -287,9 +287,9 @@ class _Comparison:
         backup = None if self.bucket is None else self.bucket.groups
         if baseline is None or backup is None:
             return
-        logs = {part: local for part, local in self.data.logs.items() if local.topic == _OFFSETS_TOPIC}
+        logs = {part: local for part, local in self.data.logs.items() if local.topic == OFFSETS_TOPIC}
         if not logs and backup.has_offsets:
-            yield Repair(RepairKind.RESTORE_GROUPS, _OFFSETS_TOPIC)
+            yield Repair(RepairKind.RESTORE_GROUPS, OFFSETS_TOPIC)
         for part, local in logs.items():
             end = min(baseline.ends.get(part.partition, 0), local.bounds.end)
             backed_up = backup.log_ends.get(part)
@@ -302,7 +302,7 @@ class _Comparison:
                 lacks_records = backed_up > end or (backed_up > 0 and part.partition in baseline.damaged)
                 shared = min(end, backed_up) if lacks_records else None
             if shared is not None:
-                yield Repair(RepairKind.RESTORE_GROUPS, _OFFSETS_TOPIC, part.topic_id, part.partition, start=shared)
+                yield Repair(RepairKind.RESTORE_GROUPS, OFFSETS_TOPIC, part.topic_id, part.partition, start=shared)
 
     def _compare_access(self) -> Iterator[Repair]:
         baseline = self.state.access

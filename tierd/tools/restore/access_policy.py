@@ -6,6 +6,7 @@ from typing import Any, Final, NamedTuple
 
 from tierd.base.clock import format_timestamp
 from tierd.base.text import counted, list_some
+from tierd.config.topic_precedence import COMPACTED_INTERNAL_TOPICS
 from tierd.remote.metadata.acl_quota_files import AclRow, QuotaRow
 from tierd.remote.metadata.kafka_access import TABLE_NOUNS, KafkaAccessFile
 from tierd.remote.metadata.kafka_read_state import ReadState
@@ -20,7 +21,6 @@ _OPERATIONS: Final = range(2, 16)
 _CLUSTER_WIDE_OPERATIONS: Final = (2, 6, 7, 9, 11)
 """All, Delete, Alter, ClusterAction and AlterConfigs. On the cluster, each gives control of every topic."""
 
-_BROKER_TOPICS: Final = frozenset({"__consumer_offsets", "__transaction_state", "__share_group_state"})
 _USER: Final = "User:"
 _MAX_LISTED_USERS: Final = 50
 
@@ -167,7 +167,7 @@ def _check_target(target: AccessTarget, acls: Sequence[Acl], allow: Sequence[Acl
 
 def _describe_reach(acls: Sequence[Acl], target: AccessTarget, verb: str) -> Iterator[str]:
     """Name the first of *acls* that covers other topics of the target, and the first that covers other groups."""
-    topics = set(target.other_topics) - _BROKER_TOPICS
+    topics = set(target.other_topics) - COMPACTED_INTERNAL_TOPICS
     for resource_type, plural, names in ((_TOPIC, "topics", topics), (_GROUP, "groups", target.other_groups)):
         for acl in acls:
             if covered := sorted(printable(name) for name in names if acl.covers(resource_type, name)):

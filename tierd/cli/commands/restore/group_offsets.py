@@ -10,10 +10,10 @@ from tierd.base.clock import SystemClock
 from tierd.base.disk import Disk
 from tierd.base.ids import TopicPartition
 from tierd.base.text import counted
-from tierd.broker.common.coordinator_ports import OFFSETS_TOPIC
 from tierd.broker.partitions.registry import TopicRow
 from tierd.broker.topics.key_partitioner import partition_of
 from tierd.config.model import Settings
+from tierd.config.topic_names import OFFSETS_TOPIC
 from tierd.storage.format.batch import encode_batch
 from tierd.storage.format.records import Record
 from tierd.tools.restore.generated_partition import EPOCH, make_partition

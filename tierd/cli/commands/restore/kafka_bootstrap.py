@@ -5,8 +5,8 @@ from pathlib import Path
 
 from tierd.base.disk import Disk, write_atomically
 from tierd.base.errors import StartRefused
-from tierd.broker.common.coordinator_ports import OFFSETS_TOPIC
 from tierd.broker.partitions.registry import TopicRow
+from tierd.config.topic_names import OFFSETS_TOPIC
 from tierd.storage.format import file_names
 from tierd.storage.format.metadata_files import parse_meta_properties
 from tierd.tools.restore.access_policy import AccessPlan

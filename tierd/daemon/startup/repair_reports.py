@@ -18,7 +18,10 @@ _NOTES = {
     RepairKind.RESTORE_TOPIC: "this host was outdated: restored {} from the bucket",
     RepairKind.RESTORE_PARTITIONS: "this host was outdated: restored partitions of {} from the bucket",
     RepairKind.ADVANCE_LOG: "the disk was behind the bucket in {}: the uploaded records are read from there",
-    RepairKind.DISCARD_LOG: "the local log of {} may differ from the bucket's: moved it to set-aside/",
+    RepairKind.DISCARD_LOG: (
+        "the local log of {} may differ from the bucket's: moved it to set-aside/. A group that had read it may skip "
+        "records unless you reset it to the first divergent offset, which this startup has logged"
+    ),
     RepairKind.REFETCH_OFFSETS: "the disk had lost records of {}: they are fetched again if the source has them",
     RepairKind.RAISE_LOG_START: "the data directory was outdated: repeated the deletion of records in {}",
     RepairKind.REPEAT_ERASURE: "the data directory was outdated: repeated the erasure of records in {}",
@@ -36,6 +39,9 @@ def report_repairs(repair_log: RepairLog, repairs: Sequence[Repair], now_ms: int
     for kind, text in _NOTES.items():
         if selected := select_repairs(repairs, kind):
             notes.append(text.format(_list_names(selected)))
+    for repair in select_repairs(repairs, RepairKind.DISCARD_LOG):
+        fields = {"partition": f"{repair.topic}-{repair.partition}", "offset": repair.start}
+        log.warning("the bucket's records replace the local ones from the first divergent offset", extra=fields)
     losses = [_to_loss(repair, why) for repair in repairs if (why := _describe_loss(repair)) is not None]
     for loss in losses:
         log.error("%s", loss.why, extra={"partition": f"{loss.topic}-{loss.partition}"})

@@ -66,7 +66,8 @@ def test_last_run_completes_a_standby(capsys, tmp_path, target):
     cluster.advance()
     assert (cluster.limits(), cluster.limits()) == ([], [])
     assert (cluster.times(0), cluster.times(1)) == ([10_001, 10_002, 20_001, 20_002, 30_002], [10_001, 20_001])
-    assert cluster.times(0, unread=True) == [30_002]
+    # Without a commit history, the last snapshot may have offsets of the transaction that the cut removes.
+    assert cluster.times(0, unread=True) == [20_001, 20_002, 30_002]
 
     cluster.advance()
     for words in (["--consistent"], []):

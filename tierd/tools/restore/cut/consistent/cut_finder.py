@@ -311,7 +311,7 @@ class ConsistentCutFinder:
 
         A transaction's offsets appear with its marker in `__consumer_offsets`, which may long precede the others.
         """
-        removed = [txn for log in logs for txn in log.unfinished]
+        removed = [txn for log in logs if log.plan.name.topic not in self.assumed for txn in log.unfinished]
         removed += (txn for log in logs for txn in log.ended() if txn.is_commit and cuts.removes(txn))
         for archived in self.history.until(time_ms):
             if all((archived.of(txn.partition) or 0) <= txn.first for txn in removed):

@@ -81,7 +81,8 @@ def test_lost_starts_unknown_ends_and_tiered_offsets_are_reported(tmp_path, caps
                 return node.run_command("copy", "--wait", "--roll", expect=None).returncode
 
             expect([("lost in bucket", "tiered", 0, [0, 40]), ("unarchived", "tiered", 0, [0, 40])])
-            assert "only in Kafka's own tiered storage" in tierd(capsys, "status", *node.location_args).out
+            details = tierd(capsys, "status", "--partitions", *node.location_args).out
+            assert "only in Kafka's own tiered storage" in " ".join(details.split())
             assert (copy(), tierd(capsys, "verify", *remote).code) == (3, 1)
             assert tierd(capsys, "gaps", "accept", "tiered-0", "--why", "mirrored", *node.location_args).code == 0
             until("the upload", lambda: copy() == 0, timeout_s=WAIT_S)

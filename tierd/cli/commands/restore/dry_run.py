@@ -21,6 +21,8 @@ def predict_losses(bucket: Bucket, summary: RestoreSummary) -> Iterator[str]:
 
 
 def _has_unaccepted_loss(bucket: Bucket, part: PartitionRestorePlan) -> bool:
+    if part.needed:  # the head has these among its accepted gaps
+        return True
     if not part.missing:
         return False
     stored = None

@@ -4,15 +4,16 @@ A file is zstd-compressed JSON lines: a header, the ACLs, the quotas, and a row 
 immutable, and the one with the highest (epoch, sequence) is current. They contain nothing derived from passwords.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from dataclasses import dataclass
+from typing import Any
 
 import zstandard
 
 from tierd.base.errors import CorruptFile
-from tierd.base.text import counted
-from tierd.remote.metadata.json_document import VERSION, check_version
-from tierd.remote.metadata.json_lines import MAX_ROWS_PER_LINE, describe_parse_error, read_lines, write_lines
+from tierd.remote.metadata.json_document import VERSION
+from tierd.remote.metadata.json_lines import describe_parse_error, write_lines
+from tierd.remote.metadata.row_tables import encode_tables, parse_tables
 
 AclRow = tuple[int, int, str, str, str, int, int]
 """Resource type, pattern type, name, principal, host, operation and permission, with Kafka's numeric codes."""
@@ -48,38 +49,31 @@ def encode_access(file: AccessFile) -> bytes:
 def _to_lines(file: AccessFile) -> Iterator[object]:
     header = {"version": VERSION, "taken_ms": file.taken_ms, "enforced": file.enforced, "users": file.users}
     yield {**header, "revision": file.revision} if file.revision else header
-    tables: tuple[tuple[str, Sequence[object]], ...] = (("acls", file.acls), ("quotas", file.quotas))
-    for name, rows in tables:
-        for start in range(0, len(rows), MAX_ROWS_PER_LINE):
-            yield {name: rows[start : start + MAX_ROWS_PER_LINE]}
-    yield {"rows": len(file.acls) + len(file.quotas)}
+    yield from encode_tables({"acls": file.acls, "quotas": file.quotas})
 
 
 def parse_access(raw: bytes, where: str) -> AccessFile:
     """Parse a backup of the ACLs and quotas. Raise NewerFormat, or CorruptFile if the file is invalid or truncated."""
-    acls, quotas = list[AclRow](), list[QuotaRow]()
     try:
-        lines = read_lines(raw, where)
-        head = next(lines)
-        check_version(head["version"], where)
-        for line in lines:
-            if "rows" in line:
-                if line["rows"] != len(acls) + len(quotas) or next(lines, None) is not None:
-                    found = counted(len(acls) + len(quotas), "row")
-                    raise CorruptFile(where, 0, f"found {found}, expected {line['rows']}")
-                return AccessFile(
-                    taken_ms=int(head["taken_ms"]),
-                    enforced=bool(head["enforced"]),
-                    users=int(head["users"]),
-                    acls=tuple(acls),
-                    quotas=tuple(quotas),
-                    revision=int(head.get("revision", 0)),
-                )
-            acls += [_parse_acl(*row) for row in line.get("acls", ())]
-            quotas += [(str(entity), str(key), float(value)) for entity, key, value in line.get("quotas", ())]
+        head, rows = parse_tables(raw, where, {"acls": _parse_acls, "quotas": _parse_quotas})
+        return AccessFile(
+            taken_ms=int(head["taken_ms"]),
+            enforced=bool(head["enforced"]),
+            users=int(head["users"]),
+            acls=tuple(rows["acls"]),
+            quotas=tuple(rows["quotas"]),
+            revision=int(head.get("revision", 0)),
+        )
     except (ValueError, OverflowError, KeyError, TypeError, StopIteration, zstandard.ZstdError) as error:
         raise CorruptFile(where, 0, f"not an access file: {describe_parse_error(error)}") from error
-    raise CorruptFile(where, 0, "the file is truncated: its last line is missing")
+
+
+def _parse_acls(rows: Any) -> list[AclRow]:
+    return [_parse_acl(*row) for row in rows]
+
+
+def _parse_quotas(rows: Any) -> list[QuotaRow]:
+    return [(str(entity), str(key), float(value)) for entity, key, value in rows]
 
 
 def _parse_acl(

@@ -5,16 +5,17 @@ The rows have the form of those in `acl_quota_files`. Nothing here is derived fr
 
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, Generic, TypeVar
 
 import zstandard
 
 from tierd.base.errors import CorruptFile
-from tierd.base.text import counted
 from tierd.remote.metadata.acl_quota_files import AclRow, QuotaRow
-from tierd.remote.metadata.json_document import VERSION, DocumentCodec, check_version
-from tierd.remote.metadata.json_lines import MAX_ROWS_PER_LINE, describe_parse_error, read_lines, write_lines
+from tierd.remote.metadata.json_document import VERSION, DocumentCodec
+from tierd.remote.metadata.json_lines import describe_parse_error, write_lines
 from tierd.remote.metadata.kafka_read_state import ReadState
+from tierd.remote.metadata.row_tables import encode_tables, parse_tables
 
 Row = TypeVar("Row")
 
@@ -80,31 +81,18 @@ def encode_kafka_access(file: KafkaAccessFile) -> bytes:
 def _to_lines(file: KafkaAccessFile) -> Iterator[object]:
     states = {name: {"state": table.state, "read_ms": table.read_ms} for name, table in file.tables.items()}
     yield {"version": VERSION, "taken_ms": file.taken_ms, **states}
-    for name, table in file.tables.items():
-        for start in range(0, len(table.rows), MAX_ROWS_PER_LINE):
-            yield {name: table.rows[start : start + MAX_ROWS_PER_LINE]}
-    yield {"rows": sum(len(table.rows) for table in file.tables.values())}
+    yield from encode_tables({name: table.rows for name, table in file.tables.items()})
 
 
 def parse_kafka_access(raw: bytes, where: str) -> KafkaAccessFile:
     """Raises NewerFormat, or CorruptFile if the file is invalid or truncated."""
-    rows: dict[str, list[Any]] = {name: [] for name in _ROW_CODECS}
+    parsers = {name: partial(codec.validate, where=where) for name, codec in _ROW_CODECS.items()}
     try:
-        lines = read_lines(raw, where)
-        head = next(lines)
-        check_version(head["version"], where)
-        for line in lines:
-            if "rows" in line:
-                count = sum(map(len, rows.values()))
-                if line["rows"] != count or next(lines, None) is not None:
-                    raise CorruptFile(where, 0, f"found {counted(count, 'row')}, expected {line['rows']!r}")
-                tables = {name: _to_table(head[name], found) for name, found in rows.items()}
-                return KafkaAccessFile(taken_ms=int(head["taken_ms"]), **tables)
-            for name, codec in _ROW_CODECS.items():
-                rows[name] += codec.validate(line.get(name, []), where)
+        head, rows = parse_tables(raw, where, parsers)
+        tables = {name: _to_table(head[name], found) for name, found in rows.items()}
+        return KafkaAccessFile(taken_ms=int(head["taken_ms"]), **tables)
     except (ValueError, OverflowError, KeyError, TypeError, StopIteration, zstandard.ZstdError) as error:
         raise CorruptFile(where, 0, f"not a snapshot of ACLs and quotas: {describe_parse_error(error)}") from error
-    raise CorruptFile(where, 0, "the file is truncated: its last line is missing")
 
 
 def _to_table(header: Mapping[str, Any], rows: list[Any]) -> AccessTable[Any]:

@@ -238,7 +238,7 @@ class PartitionDirectory:
 
     def _apply_purges(self, missing: Sequence[LostRange]) -> Iterator[LostRange]:
         """Purged offsets are lost only if a group needs them."""
-        purged = [(gap.start, gap.stop) for gap in self.plan.purged]
+        purged = self.plan.purged_spans
         for lost in missing:
             for start, stop in uncovered(purged, lost.start, lost.stop):
                 yield replace(lost, start=start, stop=stop)

@@ -97,6 +97,10 @@ class PartitionRestorePlan:
         return tuple(gap for gap in self.evidence.purged if gap.stop > self.log_start)
 
     @property
+    def purged_spans(self) -> list[Span]:
+        return [(gap.start, gap.stop) for gap in self.purged]
+
+    @property
     def missing(self) -> tuple[tuple[int, int], ...]:
         """The offsets that no segment has, except for the purged ones that no group needs."""
         ends = (self.log_start, *(prefix.stop for prefix in self.prefixes))
@@ -112,7 +116,7 @@ class PartitionRestorePlan:
         return () if self.is_cut else self._without_purged(after)
 
     def _without_purged(self, spans: Iterable[Span]) -> tuple[Span, ...]:
-        return tuple(subtract(spans, [(gap.start, gap.stop) for gap in self.purged]))
+        return tuple(subtract(spans, self.purged_spans))
 
     def without_consumed(self, start: int) -> "PartitionRestorePlan":
         """Return the plan without the offsets below *start*, which an application had consumed and purged."""

@@ -56,7 +56,7 @@ def _apply_to_partition(
 ) -> PartitionRestorePlan:
     if not plan.evidence.purged_to:
         return plan
-    purged = [(gap.start, gap.stop) for gap in plan.purged]
+    purged = plan.purged_spans
     losses = [*plan.missing, *subtract(plan.evidence.lost, purged)]
     start = _find_start(plan.name.topic, (plan.log_start, plan.log_end), plan.evidence.purged_to, offsets, losses)
     plan = replace(plan, needed=tuple(find_needed(purged, offsets, plan.log_end)))

@@ -21,7 +21,7 @@ from tierd.tiering.commit_history.source import (
 )
 from tierd.tiering.upload.log_boundaries import LogFile, open_log
 from tierd.watch.cluster.cluster_poller import ClusterPoller
-from tierd.watch.log_dirs.kafka_checkpoints import read_epochs
+from tierd.watch.log_dirs.kafka_checkpoints import is_in_epoch
 
 
 class WatchedOffsetsTopic:
@@ -59,7 +59,7 @@ class WatchedOffsetsTopic:
         found = {}
         for name, ends in self._poller.cluster.ends([TopicPartition(OFFSETS_TOPIC, n) for n in numbers]).items():
             for directory in (log_dir / partition_directory(name) for log_dir in log_dirs):
-                if not ends.high_watermark or _is_in_epoch(directory, ends.leader_epoch):
+                if not ends.high_watermark or is_in_epoch(directory, ends.leader_epoch):
                     self._directories[name.partition] = directory
                     found[name.partition] = LogEnd(ends.high_watermark, ends.leader_epoch)
         return found
@@ -80,10 +80,6 @@ class WatchedOffsetsTopic:
         led = {number for number, placement in placements.items() if placement.leader == node}
         doubtful = {TopicPartition(OFFSETS_TOPIC, number) for number in led if placements[number].in_sync - {node}}
         return led - {name.partition for name in await self._poller.find_unconfirmed(doubtful)}
-
-
-def _is_in_epoch(directory: Path, leader_epoch: int) -> bool:
-    return any(last.epoch == leader_epoch for last in read_epochs(directory)[-1:])
 
 
 def read_batches(directory: Path, offset: int) -> bytes:

@@ -34,13 +34,18 @@ def applicable_ends(
     replicated = cache(lambda log_dir: _read(log_dir / file_names.REPLICATION_CHECKPOINT))
 
     def fits(replica: Replica, ends: EndOffsets) -> bool:
-        is_in_epoch = any(last.epoch == ends.leader_epoch for last in read_epochs(replica.directory)[-1:])
-        if is_in_epoch or ends.high_watermark <= replicated(replica.directory.parent).get(replica.name, 0):
+        is_current = is_in_epoch(replica.directory, ends.leader_epoch)
+        if is_current or ends.high_watermark <= replicated(replica.directory.parent).get(replica.name, 0):
             with suppress(CorruptFile, OSError):
                 return replica.is_same_topic()
         return False
 
     return {replica.id: ends for replica in replicas if (ends := reported.get(replica.name)) and fits(replica, ends)}
+
+
+def is_in_epoch(directory: Path, leader_epoch: int) -> bool:
+    """Return whether *leader_epoch* is the replica's latest."""
+    return any(last.epoch == leader_epoch for last in read_epochs(directory)[-1:])
 
 
 def read_epochs(directory: Path) -> list[EpochStart]:

@@ -201,7 +201,7 @@ def _planned_row(partition: PartitionRestorePlan) -> dict[str, Any]:
         "bytes": partition.size_bytes,
         "missing": partition.missing,
         "consumed": partition.consumed,
-        "purged": [(gap.start, gap.stop) for gap in partition.purged],
+        "purged": partition.purged_spans,
     }
 
 

@@ -184,3 +184,6 @@ def _convert_keystore(properties: dict[str, str]) -> None:
         del properties["ssl.keystore.location"]
         properties.pop("ssl.keystore.password", None)
         properties |= {"ssl.certificate.location": location, "ssl.key.location": location}
+
+
+normalize_properties = to_librdkafka

@@ -1,6 +1,7 @@
 """Builds Python's TLS context from librdkafka's `ssl.*` properties. All functions raise UsageError."""
 
 import os
+import re
 import ssl
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
@@ -9,6 +10,27 @@ from pathlib import Path
 from tierd.base.errors import UsageError
 from tierd.config.input_files import MAX_CREDENTIAL_BYTES, bounded_path
 from tierd.kafka_client.client_properties import read_named_file
+
+_PROPERTIES = re.compile(
+    r"(ssl|https)\.ca\.(location|pem)|ssl\.(certificate|key)\.(location|pem)|ssl\.key\.password"
+    r"|ssl\.keystore\.(location|password)|ssl\.(crl\.location|cipher\.suites|endpoint\.identification\.algorithm)"
+    r"|enable\.ssl\.certificate\.verification"
+)
+
+
+def is_tls_property(name: str) -> bool:
+    """Return whether this module honors the normalized property *name*."""
+    return _PROPERTIES.fullmatch(name) is not None
+
+
+class TlsContextCache:
+    """The context for new connections to brokers."""
+
+    def __init__(self, properties: Mapping[str, str]) -> None:
+        self._context = create_context(properties, properties.get("ssl.enabled.protocols"))
+
+    def current(self) -> ssl.SSLContext:
+        return self._context
 
 
 def create_context(properties: Mapping[str, str], versions: str | None) -> ssl.SSLContext:

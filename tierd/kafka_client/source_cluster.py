@@ -117,6 +117,8 @@ class FetchResult(NamedTuple):
     """The client delays its next Fetch to this broker by this time."""
     checks_epochs: bool = True
     """Whether the broker has compared `last_fetched_epoch` with its log."""
+    transfer_ms: float = 0
+    """The time from the first byte of the response to its last."""
 
 
 class SourceCluster(Protocol):

@@ -43,6 +43,7 @@ def test_default_configuration_is_valid_private_and_deletes_nothing(init, tmp_pa
     settings = settings_in(tmp_path)
     assert (settings.data_dirs, str(settings.http.address)) == ((Path("/var/lib/tierd/data"),), "127.0.0.1:9644")
     assert (settings.topics, settings.defaults) == ({}, {})
+    assert settings.remote.compression == "zstd"
     modes = {path.name: path.stat().st_mode & 0o777 for path in (tmp_path / "etc").iterdir()}
     assert modes == {"tierd.toml": 0o640, "tierd.env": 0o600, "tierd.service": 0o644}
 
@@ -87,7 +88,7 @@ def test_options_are_written_with_absolute_paths(init, tmp_path):
     sets = [
         "retention.ms=30d",
         "topics.a.b.retention.ms=1d",
-        "remote.compression=zstd",
+        "remote.compression=none",
         "remote.s3.ca.bundle=ca.pem",
         "tierd.audit.file=log/audit.json",
         "listeners.SECOND.address=127.0.0.1:9093",

@@ -74,7 +74,7 @@ _TABLES: Mapping[str, tuple[_Entry, ...]] = {
         ),
         _Entry("url", "s3://BUCKET/PREFIX/", "The bucket, which must exist, or file:DIR.", (WATCH, MIRROR)),
         _Entry("cache.bytes", "20GiB", "Disk space for data that is read from the bucket."),
-        _Entry("compression", "zstd", "Compress segments in the bucket."),
+        _Entry("compression", "zstd", "Compress segments in the bucket: zstd or none."),
     ),
     "remote.s3": (
         _Entry("endpoint", "https://s3.example.org", "For servers other than AWS. Credentials: see the .env file."),
@@ -144,7 +144,7 @@ def render_config(mode: str, values: Mapping[str, Value], topics: Mapping[str, M
 def render_sample_config() -> str:
     """Return the text of docs/tierd.toml."""
     values = {"data": "/var/lib/tierd/data", "http.address": "127.0.0.1:9644", "remote.url": "s3://archive/kafka/"}
-    return render_config(OWN, values, {})
+    return render_config(OWN, {**values, "remote.compression": "zstd"}, {})
 
 
 def _render_table(entries: list[_Entry], values: Mapping[str, Value]) -> Iterator[str]:

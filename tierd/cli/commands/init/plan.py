@@ -119,7 +119,7 @@ def _with_default_directories(options: CommandLineOptions) -> CommandLineOptions
 
 def _collect_values(options: CommandLineOptions, settings: Settings) -> dict[str, Value]:
     """Return what the file must set: the values as they were typed, except that paths are absolute."""
-    values: dict[str, Value | None] = {"http.address": _HTTP_ADDRESS}
+    values: dict[str, Value | None] = {"http.address": _HTTP_ADDRESS, "remote.compression": "zstd"}
     for text in options.sets:
         path, _, value = text.partition("=")
         if (field := find_field(path := path.strip())) is not None:

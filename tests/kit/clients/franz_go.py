@@ -35,14 +35,14 @@ def go(*words: str, cwd: Path = MODULE) -> str:
 
 
 @functools.cache
-def program() -> Path:
-    """Build the client and return its path in the test cache. Safe against concurrent test runs."""
+def program(name: str = "franz", package: str = ".") -> Path:
+    """Build a program and return its path in the test cache. Safe against concurrent test runs."""
     require_go()
     cache_dir = Path.home() / ".cache" / "tierd-tests"
     cache_dir.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(dir=cache_dir) as fresh:
-        go("build", "-o", f"{fresh}/franz", ".")
-        return Path(fresh, "franz").rename(cache_dir / "franz")
+        go("build", "-o", f"{fresh}/{name}", package)
+        return Path(fresh, name).rename(cache_dir / name)
 
 
 def run(address: str, action: str, *words: object, stdin: str | None = None) -> str:

@@ -579,6 +579,13 @@ class GetDeleteRetention(Request[int | None]):
 
 
 @dataclass(frozen=True)
+class GetSourceTopicId(Request[Uuid | None]):
+    """A request for the source's id of a mirrored topic in the topics snapshot. It is NO_ID if the source had none."""
+
+    topic_id: Uuid
+
+
+@dataclass(frozen=True)
 class RetireTopic(Request[None]):
     """A request to record that a completely uploaded topic stays in the bucket without a local topic."""
 

@@ -88,7 +88,7 @@ def find_produce_error(topic: str) -> int:
 def send_produce_frames(address: str, topic: str, frames: Iterator[bytes]) -> None:
     """Send results of `produce_frame`, several at a time. Raise RuntimeError on any error code."""
     error_at = find_produce_error(topic)
-    response, in_flight = memoryview(bytearray(4096)), 0
+    response, in_flight = memoryview(bytearray(1 << 16)), 0
     with connect(address) as sock:
         while True:
             while in_flight < _IN_FLIGHT and (frame := next(frames, None)) is not None:
@@ -99,7 +99,8 @@ def send_produce_frames(address: str, topic: str, frames: Iterator[bytes]) -> No
             _receive(sock, response[:4])
             size = int.from_bytes(response[:4], "big")
             _receive(sock, response[:size])
-            if error := struct.unpack_from(">h", response, error_at)[0]:
+            has_long_count = response[error_at - 5] >= 0x80  # the number of partitions takes two bytes
+            if error := struct.unpack_from(">h", response, error_at + has_long_count)[0]:
                 raise RuntimeError(f"produce failed with error {error}")
             in_flight -= 1
 

@@ -30,6 +30,10 @@ SECTIONS = {
     "slow": ("Remote reads at a low rate", ["bench.remote_reads"]),
     "replay": ("Replay", ["bench.replay batches"]),
     "mirror": ("Mirror mode", ["bench.mirror catch-up delay"]),
+    "traffic": (
+        "Small batches, distance and launch",
+        ["bench.traffic launch --runs 7", "bench.traffic small large follow", "bench.traffic distance --runs 1"],
+    ),
     "source": ("Comparing with the source", ["bench.mirror verify verify-deep"]),
     "reading": ("Reading without a broker", ["bench.reading select key cpu kcat", "bench.reading cpu --codec lz4"]),
     "timestamps": ("Timestamp scan", ["bench.timestamp_scan"]),

@@ -30,7 +30,12 @@ class ProcessTreeMonitor:
     @property
     def cpu_s(self) -> float:
         """The CPU time since construction. A process that exited counts up to its last sample."""
-        return sum(self._cpu_s.values()) - self._initial_cpu_s
+        return self.lifetime_cpu_s - self._initial_cpu_s
+
+    @property
+    def lifetime_cpu_s(self) -> float:
+        """The CPU time since the processes started."""
+        return sum(self._cpu_s.values())
 
     def close(self) -> None:
         self._closed.set()

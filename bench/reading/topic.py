@@ -96,9 +96,7 @@ class Topic:
                 base_sequence=-1,
                 count=self.batch_records,
             )
-            batch = bytearray(encode_header(header) + payload)
-            batch[CRC_AT:ATTRIBUTES_AT] = crc32c(batch[ATTRIBUTES_AT:]).to_bytes(4, "big")
-            yield header, batch
+            yield header, encode_batch(header, payload)
 
     def _encode_payload(self, rng: random.Random, *, has_rare_key: bool = False) -> bytes:
         ids = array("Q", rng.randbytes(8 * self.batch_records))
@@ -116,14 +114,20 @@ class Topic:
         rng, placeholder, templates = random.Random(1), _KEY_FORMAT % 0, []
         for _ in range(max(2, _TEMPLATE_BYTES // (self.batch_records * self.value_bytes))):
             records = [
-                Record(n, n // RECORDS_PER_MS, placeholder, _make_value(rng, self.value_bytes), _make_headers(rng))
+                Record(n, n // RECORDS_PER_MS, placeholder, make_value(rng, self.value_bytes), make_headers(rng))
                 for n in range(self.batch_records)
             ]
             templates.append(encode_records(records, 0, 0).replace(b"%", b"%%").replace(placeholder, _KEY_FORMAT))
         return templates
 
 
-def _make_value(rng: random.Random, size_bytes: int) -> bytes:
+def encode_batch(header: BatchHeader, payload: bytes) -> bytearray:
+    batch = bytearray(encode_header(header) + payload)
+    batch[CRC_AT:ATTRIBUTES_AT] = crc32c(batch[ATTRIBUTES_AT:]).to_bytes(4, "big")
+    return batch
+
+
+def make_value(rng: random.Random, size_bytes: int) -> bytes:
     """Return a JSON object of *size_bytes* on average, and of at least 150."""
     items = rng.uniform(0.5, 1.5) * (size_bytes - 160) / 46
     event = {
@@ -141,7 +145,7 @@ def _make_value(rng: random.Random, size_bytes: int) -> bytes:
     return json.dumps(event, separators=(",", ":"), ensure_ascii=False).encode()
 
 
-def _make_headers(rng: random.Random) -> tuple[tuple[str, bytes], ...]:
+def make_headers(rng: random.Random) -> tuple[tuple[str, bytes], ...]:
     headers = (
         ("source", rng.choice((b"web", b"ios", b"android", b"backoffice"))),
         ("trace-id", rng.randbytes(8).hex().encode()),

@@ -14,6 +14,7 @@ from bench.archive.run import run_jobs, run_options
 from bench.archive.scenario import Scenario
 from bench.archive.testbed import RunOptions, Testbed, open_testbed
 from bench.archive.workload import Payload, Shape
+from bench.release import RELEASE_0_2_0
 from bench.remote_reads import release_rows, slow_rows
 
 ROWS = ("slow", "slow-chunks", "live", "release")
@@ -24,7 +25,7 @@ _SHAPES = {"slow": ["16x6MiB"], "slow-chunks": ["16x6MiB"], "live": ["52x3MiB"],
 @click.argument("rows", metavar="[ROW]...", nargs=-1, type=click.Choice(ROWS))
 @click.option("--seconds", default=30, type=click.IntRange(3), help="Duration of a slow read; a third for `live`.")
 @click.option("--runs", default=7, type=click.IntRange(1), help="Runs of each version in `release`.")
-@click.option("--release", default=release_rows.RELEASE_0_2_0, help="The commit that `release` compares with.")
+@click.option("--release", default=RELEASE_0_2_0, help="The commit that `release` compares with.")
 @click.option("--set", "settings", metavar="KEY=VALUE", multiple=True, help="A tierd setting; may be repeated.")
 @run_options
 def main(

@@ -71,6 +71,8 @@ class KafkaAdmin:
         """The last connection failure of any client of this object. `poll` updates it."""
         self._outdated_error: KafkaError | None = None
         """The `connection_error` that a successful request has followed."""
+        self.throttle_s = 0.0
+        """The longest delay that a broker has imposed since the caller reset this. `poll` updates it."""
         self._client: AdminClient | None = None
 
     def open(self) -> AdminClient:
@@ -96,6 +98,7 @@ class KafkaAdmin:
         Raises UsageError if librdkafka rejects *properties*, and KafkaException if there is no token for the login.
         """
         settings: dict[str, Any] = {**properties, "error_cb": self._on_error}
+        settings["throttle_cb"] = self._on_throttle
         settings.pop(JAAS, None)
         if not settings["bootstrap.servers"] and settings.get(f"{OAUTH}token.endpoint.url"):
             settings[f"{OAUTH}token.endpoint.url"] = "none://"  # a client that only validates requests no token
@@ -117,6 +120,9 @@ class KafkaAdmin:
             self.connection_error = KafkaError(error.code(), self._tokens.failure)
         elif error.code() != KafkaError._ALL_BROKERS_DOWN:
             self.connection_error = error
+
+    def _on_throttle(self, event: confluent_kafka.ThrottleEvent) -> None:
+        self.throttle_s = max(self.throttle_s, event.throttle_time)
 
     def poll(self) -> None:
         """Process the connection errors that librdkafka has queued."""

@@ -11,11 +11,12 @@ from struct import Struct
 from typing import NamedTuple
 
 from tierd import native
-from tierd.storage.format.batch_header import HEADER_BYTES, BatchHeader
+from tierd.storage.format.batch_header import HEADER_BYTES, LENGTH_END, MIN_BATCH_BYTES, BatchHeader
 
 _COLUMNS = 15
 """The fields of BatchHeader, the next offset, and the position after the batch."""
 _HEADER = Struct("13q16x")
+_LENGTH = Struct(">8xi")
 
 
 class BatchSummary(NamedTuple):
@@ -68,6 +69,23 @@ def summarize_records(batch: memoryview, header: BatchHeader, limit_bytes: int) 
         batch[HEADER_BYTES : header.size_bytes], header.codec, header.count, header.base_timestamp_ms, limit_bytes
     )
     return None if fields is None else RecordSummary(*fields)
+
+
+def find_last_whole_batch(buffer: memoryview) -> tuple[int, int]:
+    """Return the start and end positions of the last batch before a cut or an invalid length, or (0, 0).
+
+    It reads only the lengths, in any message format, and also works without the C module.
+    """
+    start = stop = 0
+    if native.compiled is not None:
+        start, stop = native.compiled.frame_batches(buffer)
+        return start, stop
+    while (left_bytes := len(buffer) - stop) >= MIN_BATCH_BYTES:
+        size_bytes = _LENGTH.unpack_from(buffer, stop)[0] + LENGTH_END
+        if not MIN_BATCH_BYTES <= size_bytes <= left_bytes:
+            break
+        start, stop = stop, stop + size_bytes
+    return start, stop
 
 
 def walk_headers(buffer: memoryview, floor: int, ceiling: int) -> Iterator[BatchHeader]:

@@ -43,6 +43,7 @@ from tierd.storage.recovery.log_loader import LoadedLog
 from tierd.storage.recovery.segment_recovery import Truncation
 from tierd.storage.retention import active_has_expired
 from tierd.storage.segment.log_reader import LogReader, SegmentsChanged
+from tierd.storage.segment.plain_run import PlainRun
 from tierd.storage.segment.segment import Segment
 from tierd.storage.segment.segment_list import SegmentList
 from tierd.storage.state.fetched_outcomes import FetchedOutcomes, end_mirroring, is_mirrored
@@ -666,6 +667,17 @@ class Log:
             for header in {header.producer_id: header for header in headers if header.producer_id >= 0}.values():
                 self._producers.update(header, now_ms)
         self.log_end = headers[-1].next_offset
+        self._update_last_stable()
+        self._update_visible_offsets()
+
+    def _append_plain_run(self, batches: memoryview, run: PlainRun) -> None:
+        """Like `_append_fetched`, for batches that were prepared for the end of the active segment."""
+        active, now_ms = self._segments.active, self._context.clock.now_ms()
+        self._write(active, batches)
+        active.note_run(run, now_ms)
+        for header in run.list_last_headers(batches):
+            self._producers.update(header, now_ms)
+        self.log_end = run.next_offset
         self._update_last_stable()
         self._update_visible_offsets()
 

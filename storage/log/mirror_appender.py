@@ -24,6 +24,7 @@ from tierd.storage.format.offset_index import MAX_RELATIVE
 from tierd.storage.format.records import iter_records
 from tierd.storage.log.log import Log
 from tierd.storage.log.missing_markers import FetchedBatch, Marker, MarkerPlan, settle_outcomes
+from tierd.storage.segment.plain_run import prepare_plain_run
 from tierd.storage.state.fetched_outcomes import Outcome, Transaction, is_mirrored
 
 log = logging.getLogger(__name__)
@@ -92,10 +93,12 @@ class MirrorAppender:
         StorageFailed or OSError, some batches may be appended too.
         """
         target = self._log
-        headers, problem = _read_headers(records)
         self._wanted_bytes = max(records.nbytes, 1)
         target._check_appendable(records.nbytes, internal=False)
         self._wanted_bytes = 1
+        if fetch_offset == target.log_end and self._append_if_plain(records):
+            return records.nbytes
+        headers, problem = _read_headers(records)
         skipped = bisect_right(headers, max(fetch_offset, target.log_end), key=_NEXT_OFFSET)
         start = min(fetch_offset, headers[skipped].base_offset) if skipped < len(headers) else fetch_offset
         if allows_skips and _lacks_records(headers[skipped:], start) and not allows_skips(headers[skipped:]):
@@ -129,6 +132,34 @@ class MirrorAppender:
         for (producer_id, _), outcome in self._list_open().items() if target.first_open is not None else ():
             target._check_appendable(HEADER_BYTES, internal=True)
             self._write_marker(Marker(target.log_end, producer_id, outcome))
+
+    def _append_if_plain(self, records: memoryview) -> bool:
+        """The fast path: append all batches if they are plain and fit the active segment, or else return False."""
+        target, active = self._log, self._log._segments.active
+        if target.first_open is not None or records.nbytes > self._measure_segment_space():
+            return False
+        assert active.builder is not None
+        run = prepare_plain_run(
+            records,
+            active.builder,
+            offset=target.log_end,
+            position=active.size_bytes,
+            epoch=target.leader_epoch,
+            interval_bytes=target.settings.index_interval_bytes,
+        )
+        if run is None:
+            return False
+        self._store_outcomes({})
+        target._append_plain_run(records, run)
+        self.in_source = ()
+        return True
+
+    def _measure_segment_space(self) -> int:
+        """Return how many more bytes the active segment takes. The result may be negative."""
+        active, settings = self._log._segments.active, self._log.settings
+        assert active.builder is not None
+        limit_bytes = 0 if active.builder.full(settings.segment_index_bytes) else settings.roll_bytes
+        return limit_bytes - active.size_bytes
 
     def _refuse_early_commit(self, headers: Sequence[BatchHeader], continuing: Collection[int]) -> None:
         """Raise MarkerInDoubt if an offset between the batches is free for a COMMIT marker that nothing confirms."""
@@ -260,12 +291,10 @@ class MirrorAppender:
 
     def _write(self, records: memoryview, headers: list[BatchHeader], positions: list[int], at: int, stop: int) -> None:
         """Append the batches with indexes [at, stop), with one write per segment."""
-        target, settings = self._log, self._log.settings
+        target = self._log
         while at < stop:
             active, first = target._segments.active, headers[at]
-            assert active.builder is not None
-            space_bytes = 0 if active.builder.full(settings.segment_index_bytes) else settings.roll_bytes
-            by_size = bisect_right(positions, positions[at] + space_bytes - active.size_bytes, hi=stop + 1) - 1
+            by_size = bisect_right(positions, positions[at] + self._measure_segment_space(), hi=stop + 1) - 1
             by_offset = bisect_right(headers, active.base + MAX_RELATIVE + 1, at, stop, key=_NEXT_OFFSET)
             end = min(by_offset, max(by_size, at + (not active.size_bytes)))
             if end > at:

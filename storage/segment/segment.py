@@ -19,6 +19,7 @@ from tierd.storage.format.txn_index import ENTRY_BYTES as TXN_ENTRY_BYTES
 from tierd.storage.format.txn_index import AbortedEntry
 from tierd.storage.fs.fd_cache import FdCache
 from tierd.storage.segment.aborted_transactions import AbortedTransactions
+from tierd.storage.segment.plain_run import PlainRun
 from tierd.storage.segment.sparse_index import (
     NO_TIMESTAMP,
     IndexBuilder,
@@ -156,7 +157,16 @@ class Segment:
         self.builder.note(
             self.size_bytes, header.size_bytes, header.last_offset, header.max_timestamp_ms, interval_bytes
         )
-        self.size_bytes += header.size_bytes
+        self._note_append(header.size_bytes, now_ms)
+
+    def note_run(self, run: PlainRun, now_ms: int) -> None:
+        """Like `note`, for batches whose index entries are already built."""
+        assert self.builder is not None
+        run.extend_indexes(self.builder)
+        self._note_append(run.size_bytes, now_ms)
+
+    def _note_append(self, size_bytes: int, now_ms: int) -> None:
+        self.size_bytes += size_bytes
         if now_ms > self.append_ms:
             self.append_ms = now_ms
         if self.first_append_ms is None:

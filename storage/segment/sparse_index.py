@@ -7,6 +7,7 @@ Arrays let `bisect` search in C. The entries of the active segment are buffered 
 import sys
 from array import array
 from bisect import bisect_left, bisect_right
+from struct import Struct
 
 from tierd.base.errors import CorruptFile
 from tierd.base.text import counted
@@ -18,6 +19,7 @@ _U32 = "I"
 _I64 = "q"
 assert array(_U32).itemsize == 4
 _SWAP = sys.byteorder == "little"
+_TIME_ENTRY = Struct(">qI")
 
 
 class OffsetEntries:
@@ -141,10 +143,8 @@ class TimeEntries:
 
     def to_bytes(self, start: int = 0) -> bytes:
         base = self.base
-        return b"".join(
-            timestamp.to_bytes(8, "big", signed=True) + (offset - base).to_bytes(4, "big")
-            for timestamp, offset in zip(self.timestamps[start:], self.offsets[start:], strict=True)
-        )
+        relatives = [offset - base for offset in self.offsets[start:]]
+        return b"".join(map(_TIME_ENTRY.pack, self.timestamps[start:], relatives))
 
     @classmethod
     def from_bytes(cls, raw: bytes, base: int, where: str, next_base: int | None) -> "TimeEntries":

@@ -1,9 +1,11 @@
-"""Decodes a Fetch response, from version 10. Unlike kafka-python's decoder, it does not copy the records."""
+"""Decodes a Fetch response, from version 10. It does not copy the records."""
 
 import struct
 from typing import Final, NamedTuple
 
 from tierd.kafka_client.source_cluster import AbortedTransaction, EpochOffset, FetchedPartition
+from tierd.storage.format.batch_header import LENGTH_END, MIN_BATCH_BYTES
+from tierd.storage.format.batch_walk import find_last_whole_batch
 from tierd.wire.api_versions import API, ApiKey
 from tierd.wire.errors import BadFrame, ErrorCode
 from tierd.wire.primitives import (
@@ -21,8 +23,6 @@ _PARTITION: Final = struct.Struct(">ihqqq")  # partition, error, high watermark,
 _ABORTED: Final = struct.Struct(">qq")
 _DIVERGING: Final = struct.Struct(">iq")
 _DIVERGING_TAG: Final = 0
-_BATCH_LENGTH: Final = struct.Struct(">8xi")
-_MIN_BATCH_LENGTH: Final = 14  # an empty message of format v0
 
 
 class FetchResponse(NamedTuple):
@@ -99,12 +99,9 @@ def _read_partition(
 
 def _trim_to_whole_batches(records: memoryview) -> memoryview | None:
     """Drop the batch that the size limit has cut. Return None if the length of the first batch is invalid."""
-    end, size, prefix, unpack = 0, len(records), _BATCH_LENGTH.size, _BATCH_LENGTH.unpack_from
-    while end + prefix <= size:
-        (length,) = unpack(records, end)
-        if length < _MIN_BATCH_LENGTH and end == 0:
+    _, stop = find_last_whole_batch(records)
+    if not stop and len(records) >= LENGTH_END:
+        (length,) = I32.unpack_from(records, LENGTH_END - I32.size)
+        if LENGTH_END + length < MIN_BATCH_BYTES:
             return None
-        if not _MIN_BATCH_LENGTH <= length <= size - end - prefix:
-            break
-        end += prefix + length
-    return records[:end]
+    return records[:stop]

@@ -17,8 +17,8 @@ from tierd.kafka_client.source_cluster import (
 )
 from tierd.mirror.fetch_limits import FetchLimits
 from tierd.mirror.partition import MirroredPartition, NotFetchable, describe_error
-from tierd.storage.format.batch import batch_size_at
-from tierd.storage.format.batch_header import MIN_BATCH_BYTES, BatchHeader, parse_header
+from tierd.storage.format.batch_header import BatchHeader, parse_header
+from tierd.storage.format.batch_walk import find_last_whole_batch
 from tierd.wire.errors import ErrorCode
 
 _STALL_MS = 3000
@@ -62,13 +62,9 @@ class _Response(NamedTuple):
 
 def _find_last_batch(records: memoryview) -> BatchHeader | None:
     """Return None if there is none or it is invalid, which the append reports."""
-    position, last_start = 0, len(records) - MIN_BATCH_BYTES
-    if last_start < 0:
-        return None
-    while position < (following := position + batch_size_at(records, position)) <= last_start:
-        position = following
+    start, stop = find_last_whole_batch(records)
     try:
-        return parse_header(records, position)
+        return parse_header(records, start) if stop else None
     except CorruptFile:
         return None
 

@@ -77,6 +77,9 @@ class Mirroring:
     async def find_delete_retention_ms(self, topic_id: Uuid, since_ms: int) -> int | None:
         return await self._tierer.call_while_responsive(m.GetDeleteRetention(topic_id, since_ms))
 
+    async def find_source_id(self, topic_id: Uuid) -> Uuid | None:
+        return await self._tierer.call_while_responsive(m.GetSourceTopicId(topic_id))
+
     async def refetch(self, topic: str, *, dry_run: bool) -> dict[str, object]:
         """See `Mirror.refetch`."""
         unverified = {item.part for item in await self._tierer.query(m.GetUnverified()) or ()}

@@ -16,6 +16,7 @@ from tierd.kafka_client.source_cluster import (
     SourcePartition,
 )
 from tierd.mirror.fetch_limits import FetchLimits
+from tierd.mirror.overlap import trim_overlap
 from tierd.mirror.partition import MirroredPartition, NotFetchable, describe_error
 from tierd.storage.format.batch_header import BatchHeader, parse_header
 from tierd.storage.format.batch_walk import find_last_whole_batch
@@ -218,7 +219,7 @@ class BrokerFetcher:
         now_ms = self._clock.now_ms()
         self._logs.append(
             local,
-            fetched.records,
+            trim_overlap(partition, fetched.records),
             fetched.aborted,
             fetch_offset=fetch_offset,
             high_watermark=fetched.high_watermark or 0,

@@ -27,6 +27,8 @@ _MAX_FIRST_CHECK_MS = 10_000
 """If the bucket delays the first fetch for longer, the source may have deleted records since archiving began."""
 _MAX_UNCONFIRMED_MS = 30_000
 """Kafka lists a dead broker for 9 s, or for 18 s with ZooKeeper. A census may then take several seconds."""
+_PROVISIONAL_CLUSTER_ID = "redpanda.initializing"
+"""Every new Redpanda cluster reports this until it has chosen its id."""
 
 
 class Source:
@@ -164,6 +166,8 @@ class Source:
 
     async def _fetch_metadata(self) -> ClusterMetadata:
         metadata = await self._client.fetch_metadata()
+        if metadata.cluster_id == _PROVISIONAL_CLUSTER_ID:
+            raise RequestFailed("the source is still initializing, and has no cluster id yet")
         if self.metadata is None or metadata.cluster_id != self.metadata.cluster_id:
             self.is_refused = self.metadata is not None
             if metadata.cluster_id is None:

@@ -201,25 +201,23 @@ def test_offset_reader_reports_missing_credentials(load):
         assert "could not be found" in client.fetch(["g"])["g"].str()
 
 
-@pytest.mark.parametrize("library", ["librdkafka", "kafka-python"])
-def test_idle_connection_reauthenticates_with_new_credentials(load, secured, monkeypatch, tmp_path, library):
+def test_idle_librdkafka_connection_reauthenticates_with_new_credentials(load, secured, monkeypatch, tmp_path):
     monkeypatch.setattr(msk_iam, "_USED_FOR_S", 2)
-    properties, key = load("IAM"), library.upper()
+    with closing(create_admin(load("IAM"), WAIT_S)) as admin:
+        before = admin.fetch_metadata()
+        client_files.use_aws_profile(monkeypatch, tmp_path, "LIBRDKAFKA")
+        until("the new key is used", lambda: "LIBRDKAFKA" in (secured.folder / "iam-logins").read_text())
+        assert admin.fetch_metadata().cluster_id == before.cluster_id
 
-    def rotate():
-        client_files.use_aws_profile(monkeypatch, tmp_path, key)
-        until("the new key is used", lambda: key in (secured.folder / "iam-logins").read_text())
 
-    async def stay_idle():
-        with closing(BatchClient(properties)) as client:
-            before = await client.fetch_metadata()
-            await asyncio.to_thread(rotate)
-            assert (await client.fetch_metadata()).cluster_id == before.cluster_id
+def test_next_session_uses_new_credentials_without_a_failed_request(load, secured, monkeypatch, tmp_path):
+    monkeypatch.setattr(msk_iam, "_USED_FOR_S", 2)
+    with asyncio.Runner() as runner, closing(BatchClient(load("IAM"))) as client:
 
-    if library == "kafka-python":
-        asyncio.run(stay_idle())
-    else:
-        with closing(create_admin(properties, WAIT_S)) as admin:
-            before = admin.fetch_metadata()
-            rotate()
-            assert admin.fetch_metadata().cluster_id == before.cluster_id
+        def uses_new_key():
+            runner.run(client.fetch_metadata())
+            return "RENEWED" in (secured.folder / "iam-logins").read_text()
+
+        assert not uses_new_key()
+        client_files.use_aws_profile(monkeypatch, tmp_path, "RENEWED")
+        until("the new key is used", uses_new_key)

@@ -10,15 +10,15 @@ from dataclasses import replace
 import confluent_kafka
 import pytest
 from confluent_kafka.admin import AdminClient, NewTopic
-from kafka.protocol.consumer import FetchRequest
 
 from kit.clients import transactions
 from kit.harnesses.daemon_ops import until
 from kit.servers import secured_daemon
 from tierd.base.errors import UsageError
 from tierd.base.ids import NO_ID
-from tierd.kafka_client import batch_client, broker_connection
-from tierd.kafka_client.batch_client import BatchClient, _build_fetch
+from tierd.kafka_client import broker_connection, broker_socket
+from tierd.kafka_client.batch_client import BatchClient
+from tierd.kafka_client.fetch_request import FetchRequest
 from tierd.kafka_client.fetch_session import FetchSession
 from tierd.kafka_client.source_cluster import (
     AuthenticationFailed,
@@ -27,9 +27,10 @@ from tierd.kafka_client.source_cluster import (
     OffsetKind,
     RequestFailed,
     SourcePartition,
-    UnsupportedRequest,
 )
+from tierd.wire.api_versions import ApiKey
 from tierd.wire.errors import ErrorCode
+from tierd.wire.generic_codec import decode_control
 
 MIB = 1 << 20
 GONE = (ErrorCode.UNKNOWN_TOPIC_ID, ErrorCode.INCONSISTENT_TOPIC_ID, ErrorCode.UNKNOWN_TOPIC_OR_PARTITION)
@@ -47,23 +48,36 @@ def address(secured):
     return secured.daemon.address
 
 
+def limit_version(monkeypatch, api_key, highest):
+    fetch_versions = broker_connection.fetch_versions
+
+    async def limit(socket):
+        return await fetch_versions(socket) | {api_key: range(highest + 1)}
+
+    monkeypatch.setattr(broker_connection, "fetch_versions", limit)
+
+
 @pytest.fixture(params=[10, 11, 12, 18])
 def fetch_version(request, monkeypatch):
-    monkeypatch.setattr(FetchRequest, "_valid_versions", (4, request.param))
+    limit_version(monkeypatch, ApiKey.FETCH, request.param)
 
 
 @pytest.fixture
 def fetches(monkeypatch):
     """The Fetch requests that were sent."""
-    sent, send = [], broker_connection.BrokerConnection.send
+    sent, exchange = [], broker_socket.BrokerSocket.exchange
 
     def record(self, request, *arguments):
-        if isinstance(request, FetchRequest):
-            sent.append(request)
-        return send(self, request, *arguments)
+        if request.api_key == ApiKey.FETCH:
+            sent.append(decode_fetch(request))
+        return exchange(self, request, *arguments)
 
-    monkeypatch.setattr(broker_connection.BrokerConnection, "send", record)
+    monkeypatch.setattr(broker_socket.BrokerSocket, "exchange", record)
     return sent
+
+
+def decode_fetch(request):
+    return decode_control(ApiKey.FETCH, 12, memoryview(b"".join(request.encode_body(12))))
 
 
 class Source:
@@ -154,15 +168,7 @@ def test_fetch_returns_whole_batches_whatever_the_size_limit(source):
 
 @pytest.mark.parametrize("highest_version", [7, 11])
 def test_local_start_is_the_log_start_without_tiered_storage(source, monkeypatch, highest_version):
-    request = batch_client.ListOffsetsRequest
-
-    def create_request(**fields):
-        if fields["min_version"] > highest_version:
-            raise UnsupportedRequest("the broker is too old")
-        return request(**fields)
-
-    create_request.ListOffsetsTopic = request.ListOffsetsTopic
-    monkeypatch.setattr(batch_client, "ListOffsetsRequest", create_request)
+    limit_version(monkeypatch, ApiKey.LIST_OFFSETS, highest_version)
     (part,) = source.create()
     source.write(b"a")
     assert source.offset(OffsetKind.LOCAL_START, part)[::2] == (0, 0)
@@ -190,7 +196,7 @@ def test_session_sends_only_changes(source, fetch_version, fetches):
 def test_session_error_is_followed_by_a_full_request(source, fetches, field):
     first, second = source.create(2)
     source.fetch(dict.fromkeys([first, second], FetchPosition(0)))
-    setattr(source.client._sessions[source.leader], field, 12345)
+    setattr(source.client._sessions[source.leader, 0], field, 12345)
     assert set(source.fetch({})) == {first, second}
     assert [request.session_epoch == 0 for request in fetches] == [True, False, True]
 
@@ -235,18 +241,18 @@ def test_unchanged_metadata_is_the_same_object(source):
 
 def test_next_request_waits_for_the_throttle_time(source, monkeypatch):
     (part,) = source.create()
-    receive, delays = broker_connection._FrameParser.receive_bytes, []
+    source.fetch({part: FetchPosition(0)})
+    exchange, delays = broker_socket.BrokerSocket.exchange, []
 
-    def throttle(self, frame):
-        responses = receive(self, frame)
-        if isinstance(response := responses[0][1], broker_connection.Response):
-            response.body[:4] = struct.pack(">i", 600_000)
-        return responses
+    async def throttle(*arguments):
+        response = await exchange(*arguments)
+        response.body[:4] = struct.pack(">i", 600_000)
+        return response
 
     async def sleep(delay_s):
         delays.append(delay_s)
 
-    monkeypatch.setattr(broker_connection._FrameParser, "receive_bytes", throttle)
+    monkeypatch.setattr(broker_socket.BrokerSocket, "exchange", throttle)
     monkeypatch.setattr(asyncio, "sleep", sleep)
     assert source.run(source.client.fetch(source.leader, {part: FetchPosition(0)}, 0, MIB)).throttle_ms == 600_000
     assert delays == []
@@ -266,17 +272,15 @@ def test_close_fails_a_fetch_in_progress(source):
         source.run(fetch())
 
 
-def test_fetch_over_tls_continues_after_re_authentication(secured, source, runner):
+def test_fetch_over_tls_continues_after_the_sasl_session(secured, source, runner):
     (part,) = source.create()
     source.write(bytes(900_000))
 
     async def fetch(client):
         await client.fetch_metadata()
         await client.fetch(source.leader, {part: FetchPosition(1)}, 0, MIB)
-        streams = [connection._stream for connection in client._connections.values()]
         await client.fetch(source.leader, {}, 1100, MIB)  # longer than the SASL session
         result = await client.fetch(source.leader, {part: FetchPosition(0)}, 0, MIB)
-        assert streams[-1].kafka.connected
         return result.partitions[part]
 
     with closing(BatchClient(secured.librdkafka("BOTH", "SCRAM-SHA-256"))) as client:
@@ -305,7 +309,7 @@ def test_bootstrap_skips_a_server_that_is_down(address, runner):
     ("reply", "message"),
     [
         (b"HTTP/1.1 400 Bad Request\r\n\r\n", "a response of 1213486160 bytes.*check the port"),
-        (b"\0\0\0\5\0\0\0\1\0", "not in the Kafka protocol"),
+        (b"\0\0\0\5hello", "not in the Kafka protocol"),
         (b"\0\0\0\5\0", "closed the connection"),
     ],
 )
@@ -326,8 +330,8 @@ def test_server_that_is_not_kafka(runner, reply, message):
 def test_request_without_a_response_times_out_and_the_next_one_reconnects(source, monkeypatch):
     source.create()
     with monkeypatch.context() as patch:
-        patch.setattr(broker_connection._Stream, "write", lambda *_: None)
-        patch.setattr(broker_connection, "_TIMEOUT_S", 0.01)
+        patch.setattr(broker_socket, "encode_frame", lambda *_: b"")
+        patch.setattr(broker_socket, "_TIMEOUT_S", 0.01)
         with pytest.raises(RequestFailed, match="no complete response to MetadataRequest"):
             source.run(source.client.fetch_metadata())
     assert source.topic in source.run(source.client.fetch_metadata()).topics
@@ -378,6 +382,6 @@ def test_full_request_puts_the_partitions_that_advanced_last():
     session.update(dict.fromkeys([a0, a1, b0], FetchPosition(0)))
     session.complete(session.next_request(), session_id=0)
     session.update({a1: FetchPosition(1)})
-    request = _build_fetch(session, session.next_request(), {})
+    request = decode_fetch(FetchRequest(session.next_request(), 0, MIB))
     order = [(topic.topic, row.partition) for topic in request.topics for row in topic.partitions]
     assert order == [("a", 0), ("b", 0), ("a", 1)]

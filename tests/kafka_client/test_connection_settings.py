@@ -42,7 +42,7 @@ def load(tmp_path):
 def obtain_token(properties):
     settings = connection_settings(properties)
     settings.prepare()
-    return settings.options["sasl_oauth_token_provider"].token()
+    return settings.login.tokens.get().value
 
 
 @pytest.mark.parametrize(
@@ -88,7 +88,7 @@ def test_what_cannot_be_honored_is_refused(load, tmp_path, text, expected):
     ],
 )
 def test_verification_is_on_unless_it_is_turned_off(load, text, expected):
-    context = connection_settings(load(TLS + text)).options["ssl_context"]
+    context = connection_settings(load(TLS + text)).tls.current()
     assert (context.check_hostname, context.verify_mode, context.minimum_version) == expected
 
 
@@ -99,8 +99,8 @@ def test_settings_win_over_the_file_and_keep_librdkafka_tuning(tmp_path):
     assert to_librdkafka(properties).items() >= table.items()
     assert "fetch.min.bytes" not in properties
     settings = connection_settings(properties)
-    login = settings.options["sasl_plain_username"], settings.options["sasl_plain_password"]
-    assert (login, settings.rack) == (("a=3Db=2Cc", "new"), "a")
+    login = settings.login.user, settings.login.password
+    assert (login, settings.rack) == (("a=b,c", "new"), "a")
 
 
 def test_translation_is_idempotent_and_keeps_extensions(load, tmp_path):
@@ -108,8 +108,8 @@ def test_translation_is_idempotent_and_keeps_extensions(load, tmp_path):
     for given in (oidc, load(MSK.format(options=r'awsProfileName="a \\"b\\""'))):
         assert to_librdkafka(to_librdkafka(given)) == to_librdkafka(given)
     assert to_librdkafka(oidc)["sasl.oauthbearer.extensions"] == "logicalCluster=lkc-1,identityPoolId=pool-1"
-    provider = connection_settings(oidc).options["sasl_oauth_token_provider"]
-    assert provider.extensions() == {"logicalCluster": "lkc-1", "identityPoolId": "pool-1"}
+    tokens = connection_settings(oidc).login.tokens
+    assert tokens.extensions == {"logicalCluster": "lkc-1", "identityPoolId": "pool-1"}
 
 
 @pytest.mark.parametrize(

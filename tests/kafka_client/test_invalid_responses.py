@@ -6,7 +6,7 @@ from contextlib import closing, suppress
 
 import pytest
 
-from tierd.kafka_client import broker_connection
+from tierd.kafka_client import broker_connection, broker_socket
 from tierd.kafka_client.batch_client import BatchClient
 from tierd.kafka_client.source_cluster import RequestFailed
 from tierd.wire.api_versions import ApiKey
@@ -26,7 +26,8 @@ def string(raw):
 def api_versions(metadata_version):
     """Version 3 or later."""
     versions = {ApiKey.METADATA: metadata_version, ApiKey.SASL_HANDSHAKE: 1, ApiKey.SASL_AUTHENTICATE: 1}
-    return b"\0\0\4" + b"".join(struct.pack(">hhhb", key, 0, last, 0) for key, last in versions.items()) + bytes(5)
+    versions |= {ApiKey.FETCH: 10, ApiKey.LIST_OFFSETS: 4}
+    return b"\0\0\6" + b"".join(struct.pack(">hhhb", key, 0, last, 0) for key, last in versions.items()) + bytes(5)
 
 
 def metadata(host=b"127.0.0.1", port=1, topic=b"t", throttle_ms=0):
@@ -65,7 +66,7 @@ def test_invalid_metadata(fault):
 
 
 def test_endless_varint():
-    with pytest.raises(RequestFailed, match="not in the Kafka protocol"):
+    with pytest.raises(RequestFailed, match="varint longer than five bytes"):
         fetch_metadata({ApiKey.METADATA: bytes(5) + b"\xff" * 10_000}, metadata_version=9)
 
 
@@ -86,7 +87,7 @@ def test_response_that_arrives_byte_by_byte_times_out(monkeypatch):
             await writer.drain()
             await asyncio.sleep(0.002)
 
-    monkeypatch.setattr(broker_connection, "_TIMEOUT_S", 0.2)
+    monkeypatch.setattr(broker_socket, "_TIMEOUT_S", 0.2)
     with pytest.raises(RequestFailed, match="no complete response to MetadataRequest"):
         fetch_metadata({ApiKey.METADATA: trickle})
 
@@ -101,5 +102,5 @@ def test_invalid_scram_challenge():
         ApiKey.SASL_HANDSHAKE: struct.pack(">hi", 0, 1) + string(b"SCRAM-SHA-256"),
         ApiKey.SASL_AUTHENTICATE: b"\0\0" + string(None) + struct.pack(">i", 7) + b"e=other" + bytes(8),
     }
-    with pytest.raises(RequestFailed, match=r"invalid response \(KeyError"):
+    with pytest.raises(RequestFailed, match="the SCRAM challenge is malformed"):
         fetch_metadata(bodies, SCRAM)

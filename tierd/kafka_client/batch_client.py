@@ -1,34 +1,26 @@
-"""The network client that implements `SourceCluster`. Importing it loads kafka-python, which is slow."""
+"""The network client that implements `SourceCluster`."""
 
-import uuid
+import asyncio
 from collections import defaultdict
-from collections.abc import Callable, Collection, Hashable, Iterable, Mapping
-from enum import Enum, auto
-from functools import lru_cache
-from itertools import groupby
-from typing import Any, Final, TypeVar
+from collections.abc import Callable, Collection, Mapping
+from contextlib import suppress
+from datetime import timedelta
+from typing import Final
 
-from kafka.cluster import collect_hosts
-from kafka.protocol.admin import DescribeConfigsRequest, DescribeConfigsResponse
-from kafka.protocol.consumer import FetchRequest, ListOffsetsRequest, ListOffsetsResponse
-from kafka.protocol.metadata import MetadataRequest, MetadataResponse
-
-from tierd.base.errors import UsageError
-from tierd.base.ids import NO_ID, Uuid
+from tierd.base.ids import NO_ID
 from tierd.kafka_client.broker_connection import BrokerConnection
-from tierd.kafka_client.connection_settings import connection_settings
+from tierd.kafka_client.cluster_connections import METADATA_VERSIONS, ClusterConnections
+from tierd.kafka_client.fetch_request import FETCH_VERSIONS, FetchRequest
 from tierd.kafka_client.fetch_response import FetchResponse, decode_fetch_response, known
 from tierd.kafka_client.fetch_session import FetchSession, SessionRequest
+from tierd.kafka_client.messages import Request
 from tierd.kafka_client.source_cluster import (
-    AuthenticationFailed,
-    Broker,
     ClusterMetadata,
     EpochOffset,
     FetchedPartition,
     FetchPosition,
     FetchResult,
     OffsetKind,
-    PartitionMetadata,
     RequestFailed,
     SourcePartition,
     TopicMetadata,
@@ -36,10 +28,20 @@ from tierd.kafka_client.source_cluster import (
     error_name,
 )
 from tierd.wire.api_versions import API, ApiKey
-from tierd.wire.errors import BadFrame, ErrorCode
+from tierd.wire.errors import ErrorCode
 
-T = TypeVar("T")
-
+_LIST_OFFSETS_VERSIONS: Final = range(4, 12)
+_DESCRIBE_CONFIGS: Final = ApiKey.DESCRIBE_CONFIGS, range(1, 5)
+_REQUIRED_APIS: Final = (
+    (ApiKey.FETCH, FETCH_VERSIONS),
+    (ApiKey.METADATA, range(7, METADATA_VERSIONS.stop)),
+    (ApiKey.LIST_OFFSETS, _LIST_OFFSETS_VERSIONS),
+)
+"""These have leader epochs, without which a truncation of the source could go unnoticed."""
+_PROBES: Final = "probes"
+_NO_SESSION_EPOCH: Final = -1
+"""It also closes the session that the request names."""
+_CLOSE_TIMEOUT_S: Final = 2.0
 _READ_COMMITTED: Final = 1
 _TOPIC_RESOURCE: Final = 2
 _OFFSET_QUERIES: Final = {
@@ -50,7 +52,6 @@ _OFFSET_QUERIES: Final = {
 }
 """The timestamp to send in ListOffsets, and the lowest version that is used with it."""
 _EPOCH_CHECK_FROM: Final = 12
-_PARTITION_MAX_BYTES: Final = 4 << 20
 _TOPIC_IDS_FROM: Final = API[ApiKey.FETCH].topic_ids_from
 _SESSION_ERRORS: Final = (
     ErrorCode.FETCH_SESSION_ID_NOT_FOUND,
@@ -60,69 +61,13 @@ _SESSION_ERRORS: Final = (
 _STALE_LEADER: Final = (ErrorCode.NOT_LEADER_OR_FOLLOWER, ErrorCode.FENCED_LEADER_EPOCH)
 
 
-class _Purpose(Enum):
-    """A broker answers the requests of a connection in order, and may hold or throttle a Fetch."""
-
-    QUERY = auto()
-    FETCH = auto()
-    PROBE = auto()
-
-
-class BatchClient:
-    """See `SourceCluster`. It has up to one connection to each broker for each `_Purpose`."""
-
-    _MAX_IN_FLIGHT = 1
+class BatchClient(ClusterConnections):
+    """See `SourceCluster`. It has a connection to each broker for queries, one for probes, and one for each lane."""
 
     def __init__(self, properties: Mapping[str, str]) -> None:
-        """*properties* include `bootstrap.servers`. Raises UsageError. It does not connect."""
-        self._settings = connection_settings(properties)
-        self._rack = self._settings.rack
-        self._bootstrap = _parse_servers(properties["bootstrap.servers"])
-        self._metadata = ClusterMetadata(None, {}, {})
-        self._metadata_servers = list(self._bootstrap)
-        """In the order in which they are tried. Keeping to one server keeps the metadata from going back in time."""
-        self._last_server = self._bootstrap[0]
-        self._may_be_stale = self._is_closed = False
-        self._connections: dict[tuple[str, int, Hashable], BrokerConnection] = {}
-        self._sessions: defaultdict[int, FetchSession] = defaultdict(FetchSession)
-        self._decode_all_topics = lru_cache(1)(_decode_metadata)
-        self._decode_some_topics = lru_cache(4)(_decode_metadata)
-
-    async def fetch_metadata(self, names: list[str] | None = None) -> ClusterMetadata:
-        """Query the topics *names*, or all. Returns the previous object if the response is the same."""
-        failures = []
-        for server in list(self._metadata_servers):
-            try:
-                metadata = await _request_metadata(self._connection(*server), names, self._decode_all_topics)
-            except RequestFailed as failure:
-                failures.append(failure)
-                continue
-            brokers = [(broker.host, broker.port) for broker in metadata.brokers.values()]
-            wanted = dict.fromkeys([*self._bootstrap, *brokers, server])
-            servers = [other for other in dict.fromkeys([*self._metadata_servers, *wanted]) if other in wanted]
-            # A broker that is cut off from the controller responds with old leaders indefinitely.
-            first = servers.index(server) + (self._may_be_stale and metadata == self._metadata)
-            self._metadata_servers = servers[first:] + servers[:first]
-            self._metadata, self._may_be_stale = metadata, False
-            self._last_server = server
-            for key in [key for key in self._connections if key[:2] not in wanted]:
-                self._connections.pop(key).close()
-            return metadata
-        raise next((failure for failure in failures if isinstance(failure, AuthenticationFailed)), failures[0])
-
-    def switch_metadata_server(self) -> None:
-        if self._last_server in self._metadata_servers:
-            self._metadata_servers.remove(self._last_server)
-            self._metadata_servers.append(self._last_server)
-
-    def avoid_metadata_servers(self, broker_ids: Collection[int]) -> None:
-        brokers = self._metadata.brokers.items()
-        preferred = {(broker.host, broker.port) for broker_id, broker in brokers if broker_id not in broker_ids}
-        # A bootstrap address may lead to any broker.
-        self._metadata_servers.sort(key=lambda server: server not in preferred)
-
-    async def fetch_topics(self, broker_id: int, names: Collection[str]) -> ClusterMetadata:
-        return await _request_metadata(self._broker(broker_id), sorted(names), self._decode_some_topics)
+        super().__init__(properties)
+        self._sessions: defaultdict[tuple[int, int], FetchSession] = defaultdict(FetchSession)
+        """By broker id and lane."""
 
     async def list_offsets(
         self, broker_id: int, kind: OffsetKind, partitions: Mapping[SourcePartition, int | None]
@@ -138,34 +83,31 @@ class BatchClient:
     async def _list_offsets(
         self, broker_id: int, kind: OffsetKind, partitions: Mapping[SourcePartition, int | None]
     ) -> dict[SourcePartition, EpochOffset]:
-        topic = ListOffsetsRequest.ListOffsetsTopic
         timestamp, min_version = _OFFSET_QUERIES[kind]
-        topics = _group_by_topic(
-            sorted(partitions),
-            lambda part: topic.ListOffsetsPartition(
-                partition_index=part.partition, current_leader_epoch=_encode(partitions[part]), timestamp=timestamp
-            ),
-        )
-        request = ListOffsetsRequest(
-            min_version=min_version,
-            isolation_level=_READ_COMMITTED if kind is OffsetKind.LAST_STABLE else 0,
-            topics=[topic(name=name, partitions=rows) for (name, _), rows in topics],
-            timeout_ms=20_000,
-        )
+        rows = defaultdict(list)
+        for part in sorted(partitions):
+            epoch = -1 if partitions[part] is None else partitions[part]
+            row = {"partition_index": part.partition, "current_leader_epoch": epoch, "timestamp": timestamp}
+            rows[part.topic].append(row)
         cluster_id = self._metadata.cluster_id
-        offsets = await self._broker(broker_id).send(
-            request,
-            lambda response: {
-                (topic.name, row.partition_index): EpochOffset(
-                    known(row.offset), known(row.leader_epoch), row.error_code
-                )
-                for topic in ListOffsetsResponse.decode(response.body, response.version).topics
-                for row in topic.partitions
-            },
+        connection = self._broker(broker_id)
+        response = await connection.call(
+            (ApiKey.LIST_OFFSETS, range(min_version, _LIST_OFFSETS_VERSIONS.stop)),
+            replica_id=-1,
+            isolation_level=_READ_COMMITTED if kind is OffsetKind.LAST_STABLE else 0,
+            topics=[{"name": name, "partitions": rows[name]} for name in rows],
+            timeout=timedelta(seconds=20),
         )
+        offsets = {
+            (topic.name, row.partition_index): EpochOffset(
+                known(row.offset), known(row.leader_epoch), int(row.error_code)
+            )
+            for topic in response.topics
+            for row in topic.partitions
+        }
         missing = EpochOffset(None, None, ErrorCode.UNKNOWN_SERVER_ERROR)
         results = {part: offsets.get((part.topic, part.partition), missing) for part in partitions}
-        errors = await self._check_topic_ids(broker_id, partitions, cluster_id)
+        errors = await self._check_identity(broker_id, connection, partitions, cluster_id)
         self._may_be_stale |= any(result.error in _STALE_LEADER for result in results.values())
         return results | {part: EpochOffset(None, None, error) for part, error in errors.items()}
 
@@ -173,22 +115,18 @@ class BatchClient:
         self, broker_id: int, topics: Collection[str], names: Collection[str]
     ) -> dict[str, dict[str, str | None]]:
         resources = [
-            DescribeConfigsRequest.DescribeConfigsResource(
-                resource_type=_TOPIC_RESOURCE, resource_name=topic, configuration_keys=list(names)
-            )
+            {"resource_type": _TOPIC_RESOURCE, "resource_name": topic, "configuration_keys": tuple(names)}
             for topic in sorted(topics)
         ]
         try:
-            return await self._broker(broker_id).send(
-                DescribeConfigsRequest(resources=resources),
-                lambda response: {
-                    result.resource_name: {entry.name: entry.value for entry in result.configs}
-                    for result in DescribeConfigsResponse.decode(response.body, response.version).results
-                    if not result.error_code
-                },
-            )
+            response = await self._broker(broker_id).call(_DESCRIBE_CONFIGS, resources=resources)
         except UnsupportedRequest:
             return {}
+        return {
+            result.resource_name: {entry.name: entry.value for entry in result.configs}
+            for result in response.results
+            if not result.error_code
+        }
 
     async def probe(
         self,
@@ -199,169 +137,120 @@ class BatchClient:
     ) -> FetchResult:
         session = FetchSession()
         session.update({part: position for part, (position, _) in partitions.items()})
-        sent, limits = SessionRequest(0, -1, session.positions, []), {part: row[1] for part, row in partitions.items()}
-        request = _build_fetch(session, sent, limits, max_wait_ms=max_wait_ms, max_bytes=max_bytes)
-        response, fetched = await self._send_fetch(broker_id, _Purpose.PROBE, session, request)
-        return FetchResult(fetched, response.throttle_ms, checks_epochs=response.version >= _EPOCH_CHECK_FROM)
+        sent = SessionRequest(0, _NO_SESSION_EPOCH, session.positions, [])
+        limits = {part: limit for part, (_, limit) in partitions.items()}
+        request = FetchRequest(sent, max_wait_ms, max_bytes, partition_max_bytes=limits)
+        response, result = await self._send_fetch(broker_id, _PROBES, session, request)
+        return result._replace(checks_epochs=response.version >= _EPOCH_CHECK_FROM)
 
     async def fetch(
-        self, broker_id: int, changes: Mapping[SourcePartition, FetchPosition | None], max_wait_ms: int, max_bytes: int
+        self,
+        broker_id: int,
+        changes: Mapping[SourcePartition, FetchPosition | None],
+        max_wait_ms: int,
+        max_bytes: int,
+        lane: int = 0,
     ) -> FetchResult:
-        session = self._sessions[broker_id]
+        session = self._sessions[broker_id, lane]
+        # A broker that has restarted since the last Fetch may have lost the end of these partitions.
+        had_partitions = bool(session.positions)
         session.update(changes)
-        fields = {"max_wait_ms": max_wait_ms, "max_bytes": max_bytes, "rack_id": self._rack}
         while session.positions:
             sent = session.next_request()
-            request = _build_fetch(session, sent, {}, isolation_level=_READ_COMMITTED, **fields)
-            response, fetched = await self._send_fetch(broker_id, _Purpose.FETCH, session, request)
+            request = FetchRequest(sent, max_wait_ms, max_bytes, is_read_committed=True, rack=self._settings.rack)
+            response, result = await self._send_fetch(broker_id, lane, session, request, report_loss=had_partitions)
             if not response.error:
                 session.complete(sent, response.session_id)
-                return FetchResult(fetched, response.throttle_ms)
+                return result
         return FetchResult({})
 
-    def close(self) -> None:
-        self._is_closed = True
-        for connection in self._connections.values():
-            connection.close()
+    async def open_lane(self, broker_id: int, lane: int) -> None:
+        await self._broker(broker_id, lane).open()
+
+    async def close_lane(self, broker_id: int, lane: int) -> None:
+        session = self._sessions.pop((broker_id, lane), FetchSession())
+        session_id = session.next_request().session_id
+        with suppress(RequestFailed, TimeoutError):
+            connection = self._broker(broker_id, lane)
+            try:
+                if session_id and connection.is_connected:
+                    request = FetchRequest(SessionRequest(session_id, _NO_SESSION_EPOCH, {}, []), 0, 0)
+                    async with asyncio.timeout(_CLOSE_TIMEOUT_S):
+                        await self._send_fetch(broker_id, lane, session, request)
+            finally:
+                connection.close()
+                self._connections = {key: other for key, other in self._connections.items() if other is not connection}
+
+    async def _request_metadata(
+        self, connection: BrokerConnection, names: list[str] | None, decode: Callable[[int, bytes], ClusterMetadata]
+    ) -> ClusterMetadata:
+        try:
+            await connection.open(_REQUIRED_APIS)
+        except UnsupportedRequest as error:
+            reason = "tierd can only fetch from a source with the protocol of Kafka 2.1 or later"
+            raise UnsupportedRequest(f"{error}; {reason}") from None
+        return await super()._request_metadata(connection, names, decode)
 
     async def _send_fetch(
-        self, broker_id: int, purpose: _Purpose, session: FetchSession, request: Any
-    ) -> tuple[FetchResponse, dict[SourcePartition, FetchedPartition]]:
+        self,
+        broker_id: int,
+        lane: int | str,
+        session: FetchSession,
+        request: FetchRequest,
+        *,
+        report_loss: bool = False,
+    ) -> tuple[FetchResponse, FetchResult]:
         """Return a response with an error only if a full request resolves it."""
         cluster_id = self._metadata.cluster_id
+        versions = range(FETCH_VERSIONS.start, _TOPIC_IDS_FROM) if session.needs_names else FETCH_VERSIONS
         try:
-            connection = self._broker(broker_id, purpose)
-            response = await connection.send(
-                request, lambda raw: decode_fetch_response(*raw), request.max_wait_ms / 1000
+            connection = self._broker(broker_id, lane)
+            response, transfer_ms = await connection.send(
+                Request(ApiKey.FETCH, versions, request.encode_body),
+                lambda raw: (decode_fetch_response(raw.version, raw.body), raw.transfer_ms),
+                request.max_wait_ms / 1000,
+                report_loss=report_loss,
             )
         except RequestFailed:
             self._may_be_stale = True
             raise
-        if response.error and (request.session_epoch <= 0 or response.error not in _SESSION_ERRORS):
+        if response.error and (request.session.epoch <= 0 or response.error not in _SESSION_ERRORS):
             raise RequestFailed(connection.format_error(f"Fetch failed with {error_name(response.error)}"))
         by_key = session.partitions_by_key
         partitions = {by_key[key]: fetched for key, fetched in response.partitions.items() if key in by_key}
         self._may_be_stale |= any(fetched.error in _STALE_LEADER for fetched in partitions.values())
         if partitions and response.version < _TOPIC_IDS_FROM:
-            errors = await self._check_topic_ids(broker_id, partitions, cluster_id)
+            errors = await self._check_identity(broker_id, connection, partitions, cluster_id)
             partitions |= {part: FetchedPartition(error) for part, error in errors.items()}
-        return response, partitions
+        return response, FetchResult(partitions, response.throttle_ms, transfer_ms=transfer_ms)
 
-    async def _check_topic_ids(
-        self, broker_id: int, partitions: Collection[SourcePartition], cluster_id: str | None
+    async def _check_identity(
+        self,
+        broker_id: int,
+        connection: BrokerConnection,
+        partitions: Collection[SourcePartition],
+        cluster_id: str | None,
     ) -> dict[SourcePartition, int]:
         """Return an error for each partition whose name has lost its topic id. Call it after a request by name.
 
         A broker learns of a deletion before it opens the log of the next topic of that name, so a name that still has
-        its id had it during the request.
+        its id had it during the request. Without topic ids, only the cluster id is checked, once per socket.
         """
         with_ids = [part for part in partitions if part.topic_id != NO_ID]
-        metadata = await self.fetch_topics(broker_id, {part.topic for part in with_ids})
+        if with_ids:
+            metadata = await self.fetch_topics(broker_id, {part.topic for part in with_ids})
+        elif connection.cluster_id != cluster_id:
+            metadata = await self._request_metadata(connection, [], self._decode_some_topics)
+        else:
+            return {}
         if metadata.cluster_id != cluster_id:
             reason = f"it belongs to another cluster, {metadata.cluster_id}"
-            raise RequestFailed(self._broker(broker_id).format_error(reason))
+            raise RequestFailed(connection.format_error(reason))
         missing = TopicMetadata(NO_ID, {}, error=ErrorCode.UNKNOWN_TOPIC_OR_PARTITION)
-        return {
-            part: topic.error or ErrorCode.INCONSISTENT_TOPIC_ID
-            for part in with_ids
-            if (topic := metadata.topics.get(part.topic, missing)).topic_id != part.topic_id
-        }
-
-    def _broker(self, broker_id: int, purpose: Hashable = _Purpose.QUERY) -> BrokerConnection:
-        if (broker := self._metadata.brokers.get(broker_id)) is None:
-            raise RequestFailed(f"broker {broker_id} is not in the cluster's metadata")
-        return self._connection(broker.host, broker.port, purpose)
-
-    def _connection(self, host: str, port: int, purpose: Hashable = _Purpose.QUERY) -> BrokerConnection:
-        if self._is_closed:
-            raise RequestFailed("the client is closed")
-        if (key := (host, port, purpose)) not in self._connections:
-            self._connections[key] = BrokerConnection(host, port, self._settings, self._MAX_IN_FLIGHT)
-        return self._connections[key]
-
-
-def _parse_servers(text: str) -> list[tuple[str, int]]:
-    try:
-        servers = [(host, port) for host, port, _ in collect_hosts([word for word in text.split(",") if word.strip()])]
-    except ValueError:
-        servers = []
-    if not servers or not all(host and 0 < port < 65536 for host, port in servers):
-        raise UsageError("the bootstrap servers must be HOST:PORT, separated by commas")
-    return servers
-
-
-def _encode(number: int | None) -> int:
-    return -1 if number is None else number
-
-
-def _group_by_topic(
-    partitions: Iterable[SourcePartition], build_row: Callable[[SourcePartition], T]
-) -> Iterable[tuple[tuple[str, Uuid], list[T]]]:
-    """Group only neighbors, because a broker fills a Fetch response in the order of the request."""
-    return [(key, list(map(build_row, run))) for key, run in groupby(partitions, lambda part: part[:2])]
-
-
-def _build_fetch(
-    session: FetchSession, sent: SessionRequest, limits: Mapping[SourcePartition, int], **fields: Any
-) -> Any:
-    def build_row(part: SourcePartition) -> Any:
-        offset, current_epoch, last_epoch = sent.positions[part]
-        return FetchRequest.FetchTopic.FetchPartition(
-            partition=part.partition,
-            current_leader_epoch=_encode(current_epoch),
-            fetch_offset=offset,
-            last_fetched_epoch=_encode(last_epoch),
-            log_start_offset=-1,
-            partition_max_bytes=limits.get(part, _PARTITION_MAX_BYTES),
-        )
-
-    def build_topics(kind: Any, topics: Iterable[tuple[tuple[str, Uuid], list[Any]]]) -> list[Any]:
-        return [kind(topic=name, topic_id=uuid.UUID(bytes=id_.raw), partitions=rows) for (name, id_), rows in topics]
-
-    return FetchRequest(
-        min_version=10,  # the first with zstd
-        max_version=_TOPIC_IDS_FROM - 1 if session.needs_names else None,
-        min_bytes=1,
-        session_id=sent.session_id,
-        session_epoch=sent.epoch,
-        topics=build_topics(FetchRequest.FetchTopic, _group_by_topic(sent.positions, build_row)),
-        forgotten_topics_data=build_topics(
-            FetchRequest.ForgottenTopic, _group_by_topic(sent.forgotten, lambda part: part.partition)
-        ),
-        **fields,
-    )
-
-
-async def _request_metadata(
-    connection: BrokerConnection, names: list[str] | None, decode: Callable[[int, bytes], ClusterMetadata]
-) -> ClusterMetadata:
-    topics = None if names is None else [MetadataRequest.MetadataRequestTopic(name=name) for name in names]
-    request = MetadataRequest(min_version=7, topics=topics, allow_auto_topic_creation=False)
-    metadata = await connection.send(request, lambda response: decode(response.version, bytes(response.body)))
-    if not metadata.brokers:
-        raise RequestFailed(connection.format_error("its metadata lists no brokers"))
-    return metadata
-
-
-def _decode_metadata(version: int, body: bytes) -> ClusterMetadata:
-    response = MetadataResponse.decode(body, version)
-    brokers = {broker.node_id: Broker(broker.host, broker.port, broker.rack) for broker in response.brokers}
-    if not all(host and host.isprintable() and 0 < port < 65536 for host, port, _ in brokers.values()):
-        raise BadFrame("a broker has an invalid address")
-    if not all(topic.name for topic in response.topics):
-        raise BadFrame("a topic has no name")
-    topics = {
-        topic.name: TopicMetadata(
-            NO_ID if topic.topic_id is None else Uuid(topic.topic_id.bytes),
-            {
-                row.partition_index: PartitionMetadata(
-                    known(row.leader_id), known(row.leader_epoch), row.error_code, tuple(row.isr_nodes)
-                )
-                for row in topic.partitions
-            },
-            topic.is_internal,
-            topic.error_code,
-        )
-        for topic in response.topics
-    }
-    return ClusterMetadata(response.cluster_id, {} if response.error_code else brokers, topics)
+        errors = {}
+        for part in with_ids:
+            topic = metadata.topics.get(part.topic, missing)
+            predates_ids = topic.topic_id == NO_ID and not topic.error  # during a rolling upgrade
+            if topic.topic_id != part.topic_id and not predates_ids:
+                errors[part] = topic.error or ErrorCode.INCONSISTENT_TOPIC_ID
+        return errors

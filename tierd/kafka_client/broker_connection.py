@@ -1,129 +1,113 @@
-"""A connection to one broker: kafka-python's version negotiation, SASL and re-authentication over an asyncio transport.
+"""A connection to one broker, which opens a socket and logs in whenever it has to.
 
-kafka-python's own transport needs a thread, reads 4 KiB per call and copies a response five times. Here a response is
-received into one buffer, and the caller decodes it. Only this module uses kafka-python's undocumented interfaces: those
-between `KafkaConnection` and its transport, event loop and parser. pyproject.toml pins the version for that reason.
+It replaces the socket before the SASL session ends. Re-authentication would save a TLS handshake, but MSK refuses it if
+the principal has changed, as it does with each new session of an IAM role.
 """
 
 import asyncio
-import logging
 import math
 import socket
 import ssl
-import struct
 import threading
 import time
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Iterable
 from concurrent.futures import Future
-from typing import Any, Final, NamedTuple, TypeVar
-
-import kafka.errors
-from kafka.net.connection import KafkaConnection
-from kafka.protocol.parser import KafkaProtocol
+from typing import Any, Final, TypeVar
 
 from tierd.base.errors import TierdError
+from tierd.kafka_client.broker_socket import BrokerSocket
+from tierd.kafka_client.connection_pacer import ConnectionPacer
 from tierd.kafka_client.connection_settings import ConnectionSettings
+from tierd.kafka_client.handshake import fetch_versions, log_in
+from tierd.kafka_client.messages import (
+    DECODE_ERRORS,
+    Api,
+    Request,
+    Response,
+    build_request,
+    choose_version,
+    decode_response,
+    read_throttle_ms,
+)
+from tierd.kafka_client.sasl import LoginRefused
 from tierd.kafka_client.source_cluster import AuthenticationFailed, RequestFailed, UnsupportedRequest
 from tierd.remote.status.failures import printable
-from tierd.wire.api_versions import ApiKey
-from tierd.wire.errors import BadFrame, FrameTooLarge
-from tierd.wire.header import LENGTH_BYTES
-from tierd.wire.primitives import I32, skip_tags
 
 T = TypeVar("T")
 
-_MAX_FETCH_BYTES: Final = 128 << 20
-"""Above the largest request, and so the largest batch, that Kafka accepts by default."""
-_MAX_QUERY_BYTES: Final = 16 << 20
-"""The metadata of about 300,000 partitions."""
-_MAX_HANDSHAKE_BYTES: Final = 1 << 20
 _CONNECT_TIMEOUT_S: Final = 10.0
-_TIMEOUT_S: Final = 30.0
-_MIN_BYTES_PER_S: Final = 16 * 1024
-"""A response may take longer than the timeout while it arrives at least this fast."""
 _MAX_THROTTLE_MS: Final = 600_000
-_CONTINUATION_BITS: Final = bytes(byte >> 7 for byte in range(256))
-_ENDLESS_VARINT: Final = b"\1" * 256
-"""kafka-python decodes a varint of any length, in quadratic time."""
-_NO_TIMEOUT_MS: Final = 86_400_000
-_HANDSHAKE_APIS: Final = (ApiKey.API_VERSIONS, ApiKey.SASL_HANDSHAKE, ApiKey.SASL_AUTHENTICATE)
-_REJECTIONS: Final = (
-    ssl.SSLCertVerificationError,
-    kafka.errors.SaslAuthenticationFailedError,
-    kafka.errors.UnsupportedSaslMechanismError,
-)
+_SESSION_MARGIN_S: Final = 120.0
+"""The broker checks the session when it reads a request, which may wait behind others."""
+_CONNECTIONS_PER_S: Final = 50
+_IAM_CONNECTIONS_PER_S: Final = 3
+"""MSK's smallest brokers accept four."""
+_IAM_RETRY_DELAYS_S: Final = (1.0, 1.0)
+"""MSK reports too many new connections, including those of other clients, as a failed login."""
+_FAILURES: Final = (OSError, UnicodeError, TierdError)
 
-logging.getLogger("kafka").setLevel(logging.CRITICAL)  # it logs SASL requests, and errors that the caller reports
-
-
-class Response(NamedTuple):
-    version: int
-    body: memoryview
+_pacer: Final = ConnectionPacer()
+"""Shared by all clients of the process."""
 
 
 class BrokerConnection:
-    """Connects whenever it has to. A request that fails closes the socket, which fails the others in flight."""
+    """Sends requests in the order of the calls. Methods run on one event loop, and raise RequestFailed.
+
+    A request that fails or is cancelled closes the socket, which fails the others in flight.
+    """
 
     def __init__(self, host: str, port: int, settings: ConnectionSettings, max_in_flight: int = 1) -> None:
+        self.cluster_id: str | None = None
+        """The caller records here what the current socket has reported. A new socket clears it."""
         self._host, self._port, self._settings = host, port, settings
+        self._is_iam = settings.login is not None and settings.login.is_iam
         self._slots, self._connecting = asyncio.Semaphore(max_in_flight), asyncio.Lock()
-        self._stream: _Stream | None = None
-        self._connect_error: Exception | None = None
+        self._socket: BrokerSocket | None = None
+        self._connect_failure: RequestFailed | None = None
         self._throttled_until_s = 0.0
+        self._replace_at_s = math.inf
         self._is_closed = False
 
-    async def send(self, request: Any, decode: Callable[[Response], T], wait_s: float = 0) -> T:
-        """Send a kafka-python request. Raises RequestFailed.
+    @property
+    def is_connected(self) -> bool:
+        return self._socket is not None and self._socket.failure is None
 
-        The response must begin with the throttle time, except that of Produce, which must end with it. The broker may
-        hold the request for *wait_s*.
+    @property
+    def round_trip_s(self) -> float:
+        """The shortest time that a request on the current socket has taken. It is infinite before the first one."""
+        return math.inf if self._socket is None else self._socket.round_trip_s
+
+    async def open(self, required: Iterable[Api] = ()) -> None:
+        """Connect and log in if necessary. Raises UnsupportedRequest if the broker lacks a *required* API."""
+        current = await self._await_socket()
+        try:
+            for api in required:
+                choose_version(api, current.versions)
+        except UnsupportedRequest as error:
+            raise self._explain(error) from None
+
+    async def call(self, api: Api, **fields: object) -> Any:
+        """Send a request with the arguments of `build_request`, and return kio's response."""
+        return await self.send(build_request(api, **fields), decode_response)
+
+    async def send(
+        self, request: Request, decode: Callable[[Response], T], wait_s: float = 0, *, report_loss: bool = False
+    ) -> T:
+        """The broker may hold the request for *wait_s*.
+
+        With *report_loss*, it fails instead of reconnecting if the socket was lost since the last request.
         """
         async with self._slots:
-            stream = None
+            current = await self._await_socket(report_loss=report_loss)
             try:
-                stream = await self._await_stream()
-                response: Response = await stream.exchange(request, _TIMEOUT_S + wait_s)
+                response = await current.exchange(request, wait_s)
+                return self._decode(current, request, response, decode)
             except BaseException as error:
-                if stream is not None:
-                    stream.abort()
-                if not isinstance(error, Exception):
-                    raise
-                raise self._explain(error) from None
-            try:
-                position = -I32.size if request.API_KEY == ApiKey.PRODUCE else 0
-                throttle_s = min(I32.unpack_from(response.body, position)[0], _MAX_THROTTLE_MS) / 1000
-                self._throttled_until_s = max(self._throttled_until_s, time.monotonic() + throttle_s)
-                stream.deadline_s = self._throttled_until_s + _TIMEOUT_S  # for the next request in flight
-                return decode(response)
-            except (BadFrame, struct.error, IndexError, TypeError, ValueError) as error:
-                stream.abort()
-                raise RequestFailed(self.format_error(f"invalid response to {request.name}: {error}")) from None
-
-    async def _await_stream(self) -> "_Stream":
-        """Wait for the throttle time and a connection. Requests that wait together share one attempt to connect."""
-        earlier_error = self._connect_error
-        async with self._connecting:
-            if (delay_s := self._throttled_until_s - time.monotonic()) > 0:
-                await asyncio.sleep(delay_s)
-            if self._stream is not None and self._stream.kafka.connected:
-                return self._stream
-            if self._connect_error not in (None, earlier_error):
-                raise self._connect_error
-            try:
-                return await self._connect()
-            except BaseException as error:
-                self._disconnect()
-                self._connect_error = error if isinstance(error, Exception) else None
+                if current is self._socket and current.failure is not None:
+                    self._socket = None  # This request reports the loss.
+                if isinstance(error, _FAILURES):
+                    raise self._explain(error) from None
                 raise
-
-    def _explain(self, error: Exception) -> RequestFailed:
-        if isinstance(error, OSError | UnicodeError | TierdError | kafka.errors.KafkaError):
-            reason = self._settings.explain(error)
-        else:  # kafka-python raises many kinds, such as KeyError for a SCRAM message without a nonce
-            reason = f"invalid response ({type(error).__name__}: {self._settings.redact(str(error))})"
-        if isinstance(error, kafka.errors.IncompatibleBrokerVersion):
-            return UnsupportedRequest(self.format_error(reason))
-        return (AuthenticationFailed if isinstance(error, _REJECTIONS) else RequestFailed)(self.format_error(reason))
 
     def format_error(self, reason: str) -> str:
         return printable(f"broker {self._host}:{self._port}: {reason}", 800)
@@ -132,44 +116,108 @@ class BrokerConnection:
         self._is_closed = True
         self._disconnect()
 
-    def _disconnect(self) -> None:
-        if self._stream is not None:
-            self._stream.abort(ConnectionAbortedError("the client has closed the connection"))
-            self._stream = None
+    def _decode(
+        self, current: BrokerSocket, request: Request, response: Response, decode: Callable[[Response], T]
+    ) -> T:
+        try:
+            throttle_ms = read_throttle_ms(response)
+            result = decode(response)
+        except DECODE_ERRORS as error:
+            current.close()
+            raise RequestFailed(f"invalid response to {request.name}: {error}") from None
+        if throttle_ms > 0:
+            throttle_s = min(throttle_ms, _MAX_THROTTLE_MS) / 1000
+            self._throttled_until_s = max(self._throttled_until_s, time.monotonic() + throttle_s)
+            current.extend_deadline(throttle_s)
+        return result
 
-    async def _connect(self) -> "_Stream":
-        self._require_open()
-        await run_in_daemon_thread(self._settings.prepare)
-        *others, last = await run_in_daemon_thread(
-            lambda: socket.getaddrinfo(self._host, self._port, type=socket.SOCK_STREAM)
-        )
-        for address in others:
+    def _explain(self, error: Exception) -> RequestFailed:
+        message = self.format_error(self._settings.explain(error))
+        if isinstance(error, AuthenticationFailed | ssl.SSLCertVerificationError):
+            return AuthenticationFailed(message)
+        return UnsupportedRequest(message) if isinstance(error, UnsupportedRequest) else RequestFailed(message)
+
+    async def _await_socket(self, *, report_loss: bool = False) -> BrokerSocket:
+        """Wait for the throttle time and a valid session. Requests that wait together share one attempt to connect."""
+        earlier_failure = self._connect_failure
+        async with self._connecting:
+            if (delay_s := self._throttled_until_s - time.monotonic()) > 0:
+                await asyncio.sleep(delay_s)
+            if (current := self._socket) is not None:
+                loss = current.failure
+                if loss is None and time.monotonic() < self._replace_at_s:
+                    return current
+                await current.drain()  # A request on the next socket could overtake these.
+                self._disconnect()
+                if loss is not None and report_loss:
+                    raise self._explain(loss)
+            if self._connect_failure not in (None, earlier_failure):
+                raise self._connect_failure
             try:
-                stream = await self._open_stream(str(address[4][0]))
-                break
-            except ssl.SSLError:
-                raise
-            except OSError:
-                continue
-        else:
-            stream = await self._open_stream(str(last[4][0]))
-        self._stream = stream
+                return await self._connect_with_retries()
+            except _FAILURES as error:
+                self._connect_failure = self._explain(error)
+                raise self._connect_failure from None
+
+    def _disconnect(self) -> None:
+        if self._socket is not None:
+            self._socket.close()
+            self._socket = None
+
+    async def _connect_with_retries(self) -> BrokerSocket:
+        for delay_s in _IAM_RETRY_DELAYS_S if self._is_iam else ():
+            try:
+                return await self._connect()
+            except LoginRefused:
+                await asyncio.sleep(delay_s)
+        return await self._connect()
+
+    async def _connect(self) -> BrokerSocket:
         self._require_open()
-        await _drive(stream.kafka.initialize())
-        await _wait(stream.kafka.init_future)
-        stream.kafka.unpause("throttle")  # If ApiVersions was throttled, the broker delays the next request itself.
-        return stream
+        current = self._socket = await self._open_socket()
+        self.cluster_id = None
+        try:
+            self._require_open()
+            current.versions = await fetch_versions(current)
+            if self._settings.login is not None:
+                start_s = time.monotonic()
+                lifetime_s = await log_in(current, self._settings.login)
+                self._replace_at_s = start_s + max(lifetime_s / 2, lifetime_s - _SESSION_MARGIN_S)
+        except BaseException:
+            self._disconnect()
+            raise
+        return current
 
     def _require_open(self) -> None:
         if self._is_closed:
             raise ConnectionAbortedError("the client has closed the connection")
 
-    async def _open_stream(self, address: str) -> "_Stream":
-        context = self._settings.options.get("ssl_context")
+    async def _open_socket(self) -> BrokerSocket:
+        """Try each address of the host."""
+        addresses, context = await run_in_daemon_thread(self._prepare)
+        max_per_s = _IAM_CONNECTIONS_PER_S if self._is_iam else _CONNECTIONS_PER_S
+        while delay_s := _pacer.try_acquire((self._host, self._port), max_per_s, time.monotonic()):
+            await asyncio.sleep(delay_s)
+        for address in addresses[:-1]:
+            try:
+                return await self._open_address(address, context)
+            except ssl.SSLError:
+                raise
+            except OSError:
+                continue
+        return await self._open_address(addresses[-1], context)
+
+    def _prepare(self) -> tuple[list[str], ssl.SSLContext | None]:
+        """Run the steps that block. Return the host's addresses and the current TLS context."""
+        self._settings.prepare()
+        addresses = [str(row[4][0]) for row in socket.getaddrinfo(self._host, self._port, type=socket.SOCK_STREAM)]
+        return addresses, None if self._settings.tls is None else self._settings.tls.current()
+
+    async def _open_address(self, address: str, context: ssl.SSLContext | None) -> BrokerSocket:
         try:
             async with asyncio.timeout(_CONNECT_TIMEOUT_S):
-                _, stream = await asyncio.get_running_loop().create_connection(
-                    lambda: _Stream(self._host, self._settings),
+                _, opened = await asyncio.get_running_loop().create_connection(
+                    lambda: BrokerSocket(self._settings.client_id),
                     address,
                     self._port,
                     ssl=context,
@@ -179,149 +227,7 @@ class BrokerConnection:
             raise TimeoutError("timed out while connecting") from None
         except ConnectionRefusedError:
             raise ConnectionRefusedError("connection refused") from None
-        return stream
-
-
-class _Stream(asyncio.BufferedProtocol):
-    """One socket. To kafka-python's connection it is both the transport and the event loop."""
-
-    def __init__(self, host: str, settings: ConnectionSettings) -> None:
-        self.host = host
-        self.kafka: Any = KafkaConnection(self, max_in_flight_requests_per_connection=math.inf, **settings.options)
-        self._loop = asyncio.get_running_loop()
-        self._transport: Any = None
-        self._prefix = self._buffer = memoryview(bytearray(LENGTH_BYTES))
-        self._filled = 0
-        self._max_bytes = _MAX_HANDSHAKE_BYTES
-        self.deadline_s = 0.0
-        self._tasks: set[asyncio.Task[None]] = set()
-
-    async def exchange(self, request: Any, timeout_s: float) -> Any:
-        self._max_bytes = _MAX_FETCH_BYTES if request.API_KEY == ApiKey.FETCH else _MAX_QUERY_BYTES
-        self.deadline_s = time.monotonic() + timeout_s
-        pending = self.kafka.send_request(request, _NO_TIMEOUT_MS)
-        timer: asyncio.TimerHandle
-
-        def check_progress() -> None:
-            nonlocal timer
-            if (left_s := self.deadline_s - time.monotonic()) > 0:
-                timer = self._loop.call_later(left_s, check_progress)
-            else:
-                self.abort(TimeoutError(f"no complete response to {request.name} within {timeout_s:g} s"))
-
-        timer = self._loop.call_later(timeout_s, check_progress)
-        try:
-            return await _wait(pending)
-        finally:
-            timer.cancel()
-
-    # Called by asyncio.
-
-    def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._transport = transport
-        self.kafka.connection_made(self)
-        self.kafka.parser = _FrameParser(client_id=self.kafka.config["client_id"])
-
-    def get_buffer(self, sizehint: int) -> memoryview:
-        return self._buffer[self._filled :]
-
-    def buffer_updated(self, nbytes: int) -> None:
-        self._filled += nbytes
-        self.deadline_s = min(self.deadline_s + nbytes / _MIN_BYTES_PER_S, time.monotonic() + _TIMEOUT_S)
-        if self._filled < len(self._buffer):
-            return
-        full, self._buffer, self._filled = self._buffer, self._prefix, 0
-        try:
-            if full is not self._prefix:
-                self.kafka.data_received(full)
-                return
-            (size,) = I32.unpack(full)
-            if not 0 < size <= self._max_bytes:
-                raise FrameTooLarge(size, self._max_bytes)
-            self._buffer = memoryview(bytearray(size))
-        except FrameTooLarge as error:
-            hint = "" if self.kafka.connected else "; check the port and security.protocol"
-            self.abort(BadFrame(f"a response of {error.size_bytes} bytes, limit {error.limit_bytes}{hint}"))
-        except Exception:  # noqa: BLE001 - kafka-python raises many kinds for bytes that it cannot decode
-            self.abort(BadFrame("the response is not in the Kafka protocol; check the port and security.protocol"))
-
-    def connection_lost(self, exc: Exception | None) -> None:
-        self.abort(exc or ConnectionResetError("the broker closed the connection"))
-
-    # Called by kafka-python.
-
-    def write(self, data: bytes) -> None:
-        self._transport.write(data)
-
-    def abort(self, error: BaseException | None = None) -> None:
-        self._transport.abort()
-        self.kafka.connection_lost(error)
-
-    close = abort
-
-    def get_protocol(self) -> Any:
-        return self.kafka
-
-    def getPeer(self) -> tuple[str, int]:
-        return self.host, 0
-
-    def resume_reading(self) -> None: ...
-
-    def call_at(self, when_s: float, callback: Callable[[], None]) -> asyncio.TimerHandle:
-        return self._loop.call_later(when_s - time.monotonic(), callback)
-
-    def call_later(
-        self, delay_s: float, reauthenticate: Callable[[], Coroutine[Any, Any, None]]
-    ) -> asyncio.TimerHandle:
-        def start() -> None:
-            task = self._loop.create_task(_drive(reauthenticate()))
-            self._tasks.add(task)
-            task.add_done_callback(self._tasks.discard)
-
-        return self._loop.call_later(delay_s, start)
-
-    def cancel(self, timer: asyncio.TimerHandle) -> None:
-        timer.cancel()
-
-
-class _FrameParser(KafkaProtocol):  # type: ignore[misc]
-    def receive_bytes(self, frame: memoryview) -> Any:
-        """Take one frame without its length. Only the responses to kafka-python's own requests are decoded."""
-        api_key = self.in_flight_requests[0].request_api_key
-        if api_key != ApiKey.FETCH and _ENDLESS_VARINT in bytes(frame).translate(_CONTINUATION_BITS):
-            raise BadFrame("a varint is too long")
-        if api_key in _HANDSHAKE_APIS:
-            return super().receive_bytes(I32.pack(len(frame)) + frame)
-        header = self.in_flight_requests.popleft()
-        version, position = header.request_api_version, I32.size
-        if header.get_response_class().flexible_version_q(version):
-            position = skip_tags(frame, position)
-        return [(I32.unpack_from(frame)[0], Response(version, frame[position:]))]
-
-
-async def _wait(pending: Any) -> Any:
-    """Return the result of a kafka-python future, or raise its exception."""
-    await _wait_until_done(pending)
-    if pending.exception is not None:
-        raise pending.exception
-    return pending.value
-
-
-async def _wait_until_done(pending: Any) -> None:
-    done = asyncio.Event()
-    pending.add_both(lambda _: done.set())
-    await done.wait()
-
-
-async def _drive(coroutine: Coroutine[Any, Any, None]) -> None:
-    """Run a kafka-python coroutine, which yields that library's futures."""
-    try:
-        while True:
-            await _wait_until_done(coroutine.send(None))
-    except StopIteration:
-        pass
-    finally:
-        coroutine.close()
+        return opened
 
 
 async def run_in_daemon_thread(function: Callable[[], T]) -> T:

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 from tierd.base.errors import UsageError
 from tierd.base.ids import TopicPartition
 from tierd.kafka_client.group_offset_client import GroupOffset
-from tierd.kafka_client.source_cluster import AuthenticationFailed, RequestFailed, UnsupportedRequest
+from tierd.kafka_client.source_cluster import AuthenticationFailed, RequestFailed, UnsupportedRequest, error_name
 from tierd.remote.metadata.acl_quota_files import AclRow, QuotaRow
 from tierd.remote.metadata.kafka_access import UserRow
 from tierd.remote.metadata.kafka_read_state import ReadState
@@ -123,7 +123,7 @@ class GroupListing(NamedTuple):
 class ClusterRequests:
     """All calls block, raise RequestFailed, and do not retry. Use it from one thread at a time, without an event loop.
 
-    Each call opens and closes its connections, because nothing would renew their logins between calls.
+    Each call opens and closes its connections, because it has its own event loop.
     """
 
     def __init__(self, properties: Mapping[str, str], timeout_s: float) -> None:
@@ -356,7 +356,7 @@ def _check(result: Any) -> Any:
     """Return a response or a part of one, unless it has an error code."""
     if not result.error_code:
         return result
-    name, message = result.error_code.name.upper(), getattr(result, "error_message", None)
+    name, message = error_name(result.error_code), getattr(result, "error_message", None)
     raise ErrorResponse(int(result.error_code), printable(f"{name}: {message}") if message else name)
 
 

@@ -1,18 +1,14 @@
-"""Turns client properties into the settings of kafka-python's connections."""
+"""Turns client properties into the settings of a `BrokerConnection`."""
 
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Any
-
-from kafka.errors import SaslAuthenticationFailedError, UnsupportedSaslMechanismError
-from kafka.net.sasl.oauth import AbstractTokenProvider
 
 from tierd.base.errors import UsageError
-from tierd.kafka_client.client_properties import redact, to_librdkafka
+from tierd.kafka_client.client_properties import normalize_properties, redact
 from tierd.kafka_client.java_login import JAAS, require_client_credentials
-from tierd.kafka_client.tls import create_context
-from tierd.kafka_client.token_cache import TokenCache, TokenUnavailable
+from tierd.kafka_client.sasl import Login, PasswordLogin, TokenLogin
+from tierd.kafka_client.tls import TlsContextCache, is_tls_property
 from tierd.kafka_client.token_login import create_token_cache, is_oidc_property
 from tierd.remote.status.failures import printable
 
@@ -20,9 +16,7 @@ _PROTOCOLS = ("PLAINTEXT", "SSL", "SASL_PLAINTEXT", "SASL_SSL")
 _MECHANISMS = ("PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512", "OAUTHBEARER")
 _SECURITY = re.compile(r"(security|ssl|sasl|https|enable\.ssl|plugin)\..*")
 _HONORED = re.compile(
-    r"security\.protocol|(ssl|https)\.ca\.(location|pem)|ssl\.(certificate|key)\.(location|pem)|ssl\.key\.password"
-    r"|ssl\.keystore\.(location|password)|ssl\.(crl\.location|cipher\.suites|endpoint\.identification\.algorithm)"
-    r"|enable\.ssl\.certificate\.verification|sasl\.(mechanism|username|password|jaas\.config)"
+    r"security\.protocol|https\.ca\.(location|pem)|sasl\.(mechanism|username|password|jaas\.config)"
     r"|sasl\.kerberos\..*"  # without effect, because GSSAPI is refused
 )
 
@@ -37,63 +31,47 @@ class UnsupportedProperty(UsageError):
 
 @dataclass(frozen=True, slots=True, repr=False)
 class ConnectionSettings:
-    options: Mapping[str, Any]
-    """Keyword arguments of kafka-python."""
+    client_id: str
     rack: str
+    protocol: str
+    tls: TlsContextCache | None
+    login: Login | None
     _properties: Mapping[str, str]
-    _tokens: TokenCache | None
 
     def prepare(self) -> None:
         """Block until the first OAUTHBEARER token has been obtained, if one is needed. Raises TokenUnavailable."""
-        if self._tokens is not None:
+        if isinstance(self.login, TokenLogin):
             from tierd.kafka_client.oidc import TIMEOUT_S  # slow to import
 
-            self._tokens.get(TIMEOUT_S + 1)
+            self.login.tokens.get(TIMEOUT_S + 1)
 
     def redact(self, text: str) -> str:
         return printable(redact(text, self._properties), 600)
 
     def explain(self, error: BaseException) -> str:
         """Return the cause of a failed connection and what to check, without secrets."""
-        text = re.sub(r"^(\[Error \d+\] )?(\w+Error:? ?)+| \(_ssl\.c:\d+\)", "", str(error))
+        text = re.sub(r" \(_ssl\.c:\d+\)", "", str(error))
         text = self.redact(text).rstrip(".") or "the connection was closed"
-        mechanism, protocol = self.options.get("sasl_mechanism"), self.options["security_protocol"]
-        if isinstance(error, TokenUnavailable):
+        if not isinstance(error, OSError):
             return text
-        if isinstance(error, UnsupportedSaslMechanismError):
-            return f"the broker does not accept sasl.mechanism={mechanism}"
-        if isinstance(error, SaslAuthenticationFailedError):
-            return f"the broker refused the {'IAM' if JAAS in self._properties else mechanism} login: {text}"
         if "CERTIFICATE_VERIFY_FAILED" in text:
             remedy = "the broker's address" if "mismatch" in text else "ssl.ca.location or ssl.truststore.location"
             return f"cannot trust the broker's certificate: {text.partition('failed: ')[2]}; check {remedy}"
         if re.search("ALERT_.*(CERTIFICATE|UNKNOWN_CA)", text):
             return f"the broker requires a client certificate that it trusts: {text}"
         if re.search("SSL|closed|disconnected|reset", text):
-            certificate = " and the client certificate" if protocol.endswith("SSL") else ""
-            return f"{text}; if this persists, check security.protocol={protocol}{certificate}"
+            certificate = " and the client certificate" if self.tls else ""
+            return f"{text}; if this persists, check security.protocol={self.protocol}{certificate}"
         return text
 
 
-class _TokenProvider(AbstractTokenProvider):  # type: ignore[misc]
-    """Never blocks, because kafka-python calls it on the event loop."""
-
-    def __init__(self, tokens: TokenCache) -> None:
-        self._tokens = tokens
-
-    def token(self) -> str:
-        return self._tokens.get().value
-
-    def extensions(self) -> Mapping[str, str]:
-        return self._tokens.extensions
-
-
 def connection_settings(given: Mapping[str, str]) -> ConnectionSettings:
-    """Reads the certificates, and connects nowhere. Raises UsageError, also for a security property that kafka-python
-    would not honor."""
-    properties, tokens = to_librdkafka(given), None
+    """Reads the certificates, and connects nowhere. Raises UsageError, also for a security property that only
+    librdkafka honors."""
+    properties = normalize_properties(given)
     for name, value in properties.items():
-        if value and _SECURITY.fullmatch(name) and not _HONORED.fullmatch(name) and not is_oidc_property(name, value):
+        is_honored = _HONORED.fullmatch(name) or is_tls_property(name) or is_oidc_property(name, value)
+        if value and _SECURITY.fullmatch(name) and not is_honored:
             raise UnsupportedProperty(
                 name, f"the client property {name} is not supported in mirror mode; see docs/setup/kafka-connections.md"
             )
@@ -104,27 +82,14 @@ def connection_settings(given: Mapping[str, str]) -> ConnectionSettings:
     protocol = properties.get("security.protocol", "PLAINTEXT").upper()
     if protocol not in _PROTOCOLS:
         raise UsageError(f"the client property security.protocol must be one of {', '.join(_PROTOCOLS)}")
-    options: dict[str, Any] = {
-        "client_id": properties.get("client.id", "tierd"),
-        "security_protocol": protocol,
-    }
-    if protocol.endswith("SSL"):
-        options["ssl_context"] = create_context(properties, given.get("ssl.enabled.protocols"))
-    if protocol.startswith("SASL"):
-        mechanism = options["sasl_mechanism"] = properties.get("sasl.mechanism", "GSSAPI")
-        if mechanism not in _MECHANISMS:
-            raise UnsupportedProperty(
-                "sasl.mechanism",
-                f"mirror mode requires sasl.mechanism={', '.join(_MECHANISMS)} or AWS_MSK_IAM; it does not support "
-                "GSSAPI (Kerberos), which is the default",
-            )
-        if (tokens := create_token_cache(properties)) is not None:
-            options["sasl_oauth_token_provider"] = _TokenProvider(tokens)
-        elif mechanism == "OAUTHBEARER":
-            require_client_credentials(properties)
-        else:
-            options |= _password_options(properties, mechanism)
-    return ConnectionSettings(options, properties.get("client.rack", ""), properties, tokens)
+    return ConnectionSettings(
+        client_id=properties.get("client.id", "tierd"),
+        rack=properties.get("client.rack", ""),
+        protocol=protocol,
+        tls=TlsContextCache(properties) if protocol.endswith("SSL") else None,
+        login=_create_login(properties) if protocol.startswith("SASL") else None,
+        _properties=properties,
+    )
 
 
 def find_librdkafka_property(properties: Mapping[str, str]) -> str | None:
@@ -139,10 +104,19 @@ def find_librdkafka_property(properties: Mapping[str, str]) -> str | None:
     return next((name for name in ("compression.type", "compression.codec") if name in properties), None)
 
 
-def _password_options(properties: Mapping[str, str], mechanism: str) -> dict[str, str]:
+def _create_login(properties: Mapping[str, str]) -> Login:
+    mechanism = properties.get("sasl.mechanism", "GSSAPI")
+    if mechanism not in _MECHANISMS:
+        raise UnsupportedProperty(
+            "sasl.mechanism",
+            f"mirror mode requires sasl.mechanism={', '.join(_MECHANISMS)} or AWS_MSK_IAM; it does not support "
+            "GSSAPI (Kerberos), which is the default",
+        )
+    if (tokens := create_token_cache(properties)) is not None:
+        return TokenLogin(tokens, is_iam=JAAS in properties)
+    if mechanism == "OAUTHBEARER":
+        require_client_credentials(properties)
     user, password = properties.get("sasl.username"), properties.get("sasl.password")
     if not user or not password:
         raise UsageError(f"sasl.mechanism={mechanism} requires sasl.username and sasl.password, or {JAAS}")
-    if mechanism != "PLAIN":  # kafka-python omits the escaping of RFC 5802
-        user = user.replace("=", "=3D").replace(",", "=2C")
-    return {"sasl_plain_username": user, "sasl_plain_password": password}
+    return PasswordLogin(mechanism, user, password)

@@ -1,29 +1,20 @@
-"""The connections and the metadata that `BatchProducer`s share, and the encoding of their Produce requests."""
+"""The connections and the metadata that `BatchProducer`s share."""
 
 import asyncio
-import struct
-from collections.abc import Hashable, Mapping, Sequence
+import math
+from collections.abc import Hashable, Mapping
 from contextlib import suppress
-from dataclasses import dataclass
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
-from kafka.protocol.api_header import RequestHeader
-from kafka.protocol.metadata import FindCoordinatorRequest, FindCoordinatorResponse
-from kafka.protocol.producer import ProduceResponse
-
-from tierd.kafka_client.batch_client import BatchClient
-from tierd.kafka_client.broker_connection import BrokerConnection
+from tierd.kafka_client.cluster_connections import ClusterConnections
+from tierd.kafka_client.produce_codec import Batches, ProduceResult, build_produce_request, decode_produce_response
 from tierd.kafka_client.source_cluster import RequestFailed
+from tierd.kafka_client.transaction_coordinator import TransactionCoordinator
 from tierd.wire.api_versions import ApiKey
-from tierd.wire.primitives import I32
 
 BACKOFF_S: Final = 0.1
+_FIND_COORDINATOR: Final = ApiKey.FIND_COORDINATOR, range(1, 4)
 _TRANSACTION_KEY: Final = 1
-_REPLICATION_TIMEOUT_MS: Final = 20_000
-"""Below the timeout of a connection."""
-
-Batches = Mapping[str, Sequence[tuple[int, bytes, memoryview]]]
-"""By topic: the partition, the header of its batch, and the records."""
 
 
 class Outage(NamedTuple):
@@ -34,7 +25,7 @@ class Outage(NamedTuple):
     failure: RequestFailed
 
 
-class ProducerClient(BatchClient):
+class ProducerClient(ClusterConnections):
     """All methods run on one event loop, and raise RequestFailed."""
 
     _MAX_IN_FLIGHT = 64
@@ -71,65 +62,31 @@ class ProducerClient(BatchClient):
             return self._metadata.topics[topic].partitions[partition].leader
         return None
 
-    async def find_coordinator(self, transactional_id: str, lane: int) -> BrokerConnection | int:
-        """Return a connection to the transaction coordinator, or an error code."""
-        request = FindCoordinatorRequest(min_version=1, max_version=3, key=transactional_id, key_type=_TRANSACTION_KEY)
+    def round_trip_s(self, broker_id: int) -> float:
+        """Return the shortest time that a request to the broker has taken, or 0 if none has a response yet."""
+        if (broker := self._metadata.brokers.get(broker_id)) is None:
+            return 0
+        times_s = (connection.round_trip_s for key, connection in self._connections.items() if key[:2] == broker[:2])
+        return min(filter(math.isfinite, times_s), default=0)
+
+    async def find_coordinator(self, transactional_id: str, lane: int) -> TransactionCoordinator | int:
+        """Return the transaction coordinator, or an error code."""
         try:
-            found = await self._connection(*self._metadata_servers[0]).send(
-                request, lambda response: FindCoordinatorResponse.decode(response.body, response.version)
-            )
+            connection = self._connection(*self._metadata_servers[0])
+            found = await connection.call(_FIND_COORDINATOR, key=transactional_id, key_type=_TRANSACTION_KEY)
         except RequestFailed:
             await self.refresh()  # moves on to a broker that responds
             raise
-        return int(found.error_code) or self._connection(found.host, found.port, (ApiKey.END_TXN, lane))
+        if found.error_code:
+            return int(found.error_code)
+        connection = self._connection(found.host, found.port, (ApiKey.END_TXN, lane))
+        return TransactionCoordinator(connection, transactional_id)
 
     async def produce(
         self, broker_id: int, lane: Hashable, transactional_id: str | None, batches: Batches
-    ) -> dict[tuple[str, int], Any]:
-        """Return the response for each topic and partition. Requests with the same *lane* share a connection."""
-        results = await self._broker(broker_id, (ApiKey.PRODUCE, lane)).send(
-            _ProduceRequest(transactional_id, batches),
-            lambda response: {
-                (topic.name, row.index): row
-                for topic in ProduceResponse.decode(response.body, response.version).responses
-                for row in topic.partition_responses
-            },
-        )
+    ) -> dict[tuple[str, int], ProduceResult]:
+        """Return the result for each topic and partition. Requests with the same *lane* share a connection."""
+        request = build_produce_request(transactional_id, batches)
+        results = await self._broker(broker_id, (ApiKey.PRODUCE, lane)).send(request, decode_produce_response)
         self.outage = None
         return results
-
-
-@dataclass
-class _ProduceRequest:
-    """Stands in for kafka-python's request, which would copy the records three times instead of once.
-
-    Versions 3 to 8 have the same layout. With them, a broker uses the transaction protocol in which the client adds the
-    partitions, whatever its transaction.version.
-    """
-
-    transactional_id: str | None
-    batches: Batches
-    API_VERSION: int | None = None
-    header: Any = None
-
-    name, API_KEY = "ProduceRequest", ApiKey.PRODUCE
-    min_version, max_version, _min_version, _max_version = 3, 8, None, None
-
-    def expect_response(self) -> bool:
-        return True
-
-    def with_header(self, **fields: Any) -> None:
-        self.header = RequestHeader(request_api_key=self.API_KEY, request_api_version=self.API_VERSION, **fields)
-
-    def encode(self, **_: Any) -> memoryview:
-        parts = [self.header.encode(), _encode_string(self.transactional_id)]
-        parts.append(struct.pack(">hii", -1, _REPLICATION_TIMEOUT_MS, len(self.batches)))  # acks=all
-        for topic, rows in self.batches.items():
-            parts += _encode_string(topic), I32.pack(len(rows))
-            for partition, header, records in rows:
-                parts += struct.pack(">ii", partition, len(header) + len(records)), header, records
-        return memoryview(b"".join([I32.pack(sum(map(len, parts))), *parts]))
-
-
-def _encode_string(text: str | None) -> bytes:
-    return b"\xff\xff" if text is None else struct.pack(">h", len(raw := text.encode())) + raw

@@ -1,7 +1,7 @@
-"""Decodes a request from the definition of its kio class, checking every length before allocating memory for it.
+"""Decodes a message from the definition of its kio class, checking every length before allocating memory for it.
 
 kio 0.6's native decoder allocates as many array elements as a frame claims, so an 11-byte Metadata request can abort
-the process with a failed allocation of 32 GiB. kio therefore only provides the classes and encodes responses.
+the process with a failed allocation of 32 GiB. kio therefore only provides the classes and the encoder.
 tests/wire compares both decoders on every recorded frame.
 """
 
@@ -24,17 +24,18 @@ MAX_ELEMENTS: Final = 100_000
 
 _MAX_DURATION: Final = datetime.timedelta(days=999_999_998)
 _UUID_BYTES: Final = 16
+_ERROR_CODES: Final = {int(error): error for error in KioErrorCode}
 
 
 class DecodeCursor:
-    """The read position and remaining element budget of one request body."""
+    """The read position and remaining element budget of one message body."""
 
-    __slots__ = ("elements", "frame", "position")
+    __slots__ = ("elements", "frame", "max_elements", "position")
 
-    def __init__(self, frame: memoryview, position: int) -> None:
+    def __init__(self, frame: memoryview, position: int, max_elements: int = MAX_ELEMENTS) -> None:
         self.frame = frame
         self.position = position
-        self.elements = MAX_ELEMENTS
+        self.elements = self.max_elements = max_elements
 
     def uvarint(self) -> int:
         value, self.position = read_uvarint(self.frame, self.position)
@@ -63,7 +64,7 @@ class DecodeCursor:
             raise BadFrame(f"byte {self.position}: array of {count} elements in a frame of {len(self.frame)} bytes")
         self.elements -= max(count, 0)
         if self.elements < 0:
-            raise BadFrame(f"more than {MAX_ELEMENTS} array elements")
+            raise BadFrame(f"more than {self.max_elements} array elements")
         return count
 
 
@@ -92,12 +93,10 @@ def _read_uuid(source: DecodeCursor) -> uuid.UUID | None:
     return value if value.int else None
 
 
-def _read_error(source: DecodeCursor) -> KioErrorCode:
-    code = _I16(source)
-    try:
-        return KioErrorCode(code)
-    except ValueError as error:
-        raise BadFrame(f"unknown error code {code}") from error
+def _read_error(source: DecodeCursor) -> int:
+    """Return kio's error code, or a plain integer for one that it does not know."""
+    code: int = _I16(source)
+    return _ERROR_CODES.get(code, code)
 
 
 def _read_i64_timedelta(source: DecodeCursor) -> datetime.timedelta:

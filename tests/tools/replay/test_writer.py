@@ -18,6 +18,7 @@ from tierd.archive.records.batch_builder import PreparedBatch
 from tierd.archive.records.selection import Selection
 from tierd.base.clock import SystemClock
 from tierd.kafka_client import broker_connection, producer_client
+from tierd.kafka_client.broker_socket import BrokerSocket
 from tierd.storage.format.batch import encode_batch
 from tierd.storage.format.record_columns import RecordColumns
 from tierd.storage.format.records import Record
@@ -159,16 +160,18 @@ def test_old_checkpoints_are_replaced_by_a_summary(target, properties, monkeypat
 
 
 def test_lost_connections_duplicate_nothing(secured, target, monkeypatch):
-    rng, exchange, dropped = Random(1), broker_connection._Stream.exchange, Counter()
+    rng, exchange, dropped = Random(1), BrokerSocket.exchange, Counter()
+    handshake = ApiKey.API_VERSIONS, ApiKey.SASL_HANDSHAKE, ApiKey.SASL_AUTHENTICATE
 
-    async def drop_response(self, request, timeout_s):
-        response = await exchange(self, request, timeout_s)
-        if request.API_KEY not in dropped or rng.random() < 0.1:
-            dropped[request.API_KEY] += 1
+    async def drop_response(self, request, wait_s=0):
+        response = await exchange(self, request, wait_s)
+        if request.api_key not in handshake and (request.api_key not in dropped or rng.random() < 0.1):
+            dropped[request.api_key] += 1
+            self.close()
             raise ConnectionResetError
         return response
 
-    monkeypatch.setattr(broker_connection._Stream, "exchange", drop_response)
+    monkeypatch.setattr(BrokerSocket, "exchange", drop_response)
     monkeypatch.setattr(producer_client, "BACKOFF_S", 0.001)
     monkeypatch.setattr(topic_writer, "_MAX_CHECKPOINT_ENTRIES", 18)
     with Run(target, secured.librdkafka("SASL", "PLAIN"), address=secured.address("SASL")) as run:
@@ -251,7 +254,7 @@ def test_topic_does_not_wait_for_a_cluster_that_has_been_down_for_the_timeout(ta
         first, second = run.open(run.create()), run.open(run.create())
         first._context = replace(first._context, timeout_s=0.5, commit_interval_s=0.05)
         second._producer._timeout_ms = 100
-        monkeypatch.setattr(broker_connection.BrokerConnection, "_await_stream", refuse)
+        monkeypatch.setattr(BrokerSocket, "exchange", refuse)
         monkeypatch.setattr(topic_writer, "_ABORT_TIMEOUT_S", 0.01)
         run.write(first, 0, 1)
         until("the outage has lasted", lambda: (outage := run.writer._client.outage) and outage.duration_s > 0.1)
@@ -261,18 +264,18 @@ def test_topic_does_not_wait_for_a_cluster_that_has_been_down_for_the_timeout(ta
 
 
 def test_produce_waits_for_the_throttle_time_at_the_end_of_a_response(target, monkeypatch):
-    exchange, sleep, delays = broker_connection._Stream.exchange, asyncio.sleep, []
+    exchange, sleep, delays = BrokerSocket.exchange, asyncio.sleep, []
 
-    async def throttle(self, request, timeout_s):
-        response = await exchange(self, request, timeout_s)
-        if request.API_KEY == ApiKey.PRODUCE:
+    async def throttle(self, request, wait_s=0):
+        response = await exchange(self, request, wait_s)
+        if request.api_key == ApiKey.PRODUCE:
             response.body[-4:] = (500_000).to_bytes(4)
         return response
 
     async def skip_long_sleep(delay_s):
         await sleep(delay_s) if delay_s < 1 else delays.append(delay_s)
 
-    monkeypatch.setattr(broker_connection._Stream, "exchange", throttle)
+    monkeypatch.setattr(BrokerSocket, "exchange", throttle)
     monkeypatch.setattr(asyncio, "sleep", skip_long_sleep)
     with Run(target) as run:
         run.write(run.open(run.create()), 0, 1)
@@ -283,10 +286,10 @@ def hide_apis(monkeypatch, *keys):
     connect = broker_connection.BrokerConnection._connect
 
     async def connect_and_hide(self):
-        stream = await connect(self)
+        socket = await connect(self)
         for key in keys:
-            del stream.kafka.broker_version_data.api_versions[key]
-        return stream
+            del socket.versions[key]
+        return socket
 
     monkeypatch.setattr(broker_connection.BrokerConnection, "_connect", connect_and_hide)
 

@@ -1,13 +1,13 @@
 """Checks with a partition's leader that its log continues the stored one, before fetching starts or resumes.
 
-The evidence is the last stored batch, if the source still has it, and otherwise the leader epochs. Without either, the
-stored offsets that a truncation may have replaced are unverified.
+The evidence is the last stored batch, if the source still has it or some of its records, and otherwise the leader
+epochs. Without either, the stored offsets that a truncation may have replaced are unverified.
 """
 
 import os
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
-from tierd.base.errors import TierdError
+from tierd.base.errors import CorruptFile, TierdError
 from tierd.base.ids import NO_ID
 from tierd.base.offset_ranges import Span
 from tierd.broker.common.ports import RemoteTier
@@ -15,6 +15,14 @@ from tierd.kafka_client.source_cluster import FetchedPartition, FetchPosition, O
 from tierd.mirror.divergence import DivergenceSearch, describe_truncation, is_same_batch
 from tierd.mirror.leader_queries import LeaderQueries
 from tierd.mirror.partition import MirroredPartition, NotFetchable, describe_error
+from tierd.mirror.record_match import (
+    DecodedBatch,
+    Match,
+    contradicts_header,
+    decode_batch,
+    is_from_other_leader,
+    match_records,
+)
 from tierd.storage.format.batch_header import HEADER_BYTES, BatchHeader, parse_header
 from tierd.wire.errors import ErrorCode
 
@@ -31,6 +39,10 @@ class Truncated(TierdError):
 
 class BatchUnavailable(NotFetchable):
     """The bucket or the source's tiered storage does not return a batch that it should have."""
+
+
+class _RecordsUnavailable(BatchUnavailable):
+    """The headers of two batches differ, and their records cannot be compared. No leader epoch outweighs that."""
 
 
 def describe_empty_response(offset: int) -> str:
@@ -51,6 +63,8 @@ class ContinuityCheck:
     """Whether to fail if a batch is unavailable and nothing else shows that the log continues."""
     unverified: Span | None = None
     """Set by `find_position`."""
+    has_match: bool = False
+    """Whether `find_position` has found stored records in the source."""
     _is_short: bool = False
     """The leader's log ends below the local one."""
     _is_lagging: bool = False
@@ -79,7 +93,7 @@ class ContinuityCheck:
         search = DivergenceSearch(floor, end)
         obstacle = await self._compare_batches(search)
         match = search.last_match if search.agreed == end else None
-        verified_to = first if search.last_match is None else search.last_match.next_offset
+        verified_to = matched_to = first if search.last_match is None else search.last_match.next_offset
         if match is None and not search.has_diverged:
             await self._probe(end)
             verified_to = max(verified_to, await self._compare_epochs(search, end))
@@ -89,10 +103,12 @@ class ContinuityCheck:
             raise Truncated(message, search.agreed, (first, floor) if may_begin_earlier else None)
         if match is None and self._is_lagging:
             raise NotFetchable(f"the leader's high watermark is below offset {end}")
-        if verified_to < end and not self._has_same_leader(search.last_match):
+        self.has_match = search.last_match is not None
+        is_in_doubt = isinstance(obstacle, _RecordsUnavailable)
+        if is_in_doubt or (verified_to < end and not self._has_same_leader(search.last_match)):
             if obstacle is not None and self.may_retry:
                 raise obstacle
-            self.unverified = verified_to, end
+            self.unverified = matched_to if is_in_doubt else verified_to, end
         partition.tail = match or partition.tail
         last_epoch = match.leader_epoch if match is not None and match.leader_epoch >= 0 else None
         return FetchPosition(end, partition.metadata.leader_epoch, last_epoch)
@@ -132,7 +148,10 @@ class ContinuityCheck:
                     source = None
                 if source is not None and stored is not None and stored.next_offset <= source.base_offset:
                     stored = await self._read_stored(source.base_offset)
-                self._add_comparison(search, offset, source, stored)
+                if source is not None and stored is not None and _may_be_rewritten(source, stored):
+                    await self._compare_records(search, offset, source.size_bytes)
+                else:
+                    self._add_comparison(search, offset, source, stored)
         except BatchUnavailable as error:
             return error
         return None
@@ -154,6 +173,41 @@ class ContinuityCheck:
             search.add(offset, source, stored)
         else:
             search.skip(min(offset, source.base_offset))
+
+    async def _compare_records(self, search: DivergenceSearch, offset: int, expected_bytes: int) -> None:
+        """Read the source's batch at *offset* again, with its records. Raise BatchUnavailable or NotFetchable."""
+        async with self.leader.comparisons:
+            fetched = await self.leader.read(self.partition, offset, expected_bytes)
+            if fetched.error:
+                raise NotFetchable(describe_error(fetched.error))
+            if not fetched.records:
+                raise NotFetchable(describe_empty_response(offset))
+            source = decode_batch(fetched.records, f"the source's {self.partition.key}")
+            await self._add_records(search, offset, source)
+
+    async def _add_records(self, search: DivergenceSearch, offset: int, source: DecodedBatch) -> None:
+        """Compare *source* with the stored batch that should have its last record in the searched range."""
+        header, tail = source.header, self.partition.tail
+        searched = (record.offset for record in source.records if search.agreed <= record.offset < search.stop)
+        last_offset, stored = max(searched, default=None), None
+        try:
+            stored = None if last_offset is None else await self._decode_stored(last_offset)
+        except BatchUnavailable as error:
+            if tail is None or not (is_from_other_leader(header, tail) or contradicts_header(source, tail)):
+                raise _RecordsUnavailable(str(error)) from error
+        if last_offset is None:
+            match = Match.UNKNOWN
+        elif stored is None or stored.header.base_offset > last_offset:
+            match, stored = Match.DIFFERENT, None
+        else:
+            match = match_records(source, stored)
+        start = min(offset, header.base_offset)
+        if stored is not None and match is Match.SAME:
+            search.agree(offset, _describe_match(header, stored.header, search.stop))
+        elif match is Match.DIFFERENT or is_from_other_leader(header, tail):
+            search.diverge(start if stored is None else max(start, stored.header.base_offset))
+        else:
+            search.skip(start)
 
     async def _compare_epochs(self, search: DivergenceSearch, end: int) -> int:
         """Return the offset below which the leader epochs agree. A truncation shows as an epoch that ends too early.
@@ -198,7 +252,11 @@ class ContinuityCheck:
         if source is None or not local_log.log_start <= source.base_offset < local_log.log_end:
             return False
         stored = await self._read_stored(source.base_offset)
-        return stored is not None and is_same_batch(source, stored)
+        if stored is None or not _may_be_rewritten(source, stored):
+            return stored is not None and is_same_batch(source, stored)
+        search = DivergenceSearch(local_log.log_start, stored.next_offset)
+        await self._compare_records(search, local_log.log_start, source.size_bytes)
+        return search.last_match is not None
 
     async def read_source(self, offset: int, expected_bytes: int = 1) -> BatchHeader | None:
         """Return the leader's first batch at or after *offset*, or None if it has none. Raise BatchUnavailable."""
@@ -231,6 +289,22 @@ class ContinuityCheck:
         tail, local = self.partition.tail, self.partition.local
         if tail is not None and tail.base_offset <= offset and tail.next_offset == local.log.log_end:
             return tail
+        raw = await self._read_stored_bytes(offset, with_records=False)
+        return parse_header(raw, 0, str(local)) if raw else None
+
+    async def _decode_stored(self, offset: int) -> DecodedBatch | None:
+        """Like `_read_stored`, with the records."""
+        local = self.partition.local
+        if offset < local.log.log_start:
+            raise BatchUnavailable(f"cannot compare offset {offset} with the source: it has expired in the archive")
+        try:
+            raw = await self._read_stored_bytes(offset, with_records=True)
+            return decode_batch(raw, str(local)) if raw else None
+        except CorruptFile as error:
+            raise BatchUnavailable(f"cannot compare offset {offset} with the source: {error}") from error
+
+    async def _read_stored_bytes(self, offset: int, *, with_records: bool) -> bytes:
+        local = self.partition.local
         if offset < local.log.local_start and self.tier is not None:
             try:
                 found = await self.tier.read(local.id, offset, max_bytes=1, stop=local.log.local_start, committed=False)
@@ -242,7 +316,25 @@ class ContinuityCheck:
             found = local.log.read(max(offset, local.log.local_start), 1, committed=False)
         try:
             if found.spans:
-                return parse_header(os.pread(found.spans[0].fd, HEADER_BYTES, found.spans[0].position), 0, str(local))
+                fd, position = found.spans[0].fd, found.spans[0].position
+                raw = os.pread(fd, HEADER_BYTES, position)
+                header = parse_header(raw, 0, str(local))
+                return os.pread(fd, header.size_bytes, position) if with_records else raw
         finally:
             found.release()
-        return await self._read_stored(local.log.local_start) if offset < local.log.local_start else None
+        if offset < local.log.local_start:
+            return await self._read_stored_bytes(local.log.local_start, with_records=with_records)
+        return b""
+
+
+def _may_be_rewritten(source: BatchHeader, stored: BatchHeader) -> bool:
+    """Return whether only the records can tell. No server rebuilds a control batch."""
+    return not source.control and not is_same_batch(source, stored)
+
+
+def _describe_match(source: BatchHeader, stored: BatchHeader, stop: int) -> BatchHeader:
+    """Return a header with the source's leader epoch that ends where the compared offsets do."""
+    stop = min(stop, stored.next_offset)
+    if source.next_offset <= stop:
+        return source
+    return replace(stored, leader_epoch=source.leader_epoch, last_offset_delta=stop - 1 - stored.base_offset)

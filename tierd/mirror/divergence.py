@@ -12,7 +12,8 @@ from tierd.storage.format.batch_header import BatchHeader
 def is_same_batch(first: BatchHeader, second: BatchHeader) -> bool:
     """Return whether both are one batch, of which compaction may have removed different records.
 
-    Compaction keeps a batch's offset range and producer, and can only lower its largest timestamp.
+    Kafka's compaction keeps a batch's offset range and producer, and can only lower its largest timestamp. Other
+    servers change more, which `record_match` allows for.
     """
     origins = {(b.base_offset, b.last_offset, b.producer_id, b.base_sequence, b.control) for b in (first, second)}
     if len(origins) > 1:
@@ -52,6 +53,17 @@ class DivergenceSearch:
     def skip(self, offset: int) -> None:
         """Continue below *offset*, because the batch there proves nothing."""
         self.add(offset, None, None)
+
+    def agree(self, offset: int, match: BatchHeader) -> None:
+        """Note that the records agree up to the end of *match*. If that is below *offset*, the rest proves nothing."""
+        self.agreed, self.last_match = match.next_offset, match
+        if self.agreed <= offset:
+            self.stop = self.agreed
+
+    def diverge(self, offset: int) -> None:
+        """Continue below *offset*, because the records differ there."""
+        self.has_diverged = True
+        self.skip(offset)
 
     def add(self, offset: int, source: BatchHeader | None, stored: BatchHeader | None) -> None:
         """*source* is the source's first batch at or after *offset*, if it starts below `stop`. *stored* is the first

@@ -22,6 +22,7 @@ from tierd.storage.format.batch_header import HEADER_BYTES
 _Query = TypeVar("_Query")
 _Result = TypeVar("_Result")
 _MAX_PARTITIONS = 500
+_MAX_COMPARISONS = 8
 _POLICY, _DELETE_RETENTION = "cleanup.policy", "delete.retention.ms"
 
 
@@ -89,8 +90,11 @@ class LeaderQueries:
         self._offsets: dict[OffsetKind, _Batcher[int | None, EpochOffset]] = {
             kind: _Batcher(partial(client.list_offsets, broker_id, kind), tasks) for kind in OffsetKind
         }
-        self._probes = _Batcher(self._send_probes, tasks)
+        self._probes = _Batcher(partial(self._send_probes, HEADER_BYTES), tasks)
+        self._reads = _Batcher(partial(self._send_probes, None), tasks)
         self._configs = _Batcher(self._send_config_queries, tasks)
+        self.comparisons = asyncio.Semaphore(_MAX_COMPARISONS)
+        """Held while a partition keeps the result of `read`, which limits their memory."""
         self.checks_epochs = False
         """Whether the broker has compared the *last_epoch* of the last probe with its log."""
 
@@ -117,8 +121,13 @@ class LeaderQueries:
         position = FetchPosition(offset, partition.metadata.leader_epoch, last_epoch)
         return await self._probes.query(partition.key, (position, expected_bytes))
 
+    async def read(self, partition: MirroredPartition, offset: int, expected_bytes: int) -> FetchedPartition:
+        """Like `probe`, with the complete batch."""
+        position = FetchPosition(offset, partition.metadata.leader_epoch)
+        return await self._reads.query(partition.key, (position, expected_bytes))
+
     async def _send_probes(
-        self, queries: Mapping[SourcePartition, tuple[FetchPosition, int]]
+        self, kept_bytes: int | None, queries: Mapping[SourcePartition, tuple[FetchPosition, int]]
     ) -> Mapping[SourcePartition, FetchedPartition]:
         async with self._limits.request():
             result = await self._client.probe(self._broker_id, queries, MAX_WAIT_MS, self._limits.max_bytes)
@@ -130,7 +139,7 @@ class LeaderQueries:
             await asyncio.sleep(MAX_WAIT_MS / 1000)
         # Only the first partition with data may exceed the size limits, so the others may be empty for that reason.
         return {
-            key: fetched._replace(records=memoryview(bytes(fetched.records[:HEADER_BYTES])))
+            key: fetched._replace(records=memoryview(bytes(fetched.records[:kept_bytes])))
             for key, fetched in result.partitions.items()
             if fetched.records or fetched.error or not has_records
         }

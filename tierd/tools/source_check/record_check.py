@@ -194,7 +194,7 @@ def _compare_range(
     else:
         check.has_difference = difference is not None
         check.findings += filter(None, [difference])
-    check.findings += filter(None, [comparison.partly_compared])
+    check.findings += filter(None, [comparison.partly_compared, comparison.shifted])
     check.equal_records += comparison.equal_records
     released_to = check.read_released_to() if unreadable else 0
     check.findings += (_describe_unreadable(item, released_to) for item in unreadable)

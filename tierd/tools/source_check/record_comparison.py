@@ -52,6 +52,9 @@ class RecordComparison:
     """Whether the offset is already reported as unreadable."""
     equal_records: int = 0
     partly_compared: Finding | None = None
+    shifted: Finding | None = None
+    """The first record whose timestamp the source's compaction may have changed."""
+    _shift_ms: int = 0
 
     def run(self, source: Iterator[RecordColumns], archive: Iterator[RecordColumns]) -> Finding | None:
         """Consume both sides, which are in offset order, up to the first difference."""
@@ -82,12 +85,24 @@ class RecordComparison:
                 if not self.has_expired(offset):
                     _, key, value, _ = ours[offset]
                     self.archive_only.add(offset, key, value)
-            elif fields := self._list_differences(offset, theirs[offset], ours[offset]):
-                return _describe(State.DIFFERENT, offset, f"the records differ in: {', '.join(fields)}")
             else:
+                fields = self._list_differences(offset, theirs[offset], ours[offset])
+                shift_ms = theirs[offset][0] - ours[offset][0] if fields == ["timestamp"] else 0
+                if fields and not self._accept_shift(offset, shift_ms, follows_record=offset - 1 in theirs):
+                    return _describe(State.DIFFERENT, offset, f"the records differ in: {', '.join(fields)}")
+                self._shift_ms = shift_ms
                 self.equal_records += 1
                 self.archive_only.supersede([theirs[offset][1]])
         return None
+
+    def _accept_shift(self, offset: int, shift_ms: int, *, follows_record: bool) -> bool:
+        """Redpanda's compaction shifts all timestamps of a batch equally when it removes the first records."""
+        is_compacted = 0 < offset < self.archive_only.compacted_below
+        if not shift_ms or not is_compacted or (follows_record and shift_ms != self._shift_ms):
+            return False
+        detail = "only the timestamps differ, as after a compaction by Redpanda, first at this offset"
+        self.shifted = self.shifted or Finding(State.UNKNOWN, Verdict.WARNING, detail, offset, offset + 1)
+        return True
 
     def _list_differences(self, offset: int, source: tuple[Any, ...], archive: tuple[Any, ...]) -> list[str]:
         """Compare the headers as far as confluent-kafka returns them."""

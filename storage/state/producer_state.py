@@ -314,7 +314,7 @@ def apply_batch(
         kind, coordinator_epoch = parse_control(next(iter_records(batch, header)))
     except (CorruptFile, StopIteration):
         return None
-    if kind not in (0, 1):
+    if kind not in (0, 1) or not header.transactional:
         return None  # not a transaction marker
     return producers.end_txn(header, kind, coordinator_epoch, seen_ms)
 

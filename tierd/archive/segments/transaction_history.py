@@ -77,6 +77,8 @@ class Marker(NamedTuple):
 
 
 def read_marker(header: BatchHeader, batch: bytes | memoryview) -> Marker:
+    if not header.transactional:  # the key of such a batch of Redpanda can look like any type
+        return Marker(header.base_offset, Outcome.UNKNOWN)
     try:
         kind, _ = parse_control(next(iter_records(batch, header)))
     except (CorruptFile, StopIteration):
@@ -117,7 +119,7 @@ class RangeTransactions:
         self.next_offset, producer_id = header.next_offset, header.producer_id
         if header.delete_horizon:
             self.delete_horizon_ms = max(self.delete_horizon_ms, header.base_timestamp_ms)
-        if not (header.transactional or header.control):
+        if not header.transactional:
             return
         self.first_batches.setdefault(producer_id, header.base_offset)
         if header.control:

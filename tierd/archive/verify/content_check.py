@@ -155,7 +155,7 @@ class _LogCheck:
 
     def _check_marker(self, header: BatchHeader, batch: memoryview) -> None:
         """Parse and record a transaction marker, unless compaction has emptied it."""
-        if not header.count:
+        if not header.count or not header.transactional:
             return
         self.controls[header.base_offset] = header.producer_id
         try:

@@ -85,7 +85,8 @@ class Coverage:
         if (covered_from := header.next_offset if is_in_gap else header.base_offset) > expected:
             self._holes.append((expected, covered_from))
         self._end = header.next_offset
-        self.has_compacted_batch |= header.count <= header.last_offset_delta
+        may_be_emptied_by_restore = header.control and not header.transactional
+        self.has_compacted_batch |= header.count <= header.last_offset_delta and not may_be_emptied_by_restore
 
     def extend_to(self, next_offset: int) -> None:
         """Add batches that have a record for every offset from the last added batch up to *next_offset*."""

@@ -4,25 +4,23 @@ In the bucket, a transaction index entry without a marker hides them. A broker n
 offset for one. Kafka's cleaner had removed these records from the original log too.
 """
 
-from collections.abc import Collection, Sequence
-from contextlib import closing
+from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
 from tierd.archive.segments.local_files import read_txn_index
 from tierd.archive.segments.transaction_history import OpenTransaction, Outcome, is_markerless, list_open, outcome_of
 from tierd.base.disk import Disk, write_atomically
-from tierd.storage.format.file_names import TMP, Suffix, log_file, segment_file
-from tierd.storage.format.segment_scan import pread, scan_segment
+from tierd.storage.format.file_names import Suffix, log_file, segment_file
+from tierd.storage.format.segment_scan import scan_segment
 from tierd.storage.format.snapshot_file import encode_snapshot, parse_snapshot
 from tierd.storage.format.txn_index import AbortedEntry, encode_txn_index
 from tierd.tiering.download.segment_prefix import SegmentPrefix
-from tierd.tiering.upload.index_files import rebuild_indexes
+from tierd.tiering.download.segment_rewrite import replace_batches
 
 REMOVED_RECORDS = "tierd-removed-records"
 """Has an index entry for each removed batch. A resumed restore needs them, and reports them again."""
 UNKNOWN_OUTCOME = "their transaction may have been aborted, and compaction may have removed its marker"
-_INDEX_INTERVAL_BYTES = 4096
 
 
 def remove_markerless(disk: Disk, folder: Path, prefixes: Sequence[SegmentPrefix]) -> list[SegmentPrefix]:
@@ -40,7 +38,10 @@ def remove_markerless(disk: Disk, folder: Path, prefixes: Sequence[SegmentPrefix
     if removed:
         in_order = sorted(removed, key=lambda entry: entry.marker_offset)
         write_atomically(disk, folder / REMOVED_RECORDS, encode_txn_index(in_order))
-    result = [_rewrite(disk, folder, prefix, batches) if batches else prefix for prefix, batches in found.items()]
+    result = [
+        replace_batches(disk, folder, prefix, dict.fromkeys(batches, b"")) if batches else prefix
+        for prefix, batches in found.items()
+    ]
     for prefix in prefixes:
         _close_in_snapshot(disk, folder / segment_file(prefix.stop, Suffix.SNAPSHOT), entries)
     for index in indexes:
@@ -76,28 +77,6 @@ def _find_batches(folder: Path, prefix: SegmentPrefix, entries: Sequence[Aborted
             if header.transactional and not header.control and (entry := batch.find_entry(nearby)) is not None:
                 found[position] = batch.markerless_entry(outcome_of(entry) if header.count else Outcome.ABORTED)
     return found
-
-
-def _rewrite(disk: Disk, folder: Path, prefix: SegmentPrefix, removed: Collection[int]) -> SegmentPrefix:
-    """Replace the log and its indexes. A resumed restore downloads a segment of another size again."""
-    path, temporary, size_bytes = folder / log_file(prefix.base), folder / (log_file(prefix.base) + TMP), 0
-    disk.write_new(temporary, b"")
-    with path.open("rb", buffering=0) as source, closing(disk.open(temporary)) as target:
-        read = pread(source.fileno())
-        for position, header in scan_segment(read, prefix.size_bytes, prefix.base):
-            if position not in removed:
-                target.pwrite(read(position, header.size_bytes), size_bytes)
-                size_bytes += header.size_bytes
-        target.fsync()
-    if prefix.segment.append_ms > 0:
-        disk.set_mtime(temporary, prefix.segment.append_ms)
-    disk.replace(temporary, path)
-    disk.fsync_dir(folder)
-    view = replace(prefix.segment.view, next_base=prefix.stop, size_bytes=size_bytes)
-    offsets, times = rebuild_indexes(folder, view, _INDEX_INTERVAL_BYTES)
-    write_atomically(disk, folder / segment_file(prefix.base, Suffix.INDEX), offsets)
-    write_atomically(disk, folder / segment_file(prefix.base, Suffix.TIME_INDEX), times)
-    return replace(prefix, size_bytes=size_bytes)
 
 
 def _close_in_snapshot(disk: Disk, path: Path, entries: Sequence[AbortedEntry]) -> None:

@@ -52,6 +52,7 @@ from tierd.tiering.download.markerless_transactions import (
 )
 from tierd.tiering.download.segment_prefix import SegmentPrefix
 from tierd.tools.restore.abort_markers import AbortMarkerWriter
+from tierd.tools.restore.control_batches import empty_foreign_controls
 from tierd.tools.restore.dropped_transactions import DroppedTransaction, read_dropped, read_last_snapshot
 from tierd.tools.restore.plan import PartitionRestorePlan
 
@@ -131,7 +132,7 @@ class PartitionDirectory:
     plan: PartitionRestorePlan
     topic_id: Uuid
     writes_markers: bool = False
-    """Whether open transactions get ABORT markers. Kafka needs them; tierd writes its own at startup."""
+    """Whether the log is for Kafka, which needs ABORT markers for open transactions, and no other control records."""
     closes_last_segment: bool = False
     """Whether appends must go to a new segment, because the broker will treat the restored ones as already uploaded."""
     failed: dict[int, str] = field(default_factory=dict)
@@ -162,6 +163,8 @@ class PartitionDirectory:
         bases, ends = [item.base for item in prefixes], [item.stop for item in prefixes]
         self._remove_stale_files(disk, frozenset(bases), frozenset(ends))
         prefixes = remove_markerless(disk, self.path, prefixes)
+        if self.writes_markers:
+            prefixes = [empty_foreign_controls(disk, self.path, prefix) for prefix in prefixes]
         markers = AbortMarkerWriter(disk, self.path, self.plan, prefixes)
         has_marker_segment = self.writes_markers and markers.abort_at_end()
         if not has_marker_segment and self._needs_empty_segment(bases):

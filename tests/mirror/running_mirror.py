@@ -48,6 +48,7 @@ class Archive:
     is_bound: bool = False
     is_down: bool = False
     recovery_point_ms: int | None = None
+    source_id: object = None
     unverified: list = field(default_factory=list)
 
     async def check_cluster(self, cluster_id):
@@ -63,6 +64,9 @@ class Archive:
 
     async def find_recovery_point(self, part):
         return self.recovery_point_ms
+
+    async def find_source_id(self, topic_id):
+        return self.source_id
 
     async def find_delete_retention_ms(self, topic_id, since_ms):
         return None

@@ -237,6 +237,7 @@ def samples() -> list[tuple[Any, ...]]:
         (m.BindSourceCluster("cluster"), True),
         (m.GetUnverified(), (UNVERIFIED,)),
         (m.GetRecoveryPoint(PART), 5),
+        (m.GetSourceTopicId(PART.topic_id), PART.topic_id),
         (m.GetDeleteRetention(PART.topic_id, 5), 6),
         (m.FlushMetadata(), None),
         (m.GetSourcePolicies(), {PART.topic_id: SourcePolicy.COMPACT}),

@@ -19,5 +19,8 @@ class MirrorArchive(Protocol):
     async def find_recovery_point(self, part: PartitionId) -> int | None:
         """Return a time at which the source had nothing that the bucket lacks, if one is known."""
 
+    async def find_source_id(self, topic_id: Uuid) -> Uuid | None:
+        """Return the source's id of a history, if that is archived. It is NO_ID if the source had none."""
+
     async def find_delete_retention_ms(self, topic_id: Uuid, since_ms: int) -> int | None:
         """Return the lowest archived `delete.retention.ms` that may have applied since *since_ms*, if one is known."""

@@ -26,12 +26,15 @@ class AwaitedTopics:
     def add(self, name: str, listed: TopicMetadata, local_id: Uuid | None, cluster_id: str | None = None) -> bool:
         """Note *listed* unless it is the local topic of its name. Return whether that is new."""
         is_unknown = not listed.error and listed.topic_id != NO_ID and listed.topic_id not in self.state.retired
-        if not is_unknown or (local_id is not None and find_earlier_ids(local_id, listed.topic_id) is not None):
+        if not is_unknown or (local_id is not None and self._is_history_of(local_id, listed.topic_id)):
             return False
         awaited = AwaitedTopic(name, len(listed.partitions), cluster_id)
         is_new = self.state.awaited.get(str(listed.topic_id)) != awaited
         self.state.awaited[str(listed.topic_id)] = awaited
         return is_new
+
+    def _is_history_of(self, local_id: Uuid, source_id: Uuid) -> bool:
+        return find_earlier_ids(local_id, source_id, self.state.source_ids.get(local_id)) is not None
 
     def remove(self, source_id: Uuid) -> bool:
         """Call it when the topic has its logs. Return whether it was awaited."""

@@ -45,6 +45,8 @@ class SavedState:
         """For the same partitions, the first offset that differs in the source."""
         self.retired = {Uuid.parse(text) for text in document.get("retired", ())}
         """The histories that must never be appended to again."""
+        self.source_ids = {Uuid.parse(key): Uuid.parse(text) for key, text in document.get("source_ids", {}).items()}
+        """The source's topic id by the id of a history. It is NO_ID until the source has given the topic one."""
         self.first_offsets: dict[str, list[int | None]] = document.get("first_offsets", {})
         """`MirroredPartition.first_offset` of each partition, by the id of a history. Any other starts at 0."""
         self.refetches = {name: PendingRefetch(*fields) for name, fields in document.get("refetches", {}).items()}
@@ -71,6 +73,7 @@ class SavedState:
                 "stopped": self.stopped,
                 "truncated_at": self.truncated_at,
                 "retired": sorted(map(str, self.retired)),
+                "source_ids": {str(key): str(source_id) for key, source_id in self.source_ids.items()},
                 "first_offsets": self.first_offsets,
                 "refetches": self.refetches,
                 "awaited": self.awaited,

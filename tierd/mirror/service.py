@@ -3,10 +3,10 @@
 import asyncio
 import logging
 from collections.abc import Collection, Container, Iterator
-from contextlib import suppress
+from contextlib import AbstractContextManager, suppress
 
 from tierd.base.errors import RemoteUnavailable, TierdError, UsageError
-from tierd.base.ids import PartitionId, Uuid
+from tierd.base.ids import NO_ID, PartitionId, Uuid
 from tierd.broker.broker import Broker
 from tierd.broker.partitions.manager import Topic
 from tierd.kafka_client.source_cluster import (
@@ -28,7 +28,8 @@ from tierd.mirror.saved_state import PendingRefetch, SavedState
 from tierd.mirror.source import Source
 from tierd.mirror.start_offsets import StartOffsets
 from tierd.mirror.tombstone_window import TombstoneWindow
-from tierd.mirror.topic_plan import choose_topic_id, find_earlier_ids, is_deleted
+from tierd.mirror.topic_identity import TopicIdentities
+from tierd.mirror.topic_plan import choose_topic_id
 from tierd.status.mirror_progress import MirrorProgress
 from tierd.status.source_expiry import RETENTION_SETTINGS, SourceRetention
 
@@ -55,6 +56,7 @@ class Mirror:
         self._state = SavedState(broker.partitions.registry)
         self._starts = StartOffsets(self._state)
         self._awaited = AwaitedTopics(self._state, self._source, archive)
+        self._identities = TopicIdentities(self._state, self._source, archive)
         self._listed_ms: int | None = None
         """See `MirrorProgress.listed_ms`."""
         self._missing_ms: dict[str, int] = {}
@@ -94,6 +96,10 @@ class Mirror:
             listed_ms=self._listed_ms,
             metadata_doubt=source.doubt,
         )
+
+    def hurry(self) -> AbstractContextManager[None]:
+        """See `FetchLimits.hurry`."""
+        return self._source.limits.hurry()
 
     def _iter_tasks(self) -> Iterator[tuple[PartitionId, PartitionTask]]:
         return ((task.partition.local.id, task) for tasks in self._partitions.values() for task in tasks.values())
@@ -234,16 +240,14 @@ class Mirror:
         local, listed, retired = self._broker.partitions.topic(name), self._get_listed(name), self._state.retired
         self._applied.pop(name, None)
         if local is not None:
-            earlier = None if listed is None or listed.error else find_earlier_ids(local.id, listed.topic_id)
+            earlier = await self._find_earlier_ids(local, listed)
             self._track_partitions(local, None if earlier is None else listed)
             if earlier is None:
                 self._missing_ms.setdefault(name, self._broker.partitions.clock.monotonic_ms())
             else:
                 self._missing_ms.pop(name, None)
             retired.update(earlier or ())  # A disaster recovery has forgotten them.
-            if local.id in retired or (
-                earlier is None and is_deleted(local.id, await self._source.describe_on_each_broker(name))
-            ):
+            if local.id in retired or (earlier is None and await self._identities.is_deleted(name, local.id, listed)):
                 await self._retire(local)
                 local, listed = None, self._get_listed(name)
             elif earlier is None:
@@ -255,12 +259,21 @@ class Mirror:
         if listed is not None:
             await self._create_partitions(name, local, listed)
 
+    async def _find_earlier_ids(self, local: Topic, listed: TopicMetadata | None) -> list[Uuid] | None:
+        """See `TopicIdentities.find_earlier_ids`. The history may first adopt the listed id."""
+        earlier = self._identities.find_earlier_ids(local.id, listed)
+        if earlier is not None or listed is None or listed.error or local.id in self._state.retired:
+            return earlier
+        self._track_partitions(local, None)
+        await self._identities.adopt_if_continued(local.id, listed, list(self._partitions[local.name].values()))
+        return self._identities.find_earlier_ids(local.id, listed)
+
     async def _abandon_refetch_if_deleted(self, name: str, listed: TopicMetadata | None) -> None:
         refetch = self._state.refetches[name]
         ended_id = Uuid.parse(refetch.topic_id)
-        if listed is not None and not listed.error and find_earlier_ids(ended_id, listed.topic_id) is not None:
+        if self._identities.find_earlier_ids(ended_id, listed) is not None:
             return
-        if not is_deleted(ended_id, await self._source.describe_on_each_broker(name)):
+        if not await self._identities.is_deleted(name, ended_id, listed):
             raise NotFetchable(_UNLISTED)
         await self._archive.record_unverified(list_abandoned_ends(name, refetch))
         del self._state.refetches[name]
@@ -276,8 +289,8 @@ class Mirror:
         was_deleted = local is None and listed.topic_id in retired and name not in self._state.refetches
         if was_deleted and not self._source.is_confirmed:
             raise NotFetchable("it was deleted, and the broker that still lists it may be cut off from the controller")
-        now_ms = self._broker.partitions.clock.now_ms()
-        topic_id = choose_topic_id(name, listed.topic_id, retired, now_ms) if local is None else local.id
+        topic_id = self._choose_history_id(name, listed) if local is None else local.id
+        is_newly_listed = self._identities.note(topic_id, listed.topic_id)
         count = max(len(listed.partitions), 0 if local is None else local.row.partitions)
         if local is None:
             self._starts.plan_topic(name, listed.topic_id, topic_id, count)
@@ -288,15 +301,22 @@ class Mirror:
         if local.id not in retired:
             self._applied[name] = listed
             was_awaited = self._awaited.remove(listed.topic_id)
-            if self._state.refetches.pop(name, None) is not None or was_awaited:
+            if self._state.refetches.pop(name, None) is not None or was_awaited or is_newly_listed:
                 await self._state.save()
+
+    def _choose_history_id(self, name: str, listed: TopicMetadata) -> Uuid:
+        """Readers recognize a refetched history by its successor's id, so that also follows an assigned one."""
+        refetch = self._state.refetches.get(name)
+        first_id = listed.topic_id if refetch is None or listed.topic_id == NO_ID else Uuid.parse(refetch.topic_id)
+        return choose_topic_id(name, first_id, self._state.retired, self._broker.partitions.clock.now_ms())
 
     def _track_partitions(self, local: Topic, listed: TopicMetadata | None) -> None:
         """Give each partition a task and its metadata. Without *listed*, the known leaders stay."""
         tasks = self._partitions.setdefault(local.name, {})
+        # As the default, NO_ID would let an unlisted history pass for any later topic of its name.
+        known_id = self._state.source_ids.get(local.id, local.id)
         for number, part in local.partitions.items():
-            # NO_ID would let an unlisted history pass for any later topic of its name.
-            key = SourcePartition(local.name, local.id if listed is None else listed.topic_id, number)
+            key = SourcePartition(local.name, known_id if listed is None else listed.topic_id, number)
             metadata = _NO_LEADER if listed is None else listed.partitions.get(number, _NO_LEADER)
             if number not in tasks:
                 first_offset = self._starts.find_first_offset(local.id, number)
@@ -332,6 +352,8 @@ class Mirror:
                 unverified += record_unfetched(task, logs, self._missing_ms[local.name])
         if unverified:
             await self._archive.record_unverified(unverified)
+        if is_deleted_in_source and (source_id := self._state.source_ids.pop(local.id, NO_ID)) != NO_ID:
+            self._state.retired.add(source_id)  # a stale broker may still list it
         await self._end_history(local)
         await logs.retire(local)
         self._starts.forget(local.name, local.id)

@@ -42,6 +42,8 @@ class StartOffsets:
                 earlier[key] = True
             elif known is None and name not in local:
                 earlier[key] = is_new
+            elif known is not None and name in known and name not in local:
+                earlier[key] = False  # it has either gained its id or been re-created
         self.state.earlier_topics = earlier
         return earlier != known
 

@@ -2,7 +2,7 @@
 
 from functools import partial
 
-from tierd.base.ids import PartitionId
+from tierd.base.ids import NO_ID, PartitionId, Uuid
 from tierd.ipc.rpc import Call
 from tierd.tierer import messages as m
 from tierd.tierer.process import TiererProcess
@@ -26,6 +26,10 @@ def register_mirror_handlers(process: TiererProcess, tierer: MirrorTierer) -> No
         # During a bucket outage, all transfer threads may be waiting.
         return find() if history.is_loaded else await tierer.context.blocking(find)
 
+    async def find_source_id(request: m.GetSourceTopicId, _: Call) -> Uuid | None:
+        topic = await tierer.context.blocking(partial(tierer.context.delete_retention.find_topic, request.topic_id))
+        return None if topic is None else topic.kafka_topic_id or NO_ID
+
     async def resume_uploads(part: PartitionId) -> None:
         tierer.scheduler.wake(part)
 
@@ -35,6 +39,7 @@ def register_mirror_handlers(process: TiererProcess, tierer: MirrorTierer) -> No
         m.BindSourceCluster.handled_by(lambda request, _: tierer.bind_source_cluster(request.cluster_id)),
         m.GetRecoveryPoint.handled_by(lambda request, _: tierer.reporter.find_recovery_point(request.part)),
         m.GetDeleteRetention.handled_by(find_delete_retention),
+        m.GetSourceTopicId.handled_by(find_source_id),
         m.GetUnverified.handled_by(lambda *_: tierer.notices.list_unverified()),
         m.RetireTopic.handled_by(lambda request, _: tierer.retire_topic(request.topic_id)),
     )

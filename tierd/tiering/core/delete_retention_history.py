@@ -30,10 +30,14 @@ class DeleteRetentionHistory:
 
         Unless `is_loaded`, this reads the bucket, and raises NewerFormat or RemoteUnavailable.
         """
+        topic = self.find_topic(topic_id)
+        return None if topic is None else topic.find_lowest_delete_retention_ms(since_ms)
+
+    def find_topic(self, topic_id: Uuid) -> KafkaTopicSettings | None:
+        """Return the snapshot's entry. It blocks and raises like `find_lowest_ms`."""
         if not self.is_loaded:
             self._load()
-        topic = (self._topics or {}).get(topic_id)
-        return None if topic is None else topic.find_lowest_delete_retention_ms(since_ms)
+        return (self._topics or {}).get(topic_id)
 
     def _load(self) -> None:
         with self._loading:

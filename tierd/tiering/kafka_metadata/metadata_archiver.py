@@ -39,6 +39,7 @@ from tierd.tiering.kafka_metadata.metadata_merge import (
 )
 from tierd.tiering.kafka_metadata.metadata_reader import MetadataReader
 from tierd.tiering.kafka_metadata.metadata_schedule import PollSchedule
+from tierd.tiering.kafka_metadata.mirrored_ids import align_with_fetcher
 from tierd.tiering.metadata.kafka_snapshot_series import SnapshotSeries
 from tierd.tiering.model.command_results import CommandResult, Outcome, outcome_of
 
@@ -221,6 +222,8 @@ class MetadataArchiver:
         unknown = self._histories.keys() - histories.keys()  # the pipeline reports a corrupt topic id file
         seen = replace(poll.seen, topics={name: t for name, t in poll.seen.topics.items() if name not in unknown})
         ids = self._cluster.describe_ids(histories)
+        if context.options.mirror is not None:
+            seen = align_with_fetcher(seen, old_topics, ids)
         topics = await self._reader.run_in_thread(partial(merge_topics, old_topics, seen, ids))
         groups = await self._reader.run_in_thread(partial(merge_groups, old_groups, seen, topics, ids))
         inventory = merge_inventory(old_inventory, seen, topics, ids)

@@ -39,6 +39,9 @@ def _list_candidates(topic: SourceTopic, archive: ArchiveSummary) -> Iterator[Uu
         named = [history.topic_id for history in histories[-1:] if history.kafka_topic_id is None]
     ended = {entry.topic_id for entry in settings if entry.deleted_ms is not None or entry.kafka_topic_id is not None}
     yield from (topic_id for topic_id in named[-1:] if topic_id not in ended)
+    for entry in settings:  # an upgrade is giving the source topic ids
+        if entry.topic_id is not None and entry.deleted_ms is None and None in (entry.kafka_topic_id, topic.topic_id):
+            yield entry.topic_id
 
 
 def find_exclusion(topic: SourceTopic, archive: ArchiveSummary) -> Finding | None:

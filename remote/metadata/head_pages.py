@@ -23,7 +23,8 @@ from tierd.remote.object_limits import MAX_DOCUMENT_BYTES
 from tierd.remote.segment.manifest import EpochStart
 
 MAX_PAGE_ENTRIES = 1_000
-"""The head object itself always holds fewer entries than this."""
+MAX_HEAD_ENTRIES = 64
+"""A head object is written with fewer entries than this. Those of release 0.2.0 have up to 999."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -84,9 +85,7 @@ def paginate(
     Old page boundaries are kept, so that retention or key rotation rewrites only the pages that it affects.
     """
     old_by_digest, position = {page.sha256: page for page in old}, 0
-    ends = [_index(entries, page.stop) for page in old]
-    newest = len(entries) - max(ends, default=0)
-    for end in (*ends, len(entries) - newest % MAX_PAGE_ENTRIES):
+    for end in _choose_page_ends(entries, old):
         while position < end:
             page_entries = tuple(entries[position : min(end, position + MAX_PAGE_ENTRIES)])
             position += len(page_entries)
@@ -105,6 +104,27 @@ def paginate(
                     totals=PageTotals.of(page_entries),
                 )
                 yield page, zstandard.compress(plain)
+
+
+def find_extended_page(entries: Sequence[HeadEntry], old: Sequence[Page]) -> Page | None:
+    """Return the page of *old* that `paginate` extends: the last one, if it has space and the head object has none."""
+    if not old or old[-1].entries >= MAX_PAGE_ENTRIES:
+        return None
+    return old[-1] if len(entries) - _index(entries, old[-1].stop) >= MAX_HEAD_ENTRIES else None
+
+
+def _choose_page_ends(entries: Sequence[HeadEntry], old: Sequence[Page]) -> list[int]:
+    """Return the indexes of *entries* at which a page must end. The entries after the last stay in the head object."""
+    extended = find_extended_page(entries, old)
+    ends = [_index(entries, page.stop) for page in old if page is not extended]
+    unpaged = (len(entries) - max(ends, default=0)) % MAX_PAGE_ENTRIES
+    if unpaged >= MAX_HEAD_ENTRIES:
+        unpaged = MAX_HEAD_ENTRIES // 16  # a scan of the partition's last segments then needs no page
+    ends.append(len(entries) - unpaged)
+    is_expiring = bool(entries) and any(page.start < entries[0].base < page.stop for page in old)
+    if is_expiring and next(filter(None, ends), 0) > 2 * MAX_HEAD_ENTRIES:
+        ends.insert(0, MAX_HEAD_ENTRIES)  # the next expiries rewrite only this short page
+    return ends
 
 
 def parse_page(raw: bytes, page: Page, where: str) -> tuple[HeadEntry, ...]:

@@ -6,7 +6,7 @@ behind the manifests, but is never ahead of them.
 """
 
 import os
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from typing import TypeVar
 
@@ -224,6 +224,12 @@ def _write_pages(store: ObjectStore, keys: Keys, head: Head, old: Sequence[Page]
 
 def _page_key(keys: Keys, head: Head, page: Page) -> str:
     return keys.page(head.topic, head.topic_id, head.partition, page.start, page.stop - 1, page.page_id)
+
+
+def list_replaced_pages(keys: Keys, old_pages: Iterable[Page], head: Head) -> list[str]:
+    """Return the keys of those *old_pages* that *head* no longer has."""
+    current = {page.page_id for page in head.pages}
+    return [_page_key(keys, head, page) for page in old_pages if page.page_id not in current]
 
 
 def update_head(

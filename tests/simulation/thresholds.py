@@ -9,7 +9,9 @@ from simulation.kernel import kernel
 from tierd.archive.inventory import scan_depth
 
 _SMALL_VALUES = {
-    "remote.metadata.head_pages.MAX_PAGE_ENTRIES": (2, 3, 5),
+    "remote.metadata.head_pages.MAX_PAGE_ENTRIES": (2, 3, 5, 12),
+    "remote.metadata.head_pages.MAX_HEAD_ENTRIES": (1, 2, 3),
+    "archive.catalog.segment_totals._BLOCK_ROWS": (1, 3),
     "archive.inventory.object_lister._MAX_CHUNK_OBJECTS": (7, 40),
     "archive.inventory.segment_list.KEPT_SEGMENTS": (2, 6),
     "archive.inventory.segment_list._FIRST_WINDOW_SEGMENTS": (1, 3),
@@ -37,6 +39,7 @@ _SMALL_VALUES = {
     "tiering.commit_history.history_writer.MAX_FILES_PER_CHECKPOINT": (2, 5, 20),
     "tiering.commit_history.history_writer.MIN_ROWS_PER_CHECKPOINT": (1, 100),
     "tiering.commit_history.source.PARTITION_READ_BYTES": (400, 2_000),
+    "tiering.metadata.replaced_pages.REPLACED_PAGE_DELAY_MS": (0,),
     "tools.export.exporter.CHECKPOINT_INTERVAL_MS": (0, 100, 10_000),
     "tools.export.dated_files._MAX_HELD_BYTES": (1, 10_000),
     "tools.replay.topic_writer._MAX_CHECKPOINT_ENTRIES": (3, 8),

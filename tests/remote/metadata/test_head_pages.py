@@ -52,12 +52,13 @@ def store() -> MemoryStore:
     [
         (range(100, 2_111), 0),
         (range(100, 3_100), 1),
-        (range(150, 2_110), 1),
+        (range(100, 2_170), 1),
+        (range(150, 2_110), 2),
         (range(2_110), 2),
         (range(100, 1_500), 1),
         (range(0), 0),
     ],
-    ids=["new segment", "new page", "retention", "backfill", "truncation", "empty"],
+    ids=["new segment", "new page", "short page", "retention", "backfill", "truncation", "empty"],
 )
 def test_only_the_pages_that_change_are_written_and_read(store: MemoryStore, now: range, written: int) -> None:
     before, _ = load_head(store, KEYS, KEY)
@@ -69,6 +70,19 @@ def test_only_the_pages_that_change_are_written_and_read(store: MemoryStore, now
     store.before = lambda _, key: requested.append(key)
     assert bases(store, before) == list(now)
     assert len(set(requested) - {KEY}) == written
+
+
+@pytest.mark.parametrize("has_retention", [False, True])
+def test_each_upload_writes_few_entries_and_pages_stay_long(has_retention: bool) -> None:
+    store = MemoryStore(FakeClock())
+    head, paged_entries, ends = write(store, range(800)), 0, range(808, 1_200, 8)
+    for end in ends:
+        old, head = head, write(store, range(end - 800 if has_retention else 0, end))
+        paged_entries += sum(page.entries for page in head.pages if page not in old.pages)
+        assert len(store.get(KEY)) < 20_000
+        assert len(head.pages) <= 2
+    assert paged_entries / len(ends) < 250
+    assert bases(store) == [entry.base for entry in head.entries]
 
 
 @pytest.mark.parametrize("suffix", [".zst", ".json"])

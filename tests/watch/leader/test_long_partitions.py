@@ -20,6 +20,7 @@ from tierd.base.errors import TierdError
 from tierd.base.ids import TopicPartition
 from tierd.remote.memory_store import MemoryStore
 from tierd.remote.metadata.heads import HEAD, Gap, Head, read_head
+from tierd.tiering.metadata.replaced_pages import REPLACED_PAGE_DELAY_MS
 from tierd.tiering.retention.remote_deleter import delete_segments
 
 NAME = TopicPartition("orders", 0)
@@ -86,6 +87,31 @@ class LongPartition(WatchTiererHarness):
 @pytest.fixture(autouse=True)
 def _small_pages(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("tierd.remote.metadata.head_pages.MAX_PAGE_ENTRIES", PAGE_ENTRIES)
+    monkeypatch.setattr("tierd.remote.metadata.head_pages.MAX_HEAD_ENTRIES", 2)
+
+
+def test_last_page_is_extended_and_its_old_versions_are_deleted_after_a_delay(tmp_path: Path, monkeypatch) -> None:
+    async def run() -> None:
+        long = LongPartition(tmp_path)
+
+        async def count_unused_pages() -> int:
+            await long.tierer.publisher.replaced_pages.delete_due()
+            long.require_head_matches_catalog()
+            return len([*long.store.list(KEYS.pages_folder("orders", long.part.topic_id, 0))]) - len(long.head.pages)
+
+        try:
+            await long.start()
+            for _ in range(6):
+                await long.append()
+            assert {page.entries for page in long.head.pages} == {PAGE_ENTRIES}
+            assert await count_unused_pages() >= 2
+            later_ms = SystemClock().monotonic_ms() + REPLACED_PAGE_DELAY_MS
+            monkeypatch.setattr(SystemClock, "monotonic_ms", lambda _: later_ms)
+            assert await count_unused_pages() == 0
+        finally:
+            await long.close()
+
+    asyncio.run(run())
 
 
 def test_new_segment_costs_no_work_for_the_older_ones(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

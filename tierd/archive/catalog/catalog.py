@@ -4,6 +4,7 @@
 partition's metadata object) is dirty if it must be rewritten in the bucket.
 """
 
+import hashlib
 import json
 import sqlite3
 import threading
@@ -18,7 +19,8 @@ from tierd.archive.catalog.erased_offsets import ErasedOffsets
 from tierd.archive.catalog.gap_records import DroppedOffsets, OffsetRanges, subtract_committed
 from tierd.archive.catalog.group_commit import SqliteGroupCommitter
 from tierd.archive.catalog.head_states import KEY_PREFIX, HeadStates, forget_written_head
-from tierd.archive.catalog.partition_cache import PartitionCache
+from tierd.archive.catalog.partition_cache import Key, PartitionCache
+from tierd.archive.catalog.range_cache import SegmentRangeCache
 from tierd.archive.catalog.remote_segment import RemoteSegment
 from tierd.archive.catalog.schema import (
     ADOPTED,
@@ -33,6 +35,7 @@ from tierd.archive.catalog.schema import (
     to_row,
 )
 from tierd.archive.catalog.segment_lifecycle import CopyState
+from tierd.archive.catalog.segment_totals import SegmentTotals
 from tierd.archive.catalog.topic_state import TopicState
 from tierd.base.errors import DiskFull
 from tierd.base.ids import PartitionId, Uuid
@@ -67,6 +70,7 @@ _OF = "WHERE topic_id = ? AND partition = ? "
 _OF_SEGMENT = _OF + "AND base = ? AND segment_id = ? "
 _DELETE_SEGMENT = f"DELETE FROM segments {_OF_SEGMENT}"  # noqa: S608
 _READABLE = f"AND state = {int(CopyState.COPY_FINISHED)} "
+_OVERLAPPING = _OF + _READABLE + "AND base >= ? AND base < ? AND next_base > ? "
 _UNFINISHED = f"INDEXED BY segments_unfinished WHERE state <> {int(CopyState.COPY_FINISHED)} AND state = ? "
 _PARTITIONS = "SELECT topic_id, partition, topic, copied_to, log_start, delete_delay_ms, head_dirty FROM partitions "
 _TOPICS = "SELECT topic_id, topic, partitions, config, created_ms, deleted_ms, adopted, dirty, revisions FROM topics "
@@ -89,7 +93,9 @@ class Catalog:
         self._path = path
         with translate_errors(path, opening=True):
             self._partition_cache = PartitionCache(connection)
-        self._committer = SqliteGroupCommitter(connection, path, self._partition_cache.on_transaction_end)
+            self._range_cache = SegmentRangeCache(connection)
+        self._totals = SegmentTotals(self._rows, self._range_cache)
+        self._committer = SqliteGroupCommitter(connection, path, self._on_transaction_end)
         self._reader = None if path == IN_MEMORY else _open_reader(path)
         self._read_lock = threading.Lock()
         self.gaps = OffsetRanges(self.get(GAPS), lambda text: self.put(GAPS, text))
@@ -125,6 +131,10 @@ class Catalog:
 
     def _commit(self, *, durable: bool = True) -> AbstractContextManager[sqlite3.Connection]:
         return self._committer.write(durable=durable)
+
+    def _on_transaction_end(self) -> None:
+        self._partition_cache.on_transaction_end()
+        self._range_cache.on_transaction_end()
 
     def _rows(self, query: str, values: Sequence[Any] = ()) -> list[tuple[Any, ...]]:
         if self._reader is None:
@@ -200,14 +210,15 @@ class Catalog:
         """Return the rows, in any state, whose base offset is in [start, stop), ascending."""
         return self._segments(_OF + "AND base >= ? AND base < ? ORDER BY base", (*_key(part), start, stop))
 
-    def segment_identities(self, part: PartitionId, start: int, stop: int) -> str:
-        """Return the segment id and key id of each committed segment whose base offset is in [start, stop), as text.
+    def digest_segments(self, part: PartitionId, start: int, stop: int) -> bytes:
+        """Return a digest of the ids and key ids of the committed segments whose base offset is in [start, stop)."""
+        return self._range_cache.get(self._query_digest, _key(part), (start, stop))
 
-        This is a hundred times cheaper than reading the rows, and shows whether they have changed.
-        """
+    def _query_digest(self, key: Key, bases: Span) -> bytes:
         rows = f"SELECT segment_id, key_id FROM segments {_OF} {_READABLE} AND base >= ? AND base < ? ORDER BY base"  # noqa: S608
         query = f"SELECT group_concat(hex(segment_id) || coalesce(key_id, '')) FROM ({rows})"  # noqa: S608
-        return self._rows(query, (*_key(part), start, stop))[0][0] or ""
+        identities = self._rows(query, (*key, *bases))[0][0] or ""
+        return hashlib.sha256(identities.encode()).digest()
 
     def committed_exactly(self, part: PartitionId, base: int, next_base: int) -> list[CatalogSegment]:
         """Return the committed segments whose offset range is [base, next_base)."""
@@ -215,8 +226,10 @@ class Catalog:
 
     def committed(self, part: PartitionId, start: int, stop: int) -> list[CatalogSegment]:
         """Return the committed segments that overlap [start, stop), ascending."""
-        where = _OF + _READABLE + "AND base < ? AND next_base > ? ORDER BY base"
-        return self._segments(where, (*_key(part), stop, start))
+        return self._segments(_OVERLAPPING + "ORDER BY base", self._bind_overlapping(part, start, stop))
+
+    def _bind_overlapping(self, part: PartitionId, start: int, stop: int) -> Sequence[Any]:
+        return *_key(part), self._totals.find_lowest_base(_key(part), start), stop, start
 
     def views(self, part: PartitionId) -> list[SegmentView]:
         """Return summaries of the committed segments, ascending. This is ten times cheaper than reading full rows."""
@@ -236,8 +249,8 @@ class Catalog:
 
     def ids_in(self, part: PartitionId, start: int, stop: int) -> set[Uuid]:
         """Return the ids of the committed segments that overlap [start, stop)."""
-        query = f"SELECT segment_id FROM segments {_OF} {_READABLE} AND base < ? AND next_base > ?"  # noqa: S608
-        return {Uuid(raw) for (raw,) in self._rows(query, (*_key(part), stop, start))}
+        query = f"SELECT segment_id FROM segments {_OVERLAPPING}"  # noqa: S608
+        return {Uuid(raw) for (raw,) in self._rows(query, self._bind_overlapping(part, start, stop))}
 
     def find_committed(self, segment_ids: Set[Uuid]) -> set[Uuid]:
         """Return those of *segment_ids* that are committed. Each ten thousand of them cost a scan of all rows."""
@@ -529,24 +542,17 @@ class Catalog:
     def remote_partition(self, part: PartitionId) -> RemotePartition:
         """Summarize the partition. Released segments and those being deleted count only in `deleting_bytes`."""
         row = self.partition(part)
-        finished, deleting = int(CopyState.COPY_FINISHED), int(CopyState.DELETE_STARTED)
-        live = f"state = {finished} AND released_ms IS NULL"
-        query = (
-            f"SELECT min(CASE WHEN {live} THEN base END), coalesce(sum(CASE WHEN {live} THEN size_bytes END), 0),"  # noqa: S608
-            f" coalesce(sum(CASE WHEN state = {deleting} OR (state = {finished} AND released_ms IS NOT NULL)"
-            f" THEN size_bytes END), 0), (SELECT epochs FROM segments {_OF} {_READABLE} ORDER BY base DESC LIMIT 1)"
-            f" FROM segments {_OF}"
-        )
-        ((start, size, deleting_bytes, last_epochs),) = self._rows(query, 2 * _key(part))
-        epochs = () if last_epochs is None else parse_epochs(last_epochs)
+        blocks = self._totals.list_blocks(_key(part))
+        last = self._rows(f"SELECT epochs FROM segments {_OF} {_READABLE} ORDER BY base DESC LIMIT 1", _key(part))  # noqa: S608
+        epochs = parse_epochs(last[0][0]) if last else ()
         return RemotePartition(
             id=part,
-            start=start,
+            start=next((block.live_start for block in blocks if block.live_start is not None), None),
             copied_to=row.copied_to if row else None,
             log_start=row.log_start if row else None,
-            size_bytes=size,
+            size_bytes=sum(block.live_bytes for block in blocks),
             leader_epoch=epochs[-1].epoch if epochs else None,
-            deleting_bytes=deleting_bytes,
+            deleting_bytes=sum(block.deleting_bytes for block in blocks),
         )
 
     # --- topics -------------------------------------------------------------------------------------------------------

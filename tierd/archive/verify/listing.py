@@ -43,6 +43,8 @@ from tierd.remote.store_factory import Bucket
 
 T = TypeVar("T")
 
+_PAGE_ENTRY_BYTES = 30
+"""A low estimate of a compressed entry's size."""
 _HEAD_ENTRY_BYTES = 350
 
 
@@ -163,7 +165,8 @@ def _estimate_segments(bucket: Bucket) -> dict[PartitionKey, int]:
         if isinstance(key, HeadKey):
             heads[PartitionKey(key.topic, key.topic_id, key.partition)] = max(1, info.size // _HEAD_ENTRY_BYTES)
         elif isinstance(key, PageKey):
-            paged[PartitionKey(key.topic, key.topic_id, key.partition)] += MAX_PAGE_ENTRIES
+            entries = min(MAX_PAGE_ENTRIES, info.size // _PAGE_ENTRY_BYTES)
+            paged[PartitionKey(key.topic, key.topic_id, key.partition)] += entries
     return {key: segments + paged.get(key, 0) for key, segments in heads.items()}
 
 

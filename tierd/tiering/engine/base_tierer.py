@@ -128,6 +128,7 @@ class BaseTierer:
             (self.notices.tick, options.remote.refresh_interval_ms),
             (self.retention.tick, options.retention_interval_ms),
             (self.delete_expired, options.delete_interval_ms),
+            (self.publisher.replaced_pages.delete_due, options.delete_interval_ms),
             (self.retention.tick_if_low_on_space, options.disk_space_poll_ms),
             (self.sweeper.tick, options.sweep_poll_ms),
             (self.verifier.tick, options.verify_poll_ms),

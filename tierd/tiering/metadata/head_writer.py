@@ -19,11 +19,21 @@ from tierd.base.offset_ranges import Span, intersect, merge_spans, subtract, unc
 from tierd.remote.errors import ClaimLost, PreconditionFailed, RequestRefused
 from tierd.remote.key_length_limit import is_limit_error
 from tierd.remote.metadata.claims import list_claimed_epochs, read_claim
-from tierd.remote.metadata.heads import ALL_OFFSETS, Gap, Head, StoredHead, replace_head, update_head
+from tierd.remote.metadata.head_pages import find_extended_page
+from tierd.remote.metadata.heads import (
+    ALL_OFFSETS,
+    Gap,
+    Head,
+    StoredHead,
+    list_replaced_pages,
+    replace_head,
+    update_head,
+)
 from tierd.storage.recovery.directory_inspection import SegmentFiles, measure_segment
 from tierd.storage.view import PartitionView
 from tierd.tiering.core.context import TiererContext
 from tierd.tiering.metadata.delete_deadlines import pending_deletes
+from tierd.tiering.metadata.replaced_pages import ReplacedPages
 from tierd.tiering.metadata.written_pages import PageDigests, digest_pages, find_unchanged_pages
 from tierd.tiering.startup.log_divergence import local_epochs
 
@@ -42,6 +52,7 @@ class HeadWriter:
         self._known: dict[PartitionId, StoredHead | None] = {}
         """The head that each partition is expected to have, or None if it has none. The write's condition checks it."""
         self._page_digests: dict[PartitionId, PageDigests] = {}
+        self.replaced_pages = ReplacedPages(context)
 
     def remember(self, part: PartitionId, stored: StoredHead | None, local_start: int | None = None) -> None:
         """Record the head from which the catalog was loaded. It is kept as if this run had written it."""
@@ -91,8 +102,12 @@ class HeadWriter:
         build = partial(self._build_head, part, topic, gaps, updated_ms)
         stored, kept = None, {} if known is None else find_unchanged_pages(catalog, part, known.head.pages, digests)
         if known is not None and kept:
+            new = build(known.head, kept.values())
+            if (extended := find_extended_page(new.entries, known.head.pages)) in kept:
+                del kept[extended]
+                new = build(known.head, kept.values())
             try:
-                stored = replace_head(bucket.store, bucket.keys, known, build(known.head, kept.values()), kept)
+                stored = replace_head(bucket.store, bucket.keys, known, new, kept)
             except PreconditionFailed:
                 known, kept = None, {}
         stored = stored or update_head(
@@ -106,6 +121,8 @@ class HeadWriter:
             is_absent=is_absent,
             on_rotten=partial(self._on_corrupt_head, TopicPartition(topic, part.partition), part),
         )
+        if known is not None:
+            self.replaced_pages.add(list_replaced_pages(bucket.keys, known.head.pages, stored.head))
         if stored.head.pages:
             built = digest_pages(stored.head.entries, [page for page in stored.head.pages if page not in kept])
             self._page_digests[part] = {**built, **{page: digests[page] for page in kept}}

@@ -45,6 +45,7 @@ class MetadataPublisher:
         self._quarantine = quarantine
         self._on_tombstone = on_tombstone
         self._writer = HeadWriter(context, lambda name, raw, why: self._quarantine_once(name, "head.json", raw, why))
+        self.replaced_pages = self._writer.replaced_pages
         self._locks: WeakValueDictionary[PartitionId | Uuid, asyncio.Lock] = WeakValueDictionary()
         """Serializes the writes and the delete of each object, so that a write in flight cannot re-create it."""
         self._stamping = asyncio.Lock()

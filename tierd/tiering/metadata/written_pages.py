@@ -17,7 +17,7 @@ PageDigests = Mapping[Page, bytes]
 
 def digest_pages(entries: tuple[HeadEntry, ...], pages: Sequence[Page]) -> PageDigests:
     """*entries* must begin with those of *pages*."""
-    return {page: _digest(_identities(found)) for page, found in group_by_page(entries, pages).items()}
+    return {page: _digest(found) for page, found in group_by_page(entries, pages).items()}
 
 
 def find_unchanged_pages(
@@ -27,16 +27,13 @@ def find_unchanged_pages(
     unchanged: dict[Page, Span] = {}
     start = 0  # a segment that fills a gap between two pages belongs to the later one
     for page in pages:
-        if page in digests and _digest(catalog.segment_identities(part, start, page.stop)) == digests[page]:
+        if page in digests and catalog.digest_segments(part, start, page.stop) == digests[page]:
             unchanged[page] = (start, page.stop)
         start = page.stop
     return unchanged
 
 
-def _identities(entries: Iterable[HeadEntry]) -> str:
-    """Return what `Catalog.segment_identities` does for the same segments."""
-    return ",".join(entry.segment_id.raw.hex().upper() + (entry.key_id or "") for entry in entries)
-
-
-def _digest(identities: str) -> bytes:
+def _digest(entries: Iterable[HeadEntry]) -> bytes:
+    """Return what `Catalog.digest_segments` does for the same segments."""
+    identities = ",".join(entry.segment_id.raw.hex().upper() + (entry.key_id or "") for entry in entries)
     return hashlib.sha256(identities.encode()).digest()

@@ -22,14 +22,13 @@ from tierd.config.topic_settings import TopicSettings
 from tierd.remote.errors import ClaimLost
 from tierd.remote.metadata.displaced_topics import is_displaced
 from tierd.remote.metadata.head_pages import HeadEntry
-from tierd.remote.metadata.heads import Head, StoredHead, read_head, update_head
+from tierd.remote.metadata.heads import Head, StoredHead, list_replaced_pages, read_head, update_head
 from tierd.remote.object_keys import ObjectKind
 from tierd.remote.store_factory import Bucket
 from tierd.storage.retention import plan_total_retention
 from tierd.storage.view import PartitionView
 from tierd.tiering.retention.remote_deleter import delete_segments
 from tierd.watch.bucket_owner_check import require_unclaimed
-from tierd.watch.model.head_coverage import list_replaced_pages
 
 log = logging.getLogger(__name__)
 

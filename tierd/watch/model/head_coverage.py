@@ -13,9 +13,8 @@ from tierd.archive.catalog.remote_segment import RemoteSegment
 from tierd.archive.inventory.head_summary import HeadSummary
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.base.offset_ranges import Span, merge_spans, uncovered
-from tierd.remote.metadata.head_pages import HeadEntry, Page
+from tierd.remote.metadata.head_pages import HeadEntry
 from tierd.remote.metadata.heads import ALL_OFFSETS, Gap, Head
-from tierd.remote.object_keys import Keys
 from tierd.remote.segment.manifest import EpochStart
 from tierd.tiering.metadata.head_writer import merge_gaps
 from tierd.tiering.startup.log_divergence import first_divergent_offset, since_last_shared_epoch
@@ -121,12 +120,6 @@ def describe_expired_end(head: Head) -> LastRecord | None:
     if has_segments or not head.log_start or not head.lineage:
         return None
     return LastRecord(head.end_offset - 1, head.lineage[-1].epoch)
-
-
-def list_replaced_pages(keys: Keys, old_pages: Iterable[Page], head: Head) -> list[str]:
-    """Return the keys of those *old_pages* that *head* no longer has. Without a leader, no sweep deletes them."""
-    place = head.topic, head.topic_id, head.partition
-    return [keys.page(*place, page.start, page.stop - 1, page.page_id) for page in set(old_pages) - set(head.pages)]
 
 
 def describe_first_head(name: TopicPartition, part: PartitionId, node: int | None, start: int) -> Head:

@@ -12,11 +12,10 @@ from tierd.base.ids import PartitionId, Uuid
 from tierd.remote.errors import ClaimLost
 from tierd.remote.metadata.displaced_topics import is_displaced
 from tierd.remote.metadata.head_pages import Page
-from tierd.remote.metadata.heads import Head, list_heads, read_head, update_head
+from tierd.remote.metadata.heads import Head, list_heads, list_replaced_pages, read_head, update_head
 from tierd.remote.transfer.priority import Priority
 from tierd.tiering.admin.key_rotation import KeyRotation
 from tierd.tiering.core.context import TiererContext
-from tierd.watch.model.head_coverage import list_replaced_pages
 
 
 class WatchKeyRotation(KeyRotation):

@@ -61,6 +61,11 @@ class TopicSettings:
         return self.tierd_acks_durability == "disk" or self.flush_messages == 1
 
     @property
+    def archive_roll_ms(self) -> int | None:
+        """The age at which `tierd.archive.max.age.ms` rolls a segment. The minimum limits the rate of uploads."""
+        return None if self.tierd_archive_max_age_ms is None else max(self.tierd_archive_max_age_ms, 1_000)
+
+    @property
     def roll_ms(self) -> int | None:
         """The age at which a segment rolls: `segment.ms`, or a lower `max.compaction.lag.ms` for a compacted topic."""
         if not self.compacted or self.max_compaction_lag_ms is None:

@@ -28,6 +28,11 @@ class Deadlines(Generic[Key]):
             self._heap = [(at_ms, next(self._sequence), other) for other, at_ms in self._deadlines_ms.items()]
             heapq.heapify(self._heap)
 
+    @property
+    def earliest_ms(self) -> int | None:
+        """A lower bound of all deadlines, or None if there is none."""
+        return self._heap[0][0] if self._heap else None
+
     def pop_due(self, now_ms: int) -> list[Key]:
         """Remove and return the keys whose deadline is at or before *now_ms*, earliest first."""
         due = []

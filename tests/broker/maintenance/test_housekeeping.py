@@ -76,6 +76,17 @@ def test_closed_segments_are_flushed_and_reported_to_the_tierer(tiered: RunningB
     assert view.active_append_ms is not None
 
 
+@pytest.mark.parametrize(("age_ms", "deadline_ms"), [(3_000, 3_000), (0, 1_000)])
+def test_segment_rolls_at_its_archive_age(
+    tiered: RunningBroker, clock: FakeClock, age_ms: int, deadline_ms: int
+) -> None:
+    fill(tiered, batches=1, tierd_archive_max_age_ms=str(age_ms))
+    for delay_ms, closed in ((0, 0), (deadline_ms, 0), (1, 1)):
+        clock.advance(delay_ms)
+        step(tiered)
+        assert len(tiered.call(tiered.log("t").closed)) == closed
+
+
 def test_catch_up_reports_closed_segments_immediately(tiered: RunningBroker, tier: FileTier) -> None:
     fill(tiered)
     fill(tiered, "local", remote_storage_enable="false")

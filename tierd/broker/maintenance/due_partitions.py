@@ -34,6 +34,7 @@ class DuePartitions:
         self._deadline_ms = deadline_ms
         self._deadlines = Deadlines[Partition]()
         self._changed: dict[Partition, None] = {}
+        self._overdue: dict[Partition, None] = {}
         self._generation: int | None = None
         self._rescan_ms = 0
 
@@ -41,17 +42,28 @@ class DuePartitions:
         """Have the deadlines of *partitions* computed again."""
         self._changed.update(dict.fromkeys(partitions))
 
+    @property
+    def next_deadline_ms(self) -> int | None:
+        """When `newly_due` has to be called next, unless a partition is marked before."""
+        return self._deadlines.earliest_ms
+
     async def due(self) -> list[Partition]:
         """Return the partitions that are due. Each is returned again until its deadline has moved."""
         if self._generation != self._partitions.generation or self._clock.monotonic_ms() >= self._rescan_ms:
             self._generation, self._rescan_ms = self._partitions.generation, self._clock.monotonic_ms() + _RESCAN_MS
             self._deadlines, self._changed = Deadlines(), dict.fromkeys(self._partitions)
+        self.mark(self._overdue)
+        self._overdue = {}
+        return await self.newly_due()
+
+    async def newly_due(self) -> list[Partition]:
+        """Like `due`, but consider only the partitions that were marked, or whose deadline has just passed."""
         self.mark(self._deadlines.pop_due(self._clock.now_ms()))
         changed, self._changed = self._changed, {}
         due = [
             partition async for partition in iter_yielding(changed, _PARTITIONS_PER_YIELD) if self._is_due(partition)
         ]
-        self.mark(due)
+        self._overdue.update(dict.fromkeys(due))
         return due
 
     def _is_due(self, partition: Partition) -> bool:
@@ -74,8 +86,8 @@ def roll_deadline_ms(partition: Partition, clock: Clock, *, has_tier: bool) -> i
     ):
         return clock.now_ms()
     first_ms = local_log.active_first_append_ms
-    limits_ms = settings.roll_ms, settings.tierd_archive_max_age_ms if has_tier and partition.tiered else None
-    return None if first_ms is None else _earliest((first_ms, limit_ms) for limit_ms in limits_ms)
+    limits_ms = settings.roll_ms, settings.archive_roll_ms if has_tier and partition.tiered else None
+    return None if first_ms is None else _earliest((first_ms + 1, limit_ms) for limit_ms in limits_ms)
 
 
 def retention_deadline_ms(partition: Partition, clock: Clock, *, has_tier: bool) -> int | None:

@@ -31,6 +31,7 @@ IDLE_TICK_S = 5.0
 FREQUENT_MS, RARE_MS = 5_000, 60_000
 """Kafka checkpoints high watermarks every 5 s, and recovery points and log start offsets every 60 s."""
 ROLL_CHECK_MS = 10_000
+"""Segments roll at their deadline. At this interval, postponed rolls are retried and changed settings are applied."""
 EXPIRY_CHECK_MS = 600_000
 """Kafka's interval for expiring idle producers. The expiration time is used instead if it is shorter."""
 PRODUCER_EXPIRY_MS = 86_400_000
@@ -99,7 +100,7 @@ class Housekeeping:
                 await self.step()
                 if not self._dirty and not self._stopped.is_set():
                     self._wakeup.clear()
-                    await _wait(self._wakeup, IDLE_TICK_S)
+                    await _wait(self._wakeup, self._choose_idle_s())
                 if self._dirty:
                     await _wait(self._stopped, BUSY_TICK_S)
         finally:
@@ -109,17 +110,22 @@ class Housekeeping:
         if self._fatal is not None:
             raise self._fatal
 
+    def _choose_idle_s(self) -> float:
+        """Return how long to sleep without appends. Rolls with nearly the same deadline share a step."""
+        if (deadline_ms := self._rolls.next_deadline_ms) is None:
+            return IDLE_TICK_S
+        return min(IDLE_TICK_S, max(BUSY_TICK_S, (deadline_ms - self._clock.now_ms()) / 1000))
+
     async def step(self) -> None:
         """Do all work that is due."""
-        self._rolls.mark(self._dirty)
-        if self._is_due("rolls", ROLL_CHECK_MS):
-            await self._roll_old(await self._rolls.due())
+        dirty, self._dirty = self._dirty, {}
+        self._rolls.mark(dirty)
+        find_due = self._rolls.due if self._is_due("rolls", ROLL_CHECK_MS) else self._rolls.newly_due
+        dirty.update(dict.fromkeys(await self._roll_old(await find_due())))
         if self._is_due("producers", min(EXPIRY_CHECK_MS, self._producer_expiry_ms)):
             await self._expire_producers()
-        dirty, self._dirty = self._dirty, {}
         if dirty:
             self._mark_checkpoints_stale()
-            self._rolls.mark(dirty)
             self._expiries.mark(dirty)
         await self.flush(dirty)
         if self._is_due("retention", self._retention_check_ms):
@@ -165,7 +171,9 @@ class Housekeeping:
         """Flush closed segments, and active ones as flush.ms and flush.messages require; then notify the tierer."""
         await self.flusher.flush(list(partitions))
 
-    async def _roll_old(self, partitions: Iterable[Partition]) -> None:
+    async def _roll_old(self, partitions: Iterable[Partition]) -> list[Partition]:
+        """Roll the active segments that are too old, and return the partitions that need a flush."""
+        unflushed = []
         now_ms = self._clock.now_ms()
         async for partition in iter_yielding(partitions, _PARTITIONS_PER_YIELD):
             try:
@@ -176,7 +184,8 @@ class Housekeeping:
                 self._partitions.handle_error(partition, error, "cannot roll segment")
                 continue
             if rolled or partition.log.flush_due(self._clock.monotonic_ms()):  # The flush settings may have changed.
-                self._dirty[partition] = None
+                unflushed.append(partition)
+        return unflushed
 
     async def _roll_expired(self, partitions: Iterable[Partition]) -> None:
         """Roll the active segments that retention is due to delete, because retention removes only closed segments."""
@@ -203,13 +212,14 @@ class Housekeeping:
     def _exceeds_archive_age(self, partition: Partition, now_ms: int) -> bool:
         """Return whether tierd.archive.max.age.ms requires a roll. No roll is required while a closed segment still
         awaits upload."""
-        limit_ms, copied_to = partition.log.settings.tierd_archive_max_age_ms, partition.copied_to
+        limit_ms, copied_to = partition.log.settings.archive_roll_ms, partition.copied_to
         if self._tier is None or not partition.tiered or limit_ms is None or copied_to == partition.log.log_end:
             return False
-        view = partition.view()
-        if view.closed and (copied_to is None or copied_to < view.closed[-1].next_base):
+        active, first_ms = partition.log.active_view(), partition.log.active_first_append_ms
+        if active is None or first_ms is None:
             return False
-        return view.active_append_ms is not None and now_ms - view.active_append_ms > limit_ms
+        awaits_upload = partition.log.segment_count > 1 and (copied_to is None or copied_to < active.base)
+        return not awaits_upload and now_ms - first_ms > limit_ms
 
     async def _apply_retention(self, partitions: Iterable[Partition]) -> None:
         """Apply retention to partitions that have no remote storage."""

@@ -71,7 +71,7 @@ class RemoteSettings(Section):
         Setting(
             "remote.compression",
             Choice(("none", "zstd")),
-            "Compression of uploaded segments. Skipped if most batches are already compressed.",
+            "Compression of uploaded segments. Skipped if a sample shrinks little. `tierd init` writes zstd.",
         ),
     ] = "none"
     chunk_bytes: Annotated[

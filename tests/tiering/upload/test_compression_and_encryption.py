@@ -109,8 +109,8 @@ def test_compressed_segments_are_smaller_and_round_trip(tmp_path: Path, name: st
     run_with_tierer(tmp_path, work, ZSTD)
 
 
-@pytest.mark.parametrize("name", ["codec-zstd-0", "codec-lz4-0", "codec-gzip-0", "codec-snappy-0"])
-def test_producer_compressed_segments_are_stored_unchanged(tmp_path: Path, name: str) -> None:
+@pytest.mark.parametrize("name", ["codec-gzip-0", "codec-zstd-0"])
+def test_segments_that_shrink_little_are_stored_unchanged(tmp_path: Path, name: str) -> None:
     async def work(harness: TiererHarness) -> None:
         view = harness.adopt(name)
         await harness.open(run_identity())
@@ -167,9 +167,7 @@ def test_compression_is_off_by_default(tmp_path: Path) -> None:
     run_with_tierer(tmp_path, work)
 
 
-def create_partition(
-    directory: Path, sizes: list[tuple[int, Codec]], *, indexed: bool = True
-) -> tuple[PartitionView, SegmentView]:
+def create_partition(directory: Path, sizes: list[tuple[int, Codec]]) -> tuple[PartitionView, SegmentView]:
     """Create a partition whose closed segment has one batch for each (value size, codec)."""
     view = view_of(golden("kafka") / "clean" / "codec-none-0", SETTINGS)
     directory.mkdir()
@@ -179,28 +177,27 @@ def create_partition(
         text = (b"%d words " % offset) * (value_bytes // 8)
         raw += encode_batch([Record(offset, 1000 + offset, b"k", text + os.urandom(value_bytes // 4))], codec=codec)
     (directory / file_names.log_file(0)).write_bytes(raw)
-    if indexed:
-        (directory / file_names.index_file(0)).write_bytes(encode_index(entries[1:], 0))
+    (directory / file_names.index_file(0)).write_bytes(encode_index(entries[1:], 0))
     (directory / "leader-epoch-checkpoint").write_text("0\n1\n0 0\n")
     segment = replace(view.closed[0], base=0, next_base=len(sizes), size_bytes=len(raw))
     return replace(view, directory=directory, closed=(segment,), active_base=len(sizes), log_end=len(sizes)), segment
 
 
-@pytest.mark.parametrize("indexed", [True, False])
-def test_compression_decision_samples_the_whole_segment(tmp_path: Path, indexed: bool) -> None:
-    plain, packed = (100, Codec.NONE), (100, Codec.ZSTD)
-    cases = {
-        (plain,) * 20: True,
-        (packed,) * 20: False,
-        (plain, *(packed,) * 20): False,
-        (packed, *(plain,) * 20): True,
-    }
-    for number, (sizes, worth) in enumerate(cases.items()):
-        view, segment = create_partition(tmp_path / str(number), list(sizes), indexed=indexed)
-        assert is_worth_compressing(view.directory, segment) is worth
-    index = view.directory / file_names.index_file(0)
-    index.write_bytes(encode_index([IndexEntry(1, segment.size_bytes - 1)], 0))  # points to no batch
-    assert is_worth_compressing(view.directory, segment)
+@pytest.mark.parametrize(
+    ("sizes", "is_worth"),
+    [
+        ([(20_000, Codec.NONE)] * 20, True),
+        ([(20_000, Codec.ZSTD)] * 20, False),
+        ([(20_000, Codec.LZ4)] * 20, False),
+        ([(40, Codec.LZ4)] * 500, True),
+        ([(10_000, Codec.NONE), *[(20_000, Codec.ZSTD)] * 40], False),
+        ([(100_000, Codec.ZSTD), *[(2_000, Codec.NONE)] * 100], True),
+    ],
+    ids=["plain", "zstd", "lz4", "small lz4", "plain start", "compressed start"],
+)
+def test_compression_is_decided_by_a_sample_of_the_whole_segment(tmp_path: Path, sizes: list, is_worth: bool) -> None:
+    view, segment = create_partition(tmp_path / "p", sizes)
+    assert is_worth_compressing(view.directory, segment) is is_worth
 
 
 def test_chunks_span_part_boundaries(tmp_path: Path) -> None:

@@ -5,13 +5,11 @@ the validated bytes. Blocking.
 """
 
 import os
-from array import array
-from collections.abc import Iterator
-from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
 from tierd.base.errors import CorruptFile
+from tierd.base.offset_ranges import Span
 from tierd.remote.crc import crc32c
 from tierd.remote.segment.chunk_index import ChunkIndex, encrypted_chunks, plain_chunks, variable_chunks
 from tierd.remote.segment.manifest import ManifestEncryption
@@ -19,16 +17,17 @@ from tierd.remote.segment.transform import ENCRYPTION_OVERHEAD_BYTES, Transform
 from tierd.remote.store import FileRange
 from tierd.remote.transfer.memory import MemoryBudget
 from tierd.storage.format import file_names
-from tierd.storage.format.batch_header import HEADER_BYTES, BatchHeader, parse_header
-from tierd.storage.segment.sparse_index import OffsetEntries
 from tierd.storage.view import SegmentView
 from tierd.tiering.upload.batch_validator import BatchValidator
 from tierd.tiering.upload.encoded_parts import ChunkEncoder
 from tierd.tiering.upload.multipart import ObjectUpload, Part, even_part_bytes
-from tierd.tiering.upload.segment_slice import SegmentSlice, locate_data
+from tierd.tiering.upload.segment_slice import locate_data
 
-SAMPLES = 256
-"""The number of batches to sample, spread evenly over the segment's bytes."""
+_SAMPLE_PIECES = 8
+_MIN_PIECE_BYTES, _MAX_PIECE_BYTES = 2 * 1024, 128 * 1024
+_SEGMENT_BYTES_PER_PIECE_BYTE = 512
+_MIN_SAVING = 0.23
+"""Large lz4 and snappy batches shrink by a fifth, at twice an upload's CPU time. Base64 shrinks by a quarter."""
 STEP_BYTES = 512 * 1024
 """Bytes read at a time. They stay in the CPU cache for both the batch CRCs and the object CRC."""
 
@@ -42,38 +41,25 @@ class StorageEncoding:
 
 
 def is_worth_compressing(directory: Path, segment: SegmentView) -> bool:
-    """Return whether at least half of the segment's bytes are in uncompressed batches. Raises OSError.
+    """Return whether a sample of the segment shrinks enough. Raises OSError.
 
-    Compressing batches that the producer has already compressed costs time and gains nothing.
+    The codec does not tell: small batches have much in common even if the producer has compressed each.
     """
-    with (directory / file_names.log_file(locate_data(segment)[0])).open("rb", buffering=0) as file:
-        plain = [header.codec == 0 for header in _sample(file.fileno(), directory, segment)]
-    return 2 * sum(plain) >= len(plain)
+    file_base, start = locate_data(segment)
+    with (directory / file_names.log_file(file_base)).open("rb", buffering=0) as file:
+        pieces = _choose_sample(segment.size_bytes)
+        sample = b"".join(os.pread(file.fileno(), stop - at, start + at) for at, stop in pieces)
+    return len(Transform(compressed=True).store(sample)) <= (1 - _MIN_SAVING) * len(sample)
 
 
-def _sample(fd: int, directory: Path, segment: SegmentView) -> Iterator[BatchHeader]:
-    """Yield the batch headers at positions from the offset index, or the first ones if there is no index."""
-    path, known = directory / file_names.index_file(segment.base), array("I")
-    if not isinstance(segment, SegmentSlice):
-        with suppress(FileNotFoundError, CorruptFile):
-            known = OffsetEntries.from_bytes(path.read_bytes(), segment.base, str(path), segment.size_bytes).positions
-    for position in known[:: max(1, len(known) // SAMPLES)]:
-        if (header := _header(fd, position)) is not None:
-            yield header
-    _, position = locate_data(segment)
-    for _ in range(0 if known else SAMPLES):
-        if (header := _header(fd, position)) is None:
-            return
-        position += header.size_bytes
-        yield header
-
-
-def _header(fd: int, position: int) -> BatchHeader | None:
-    """Read the batch header at *position*; None if it is invalid. The upload itself reports corruption."""
-    try:
-        return parse_header(os.pread(fd, HEADER_BYTES, position))
-    except CorruptFile:
-        return None
+def _choose_sample(size_bytes: int) -> list[Span]:
+    """Return byte ranges that are spread evenly over a segment, or all of a small one."""
+    piece_bytes = min(max(size_bytes // _SEGMENT_BYTES_PER_PIECE_BYTE, _MIN_PIECE_BYTES), _MAX_PIECE_BYTES)
+    stride_bytes = size_bytes // _SAMPLE_PIECES
+    if stride_bytes <= piece_bytes:
+        return [(0, size_bytes)]
+    starts = (number * stride_bytes + (stride_bytes - piece_bytes) // 2 for number in range(_SAMPLE_PIECES))
+    return [(start, start + piece_bytes) for start in starts]
 
 
 @dataclass(slots=True)

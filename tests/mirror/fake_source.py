@@ -201,12 +201,12 @@ class FakeSource:
         await self._request("probe", broker_id)
         return FetchResult(self._read(broker_id, partitions, max_bytes, False))
 
-    async def fetch(self, broker_id, changes, max_wait_ms, max_bytes):
-        session = self._sessions[broker_id]
+    async def fetch(self, broker_id, changes, max_wait_ms, max_bytes, lane=0):
+        session = self._sessions[broker_id, lane]
         self.changes += len(changes)
         for key, position in changes.items():
             if session.pop(key, None) is None or position is None:
-                self._reported.pop((broker_id, key), None)
+                self._reported.pop((broker_id, lane, key), None)
             if position is not None:
                 session[key] = position, PARTITION_MAX_BYTES
         await self._request("fetch", broker_id)
@@ -221,9 +221,9 @@ class FakeSource:
                 row.records
                 or row.error
                 or row.preferred_read_replica
-                or self._reported.get((broker_id, key)) != row[:4]
+                or self._reported.get((broker_id, lane, key)) != row[:4]
             ):
-                changed[key], self._reported[broker_id, key] = row, row[:4]
+                changed[key], self._reported[broker_id, lane, key] = row, row[:4]
         return FetchResult(changed)
 
     def close(self):

@@ -444,7 +444,29 @@ def mirror_has_no_false_alarm(rng, root, *, is_compacted):
     assert not (alarms := status["problems"] + status["unverified"]), alarms
 
 
+def mirror_catches_up_over_several_lanes(rng, root):
+    """The broker refuses a connection, and loses a partition's leadership while it has several."""
+    case = Case(rng, root)
+    partitions = case.cluster.create_topic("wide", 6).partitions
+    leader = partitions[0].state.leader
+    case.mirror.crash()
+    for case.partition in (partition for partition in partitions if leader in partition.state.in_sync):
+        case.cluster.elect(case.partition, leader)
+        case.produce("abcdefgh")
+    case.network.transfer_ms, case.network.max_extra_lanes = 400, 4
+    case.start()
+    kernel.sleep(2)
+    case.cluster.elect(case.partition, min(case.partition.state.in_sync - {leader}))
+    case.produce("i")
+    kernel.sleep(25)
+    opened, refused, closed = (kernel.counts[f"fetch lane {event}"] for event in ("opened", "refused", "closed"))
+    assert (opened, refused, closed) == (4, 1, 5), (opened, refused, closed)
+    case.converge()
+    assert not case.mirror.observe()["unverified"]
+
+
 CASES = {
+    "mirror_catches_up_over_several_lanes": mirror_catches_up_over_several_lanes,
     "mirror_is_lost_before_it_writes_a_topic_file": mirror_is_lost_before_it_writes_a_topic_file,
     "mirror_loses_the_segments_after_an_archived_gap": mirror_loses_the_segments_after_an_archived_gap,
     "mirror_misses_a_recreated_topic": mirror_misses_a_topic_while_its_predecessor_awaits_upload,

@@ -21,6 +21,7 @@ from tierd.kafka_client.source_cluster import (
     RequestFailed,
     TopicMetadata,
 )
+from tierd.mirror import lane_policy
 from tierd.mirror.topic_plan import _history_ids
 
 _OFFSET_OUT_OF_RANGE, _UNKNOWN_TOPIC, _LEADER_NOT_AVAILABLE, _NOT_LEADER = 1, 3, 5, 6
@@ -52,6 +53,10 @@ class Network:
     """The source becomes unreachable after this many more Fetch responses with records."""
     is_remote_tier_slow: bool = False
     """Whether reads from Kafka's remote tier time out. A broker then responds without records and without an error."""
+    transfer_ms: int = 0
+    """How long a Fetch response with records takes to arrive. A long time makes the mirror open more lanes."""
+    max_extra_lanes: int = 100
+    """The source refuses further connections."""
 
     @classmethod
     def choose(cls, rng, cluster):
@@ -63,11 +68,14 @@ class Network:
             switch_rate=rng.choice([0, 0.5]),
             slow_rate=rng.choice([0, 0.02]),
             failure_rate=rng.choice([0, 0.02]),
+            transfer_ms=rng.choice([0, 100]),
+            max_extra_lanes=rng.choice([1, 100]),
         )
 
 
 def connect_source(cluster, network, rng):
     batch_client.BatchClient = lambda _: SourceClient(cluster, network, rng)
+    lane_policy._MIN_MEASURED_BYTES = 1
 
 
 @cache
@@ -87,6 +95,7 @@ class SourceClient:
         self._responses = {}
         """The last state of each session's partitions. A broker omits those that have not changed."""
         self._fetching = set()
+        self._extra_lanes = set()
         self._metadata_servers = list(cluster.brokers)
         self._listed_brokers = ()
         self.rack = "" if network.preferred_replica is None else "near"
@@ -161,12 +170,30 @@ class SourceClient:
         retention = {"delete.retention.ms": str(self._cluster.delete_retention_ms)}
         return {name: known[name].settings | retention for name in topics if name in known}
 
-    async def fetch(self, broker_id, changes, max_wait_ms, max_bytes):
-        session = {**self._sessions.get(broker_id, {}), **changes}
-        session = self._sessions[broker_id] = {name: at for name, at in session.items() if at is not None}
-        assert broker_id not in self._fetching, f"two concurrent fetches from broker {broker_id}"
-        self._fetching.add(broker_id)
-        known = {name: old for name, old in self._responses.pop(broker_id, {}).items() if name not in changes}
+    async def open_lane(self, broker_id, lane):
+        await self._travel()
+        self._connect(broker_id)
+        if len(self._extra_lanes) >= self._network.max_extra_lanes:
+            kernel.count("fetch lane refused")
+            raise RequestFailed("the broker closed the connection")
+        kernel.count("fetch lane opened")
+        self._extra_lanes.add((broker_id, lane))
+
+    async def close_lane(self, broker_id, lane):
+        key = broker_id, lane
+        assert key not in self._fetching, f"lane {key} is closed during a fetch"
+        kernel.count("fetch lane closed")
+        self._extra_lanes.discard(key)
+        self._sessions.pop(key, None)
+
+    async def fetch(self, broker_id, changes, max_wait_ms, max_bytes, lane=0):
+        key = broker_id, lane
+        assert lane == 0 or key in self._extra_lanes, f"lane {key} is not open"
+        assert key not in self._fetching, f"two concurrent fetches in lane {key}"
+        session = {**self._sessions.get(key, {}), **changes}
+        session = self._sessions[key] = {name: at for name, at in session.items() if at is not None}
+        self._fetching.add(key)
+        known = {name: old for name, old in self._responses.pop(key, {}).items() if name not in changes}
         try:
             await self._travel()
             if self._network.is_throttled:
@@ -186,13 +213,17 @@ class SourceClient:
                 partition.answered_ms = kernel.now_ms
             for name in (name for name, response in found.items() if _ends_wait(response)):
                 _record(broker_id, "fetch", name, session[name], found[name])
-            if self._network.responses_left and any(response.records for response in found.values()):
+            has_records = any(response.records for response in found.values())
+            if self._network.responses_left and has_records:
                 self._network.responses_left -= 1
             await self._travel()
-            self._responses[broker_id] = found
-            return FetchResult({name: new for name, new in found.items() if _ends_wait(new) or new != known.get(name)})
+            if transfer_ms := self._network.transfer_ms * has_records:
+                await asyncio.sleep(transfer_ms / 1000)
+            self._responses[key] = found
+            changed = {name: new for name, new in found.items() if _ends_wait(new) or new != known.get(name)}
+            return FetchResult(changed, transfer_ms=transfer_ms)
         finally:
-            self._fetching.remove(broker_id)
+            self._fetching.remove(key)
 
     def _read(self, broker_id, name, position, *, is_probe=False):
         try:

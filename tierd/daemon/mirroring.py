@@ -96,6 +96,16 @@ class Mirroring:
 
         What was fetched is uploaded even if the source is unreachable. *upload* receives the remaining time.
         """
+        with self.fetcher.hurry():
+            return await self._copy(upload, roll, timeout_ms, progress)
+
+    async def _copy(
+        self,
+        upload: Callable[[int | None], Awaitable[CommandResult]],
+        roll: bool,
+        timeout_ms: int | None,
+        progress: Progress,
+    ) -> CommandResult:
         started_ms = self._clock.monotonic_ms()
 
         def remaining_ms() -> int | None:
@@ -110,12 +120,13 @@ class Mirroring:
                 failure = CommandResult(outcome=Outcome.TIMEOUT, detail=self._describe_backlog())
             except TierdError as error:
                 failure = CommandResult(outcome=Outcome.UNAVAILABLE, detail=printable(str(error)))
+        fetched_ms = self._clock.now_ms()
         await self._reporter.send()
         result = await upload(remaining_ms())
         if failure is None and (reason := self.fetcher.progress().error) is not None:
             failure = CommandResult(outcome=Outcome.UNAVAILABLE, detail=printable(reason))
         if failure is None:
-            result = await self._reporter.complete_copy(result, remaining_ms(), required=roll)
+            result = await self._reporter.complete_copy(result, remaining_ms(), fetched_ms, required=roll)
         elif result.outcome in (Outcome.DONE, Outcome.PINNED, failure.outcome):
             result = replace(result, outcome=failure.outcome, detail=failure.detail)
         result = with_failures(result, [row for row in self._list_unfetched(unfinished) if row not in result.failures])

@@ -28,7 +28,8 @@ class FetchSession:
         """By topic name and by topic id."""
         self.needs_names = False
         """Whether a topic without an id has been added."""
-        self._changed: set[SourcePartition] = set()
+        self._changed: dict[SourcePartition, None] = {}
+        """In order, so that the partitions of a topic stay together in the request."""
         self._id = self._epoch = 0
 
     def update(self, changes: Mapping[SourcePartition, FetchPosition | None]) -> None:
@@ -38,19 +39,19 @@ class FetchSession:
                 self.positions[part] = position
                 self.partitions_by_key[part.topic, part.partition] = part
                 self.partitions_by_key[part.topic_id.raw, part.partition] = part
-                self._changed.add(part)
+                self._changed[part] = None
                 if part.topic_id == NO_ID and not self.needs_names:
                     self.needs_names, self._epoch = True, 0
 
     def _remove(self, part: SourcePartition) -> None:
         if self.positions.pop(part, None) is not None:
-            self._changed.add(part)
+            self._changed[part] = None
             del self.partitions_by_key[part.topic, part.partition]
             self.partitions_by_key.pop((part.topic_id.raw, part.partition), None)
 
     def next_request(self) -> SessionRequest:
         changed, epoch = self._changed, self._epoch
-        self._changed, self._epoch = set(), 0
+        self._changed, self._epoch = {}, 0
         forgotten = [part for part in changed if part not in self.positions]
         # If the session has names, forgetting a deleted topic would also remove its successor.
         if epoch == 0 or any((part.topic, part.partition) in self.partitions_by_key for part in forgotten):

@@ -170,15 +170,23 @@ class SourceCluster(Protocol):
         changes: Mapping[SourcePartition, FetchPosition | None],
         max_wait_ms: int,
         max_bytes: int,
+        lane: int = 0,
     ) -> FetchResult:
-        """Apply *changes* to the broker's set of partitions, and fetch that set at read_committed.
+        """Apply *changes* to the lane's set of partitions, and fetch that set at read_committed.
 
         A position adds or moves a partition, and None removes it. The changes hold even if the call fails. Positions
         never advance by themselves. The broker responds at once while any partition has an error, a diverging epoch or
         a preferred read replica, so remove such a partition. The first batch may exceed *max_bytes*.
 
-        Only one call per broker may be in progress. It does not delay the other methods.
+        A lane is a connection with its own session. Only one call per lane may be in progress. It does not delay the
+        other methods. It fails if the broker has closed the connection since the last call.
         """
+
+    async def open_lane(self, broker_id: int, lane: int) -> None:
+        """Connect and log in. Lane 0 does not need this."""
+
+    async def close_lane(self, broker_id: int, lane: int) -> None:
+        """End the session and the connection of a lane that has no call in progress. It never fails."""
 
     def close(self) -> None:
         """Close all connections at once. Calls in progress fail."""

@@ -1,8 +1,14 @@
-"""The fetch loop of one broker of the source. Its work depends on the responses, not on the number of partitions."""
+"""The fetch loop of one session with the source. Its work depends on the responses, not on the number of partitions.
+
+An append costs about the same for one small batch as for a hundred. So while no partition is behind, those that get
+records steadily are *paused*: they leave the session for a moment. The quiet ones keep a request waiting, which shows
+that nothing was missed if their topic is deleted.
+"""
 
 import asyncio
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import chain
 from typing import NamedTuple
 
 from tierd.base.clock import Clock
@@ -15,7 +21,8 @@ from tierd.kafka_client.source_cluster import (
     SourceCluster,
     SourcePartition,
 )
-from tierd.mirror.fetch_limits import FetchLimits
+from tierd.mirror.fetch_limits import FetchLimits, LoopUsage
+from tierd.mirror.lane_policy import MIN_RESPONSE_BYTES, ResponseTiming, choose_response_bytes
 from tierd.mirror.overlap import trim_overlap
 from tierd.mirror.partition import MirroredPartition, NotFetchable, describe_error
 from tierd.storage.format.batch_header import BatchHeader, parse_header
@@ -23,14 +30,24 @@ from tierd.storage.format.batch_walk import find_last_whole_batch
 from tierd.wire.errors import ErrorCode
 
 _STALL_MS = 3000
-_SMALL_RESPONSE_BYTES, _SMALL_RESPONSE_MS = 64 * 1024, 50
-"""The shortest interval between small responses. A request for each produced batch would use up a core."""
+_MIN_INTERVAL_MS = 50
+"""Between requests, except to catch up. A request for each produced batch would use up a core."""
+_SMALL_RESPONSE_BYTES = 64 * 1024
+_PAUSE_MS = 500
+_STEADY_MS = 2 * _PAUSE_MS
+"""A partition that gets records twice within this time is paused."""
+_PAUSE_POLL_MS = 125
+"""The longest wait during a pause, so that a command can end it."""
 _YIELD_MS = 10
 """Appends may fsync, so a response with many partitions lets other tasks run this often."""
 
 
 class Stalled(NotFetchable):
     """The broker reports records beyond the position, but returns none."""
+
+
+class Moved(NotFetchable):
+    """The partition continues in another session with the same broker."""
 
 
 @dataclass(slots=True, eq=False)
@@ -43,13 +60,24 @@ class Assignment:
     """Ahead of the local log while a response waits to be appended."""
     first_request: int
     """The number of the first request that has this assignment."""
+    resumed_request: int = 0
+    """The number of the first request after its last pause."""
     ended: asyncio.Future[int | Exception] = field(default_factory=asyncio.Future)
+
+    @property
+    def has_backlog(self) -> bool:
+        """Whether the partition is behind even after the responses that wait to be appended."""
+        last_stable = self.partition.last_stable
+        return last_stable is None or max(self.position.offset, self.partition.empty_to) < last_stable
 
 
 class _Request(NamedTuple):
     number: int
+    max_bytes: int
     sent_ms: int
     """By the wall clock."""
+    started_ms: int
+    """The same by the monotonic clock."""
     answered_ms: int
     """The monotonic time of the response, or that at which it was due if it came later."""
 
@@ -71,18 +99,33 @@ def _find_last_batch(records: memoryview) -> BatchHeader | None:
 
 
 class BrokerFetcher:
-    """The fetch session with one broker. It appends to the logs of its assignments, and leaves retries to them."""
+    """One fetch session with a broker. It appends to the logs of its assignments, and leaves retries to them."""
 
     def __init__(
-        self, broker_id: int, client: SourceCluster, limits: FetchLimits, logs: MirroredLogs, clock: Clock
+        self, broker_id: int, client: SourceCluster, limits: FetchLimits, logs: MirroredLogs, clock: Clock, *, lane: int
     ) -> None:
         self.broker_id = broker_id
+        self.lane = lane
+        self.timing: ResponseTiming | None = None
+        """That of the last response."""
+        self.is_connection_bound = asyncio.Event()
+        """See `timing`."""
+        self.transfer_ms = 0.0
+        """The total of the responses since the owner has reset it."""
+        self.has_failed = False
+        """Whether the last request has failed."""
+        self._max_bytes: int | None = MIN_RESPONSE_BYTES
+        self._is_stopping = False
         self._client, self._limits, self._logs, self._clock = client, limits, logs, clock
         self._assignments: dict[SourcePartition, Assignment] = {}
         self._changes: dict[SourcePartition, FetchPosition | None] = {}
         self._has_work = asyncio.Event()
-        self._behind: dict[Assignment, int] = {}
+        self.behind: dict[Assignment, int] = {}
         """The assignments with records left to fetch, and the monotonic time when each last had some."""
+        self._has_backlog = False
+        self._paused: dict[Assignment, None] = {}
+        self._resume_ms = 0
+        self._released: list[Assignment] = []
         self._busy_ms = 0
         """The monotonic time of the last response that may have had no space or no time for some partitions. A broker
         with tiered storage serves only a few of those that are behind in each."""
@@ -98,18 +141,34 @@ class BrokerFetcher:
         assignment = Assignment(partition, partition.key, position, self._requests + 1)
         self._assignments[assignment.key], self._changes[assignment.key] = assignment, position
         if partition.is_behind:
-            self._behind[assignment] = self._clock.monotonic_ms()
+            self.behind[assignment] = self._clock.monotonic_ms()
+            self._has_backlog = True
         self._has_work.set()
         return assignment
+
+    def list_partitions(self) -> list[MirroredPartition]:
+        return [assignment.partition for assignment in self._assignments.values()]
+
+    def release(self, partition: MirroredPartition) -> None:
+        """End the partition's assignment, if any, with `Moved` once the response in flight is appended."""
+        if (assignment := self._assignments.get(partition.key)) is not None:
+            self._released.append(assignment)
+
+    def stop(self) -> None:
+        """Release all partitions, and make `run` return. Add none after this."""
+        self._released += self._assignments.values()
+        self._is_stopping = True
+        self._has_work.set()
 
     def end(self, assignment: Assignment, outcome: int | Exception, error_code: int = ErrorCode.NONE) -> None:
         """Nothing is appended for *assignment* after this. Ending it again has no effect."""
         if self._assignments.get(assignment.key) is assignment:
             self.update_completeness(assignment)
-            was_followed = self.is_confirmed(assignment)
+            was_followed = self._is_followed(assignment)
             del self._assignments[assignment.key]
             self._changes[assignment.key] = None
-            self._behind.pop(assignment, None)
+            self.behind.pop(assignment, None)
+            self._paused.pop(assignment, None)
             assignment.partition.interrupted_ms = self._clock.monotonic_ms() if was_followed else None
             assignment.partition.interruption_code = error_code
             assignment.partition.throttled_ms = self._throttled_ms
@@ -120,54 +179,126 @@ class BrokerFetcher:
         """Return whether the broker has accepted *assignment*, and it has not ended."""
         return self._confirmed_request >= assignment.first_request and not assignment.ended.done()
 
+    def _is_followed(self, assignment: Assignment) -> bool:
+        """Return whether the last confirmed request had *assignment*, and no pause has begun since."""
+        has_resumed = assignment not in self._paused and self._confirmed_request >= assignment.resumed_request
+        return has_resumed and self.is_confirmed(assignment)
+
     def update_completeness(self, assignment: Assignment) -> None:
         """A partition that a response omits has not changed, so it is as complete as it was."""
         partition = assignment.partition
         if self.is_confirmed(assignment):
             partition.reason = None
+        if self._is_followed(assignment):
             partition.seen_ms = self._answered_ms
             if not partition.is_behind:
                 partition.stalls = 0
                 partition.complete_ms = max(self._confirmed_ms, partition.complete_ms or 0)
 
     async def run(self) -> None:
-        """Run until cancelled. A response is appended while the next request is in flight."""
+        """Run until stopped or cancelled."""
+        while self._assignments or not self._is_stopping:
+            await self._has_work.wait()
+            self._has_work.clear()
+            while self._assignments:
+                await self._fetch_until_released()
+                while self._released:
+                    self.end(self._released.pop(), Moved())
+            self.timing = None
+            self.is_connection_bound.clear()
+
+    async def _fetch_until_released(self) -> None:
+        """A response is appended while the next request is in flight. All are appended when this returns."""
         async with asyncio.TaskGroup() as tasks:
             appending: asyncio.Task[None] | None = None
-            while True:
-                while not self._assignments:
-                    self._has_work.clear()
-                    await self._has_work.wait()
+            usage = self._limits.read_usage()
+            while self._assignments and not self._released:
+                self._resume_if_due()
+                if len(self._paused) == len(self._assignments):
+                    await asyncio.sleep(self._choose_wait_ms() / 1000)
+                    continue
                 try:
                     request, result = await self._fetch()
                 except TierdError as error:
-                    for assignment in list(self._assignments.values()):
-                        self.end(assignment, NotFetchable(str(error)))
+                    self._fail(error)
                     continue
+                size_bytes = self._limits.charge(result)
+                usage = self._note_response(request, result, size_bytes, usage)
                 if appending is not None:
                     await appending
                 if result.partitions or not result.throttle_ms:  # Kafka empties the response that it throttles.
-                    appending = tasks.create_task(self._append(self._accept(result), request))
+                    appending = tasks.create_task(self._append(self._accept(result, request), request))
                 del result
+                if size_bytes < min(_SMALL_RESPONSE_BYTES, request.max_bytes // 2) or not self._has_backlog:
+                    await asyncio.sleep((request.started_ms + _MIN_INTERVAL_MS - self._clock.monotonic_ms()) / 1000)
 
     async def _fetch(self) -> tuple[_Request, FetchResult]:
         limits, clock = self._limits, self._clock
         async with limits.request():
             changes, self._changes = self._changes, {}
             self._requests += 1
-            requested_ms, started_ms, max_bytes = clock.now_ms(), clock.monotonic_ms(), limits.max_bytes
-            result = await self._client.fetch(self.broker_id, changes, limits.max_wait_ms, max_bytes)
-        answered_ms = min(clock.monotonic_ms(), started_ms + limits.max_wait_ms)
-        size_bytes = limits.charge(result)
-        if result.throttle_ms:
-            self._throttled_ms = clock.monotonic_ms()
-        if result.throttle_ms or size_bytes > max_bytes // 2:
-            self._busy_ms = clock.monotonic_ms()
-        elif size_bytes < _SMALL_RESPONSE_BYTES:
-            await asyncio.sleep((started_ms + _SMALL_RESPONSE_MS - clock.monotonic_ms()) / 1000)
-        return _Request(self._requests, requested_ms, answered_ms), result
+            sent_ms, started_ms = clock.now_ms(), clock.monotonic_ms()
+            max_bytes = min(self._max_bytes or limits.max_bytes, limits.max_bytes)
+            wait_ms = self._choose_wait_ms()
+            result = await self._client.fetch(self.broker_id, changes, wait_ms, max_bytes, self.lane)
+        answered_ms = min(clock.monotonic_ms(), started_ms + wait_ms)
+        return _Request(self._requests, max_bytes, sent_ms, started_ms, answered_ms), result
 
-    def _accept(self, result: FetchResult) -> list[_Response]:
+    def _choose_wait_ms(self) -> int:
+        max_wait_ms = self._limits.max_wait_ms
+        if self._has_backlog:  # Older brokers also apply it to reads of their tiered storage.
+            return max_wait_ms
+        if self._paused:
+            return min(max(self._resume_ms - self._clock.monotonic_ms(), 1), _PAUSE_POLL_MS, max_wait_ms)
+        return min(_MIN_INTERVAL_MS, max_wait_ms) if self._limits.is_hurried else max_wait_ms
+
+    def _fail(self, error: TierdError) -> None:
+        self.has_failed = True
+        for assignment in list(self._assignments.values()):
+            self.end(assignment, NotFetchable(str(error)))
+
+    def _note_response(self, request: _Request, result: FetchResult, size_bytes: int, before: LoopUsage) -> LoopUsage:
+        """Record the size and the timing of a response. Return the *before* of the next one."""
+        usage = self._limits.read_usage()
+        self.has_failed = False
+        if result.throttle_ms:
+            self._throttled_ms = usage.time_ms
+        if result.throttle_ms or size_bytes > request.max_bytes // 2:
+            self._busy_ms = usage.time_ms
+        self.transfer_ms += result.transfer_ms
+        elapsed_ms = usage.time_ms - before.time_ms
+        self.timing = ResponseTiming(size_bytes, result.transfer_ms, elapsed_ms, usage.measure_busy_ms(before))
+        if size_bytes:
+            self._max_bytes = choose_response_bytes(self.timing)
+        if self.timing.is_connection_bound:
+            self.is_connection_bound.set()
+        else:
+            self.is_connection_bound.clear()
+        return usage
+
+    @property
+    def _may_pause(self) -> bool:
+        return not self._has_backlog and not self._limits.is_hurried
+
+    def _pause_steady(self, responses: list[_Response], request: _Request) -> None:
+        """All paused partitions resume together, so that they share a response."""
+        if not self._paused:
+            self._resume_ms = request.started_ms + _PAUSE_MS
+        for assignment, _, _, last_batch in responses:
+            appended_ms = assignment.partition.appended_ms
+            if last_batch is not None and appended_ms is not None and request.answered_ms - appended_ms < _STEADY_MS:
+                self._paused[assignment] = None
+                self._changes[assignment.key] = None
+
+    def _resume_if_due(self) -> None:
+        if self._may_pause and self._clock.monotonic_ms() < self._resume_ms:
+            return
+        for assignment in self._paused:
+            assignment.resumed_request = self._requests + 1
+            self._changes[assignment.key] = assignment.position
+        self._paused.clear()
+
+    def _accept(self, result: FetchResult, request: _Request) -> list[_Response]:
         """Advance the positions for the next request, and return what is to be appended."""
         responses = []
         for key, fetched in result.partitions.items():
@@ -191,28 +322,34 @@ class BrokerFetcher:
                     epoch = last.leader_epoch if last.leader_epoch >= 0 else None
                     position = FetchPosition(last.next_offset, position.current_leader_epoch, epoch)
                     assignment.position = self._changes[key] = position
+        candidates = chain(self.behind, (response.assignment for response in responses))
+        self._has_backlog = any(assignment.has_backlog for assignment in candidates)
+        if self._may_pause:
+            self._pause_steady(responses, request)
         return responses
 
     async def _append(self, responses: list[_Response], request: _Request) -> None:
         resumed_ms = self._clock.monotonic_ms()
         for response in responses:
             if self._clock.monotonic_ms() - resumed_ms >= _YIELD_MS:
+                self._limits.append_ms += self._clock.monotonic_ms() - resumed_ms
                 await asyncio.sleep(0)
                 resumed_ms = self._clock.monotonic_ms()
             if not response.assignment.ended.done():
                 try:
-                    self._append_partition(response, request.sent_ms)
+                    self._append_partition(response, request)
                 except (TierdError, OSError) as error:
                     self.end(response.assignment, error.with_traceback(None))
+        self._limits.append_ms += self._clock.monotonic_ms() - resumed_ms
         self._confirmed_request = request.number
         self._confirmed_ms = request.sent_ms
         self._answered_ms = request.answered_ms
         stalled_ms = self._clock.monotonic_ms() - _STALL_MS
         if self._busy_ms < stalled_ms:
-            for assignment in [assignment for assignment, ms in self._behind.items() if ms < stalled_ms]:
+            for assignment in [assignment for assignment, ms in self.behind.items() if ms < stalled_ms]:
                 self.end(assignment, Stalled())
 
-    def _append_partition(self, response: _Response, requested_ms: int) -> None:
+    def _append_partition(self, response: _Response, request: _Request) -> None:
         assignment, fetch_offset, fetched, last = response
         partition, local = assignment.partition, assignment.partition.local
         is_empty = local.log.log_start == local.log.log_end
@@ -236,12 +373,13 @@ class BrokerFetcher:
             partition.empty_to = partition.stalls = 0
             partition.appended_ms = self._clock.monotonic_ms()
             if is_empty:
-                partition.tombstones.advance(requested_ms)
+                partition.tombstones.advance(request.sent_ms)
                 partition.note_first_batches(fetched.records, now_ms)
-            if assignment in self._behind:
+            if assignment in self.behind:
                 self._busy_ms = partition.appended_ms
-        partition.note_progress(requested_ms)
+        partition.seen_ms = request.answered_ms
+        partition.note_progress(request.sent_ms)
         if last is not None or not partition.is_behind:
-            self._behind.pop(assignment, None)
+            self.behind.pop(assignment, None)
         if partition.is_behind:
-            self._behind.setdefault(assignment, self._clock.monotonic_ms())
+            self.behind.setdefault(assignment, self._clock.monotonic_ms())

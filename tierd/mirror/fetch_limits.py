@@ -1,8 +1,10 @@
-"""The limits that all Fetch requests share: memory and bandwidth."""
+"""The limits that all Fetch requests share: memory, bandwidth and the event loop."""
 
 import asyncio
-from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+import time
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import asynccontextmanager, contextmanager
+from typing import NamedTuple
 
 from tierd.base.clock import Clock
 from tierd.broker.quotas.rates import TokenBucket
@@ -13,6 +15,24 @@ _MAX_REQUESTS = 24
 """Bounds the memory even if each response is one batch that exceeds the requested size."""
 _TOTAL_BYTES = 24 * 1024 * 1024
 _MAX_RESPONSE_BYTES = 8 * 1024 * 1024
+_MAX_EXTRA_LANES = 24
+_RATE_LIMITED_MS = 10_000
+"""Kafka averages a quota over about this time."""
+
+
+class LoopUsage(NamedTuple):
+    """The event loop's counters at a monotonic time."""
+
+    time_ms: int
+    cpu_ms: float
+    append_ms: int
+
+    def measure_busy_ms(self, before: "LoopUsage") -> float:
+        return max(self.cpu_ms - before.cpu_ms, self.append_ms - before.append_ms)
+
+
+def _read_cpu_ms() -> float:
+    return time.thread_time() * 1000
 
 
 class FetchLimits:
@@ -27,17 +47,52 @@ class FetchLimits:
         self.brokers = 1
         self.fetched_bytes = 0
         self.throttled_ms = 0
+        self.extra_lanes = 0
+        """The fetch sessions beyond each broker's first. They share the same memory and requests."""
+        self.append_ms = 0
+        """The total time of all appends, including their waits for the disk."""
+        self._rate_limited_until_ms = clock.monotonic_ms()
+        self._waiting_commands = 0
+
+    @property
+    def _sessions(self) -> int:
+        return self.brokers + self.extra_lanes
+
+    @property
+    def allows_another_lane(self) -> bool:
+        """False while a quota, the bandwidth limit or the uploads hold fetching back."""
+        is_rate_limited = self._clock.monotonic_ms() < self._rate_limited_until_ms
+        return self.extra_lanes < _MAX_EXTRA_LANES and self.is_allowed.is_set() and not is_rate_limited
+
+    @property
+    def is_hurried(self) -> bool:
+        return self._waiting_commands > 0
+
+    @contextmanager
+    def hurry(self) -> Iterator[None]:
+        """Fetch without pauses and long polls during the block, in which a command waits for responses."""
+        self._waiting_commands += 1
+        try:
+            yield
+        finally:
+            self._waiting_commands -= 1
+
+    def read_usage(self) -> LoopUsage:
+        return LoopUsage(self._clock.monotonic_ms(), _read_cpu_ms(), self.append_ms)
+
+    def _note_rate_limit(self, delay_ms: int) -> None:
+        self._rate_limited_until_ms = self._clock.monotonic_ms() + delay_ms + _RATE_LIMITED_MS
 
     @property
     def max_bytes(self) -> int:
         """The size of one response. Under a bandwidth limit, all responses together take one second."""
         total_bytes = min(_TOTAL_BYTES, self._get_rate() or _TOTAL_BYTES)
-        return max(min(total_bytes // min(self.brokers, _MAX_REQUESTS), _MAX_RESPONSE_BYTES), 1)
+        return max(min(total_bytes // min(self._sessions, _MAX_REQUESTS), _MAX_RESPONSE_BYTES), 1)
 
     @property
     def max_wait_ms(self) -> int:
-        """With more brokers than requests, polls are shorter, so that each broker still has its turn as often."""
-        return MAX_WAIT_MS * _MAX_REQUESTS // max(self.brokers, _MAX_REQUESTS)
+        """With more sessions than requests, polls are shorter, so that each still has its turn as often."""
+        return MAX_WAIT_MS * _MAX_REQUESTS // max(self._sessions, _MAX_REQUESTS)
 
     @asynccontextmanager
     async def request(self) -> AsyncIterator[None]:
@@ -45,6 +100,7 @@ class FetchLimits:
         await self.is_allowed.wait()
         async with self._slots:
             while (rate := self._get_rate()) and (debt_ms := self._bucket.debt_ms(rate, self._clock.monotonic_ms())):
+                self._note_rate_limit(debt_ms)
                 await asyncio.sleep(min(debt_ms, 1000) / 1000)  # The limit may be changed meanwhile.
             yield
 
@@ -53,6 +109,8 @@ class FetchLimits:
         size_bytes = sum(len(fetched.records) for fetched in result.partitions.values())
         self.fetched_bytes += size_bytes
         self.throttled_ms += result.throttle_ms
+        if result.throttle_ms:
+            self._note_rate_limit(result.throttle_ms)
         if rate := self._get_rate():
             self._bucket.take(size_bytes, rate, rate, self._clock.monotonic_ms(), strict=False)
         return size_bytes

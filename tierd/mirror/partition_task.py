@@ -15,7 +15,7 @@ from tierd.broker.broker import Broker
 from tierd.broker.partitions.gap_resolver import list_refetchable_gaps
 from tierd.kafka_client.source_cluster import FetchPosition, OffsetKind, PartitionMetadata, SourcePartition
 from tierd.mirror.archive_port import MirrorArchive
-from tierd.mirror.broker_fetcher import Assignment, BrokerFetcher, Stalled
+from tierd.mirror.broker_fetcher import Assignment, BrokerFetcher, Moved, Stalled
 from tierd.mirror.continuity import ContinuityCheck, Truncated, describe_empty_response
 from tierd.mirror.partition import MirroredPartition, NotFetchable
 from tierd.mirror.resume_check import ResumeCheck
@@ -194,7 +194,7 @@ class PartitionTask:
 
     async def _run(self) -> None:
         partition = self.partition
-        pause: Stalled | OffsetsSkipped | None = None  # why the last session has ended, if that was no failure
+        pause: Stalled | OffsetsSkipped | Moved | None = None  # why the last session has ended, if that was no failure
         while True:
             try:
                 if partition.failures and pause is None:
@@ -202,8 +202,8 @@ class PartitionTask:
                     await self.source.refresh()
                 if isinstance(pause, Stalled):
                     await self._yield_if_remote()
-                await self._fetch(await self._check(pause))
-            except (Stalled, OffsetsSkipped) as error:
+                await self._fetch(await self._check(None if isinstance(pause, Moved) else pause))
+            except (Stalled, OffsetsSkipped, Moved) as error:
                 pause = error
             except (TierdError, OSError) as error:
                 pause = None
@@ -235,7 +235,7 @@ class PartitionTask:
         started_ms = clock.monotonic_ms()
         for _ in ("leader", "follower"):
             if isinstance(outcome, int):
-                fetcher = self.source.get_fetcher(outcome)
+                fetcher = self.source.get_lanes(outcome).choose_fetcher(partition)
                 assignment = fetcher.add(partition, position)
                 self._session = fetcher, assignment
                 try:

@@ -1,4 +1,4 @@
-"""The mirror's view of the source cluster: its metadata, and a fetch loop for each broker that is in use."""
+"""The mirror's view of the source cluster: its metadata, and the fetch loops of each broker that is in use."""
 
 import asyncio
 import logging
@@ -8,9 +8,15 @@ from contextlib import suppress
 from tierd.base.backoff import Backoff
 from tierd.base.errors import StartRefused, TierdError
 from tierd.broker.broker import Broker
-from tierd.kafka_client.source_cluster import ClusterMetadata, RequestFailed, SourceCluster, TopicMetadata
+from tierd.kafka_client.source_cluster import (
+    ClusterMetadata,
+    RequestFailed,
+    SourceCluster,
+    TopicMetadata,
+    UnsupportedRequest,
+)
 from tierd.mirror.broker_census import BrokerCensus
-from tierd.mirror.broker_fetcher import BrokerFetcher
+from tierd.mirror.broker_lanes import BrokerLanes
 from tierd.mirror.fetch_limits import FetchLimits
 from tierd.mirror.leader_queries import LeaderQueries
 from tierd.mirror.partition import NotFetchable
@@ -32,7 +38,7 @@ _PROVISIONAL_CLUSTER_ID = "redpanda.initializing"
 
 
 class Source:
-    """What the partitions share: the metadata, the limits, and each broker's fetcher and queries."""
+    """What the partitions share: the metadata, the limits, and each broker's lanes and queries."""
 
     def __init__(
         self, broker: Broker, client: SourceCluster, check_cluster: Callable[[ClusterMetadata], Awaitable[bool]]
@@ -56,19 +62,19 @@ class Source:
         self.failing_since_ms: int | None = None
         self.is_refused = False
         self._census = BrokerCensus(client, self.tasks)
-        self._fetchers: dict[int, BrokerFetcher] = {}
+        self._lanes: dict[int, BrokerLanes] = {}
         self._leaders: dict[int, LeaderQueries] = {}
         self._logged_ms: dict[str, int] = {}
         self._is_wanted = asyncio.Event()
         self._refreshed = asyncio.Event()
         """Set when the next refresh that starts has ended."""
 
-    def get_fetcher(self, broker_id: int) -> BrokerFetcher:
-        if broker_id not in self._fetchers:
+    def get_lanes(self, broker_id: int) -> BrokerLanes:
+        if broker_id not in self._lanes:
             logs = self._broker.components.mirrored_logs
-            fetcher = self._fetchers[broker_id] = BrokerFetcher(broker_id, self._client, self.limits, logs, self._clock)
-            self.tasks.create_task(fetcher.run())
-        return self._fetchers[broker_id]
+            lanes = self._lanes[broker_id] = BrokerLanes(broker_id, self._client, self.limits, logs, self._clock)
+            self.tasks.create_task(lanes.run())
+        return self._lanes[broker_id]
 
     @property
     def is_confirmed(self) -> bool:
@@ -110,7 +116,7 @@ class Source:
                 failures += 1
                 self._unconfirmed_since_ms = None
                 self.doubt = None
-                self.is_refused |= isinstance(error, StartRefused)
+                self.is_refused |= isinstance(error, StartRefused | UnsupportedRequest)
                 if str(error) != self.error:
                     log.warning("cannot fetch from the source: %s", error)
                 self.error, self.failing_since_ms = str(error), self.failing_since_ms or self._clock.now_ms()

@@ -55,9 +55,14 @@ class MirrorReporter:
         await self.send()
         await self.tierer.call(m.ArchiveSourceMetadata(CommandResult(outcome=Outcome.DONE), wait_ms, required=False))
 
-    async def complete_copy(self, result: CommandResult, timeout_ms: int | None, *, required: bool) -> CommandResult:
-        """Archive the groups and settings, then publish the recovery points. Raises RemoteUnavailable."""
-        settled_ms = self.clock.now_ms() + MAX_CLOCK_SKEW_MS
+    async def complete_copy(
+        self, result: CommandResult, timeout_ms: int | None, fetched_ms: int, *, required: bool
+    ) -> CommandResult:
+        """Archive the groups and settings, then publish the recovery points. Raises RemoteUnavailable.
+
+        *fetched_ms* is a wall clock time at which the records that the command waits for had been fetched.
+        """
+        settled_ms = fetched_ms + MAX_CLOCK_SKEW_MS
         await self.send()
         result = await self.tierer.call(m.ArchiveSourceMetadata(result, timeout_ms, required))
         if result.outcome in (Outcome.DONE, Outcome.PINNED):

@@ -94,7 +94,7 @@ class ReplayPlanner:
                     f"topic {source.name} was deleted in its cluster, but is replayed; --exclude-topic omits it"
                 )
         topics = [TopicReplay(context, result, metadata) for result in results]
-        for line in metadata.selected_inventory.describe_unarchived():
+        for line in (*metadata.notes, *metadata.selected_inventory.describe_unarchived()):
             context.warn(line)
         found = {entry.group for topic in topics for entry in topic.offsets}
         where = sources[0].name if len(sources) == 1 else "these topics"

@@ -8,6 +8,7 @@ from types import MappingProxyType
 
 from tierd.archive.records.archive_reader import ArchiveReader
 from tierd.base.errors import TierdError
+from tierd.base.text import printable
 from tierd.remote.metadata.group_offset_files import GroupOffset, GroupOffsets
 from tierd.remote.metadata.kafka_group_inventory import GroupInventory
 from tierd.remote.status.views import ArchivedTopic
@@ -40,14 +41,24 @@ class SourceMetadata:
         self._all_offsets = metadata.offsets
         self._commits: _Commits = defaultdict(list)
         self._share_starts: _Commits = defaultdict(list)
+        self.notes: list[str] = []
         if groups is None:
             return
         if metadata.are_offsets_unreadable:
             raise TierdError(f"the group offsets in {bucket.url} are corrupt; run `tierd verify`, or omit --groups")
         tombstones = [item for item in archive.inventory.deleted if item.topic_id in ids]
         file = add_deleted_offsets(bucket, metadata, tombstones, until_ms).offsets
-        self._commits = _index_by_topic(() if file is None else file.groups, groups)
-        self._share_starts = _index_by_topic(self.inventory.share_groups, groups)
+        consumers = _select_groups(() if file is None else file.groups, groups)
+        shares = _select_groups(self.inventory.share_groups, groups)
+        for name in sorted(consumers.keys() & shares.keys()):  # a name has one type, but can be reused after a deletion
+            is_share = _last_commit_ms(shares[name], until_ms) >= _last_commit_ms(consumers[name], until_ms)
+            dropped = (consumers if is_share else shares).pop(name)
+            if any(entry.topic_id is None or entry.topic_id in ids for entry in dropped):
+                self.notes.append(
+                    f"the archive has a consumer group and a share group named {printable(name)}; only the "
+                    f"{'share' if is_share else 'consumer'} group gets its offsets, because it was used last"
+                )
+        self._commits, self._share_starts = _index_by_topic(consumers), _index_by_topic(shares)
 
     @cached_property
     def inventory(self) -> GroupInventory:
@@ -84,14 +95,25 @@ class SourceMetadata:
         commits = [*self._commits[topic.name], *self._commits[topic.topic_id]]
         committed = select_offsets(commits, topic, partitions, stops, self._until_ms)
         starts = select_offsets(self._share_starts[topic.topic_id], topic, partitions, stops, self._until_ms)
-        shares = [entry._replace(is_share=True) for entry in starts]
-        share_groups = {entry.group for entry in shares}  # a name has one type, but can be reused after a deletion
-        return [entry for entry in committed if entry.group not in share_groups] + shares
+        return committed + [entry._replace(is_share=True) for entry in starts]
 
 
-def _index_by_topic(groups: Iterable[GroupOffsets], wanted: Collection[str]) -> _Commits:
-    commits: _Commits = defaultdict(list)
+def _select_groups(groups: Iterable[GroupOffsets], wanted: Collection[str]) -> dict[str, list[GroupOffset]]:
+    selected = defaultdict[str, list[GroupOffset]](list)
     for group in groups:
-        for entry in group.offsets if not wanted or group.group in wanted else ():
-            commits[entry.topic_id or entry.topic].append((group.group, entry))
+        if group.offsets and (not wanted or group.group in wanted):
+            selected[group.group] += group.offsets
+    return selected
+
+
+def _last_commit_ms(offsets: Sequence[GroupOffset], until_ms: int | None) -> int:
+    """Return the time of a group's last commit up to *until_ms*, or -1."""
+    return max((entry.commit_ms for entry in offsets if until_ms is None or entry.commit_ms <= until_ms), default=-1)
+
+
+def _index_by_topic(groups: Mapping[str, Sequence[GroupOffset]]) -> _Commits:
+    commits: _Commits = defaultdict(list)
+    for group, offsets in groups.items():
+        for entry in offsets:
+            commits[entry.topic_id or entry.topic].append((group, entry))
     return commits

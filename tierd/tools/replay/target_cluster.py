@@ -1,8 +1,10 @@
 """The connection of `tierd replay` to the target cluster, and its requests about topics. Blocking, with time limits."""
 
+import math
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from concurrent.futures import Future, wait
+from functools import partial
 from typing import Any, TypeVar
 
 from confluent_kafka import (
@@ -16,6 +18,7 @@ from tierd.base import ids
 from tierd.base.clock import Clock
 from tierd.base.errors import TierdError
 from tierd.kafka_client.admin import DENIED, KafkaAdmin, attempt, require
+from tierd.kafka_client.java_login import JAAS
 from tierd.remote.status.failures import printable
 from tierd.tools.replay.target_policy import TargetTopic
 
@@ -32,6 +35,12 @@ _BATCH = 100
 """The topics or groups in one request, or in one set of concurrent requests."""
 _MAX_NEW_PARTITIONS = 5_000
 """A KRaft controller refuses a request that needs 10,000 metadata records."""
+_PARTITION_QUOTA = "the target's quota on new partitions (controller_mutation_rate)"
+_QUOTA_RETRY_S = 1.0
+_MAX_QUOTA_REFUSAL_S = 900
+"""MSK Serverless counts new partitions over five minutes."""
+_IAM_RETRY_S = 3.0
+"""MSK reports too many new connections as a failed IAM login, with the error code of wrong credentials."""
 UNREACHABLE = (KafkaError._TIMED_OUT, KafkaError._TRANSPORT)
 _MISCONFIGURED = (KafkaError._AUTHENTICATION, KafkaError._SSL)
 _UNKNOWN_TOPIC = (KafkaError.UNKNOWN_TOPIC_OR_PART, KafkaError._UNKNOWN_TOPIC, KafkaError._UNKNOWN_PARTITION)
@@ -58,9 +67,17 @@ class TargetError(TierdError):
 class TargetCluster:
     """A client of the Kafka cluster that the records are produced to. All methods raise TargetError."""
 
-    def __init__(self, servers: str, properties: Mapping[str, str], timeout_s: float, clock: Clock) -> None:
+    def __init__(
+        self,
+        servers: str,
+        properties: Mapping[str, str],
+        timeout_s: float,
+        clock: Clock,
+        warn: Callable[[str], None] = lambda _: None,
+    ) -> None:
         """Raises UsageError if librdkafka rejects *properties*."""
         self.servers, self.properties, self.timeout_s, self.clock = servers, properties, timeout_s, clock
+        self._warn = warn
         self._admin = KafkaAdmin(self._settings({}, {}), timeout_s, "invalid client properties")
         self.admin_client = self.call("connect to the cluster", self._admin.open)
         self.format_error = self._admin.format_error
@@ -86,9 +103,11 @@ class TargetCluster:
     def connect(self) -> str:
         """Wait for a response and return the cluster id. A failed TLS handshake or authentication ends the wait."""
         response = self.admin_client.describe_cluster(request_timeout=self.timeout_s)
+        retry_until_ms = self.deadline_ms(_IAM_RETRY_S if JAAS in self.admin_properties else 0)
         while not wait([response], POLL_S).done:
             self._admin.poll()
-            if (cause := self._admin.connection_error) is not None and cause.code() in _MISCONFIGURED:
+            cause = self._admin.connection_error
+            if cause is not None and cause.code() in _MISCONFIGURED and self.clock.monotonic_ms() >= retry_until_ms:
                 raise self.explain("connect to the cluster", cause)
         try:
             cluster = response.result()
@@ -181,7 +200,10 @@ class TargetCluster:
         return {name: attempt(combine, name) for name in names}
 
     def create_topics(self, planned: Sequence[TargetTopic], *, validate_only: bool) -> dict[str, KafkaError]:
-        """Create the topics that do not exist, and return the errors of those that the cluster refuses."""
+        """Create the topics that do not exist, and return the errors of those that the cluster refuses.
+
+        It waits for a quota on new partitions, which Kafka also charges for a validation.
+        """
         topics = {
             item.name: NewTopic(
                 item.name, item.partitions, item.requested_replicas or -1, config=dict(item.requested or {})
@@ -202,16 +224,41 @@ class TargetCluster:
             responses = self.admin_client.create_topics(
                 batch, validate_only=validate_only, request_timeout=self.timeout_s
             )
+            wait(responses.values())
+            self._await_throttle()
             return {name: attempt(check, name, response) for name, response in responses.items()}
 
         size = max(1, min(_BATCH, _MAX_NEW_PARTITIONS // max((item.partitions for item in planned), default=1)))
-        errors = {
-            name: error for name, error in self.call_each(topics, request, size=size).items() if error is not None
-        }
+        results = self.call_each(topics, partial(self._repeat_over_quota, request), size=size)
+        errors = {name: error for name, error in results.items() if error is not None}
         for name, error in errors.items():
             if error.code() in UNREACHABLE:
                 raise self.explain(f"create topic {name}", error)
         return errors
+
+    def _await_throttle(self) -> None:
+        """A broker that has accepted a request over its quota ignores the connection for the time that it reports."""
+        self._admin.poll()
+        delay_s, self._admin.throttle_s = self._admin.throttle_s, 0.0
+        if delay_s >= 1:
+            self._warn(f"waiting {math.ceil(delay_s)} s for {_PARTITION_QUOTA}")
+        if delay_s:
+            time.sleep(delay_s)
+
+    def _repeat_over_quota(
+        self, request: Callable[[list[str]], dict[str, KafkaError | None]], names: list[str]
+    ) -> dict[str, KafkaError | None]:
+        """Repeat *request* for the topics that a quota refuses, until none has been accepted for a long time."""
+        results, deadline_ms = request(names), self.deadline_ms(_MAX_QUOTA_REFUSAL_S)
+        while refused := [name for name in names if _is_over_quota(results[name])]:
+            if len(refused) < len(names):
+                names, deadline_ms = refused, self.deadline_ms(_MAX_QUOTA_REFUSAL_S)
+            elif self.clock.monotonic_ms() >= deadline_ms:
+                break
+            self._warn(f"waiting for {_PARTITION_QUOTA}")
+            time.sleep(_QUOTA_RETRY_S)
+            results |= request(names)
+        return results
 
     def start_offsets(self, topics: Sequence[TargetTopic]) -> Offsets:
         return self._list_offsets(topics, OffsetSpec.earliest, IsolationLevel.READ_UNCOMMITTED)
@@ -253,6 +300,10 @@ def unless_error(outcome: T | TierdError) -> T:
     if isinstance(outcome, TierdError):
         raise outcome
     return outcome
+
+
+def _is_over_quota(error: KafkaError | None) -> bool:
+    return error is not None and error.code() == KafkaError.THROTTLING_QUOTA_EXCEEDED
 
 
 def _values(entries: Mapping[str, ConfigEntry]) -> dict[str, str]:

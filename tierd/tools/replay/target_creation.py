@@ -12,7 +12,8 @@ from tierd.tools.replay.target_replicas import choose_replicas
 from tierd.tools.replay.target_settings import MIN_ISR, REFUSED, ArchivedSettings, SettingsSearch
 from tierd.tools.restore.topic_settings import SkipKind
 
-_REFUSED_SETTINGS = (KafkaError.INVALID_CONFIG, KafkaError.POLICY_VIOLATION)
+_REFUSED_SETTINGS = (KafkaError.INVALID_CONFIG, KafkaError.POLICY_VIOLATION, KafkaError.INVALID_REQUEST)
+"""MSK Express is reported to use the last one."""
 _BROKER_NAMES = {
     "cleanup.policy": "log.cleanup.policy",
     "max.message.bytes": "message.max.bytes",
@@ -33,8 +34,31 @@ def plan_topics(
 
     *replicas* overrides the archived replication factors. The result is an error for a topic that the cluster refuses
     whatever its settings. Raises TargetError.
+
+    Kafka charges validated partitions to the client's quota. So the settings are tried with one partition, and only the
+    largest topic is validated at its full size, unless the cluster refuses either.
     """
     broker = cluster.broker_settings() if wanted else {}
+    shrunk = {name: (1, archived) for name, (_, archived) in wanted.items()}
+    planned = _search_factors(cluster, broker, shrunk, replicas)
+    accepted = {
+        name: replace(topic, partitions=wanted[name][0])
+        for name, topic in planned.items()
+        if isinstance(topic, TargetTopic)
+    }
+    largest = max(accepted.values(), key=lambda topic: topic.partitions, default=None)
+    if largest is not None and largest.partitions > 1 and cluster.create_topics([largest], validate_only=True):
+        accepted = {}
+    undecided = {name: item for name, item in wanted.items() if name not in accepted and item != shrunk[name]}
+    return planned | accepted | _search_factors(cluster, broker, undecided, replicas)
+
+
+def _search_factors(
+    cluster: TargetCluster,
+    broker: Mapping[str, str],
+    wanted: Mapping[str, tuple[int, ArchivedSettings]],
+    replicas: int | None,
+) -> dict[str, TargetTopic | TierdError]:
     factors = {
         name: replicas or choose_replicas(archived.replicas, _default_replicas(broker), len(cluster.broker_ids))
         for name, (_, archived) in wanted.items()

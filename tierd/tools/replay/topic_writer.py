@@ -37,6 +37,7 @@ _CLIENT_RECORD_BYTES = 200
 _LINGER_S = 0.01
 """Waking the event loop for each batch would slow the reader to its pace, and leave one batch for each request."""
 _ABORT_TIMEOUT_S = 5.0
+_CODEC_ERRORS = (KafkaError.UNSUPPORTED_COMPRESSION_TYPE, KafkaError.UNSUPPORTED_FOR_MESSAGE_FORMAT)
 NO_COORDINATOR_HINT = "check that the cluster has at least transaction.state.log.replication.factor brokers"
 
 
@@ -270,4 +271,6 @@ class TopicWriter:
             text += "; another run of this replay has started, or the transaction timed out"
         elif code == KafkaError.MSG_SIZE_TOO_LARGE:
             text += f"; raise the topic's max.message.bytes, which is {self._target.max_message_bytes}"
+        elif code in _CODEC_ERRORS and self._context.sends_batches:
+            text += "; if the target refuses the archived compression, add -X compression.type=none"
         return TargetError(f"{text}; the same command resumes after the last commit", code)

@@ -116,7 +116,8 @@ def replay(archive: Archive, /, *, topics: TopicArguments, selection: Selection,
 
     servers = [f"{server.scheme}://{server}" if server.scheme else str(server) for server in values["servers"]]
     properties = load_properties(values["properties_file"], values["properties"], warn)
-    cluster = TargetCluster(",".join(servers), properties, values["timeout_ms"] / 1000, clock)  # connects meanwhile
+    timeout_s = values["timeout_ms"] / 1000
+    cluster = TargetCluster(",".join(servers), properties, timeout_s, clock, warn)  # connects meanwhile
     cut = _create_cut(reader, topics, selection, values) if values["consistent"] else None
     with stoppable_group(reader.inventory.bucket) as (bucket, group), progress_display(request, clock) as show:
         metadata = None if cut else group.submit(read_metadata, bucket, selection.until_ms)  # during the scan

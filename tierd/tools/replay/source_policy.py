@@ -10,6 +10,7 @@ from tierd.archive.records.selection import Selection
 from tierd.base.errors import StartRefused, UsageError
 from tierd.config.topic_names import find_name_error
 from tierd.config.topic_precedence import is_internal
+from tierd.remote.metadata.kafka_topic_settings import KafkaTopicSettings
 from tierd.remote.metadata.topic_ids import TopicIdFile
 from tierd.remote.status.failures import printable
 from tierd.remote.status.views import ArchivedTopic
@@ -42,7 +43,12 @@ def check_names(results: Sequence[ReplayResult], progress_topic: str) -> None:
 
 
 def has_same_identity(
-    source: ArchivedTopic, target: TargetTopic, assigned: TopicIdFile, cluster_id: str, archived_cluster_id: str | None
+    source: ArchivedTopic,
+    target: TargetTopic,
+    assigned: TopicIdFile,
+    cluster_id: str,
+    archived_cluster_id: str | None,
+    described: KafkaTopicSettings | None = None,
 ) -> bool:
     """Compare the topic ids. If one side has no id from Kafka, compare the names and the cluster ids instead."""
     kafka_id = source.topic_id
@@ -51,7 +57,14 @@ def has_same_identity(
         kafka_id, archived_cluster_id = history.kafka_topic_id or kafka_id, history.cluster_id or archived_cluster_id
     if target.topic_id in (str(source.topic_id), str(kafka_id)):
         return True
+    if (
+        described is not None
+        and described.kafka_topic_id is not None
+        and target.topic_id == str(described.kafka_topic_id)
+    ):
+        return True
     lacks_id = target.topic_id is None or (history is not None and history.kafka_topic_id is None)
+    lacks_id |= described is not None and described.deleted_ms is None and described.kafka_topic_id is None
     return lacks_id and (source.name, archived_cluster_id) == (target.name, cluster_id)
 
 

@@ -4,6 +4,7 @@ from collections.abc import Mapping, Sequence
 
 from tierd.base.errors import StartRefused
 from tierd.remote.metadata.archive_id import read_archive
+from tierd.remote.metadata.kafka_topic_settings import read_kafka_topic_settings
 from tierd.remote.metadata.topic_ids import read_topic_ids
 from tierd.remote.status.views import ArchivedTopic
 from tierd.tools.replay import source_policy
@@ -66,12 +67,16 @@ def _find_identical(
     bucket = context.archive.inventory.bucket
     with bucket.transfers.group() as group:
         reading = group.submit(read_archive, bucket.store, bucket.keys)
+        describing = group.submit(read_kafka_topic_settings, bucket.store, bucket.keys)
         files = list(
             group.imap(lambda item: read_topic_ids(bucket.store, bucket.keys, item.original_name), sources.values())
         )
         archived_id = None if (owner := reading.result()) is None else owner.kafka_cluster
+        described = {} if (settings := describing.result()) is None else settings.by_id()
     return {
         name: source
         for (name, source), (assigned, _) in zip(sources.items(), files, strict=True)
-        if source_policy.has_same_identity(source, targets[source.original_name], assigned, cluster_id, archived_id)
+        if source_policy.has_same_identity(
+            source, targets[source.original_name], assigned, cluster_id, archived_id, described.get(source.topic_id)
+        )
     }

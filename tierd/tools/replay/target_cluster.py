@@ -12,7 +12,7 @@ from confluent_kafka import (
     KafkaError,
     KafkaException,
 )
-from confluent_kafka.admin import ConfigEntry, ConfigResource, NewTopic, OffsetSpec
+from confluent_kafka.admin import AdminClient, ConfigEntry, ConfigResource, NewTopic, OffsetSpec
 
 from tierd.base import ids
 from tierd.base.clock import Clock
@@ -79,10 +79,15 @@ class TargetCluster:
         self.servers, self.properties, self.timeout_s, self.clock = servers, properties, timeout_s, clock
         self._warn = warn
         self._admin = KafkaAdmin(self._settings({}, {}), timeout_s, "invalid client properties")
-        self.admin_client = self.call("connect to the cluster", self._admin.open)
+        self.call("connect to the cluster", self._admin.open)
         self.format_error = self._admin.format_error
         self.broker_ids: list[int] = []
         self.admin_properties = self._admin.properties
+
+    @property
+    def admin_client(self) -> AdminClient:
+        """It is replaced after a certificate has been renewed."""
+        return self.call("connect to the cluster", self._admin.open)
 
     def _settings(self, defaults: Mapping[str, str], required: Mapping[str, str]) -> dict[str, str]:
         logging = {} if "debug" in self.properties else _SILENT

@@ -32,7 +32,7 @@ from tierd.cli.common.topic_arguments import TopicArguments, topic_arguments
 from tierd.config.times import parse_time_ms
 from tierd.config.topic_names import find_name_error, is_pattern
 from tierd.config.topic_precedence import is_internal
-from tierd.kafka_client.client_properties import load_properties
+from tierd.kafka_client.replay_properties import load_properties
 from tierd.tools.replay.replayer import Replayer
 from tierd.tools.replay.request import ReplayRequest, ReplayResult
 from tierd.tools.replay.source_policy import check_name, default_target

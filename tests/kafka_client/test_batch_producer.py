@@ -1,16 +1,19 @@
 """The retries of `BatchProducer`, against a model of Kafka's sequence checks with seeded faults."""
 
 import asyncio
+import itertools
 from collections import Counter, defaultdict, deque
 from random import Random
-from types import SimpleNamespace
 
 import pytest
 from confluent_kafka import KafkaException
 
-from tierd.kafka_client import batch_producer
+from tierd.kafka_client import batch_producer, produce_lanes
 from tierd.kafka_client.batch_producer import BatchProducer
+from tierd.kafka_client.produce_codec import ProduceResult
+from tierd.kafka_client.produce_lanes import BrokerLanes
 from tierd.kafka_client.source_cluster import RequestFailed
+from tierd.kafka_client.transaction_coordinator import CoordinatorResult
 from tierd.storage.format.batch import encode_batch
 from tierd.storage.format.batch_header import HEADER_BYTES, check_crc, parse_header
 from tierd.storage.format.records import Record
@@ -18,6 +21,8 @@ from tierd.wire.errors import ErrorCode
 
 PARTITIONS = 4
 WRAP = 1 << 31
+DISTANT_S = 1e-9
+"""Every response takes longer, as if it had been queued."""
 
 
 class Log:
@@ -49,6 +54,9 @@ class Cluster:
         self.leaders, self.known = {number: number % 2 for number in range(PARTITIONS)}, {}
         self.in_flight, self.most_in_flight, self.outcomes = Counter(), Counter(), []
         self.rejection, self.outage = 0, None
+        self.times_ms, self.distance_s = itertools.count(0, 50), 0
+        self.lanes, self.max_lanes, self.routes = set(), PARTITIONS, Counter()
+        self.requires_sequence_zero, self.log_start = False, 0
         self.epoch, self.late_commits = 1, set()
         """The epochs of the commits that may still arrive."""
 
@@ -72,36 +80,66 @@ class Cluster:
         await self.travel()
         return ErrorCode.COORDINATOR_NOT_AVAILABLE if self.has_fault() else self
 
-    async def send(self, request, _):
-        if request.name == "EndTxnRequest" and self.has_fault():
-            self.late_commits.add(request.producer_epoch)
-            raise RequestFailed("timed out")
+    def monotonic_ms(self):
+        """Each response takes 50 ms."""
+        return next(self.times_ms)
+
+    def round_trip_s(self, _):
+        return self.distance_s
+
+    def create_producer(self, transactional_id="id"):
+        return BatchProducer(self, transactional_id, 1000, defaultdict(lambda: BrokerLanes(self)), 0)
+
+    async def coordinate(self, effect):
         await self.travel()
         if self.has_fault():
             codes = (ErrorCode.NOT_COORDINATOR, ErrorCode.CONCURRENT_TRANSACTIONS)
-            return SimpleNamespace(error_code=self.rng.choice(codes))
-        if request.name == "InitProducerIdRequest" and request.producer_epoch in (-1, self.epoch):
-            self.epoch += 1
-            for log in self.logs.values():
-                log.recent.clear()
-        elif request.name == "AddPartitionsToTxnRequest":
-            assert self.epoch not in self.late_commits
-            self.added.update(*(topic.partitions for topic in request.v3_and_below_topics))
-        elif request.name == "EndTxnRequest" and self.added:
-            assert not self.in_flight.total()
-            self.outcomes.append(request.committed)
-            while self.added:
-                log = self.logs[self.added.pop()]
-                log.end += 1
-                if self.has_fault():  # the producer's state expires
-                    log.recent.clear()
+            return CoordinatorResult({self.rng.choice(codes): ""})
+        effect()
         await self.travel()
-        return SimpleNamespace(error_code=0, producer_id=5, producer_epoch=self.epoch)
+        return CoordinatorResult({}, 5, self.epoch)
 
-    async def produce(self, broker_id, _, transactional_id, batches):
+    async def init_producer_id(self, _, epoch, _timeout_ms):
+        def bump():
+            if epoch in (-1, self.epoch):
+                self.epoch += 1
+                self.forget_producer()
+
+        return await self.coordinate(bump)
+
+    def forget_producer(self):
+        for log in self.logs.values():
+            log.recent.clear()
+
+    async def add_partitions(self, _, epoch, partitions):
+        assert epoch not in self.late_commits
+        return await self.coordinate(lambda: self.added.update(*partitions.values()))
+
+    async def end_transaction(self, _, epoch, *, is_commit):
+        if self.has_fault():
+            self.late_commits.add(epoch)
+            raise RequestFailed("timed out")
+        return await self.coordinate(lambda: self.added and self.write_markers(is_commit))
+
+    def write_markers(self, is_commit):
+        assert not self.in_flight.total()
+        self.outcomes.append(is_commit)
+        while self.added:
+            log = self.logs[self.added.pop()]
+            log.end += 1
+            if self.has_fault():  # the producer's state expires
+                log.recent.clear()
+
+    async def produce(self, broker_id, lane, transactional_id, batches):
+        self.lanes.add(lane)
+        if lane >= self.max_lanes:
+            raise RequestFailed("too many connections")
         (rows,) = batches.values()
         assert len({row[0] for row in rows}) == len(rows)
         assert len(rows) == 1 or sum(HEADER_BYTES + len(row[2]) for row in rows) <= batch_producer._MAX_REQUEST_BYTES
+        routes = Counter((row[0], lane) for row in rows)
+        self.routes += routes
+        assert len(dict(self.routes.keys())) == len(self.routes), "a partition is in flight on two lanes"
         self.in_flight[broker_id] += 1
         self.most_in_flight |= self.in_flight
         try:
@@ -110,10 +148,8 @@ class Cluster:
             await self.travel()
         finally:
             self.in_flight[broker_id] -= 1
-        return {
-            key: SimpleNamespace(error_code=code, base_offset=offset, error_message=None)
-            for key, (code, offset) in results.items()
-        }
+            self.routes -= routes
+        return {key: ProduceResult(*result, None, self.log_start) for key, result in results.items()}
 
     def append(self, broker_id, transactional_id, partition, raw_header, records):
         header, log = parse_header(raw_header), self.logs[partition]
@@ -127,6 +163,10 @@ class Cluster:
             log.recent = deque(list(log.recent)[-1:], maxlen=5)
         if self.rejection or self.leaders[partition] != broker_id:
             return self.rejection or ErrorCode.NOT_LEADER_OR_FOLLOWER, -1
+        if self.has_fault():
+            return ErrorCode.CORRUPT_MESSAGE, -1
+        if self.requires_sequence_zero and header.base_sequence and not log.recent:
+            return ErrorCode.UNKNOWN_PRODUCER_ID, -1
         result = log.append(header, bytes(records))
         return (ErrorCode.NOT_ENOUGH_REPLICAS_AFTER_APPEND, -1) if self.has_fault() else result
 
@@ -135,6 +175,9 @@ class Cluster:
 def _small_limits(monkeypatch):
     monkeypatch.setattr(batch_producer, "BACKOFF_S", 0)
     monkeypatch.setattr(batch_producer, "_MAX_REQUEST_BYTES", 200)
+    monkeypatch.setattr(produce_lanes, "_DISTANT_S", DISTANT_S)
+    monkeypatch.setattr(produce_lanes, "_FULL_LANE_BYTES", 0)
+    monkeypatch.setattr(produce_lanes, "_FAILURE_BACKOFF_MS", 500)
 
 
 async def send_randomly(cluster, producer, count, first_sequence=0):
@@ -169,10 +212,11 @@ def run(work):
     return asyncio.run(asyncio.wait_for(work, 60))
 
 
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", range(24))
 def test_batches_are_written_once_at_the_acknowledged_offsets(seed):
-    cluster = Cluster(seed, 0.1)
-    producer = BatchProducer(cluster, "id", 1000)
+    cluster = Cluster(seed, 0.1 if seed % 2 else 0.03)
+    cluster.distance_s = 0 if seed % 2 else DISTANT_S
+    producer = cluster.create_producer()
     acknowledged = run(send_randomly(cluster, producer, 150, WRAP - 20))
     assert acknowledged == {number: log.batches for number, log in cluster.logs.items()}
     assert all(cluster.outcomes)
@@ -182,7 +226,7 @@ def test_batches_are_written_once_at_the_acknowledged_offsets(seed):
 @pytest.mark.parametrize("seed", range(3))
 def test_without_transactions_a_duplicate_follows_its_original_at_once(seed):
     cluster = Cluster(seed, 0.1)
-    for partition, rows in run(send_randomly(cluster, BatchProducer(cluster, None, 1000), 100)).items():
+    for partition, rows in run(send_randomly(cluster, cluster.create_producer(None), 100)).items():
         stored = cluster.logs[partition].batches
         last_copies = [row for row, after in zip(stored, [*stored[1:], (0, b"")], strict=True) if row[1] != after[1]]
         assert rows == last_copies
@@ -191,14 +235,59 @@ def test_without_transactions_a_duplicate_follows_its_original_at_once(seed):
 
 def test_five_requests_are_in_flight_to_each_broker():
     cluster = Cluster(1, 0)
-    run(send_randomly(cluster, BatchProducer(cluster, "id", 1000), 300))
+    run(send_randomly(cluster, cluster.create_producer(), 300))
     assert cluster.most_in_flight == {0: 5, 1: 5}
+    assert cluster.lanes == {0}
+
+
+@pytest.mark.parametrize("max_lanes", [1, PARTITIONS])
+def test_distant_broker_gets_as_many_lanes_as_it_accepts(max_lanes):
+    cluster = Cluster(1, 0)
+    cluster.distance_s, cluster.max_lanes = DISTANT_S, max_lanes
+    acknowledged = run(send_randomly(cluster, cluster.create_producer(), 300))
+    assert acknowledged == {number: log.batches for number, log in cluster.logs.items()}
+    assert cluster.lanes == {0, 1}
+
+
+@pytest.mark.parametrize("before", ["commit", "deletion", "truncation", "lost response"])
+def test_forgotten_producer_continues_unless_records_may_be_lost_or_repeated(before):
+    cluster, offsets = Cluster(1, 0), []
+    producer, cluster.requires_sequence_zero = cluster.create_producer(), True
+
+    def send():
+        producer.send("t", 0, encode_batch([Record(0, 1, None, b"v")]), lambda start, _: offsets.append(start))
+
+    async def lose_response(*arguments):
+        del cluster.produce
+        await cluster.produce(*arguments)
+        cluster.forget_producer()
+        raise RequestFailed("connection lost")
+
+    async def write():
+        await producer.fence("t")
+        send()
+        await (producer.flush() if before in ("deletion", "truncation") else producer.commit())
+        cluster.log_start = int(before == "deletion")
+        if before == "lost response":
+            cluster.produce = lose_response
+        else:
+            cluster.forget_producer()
+        for _ in range(3):
+            send()
+        await producer.commit()
+
+    if before in ("commit", "deletion"):
+        run(write())
+        assert offsets == [offset for offset, _ in cluster.logs[0].batches]
+    else:
+        with pytest.raises(KafkaException, match="has lost the producer's state"):
+            run(write())
 
 
 @pytest.mark.parametrize("code", [ErrorCode.INVALID_PRODUCER_EPOCH, ErrorCode.INVALID_RECORD, 999])
 def test_permanent_error_aborts_after_the_requests_in_flight(code):
     cluster = Cluster(1, 0)
-    producer, cluster.rejection = BatchProducer(cluster, "id", 1000), code
+    producer, cluster.rejection = cluster.create_producer(), code
 
     async def fail_and_close():
         with pytest.raises(KafkaException) as failure:
@@ -212,7 +301,7 @@ def test_permanent_error_aborts_after_the_requests_in_flight(code):
 
 def test_offset_that_goes_back_is_an_error():
     cluster = Cluster(1, 0)
-    producer = BatchProducer(cluster, "id", 1000)
+    producer = cluster.create_producer()
 
     async def send_to_a_recreated_topic():
         await send_randomly(cluster, producer, 20)

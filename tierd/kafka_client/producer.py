@@ -50,6 +50,9 @@ class Producer(ABC, Generic[Payload]):
     async def find_leaders(self, topics: Sequence[str]) -> None:
         """Announce the topics that `send` will be called for."""
 
+    def prepare(self, topic: str, partition: int) -> None:
+        """Announce a `send` before the next commit, so that the partition can join the transaction in advance."""
+
     @abstractmethod
     def send(self, topic: str, partition: int, payload: Payload, on_ack: OnAck | None = None) -> None:
         """Queue at least one record. The payloads of a partition are acknowledged in order."""

@@ -2,10 +2,9 @@
 
 from collections.abc import Mapping, Sequence
 from datetime import timedelta
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from tierd.kafka_client.broker_connection import BrokerConnection
-from tierd.kafka_client.messages import Request
 from tierd.wire.api_versions import ApiKey
 from tierd.wire.errors import ErrorCode
 
@@ -29,12 +28,6 @@ class TransactionCoordinator:
 
     def __init__(self, connection: BrokerConnection, transactional_id: str) -> None:
         self._connection, self._transactional_id = connection, transactional_id
-
-    async def send(self, request: Any, decode: Any) -> Any:
-        """Send a kafka-python request, until `BatchProducer` uses the methods below."""
-        versions = range(request._min_version or 0, request._max_version + 1)
-        encoded = Request(request.API_KEY, versions, lambda version: [request.encode(version=version)])
-        return await self._connection.send(encoded, decode)
 
     async def init_producer_id(self, producer_id: int, epoch: int, timeout_ms: int) -> CoordinatorResult:
         """*producer_id* and *epoch* are the current ones, or -1."""

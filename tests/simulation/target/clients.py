@@ -10,11 +10,13 @@ from confluent_kafka.admin import ConfigResource, OffsetSpec
 
 from simulation.kafka.formats import Batch, Record
 from simulation.kernel import kernel
-from simulation.target.cluster import CLUSTERS, Error
+from simulation.target.cluster import CLUSTERS
 from tierd.kafka_client import admin
 from tierd.kafka_client.cluster_requests import GroupListing
+from tierd.kafka_client.produce_codec import ProduceResult
 from tierd.kafka_client.producer_client import ProducerClient
 from tierd.kafka_client.source_cluster import RequestFailed
+from tierd.kafka_client.transaction_coordinator import CoordinatorResult
 from tierd.tools.replay import target_records, target_requests, writer
 
 _MAX_LATE_S = 3
@@ -174,11 +176,14 @@ class _ProducerClient(ProducerClient):
     async def fetch_metadata(self, names=None):
         pass
 
+    def round_trip_s(self, broker_id):
+        return 0.005
+
     def find_leader(self, topic, partition):
         return 1
 
     async def find_coordinator(self, transactional_id, lane):
-        return self
+        return _Coordinator(self._cluster, transactional_id, self.travel)
 
     async def produce(self, broker_id, lane, transactional_id, batches):
         def append():
@@ -186,30 +191,12 @@ class _ProducerClient(ProducerClient):
             for topic, rows in batches.items():
                 for partition, header, records in rows:
                     error, base = self._cluster.produce(transactional_id, topic, partition, header + records)
-                    results[topic, partition] = SimpleNamespace(error_code=error, error_message="", base_offset=base)
+                    results[topic, partition] = ProduceResult(error, base)
             return results
 
-        return await self._travel(append)
+        return await self.travel(append)
 
-    async def send(self, request, _):
-        """Send a request to the transaction coordinator."""
-        return await self._travel(partial(self._coordinate, request))
-
-    def _coordinate(self, request):
-        cluster = self._cluster
-        if hasattr(request, "transaction_timeout_ms"):
-            fields = request.transactional_id, request.transaction_timeout_ms, request.producer_epoch
-            error, producer_id, epoch = cluster.init_producer(*fields)
-            return SimpleNamespace(error_code=int(error), producer_id=producer_id, producer_epoch=epoch)
-        if hasattr(request, "committed"):
-            fields = request.transactional_id, request.producer_id, request.producer_epoch
-            return SimpleNamespace(error_code=int(cluster.end_transaction(*fields, commit=request.committed)))
-        names = "transactional_id", "producer_id", "producer_epoch", "topics"
-        *fields, topics = (getattr(request, f"v3_and_below_{name}") for name in names)
-        places = [(topic.name, number) for topic in topics for number in topic.partitions]
-        return SimpleNamespace(error_code=int(cluster.add_to_transaction(*fields, places) or Error.NONE))
-
-    async def _travel(self, effect):
+    async def travel(self, effect):
         """Run *effect* when the request arrives, even if its sender has died."""
         rng = self._cluster.rng
         fault = rng.choice(["failed", "response lost", "late"]) if rng.random() < self._cluster.failure_rate else None
@@ -222,3 +209,24 @@ class _ProducerClient(ProducerClient):
         if fault:
             raise RequestFailed(f"simulated fault: {fault}")
         return results[0]
+
+
+class _Coordinator:
+    def __init__(self, cluster, transactional_id, travel):
+        self._cluster, self._id, self._travel = cluster, transactional_id, travel
+
+    async def init_producer_id(self, producer_id, epoch, timeout_ms):
+        return _to_result(*await self._travel(partial(self._cluster.init_producer, self._id, timeout_ms, epoch)))
+
+    async def add_partitions(self, producer_id, epoch, partitions):
+        places = [(topic, number) for topic, numbers in partitions.items() for number in numbers]
+        add = partial(self._cluster.add_to_transaction, self._id, producer_id, epoch, places)
+        return _to_result(await self._travel(add))
+
+    async def end_transaction(self, producer_id, epoch, *, is_commit):
+        end = partial(self._cluster.end_transaction, self._id, producer_id, epoch, commit=is_commit)
+        return _to_result(await self._travel(end))
+
+
+def _to_result(error, *producer):
+    return CoordinatorResult({int(error): ""} if error else {}, *producer)

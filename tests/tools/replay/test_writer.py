@@ -191,7 +191,7 @@ def test_requests_in_flight_survive_reauthentication(secured, target):
         while len(logins) < 2:
             run.write(topic, 0, 1, bytes(20_000))
             for (_, _, purpose), connection in list(run.writer._client._connections.items()):
-                if purpose == (ApiKey.PRODUCE, topic._producer._lane) and connection._stream:
+                if purpose == (ApiKey.PRODUCE, 0) and connection._stream:
                     logins.add(connection._stream.kafka._reauth.authenticated_at)
                     logins.discard(None)
             time.sleep(0.01)

@@ -217,6 +217,7 @@ class TopicWriter:
         self._step.skipped += skipped
 
     async def _commit_step(self) -> None:
+        self._producer.prepare(self._context.progress_topic, 0)
         await self._limit(self._producer.flush())
         step = self._step
         step.left_out = {item for item in self._left_out if item[1] < step.positions.get(item[0], 0)}

@@ -2,6 +2,7 @@
 
 import asyncio
 import threading
+from collections import defaultdict
 from collections.abc import Sequence
 from concurrent.futures import wait
 from contextlib import suppress
@@ -16,6 +17,7 @@ from tierd.kafka_client.admin import DENIED
 from tierd.kafka_client.batch_producer import BatchProducer
 from tierd.kafka_client.connection_settings import find_librdkafka_property
 from tierd.kafka_client.librdkafka_producer import LibrdkafkaProducer, producer_properties
+from tierd.kafka_client.produce_lanes import BrokerLanes
 from tierd.kafka_client.producer import Producer
 from tierd.kafka_client.producer_client import ProducerClient
 from tierd.tools.replay.pacing import RateLimit, SendWindow
@@ -44,6 +46,7 @@ class Writer:
         """The client property, if any, because of which records are sent with librdkafka instead of in batches."""
         self.max_batch_bytes = int(properties["batch.size"]) if "batch.size" in properties else None
         self._cluster, self._client = cluster, None if self.librdkafka_property else ProducerClient(properties)
+        self._brokers = defaultdict[int, BrokerLanes](lambda: BrokerLanes(clock))
         self._timeout_ms = int(properties.get("transaction.timeout.ms", TRANSACTION_TIMEOUT_MS))
         interval_ms = min(_COMMIT_INTERVAL_MS, self._timeout_ms // 10)
         self._context = WriterContext(
@@ -85,7 +88,7 @@ class Writer:
     def open(self, key: ReplayKey, target: TargetTopic) -> TopicWriter:
         """Start fencing the earlier runs of a replay. *target* may be a topic that is only planned."""
         transactional_id = None if self._context.at_least_once else key.transactional_id
-        producer = self._create_producer(transactional_id, target.max_batch_bytes)
+        producer = self._create_producer(len(self._topics), transactional_id, target.max_batch_bytes)
         self._topics.append(TopicWriter(self._context, key, target, producer))
         return self._topics[-1]
 
@@ -97,7 +100,7 @@ class Writer:
         if self._context.at_least_once or not keys:
             return
         names = [key.transactional_id for key in keys] if self._context.sends_batches else [_CHECK_ID]
-        producers = [self._create_producer(name, _LIBRDKAFKA_BATCH_BYTES) for name in names]
+        producers = [self._create_producer(number, name, _LIBRDKAFKA_BATCH_BYTES) for number, name in enumerate(names)]
         topics = [[key.target, self._context.progress_topic] for key in keys]
 
         async def check_all() -> None:
@@ -128,9 +131,9 @@ class Writer:
                 return f"the cluster has {counted(brokers, 'broker')} but {_FACTOR}={factor}; change either, or "
         return None
 
-    def _create_producer(self, transactional_id: str | None, max_message_bytes: int) -> Producer[Any]:
+    def _create_producer(self, number: int, transactional_id: str | None, max_message_bytes: int) -> Producer[Any]:
         if self._client is not None:
-            return BatchProducer(self._client, transactional_id, self._timeout_ms)
+            return BatchProducer(self._client, transactional_id, self._timeout_ms, self._brokers, number)
         batch_bytes = min(self.max_batch_bytes or _LIBRDKAFKA_BATCH_BYTES, max_message_bytes)
         required = producer_properties(transactional_id, self._timeout_ms, batch_bytes)
         client = self._cluster.new_client(confluent_kafka.Producer, {}, required)

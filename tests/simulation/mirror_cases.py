@@ -453,14 +453,14 @@ def mirror_catches_up_over_several_lanes(rng, root):
     for case.partition in (partition for partition in partitions if leader in partition.state.in_sync):
         case.cluster.elect(case.partition, leader)
         case.produce("abcdefgh")
-    case.network.transfer_ms, case.network.max_extra_lanes = 400, 4
+    case.network.transfer_ms, case.network.max_extra_lanes = 400, 3
     case.start()
     kernel.sleep(2)
     case.cluster.elect(case.partition, min(case.partition.state.in_sync - {leader}))
     case.produce("i")
     kernel.sleep(25)
     opened, refused, closed = (kernel.counts[f"fetch lane {event}"] for event in ("opened", "refused", "closed"))
-    assert (opened, refused, closed) == (4, 1, 5), (opened, refused, closed)
+    assert (opened, refused, closed) == (3, 1, 4), (opened, refused, closed)
     case.converge()
     assert not case.mirror.observe()["unverified"]
 

@@ -12,6 +12,7 @@ from tierd.broker.monitoring.source import SourceMonitor
 from tierd.config.model import Settings
 from tierd.daemon import registry_state
 from tierd.daemon.startup.settings_check import check_source_client
+from tierd.kafka_client import batch_client
 from tierd.kafka_client.client_properties import load_source_properties
 from tierd.kafka_client.source_cluster import SourceCluster
 from tierd.mirror.service import Mirror
@@ -32,10 +33,8 @@ _PROGRESS_INTERVAL_S = 0.5
 
 def create_source_client(settings: Settings) -> SourceCluster:
     """Raise UsageError if the client properties are invalid. It connects on first use."""
-    from tierd.kafka_client.batch_client import BatchClient  # kafka-python is slow to import
-
     check_source_client(settings)
-    return BatchClient(load_source_properties(settings.mirror))
+    return batch_client.BatchClient(load_source_properties(settings.mirror))
 
 
 class Mirroring:

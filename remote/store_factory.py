@@ -1,14 +1,12 @@
 """Creates the `ObjectStore` for a bucket URL."""
 
-import gc
-from collections.abc import Iterator
-from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 
 from tierd.base.clock import Clock
 from tierd.base.disk import Disk
 from tierd.base.errors import UsageError
+from tierd.base.loading import loading_modules
 from tierd.config.model import RemoteSettings
 from tierd.config.problems import without_credentials
 from tierd.config.urls import BucketLocation as BucketLocation
@@ -100,7 +98,7 @@ def open_store(
             store = MeteredStore(store, meter or UsageMeter(), limits)
     elif location.scheme == "az":
         try:
-            with _garbage_collection_paused():
+            with loading_modules():
                 from tierd.remote.azure.store import AzureStore
 
                 store = AzureStore(location.bucket, settings, clock, meter or UsageMeter(), limits, transfers)
@@ -114,7 +112,7 @@ def open_store(
                 f"{url} is an S3 directory bucket, whose listings are unsorted and lack StartAfter: use a general"
                 " purpose bucket"
             )
-        with _garbage_collection_paused():
+        with loading_modules():
             from tierd.remote.s3.capability_probe import Prober  # imported lazily, because boto3 is slow to load
             from tierd.remote.s3.store import S3Options, S3Store
 
@@ -122,15 +120,3 @@ def open_store(
             store = S3Store(location.bucket, options, clock=clock, meter=meter, limits=limits, limiter=limiter)
         store.prober = Prober(store, keys.own_folder, clock, transfers)
     return Bucket(store, keys, url, transfers=transfers)
-
-
-@contextmanager
-def _garbage_collection_paused() -> Iterator[None]:
-    """Pause the cycle collector, which would otherwise take a fifth of the time to load an SDK and free nothing."""
-    was_enabled = gc.isenabled()
-    gc.disable()
-    try:
-        yield
-    finally:
-        if was_enabled:
-            gc.enable()

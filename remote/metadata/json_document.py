@@ -4,6 +4,7 @@ A newer format version is rejected. Unknown fields in a known version are ignore
 """
 
 from collections.abc import Callable
+from functools import cached_property
 from pathlib import Path
 from typing import Annotated, Any, Generic, TypeVar, cast
 
@@ -50,12 +51,22 @@ Id = Annotated[
 
 
 class DocumentCodec(Generic[T]):
-    """Encodes, parses, reads and writes one type of document, of at most *max_bytes*."""
+    """Encodes, parses, reads and writes one type of document, of at most *max_bytes*.
+
+    The schema is built on first use, because most processes need only a few types of document.
+    """
 
     def __init__(self, shape: type[T], max_bytes: int = MAX_DOCUMENT_BYTES) -> None:
-        self._adapter = TypeAdapter(shape)
-        self._validator = SchemaValidator(_with_fail_fast(self._adapter.core_schema))
+        self._shape = shape
         self._max_bytes = max_bytes
+
+    @cached_property
+    def _adapter(self) -> TypeAdapter[T]:
+        return TypeAdapter(self._shape)
+
+    @cached_property
+    def _validator(self) -> SchemaValidator:
+        return SchemaValidator(_with_fail_fast(self._adapter.core_schema))
 
     def encode(self, value: T) -> bytes:
         """Return compact JSON with the version as its first field."""

@@ -9,16 +9,15 @@ import os
 import threading
 from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING
-
-from watchdog.events import FileSystemEvent, FileSystemEventHandler
-from watchdog.observers import Observer
-from watchdog.observers.api import BaseObserver
+from typing import TYPE_CHECKING, cast
 
 from tierd.base.clock import Clock, SystemClock
 from tierd.base.errors import TierdError
 
 if TYPE_CHECKING:
+    from watchdog.events import FileSystemEvent, FileSystemEventHandler
+    from watchdog.observers.api import BaseObserver
+
     from tierd.remote.s3.client import S3Options  # slow to import, and the broker does not need it
 
 log = logging.getLogger(__name__)
@@ -56,7 +55,7 @@ def _expand_home(path: str) -> Path:
 _TOKEN_FILES = ("AWS_WEB_IDENTITY_TOKEN_FILE", "AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE")
 
 
-class CredentialReloader(FileSystemEventHandler):
+class CredentialReloader:
     """Watches credential *files*, and calls *renew* once they have changed and their events have stopped.
 
     Thread-safe.
@@ -87,16 +86,22 @@ class CredentialReloader(FileSystemEventHandler):
         folders = {folder for folder in folders if os.access(folder, os.R_OK, effective_ids=True)}  # with capabilities
         if not folders:
             return
+        from watchdog.observers import Observer  # slow to import
+
         try:
             observer = Observer()  # created only when needed, because inotify instances per user are limited
             for folder in sorted(folders):
-                observer.schedule(self, str(folder))
+                observer.schedule(cast("FileSystemEventHandler", self), str(folder))
             observer.start()
             self._observer = observer
         except OSError as error:
             log.warning("cannot watch the credential files, so changes may need a restart: %s", error)
 
-    def on_any_event(self, event: FileSystemEvent) -> None:
+    def dispatch(self, event: "FileSystemEvent") -> None:
+        """The method that watchdog's observer calls on its handlers."""
+        self.on_any_event(event)
+
+    def on_any_event(self, event: "FileSystemEvent") -> None:
         """Schedule a check after the debounce delay. Runs in the observer's thread."""
         if event.event_type in ("opened", "closed_no_write"):
             return  # caused by reads, including tierd's own

@@ -10,17 +10,16 @@ import hmac
 import os
 from collections.abc import Mapping, Sequence
 from pathlib import Path
+from typing import TYPE_CHECKING
 
-from cryptography.exceptions import UnsupportedAlgorithm
-from cryptography.hazmat.primitives.asymmetric.rsa import RSAPrivateKey
-from cryptography.hazmat.primitives.serialization import load_pem_private_key
-
-from tierd.base.errors import CorruptFile, StartRefused
-from tierd.config.input_files import MAX_CREDENTIAL_BYTES, read_input_file
+from tierd.base.errors import CorruptFile
 from tierd.remote.errors import KeyMismatch, KeyMissing
 from tierd.remote.segment import oaep
 from tierd.remote.segment.manifest import ManifestEncryption
 from tierd.remote.segment.transform import AAD_BYTES, DATA_KEY_BYTES, SegmentCipher
+
+if TYPE_CHECKING:
+    from cryptography.hazmat.primitives.asymmetric.rsa import RSAPrivateKey
 
 _MIN_BITS = 2048
 _USUAL_BITS = range(_MIN_BITS, 16_385, 256)
@@ -29,7 +28,7 @@ _USUAL_BITS = range(_MIN_BITS, 16_385, 256)
 class KeyRing:
     """RSA private keys by id. Thread-safe."""
 
-    def __init__(self, keys: Mapping[str, RSAPrivateKey], active: str | None = None) -> None:
+    def __init__(self, keys: Mapping[str, "RSAPrivateKey"], active: str | None = None) -> None:
         """*active* is the id of the key for new segments. If it is None, they are not encrypted."""
         self._keys = {key_id: key.private_numbers() for key_id, key in keys.items()}
         self.active = active
@@ -108,16 +107,8 @@ NO_KEYS = KeyRing({})
 
 def load_key_ring(files: Sequence[Path], active: str | None = None) -> KeyRing:
     """Load private keys from PEM files. Raise StartRefused with the name of an unusable file."""
-    return KeyRing({path.stem: _read_private_key(path) for path in files}, active)
+    if not files:
+        return KeyRing({}, active)
+    from tierd.remote.segment.ciphers import read_private_key  # slow to import
 
-
-def _read_private_key(path: Path) -> RSAPrivateKey:
-    try:
-        key = load_pem_private_key(read_input_file(path, MAX_CREDENTIAL_BYTES), None)
-    except OSError as error:
-        raise StartRefused(f"{path}: cannot read the key: {error.strerror}") from error
-    except (ValueError, TypeError, UnsupportedAlgorithm):  # not chained, because the message may quote the file
-        raise StartRefused(f"{path}: not an unencrypted PEM private key") from None
-    if not isinstance(key, RSAPrivateKey) or key.key_size < _MIN_BITS:
-        raise StartRefused(f"{path}: not an RSA key of at least {_MIN_BITS} bits")
-    return key
+    return KeyRing({path.stem: read_private_key(path, _MIN_BITS) for path in files}, active)

@@ -4,8 +4,6 @@ import os
 from dataclasses import dataclass, field
 
 import zstandard
-from cryptography.exceptions import InvalidTag
-from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from tierd.base.errors import CorruptFile
 
@@ -28,16 +26,20 @@ class SegmentCipher:
 
     def seal(self, plain: Bytes) -> bytes:
         """Encrypt *plain* with AES-GCM and prepend the random nonce."""
+        from tierd.remote.segment.ciphers import encrypt  # loaded with the key ring
+
         nonce = os.urandom(_NONCE_BYTES)
-        return nonce + AESGCM(self.key).encrypt(nonce, plain, self.aad)
+        return nonce + encrypt(self.key, nonce, plain, self.aad)
 
     def unseal(self, sealed: Bytes, where: str, at: int) -> bytes:
         """Decrypt *sealed*. Raise CorruptFile for position *at* of *where* if the data or the key is wrong."""
+        from tierd.remote.segment.ciphers import decrypt  # loaded with the key ring
+
         view = memoryview(sealed)
-        try:
-            return AESGCM(self.key).decrypt(view[:_NONCE_BYTES], view[_NONCE_BYTES:], self.aad)
-        except (InvalidTag, ValueError):  # ValueError means that the data is shorter than a nonce
-            raise CorruptFile(where, at, f"cannot decrypt {len(view)} bytes") from None
+        plain = decrypt(self.key, view[:_NONCE_BYTES], view[_NONCE_BYTES:], self.aad)
+        if plain is None:
+            raise CorruptFile(where, at, f"cannot decrypt {len(view)} bytes")
+        return plain
 
 
 @dataclass(frozen=True, slots=True)

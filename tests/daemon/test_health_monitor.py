@@ -29,7 +29,7 @@ from tierd.tierer import messages
 from tierd.tierer.counters import TiererCounters
 from tierd.tierer.heartbeat import Heartbeat, HeartbeatTimeouts
 from tierd.watch.model.pin_space import PinSpace
-from tierd.web.http_server import Health, HealthState
+from tierd.web.health import Health, HealthState
 
 
 @pytest.fixture

@@ -16,6 +16,7 @@ import kio.schema
 from confluent_kafka import KafkaException
 
 import tierd
+from kit.document_schemas import build_document_schemas
 from simulation.bucket import REQUEST_TIMEOUT_MS, Client
 from simulation.kernel import Process, Violation, kernel
 from tierd.archive.records import batch_decoder
@@ -42,6 +43,7 @@ def install():
     for module in pkgutil.walk_packages(tierd.__path__, "tierd."):
         if not any(part in module.name for part in _NOT_PRELOADED):
             importlib.import_module(module.name)
+    build_document_schemas()
     for api in _KAFKA_APIS:
         for module in pkgutil.walk_packages([f"{kio.schema.__path__[0]}/{api}"], f"kio.schema.{api}."):
             importlib.import_module(module.name)

@@ -11,7 +11,8 @@ from tierd.remote.wrappers.latency import BOUNDS_MS, LatencyRecorder
 from tierd.remote.wrappers.metering import UsageMeter
 from tierd.tierer.counters import TiererCounters
 from tierd.tierer.messages import Health
-from tierd.web.metrics import Distribution, Sample, render
+from tierd.web.metrics import Distribution, Sample
+from tierd.web.metrics_text import render
 
 
 def health(failed_uploads, **durations_ms):

@@ -22,7 +22,8 @@ from tierd.remote.metadata.heads import read_head
 from tierd.remote.object_keys import Keys
 from tierd.remote.store_factory import Bucket
 from tierd.storage.fs.posix_disk import PosixDisk
-from tierd.tierer import modes, resources
+from tierd.tierer import resources
+from tierd.tierer.modes import watch as watch_mode
 from tierd.tierer.process import TiererProcess
 from tierd.tiering.model.options import TiererOptions
 from tierd.tiering.model.watch_options import WatchOptions
@@ -93,9 +94,9 @@ def assemble_with_dirty_head(options: TiererOptions, monkeypatch: pytest.MonkeyP
     async def assemble() -> TiererProcess:
         rpc = RpcPeer("the broker", lambda body, fds: None, RemoteUnavailable)
         process = TiererProcess(
-            rpc, modes.assemble_watch_mode, SystemClock(), PosixDisk(), lambda error: pytest.fail(repr(error))
+            rpc, watch_mode.assemble_watch_mode, SystemClock(), PosixDisk(), lambda error: pytest.fail(repr(error))
         )
-        await modes.assemble_watch_mode(process, options)
+        await watch_mode.assemble_watch_mode(process, options)
         (tierer,) = tierers
         await tierer.join_archive()
         tierer.leadership.ownership.terms[PART] = Term(3, (), None)
@@ -103,7 +104,7 @@ def assemble_with_dirty_head(options: TiererOptions, monkeypatch: pytest.MonkeyP
         tierer.context.catalog.mark_head_dirty(PART)
         return process
 
-    monkeypatch.setattr(modes, "WatchTierer", create_tierer)
+    monkeypatch.setattr(watch_mode, "WatchTierer", create_tierer)
     return assemble
 
 

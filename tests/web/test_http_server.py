@@ -8,8 +8,10 @@ import aiohttp
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from tierd.web.http_server import Health, HealthState, HttpServer
-from tierd.web.metrics import METRICS, Distribution, MetricType, Sample, broker_samples, partition_samples, render
+from tierd.web.health import Health, HealthState
+from tierd.web.http_server import HttpServer
+from tierd.web.metrics import METRICS, Distribution, MetricType, Sample, broker_samples, partition_samples
+from tierd.web.metrics_text import render
 
 ROW = {
     "topic": 'we"ird',

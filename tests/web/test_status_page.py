@@ -12,7 +12,8 @@ from tierd.config.prices import Prices
 from tierd.status.summary import summarize
 from tierd.tiering.admin.cost_report import cost_document
 from tierd.tiering.core.bucket_usage import StoredRow, UsageRow, sum_by_operation
-from tierd.web.http_server import Health, HealthState, HttpServer
+from tierd.web.health import Health, HealthState
+from tierd.web.http_server import HttpServer
 from tierd.web.page.render import render_page
 from tierd.web.page.view import Snapshot, View
 

@@ -19,6 +19,7 @@ from tierd import __version__
 from tierd.base import log_output
 from tierd.base.errors import TierdError
 from tierd.base.exit_codes import Exit, exit_code_for
+from tierd.base.loading import loading_modules
 from tierd.cli.common.control_client import RequestFailed
 from tierd.config.file_access import advise_on_denied_access
 
@@ -121,7 +122,9 @@ class LazyCommandGroup(click.Group):
         if cmd_name not in COMMANDS:
             return None
         name = _FUNCTIONS.get(cmd_name, cmd_name.replace("-", "_"))
-        command = getattr(importlib.import_module(f"tierd.cli.commands.{_MODULES.get(cmd_name, name)}"), name)
+        with loading_modules():
+            module = importlib.import_module(f"tierd.cli.commands.{_MODULES.get(cmd_name, name)}")
+        command = getattr(module, name)
         assert isinstance(command, click.Command)
         return command
 

@@ -6,11 +6,11 @@ import os
 import signal
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-from tierd.base import fd_limits
 from tierd.base.errors import TierdError
 from tierd.base.exit_codes import Exit
+from tierd.base.loading import loading_modules
 from tierd.base.outage_log_filter import OUTAGE_LOG_FILTER
 from tierd.broker.broker import Broker
 from tierd.config.model import Settings
@@ -28,11 +28,13 @@ from tierd.daemon.split_group_warning import warn_of_split_groups
 from tierd.daemon.stall_detector import EventLoopStallDetector
 from tierd.daemon.startup.assembly import LocalStorage, assemble_own_mode, assemble_read_only
 from tierd.daemon.startup.data_directories import with_adopted_node_id
+from tierd.daemon.startup.early_start import EarlyStart
 from tierd.daemon.startup.host_repair import maintain_records, save_final_bounds
 from tierd.daemon.startup.progress import StartupProgress
 from tierd.daemon.status.excluded_topics import find_excluded_topics
 from tierd.daemon.status.health_monitor import HealthMonitor
 from tierd.daemon.status.page import SnapshotSource
+from tierd.ipc.spawn import SpawnedChild
 from tierd.remote.status.views import ClaimState
 from tierd.storage.fs import ballast
 from tierd.storage.fs.disk_failure import MonitoredDisk
@@ -42,8 +44,10 @@ from tierd.storage.segment.load_progress import LoadCancelled
 from tierd.tierer.client import TiererClient
 from tierd.watch.model.excluded_topics import ExclusionLog
 from tierd.web.control_socket import ControlServer
-from tierd.web.http_server import HttpServer
 from tierd.web.systemd_notify import SystemdNotifier
+
+if TYPE_CHECKING:
+    from tierd.web.http_server import HttpServer
 
 log = logging.getLogger(__name__)
 
@@ -54,6 +58,7 @@ _STDERR = 2
 def run(
     settings: Settings,
     load_settings: SettingsLoader,
+    early_start: EarlyStart,
     *,
     take_over: bool = False,
     recover: bool = False,
@@ -70,17 +75,16 @@ def run(
 
     Raise StartRefused, or the error of a background task that failed, so that the service manager restarts tierd.
     """
-    fd_limits.raise_limit()
 
     def reload() -> Settings:
         return with_adopted_node_id(load_settings())
 
     daemon = _Daemon(with_adopted_node_id(settings), reload, take_over, recover, apply_retention, promote, lost)
-    while True:
-        code = asyncio.run(daemon.main())
-        if daemon.restart_settings is None:
-            return code
+    code = early_start.run(daemon.main)
+    while daemon.restart_settings is not None:
         daemon = _Daemon(daemon.restart_settings, reload, False, False, False, False, ())
+        code = asyncio.run(daemon.main())
+    return code
 
 
 class _Daemon:
@@ -120,7 +124,8 @@ class _Daemon:
         """After `main`, the settings with which to start again, or None to exit."""
         return self._settings if self._is_restarting and not self._stop.is_set() else None
 
-    async def main(self) -> int:
+    async def main(self, spawned_tierer: SpawnedChild | None = None) -> int:
+        self._storage.spawned_tierer = spawned_tierer
         loop = asyncio.get_running_loop()
         for number in (signal.SIGTERM, signal.SIGINT):
             loop.add_signal_handler(number, self._on_stop_signal)
@@ -226,10 +231,13 @@ class _Daemon:
             done = await assembling
         return done
 
-    def _http_server(self, monitor: HealthMonitor, snapshots: SnapshotSource) -> HttpServer | None:
+    def _http_server(self, monitor: HealthMonitor, snapshots: SnapshotSource) -> "HttpServer | None":
         address = self._settings.http.address
         if address is None:
             return None
+        with loading_modules():
+            from tierd.web.http_server import HttpServer
+
         return HttpServer(
             address.host,
             address.port,
@@ -317,7 +325,7 @@ class _Daemon:
             self._ballast = loop.run_in_executor(None, ballast.maintain_ballast, state_dir)
 
     async def _shut_down(
-        self, broker: Broker, tierer: TiererClient | None, control: ControlServer, http: HttpServer | None
+        self, broker: Broker, tierer: TiererClient | None, control: ControlServer, http: "HttpServer | None"
     ) -> None:
         """Stop the broker, then the tierer, then the control and HTTP servers. Never wait for the bucket."""
         if self._is_restarting:  # systemd would terminate a service that is stopping

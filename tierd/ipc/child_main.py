@@ -4,7 +4,6 @@ import argparse
 import asyncio
 import logging
 import os
-import signal
 import socket
 from collections.abc import Callable
 from typing import Any
@@ -12,6 +11,7 @@ from typing import Any
 from tierd.base.errors import RemoteUnavailable
 from tierd.ipc.channel import Channel
 from tierd.ipc.rpc import RpcPeer
+from tierd.ipc.signals import ignore_termination
 
 log = logging.getLogger(__name__)
 
@@ -31,10 +31,7 @@ def child_arguments(module: str) -> argparse.ArgumentParser:
 
 
 def run_child(name: str, fd: int, register_handlers: Callable[[RpcPeer, Fatal], object]) -> None:
-    """Serve the socket *fd*. When it closes, exit at once, without waiting for threads or work in progress.
-
-    The child ignores termination signals, because the broker handles them and coordinates the shutdown.
-    """
+    """Serve the socket *fd*. When it closes, exit at once, without waiting for threads or work in progress."""
 
     def fatal(error: BaseException | None) -> None:
         log.critical("%s is exiting after an unexpected error", name, exc_info=error)
@@ -51,8 +48,7 @@ def run_child(name: str, fd: int, register_handlers: Callable[[RpcPeer, Fatal], 
         register_handlers(rpc, fatal)
         await asyncio.Event().wait()
 
-    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
-        signal.signal(number, signal.SIG_IGN)
+    ignore_termination()
     sock = socket.socket(fileno=fd)
     sock.setblocking(False)
     asyncio.run(serve())

@@ -2,15 +2,14 @@
 
 import asyncio
 import logging
-import os
 from collections.abc import Awaitable, Callable, Sequence
 
 from tierd.base.backoff import Backoff
 from tierd.base.clock import Clock
 from tierd.base.errors import TierdError
-from tierd.base.log_output import current_format
-from tierd.ipc.channel import Channel, ChannelClosed, socket_pair
+from tierd.ipc.channel import Channel, ChannelClosed
 from tierd.ipc.rpc import RpcPeer
+from tierd.ipc.spawn import SpawnedChild, spawn_child
 
 log = logging.getLogger(__name__)
 
@@ -50,24 +49,10 @@ class ChildProcess:
     def pid(self) -> int | None:
         return self._process.pid if self._process else None
 
-    async def start(self) -> None:
-        """Spawn the child. Raise OSError if that fails."""
-        parent_end, child_end = socket_pair()
-        with child_end:
-            os.set_inheritable(child_end.fileno(), True)
-            self._process = await asyncio.create_subprocess_exec(
-                *self._command,
-                "--fd",
-                str(child_end.fileno()),
-                "--log-level",
-                logging.getLevelName(logging.getLogger("tierd").getEffectiveLevel()).lower(),
-                "--log-format",
-                current_format(),
-                pass_fds=[child_end.fileno()],
-                stdin=asyncio.subprocess.DEVNULL,
-                # Many threads allocate large buffers. With one malloc arena each, measured memory use doubles.
-                env={**os.environ, "MALLOC_ARENA_MAX": "2"},
-            )
+    async def start(self, spawned: SpawnedChild | None = None) -> None:
+        """Spawn the child, or connect to one that was *spawned* with the same command. Raises OSError."""
+        child = spawned or await spawn_child(self._command)
+        self._process, parent_end = child.take()
         self.exited.clear()
         self.channel = Channel(parent_end, self.rpc.receive, self._on_closed)
 

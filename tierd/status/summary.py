@@ -3,7 +3,6 @@
 Messages may contain any text from users and servers. Pass them through `text.sanitize` before showing them.
 """
 
-import re
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
@@ -17,6 +16,7 @@ from tierd.config.topic_precedence import LOCAL_ONLY_TOPICS
 from tierd.remote.status.failures import Operation
 from tierd.remote.status.views import ClaimState, WaitReason
 from tierd.status.document import PartitionRow, ProblemRow, Row, StatusDocument
+from tierd.status.findings import Cause, Finding, add_finding
 from tierd.status.offset_ranges import Location, find_offset_ranges
 from tierd.status.older_documents import load_document
 from tierd.status.recovery_point import RecoveryText, describe_recovery
@@ -34,8 +34,6 @@ _BLOCKING_REASONS = frozenset(
     }
 )
 """The reasons for waiting that are not part of a segment's normal way to the bucket."""
-_ATTEMPTS = re.compile(r" \(\d+ attempts\)")
-_VARIABLE = re.compile(r"[\d/]")
 
 
 class Verdict(StrEnum):
@@ -57,43 +55,6 @@ class TopicState(StrEnum):
     """Uploads of at least one partition are blocked."""
     UNTIERED = "untiered"
     UNKNOWN = "unknown"
-
-
-@dataclass(frozen=True, slots=True)
-class Finding:
-    """A problem or a blocked upload."""
-
-    where: str | None
-    """A partition, topic or path. None if the finding concerns the whole daemon."""
-    detail: str
-    topic: str | None = None
-    is_partition: bool = False
-
-    def __str__(self) -> str:
-        return self.detail if self.where is None else f"{self.where}: {self.detail}"
-
-
-@dataclass(slots=True)
-class Cause:
-    """Findings whose messages differ only in numbers, paths and object keys."""
-
-    findings: list[Finding] = field(default_factory=list)
-    partitions: set[str | None] = field(default_factory=set)
-
-    def add(self, finding: Finding) -> None:
-        self.findings.append(finding)
-        if finding.is_partition:
-            self.partitions.add(finding.where)
-
-    @property
-    def count(self) -> str | None:
-        """How many partitions or findings have this cause, or None if there is only one finding."""
-        if len(self.findings) == 1:
-            return None
-        return f"{len(self.partitions)} partitions" if len(self.partitions) > 1 else f"{len(self.findings)} times"
-
-    def __str__(self) -> str:
-        return str(self.findings[0]) if self.count is None else f"{self.count}, such as {self.findings[0]}"
 
 
 @dataclass(slots=True)
@@ -292,7 +253,7 @@ class Summary:
         if topic is not None and partition is not None:
             self.states[f"{topic}-{partition}"] = TopicState.PROBLEM
         if not self._is_announced(detail):
-            _add_finding(self.problems, kind, Finding(where, detail, topic, is_partition=partition is not None))
+            add_finding(self.problems, kind, Finding(where, detail, topic, is_partition=partition is not None))
 
     def _add_blocked_upload(self, row: PartitionRow) -> None:
         waiting, name = row["waiting"], f"{row['topic']}-{row['partition']}"
@@ -308,7 +269,7 @@ class Summary:
             return
         is_cause_shown = waiting["reason"] == WaitReason.CLAIM and self._is_claim_pending
         detail = format_wait(waiting["reason"], _PENDING_CLAIM if is_cause_shown else waiting["detail"])
-        _add_finding(self.blocked, waiting["reason"], Finding(name, detail, topic.name, is_partition=True))
+        add_finding(self.blocked, waiting["reason"], Finding(name, detail, topic.name, is_partition=True))
 
 
 def _add_in_steps(add: Callable[[Item], None], rows: Iterable[Item]) -> Iterator[None]:
@@ -326,24 +287,9 @@ def summarize(document: Row) -> Summary:
     return summary
 
 
-def group_findings(findings: Iterable[Finding]) -> list[Cause]:
-    causes: dict[object, Cause] = {}
-    for finding in findings:
-        _add_finding(causes, "", finding)
-    return list(causes.values())
-
-
 def omit_repeated(notes: Iterable[str], shown: Sequence[str]) -> list[str]:
     """Return the notes that are not already the end of a message in *shown*."""
     return [note for note in notes if not any(text == note or text.endswith(f": {note}") for text in shown)]
-
-
-def _add_finding(causes: dict[object, Cause], kind: str, finding: Finding) -> None:
-    words = _ATTEMPTS.sub("", finding.detail).split()
-    key = (kind, *(word for word in words if not _VARIABLE.search(word)))
-    if key not in causes:
-        causes[key] = Cause()
-    causes[key].add(finding)
 
 
 def describe_deleted_topic(row: Row) -> str:

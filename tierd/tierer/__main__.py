@@ -2,12 +2,17 @@
 
 import gc
 
-from tierd.base.log_output import configure_logging
-from tierd.ipc.child_main import child_arguments
-from tierd.tierer.modes import assemble_archive_mode, assemble_own_mode, assemble_watch_mode
-from tierd.tierer.process import main
+from tierd.base.loading import allow_freezing, loading_modules
+from tierd.ipc.signals import ignore_termination
 
 if __name__ == "__main__":
+    ignore_termination()
+    allow_freezing()  # a full collection stops every thread, so keep the imported modules out of it
+    with loading_modules():
+        from tierd.base.log_output import configure_logging
+        from tierd.ipc.child_main import child_arguments
+        from tierd.tierer.process import main
+
     parser = child_arguments("tierd.tierer")
     parser.add_argument("--archive", action="store_true", help="serve the bucket read-only")
     parser.add_argument("--watch", action="store_true", help="archive the logs of a Kafka broker")
@@ -17,5 +22,12 @@ if __name__ == "__main__":
         # Each poll briefly creates several objects per partition. If collections moved those to the oldest generation,
         # they would cause a full collection several times a minute.
         gc.set_threshold(100_000)
-    mode = assemble_watch_mode if arguments.watch else assemble_archive_mode if arguments.archive else assemble_own_mode
+    with loading_modules():
+        if arguments.watch:
+            from tierd.tierer.modes.watch import assemble_watch_mode as mode
+        elif arguments.archive:
+            from tierd.tierer.modes.archive import assemble_archive_mode as mode
+        else:
+            from tierd.tierer.modes.own import assemble_own_mode as mode
+
     main(arguments.fd, mode)

@@ -7,7 +7,6 @@ progress raise RemoteUnavailable, descriptors from earlier reads stay valid, and
 import asyncio
 import logging
 import os
-import sys
 from collections.abc import Callable, Sequence
 from typing import Protocol, TypeVar
 
@@ -18,10 +17,12 @@ from tierd.base.ids import PartitionId, Uuid
 from tierd.config.setting_revisions import RevisedConfig
 from tierd.ipc.child_process import STOP_TIMEOUT_S, ChildProcess
 from tierd.ipc.rpc import Reply, Request, StreamingRequest
+from tierd.ipc.spawn import SpawnedChild
 from tierd.remote.status.views import Claim, ClaimState, RemotePartition, RemoteStatus
 from tierd.status.document import TIERER_WAIT_S
 from tierd.storage.view import FileSpan, LogSeed, LogSlice, PartitionView, TimestampOffset
 from tierd.tierer import messages as m
+from tierd.tierer.command_line import COMMAND
 from tierd.tierer.counters import TiererCounters
 from tierd.tierer.heartbeat import Heartbeat, HeartbeatTimeouts
 from tierd.tierer.local_state_cache import LocalStateCache
@@ -31,9 +32,6 @@ from tierd.tiering.model.options import TiererOptions
 
 log = logging.getLogger(__name__)
 
-COMMAND = (sys.executable, "-P", "-m", "tierd.tierer")
-ARCHIVE_COMMAND = (*COMMAND, "--archive")
-WATCH_COMMAND = (*COMMAND, "--watch")
 
 Opened_co = TypeVar("Opened_co", covariant=True)
 
@@ -60,7 +58,10 @@ class TiererClient:
         *,
         command: Sequence[str] = COMMAND,
         timeouts: HeartbeatTimeouts | None = None,
+        spawned: SpawnedChild | None = None,
     ) -> None:
+        """*spawned* is a process that already runs *command*. It becomes the first tierer."""
+        self._spawned = spawned
         self._options = options
         self.running = asyncio.Event()
         """Set while a tierer is open."""
@@ -101,7 +102,8 @@ class TiererClient:
         return opened
 
     async def _start_process(self, session: Session[Reply]) -> Reply:
-        await self._child.start()
+        spawned, self._spawned = self._spawned, None
+        await self._child.start(spawned)
         await self.rpc.call(m.Configure(self._options))
         return await session.open()
 

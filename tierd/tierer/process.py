@@ -6,7 +6,6 @@ closes. That is safe during an upload, because the catalog records the objects t
 """
 
 import asyncio
-import gc
 import sys
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import AsyncExitStack
@@ -111,5 +110,4 @@ class TiererProcess:
 
 def main(fd: int, mode: Mode) -> None:
     sys.setswitchinterval(_SWITCH_INTERVAL_S)
-    gc.freeze()  # a full collection stops every thread, so keep the imported modules out of it
     run_child("the tierer", fd, lambda rpc, fatal: TiererProcess(rpc, mode, SystemClock(), PosixDisk(), fatal))

@@ -1,12 +1,12 @@
 """HTTP server for /health, /metrics and the status page. It runs in the broker process and never needs the bucket."""
 
-from collections.abc import Awaitable, Callable, Iterable, Mapping
-from dataclasses import dataclass, field
-from enum import StrEnum
+from collections.abc import Awaitable, Callable, Iterable
 
 from aiohttp import web
 
-from tierd.web.metrics import Sample, render
+from tierd.web.health import Health, HealthState
+from tierd.web.metrics import Sample
+from tierd.web.metrics_text import render
 from tierd.web.page.render import CONTENT_SECURITY_POLICY, render_page
 from tierd.web.page.view import Snapshot, View
 
@@ -18,23 +18,6 @@ _PAGE_HEADERS = {
     "Referrer-Policy": "no-referrer",
     "X-Content-Type-Options": "nosniff",
 }
-
-
-class HealthState(StrEnum):
-    OK = "ok"
-    DEGRADED = "degraded"
-    """Clients are served, but something needs attention, such as an unreachable bucket or a restarting tierer."""
-    FAILING = "failing"
-    """Writes are rejected (fenced, or a full disk in own mode) or tierd is shutting down. The HTTP status is 503."""
-
-
-@dataclass(frozen=True, slots=True)
-class Health:
-    state: HealthState
-    reasons: tuple[str, ...] = ()
-    """Why the state is not ok, one sentence per cause."""
-    details: Mapping[str, object] = field(default_factory=dict)
-    """Further fields of the JSON response: version, epoch and claim."""
 
 
 HealthSource = Callable[[], Health]

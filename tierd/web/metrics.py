@@ -1,18 +1,13 @@
-"""Prometheus metrics: their definitions, and the rendering of one snapshot per scrape.
+"""Prometheus metrics: their definitions and samples.
 
 `METRICS` is the complete list. docs/reference/metrics.md is generated from it, and other metrics are rejected.
 """
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
-from itertools import accumulate
 from typing import Protocol
-
-from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
-from prometheus_client.exposition import generate_latest
-from prometheus_client.registry import Collector, CollectorRegistry
 
 
 class MetricType(StrEnum):
@@ -194,8 +189,6 @@ METRICS: tuple[MetricRule, ...] = (
     MetricRule("tierd_uncleanable", _GAUGE, "1 if the partition's last compaction run failed, else 0.", _PARTITION),
 )
 
-_RULES = {rule.name: rule for rule in METRICS}
-
 
 @dataclass(frozen=True, slots=True)
 class Distribution:
@@ -213,13 +206,6 @@ class Sample:
     name: str
     value: float | Distribution | None
     labels: tuple[str, ...] = ()
-
-
-def render(samples: Iterable[Sample]) -> bytes:
-    """Return the Prometheus text. Raise KeyError or ValueError for a sample that does not match METRICS."""
-    registry = CollectorRegistry(auto_describe=False)
-    registry.register(_Snapshot(lambda: samples))
-    return generate_latest(registry)
 
 
 def partition_samples(row: Mapping[str, object]) -> Iterator[Sample]:
@@ -299,38 +285,3 @@ def broker_samples(counters: BrokerCounters, api_name: Callable[[int], str]) -> 
     yield Sample("tierd_fetched_bytes", counters.fetched_bytes - counters.fetched_remote_bytes, ("local",))
     yield Sample("tierd_fetched_bytes", counters.fetched_remote_bytes, ("remote",))
     yield Sample("tierd_remote_read_failures", counters.remote_reads_failed)
-
-
-_Family = CounterMetricFamily | GaugeMetricFamily | HistogramMetricFamily
-_FAMILY_TYPES: Mapping[MetricType, type[_Family]] = {
-    MetricType.COUNTER: CounterMetricFamily,
-    MetricType.GAUGE: GaugeMetricFamily,
-    MetricType.HISTOGRAM: HistogramMetricFamily,
-}
-
-
-class _Snapshot(Collector):
-    def __init__(self, samples: Callable[[], Iterable[Sample]]) -> None:
-        self._samples = samples
-
-    def collect(self) -> Iterator[Metric]:
-        families: dict[str, _Family] = {}
-        for sample in self._samples():
-            rule = _RULES[sample.name]
-            if len(sample.labels) != len(rule.labels):
-                raise ValueError(f"{sample.name} has the labels {rule.labels}, got {sample.labels}")
-            if sample.value is not None:
-                if rule.name not in families:
-                    families[rule.name] = _FAMILY_TYPES[rule.kind](rule.name, rule.doc, labels=rule.labels)
-                _add_value(families[rule.name], sample.labels, sample.value)
-        return iter(families.values())
-
-
-def _add_value(family: _Family, labels: Sequence[str], value: float | Distribution) -> None:
-    if isinstance(family, HistogramMetricFamily) and isinstance(value, Distribution):
-        bounds = [*map(str, value.bounds), "+Inf"]
-        family.add_metric(labels, list(zip(bounds, accumulate(value.counts), strict=True)), value.total)
-    elif isinstance(family, HistogramMetricFamily) or isinstance(value, Distribution):
-        raise ValueError(f"{family.name} is a {family.type}, got {value}")
-    else:
-        family.add_metric(labels, value)

@@ -16,7 +16,8 @@ from typing import Any, TypeVar
 
 from tierd.remote.store import DeleteOutcome, ObjectInfo, ObjectStore
 from tierd.remote.store_factory import Bucket, open_store
-from tierd.tierer import modes, process, resources
+from tierd.tierer import process, resources
+from tierd.tierer.modes.own import assemble_own_mode
 
 Result = TypeVar("Result")
 
@@ -71,7 +72,7 @@ def main() -> None:
             return Bucket(store, bucket.keys, bucket.url)
 
         vars(resources)["open_store"] = open_crashing_store
-    process.main(arguments.fd, modes.assemble_own_mode)
+    process.main(arguments.fd, assemble_own_mode)
 
 
 if __name__ == "__main__":

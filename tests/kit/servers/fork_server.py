@@ -32,18 +32,23 @@ from typing import IO, Any, NoReturn
 from kio.index import load_request_schema, load_response_schema
 from kio.schema.index import api_key_map, schema_name_map
 
+from kit.document_schemas import build_document_schemas
 from kit.paths import KIT, REPOSITORY, TESTS
 
 _PRELOADED_MODULES = (
     "kio.static.primitive",
     "tierd.cli.main",
+    "tierd.daemon.offline.status",
     "tierd.daemon.run",
     "tierd.mirror.service",
     "tierd.remote.s3.capability_probe",
     "tierd.remote.s3.client",
     "tierd.remote.s3.store",
-    "tierd.tierer.modes",
+    "tierd.remote.segment.ciphers",
+    "tierd.tierer.modes.own",
+    "tierd.tierer.modes.watch",
     "tierd.watch.cluster.cluster_client",
+    "tierd.web.http_server",
     "tierd.worker.handlers",
 )
 """The modules of all commands are imported too."""
@@ -294,6 +299,7 @@ if __name__ == "__main__":
     commands = importlib.import_module("tierd.cli.commands")
     for found in pkgutil.walk_packages(commands.__path__, f"{commands.__name__}."):
         importlib.import_module(found.name)
+    build_document_schemas()
     for api_key in _PRELOADED_APIS:
         for version in schema_name_map[api_key_map[api_key]]:
             load_request_schema(api_key, version)

@@ -361,7 +361,8 @@ def test_secret_reaches_no_error_and_no_log(server, fault, caplog, monkeypatch):
 def test_process_loads_nothing_of_aws(server):
     script = """
 import sys
-import tierd.daemon.run, tierd.doctor.checklist, tierd.tierer.modes, tierd.tools.export.export_bucket
+import tierd.daemon.run, tierd.doctor.checklist, tierd.tools.export.export_bucket
+import tierd.tierer.modes.own, tierd.tierer.modes.watch
 from tierd.cli.main import run
 run(["ls", "--remote", "az://box/"])
 assert "tierd.remote.azure.store" in sys.modules and "botocore" not in sys.modules

@@ -1,6 +1,7 @@
 """`tierd serve`: loads the settings, sets up logging and runs the daemon."""
 
 import logging
+from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 
@@ -8,6 +9,7 @@ import click
 
 from tierd.base import log_output
 from tierd.base.errors import TierdError
+from tierd.base.loading import loading_modules
 from tierd.cli.common.file_ownership import act_as_daemon_user
 from tierd.cli.common.options import PATH, daemon_options
 from tierd.cli.common.parameter_types import PathListType, flatten
@@ -17,6 +19,7 @@ from tierd.config.modes import describe_mode, mode_of
 from tierd.config.problems import list_variables
 from tierd.config.serving import load_for_serving
 from tierd.config.summary import explain
+from tierd.daemon.startup.early_start import EarlyStart
 
 log = logging.getLogger(__name__)
 
@@ -124,23 +127,30 @@ def run_until_stopped(
         log.info("settings from the environment: %s", ", ".join(variables))
     for line in report.warnings:
         log.warning("%s", line)
-    from tierd.daemon.run import run as run_daemon  # slow to import
+    with closing(EarlyStart(settings)) as early_start:
+        with loading_modules():
+            from tierd.daemon.run import run as run_daemon
 
-    effective = _with_stored_connection(settings)
+        effective = _with_stored_connection(settings)
+        _log_stored_connection(settings, effective)
+        return run_daemon(
+            effective,
+            lambda: _reload_settings(options),
+            early_start,
+            take_over=take_over,
+            recover=recover,
+            apply_retention=apply_retention,
+            promote=promote,
+            lost=[path.absolute() for path in lost],
+        )
+
+
+def _log_stored_connection(settings: Settings, effective: Settings) -> None:
     for name in ("endpoint", "region", "ca_bundle"):
         if (value := getattr(effective.remote.s3, name)) != getattr(settings.remote.s3, name):
             log.info(
                 "using a setting stored in the state directory", extra={f"remote.s3.{name.replace('_', '.')}": value}
             )
-    return run_daemon(
-        effective,
-        lambda: _reload_settings(options),
-        take_over=take_over,
-        recover=recover,
-        apply_retention=apply_retention,
-        promote=promote,
-        lost=[path.absolute() for path in lost],
-    )
 
 
 def _reload_settings(options: CommandLineOptions) -> Settings:

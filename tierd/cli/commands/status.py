@@ -10,6 +10,7 @@ import click
 
 from tierd.base.clock import SystemClock
 from tierd.base.errors import UsageError
+from tierd.base.loading import loading_modules
 from tierd.cli.commands.status_text import Layout, format_details, format_overview
 from tierd.cli.common.control_client import NotRunning, send_request
 from tierd.cli.common.options import has_files, json_option, location_options, remote_option, set_option, topic_option
@@ -18,7 +19,6 @@ from tierd.config.load import CommandLineOptions, load
 from tierd.config.model import Settings
 from tierd.config.modes import describe_mode
 from tierd.config.topic_names import find_unmatched, matches_any
-from tierd.daemon.offline.status import offline_status
 from tierd.status.document import StatusDocument
 from tierd.status.summary import summarize
 
@@ -54,7 +54,8 @@ def status(
             raise UsageError(
                 "--remote shows only nodes and problems; to list the topics in a bucket, run `tierd ls --remote URL`"
             )
-        from tierd.cli.commands.status_remote import print_remote_status, read_remote_status  # slow to import
+        with loading_modules():
+            from tierd.cli.commands.status_remote import print_remote_status, read_remote_status
 
         print_document(read_remote_status(options), as_json, print_remote_status)
         return 0
@@ -77,7 +78,9 @@ def status(
 
 
 def _read_stopped_status(settings: Settings) -> StatusDocument:
-    from tierd.daemon.offline.recovery_point import read_offline_recovery  # slow to import
+    with loading_modules():
+        from tierd.daemon.offline.recovery_point import read_offline_recovery
+        from tierd.daemon.offline.status import offline_status
 
     clock = SystemClock()
     document = offline_status(settings)

@@ -12,8 +12,9 @@ from tierd.cli.common.output import plain_table
 from tierd.config.modes import describe_mode
 from tierd.remote.status.views import ClaimState, WaitReason
 from tierd.status.document import PartitionRow, ProblemRow, Row
+from tierd.status.findings import Cause
 from tierd.status.recovery_point import RecoveryText
-from tierd.status.summary import Cause, Summary, TopicSummary, Totals, describe_deleted_topic, omit_repeated
+from tierd.status.summary import Summary, TopicSummary, Totals, describe_deleted_topic, omit_repeated
 from tierd.status.text import abbreviate_names, cut_middle, format_lag, format_wait, sanitize, shorten, size
 from tierd.watch.model.excluded_topics import ExcludedTopic, summarize_exclusions
 

@@ -1,6 +1,7 @@
 """Output helpers for all commands. Results go to stdout; progress and diagnostics go to stderr."""
 
 import json
+import sys
 from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
@@ -9,7 +10,7 @@ import click
 
 from tierd.base.text import counted
 from tierd.cli.common.control_client import Reply
-from tierd.status.summary import Finding, group_findings
+from tierd.status.findings import Finding, group_findings
 from tierd.status.text import age as age
 from tierd.status.text import format_lock as format_lock
 from tierd.status.text import format_reason as format_reason
@@ -91,7 +92,10 @@ def progress_bars(*, shows_bytes: bool = True) -> Iterator["Progress"]:
 
 @contextmanager
 def progress_bar(label: str) -> Iterator[Callable[[Mapping[str, Any]], None]]:
-    """Show one progress bar, and yield a callback that takes the daemon's progress messages."""
+    """Show one progress bar on a terminal, and yield a callback that takes the daemon's progress messages."""
+    if sys.stderr is None or not sys.stderr.isatty():
+        yield lambda _: None
+        return
     with progress_bars() as bars:
         task = bars.add_task(label, total=None, detail="")
 

@@ -48,6 +48,7 @@ from tierd.daemon.startup.topic_id_lookup import (
     is_retired,
     sibling_source,
 )
+from tierd.ipc.spawn import SpawnedChild
 from tierd.remote.open_bucket import open_bucket
 from tierd.remote.status.views import ClaimState
 from tierd.storage.format.file_names import CLEAN_SHUTDOWN
@@ -56,7 +57,8 @@ from tierd.storage.fs.posix_disk import PosixDisk, make_directory
 from tierd.storage.logdir.log_directory import LogDirectory
 from tierd.storage.segment.load_progress import LoadCancelled, OnProgress, no_progress
 from tierd.tierer.archive_session import ArchiveSession
-from tierd.tierer.client import ARCHIVE_COMMAND, COMMAND, WATCH_COMMAND, Session, TiererClient
+from tierd.tierer.client import Session, TiererClient
+from tierd.tierer.command_line import select_command
 from tierd.tierer.own_session import OwnSession
 from tierd.tierer.watch_session import WatchSession
 from tierd.tiering.model.mirror_options import mirror_options
@@ -79,10 +81,10 @@ class LocalStorage:
     settings: Settings
     clock: Clock = field(default_factory=SystemClock)
     disk: Disk = field(default_factory=PosixDisk)
-    tierer_command: Sequence[str] = COMMAND
-    """The command line that starts the tierer."""
-    archive_command: Sequence[str] = ARCHIVE_COMMAND
-    """The command line that starts the tierer in archive mode."""
+    tierer_command: Sequence[str] | None = None
+    """The command line that starts the tierer, if it is not that of the mode."""
+    spawned_tierer: SpawnedChild | None = None
+    """The first tierer, if it is running already."""
     on_progress: OnProgress = no_progress
     lost: Sequence[Path] = ()
     """Data directories that the operator declared permanently lost."""
@@ -267,7 +269,7 @@ async def assemble_own_mode(
         return broker, None
     callbacks = TiererCallbacks(partitions, storage.clock)
     callbacks.on_outdated = on_outdated
-    callbacks.tier = tierer = TiererClient(tierer_options(settings), clock, command=storage.tierer_command)
+    callbacks.tier = tierer = _create_tierer_client(storage)
     begin_phase(_describe_scan(clock))
     request = OpenRequest(
         views=tuple(partition.view() for partition in partitions),
@@ -325,6 +327,12 @@ async def assemble_own_mode(
         raise
     callbacks.begin_waiting()
     return broker, tierer
+
+
+def _create_tierer_client(storage: LocalStorage) -> TiererClient:
+    options = tierer_options(storage.settings)
+    command = storage.tierer_command or select_command(mode_of(storage.settings))
+    return TiererClient(options, storage.clock, command=command, spawned=storage.spawned_tierer)
 
 
 async def _start_tierer(tierer: TiererClient, session: Session[Opened], scan_context: ScanContext) -> Opened:
@@ -396,14 +404,10 @@ async def assemble_read_only(
     It serves the bucket's topics and, in watch mode, Kafka's local segments. Only its internal topics are writable.
     Raise StartRefused or RemoteUnavailable.
     """
-    settings, registry, clock = storage.settings, storage.registry, storage.clock
+    settings, registry = storage.settings, storage.registry
     partitions = _load_partitions(storage)
     directory = storage.directories[0]
-    tierer = TiererClient(
-        tierer_options(settings),
-        clock,
-        command=WATCH_COMMAND if mode_of(settings).reads_broker_files else storage.archive_command,
-    )
+    tierer = _create_tierer_client(storage)
     if mode_of(settings).reads_broker_files:
         await _start_tierer(tierer, WatchSession(tierer, WatchedTopics(partitions, directory)), scan_context)
     else:

@@ -30,7 +30,7 @@ from tierd.tierer import messages as m
 from tierd.tierer.client import TiererClient
 from tierd.tiering.core.bucket_usage import UsageRow
 from tierd.watch.model.pin_space import PinSpace
-from tierd.web.http_server import Health, HealthState
+from tierd.web.health import Health, HealthState
 from tierd.web.metrics import Distribution, Sample, broker_samples, partition_samples
 from tierd.wire.api_versions import ApiKey
 

@@ -10,8 +10,9 @@ from itertools import islice
 from tierd.base.text import counted
 from tierd.config.modes import describe_mode
 from tierd.status.document import DirectoryRow, Row
+from tierd.status.findings import Cause
 from tierd.status.recovery_point import RecoveryText
-from tierd.status.summary import Cause, Summary, Totals, Verdict, describe_deleted_topic, omit_repeated
+from tierd.status.summary import Summary, Totals, Verdict, describe_deleted_topic, omit_repeated
 from tierd.status.text import age, describe_prices, format_lag, format_time, money, shorten, size
 from tierd.web.page.bars import PATTERNS, render_usage
 from tierd.web.page.markup import Html, join, tag

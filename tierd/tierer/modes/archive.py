@@ -1,0 +1,44 @@
+"""Assembles the tierer of archive mode, whose reader and bucket poller are also part of watch mode."""
+
+from functools import partial
+
+from tierd.archive.inventory.bucket_inventory import BucketInventory
+from tierd.archive.inventory.bucket_poller import BucketPoller
+from tierd.remote.segment.keyring import load_key_ring
+from tierd.tierer.modes.shared import GapPredicate, call_after_outages, open_reader, serve_recovery_status
+from tierd.tierer.poller_handlers import register_archive_handlers, register_poller_handlers
+from tierd.tierer.process import TiererProcess
+from tierd.tierer.read_handlers import ReadHandlers
+from tierd.tiering.model.options import TiererOptions
+from tierd.tiering.remote_reads import RemoteReader
+
+
+async def assemble_archive_mode(process: TiererProcess, options: TiererOptions) -> None:
+    ring = load_key_ring(options.remote.encryption.key_files)
+    resources = await process.open_resources(options, ring, read_only=True)
+    inventory = BucketInventory(resources.bucket, resources.catalog)
+    _, poller = serve_inventory(process, options, inventory, lambda part, start, stop: False)
+    process.cleanup.callback(resources.store.close)
+    call_after_outages(resources, poller.retry_failed_scan)
+    register_archive_handlers(process, poller)
+
+
+def serve_inventory(
+    process: TiererProcess, options: TiererOptions, inventory: BucketInventory, is_skippable_gap: GapPredicate
+) -> tuple[RemoteReader, BucketPoller]:
+    """Serve reads of all partitions in the bucket, and create the poller that keeps *inventory* up to date."""
+    process.cleanup.callback(inventory.catalog.close)
+    reader = open_reader(process, options, inventory.bucket, inventory.catalog, is_skippable_gap, skip_gaps=True)
+    poller = BucketPoller(
+        inventory,
+        options.remote.refresh_interval_ms,
+        forget=reader.forget,
+        rearranged=reader.invalidate_partition,
+        purge_cache=partial(reader.purge, inventory.catalog.find_committed),
+    )
+    # A corrupt read starts no repair, even in watch mode. There, offsets are read from the bucket only after they have
+    # left Kafka's log and the pins, so no local segment could be uploaded again.
+    ReadHandlers(reader, on_corrupt=lambda part, _: inventory.damaged.add(part)).register(process.rpc)
+    register_poller_handlers(process, poller)
+    serve_recovery_status(process, inventory.bucket, inventory.catalog, list_scanned=lambda: poller.topics)
+    return reader, poller

@@ -1,5 +1,14 @@
 # One mirror of a Kafka cluster. docs/setup/container.md explains how to use it.
 apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: tierd
+  # For workload identity, enable one annotation. EKS Pod Identity needs none.
+  annotations:
+    # eks.amazonaws.com/role-arn: arn:aws:iam::ACCOUNT:role/tierd
+    # azure.workload.identity/client-id: CLIENT_ID
+---
+apiVersion: v1
 kind: Service
 metadata:
   name: tierd
@@ -24,8 +33,12 @@ spec:
     matchLabels: {app: tierd}
   template:
     metadata:
-      labels: {app: tierd}
+      labels:
+        app: tierd
+        # azure.workload.identity/use: "true"
     spec:
+      serviceAccountName: tierd
+      # tierd does not use the Kubernetes API. Workload identity mounts a token of its own.
       automountServiceAccountToken: false
       terminationGracePeriodSeconds: 45
       securityContext:
@@ -42,11 +55,13 @@ spec:
             - {name: TIERD_MIRROR_BOOTSTRAP, value: "kafka:9092"}
             - {name: TIERD_MIRROR_CLIENT_CONFIG, value: /etc/tierd/kafka/client.properties}
             - {name: TIERD_REMOTE_URL, value: "s3://archive/prod/"}
+            - {name: TIERD_REMOTE_COMPRESSION, value: zstd}
             # For the probes and Prometheus. Records are served only on the pod's loopback address.
             - {name: TIERD_HTTP_ADDRESS, value: "0.0.0.0:9644"}
             - {name: TIERD_LISTENER_ALLOW_ANONYMOUS, value: "true"}
           envFrom:
-            - secretRef: {name: tierd-bucket}
+            # Static keys for the bucket, if there is no workload identity.
+            - secretRef: {name: tierd-bucket, optional: true}
           ports:
             - {name: http, containerPort: 9644}
           # The port opens after log recovery and the scan of the bucket. A restart would repeat them, so allow a day.
@@ -68,6 +83,7 @@ spec:
             capabilities: {drop: [ALL]}
           volumeMounts:
             - {name: data, mountPath: /var/lib/tierd}
+            # A mount with subPath would not receive renewed certificates.
             - {name: kafka, mountPath: /etc/tierd/kafka, readOnly: true}
             - {name: tmp, mountPath: /tmp}
       volumes:

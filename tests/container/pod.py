@@ -23,7 +23,7 @@ from kit.paths import REPOSITORY
 from kit.ports import free_ports
 from kit.servers.daemon import LEAN, StartupFailed, run_tierd
 
-SERVICE, STATEFUL_SET = yaml.safe_load_all((REPOSITORY / "kubernetes" / "mirror.yaml").read_text())
+ACCOUNT, SERVICE, STATEFUL_SET = yaml.safe_load_all((REPOSITORY / "kubernetes" / "mirror.yaml").read_text())
 POD = STATEFUL_SET["spec"]["template"]["spec"]
 (CONTAINER,) = POD["containers"]
 MOUNTS = {mount["name"]: mount["mountPath"] for mount in CONTAINER["volumeMounts"]}

@@ -11,7 +11,7 @@ import pytest
 import yaml
 
 from container.image import DOCKERFILE
-from container.pod import CONTAINER, ENVIRONMENT, POD, SERVICE, STATEFUL_SET, Pod
+from container.pod import ACCOUNT, CONTAINER, ENVIRONMENT, POD, SERVICE, STATEFUL_SET, Pod
 from kit.fault_injection import mounts
 from kit.fault_injection.tcp_proxy import tcp_proxy_to
 from kit.harnesses import daemon_ops
@@ -35,6 +35,12 @@ def test_probes_reach_the_http_port_and_records_are_not_exposed():
     assert probed == {port["port"] for port in SERVICE["spec"]["ports"]} == {settings.http.address.port}
     assert STATEFUL_SET["spec"]["serviceName"] == SERVICE["metadata"]["name"]
     assert SERVICE["metadata"]["labels"] == SERVICE["spec"]["selector"]
+
+
+def test_pod_compresses_and_needs_no_static_keys():
+    assert load_for_serving(CommandLineOptions(environment=ENVIRONMENT)).require_settings().remote.compression == "zstd"
+    assert POD["serviceAccountName"] == ACCOUNT["metadata"]["name"]
+    assert all(source["secretRef"]["optional"] for source in CONTAINER["envFrom"])
 
 
 def test_variables_of_the_manual_open_the_listener():

@@ -1,17 +1,17 @@
 """Java and librdkafka client properties, and the command's other arguments. No message shows a secret."""
 
+import jwt
 import pytest
-from confluent_kafka import Producer
-from cryptography import x509
-from cryptography.hazmat.primitives.serialization import BestAvailableEncryption, pkcs12
 
 from kit.builders.certificates import CertificateAuthority
+from kit.builders.client_files import SECRET, token_endpoint, write_pkcs12
 from kit.harnesses.cli import tierd
 from kit.harnesses.replay import SourceTopic
 from tierd.base.errors import UsageError
-from tierd.kafka_client.client_properties import load_properties, redact
-
-SECRET = "hunter2"
+from tierd.kafka_client.admin import create_admin
+from tierd.kafka_client.client_properties import load_connection_properties, redact
+from tierd.kafka_client.connection_settings import connection_settings
+from tierd.kafka_client.replay_properties import load_properties
 
 
 def load(tmp_path, text, *options):
@@ -33,7 +33,6 @@ def test_java_file_is_translated_and_options_win(tmp_path):
     properties, notes = load(tmp_path, text, "security.protocol=SASL_PLAINTEXT")
     assert properties == {
         "security.protocol": "SASL_PLAINTEXT",
-        "ssl.endpoint.identification.algorithm": "none",
         "sasl.username": "alice",
         "sasl.password": 'a "b"; c=d',
     }
@@ -41,28 +40,83 @@ def test_java_file_is_translated_and_options_win(tmp_path):
     assert redact('Invalid value "a "b"; c=d" for alice', properties) == 'Invalid value "(secret)" for alice'
 
 
-def test_pkcs12_truststore_and_inline_certificates_are_converted(tmp_path):
-    pem = CertificateAuthority(tmp_path).file.read_text()
-    certificates = [x509.load_pem_x509_certificate(pem.encode())]
-    store = pkcs12.serialize_key_and_certificates(None, None, None, certificates, BestAvailableEncryption(b"pw"))
-    (tmp_path / "trust.p12").write_bytes(store)
-    properties, _ = load(tmp_path, f"ssl.truststore.location={tmp_path}/trust.p12\nssl.truststore.password=pw")
-    assert properties == {"ssl.ca.pem": pem}
-    properties, _ = load(tmp_path, "ssl.truststore.certificates=" + " \\\n".join(pem.splitlines()))
-    Producer({**properties, "security.protocol": "SSL", "log_level": 0})
+@pytest.mark.parametrize(
+    "line",
+    [
+        *("auto.register.schemas=false", "spring.kafka.bootstrap-servers=a:1", "plugin.path=/opt", "app.main.class=A"),
+        *("connections.max.idle.ms=-1", "max.poll.interval.ms=1000", "linger.ms=100000", "batch.size=0"),
+        *("queuing.strategy=lifo", "default.topic.config=a"),
+    ],
+)
+def test_unusable_property_of_a_file_is_ignored_with_a_note(tmp_path, capfd, line):
+    properties, notes = load(tmp_path, f"{line}\ncompression.type=lz4\n{SECRET}")
+    assert properties == {"compression.type": "lz4"}
+    assert set(notes[0].partition(": ")[2].split(", ")) == {line.partition("=")[0], "entry 3"}
+    assert load_connection_properties(tmp_path / "client.properties", {}) == {}
+    assert capfd.readouterr().err == ""
+
+
+def test_config_providers_resolve_what_the_connection_needs(tmp_path, monkeypatch):
+    monkeypatch.setenv("KAFKA_USER", "alice")
+    (tmp_path / "secrets").write_text(f"password={SECRET}")
+    (tmp_path / "rack").write_text("a\n")
+    text = f"""
+        config.providers=file, dir,env,vault
+        config.providers.file.class=org.apache.kafka.common.config.provider.FileConfigProvider
+        config.providers.dir.class=org.apache.kafka.common.config.provider.DirectoryConfigProvider
+        config.providers.env.class=org.apache.kafka.common.config.provider.EnvVarConfigProvider
+        sasl.jaas.config=PlainLoginModule required username="${{env:KAFKA_USER}}" \
+            password="${{file:{tmp_path}/secrets:password}}";
+        client.rack=${{dir:{tmp_path}:rack}}
+        client.id=${{other:a}}
+        database.password=${{vault:a}}
+    """
+    expected = {"sasl.username": "alice", "sasl.password": SECRET, "client.rack": "a", "client.id": "${other:a}"}
+    assert load(tmp_path, text)[0] == expected
+    for limit in ("file.param.allowed.paths=/srv", "dir.param.allowed.paths=/srv", "env.param.allowlist.pattern=A.*"):
+        with pytest.raises(UsageError, match="does not allow it"):
+            load(tmp_path, f"{text}config.providers.{limit}")
+
+
+def test_login_of_strimzi_obtains_a_token(tmp_path):
+    authority = CertificateAuthority(tmp_path)
+    token = jwt.encode({"exp": 2**32}, None, "none")
+    with token_endpoint(authority, lambda: token) as issuer:
+        text = f"""
+            security.protocol=SASL_SSL
+            sasl.mechanism=OAUTHBEARER
+            sasl.login.callback.handler.class=io.strimzi.kafka.oauth.client.JaasClientOauthLoginCallbackHandler
+            sasl.jaas.config=org.apache.kafka.common.security.oauthbearer.OAuthBearerLoginModule required \
+                oauth.client.id="mirror" oauth.client.secret="{SECRET}" oauth.scope="kafka" \
+                oauth.token.endpoint.uri="{issuer.endpoint}" oauth.sasl.extension.pool="a" \
+                oauth.ssl.truststore.location="{write_pkcs12(tmp_path / "trust.p12", authority.file)}" \
+                oauth.ssl.truststore.password="{SECRET}" oauth.ssl.truststore.type="PKCS12";
+        """
+        properties, _ = load(tmp_path, text)
+        tokens = connection_settings(properties).login.tokens
+        assert (tokens.get(60).value, tokens.extensions) == (token, {"pool": "a"})
+        create_admin(properties | {"bootstrap.servers": "", "sasl.oauthbearer.audience": "a"}, 60).open()
 
 
 @pytest.mark.parametrize(
     ("text", "words", "expected"),
     [
-        ("ssl.truststore.location={jks}", (), "keytool -list -rfc"),
-        ("ssl.keystore.location={jks}\nssl.keystore.password=hunter2", (), "keytool -importkeystore"),
-        ("ssl.truststore.location={jks}.absent", (), "No such file"),
-        ('sasl.jaas.config=Krb5LoginModule required password="hunter2";', (), "PlainLoginModule"),
+        ("security.protocol=SSL\nssl.truststore.location={jks}", (), "store.jks: the JKS store is truncated"),
+        ("security.protocol=SSL\nssl.keystore.location=-----BEGIN PRIVATE KEY----- hunter2", (), "not its content"),
+        ("security.protocol=SSL\nssl.truststore.location={jks}.absent", (), "No such file"),
+        ('sasl.jaas.config=CustomLoginModule required password="hunter2";', (), "PlainLoginModule"),
         ("sasl.login.callback.handler.class=a.B", (), "Java class"),
         ("sasl.password=\nhunter2", (), "entry 2 is not a client property"),
         ("sasl.pasword=hunter2", (), 'No such configuration property: "sasl.pasword"'),
         ("", ("-X", "sasl.password=hunter2"), "--client-config"),
+        ('sasl.jaas.config=IAMLoginModule required\nawsRoleArn="hunter2";', (), "needs a backslash"),
+        ("client.id=a\nSECURITY_PROTOCOL=SSL", (), "entry 2 is a misspelled security property"),
+        ("security.protocol=SSL\nssl.truststore-password=hunter2", (), "entry 2 is a misspelled security property"),
+        ("hunter2", (), "has no client property"),
+        ("sasl.jaas.config=ScramLoginModule required password=hunter2 tokenauth=true;", (), "delegation tokens"),
+        ("sasl.jaas.config=OAuthBearerLoginModule required oauth.refresh.token=hunter2;", (), "token is not supported"),
+        ("config.providers=vault\nsasl.password=${{vault:hunter2}}", (), "class of its config provider"),
+        ("", ("-X", "lingre.ms=1"), 'No such configuration property: "lingre.ms"'),
         ("", ("-X", "hunter2"), "NAME=VALUE"),
         ("", ("--bootstrap", "alice:hunter2@127.0.0.1:1"), "must not contain credentials"),
         ("", ("--to-topic", "a b"), "Topic name is invalid"),

@@ -23,8 +23,9 @@ from kit.harnesses.daemon_ops import until
 from tierd.base.errors import UsageError
 from tierd.kafka_client import token_cache
 from tierd.kafka_client.admin import create_admin
-from tierd.kafka_client.client_properties import load_connection_properties, load_properties, to_librdkafka
+from tierd.kafka_client.client_properties import load_connection_properties, normalize_properties
 from tierd.kafka_client.connection_settings import connection_settings, find_librdkafka_property
+from tierd.kafka_client.replay_properties import load_properties
 from tierd.kafka_client.token_cache import Token, TokenCache, TokenUnavailable
 
 TLS = "security.protocol=SSL\n"
@@ -53,16 +54,16 @@ def obtain_token(properties):
         ("security.protocol=SASL_SSL\nsasl.mechanism=PLAIN\nsasl.password=hunter2", "requires sasl.username"),
         ("sasl.mechanism=PLAIN\nsasl.username=a\nsasl.password=hunter2", "security.protocol is missing"),
         ("security.protocol=SASL_SSL\nsasl.mechanism=OAUTHBEARER", "token.endpoint.url"),
-        ("sasl.oauthbearer.grant.type=urn:ietf:params:oauth:grant-type:jwt-bearer", "grant.type is not supported"),
+        ("sasl.mechanism=OAUTHBEARER\nsasl.oauthbearer.grant.type=jwt-bearer", "grant.type is not supported"),
         (TLS + "ssl.sigalgs.list=RSA+SHA256", "ssl.sigalgs.list is not supported"),
         (TLS + "ssl.cipher.suites=NONE", "ssl.cipher.suites"),
-        (TLS + "ssl.ca.location={folder}/absent", "not a readable PEM file"),
+        (TLS + "ssl.ca.location={folder}/absent", "No such file"),
         (TLS + "ssl.ca.pem=hunter2", "no certificate"),
         (TLS + "ssl.certificate.location={folder}/a.pem\nssl.key.location={folder}/a.key", "ssl.key.password"),
-        (TLS + "ssl.keystore.location={folder}/ca.p12\nssl.keystore.password=hunter2x", "wrong ssl.keystore.password"),
-        (TLS + "ssl.keystore.location={folder}/ca.p12\nssl.keystore.password=hunter2", "no private key"),
+        (TLS + "ssl.keystore.location={folder}/ca.p12\nssl.keystore.password=hunter2x", "password is wrong"),
+        (TLS + "ssl.keystore.location={folder}/ca.pem", "no private key"),
         ('sasl.jaas.config=PlainLoginModule required username="a" password="hunter2', "lacks its closing quote"),
-        ("config.providers=file", "config.providers"),
+        ("security.protocol=", "must be one of"),
         (MSK.format(options='awsRoleSecretAccessKey="hunter2"'), "supports only awsProfileName"),
         (MSK.format(options="").replace("SASL_SSL", "SASL_PLAINTEXT"), "requires security.protocol=SASL_SSL"),
         (java_oidc("file:/token", "ca.pem"), "http(s) URL"),
@@ -96,7 +97,7 @@ def test_settings_win_over_the_file_and_keep_librdkafka_tuning(tmp_path):
     (tmp_path / "file").write_text(java_password("SCRAM-SHA-256", "a=b,c", "old") + "client.rack=a\nfetch.min.bytes=9")
     table = {"bootstrap.servers": "k:1", "sasl.password": "new", "socket.timeout.ms": "9"}
     properties = load_connection_properties(tmp_path / "file", table)
-    assert to_librdkafka(properties).items() >= table.items()
+    assert normalize_properties(properties).items() >= table.items()
     assert "fetch.min.bytes" not in properties
     settings = connection_settings(properties)
     login = settings.login.user, settings.login.password
@@ -106,8 +107,8 @@ def test_settings_win_over_the_file_and_keep_librdkafka_tuning(tmp_path):
 def test_translation_is_idempotent_and_keeps_extensions(load, tmp_path):
     oidc = load(java_oidc("https://127.0.0.1:1", CertificateAuthority(tmp_path).file))
     for given in (oidc, load(MSK.format(options=r'awsProfileName="a \\"b\\""'))):
-        assert to_librdkafka(to_librdkafka(given)) == to_librdkafka(given)
-    assert to_librdkafka(oidc)["sasl.oauthbearer.extensions"] == "logicalCluster=lkc-1,identityPoolId=pool-1"
+        assert normalize_properties(normalize_properties(given)) == normalize_properties(given)
+    assert normalize_properties(oidc)["sasl.oauthbearer.extensions"] == "logicalCluster=lkc-1,identityPoolId=pool-1"
     tokens = connection_settings(oidc).login.tokens
     assert tokens.extensions == {"logicalCluster": "lkc-1", "identityPoolId": "pool-1"}
 

@@ -7,6 +7,7 @@ import struct
 import threading
 from collections.abc import Callable, Collection, Iterable, Mapping
 from concurrent.futures import Future
+from contextlib import nullcontext
 from itertools import islice
 from typing import Any, Final, NamedTuple, TypeVar
 
@@ -23,10 +24,11 @@ from confluent_kafka.admin import (
 
 from tierd.base.errors import TierdError, UsageError
 from tierd.base.ids import TopicPartition, Uuid
-from tierd.kafka_client.client_properties import redact, to_librdkafka
+from tierd.kafka_client.client_properties import normalize_properties, redact
 from tierd.kafka_client.java_login import JAAS, OAUTH
+from tierd.kafka_client.tls import TlsConfig, is_tls_property, load_broker_tls, load_token_endpoint_tls
 from tierd.kafka_client.token_cache import TokenUnavailable
-from tierd.kafka_client.token_login import create_token_cache
+from tierd.kafka_client.token_login import create_token_cache, is_token_login
 from tierd.remote.status.failures import printable
 
 T = TypeVar("T")
@@ -43,6 +45,8 @@ _NO_RESPONSE: Final = (KafkaError._TIMED_OUT, KafkaError._MSG_TIMED_OUT, KafkaEr
 _LIST_BATCH: Final = 300
 """The partitions in one call of `list_offsets`, whose CPU time in librdkafka grows with the square of that number."""
 _MAX_ERROR_CHARS: Final = 600
+_RETIREMENT_S: Final = 60.0
+"""How much longer than the request timeout a client is kept after a renewal has replaced it."""
 
 
 class ClusterUnavailable(TierdError): ...
@@ -64,7 +68,7 @@ class KafkaAdmin:
 
     def __init__(self, properties: Mapping[str, str], timeout_s: float, source: str) -> None:
         """*properties* include `bootstrap.servers`. Errors name *source* as their origin. Raises UsageError."""
-        self.properties, self.timeout_s, self._source = to_librdkafka(properties), timeout_s, source
+        self.properties, self.timeout_s, self._source = normalize_properties(properties), timeout_s, source
         self._tokens = create_token_cache(self.properties) if self.properties["bootstrap.servers"] else None
         self._opening = threading.Lock()
         self.connection_error: KafkaError | None = None
@@ -74,40 +78,53 @@ class KafkaAdmin:
         self.throttle_s = 0.0
         """The longest delay that a broker has imposed since the caller reset this. `poll` updates it."""
         self._client: AdminClient | None = None
+        self._client_tls: TlsConfig | None = None
+        self._client_servers = ""
 
     def open(self) -> AdminClient:
-        """Return the underlying client. Raises like `create_client`."""
+        """Return the underlying client, which a renewal of certificates replaces. Raises like `create_client`."""
         with self._opening:
             client = self._client
             if client is None:
-                client = self._client = self.create_client(AdminClient, self.properties)
-            return client
+                return self._replace_client(self.properties["bootstrap.servers"])
+            if self._load_tls() is self._client_tls:
+                return client
+            renewed = self._replace_client(self._client_servers)
+            _keep_alive(client, self.timeout_s + _RETIREMENT_S)
+            return renewed
 
     def reconnect(self, addresses: Iterable[str]) -> None:
         """Replace the connections. The new ones may also start at these brokers. Raises like `create_client`."""
-        servers = ",".join([self.properties["bootstrap.servers"], *addresses])
-        self._client = self.create_client(AdminClient, {**self.properties, "bootstrap.servers": servers})
+        self._replace_client(",".join([self.properties["bootstrap.servers"], *addresses]))
+
+    def _replace_client(self, servers: str) -> AdminClient:
+        tls = self._load_tls()
+        client = self.create_client(AdminClient, {**self.properties, "bootstrap.servers": servers})
+        self._client, self._client_tls, self._client_servers = client, tls, servers
+        return client
+
+    def _load_tls(self) -> TlsConfig | None:
+        reloader = load_broker_tls(self.properties)
+        return None if reloader is None else reloader.current_config()
 
     def close(self) -> None:
         """Drop the connections. The next request opens new ones."""
         self._client = self.connection_error = None
 
     def create_client(self, kind: Callable[[Any], T], properties: Mapping[str, str]) -> T:
-        """Create a producer, consumer or admin client.
+        """Create a producer, consumer or admin client, which keeps the certificates of this moment.
 
         Raises UsageError if librdkafka rejects *properties*, and KafkaException if there is no token for the login.
         """
-        settings: dict[str, Any] = {**properties, "error_cb": self._on_error}
+        settings: dict[str, Any] = {**_select_for_librdkafka(properties), "error_cb": self._on_error}
         settings["throttle_cb"] = self._on_throttle
-        settings.pop(JAAS, None)
-        if not settings["bootstrap.servers"] and settings.get(f"{OAUTH}token.endpoint.url"):
-            settings[f"{OAUTH}token.endpoint.url"] = "none://"  # a client that only validates requests no token
+        tls = self._load_tls()
         try:
             if (tokens := self._tokens) is not None:
                 tokens.get(self.timeout_s)  # the constructor would wait for ten seconds, and hide the cause
-                settings = {name: value for name, value in settings.items() if not name.startswith(OAUTH)}
                 settings["oauth_cb"] = lambda _: (*tokens.get(), "", tokens.extensions)  # called without poll
-            return kind(settings)
+            with nullcontext({}) if tls is None else tls.open_for_librdkafka() as tls_settings:
+                return kind(settings | tls_settings)
         except TokenUnavailable as error:
             raise KafkaException(KafkaError(KafkaError._AUTHENTICATION, str(error))) from None
         except KafkaException as error:
@@ -182,6 +199,25 @@ class KafkaAdmin:
         while specs := {name: spec() for name in islice(remaining, _LIST_BATCH)}:
             responses |= self.open().list_offsets(specs, isolation_level=isolation, request_timeout=self.timeout_s)
         return {TopicPartition(name.topic, name.partition): attempt(item.result) for name, item in responses.items()}
+
+
+def _select_for_librdkafka(properties: Mapping[str, str]) -> dict[str, str]:
+    """Remove the normalized properties that tierd implements itself: those of TLS, and of most token logins."""
+    selected = {name: value for name, value in properties.items() if name != JAAS and not is_tls_property(name)}
+    if any(name.startswith("https.") for name in properties):
+        selected["https.ca.pem"] = load_token_endpoint_tls(properties).current_config().trusted_pem.decode()
+    if is_token_login(properties):
+        return {name: value for name, value in selected.items() if not name.startswith((OAUTH, "https.ca.pem"))}
+    if not selected["bootstrap.servers"] and selected.get(f"{OAUTH}token.endpoint.url"):
+        selected[f"{OAUTH}token.endpoint.url"] = "none://"  # a client that only validates requests no token
+    return selected
+
+
+def _keep_alive(client: AdminClient, duration_s: float) -> None:
+    """Hold a reference, because the requests that other threads have in flight never end once *client* is destroyed."""
+    timer = threading.Timer(duration_s, lambda: client)
+    timer.daemon = True
+    timer.start()
 
 
 def create_admin(properties: Mapping[str, str], timeout_s: float) -> KafkaAdmin:

@@ -8,17 +8,18 @@ from tierd.base.errors import UsageError
 from tierd.kafka_client.client_properties import normalize_properties, redact
 from tierd.kafka_client.java_login import JAAS, require_client_credentials
 from tierd.kafka_client.sasl import Login, PasswordLogin, TokenLogin
-from tierd.kafka_client.tls import TlsContextCache, is_tls_property
+from tierd.kafka_client.tls import TlsReloader, is_tls_property, load_broker_tls
 from tierd.kafka_client.token_login import create_token_cache, is_oidc_property
 from tierd.remote.status.failures import printable
 
 _PROTOCOLS = ("PLAINTEXT", "SSL", "SASL_PLAINTEXT", "SASL_SSL")
 _MECHANISMS = ("PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512", "OAUTHBEARER")
-_SECURITY = re.compile(r"(security|ssl|sasl|https|enable\.ssl|plugin)\..*")
+_SECURITY = re.compile(r"(security|ssl|sasl|https|enable\.(ssl|sasl)|plugin)\..*")
 _HONORED = re.compile(
-    r"security\.protocol|https\.ca\.(location|pem)|sasl\.(mechanism|username|password|jaas\.config)"
-    r"|sasl\.kerberos\..*"  # without effect, because GSSAPI is refused
+    r"security\.protocol|sasl\.(mechanism|username|password|jaas\.config)"
+    r"|sasl\.kerberos\..*|enable\.sasl\.oauthbearer\.unsecure\.jwt"  # without effect, because their logins are refused
 )
+_NEEDS_PROTOCOL = re.compile(r"ssl\..*\.(location|pem)|sasl\.(username|password|oauthbearer\..*)")
 
 
 class UnsupportedProperty(UsageError):
@@ -34,7 +35,7 @@ class ConnectionSettings:
     client_id: str
     rack: str
     protocol: str
-    tls: TlsContextCache | None
+    tls: TlsReloader | None
     login: Login | None
     _properties: Mapping[str, str]
 
@@ -55,7 +56,8 @@ class ConnectionSettings:
         if not isinstance(error, OSError):
             return text
         if "CERTIFICATE_VERIFY_FAILED" in text:
-            remedy = "the broker's address" if "mismatch" in text else "ssl.ca.location or ssl.truststore.location"
+            truststore = "ssl.ca.location or ssl.truststore.location, which needs the CA that issued it"
+            remedy = "the broker's address" if "mismatch" in text else truststore
             return f"cannot trust the broker's certificate: {text.partition('failed: ')[2]}; check {remedy}"
         if re.search("ALERT_.*(CERTIFICATE|UNKNOWN_CA)", text):
             return f"the broker requires a client certificate that it trusts: {text}"
@@ -75,7 +77,7 @@ def connection_settings(given: Mapping[str, str]) -> ConnectionSettings:
             raise UnsupportedProperty(
                 name, f"the client property {name} is not supported in mirror mode; see docs/setup/kafka-connections.md"
             )
-    if "security.protocol" not in properties and any(map(_SECURITY.fullmatch, properties)):
+    if "security.protocol" not in properties and any(map(_NEEDS_PROTOCOL.fullmatch, properties)):
         raise UsageError(
             "the client property security.protocol is missing, so the TLS and SASL properties have no effect"
         )
@@ -86,7 +88,7 @@ def connection_settings(given: Mapping[str, str]) -> ConnectionSettings:
         client_id=properties.get("client.id", "tierd"),
         rack=properties.get("client.rack", ""),
         protocol=protocol,
-        tls=TlsContextCache(properties) if protocol.endswith("SSL") else None,
+        tls=load_broker_tls(properties),
         login=_create_login(properties) if protocol.startswith("SASL") else None,
         _properties=properties,
     )

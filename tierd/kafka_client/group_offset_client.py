@@ -22,6 +22,7 @@ from typing import Any, NamedTuple
 
 from confluent_kafka import ConsumerGroupTopicPartitions, KafkaError, KafkaException, TopicPartition
 
+from tierd.base.errors import UsageError
 from tierd.kafka_client.admin import KafkaAdmin
 
 log = logging.getLogger(__name__)
@@ -145,6 +146,8 @@ def _read_offsets(admin: KafkaAdmin, groups: list[str], partitions: Partitions) 
         client = admin.open()
     except KafkaException as error:
         return {group: {"error": error.args[0]} for group in groups}
+    except UsageError as error:  # this process has started during a renewal of the certificates
+        return {group: {"error": KafkaError(KafkaError._SSL, str(error))} for group in groups}
     admin.poll()  # empties the queue of connection errors
     wanted = None if partitions is None else [TopicPartition(*name) for name in partitions]
     futures: dict[str, Any] = {}

@@ -14,8 +14,29 @@ _IAM_CLASS = re.compile(r"software\.amazon\.msk\.auth\.iam\.IAM(Client|OAuthBear
 _OIDC_CLASS = re.compile(
     r"org\.apache\.kafka\.common\.security\.oauthbearer\.(secured\.)?"
     r"(OAuthBearerLoginCallbackHandler|(Default|ClientCredentials)JwtRetriever)"
+    r"|io\.strimzi\.kafka\.oauth\.client\.JaasClientOauthLoginCallbackHandler"
 )
-_OIDC_OPTIONS = {"clientId": "client.id", "clientSecret": "client.secret", "scope": "scope"}
+_DEFAULT_CLASS = re.compile(
+    r"org\.apache\.kafka\.common\.security\.[a-z.]+\."
+    r"(DefaultSslEngineFactory|DefaultLogin|OAuthBearerRefreshingLogin|(OAuthBearer)?SaslClientCallbackHandler"
+    r"|(Default|Client)JwtValidator)"
+)
+_OIDC_OPTIONS = {
+    "clientId": "client.id",
+    "clientSecret": "client.secret",
+    "scope": "scope",
+    # Strimzi's names.
+    "oauth.client.id": "client.id",
+    "oauth.client.secret": "client.secret",
+    "oauth.scope": "scope",
+    "oauth.audience": "audience",
+    "oauth.token.endpoint.uri": "token.endpoint.url",
+}
+_EXTENSION = re.compile(r"(?:extension_|oauth\.sasl\.extension\.)(.+)")
+_OTHER_GRANT = re.compile(
+    r"oauth\.(((access|refresh)\.token|client\.assertion)(\.location)?|password\.grant\.username)"
+)
+_KERBEROS_OPTIONS = {"keyTab": "keytab", "principal": "principal", "serviceName": "service.name"}
 _IAM_OPTIONS = ("awsProfileName", "awsRoleArn", "awsRoleSessionName", "awsRoleExternalId", "awsStsRegion")
 _IAM_TUNING = ("awsDebugCreds", "awsMaxRetries", "awsMaxBackOffTimeMs", "awsAddDefaultProviders")
 
@@ -27,11 +48,12 @@ def convert_login(properties: dict[str, str]) -> dict[str, str]:
     AWS_MSK_IAM.
     """
     classes = {name: properties.pop(name) for name in list(properties) if name.endswith(".class")}
+    classes = {name: value for name, value in classes.items() if not _DEFAULT_CLASS.fullmatch(value)}
     for name, value in classes.items():
         if not (_IAM_CLASS.fullmatch(value) or _OIDC_CLASS.fullmatch(value)):
             raise UsageError(
-                f"{name} names a Java class that tierd cannot load; only the classes of Kafka's OIDC login and MSK's "
-                "IAM login are understood"
+                f"{name} names a Java class that tierd cannot load; only the classes of Kafka's and Strimzi's OIDC "
+                "logins and MSK's IAM login are understood"
             )
     text = properties.pop(JAAS, "")
     module, options = text.partition("=")[0], parse_options(text)
@@ -40,14 +62,20 @@ def convert_login(properties: dict[str, str]) -> dict[str, str]:
         _convert_iam(properties, options)
     elif "OAuthBearerLoginModule" in module or classes:
         _convert_oidc(properties, options)
-        return {name: value for name, value in options.items() if name.startswith("ssl.")}
+        unprefixed = {name.removeprefix("oauth."): value for name, value in options.items()}
+        return {name: value for name, value in unprefixed.items() if name.startswith("ssl.")}
+    elif "ScramLoginModule" in module and options.get("tokenauth", "").lower() == "true":
+        raise UsageError(f"{JAAS}: delegation tokens (tokenauth) are not supported; use a SCRAM user")
+    elif "Krb5LoginModule" in module:
+        for option in _KERBEROS_OPTIONS.keys() & options.keys():
+            properties.setdefault(f"sasl.kerberos.{_KERBEROS_OPTIONS[option]}", options[option])
     elif re.search(r"\b(Plain|Scram)LoginModule\b", module) and {"username", "password"} <= options.keys():
         properties.setdefault("sasl.username", options["username"])
         properties.setdefault("sasl.password", options["password"])
     elif text:
         raise UsageError(
             f"{JAAS} is understood only for PlainLoginModule and ScramLoginModule with a username and a password, "
-            "OAuthBearerLoginModule and IAMLoginModule"
+            "OAuthBearerLoginModule, Krb5LoginModule and IAMLoginModule"
         )
     return {}
 
@@ -70,10 +98,11 @@ def _convert_iam(properties: dict[str, str], options: dict[str, str]) -> None:
 
 
 def _convert_oidc(properties: dict[str, str], options: dict[str, str]) -> None:
-    for option in _OIDC_OPTIONS.keys() & options.keys():
+    if other := next(filter(_OTHER_GRANT.fullmatch, options), None):
+        raise UsageError(f"{JAAS}: {other} is not supported; use oauth.client.id and oauth.client.secret alone")
+    for option in sorted(_OIDC_OPTIONS.keys() & options.keys()):
         properties.setdefault(OAUTH + _OIDC_OPTIONS[option], options[option])
-    prefix = "extension_"
-    if extensions := [f"{name[len(prefix) :]}={value}" for name, value in options.items() if name.startswith(prefix)]:
+    if extensions := [f"{found[1]}={value}" for name, value in options.items() if (found := _EXTENSION.match(name))]:
         properties.setdefault(f"{OAUTH}extensions", ",".join(item.replace(",", r"\,") for item in extensions))
     properties.setdefault(f"{OAUTH}method", "oidc")
     require_client_credentials(properties)

@@ -16,7 +16,7 @@ from urllib.request import Request, urlopen
 import jwt
 
 from tierd.kafka_client.java_login import OAUTH
-from tierd.kafka_client.tls import create_trusting_context
+from tierd.kafka_client.tls import load_token_endpoint_tls
 from tierd.kafka_client.token_cache import Token, TokenUnavailable
 
 TIMEOUT_S = 10.0
@@ -28,7 +28,7 @@ class OidcClient:
     def __init__(self, properties: Mapping[str, str]) -> None:
         """Raises UsageError."""
         self._properties = properties
-        self._tls = create_trusting_context(properties, "https")
+        self._tls = load_token_endpoint_tls(properties)
         pairs = (item.partition("=") for item in re.split(r"(?<!\\),", properties.get(f"{OAUTH}extensions", "")))
         self.extensions = {name.strip(): value.strip().replace(r"\,", ",") for name, _, value in pairs if name.strip()}
 
@@ -47,17 +47,18 @@ class OidcClient:
             raise TokenUnavailable(f"{_FAILED}: the response is not an access token with an expiry") from None
 
     def _post(self) -> bytes:
-        client_id, secret, scope, url = (
+        client_id, secret, scope, audience, url = (
             self._properties.get(OAUTH + name, "")
-            for name in ("client.id", "client.secret", "scope", "token.endpoint.url")
+            for name in ("client.id", "client.secret", "scope", "audience", "token.endpoint.url")
         )
-        form = urlencode({"grant_type": "client_credentials"} | ({"scope": scope} if scope else {})).encode()
+        fields = {"grant_type": "client_credentials", "scope": scope, "audience": audience}
+        form = urlencode({name: value for name, value in fields.items() if value}).encode()
         try:
             request = Request(url, form, {"Accept": "application/json", "User-Agent": "tierd"})  # noqa: S310 (http or https)
             login = b64encode(f"{client_id}:{secret}".encode()).decode()
             request.add_unredirected_header("Authorization", f"Basic {login}")
             try:
-                with urlopen(request, timeout=TIMEOUT_S, context=self._tls) as response:  # noqa: S310
+                with urlopen(request, timeout=TIMEOUT_S, context=self._tls.current()) as response:  # noqa: S310
                     return bytes(response.read(_MAX_RESPONSE_BYTES))
             except HTTPError as error:
                 with error:

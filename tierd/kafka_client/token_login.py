@@ -6,7 +6,16 @@ from tierd.kafka_client.java_login import JAAS, OAUTH, has_client_credentials
 from tierd.kafka_client.msk_iam import IamSigner
 from tierd.kafka_client.token_cache import TokenCache
 
-_OIDC_NAMES = ("method", "client.id", "client.secret", "scope", "extensions", "token.endpoint.url", "sub.claim.name")
+_OIDC_NAMES = (
+    "method",
+    "client.id",
+    "client.secret",
+    "scope",
+    "audience",
+    "extensions",
+    "token.endpoint.url",
+    "sub.claim.name",
+)
 
 
 def is_oidc_property(name: str, value: str) -> bool:
@@ -15,18 +24,23 @@ def is_oidc_property(name: str, value: str) -> bool:
     return is_default_grant or (name.startswith(OAUTH) and name.removeprefix(OAUTH) in _OIDC_NAMES)
 
 
-def create_token_cache(properties: Mapping[str, str]) -> TokenCache | None:
-    """Return None unless the login is MSK's IAM, or OIDC with client credentials. Raises UsageError."""
-    if JAAS in properties:
-        return TokenCache(IamSigner(properties).sign)
-    if (
+def is_token_login(properties: Mapping[str, str]) -> bool:
+    """Return whether tierd obtains the tokens itself: for MSK's IAM, and for OIDC with client credentials."""
+    return JAAS in properties or (
         properties.get("security.protocol", "").upper().startswith("SASL")
         and properties.get("sasl.mechanism") == "OAUTHBEARER"
         and has_client_credentials(properties)
-        and all(is_oidc_property(name, value) for name, value in properties.items() if value and name.startswith(OAUTH))
-    ):
-        from tierd.kafka_client.oidc import OidcClient  # slow to import
+        and all(is_oidc_property(name, value) for name, value in properties.items() if name.startswith(OAUTH))
+    )
 
-        client = OidcClient(properties)
-        return TokenCache(client.fetch, client.extensions)
-    return None
+
+def create_token_cache(properties: Mapping[str, str]) -> TokenCache | None:
+    """Return None unless `is_token_login`. Raises UsageError."""
+    if not is_token_login(properties):
+        return None
+    if JAAS in properties:
+        return TokenCache(IamSigner(properties).sign)
+    from tierd.kafka_client.oidc import OidcClient  # slow to import
+
+    client = OidcClient(properties)
+    return TokenCache(client.fetch, client.extensions)

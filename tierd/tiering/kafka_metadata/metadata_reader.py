@@ -10,6 +10,7 @@ from typing import TypeVar
 from confluent_kafka import KafkaException
 
 from tierd.base.clock import Clock
+from tierd.base.errors import UsageError
 from tierd.config.source_policy import SourcePolicy
 from tierd.kafka_client.admin import ClusterUnavailable, describe_names
 from tierd.kafka_client.cluster_requests import SHARE, STREAMS, AccessResponses, classify_failure
@@ -74,7 +75,10 @@ class MetadataReader:
     async def run_in_thread(self, work: Callable[[], T]) -> T:
         if self._is_closed:
             raise ClusterUnavailable("tierd is shutting down")
-        return await asyncio.get_running_loop().run_in_executor(self._thread, work)
+        try:
+            return await asyncio.get_running_loop().run_in_executor(self._thread, work)
+        except UsageError as error:  # such as a store that was being written when this process started
+            raise ClusterUnavailable(f"cannot connect to the Kafka cluster: {error}") from None
 
     async def read(
         self,

@@ -36,6 +36,8 @@ _MIN_ALL_PIECES, _MIN_PARTITION_PIECES = 64, 25
 _MIN_SMALL_PIECE_BYTES = 16 << 10
 """A small partition may span as much time as a large one. It gets smaller pieces, so that it has its share of the first
 number or the second, whichever is less."""
+_MAX_WHOLE_PIECES = 4
+"""With many partitions, requests cost more than bytes, so a segment of up to this many pieces is read whole."""
 _ALL_PIECES = 262_144
 """How many pieces one segment of each partition may have in all, which bounds their memory."""
 _PIECE = struct.Struct("5q")
@@ -127,13 +129,13 @@ class InterleavedRead:
         ]
         unfinished, has_transactions = Counter(partition.index for partition in partitions), False
 
-        def start(partition: _Partition) -> Iterator[_Turn]:
+        def start(partition: _Partition) -> Iterator[tuple[int, _Turn]]:
             turns = self._plan_turns(partition, group, len(partitions))
             first = next(turns)
             partition.step = first[2]
-            return chain([first], turns)
+            return enumerate(chain([first], turns))
 
-        merged = heapq.merge(*group.imap(start, partitions), key=itemgetter(0))
+        merged = map(itemgetter(1), heapq.merge(*group.imap(start, partitions), key=_rank_turn))
         # Only the turns raise an outage. The read-ahead runs within the turn of a partition, which may end early.
         turns, ahead = tee(end_with_error(merged))
         downloads = ReadAhead(
@@ -216,7 +218,8 @@ class InterleavedRead:
             partition_bytes = step.size_bytes * (plan.stop - plan.start) // max(1, step.stop - step.start)  # estimated
             pieces = min(_MIN_ALL_PIECES // partitions, _MIN_PARTITION_PIECES)
             piece_bytes = min(piece_bytes, max(partition_bytes // pieces, _MIN_SMALL_PIECE_BYTES))
-        if step.size_bytes <= 2 * max(piece_bytes, step.row.remote.indexes_bytes):
+        whole_bytes = piece_bytes * (2 if partitions < _MIN_ALL_PIECES else _MAX_WHOLE_PIECES)
+        if step.size_bytes <= max(whole_bytes, 2 * step.row.remote.indexes_bytes):
             return None
         return group.submit(self._split, step, max(piece_bytes, step.size_bytes * partitions // _ALL_PIECES))
 
@@ -229,6 +232,12 @@ class InterleavedRead:
             if (part := piece.byte_range) is not None
         ]
         return _unpack_pieces(read, b"".join(rows)) if rows else [(read, latest_record_ms(read.row.remote))]
+
+
+def _rank_turn(numbered: tuple[int, _Turn]) -> tuple[int, int]:
+    """Partitions with equal timestamps alternate, so that a sender has batches for all its connections."""
+    number, (time_ms, _, _) = numbered
+    return time_ms, number
 
 
 def _unpack_pieces(read: SegmentRead, rows: bytes) -> _Pieces:

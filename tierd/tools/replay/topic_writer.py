@@ -7,7 +7,7 @@ from concurrent.futures import Future
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 from confluent_kafka import KafkaError, KafkaException
 
@@ -19,6 +19,7 @@ from tierd.storage.format.batch import encode_batch
 from tierd.storage.format.record_columns import RecordColumns
 from tierd.storage.format.records import Record
 from tierd.tools.replay.pacing import SendWindow
+from tierd.tools.replay.partition_queues import PartitionQueues
 from tierd.tools.replay.progress import Progress, ReplayKey, Span, encode_checkpoint, encode_checkpoint_key
 from tierd.tools.replay.span_joining import Cuts, SpanJoiner, summarize_progress
 from tierd.tools.replay.target_cluster import TargetCluster, TargetError
@@ -60,6 +61,13 @@ class WriterContext:
     """Of each topic that has been opened."""
 
 
+class _Change(NamedTuple):
+    partition: int
+    apply: Callable[[], None]
+    memory_bytes: int = 0
+    """Of its batch, if it sends one."""
+
+
 class TopicWriter:
     """The public methods are called from one thread, and raise TargetError once the topic has failed.
 
@@ -78,8 +86,9 @@ class TopicWriter:
         """As of the last call, where `_step` has those of the event loop."""
         self._joiner: SpanJoiner
         self._max_stored_entries = self._recent_spans = 0
-        self._queue: deque[Callable[[], None] | None] = deque()
+        self._queue: deque[_Change | None] = deque()
         """Changes of `_step`. The first None starts the writing, and the second ends it."""
+        self._backlog = PartitionQueues[Callable[[], None]]()
         self._has_changes, self._is_wake_up_due = asyncio.Event(), False
         self._fenced: Future[None] = Future()
         context.partitions[target.name] = target.partitions
@@ -121,14 +130,14 @@ class TopicWriter:
         self._raise_failure()
         self._context.window.acquire(self, memory_bytes, batch.count, batch.size_bytes)
         span = Span(batch.partition, batch.source_start, batch.source_stop, -1, -1, batch.count, batch.size_bytes)
-        self._put(partial(self._send, span, payload, memory_bytes, altered))
+        self._put(_Change(batch.partition, partial(self._send, span, payload, memory_bytes, altered), memory_bytes))
         self._positions[batch.partition] = batch.source_stop
 
     def advance(self, partition: int, position: int, skipped: Sequence[MissingRecords]) -> None:
         """Record that the partition is done below *position*, except for the *skipped* ranges."""
         self._raise_failure()
         if skipped or position > self._positions.get(partition, -1):
-            self._put(partial(self._advance, partition, position, tuple(skipped)))
+            self._put(_Change(partition, partial(self._advance, partition, position, tuple(skipped))))
             self._positions[partition] = position
 
     def end(self) -> None:
@@ -140,7 +149,7 @@ class TopicWriter:
         self.end()
         self._done.result()
 
-    def _put(self, change: Callable[[], None] | None) -> None:
+    def _put(self, change: _Change | None) -> None:
         if not self._done.done():
             self._queue.append(change)
             if change is None or not self._is_wake_up_due:
@@ -158,10 +167,16 @@ class TopicWriter:
         self._has_changes.set()
 
     async def _take(self) -> Callable[[], None] | None:
-        while not self._queue:
-            self._has_changes.clear()
-            await self._has_changes.wait()
-        return self._queue.popleft()
+        """Return the next change that is due, or a None of the queue once no change before it remains."""
+        while not self._backlog.ready:
+            if not self._queue or (self._queue[0] is None and self._backlog.waiting_count):
+                self._has_changes.clear()
+                await self._has_changes.wait()
+            elif (change := self._queue.popleft()) is None:
+                return None
+            else:
+                self._backlog.put(*change)
+        return self._backlog.ready.popleft()
 
     async def _run(self) -> None:
         try:
@@ -181,6 +196,7 @@ class TopicWriter:
                     await self._producer.close()
             self._context.window.close(self)
             self._queue.clear()
+            self._backlog = PartitionQueues()
 
     async def _write(self, stale_keys: Sequence[bytes]) -> None:
         await self._limit(self._producer.find_leaders([self._target.name, self._context.progress_topic]))
@@ -211,6 +227,9 @@ class TopicWriter:
         start = start if span.target_start < 0 else span.target_start
         self._step.spans[index] = span._replace(target_start=start, target_stop=stop)
         self._context.window.release(self, memory_bytes)
+        self._backlog.acknowledge(span.partition, memory_bytes)
+        if self._backlog.ready:
+            self._has_changes.set()
 
     def _advance(self, partition: int, position: int, skipped: Sequence[MissingRecords]) -> None:
         self._step.positions[partition] = position

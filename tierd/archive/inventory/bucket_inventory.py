@@ -16,7 +16,7 @@ from tierd.archive.inventory.claim_cache import ClaimCache
 from tierd.archive.inventory.document_cache import DocumentCache
 from tierd.archive.inventory.head_summary import HeadSummary, load_summary
 from tierd.archive.inventory.holder_index import HolderIndex
-from tierd.archive.inventory.object_lister import ObjectLister, SpilledListing
+from tierd.archive.inventory.object_lister import ObjectLister, SpilledListing, join_small_topics
 from tierd.archive.inventory.partition_scanner import PartitionInventory, PartitionScanner, RunsAfter
 from tierd.archive.inventory.scan_depth import ScanDepth
 from tierd.archive.inventory.spill_file import SpillFile
@@ -230,7 +230,8 @@ class BucketInventory:
             by_part = self._lister.list_folders(group, changed)
         elif folders is not None:  # a head may be newer than the search for folders
             others = set(folders.result()) - {_folder_of(keys, by_head[part]) for part in skipped}
-            by_part = self._lister.list_folders(group, {*others, *changed})
+            segments = {_folder_of(keys, head): head.entry_count for head in by_head.values()}
+            by_part = self._lister.list_folders(group, join_small_topics({*others, *changed}, segments))
         else:
             by_part = self._lister.list_bucket(group, skipped)
         self.deleted = tombstones

@@ -1,7 +1,8 @@
 """Lists the segment objects of many partitions into a spill file, so that memory does not limit a scan. Blocking."""
 
 import json
-from collections.abc import Collection, Iterable, Iterator
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from functools import partial
 from itertools import groupby, islice
@@ -9,6 +10,7 @@ from itertools import groupby, islice
 from tierd.archive.catalog.segment_loader import ListedSegment, group_segments
 from tierd.archive.inventory.spill_file import Spilled, SpillFile
 from tierd.archive.listing.folders import group_by_partition, list_partitions, list_topics
+from tierd.archive.listing.request_plan import is_small_topic
 from tierd.base.ids import PartitionId
 from tierd.config.topic_settings import MAX_PARTITIONS
 from tierd.remote.object_keys import Keys
@@ -17,6 +19,8 @@ from tierd.remote.store_factory import Bucket
 from tierd.remote.transfer.task_group import TaskGroup
 
 _MAX_CHUNK_OBJECTS = 3_000
+_FEW_PARTITIONS = 16
+"""This many are listed in parallel as fast as one."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,6 +101,22 @@ class ObjectLister:
                         raw = json.dumps([(info.key, info.size, info.etag, info.modified_ms) for info in batch])
                         chunk = _Chunk(key.topic, len(batch), fingerprint, self._spill.put(raw.encode()))
                     yield key.part, chunk
+
+
+def join_small_topics(wanted: Collection[str], segments: Mapping[str, int]) -> Iterator[str]:
+    """Yield the *wanted* partition folders, or the folder of a topic with many small partitions that are all wanted.
+
+    *segments* has the number of segments of each folder that has a head. Any other may be large.
+    """
+    by_topic = defaultdict(list)
+    for folder in sorted({*wanted, *segments}):
+        by_topic[folder.rstrip("/").rpartition("/")[0] + "/"].append(folder)
+    for topic_folder, folders in by_topic.items():
+        may_join = len(folders) > _FEW_PARTITIONS and all(item in wanted and item in segments for item in folders)
+        if may_join and is_small_topic(sum(segments[item] for item in folders), len(folders)):
+            yield topic_folder
+        else:
+            yield from (item for item in folders if item in wanted)
 
 
 def _take_chunk(objects: Iterator[ObjectInfo]) -> list[ObjectInfo]:

@@ -102,8 +102,8 @@ class BatchBuilder:
         if not self._rules.encodes:
             return self._encode(records, Codec.NONE)
         stored = _StoredBatches(records, data, entries)
-        is_thinned = 2 * len(records) < sum(stored.counts[stored.start + 1 : stored.stop - 1])  # so few are complete
-        batches = self._merge(stored, stored.start, stored.stop) if is_thinned else self._keep_or_merge(stored)
+        merges_all = stored.are_all_small or stored.are_thinned
+        batches = self._merge(stored, stored.start, stored.stop) if merges_all else self._keep_or_merge(stored)
         return batches if self._rules.is_paced else list(batches)
 
     def rebuild(self, records: RecordColumns, codec: int) -> Iterable[PreparedBatch]:
@@ -220,6 +220,15 @@ class _StoredBatches:
         self.counts = fields[12::_ENTRY_FIELDS]
         self.start = max(0, bisect_right(self._bases, self._offsets[0]) - 1)
         self.stop = max(self.start + 1, bisect_right(self._bases, self._offsets[-1]))
+
+    @property
+    def are_all_small(self) -> bool:
+        return max(self.sizes[self.start : self.stop], default=0) < min(_SMALL_BYTES.values())
+
+    @property
+    def are_thinned(self) -> bool:
+        """Whether a filter has left so few records that few batches are complete."""
+        return 2 * len(self._records) < sum(self.counts[self.start + 1 : self.stop - 1])
 
     def header(self, at: int) -> BatchHeader:
         return BatchHeader(*self._fields[at * _ENTRY_FIELDS : (at + 1) * _ENTRY_FIELDS - 2])

@@ -2,19 +2,23 @@
 
 import json
 from contextlib import closing
+from dataclasses import replace
 from functools import partial
 
 import pytest
 from confluent_kafka import Producer, ShareConsumer
 from confluent_kafka.admin import NewTopic
+from kio.schema.errors import ErrorCode
+from kio.schema.produce.v8 import response as produce_response
 from kio.schema.streams_group_heartbeat.v0.request import StreamsGroupHeartbeatRequest
 
 from kit.checkers.kafka_responses import KafkaConnection
 from kit.clients import group_protocols
+from kit.fault_injection.kafka_proxy import CREATE_TOPICS, PRODUCE, kafka_proxy_to
 from kit.harnesses import daemon_ops
 from kit.harnesses.cli import tierd
 from kit.harnesses.daemon_ops import until
-from kit.harnesses.replay import WAIT_S, SourceTopic, Target, topic_acl
+from kit.harnesses.replay import WAIT_S, SourceTopic, Target, contents, topic_acl
 from kit.harnesses.source_check import delete_records, produce
 from kit.servers import kafka, kafka_cluster
 from kit.servers.mirror_daemon import MirrorDaemon
@@ -24,6 +28,7 @@ pytestmark = [pytest.mark.e2e, pytest.mark.kafka]
 
 SETTINGS = {
     "authorizer.class.name": "org.apache.kafka.metadata.authorizer.StandardAuthorizer",
+    "controller.quota.window.num": "1",
     "super.users": "User:ANONYMOUS",
     "group.share.min.heartbeat.interval.ms": "200",
     "group.share.heartbeat.interval.ms": "200",
@@ -94,8 +99,65 @@ def test_acls_and_quotas_are_added_once(broker, tmp_path, capsys):
     access = replay()["access"]
     assert (access["acls"], access["quotas"], access["users_without_password"]) == (2, 1, ["app"])
     until("the broker has the ACLs", lambda: set(requests.describe_acls()) == acls)
-    assert requests.describe_quotas() == quotas
+    assert set(quotas) <= set(requests.describe_quotas())
     assert replay()["access"] == access | {"acls": 0, "quotas": 0}
+
+
+def test_topics_are_created_under_a_partition_quota(broker, tmp_path, capsys):
+    requests = ClusterRequests(Target(broker.address).properties, WAIT_S)
+    quota = '{"client-id": "limited"}', "controller_mutation_rate", 4.0
+    requests.alter_quotas([quota])
+    until("the broker has the quota", lambda: quota in requests.describe_quotas())
+    for name in "abc":
+        source = SourceTopic(tmp_path, 3, name)
+        source.fill(2, partition=2)
+    result = run_replay(capsys, source.url, broker.address, "--all", "-X", "client.id=limited")
+    assert result["records"] == 6
+    assert any("quota on new partitions" in note for note in result["notes"])
+
+
+def test_transient_refusals_of_other_services_lose_and_repeat_nothing(broker, tmp_path, capsys):
+    source = SourceTopic(tmp_path, name="refused")
+    for _ in range(8):
+        source.fill(2)
+    creation_errors = [ErrorCode.throttling_quota_exceeded]
+    batch_errors = [None, ErrorCode.corrupt_message, None, ErrorCode.unknown_producer_id]
+
+    def refuse_topics(request, response):
+        code = creation_errors.pop() if creation_errors else None
+        if any(item.name == "retention.bytes" for topic in request.topics for item in topic.configs):
+            code = code or ErrorCode.invalid_request
+        return replace(
+            response, topics=tuple(replace(row, error_code=code or row.error_code) for row in response.topics)
+        )
+
+    def refuse_batch(request):
+        if not (code := batch_errors and batch_errors.pop()):
+            return None
+        row = produce_response.PartitionProduceResponse(
+            index=0, error_code=code, base_offset=-1, log_start_offset=0, record_errors=()
+        )
+        topic = produce_response.TopicProduceResponse(name="refused", partition_responses=(row,))
+        return produce_response.ProduceResponse(responses=(topic,))
+
+    with kafka_proxy_to(broker.address, {PRODUCE: (8, 8)}) as proxy:
+        proxy.rewriters[CREATE_TOPICS], proxy.responders[PRODUCE] = refuse_topics, refuse_batch
+        result = run_replay(capsys, source.url, proxy.address, "refused")
+    assert not batch_errors
+    assert all(any(text in note for note in result["notes"]) for text in ("quota on new partitions", "retention.bytes"))
+    until(
+        "the records are visible", lambda: contents(Target(broker.address).read("refused")) == contents(source.records)
+    )
+
+
+@pytest.mark.parametrize(("share_ms", "is_share"), [(0, False), (2, True)])
+def test_reused_group_name_gets_the_type_that_was_used_last(broker, tmp_path, capsys, share_ms, is_share):
+    source = SourceTopic(tmp_path)
+    source.fill(10)
+    source.archive_groups(streams={"reused": 4}, share={"reused": 3}, share_ms=share_ms)
+    result = run_replay(capsys, source.url, broker.address, "t", "--groups", "--dry-run")
+    assert [row["share"] for row in result["groups"]] == [is_share]
+    assert any("a share group named reused" in note for note in result["notes"])
 
 
 def test_topic_that_became_compacted_keeps_its_history(broker, tmp_path, capsys):

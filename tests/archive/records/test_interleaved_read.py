@@ -221,3 +221,12 @@ def test_timestamp_in_the_far_future_does_not_hold_back_its_partition(tmp_path):
         events = interleave([archive.read("t", Selection())]).events()
         offsets = [event.records.offsets[0] for _, event in events if event and event.records]
     assert max(earlier - later for earlier, later in pairwise(offsets)) <= 1
+
+
+def test_partitions_with_equal_timestamps_alternate(tmp_path):
+    logs = partitions("a", 2)
+    for log in logs * 3:
+        log.data(T0_MS, 1)
+    with open_reader(bucket_of((log, list(pairwise(range(4)))) for log in logs), tmp_path) as archive:
+        events = interleave([archive.read("a", Selection())]).events()
+        assert [event.partition for _, event in events if event and event.records] == [0, 1] * 3

@@ -2,6 +2,7 @@
 
 The signature is computed from the definition of Signature Version 4, without botocore. The secret of the access key K
 is `secret-K`. The key of each accepted login is appended to `iam-logins`, next to the JWKS file.
+A file `iam-busy` there refuses one login, as MSK does above its limit of new connections.
 """
 
 import base64
@@ -45,6 +46,9 @@ def _main():
     def check(self, token):
         if "." in token:
             return check_jwt(self, token)
+        if (busy := self.files[0].with_name("iam-busy")).exists():
+            busy.unlink()
+            raise InvalidToken("Too many connects")
         try:
             key, expires_s = verify(token)
         except ValueError as error:

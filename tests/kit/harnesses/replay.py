@@ -80,17 +80,17 @@ class SourceTopic:
         raw = encode_groups(self._backups, rows)
         self.store.put(KEYS.numbered(Series.GROUPS, EPOCH, self._backups), raw, crc32c=crc32c(raw))
 
-    def archive_groups(self, *, streams, share, unarchived=()):
+    def archive_groups(self, *, streams, share, unarchived=(), share_ms=1):
         """Write a snapshot of Kafka's groups, each with an offset in partition 0."""
 
-        def to_rows(groups, metadata):
+        def to_rows(groups, metadata, commit_ms=1):
             return tuple(
-                GroupOffsets(group, (GroupOffset(self.name, self.topic_id, 0, offset, None, metadata, 1),))
+                GroupOffsets(group, (GroupOffset(self.name, self.topic_id, 0, offset, None, metadata, commit_ms),))
                 for group, offset in groups.items()
             )
 
         inventory = GroupInventory(
-            share_groups=to_rows(share, ""), streams_groups=frozenset(streams), unarchived=dict(unarchived)
+            share_groups=to_rows(share, "", share_ms), streams_groups=frozenset(streams), unarchived=dict(unarchived)
         )
         file = KafkaGroupFile(GroupFile(1, to_rows(streams, "stream time")), inventory=inventory)
         self._put_snapshot(KafkaSeries.GROUPS, encode_kafka_groups(file))

@@ -25,6 +25,7 @@ class ManagedCluster:
         self.policy, self.broker, self.requests = policy, dict(broker), 0
         self.broker_ids = list(range(brokers))
         self.only_default = only_default
+        self.allowed_partitions, self.validated_partitions = range(1000), 0
 
     def broker_settings(self):
         return self.broker
@@ -34,6 +35,8 @@ class ManagedCluster:
         self.requests += 1
         messages = {topic.name: self.policy(topic.requested) for topic in planned}
         messages |= {topic.name: "Wrong factor" for topic in planned if self.only_default and topic.requested_replicas}
+        messages |= {topic.name: "Wrong size" for topic in planned if topic.partitions not in self.allowed_partitions}
+        self.validated_partitions += sum(topic.partitions for topic in planned)
         return {name: KafkaError(KafkaError.POLICY_VIOLATION, text) for name, text in messages.items() if text}
 
     def format_error(self, error):
@@ -206,3 +209,19 @@ def test_retention_is_named_only_if_the_cleanup_policy_uses_it(policy, named):
     target, lacking = plan(archived)
     assert (target.requested["retention.ms"], list(lacking)) == ("-1", named)
     assert find_not_applied(archived, replace(target, settings={"cleanup.policy": policy, "retention.ms": "5"})) == []
+
+
+def test_validation_uses_little_of_a_partition_quota():
+    cluster = ManagedCluster(lambda asked: DIFFERENCE if DIFFERENCE in asked else None)
+    planned = plan_topics(cluster, dict.fromkeys("abcd", (15, archive({}))))
+    assert [topic.partitions for topic in planned.values()] == [15] * 4
+    assert cluster.validated_partitions <= 2 * 4 + 15
+
+
+@pytest.mark.parametrize("allowed", [range(10), range(3, 10)])
+def test_policy_on_partition_counts_judges_the_real_counts(allowed):
+    cluster = ManagedCluster()
+    cluster.allowed_partitions = allowed
+    planned = plan_topics(cluster, {str(count): (count, archive({})) for count in (5, 20, 30)})
+    assert {name for name, topic in planned.items() if isinstance(topic, StartRefused)} == {"20", "30"}
+    assert planned["5"].partitions == 5

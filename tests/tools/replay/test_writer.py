@@ -22,7 +22,7 @@ from tierd.kafka_client.broker_socket import BrokerSocket
 from tierd.storage.format.batch import encode_batch
 from tierd.storage.format.record_columns import RecordColumns
 from tierd.storage.format.records import Record
-from tierd.tools.replay import pacing, topic_writer, writer
+from tierd.tools.replay import pacing, partition_queues, topic_writer, writer
 from tierd.tools.replay.pacing import RateLimit
 from tierd.tools.replay.progress import Progress, ReplayKey, parse_history
 from tierd.tools.replay.target_cluster import TargetCluster, TargetError
@@ -327,3 +327,18 @@ def test_unavailable_coordinator_is_awaited_unless_brokers_are_missing(target, m
         monkeypatch.setattr(run.cluster, "broker_settings", describe_broker)
         run.writer.check([key_of("producer-absent")])
     assert settings
+
+
+@pytest.mark.slow
+@both_clients
+def test_checkpoints_omit_the_batches_that_are_held_back(target, properties, monkeypatch):
+    monkeypatch.setattr(partition_queues, "_FULL_BATCHES", 1)
+    monkeypatch.setattr(partition_queues, "_FULL_BYTES", 1)
+    monkeypatch.setattr(writer, "_COMMIT_INTERVAL_MS", 1)
+    with Run(target, properties) as run:
+        topic = run.open(name := run.create())
+        for number in range(24):
+            run.write(topic, number // 8, 2)
+        topic.wait()
+    run.assert_exact(name, topic)
+    assert run.stored(name).checkpoints > 1

@@ -31,6 +31,8 @@ class TargetGroups:
         """Return the offsets that each group has committed, by topic and partition."""
 
         def convert(result: Sequence[GroupOffset] | KafkaError) -> dict[tuple[str, int], int]:
+            if isinstance(result, KafkaError) and result.code() == KafkaError.GROUP_ID_NOT_FOUND:
+                return {}  # Apache Kafka reports no error for an unknown group
             return {(item.topic, item.partition): item.offset for item in _without_errors(result) if item.offset >= 0}
 
         def request(names: list[str]) -> dict[str, dict[tuple[str, int], int] | KafkaError]:
@@ -40,6 +42,8 @@ class TargetGroups:
 
     def have_members(self, groups: Iterable[str]) -> dict[str, bool | TargetError]:
         def convert(response: Future[Any]) -> bool | KafkaError:
+            if isinstance(result, KafkaError) and result.code() == KafkaError.GROUP_ID_NOT_FOUND:
+                return {}  # Apache Kafka reports no error for an unknown group
             if isinstance(group := attempt(response.result), KafkaError):
                 return False if group.code() == KafkaError.GROUP_ID_NOT_FOUND else group
             return bool(group.members)

@@ -13,7 +13,7 @@ from datetime import datetime, timedelta
 from itertools import repeat
 from pathlib import Path
 from types import UnionType
-from typing import Any, Literal, NamedTuple, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple, Self, TypeVar
 
 from tierd.archive.inventory.deleted_records import Deadline, DeletedRange
 from tierd.archive.inventory.temporary_inventory import open_inventory
@@ -21,7 +21,6 @@ from tierd.archive.records.archive_reader import ArchiveReader
 from tierd.archive.records.events import MissingCause, MissingRecords, MissingRecordsError
 from tierd.archive.records.listing import OffsetGap, PartitionInfo, TopicInfo
 from tierd.archive.records.not_covered import NotCovered, NotCoveredKind, summarize_not_covered
-from tierd.archive.records.reader import RecordReader
 from tierd.archive.records.selection import Selection
 from tierd.archive.records.unverified import summarize_unverified
 from tierd.base.clock import SystemClock
@@ -31,6 +30,9 @@ from tierd.config.model import Settings
 from tierd.config.times import parse_time_ms
 from tierd.remote.status.unverified import UnverifiedRange
 from tierd.storage.format.record_columns import Headers
+
+if TYPE_CHECKING:
+    from tierd.archive.records.reader import RecordReader
 
 __all__ = [
     "Archive",
@@ -159,7 +161,7 @@ class Archive:
     def _iter_records(
         self,
         topic: str,
-        reader: RecordReader,
+        reader: "RecordReader",
         on_missing: Callable[[MissingRecords], object] | None,
         on_not_covered: Callable[[NotCovered], object] | None,
         on_unverified: Callable[[UnverifiedRange], object] | None,

@@ -6,6 +6,7 @@ in `Manifest`.
 """
 
 import json
+import threading
 from dataclasses import dataclass
 from typing import Any
 
@@ -20,15 +21,12 @@ from tierd.remote.byte_range import ByteRange
 from tierd.remote.object_limits import MAX_MANIFEST_BYTES
 from tierd.remote.segment import chunk_index
 from tierd.remote.segment.chunk_index import ChunkIndex, FixedChunks, VariableChunks
+from tierd.remote.segment.epoch_start import EpochStart as EpochStart
 from tierd.remote.segment.index_bundle import IndexLayout
 
 VERSION = "1"
-
-
-@dataclass(frozen=True, slots=True)
-class EpochStart:
-    epoch: int
-    start: int
+_SCHEMA_LOCK = threading.Lock()
+"""The schema is built on first use, which pydantic does not make thread-safe."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -167,7 +165,7 @@ def _metadata_json(manifest: Manifest) -> dict[str, Any]:
 
 
 class _JsonModel(BaseModel):
-    model_config = ConfigDict(strict=True, alias_generator=to_camel)
+    model_config = ConfigDict(strict=True, alias_generator=to_camel, defer_build=True)
 
 
 class _RangeJson(_JsonModel):
@@ -240,6 +238,8 @@ def parse_manifest(raw: bytes, where: str) -> Manifest:
     """Parse a segment's `.rsm-manifest` object. Raise CorruptFile with the name of a field that is missing, has the
     wrong type or is out of range."""
     check_json_limits(raw, where, MAX_MANIFEST_BYTES)
+    with _SCHEMA_LOCK:
+        _ManifestJson.model_rebuild()  # does nothing the second time
     try:
         document = _ManifestJson.model_validate(_parse_json(raw, where))
         if document.version != VERSION:

@@ -9,7 +9,7 @@ from enum import StrEnum
 
 from tierd.base.ids import ID_CHARS, PartitionId, Uuid
 from tierd.base.offset_ranges import PendingGap
-from tierd.remote.segment.manifest import EpochStart
+from tierd.remote.segment.epoch_start import EpochStart
 from tierd.remote.status.gap_holders import GapHolder
 
 

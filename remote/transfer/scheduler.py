@@ -4,7 +4,6 @@ It has three parts: threads for blocking tasks (`workers.py`), a limit on the re
 a budget for buffers (`memory.py`). It needs no shutdown, because its threads exit when they are idle.
 """
 
-import asyncio
 from collections.abc import Awaitable, Callable, Iterable
 from itertools import islice
 from typing import TypeVar
@@ -43,6 +42,8 @@ class TransferScheduler:
 
     async def run(self, work: Callable[[], Result], priority: Priority = Priority.METADATA) -> Result:
         """Run *work* in a thread. Cancellation stops it only if it has not started."""
+        import asyncio  # the caller has loaded it; commands without an event loop start faster without it
+
         task = Task(work, priority)
         self._pool.submit(task)
         return await asyncio.wrap_future(task.future)
@@ -54,6 +55,8 @@ class TransferScheduler:
 
         After an error, start no further item, wait for those in progress, and raise the first error.
         """
+        import asyncio
+
         remaining = iter(items)
         running: set[asyncio.Future[object]] = set()
         finished: asyncio.Queue[asyncio.Future[object]] = asyncio.Queue()

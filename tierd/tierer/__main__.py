@@ -22,6 +22,8 @@ if __name__ == "__main__":
         # Each poll briefly creates several objects per partition. If collections moved those to the oldest generation,
         # they would cause a full collection several times a minute.
         gc.set_threshold(100_000)
+    else:
+        gc.set_threshold(10_000)  # with the default, collections take 2% of the time of many small uploads
     with loading_modules():
         if arguments.watch:
             from tierd.tierer.modes.watch import assemble_watch_mode as mode

@@ -18,7 +18,7 @@ from tierd.tiering.admin.why import Explanation, explain_retention, explain_uplo
 from tierd.tiering.core.bucket_usage import StoredRow
 from tierd.tiering.engine.base_tierer import BaseTierer
 from tierd.tiering.model.command_results import CommandResult
-from tierd.tiering.repair.gap_manager import GapRow
+from tierd.tiering.model.gap_rows import GapRow
 from tierd.tiering.retention.change_preview import ChangePreview
 from tierd.tiering.retention.emergency_drop import describe_dropped
 

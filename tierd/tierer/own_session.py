@@ -11,7 +11,7 @@ from tierd.remote.status.views import RemoteStatus
 from tierd.tierer import messages as m
 from tierd.tierer.client import TiererClient
 from tierd.tierer.local_state_cache import LocalStateCache
-from tierd.tiering.core.ownership import UNCLAIMED
+from tierd.tiering.model.initial_claim import UNCLAIMED
 from tierd.tiering.model.local_tier import LocalTier
 from tierd.tiering.model.options import OpenReport, OpenRequest
 from tierd.tiering.model.repairs import Repair

@@ -25,9 +25,9 @@ from tierd.remote.metadata.heads import Gap, read_head
 from tierd.remote.store_factory import Bucket
 from tierd.storage.view import LogSlice, PartitionView
 from tierd.tiering.model.command_results import Outcome
+from tierd.tiering.model.gap_rows import HOLE, MissingRange, find_holes, select_ranges, subtract_accepted
 from tierd.tiering.remote_reads import RemoteReader
 from tierd.tiering.remote_reads.range_fetcher import SegmentGone
-from tierd.tiering.repair.gap_manager import HOLE, MissingRange, find_holes, select_ranges, subtract_accepted
 
 
 def spans(missing: list[MissingRange]) -> list[tuple[int, int]]:

@@ -4,9 +4,9 @@ import json
 from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
+from typing import TYPE_CHECKING
 
 from tierd.archive.catalog.catalog import Catalog
-from tierd.archive.inventory.bucket_inventory import BucketInventory
 from tierd.archive.inventory.document_cache import DocumentCache
 from tierd.archive.listing.unverified_ranges import find_unverified_ranges
 from tierd.base.errors import CorruptFile
@@ -17,6 +17,9 @@ from tierd.remote.metadata.notices import NOTICE, Notice, list_notices
 from tierd.remote.status.notices import OpenNotice
 from tierd.remote.status.unverified import UnverifiedRange
 from tierd.remote.store_factory import Bucket
+
+if TYPE_CHECKING:
+    from tierd.archive.inventory.bucket_inventory import BucketInventory  # the broker needs only OpenNotices
 
 _OPEN_KEY = "open_notices"
 _PENDING_KEY = "pending_notices"
@@ -110,7 +113,7 @@ def read_unverified_ranges(bucket: Bucket, topic: str | None = None) -> tuple[Un
     return find_unverified_ranges(notice for notice in notices if topic in (None, notice.topic))
 
 
-def read_open_notices(inventory: BucketInventory) -> OpenNotices:
+def read_open_notices(inventory: "BucketInventory") -> OpenNotices:
     """Read the open notices after a scan of the whole bucket. Blocking. Raises RemoteUnavailable."""
     return find_open_notices(NoticeReader(inventory.bucket).read(), inventory.heads, inventory.bucket.url)
 

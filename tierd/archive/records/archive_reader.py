@@ -1,10 +1,14 @@
-"""The entry point for reading records from a bucket: finds topics and plans reads. Blocking."""
+"""The entry point for reading records from a bucket: finds topics and plans reads. Blocking.
+
+The record reader is imported by the first read, because a listing does not need it.
+"""
 
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from difflib import get_close_matches
 from types import MappingProxyType
+from typing import TYPE_CHECKING
 
 from tierd.archive.inventory.archive_contents import ArchiveContents, find_topic
 from tierd.archive.inventory.bucket_inventory import BucketInventory
@@ -16,7 +20,6 @@ from tierd.archive.records.key_lookup import look_up_key
 from tierd.archive.records.listing import ArchiveListing, list_topics
 from tierd.archive.records.not_covered import NotCovered, NotCoveredKind, find_not_covered, select_deleted
 from tierd.archive.records.partition_log import PartitionCut, load_partition_log
-from tierd.archive.records.reader import RecordReader
 from tierd.archive.records.selection import Selection
 from tierd.archive.records.unverified import select_unverified
 from tierd.archive.segments.stoppable_group import stoppable_group
@@ -27,6 +30,9 @@ from tierd.remote.metadata.kafka_topic_settings import read_kafka_topic_settings
 from tierd.remote.object_keys import TopicFileKey
 from tierd.remote.status.views import ArchivedTopic
 from tierd.remote.store_factory import advise_on_empty_location
+
+if TYPE_CHECKING:
+    from tierd.archive.records.reader import RecordReader
 
 
 class ArchiveReader:
@@ -100,8 +106,10 @@ class ArchiveReader:
 
     def read(
         self, name: str, selection: Selection, resume_at: Mapping[int, int] = MappingProxyType({})
-    ) -> RecordReader:
+    ) -> "RecordReader":
         """Plan a read. Raises UsageError for an unknown partition, and otherwise like `topic`."""
+        from tierd.archive.records.reader import RecordReader
+
         topic, contents = self.topic(name), self._scan(stored_names(name), self.read_depth)
         count = len(topic.partitions)
         numbers = range(count) if selection.partitions is None else sorted(set(selection.partitions))
@@ -124,6 +132,8 @@ class ArchiveReader:
 
         *first_offsets* has the first offset that it wrote of each partition, or its position if it wrote none.
         """
+        from tierd.archive.records.reader import RecordReader
+
         topic, contents = self.topic(name), self._scan(stored_names(name), self.read_depth)
         for number, first in first_offsets.items() if self.include_deleted else ():
             stop = min(first, topic.partitions[number].log_start) if number < len(topic.partitions) else 0

@@ -3,12 +3,14 @@
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from enum import StrEnum
-from typing import TypeVar
+from typing import TYPE_CHECKING, TypeVar
 
-from tierd.archive.records.batch_builder import PreparedBatch
 from tierd.base.errors import Archived, CorruptFile, TierdError
 from tierd.remote.errors import KeyMissing, NotFound, RequestRefused
 from tierd.storage.format.record_columns import RecordColumns
+
+if TYPE_CHECKING:
+    from tierd.archive.records.batch_builder import PreparedBatch
 
 T = TypeVar("T")
 
@@ -28,7 +30,7 @@ class RecordBlock:
     """Where to resume: every selected record below this offset has been yielded, or reported as missing."""
     prepared: tuple[RecordColumns, Formatter, bytes] | None = field(default=None, compare=False, repr=False)
     """Records that a decoding thread has formatted, its formatter, and the result."""
-    batches: Iterable[PreparedBatch] = field(default=(), compare=False, repr=False)
+    batches: Iterable["PreparedBatch"] = field(default=(), compare=False, repr=False)
     """The same records, if the read has `BatchRules`. Iterate only once."""
 
     def format(self, formatter: Formatter) -> bytes:

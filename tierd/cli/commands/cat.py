@@ -15,8 +15,9 @@ from tierd.archive.records.selection import Selection
 from tierd.base.errors import UsageError
 from tierd.base.exit_codes import Exit
 from tierd.cli.common.decode_options import Decoding, decode_options
+from tierd.cli.common.encoding_option import encoding_option
 from tierd.cli.common.parameter_types import ChoiceType, IntegerType
-from tierd.cli.common.read_notes import encoding_option, print_message, print_not_covered, print_unverified
+from tierd.cli.common.read_notes import print_message, print_not_covered, print_unverified
 from tierd.cli.common.record_options import archive_options, selection_options
 from tierd.cli.common.record_printer import RecordPrinter, pack_rows
 from tierd.tools.export.record_formats import Encoding, Template

@@ -1,4 +1,4 @@
-"""What the commands that read records share: the option --encoding, and messages about the read."""
+"""The messages about a read that the commands share."""
 
 import sys
 from collections.abc import Mapping, Sequence
@@ -7,19 +7,10 @@ import click
 
 from tierd.archive.records.not_covered import NotCovered, NotCoveredKind, summarize_not_covered
 from tierd.archive.records.unverified import summarize_unverified
-from tierd.cli.common.parameter_types import ChoiceType
 from tierd.remote.status.failures import printable
 from tierd.remote.status.unverified import UnverifiedRange
-from tierd.tools.export.record_formats import Encoding
 
 _MAX_MESSAGE_CHARS = 2000
-
-encoding_option = click.option(
-    "--encoding",
-    type=ChoiceType(Encoding),
-    default=Encoding.UTF8.value,
-    help="How keys and values are written; utf8 marks bytes that are not UTF-8. Default: utf8.",
-)
 
 
 def print_message(label: str, message: object) -> None:

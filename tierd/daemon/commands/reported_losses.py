@@ -5,7 +5,7 @@ from dataclasses import replace
 
 from tierd.broker.partitions.manager import PartitionManager
 from tierd.broker.partitions.repair_log import ReportedLoss
-from tierd.tiering.repair.gap_manager import GapRow
+from tierd.tiering.model.gap_rows import GapRow
 from tierd.web.control_socket import Request
 
 

@@ -14,11 +14,10 @@ from tierd.remote.status.failures import Operation, is_unavailability
 from tierd.remote.status.views import Claim, ClaimState
 from tierd.storage.view import PartitionView
 from tierd.tiering.core.failure_tracker import FailureTracker
+from tierd.tiering.model.initial_claim import UNCLAIMED
 from tierd.tiering.startup.run_record import Run, pending_detail
 
 log = logging.getLogger(__name__)
-
-UNCLAIMED = Claim(state=ClaimState.PENDING, epoch=0, detail="not opened yet")
 
 
 class Ownership(Protocol):

@@ -14,8 +14,7 @@ from tierd.remote.metadata.heads import Gap, read_head
 from tierd.remote.status.failures import BUCKET_ERRORS
 from tierd.tiering.core.context import TiererContext
 from tierd.tiering.metadata.publisher import MetadataPublisher
-from tierd.tiering.repair.gap_manager import (
-    GapManager,
+from tierd.tiering.model.gap_rows import (
     GapRow,
     MissingRange,
     accepted_row,
@@ -24,6 +23,7 @@ from tierd.tiering.repair.gap_manager import (
     subtract_accepted,
     unaccepted_row,
 )
+from tierd.tiering.repair.gap_manager import GapManager
 from tierd.tiering.upload.scheduler import UploadScheduler
 from tierd.watch.repair.gap_filler import GapFiller
 

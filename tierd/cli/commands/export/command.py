@@ -24,10 +24,11 @@ from tierd.base.exit_codes import Exit, exit_code_for
 from tierd.base.text import counted
 from tierd.cli.commands.export.report import TopicResult, report_topic, report_topics
 from tierd.cli.common.decode_options import Decoding, decode_options
+from tierd.cli.common.encoding_option import encoding_option
 from tierd.cli.common.options import dry_run_option, json_option
 from tierd.cli.common.output import progress_bars
 from tierd.cli.common.parameter_types import ChoiceType, GivenTime, PathOrBucketType, SizeType
-from tierd.cli.common.read_notes import encoding_option, print_message
+from tierd.cli.common.read_notes import print_message
 from tierd.cli.common.record_options import archive_options, selection_options
 from tierd.cli.common.topic_arguments import TopicArguments, topic_arguments
 from tierd.config.topic_settings import GIB

@@ -123,9 +123,20 @@ class SourceCluster:
             with warnings.catch_warnings(action="ignore", category=DeprecationWarning):
                 groups = self.admin.open().list_groups(timeout=self.admin.timeout_s)
         except KafkaException as error:
+            if error.args[0].code() == KafkaError._UNSUPPORTED_FEATURE:  # MSK Serverless lacks version 0
+                return self._list_all_groups(errors)
             errors.append(self.admin.format_error(error.args[0]))
             return set()
         return {str(group.id) for group in groups if group.state == _NOT_CLASSIC}
+
+    def _list_all_groups(self, errors: list[str]) -> set[str]:
+        try:
+            listing = self.requests.list_groups()
+        except RequestFailed as failure:
+            errors.append(str(failure))
+            return set()
+        errors += map(str, listing.failures)
+        return set(listing.groups)
 
     def _to_offsets(self, result: GroupResult) -> Mapping[TopicPartition, int] | ReadFailure:
         if isinstance(result, KafkaError):

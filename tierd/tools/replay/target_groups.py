@@ -42,8 +42,6 @@ class TargetGroups:
 
     def have_members(self, groups: Iterable[str]) -> dict[str, bool | TargetError]:
         def convert(response: Future[Any]) -> bool | KafkaError:
-            if isinstance(result, KafkaError) and result.code() == KafkaError.GROUP_ID_NOT_FOUND:
-                return {}  # Apache Kafka reports no error for an unknown group
             if isinstance(group := attempt(response.result), KafkaError):
                 return False if group.code() == KafkaError.GROUP_ID_NOT_FOUND else group
             return bool(group.members)

@@ -176,6 +176,7 @@ def test_replay_and_its_offset_reader_log_in_with_iam(load, secured, capsys, tmp
     source.fill(3)
     source.commit({"g": {0: 1}})
     address, file = load("IAM")["bootstrap.servers"], tmp_path / "client.properties"
+    (secured.folder / "iam-busy").touch()  # the first login is refused, as above MSK's limit of new connections
     done = tierd(
         capsys, "replay", "t", "--remote", source.url, "--bootstrap", address, "--client-config", file, "--groups"
     )

@@ -7,7 +7,6 @@ import struct
 import threading
 from collections.abc import Callable, Collection, Iterable, Mapping
 from concurrent.futures import Future
-from contextlib import nullcontext
 from itertools import islice
 from typing import Any, Final, NamedTuple, TypeVar
 
@@ -123,7 +122,9 @@ class KafkaAdmin:
             if (tokens := self._tokens) is not None:
                 tokens.get(self.timeout_s)  # the constructor would wait for ten seconds, and hide the cause
                 settings["oauth_cb"] = lambda _: (*tokens.get(), "", tokens.extensions)  # called without poll
-            with nullcontext({}) if tls is None else tls.open_for_librdkafka() as tls_settings:
+            if tls is None:
+                return kind(settings)
+            with tls.open_for_librdkafka() as tls_settings:
                 return kind(settings | tls_settings)
         except TokenUnavailable as error:
             raise KafkaException(KafkaError(KafkaError._AUTHENTICATION, str(error))) from None

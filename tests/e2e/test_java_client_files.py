@@ -136,7 +136,9 @@ def test_daemons_follow_a_renewal_and_every_command_takes_their_file(tmp_path, c
         (tmp_path / "empty").mkdir()
         for command in (
             ("verify", "--remote", url, "--source", source.tls, *login),
-            ("doctor", *unused, *cluster),
+            ("init", *unused, *cluster, "--dir", tmp_path / "etc"),
+            ("plan", "--config", tmp_path / "etc" / "tierd.toml"),
+            ("doctor", *unused, *cluster, "--listen", "127.0.0.1:0"),
             (*replay, "--to-topic", "batches", "--groups"),
             (*replay, "--to-topic", "librdkafka", "-X", "compression.type=none"),
         ):

@@ -65,11 +65,11 @@ from tierd.tiering.model.erasure import (
     RemainderKind,
     TopicLiveness,
 )
+from tierd.tiering.model.gap_rows import GapRow
 from tierd.tiering.model.kafka_resume import ContinuedLog, ResumePoint
 from tierd.tiering.model.mirror_options import SourceState, SourceTopic
 from tierd.tiering.model.options import OpenReport, OpenRequest, RunIdentity, TiererOptions
 from tierd.tiering.model.repairs import Repair, RepairKind
-from tierd.tiering.repair.gap_manager import GapRow
 from tierd.tiering.retention.change_preview import ChangedLog, ChangePreview, RemovedRange
 from tierd.tiering.retention.preview import PreviewRow, RetentionPreview
 from tierd.tiering.sweep.sweep_result import SweepResult, SweptRow

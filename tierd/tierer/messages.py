@@ -31,11 +31,11 @@ from tierd.tiering.core.bucket_usage import StoredRow, UsageRow
 from tierd.tiering.core.upload_pause import Pause, PauseResult
 from tierd.tiering.model.command_results import CommandProgress, CommandResult, KeyUsage
 from tierd.tiering.model.erasure import ErasePlan, EraseResult, EraseTarget, Erasure, LocalSegments
+from tierd.tiering.model.gap_rows import GapRow
 from tierd.tiering.model.kafka_resume import ContinuedLog, ResumePoint
 from tierd.tiering.model.mirror_options import SourceState
 from tierd.tiering.model.options import OpenReport, OpenRequest, TiererOptions
 from tierd.tiering.model.repairs import Repair
-from tierd.tiering.repair.gap_manager import GapRow
 from tierd.tiering.retention.change_preview import ChangedLog, ChangePreview
 from tierd.tiering.retention.preview import RetentionPreview
 from tierd.tiering.sweep.sweep_result import SweepResult

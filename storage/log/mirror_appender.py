@@ -3,6 +3,7 @@
 import logging
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Collection, Sequence
+from functools import partial
 from itertools import accumulate
 from operator import attrgetter
 
@@ -70,6 +71,11 @@ class MirrorAppender:
     def has_space(self) -> bool:
         """Whether the disk has space above its reserve, and enough for an append that it has refused."""
         return self._log._context.reserve._has_space(self._wanted_bytes)
+
+    def plan_first_sync(self) -> Callable[[], None]:
+        """Return the fsync of the first append at the log end, to run in any thread. Both raise DiskFull, OSError."""
+        target = self._log
+        return partial(target._load_outcomes().sync_name, target.directory, target._context.disk)
 
     def append(
         self,

@@ -65,6 +65,10 @@ class FetchedOutcomes:
                 file.fsync()
             self._size_bytes += len(entries) * _ENTRY.size
             self.entries.update(entries)
+        self.sync_name(directory, disk)
+
+    def sync_name(self, directory: Path, disk: Disk) -> None:
+        """Make the file's directory entry durable. Unlike the other methods, it may run in any thread."""
         if not self._is_name_durable:
             disk.fsync_dir(directory)
             self._is_name_durable = True

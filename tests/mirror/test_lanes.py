@@ -1,4 +1,4 @@
-"""Several connections to a distant broker, and the pauses while no partition is behind."""
+"""Several connections to a distant broker, the pauses while no partition is behind, and early rolls."""
 
 import asyncio
 from itertools import pairwise
@@ -8,7 +8,7 @@ import pytest
 from mirror.fake_source import FakeSource
 from mirror.running_mirror import RunningMirror
 from tierd.kafka_client.source_cluster import RequestFailed
-from tierd.mirror import fetch_limits, lane_policy
+from tierd.mirror import early_roll, fetch_limits, lane_policy
 from tierd.status.mirror_progress import FetchState
 
 BATCH_BYTES = 1000
@@ -205,3 +205,17 @@ def test_a_deletion_during_a_pause_leaves_only_the_busy_topic_unverified(followi
     mirror.source.topics.clear()
     mirror.advance()
     assert mirror.archive.unverified == [("t", len(mirror.values()), None, "unknown end")]
+
+
+# --- copy -------------------------------------------------------------------------------------------------------------
+def test_segments_are_rolled_once_before_the_catch_up_ends(start, monkeypatch):
+    monkeypatch.setattr(early_roll, "_MIN_TOTAL_LAG_OFFSETS", 1)
+    monkeypatch.setattr(early_roll, "_MIN_FETCHED_BYTES", 2 * BATCH_BYTES)
+    monkeypatch.setattr(early_roll, "_MIN_UNFINISHED_BYTES", 4 * BATCH_BYTES)
+    source = DistantSource()
+    for log, batches in zip(source.create("t", 3), (1, 3, 30), strict=True):
+        fill([log], batches)
+    mirror = start(source)
+    with pytest.raises(TimeoutError):
+        mirror.run(asyncio.wait_for(early_roll.roll_early(mirror.broker, mirror.mirror.progress), 8))
+    assert [mirror.log("t", number).view().active_base for number in range(3)] == [0, 3, 24]

@@ -255,7 +255,6 @@ def install():
     time.monotonic_ns = lambda: (kernel.now_us - START_US + 10**9) * 1000
     time.monotonic = threading._time = queue.time = lambda: (kernel.now_us - START_US + 10**9) / 1e6
     time.sleep = kernel.sleep
-    time.thread_time = lambda: 0
 
     threading.Lock = threading._allocate_lock = Lock
     threading.RLock, threading.Thread, threading.local = threading._PyRLock, Thread, Local

@@ -21,7 +21,7 @@ from tierd.kafka_client.source_cluster import (
     RequestFailed,
     TopicMetadata,
 )
-from tierd.mirror import lane_policy
+from tierd.mirror import early_roll, fetch_limits, lane_policy
 from tierd.mirror.topic_plan import _history_ids
 
 _OFFSET_OUT_OF_RANGE, _UNKNOWN_TOPIC, _LEADER_NOT_AVAILABLE, _NOT_LEADER = 1, 3, 5, 6
@@ -76,6 +76,8 @@ class Network:
 def connect_source(cluster, network, rng):
     batch_client.BatchClient = lambda _: SourceClient(cluster, network, rng)
     lane_policy._MIN_MEASURED_BYTES = 1
+    early_roll._MIN_TOTAL_LAG_OFFSETS = early_roll._MIN_FETCHED_BYTES = early_roll._MIN_UNFINISHED_BYTES = 1
+    fetch_limits._read_cpu_ms = lambda: 0
 
 
 @cache

@@ -15,6 +15,7 @@ from tierd.daemon.startup.settings_check import check_source_client
 from tierd.kafka_client import batch_client
 from tierd.kafka_client.client_properties import load_source_properties
 from tierd.kafka_client.source_cluster import SourceCluster
+from tierd.mirror.early_roll import roll_early
 from tierd.mirror.service import Mirror
 from tierd.remote.status.failures import Failure, Operation, printable
 from tierd.remote.status.unverified import UnverifiedOffsets
@@ -135,6 +136,7 @@ class Mirroring:
     async def _catch_up(self, timeout_ms: int | None, progress: Progress) -> Mapping[PartitionId, str]:
         """Run `Mirror.catch_up` and report its progress. Raise TimeoutError or TierdError."""
         fetching = asyncio.ensure_future(self.fetcher.catch_up())
+        rolling = asyncio.ensure_future(roll_early(self._broker, self.fetcher.progress))
         try:
             async with asyncio.timeout(None if timeout_ms is None else timeout_ms / 1000):
                 while not (await asyncio.wait({fetching}, timeout=_PROGRESS_INTERVAL_S))[0]:
@@ -143,6 +145,7 @@ class Mirroring:
             return fetching.result()
         finally:
             fetching.cancel()
+            rolling.cancel()
 
     def _describe_backlog(self) -> str:
         parts = self.fetcher.progress().partitions.values()

@@ -4,6 +4,7 @@ import asyncio
 import time
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager
+from pathlib import Path
 from typing import NamedTuple
 
 from tierd.base.clock import Clock
@@ -15,6 +16,7 @@ _MAX_REQUESTS = 24
 """Bounds the memory even if each response is one batch that exceeds the requested size."""
 _TOTAL_BYTES = 24 * 1024 * 1024
 _MAX_RESPONSE_BYTES = 8 * 1024 * 1024
+_SCHEDULER_STATISTICS = Path("/proc/thread-self/schedstat")
 _MAX_EXTRA_LANES = 24
 _RATE_LIMITED_MS = 10_000
 """Kafka averages a quota over about this time."""
@@ -32,7 +34,12 @@ class LoopUsage(NamedTuple):
 
 
 def _read_cpu_ms() -> float:
-    return time.thread_time() * 1000
+    """Return how long this thread has run, and on Linux also waited for a core."""
+    try:
+        waiting_ns = int(_SCHEDULER_STATISTICS.read_bytes().split()[1])
+    except (OSError, IndexError, ValueError):
+        waiting_ns = 0
+    return (time.thread_time_ns() + waiting_ns) / 1e6
 
 
 class FetchLimits:

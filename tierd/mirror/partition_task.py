@@ -145,11 +145,12 @@ class PartitionTask:
 
     def find_lasting_failure(self, earlier_failures: int) -> str | None:
         """Return why a command should not wait for this partition. It waits for an attempt after *earlier_failures*."""
-        reason = self.progress(is_retiring=False).reason
         if self.task is None or self.task.done():
-            return reason or "the partition is no longer fetched"
+            return self.progress(is_retiring=False).reason or "the partition is no longer fetched"
         is_lasting = self.partition.failures >= _MAX_AWAITED_FAILURES or self.partition.stalls >= _LASTING_STALLS
-        return reason if is_lasting and self.count_failures() != earlier_failures else None
+        if is_lasting and self.count_failures() != earlier_failures:
+            return self.progress(is_retiring=False).reason
+        return None
 
     def count_failures(self) -> int:
         return self.partition.failures + self.partition.stalls
@@ -222,6 +223,8 @@ class PartitionTask:
         logs, clock = self.broker.components.mirrored_logs, self.broker.partitions.clock
         check = ResumeCheck(partition, self._create_check(), logs, StartOffsets(self.state), self.archive, clock)
         position = await check.run(pause)
+        if partition.is_behind and position.offset == partition.local.log.log_end:
+            await logs.prepare_append(partition.local)
         if self._get_leadership() != leadership or self.source.is_refused:
             raise NotFetchable("the partition's leader has changed")
         partition.confirmed_epoch = partition.metadata.leader_epoch or 0

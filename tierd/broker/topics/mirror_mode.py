@@ -177,6 +177,16 @@ class MirroredLogs:
                     break
         return committed.keys() <= set(appender.in_source)
 
+    async def prepare_append(self, partition: Partition) -> None:
+        """Spare the event loop the fsync of the first append at the log end. Raise DiskFull or OSError."""
+        if not self._is_writable(partition):
+            return
+        try:
+            await self._partitions.changes.in_thread(self._appender(partition).plan_first_sync())
+        except OSError as error:
+            self._partitions.handle_error(partition, error, "append failed")
+            raise
+
     def append(
         self,
         partition: Partition,

@@ -1,10 +1,8 @@
-"""Mirrors of a real Kafka that requires TLS, logins, re-authentication and ACLs."""
+"""Mirrors of a real Kafka that requires TLS, logins, short sessions and ACLs."""
 
 import json
-import os
 import time
-from contextlib import contextmanager, suppress
-from pathlib import Path
+from contextlib import contextmanager
 from types import SimpleNamespace
 
 import jwt
@@ -21,6 +19,8 @@ from kit.harnesses.replay import Target
 from kit.ports import free_ports
 from kit.servers import kafka
 from kit.servers.mirror_daemon import MirrorDaemon
+from tierd.kafka_client.cluster_requests import ClusterRequests
+from tierd.kafka_client.source_cluster import AuthenticationFailed
 
 pytestmark = [pytest.mark.kafka, pytest.mark.e2e, pytest.mark.full]
 SESSION_S = 8
@@ -47,7 +47,9 @@ def source(tmp_path_factory):
         "ssl.truststore.location": authority.file,
         "listener.name.ssl.ssl.client.auth": "required",
         "ssl.principal.mapping.rules": "RULE:^CN=(.*?),.*$/$1/",
-        "sasl.enabled.mechanisms": "SCRAM-SHA-512,OAUTHBEARER",
+        "sasl.enabled.mechanisms": "PLAIN,SCRAM-SHA-256,SCRAM-SHA-512,OAUTHBEARER",
+        f"{prefix}.plain.sasl.jaas.config": f'{_PACKAGE}.plain.PlainLoginModule required user_mirror="{SECRET}";',
+        f"{prefix}.scram-sha-256.sasl.jaas.config": f"{_PACKAGE}.scram.ScramLoginModule required;",
         f"{prefix}.scram-sha-512.sasl.jaas.config": f"{_PACKAGE}.scram.ScramLoginModule required;",
         f"{prefix}.oauthbearer.sasl.jaas.config": f"{_PACKAGE}.oauthbearer.OAuthBearerLoginModule required;",
         f"{prefix}.oauthbearer.sasl.server.callback.handler.class": (
@@ -71,8 +73,8 @@ def source(tmp_path_factory):
 
     try:
         client = Target(broker.start().address)
-        scram = ScramCredentialInfo(ScramMechanism.SCRAM_SHA_512, 4096)
-        for user in ("mirror", "limited"):
+        for user, bits in (("mirror", 256), ("mirror", 512), ("limited", 512)):
+            scram = ScramCredentialInfo(ScramMechanism[f"SCRAM_SHA_{bits}"], 4096)
             change = UserScramCredentialUpsertion(user, scram, SECRET.encode())
             client.admin.alter_user_scram_credentials([change])[user].result()
         with token_endpoint(authority, issue_token) as issuer:
@@ -112,16 +114,6 @@ def await_records(mirror, topic, count):
     until("the records are mirrored", lambda: len(client.read(topic).get(0, ())) == count)
 
 
-def connections(pid, port):
-    """Return the sockets of the process that are connected to *port*."""
-    links = set()
-    for link in Path(f"/proc/{pid}/fd").iterdir():
-        with suppress(FileNotFoundError):
-            links.add(os.readlink(link))
-    rows = [line.split() for line in Path(f"/proc/{pid}/net/tcp").read_text().splitlines()]
-    return links & {f"socket:[{row[9]}]" for row in rows if row[2].endswith(f":{port:04X}")}
-
-
 @pytest.mark.parametrize("login", ["certificate", "scram", "oauth"])
 def test_mirror_outlives_its_sessions_and_needs_only_the_documented_acls(source, tmp_path, login):
     topic = f"orders-{login}"
@@ -141,9 +133,8 @@ def test_mirror_outlives_its_sessions_and_needs_only_the_documented_acls(source,
     with mirroring(source, tmp_path / "m", port, properties[login]) as mirror:
         await_records(mirror, topic, 10)
         if port == source.sasl:
-            before, expiry_s = connections(mirror.pid, port), time.time() + 2 * SESSION_S
+            expiry_s = time.time() + 2 * SESSION_S
             until("the first token and two sessions have expired", lambda: time.time() > expiry_s)
-            assert before & connections(mirror.pid, port), "no connection has re-authenticated"
         produce(source, topic, 10, 20)
         with source.client.consumer(f"billing-{login}") as consumer:
             consumer.commit(offsets=[TopicPartition(topic, 0, 7)], asynchronous=False)
@@ -151,7 +142,22 @@ def test_mirror_outlives_its_sessions_and_needs_only_the_documented_acls(source,
         status = mirror.status()
         assert (mirror.partition(topic)["copied_to"], status["bucket"]["notes"], status["problems"]) == (20, [], [])
         assert f"billing-{login}" in mirror.run_command("groups").stdout
+    assert f"broker 127.0.0.1:{port}" not in mirror.log.read_text(), "a request has failed"
     assert "User:mirror is Denied" not in source.broker.log.read_text()
+
+
+@pytest.mark.parametrize("mechanism", ["PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512"])
+def test_only_the_right_password_logs_in(source, mechanism):
+    properties = {
+        "bootstrap.servers": f"127.0.0.1:{source.sasl}",
+        "security.protocol": "SASL_SSL",
+        "ssl.ca.location": str(source.authority.file),
+        "sasl.mechanism": mechanism,
+        "sasl.username": "mirror",
+    }
+    assert not ClusterRequests(properties | {"sasl.password": SECRET}, 60).list_groups().failures
+    with pytest.raises(AuthenticationFailed, match=f"refused the {mechanism} login"):
+        ClusterRequests(properties | {"sasl.password": "wrong"}, 60).list_groups()
 
 
 def test_missing_acls_are_reported_and_take_effect_when_granted(source, tmp_path):

@@ -12,6 +12,7 @@ import pytest
 from confluent_kafka.admin import AdminClient, NewTopic
 
 from kit.clients import transactions
+from kit.fault_injection.kafka_proxy import kafka_proxy_to
 from kit.harnesses.daemon_ops import until
 from kit.servers import secured_daemon
 from tierd.base.errors import UsageError
@@ -343,6 +344,11 @@ def test_invalid_bootstrap_servers(servers):
         BatchClient({"bootstrap.servers": servers})
 
 
+def test_bootstrap_server_spellings():
+    client = BatchClient({"bootstrap.servers": "a, SSL://b:1,[::1]:2,[::2],::3"})
+    assert set(client._bootstrap) == {("a", 9092), ("b", 1), ("::1", 2), ("::2", 9092), ("::3", 9092)}
+
+
 def test_metadata_moves_to_another_server_if_it_stays_the_same_after_a_failure(source):
     (part,) = source.create()
     client, other = source.client, ("localhost", int(source.address.rpartition(":")[2]))
@@ -374,6 +380,46 @@ def test_response_by_name_from_another_cluster_is_refused(source):
     source.client._metadata = replace(source.client._metadata, cluster_id="earlier")
     with pytest.raises(RequestFailed, match="belongs to another cluster"):
         source.fetch({part._replace(topic_id=NO_ID): FetchPosition(0)})
+
+
+def test_cluster_id_is_checked_once_per_socket_without_topic_ids(source, runner):
+    (part,) = source.create()
+    source.write(b"a")
+    positions = {part._replace(topic_id=NO_ID): FetchPosition(0)}
+    with (
+        kafka_proxy_to(source.address, {ApiKey.METADATA: (0, 8)}) as proxy,
+        closing(BatchClient({"bootstrap.servers": proxy.address})) as client,
+    ):
+        runner.run(client.fetch_metadata())
+        for _ in range(3):
+            assert runner.run(client.fetch(source.leader, positions, 0, MIB)).partitions
+        assert proxy.requests[ApiKey.METADATA, 8] == 2
+
+        proxy.rewriters[ApiKey.METADATA] = lambda _, response: replace(response, cluster_id="other")
+        proxy.disconnect()
+        for reason in ("closed|reset", "another cluster", "another cluster"):
+            with pytest.raises(RequestFailed, match=reason):
+                runner.run(client.fetch(source.leader, positions, 0, MIB))
+
+
+def test_broker_that_has_no_topic_ids_yet_is_accepted(source, runner, monkeypatch):
+    (part,) = source.create()
+    limit_version(monkeypatch, ApiKey.METADATA, 8)
+    with closing(BatchClient({"bootstrap.servers": source.address})) as client:
+        runner.run(client.fetch_metadata())
+        assert runner.run(client.list_offsets(source.leader, OffsetKind.LOG_START, {part: None}))[part].error == 0
+
+
+def test_lane_has_its_own_session_and_closes_it(source, fetches):
+    first, second = source.create(2)
+    source.fetch({first: FetchPosition(0)})
+    for _ in range(2):
+        source.run(source.client.open_lane(source.leader, 1))
+        result = source.run(source.client.fetch(source.leader, {second: FetchPosition(0)}, 0, MIB, lane=1))
+        assert list(result.partitions) == [second]
+        source.run(source.client.close_lane(source.leader, 1))
+    source.fetch({})
+    assert [request.session_epoch for request in fetches] == [0, 0, -1, 0, -1, 1]
 
 
 def test_full_request_puts_the_partitions_that_advanced_last():

@@ -70,6 +70,16 @@ def test_endless_varint():
         fetch_metadata({ApiKey.METADATA: bytes(5) + b"\xff" * 10_000}, metadata_version=9)
 
 
+def test_array_that_is_longer_than_the_response():
+    with pytest.raises(RequestFailed, match="array of 2147483647 elements"):
+        fetch_metadata({ApiKey.METADATA: struct.pack(">ii", 0, 2**31 - 1)})
+
+
+def test_api_versions_that_are_malformed_in_every_version():
+    with pytest.raises(RequestFailed, match="not in the Kafka protocol"):
+        fetch_metadata({ApiKey.API_VERSIONS: b"\0"})
+
+
 def test_only_a_fetch_response_may_be_as_large_as_a_batch():
     async def announce(writer):
         writer.write(struct.pack(">i", 100 << 20))

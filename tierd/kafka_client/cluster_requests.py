@@ -34,7 +34,7 @@ STREAMS: Final = "streams"
 NO_START_OFFSET: Final = -1
 """Kafka's response for a share partition without stored state, and in some releases if it cannot read that state."""
 
-_OFFSET_COMMIT: Final = ApiKey.OFFSET_COMMIT, range(5, 10)
+_OFFSET_COMMIT: Final = ApiKey.OFFSET_COMMIT, range(3, 10)
 _OFFSET_FETCH: Final = ApiKey.OFFSET_FETCH, range(2, 8)
 _FIND_COORDINATOR: Final = ApiKey.FIND_COORDINATOR, range(1, 4)
 _LIST_GROUPS: Final = ApiKey.LIST_GROUPS, range(1, 6)

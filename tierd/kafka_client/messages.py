@@ -7,6 +7,7 @@ own decoder trusts the array lengths of a frame and refuses unknown error codes.
 import dataclasses
 import io
 import struct
+import threading
 from collections.abc import Callable, Mapping, Sequence
 from functools import cache
 from typing import Any, Final, NamedTuple
@@ -27,6 +28,9 @@ DECODE_ERRORS: Final = (BadFrame, struct.error, IndexError, ValueError)
 _HEADER: Final = struct.Struct(">hhi")  # API key, version, correlation id
 _MAX_ELEMENTS: Final = 2_500_000
 """The array elements in the metadata of about 300,000 partitions."""
+
+_import_lock: Final = threading.Lock()
+"""kio's packages import their own modules, so a concurrent import could return one that is half initialized."""
 
 Api = tuple[int, range]
 """An API key, and the versions that the client can use."""
@@ -70,7 +74,7 @@ def build_request(api: Api, **fields: object) -> Request:
     api_key, versions = api
 
     def encode_body(version: int) -> list[bytes]:
-        entity = load_request_schema(api_key, version)
+        entity, _ = _load_schemas(api_key, version)
         body = io.BytesIO()
         entity_writer(entity)(body, _build_entity(entity, fields))
         return [body.getvalue()]
@@ -97,7 +101,8 @@ def strip_header(frame: memoryview, api_key: int, version: int, correlation_id: 
 def decode_response(response: Response) -> Any:
     """Return kio's message, which has only the fields of its version. Raises DECODE_ERRORS."""
     cursor = DecodeCursor(response.body, 0, _MAX_ELEMENTS)
-    return _load_reader(response.api_key, response.version)(cursor)
+    _, entity = _load_schemas(response.api_key, response.version)
+    return get_reader(entity)(cursor)
 
 
 def read_throttle_ms(response: Response) -> int:
@@ -109,8 +114,10 @@ def read_throttle_ms(response: Response) -> int:
 
 
 @cache
-def _load_reader(api_key: int, version: int) -> Callable[[DecodeCursor], Any]:
-    return get_reader(load_response_schema(api_key, version))
+def _load_schemas(api_key: int, version: int) -> tuple[type[Any], type[Any]]:
+    """Import the classes of the request and the response."""
+    with _import_lock:
+        return load_request_schema(api_key, version), load_response_schema(api_key, version)
 
 
 def _name_api(api_key: int) -> str:
@@ -119,7 +126,7 @@ def _name_api(api_key: int) -> str:
 
 def _is_flexible(api_key: int, version: int) -> bool:
     """The table of tierd's broker saves importing the schema of a Fetch."""
-    return is_flexible(api_key, version) if api_key in API else load_request_schema(api_key, version).__flexible__
+    return is_flexible(api_key, version) if api_key in API else _load_schemas(api_key, version)[0].__flexible__
 
 
 def _build_entity(entity: type[Any], fields: Mapping[str, Any]) -> Any:

@@ -63,7 +63,7 @@ class MirrorProgress:
     error: str | None = None
     """Why the source is unreachable or refused."""
     is_refused: bool = False
-    """The bootstrap servers belong to another cluster."""
+    """The bootstrap servers belong to another cluster, or their protocol is too old."""
     fetched_bytes: int = 0
     """The bytes of record batches received since startup."""
     throttled_ms: int = 0

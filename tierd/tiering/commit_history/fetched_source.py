@@ -128,7 +128,7 @@ class FetchedOffsetsTopic:
 
 
 def _create_client(properties: Mapping[str, str]) -> SourceCluster:
-    from tierd.kafka_client.batch_client import BatchClient  # kafka-python is slow to import
+    from tierd.kafka_client.batch_client import BatchClient  # loads kio, which the tierer starts without
 
     return BatchClient(properties)
 

@@ -9,7 +9,7 @@ import venv
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
-TEST_REQUIREMENTS = ("pytest", "pytest-timeout", "hypothesis", "moto[s3]", "flask", "flask-cors")
+TEST_REQUIREMENTS = ("pytest", "pytest-timeout", "hypothesis", "kafka-python", "moto[s3]", "flask", "flask-cors")
 TESTS = ("tests/e2e/test_main_path.py", "tests/e2e/test_kafka_connections.py", "tests/remote/azure")
 
 

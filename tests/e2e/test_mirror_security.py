@@ -119,7 +119,8 @@ def test_mirror_outlives_its_sessions_and_needs_only_the_documented_acls(source,
     topic = f"orders-{login}"
     allow(source, "mirror", "TOPIC", topic, "READ", "DESCRIBE_CONFIGS")
     allow(source, "mirror", "GROUP", "*", "DESCRIBE")
-    allow(source, "mirror", "BROKER", "kafka-cluster", "DESCRIBE")
+    allow(source, "mirror", "BROKER", "kafka-cluster", "DESCRIBE", "DESCRIBE_CONFIGS")
+    allow(source, "mirror", "TOPIC", "__consumer_offsets", "READ")
     source.client.create(topic)
     produce(source, topic, 0, 10)
     issued = source.authority.sign("mirror")

@@ -62,7 +62,7 @@ def test_mirror_refuses_the_versions_of_event_hubs(event_hubs, mirror):
     reason = "it supports Fetch v4 to v6, and tierd needs v10"
     until("status has the reason", lambda: reason in mirror.status()["source"]["error"])
     assert mirror.status()["source"]["error"].startswith("cannot use the source cluster")
-    assert reason in mirror.run_command("copy", "--wait", "--roll", expect=1).stderr
+    assert reason in mirror.run_command("copy", "--wait", "--roll", expect=5).stderr
 
 
 @pytest.mark.programs

@@ -10,9 +10,9 @@ from kio.serial import entity_reader
 from tierd.base.ids import Uuid
 from tierd.kafka_client.fetch_request import FETCH_VERSIONS, FetchRequest
 from tierd.kafka_client.fetch_session import SessionRequest
-from tierd.kafka_client.messages import Response, choose_version, decode_response, read_throttle_ms
+from tierd.kafka_client.messages import Response, build_request, choose_version, decode_response, read_throttle_ms
 from tierd.kafka_client.produce_codec import decode_produce_response
-from tierd.kafka_client.source_cluster import FetchPosition, SourcePartition, UnsupportedRequest
+from tierd.kafka_client.source_cluster import FetchPosition, RequestFailed, SourcePartition, UnsupportedRequest
 from tierd.wire.api_versions import ApiKey
 from tierd.wire.generic_codec import encode_control, make_response
 
@@ -26,6 +26,11 @@ def test_highest_common_version_is_chosen(offered, chosen):
 def test_no_common_version(offered):
     with pytest.raises(UnsupportedRequest, match="Metadata"):
         choose_version((ApiKey.METADATA, range(4, 9)), {ApiKey.METADATA: offered})
+
+
+def test_value_that_does_not_fit_fails_the_request():
+    with pytest.raises(RequestFailed, match="does not fit into FindCoordinatorRequest v1"):
+        build_request((ApiKey.FIND_COORDINATOR, range(1, 2)), key="g" * 40_000).encode_body(1)
 
 
 def test_unknown_error_code_and_tagged_field_are_decoded():

@@ -44,7 +44,8 @@ _IAM_CONNECTIONS_PER_S: Final = 3
 """MSK's smallest brokers accept four."""
 _IAM_RETRY_DELAYS_S: Final = (1.0, 1.0)
 """MSK reports too many new connections, including those of other clients, as a failed login."""
-_FAILURES: Final = (OSError, UnicodeError, TierdError)
+_FAILURES: Final = (OSError, ValueError, OverflowError, TierdError)
+"""The socket module raises the middle two for an invalid address, which a broker may advertise."""
 
 _pacer: Final = ConnectionPacer()
 """Shared by all clients of the process."""

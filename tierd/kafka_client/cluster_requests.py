@@ -12,8 +12,9 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 
 from tierd.base.errors import UsageError
 from tierd.base.ids import TopicPartition
+from tierd.kafka_client.connection_settings import UnsupportedProperty
 from tierd.kafka_client.group_offset_client import GroupOffset
-from tierd.kafka_client.source_cluster import AuthenticationFailed, RequestFailed, UnsupportedRequest, error_name
+from tierd.kafka_client.source_cluster import RequestFailed, UnsupportedRequest, error_name
 from tierd.remote.metadata.acl_quota_files import AclRow, QuotaRow
 from tierd.remote.metadata.kafka_access import UserRow
 from tierd.remote.metadata.kafka_read_state import ReadState
@@ -218,15 +219,10 @@ class ClusterRequests:
             finally:
                 client.disconnect()
 
-        try:
-            return asyncio.run(connect_and_work(self._open()))
-        except AuthenticationFailed:
-            self._client = None  # the next call reads the certificates again
-            raise
+        return asyncio.run(connect_and_work(self._open()))
 
     def _open(self) -> "KioClient":
-        from tierd.kafka_client.connection_settings import UnsupportedProperty  # slow to import
-        from tierd.kafka_client.kio_client import KioClient
+        from tierd.kafka_client.kio_client import KioClient  # loads kio, which the tierer starts without
 
         try:
             self._client = self._client or KioClient(self._properties, self._timeout_s)

@@ -15,8 +15,9 @@ from typing import Any, Final, NamedTuple
 from kio.index import load_request_schema, load_response_schema
 from kio.schema.index import api_key_map
 from kio.serial import entity_writer
+from kio.serial.errors import SerialError
 
-from tierd.kafka_client.source_cluster import UnsupportedRequest
+from tierd.kafka_client.source_cluster import RequestFailed, UnsupportedRequest
 from tierd.wire.api_versions import API, ApiKey, is_flexible
 from tierd.wire.errors import BadFrame
 from tierd.wire.primitives import I32, skip_tags, string
@@ -76,7 +77,10 @@ def build_request(api: Api, **fields: object) -> Request:
     def encode_body(version: int) -> list[bytes]:
         entity, _ = _load_schemas(api_key, version)
         body = io.BytesIO()
-        entity_writer(entity)(body, _build_entity(entity, fields))
+        try:
+            entity_writer(entity)(body, _build_entity(entity, fields))
+        except (SerialError, struct.error) as error:
+            raise RequestFailed(f"a value does not fit into {entity.__name__} v{version}: {error}") from None
         return [body.getvalue()]
 
     return Request(api_key, versions, encode_body)

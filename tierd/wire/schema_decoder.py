@@ -24,6 +24,7 @@ MAX_ELEMENTS: Final = 100_000
 
 _MAX_DURATION: Final = datetime.timedelta(days=999_999_998)
 _UUID_BYTES: Final = 16
+_SHORT_INT32_ARRAYS: Final = tuple(struct.Struct(f">x{count}i") for count in range(8))
 _ERROR_CODES: Final = {int(error): error for error in KioErrorCode}
 
 
@@ -229,7 +230,9 @@ def _make_reader(entity: type[Any]) -> Reader:
 
     def read(source: DecodeCursor) -> Any:
         values = {name: read_field(source) for name, read_field in plain}
-        if flexible:
+        if flexible and source.frame[source.position] == 0:  # no tagged fields
+            source.position += 1
+        elif flexible:
             _read_tags(source, tagged, values)
         return entity(**values)
 
@@ -262,6 +265,22 @@ def _field_reader(spec: FieldSpec, flexible: bool) -> Reader:
                 raise BadFrame(f"{spec.name} is null")
             return None
         return tuple([element(source) for _ in range(count)])
+
+    return _short_int32_array_reader(read) if flexible and spec.kafka_type == "int32" else read
+
+
+def _short_int32_array_reader(read_any: Reader) -> Reader:
+    """Add a fast path to the reader of a compact array. Metadata has three lists of replicas for each partition."""
+
+    def read(source: DecodeCursor) -> Any:
+        count = source.frame[source.position] - 1
+        if not 0 <= count < len(_SHORT_INT32_ARRAYS) or count > source.elements:
+            return read_any(source)
+        code = _SHORT_INT32_ARRAYS[count]
+        values = code.unpack_from(source.frame, source.position)
+        source.position += code.size
+        source.elements -= count
+        return values
 
     return read
 

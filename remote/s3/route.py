@@ -1,8 +1,10 @@
 """Finds out from botocore where a bucket's requests go, and signs requests for that destination."""
 
+import hmac
 import re
 import threading
 from dataclasses import dataclass, field
+from functools import lru_cache
 from typing import Any
 from urllib.parse import urlsplit
 
@@ -101,6 +103,11 @@ class _Signer(S3SigV4Auth):
     def payload(self, request: Any) -> str:
         return UNSIGNED_PAYLOAD
 
+    def signature(self, string_to_sign: str, request: Any) -> Any:
+        signer = _derive_signer(self.credentials.secret_key, self.credential_scope(request)).copy()
+        signer.update(string_to_sign.encode())
+        return signer.hexdigest()
+
     def headers_to_sign(self, request: Any) -> Any:
         headers = {name.lower(): value for name, value in request.headers.items()}
         return {name: headers[name] for name in sorted(headers) if name not in SIGNED_HEADERS_BLACKLIST}
@@ -112,3 +119,12 @@ class _Signer(S3SigV4Auth):
         headers = self.headers_to_sign(request)
         lines = "".join([f"{name}:{' '.join(value.split())}\n" for name, value in headers.items()])
         return "\n".join((request.method, request.path, request.query, lines, ";".join(headers), UNSIGNED_PAYLOAD))
+
+
+@lru_cache(maxsize=4)
+def _derive_signer(secret_key: str, scope: str) -> hmac.HMAC:
+    """Return an HMAC with SigV4's signing key, which changes daily. Callers must copy it."""
+    key = f"AWS4{secret_key}".encode()
+    for name in scope.split("/"):
+        key = hmac.digest(key, name.encode(), "sha256")
+    return hmac.new(key, digestmod="sha256")

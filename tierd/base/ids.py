@@ -56,5 +56,8 @@ class PartitionId:
     topic_id: Uuid
     partition: int
 
+    def __hash__(self) -> int:
+        return hash(((self.topic_id.raw,), self.partition))  # the generated method would also call that of `Uuid`
+
     def __str__(self) -> str:
         return f"{self.topic_id}-{self.partition}"

@@ -39,7 +39,9 @@ def add_partitions(harness: TiererHarness, count: int, segments: int = 1, value_
     directory.mkdir()
     closed = []
     for base in range(segments):
-        raw = encode_batch([Record(base, harness.clock.now_ms(), None, os.urandom(value_bytes))])
+        raw = encode_batch(
+            [Record(base, harness.clock.now_ms(), None, os.urandom(value_bytes).translate(bytes(range(32)) * 8))]
+        )
         (directory / file_names.log_file(base)).write_bytes(raw)
         closed.append(
             SegmentView(
@@ -98,7 +100,7 @@ def test_logs_and_indexes_of_many_partitions_are_in_flight_together(tmp_path: Pa
 @pytest.mark.parametrize("compression", ["none", "zstd"])
 def test_parts_of_one_segment_are_in_flight_together(tmp_path: Path, compression: str) -> None:
     async def work(harness: TiererHarness) -> None:
-        add_partitions(harness, 1, value_bytes=700 * KIB)
+        add_partitions(harness, 1, value_bytes=(1_100 if compression == "zstd" else 700) * KIB)  # six parts
         meet(harness, 6, lambda operation, _: operation == "put_part")
         await harness.open(run_identity())
         assert (await harness.copy()).outcome is Outcome.DONE

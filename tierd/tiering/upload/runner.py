@@ -98,12 +98,13 @@ class UploadRunner:
         """
         catalog = self._context.catalog
         resolved = self.resolve_interrupted(view.id) if resolve else set()
-        same = catalog.committed_exactly(view.id, segment.base, segment.next_base)
+        last = catalog.last(view.id)
+        is_after_last = last is None or last.remote.base < segment.base
+        same = [] if is_after_last else catalog.committed_exactly(view.id, segment.base, segment.next_base)
         replaced = [row for row in same if row.remote.segment_id in lost]
         if any(segment.base <= base < segment.next_base for base in resolved) or len(replaced) < len(same):
             return StagedUpload(self._context, None, replaced)
-        last = catalog.last(view.id) if only_rest else None
-        if last is not None and segment.base < last.remote.next_base < segment.next_base:
+        if only_rest and last is not None and segment.base < last.remote.next_base < segment.next_base:
             segment = SegmentSlicer(view.directory, segment).slice(last.remote.next_base, segment.next_base)
         uploader = self._create_uploader(view, segment)
         uploader.stage()

@@ -197,6 +197,8 @@ class Client:
         yield from self._send("list", prefix, lambda: [*self._store.list_folders(prefix)])
 
     def delete(self, keys):
+        if any(key.startswith("tierd/partitions/") and key.endswith(".zst") for key in keys):
+            kernel.count("deletion of head pages")
         return self._send("delete", " ".join(keys), lambda: self._store.delete(keys)) if keys else ()
 
     def list_uploads(self, prefix):

@@ -32,7 +32,7 @@ def test_plan_counts_the_closed_segments_of_a_kafka_directory(
     assert topics["codec-none"]["segments"] == len(closed)
     assert topics["codec-none"]["bytes"] == sum(path.stat().st_size for path in closed)
     assert topics["codec-none"]["upload"]["requests"] == {
-        "ListObjectsV2": 2 * len(closed),
+        "ListObjectsV2": -(-len(closed) // 4),
         "PutObject": 3 * len(closed) + 2,
     }
     assert document["upload"]["segments"] == sum(topic["segments"] for topic in topics.values())

@@ -45,12 +45,13 @@ def test_forecast_extrapolates_the_observed_write_rate() -> None:
     (topic,) = document["topics"]
     assert (topic["bytes_per_day"], topic["segments_per_month"]) == (GIB, 30)
     assert topic["upload"]["seconds"] == 41
-    assert topic["upload"]["cost"] * 1000 == sum(topic["upload"]["requests"].values()) == 4 * 70 + 2
+    assert topic["upload"]["cost"] * 1000 == sum(topic["upload"]["requests"].values()) == 4 * 68 + 3
     first, last = document["months"]
     assert (round(first["stored_bytes"] / GIB), round(last["stored_bytes"] / GIB)) == (34, 364)
     assert first["storage_cost"] == pytest.approx(first["stored_bytes"] / GIB)
     assert first["cost"] == first["storage_cost"] + first["requests_cost"] + first["egress_cost"]
-    assert document["beside"]["requests"] == {"ListObjectsV2": 259_200, "HeadObject": 86_400}, "claim and topic checks"
+    per_minute = {name: round(number / 43_200) for name, number in document["beside"]["requests"].items()}
+    assert per_minute == {"ListObjectsV2": 7, "HeadObject": 2, "PutObject": 1}, "checks and group offsets"
 
 
 def test_max_age_rolls_more_segments_than_size_alone() -> None:
@@ -63,7 +64,7 @@ def test_retention_limits_cap_the_stored_size() -> None:
     by_time = replace(PARTITION, settings=replace(NO_TIME_ROLL, retention_ms=7 * DAY_MS))
     by_size = replace(PARTITION, topic="u", settings=replace(NO_TIME_ROLL, retention_bytes=2 * GIB))
     stored = forecast_costs(PRICES, REMOTE, [by_time, by_size], ASSUMED)["months"][1]["stored_bytes"]
-    assert stored == 7 * GIB + 2 * GIB
+    assert stored == pytest.approx(7 * GIB + 2 * GIB, rel=0.001)
 
 
 def test_write_rate_that_cannot_be_observed_comes_from_the_assumptions() -> None:
@@ -105,10 +106,12 @@ def test_watch_mode_forecast_prices_partial_uploads_but_not_for_idle_partitions(
     document = forecast_costs(PRICES, REMOTE, [busy, idle], replace(ASSUMED, watch_nodes=3))
     first, second = document["topics"]
     assert (first["segments_per_month"], first["partial_uploads_per_month"]) == (30, 690)
-    assert first["per_month"]["requests"] == {"PutObject": 4 * 720, "ListObjectsV2": 3 * 720, "GetObject": 6 * 720}
+    assert first["per_month"]["requests"] == pytest.approx(
+        {"PutObject": 4 * 720, "ListObjectsV2": 3 * 720, "GetObject": 6 * 720}, rel=0.01
+    )
     assert first["upload"]["requests"] == {"PutObject": 2 * 3 + 2}, "the active segment is uploaded too"
     assert (second["partial_uploads_per_month"], second["per_month"]["cost"]) == (0, 0)
-    assert document["partial"] == {"uploads": 690, "objects": 2070, "cost": pytest.approx(690 * 7 / 1000)}
+    assert document["partial"] == {"uploads": 690, "objects": 2070, "cost": pytest.approx(690 * 7 / 1000, rel=0.01)}
     assert document["partial"]["cost"] < document["months"][0]["partial_cost"] < document["months"][1]["partial_cost"]
 
 
@@ -119,18 +122,25 @@ def test_watch_mode_forecast_counts_the_snapshots_of_group_offsets() -> None:
         for ms in (HOUR_MS, 2 * HOUR_MS)
     )
     added = {name: often["requests"][name] - rarely["requests"][name] for name in ("PutObject", "ListObjectsV2")}
-    assert added == {"PutObject": 360, "ListObjectsV2": 6 * 360}
+    assert added == {"PutObject": 360, "ListObjectsV2": 7 * 360}
 
 
-@pytest.mark.parametrize(("partitions", "reports"), [(1, 3 * 43_200 + 720), (1_000, 3 * 6 * 43_200)])
-def test_watch_mode_forecast_counts_polls_and_the_reports_that_follow_uploads(partitions: int, reports: int) -> None:
-    history = WriteHistory(since_ms=20 * DAY_MS, last_append_ms=23 * DAY_MS, size_bytes=3 * MIB, records=10**6)
-    busy = replace(PARTITION, closed=((MIB, 0),), settings=TopicSettings(), adopted=True, history=history)
-    document = forecast_costs(PRICES, REMOTE, [busy] * partitions, replace(ASSUMED, watch_nodes=3))
-    listings = 43_200 * (3 * 5 + 3 + 3)  # per minute: each node's scan, its check for snapshots, and one poll
-    expected = {"PutObject": reports + 43_200, "ListObjectsV2": listings, "GetObject": 3 * 7 * 43_200}
-    expected["HeadObject"] = 3 * 2 * 43_200  # like six of the seven GETs, they check that the archive exists
-    assert document["beside"]["requests"] == expected
+def count_per_upload(operation: str, **settings: int) -> list[float]:
+    """Return the requests per upload in months 1 and 12, for 300 partitions that upload every minute."""
+    partition = replace(PARTITION, settings=replace(NO_TIME_ROLL, tierd_archive_max_age_ms=60_000, **settings))
+    months = forecast_costs(PRICES, REMOTE, [partition] * 300, ASSUMED)["months"]
+    return [month["requests"].get(operation, 0) / (300 * 43_200) for month in months]
+
+
+def test_daily_listings_grow_until_retention_applies() -> None:
+    first, last = count_per_upload("ListObjectsV2")
+    assert last - first == pytest.approx(11 * 3 / 1000 * 2 * 30, rel=0.01)
+    first, last = count_per_upload("ListObjectsV2", retention_ms=DAY_MS)
+    assert last == pytest.approx(first, rel=0.01)
+
+
+def test_expiry_costs_requests_only_once_it_begins() -> None:
+    assert list(map(round, count_per_upload("PutObject", retention_ms=90 * DAY_MS))) == [4, 7]
 
 
 def test_empty_partition_does_not_make_an_unknown_write_rate_zero() -> None:

@@ -74,7 +74,8 @@ def plan(
     watch = watch or mode_of(settings).follows_cluster
     if nodes is not None and not watch:
         raise click.UsageError("--nodes applies only to watch mode; add --watch")
-    if mode_of(settings).mirrors_cluster and not watch:
+    is_mirror = mode_of(settings).mirrors_cluster and not watch
+    if is_mirror:
         from tierd.cli.commands.plan_source import measure_source  # slow to import
 
         partitions, where = list(measure_source(settings, SystemClock().now_ms())), "the source cluster"
@@ -88,7 +89,13 @@ def plan(
         raise UsageError(f"no partitions to upload in {where}")
     watch_nodes = (nodes or _DEFAULT_NODES) if watch else None
     assumptions = Assumptions(
-        rate_bytes_s=rate, bytes_per_day=per_day, read_per_day=read_per_day, watch_nodes=watch_nodes
+        rate_bytes_s=rate,
+        bytes_per_day=per_day,
+        read_per_day=read_per_day,
+        watch_nodes=watch_nodes,
+        is_mirror=is_mirror,
+        retention_check_ms=settings.retention_check_ms,
+        default_age_ms=settings.topic_defaults.resolve_watched("").tierd_archive_max_age_ms,
     )
     document = forecast_costs(settings.prices, settings.remote, partitions, assumptions)
     if as_json:

@@ -1,7 +1,6 @@
 """`tierd plan`: estimates the bucket requests, storage and cost of an archive before anything is uploaded. No I/O.
 
-The estimate covers segment uploads and the daemon's other requests: ownership checks, head writes, and the listings
-before evictions, or in watch mode the requests that `watch_forecast` counts. Request counts are rounded up.
+`request_forecast` counts the requests other than those that store segments.
 """
 
 import math
@@ -12,19 +11,15 @@ from typing import Any
 
 from tierd.config.model import RemoteSettings
 from tierd.config.prices import Prices
-from tierd.config.topic_settings import DAY_MS, TopicSettings
+from tierd.config.topic_settings import DAY_MS, HOUR_MS, TopicSettings
 from tierd.tiering.admin.cost_report import STANDARD, request_price, storage_price
+from tierd.tiering.admin.request_forecast import CHECKS_PER_CONCURRENT_UPLOAD, Activity, RequestModel
 from tierd.tiering.admin.watch_forecast import (
     KAFKA_SEGMENT_MS,
-    KEYS_PER_LIST,
     MONTH_MS,
     WriteHistory,
-    count_metadata_requests,
-    count_node_requests,
-    count_snapshot_requests,
     count_uploads,
 )
-from tierd.tiering.model.options import MAX_PROBED_TOPICS, OWNER_CHECK_INTERVAL_MS, TOPIC_CHECK_INTERVAL_MS
 from tierd.tiering.upload.multipart import is_single_put
 
 MANIFEST_BYTES = 2_000
@@ -74,7 +69,11 @@ class Assumptions:
     read_per_day: int = 0
     """Bytes read from the bucket per day."""
     watch_nodes: int | None = None
-    """The number of tierd instances in watch mode. None in own mode."""
+    """The number of tierd instances in watch mode. None in the other modes."""
+    is_mirror: bool = False
+    retention_check_ms: int = 30_000
+    default_age_ms: int | None = HOUR_MS
+    """The `tierd.archive.max.age.ms` of topics without their own, which sets the interval of node reports."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,13 +84,25 @@ class _Growth:
     segments: int = 0
     partial_uploads: int = 0
     requests: Mapping[str, int] = field(default_factory=dict)
+    """Those that store the objects."""
+
+    @property
+    def uploads(self) -> int:
+        return self.segments + self.partial_uploads
+
+
+_Partitions = Sequence[tuple[PartitionSizes, _Growth]]
 
 
 def count_upload_requests(size_bytes: int, part_bytes: int) -> Counter[str]:
-    """Count the requests that upload one segment: three objects and two ownership checks, or none if it is empty."""
+    """Count the requests that upload one segment alone: three objects and two ownership checks, unless it is empty."""
+    return _count_object_requests(size_bytes, part_bytes) + Counter(ListObjectsV2=2 if size_bytes else 0)
+
+
+def _count_object_requests(size_bytes: int, part_bytes: int) -> Counter[str]:
     if not size_bytes:
         return Counter()
-    requests = Counter(PutObject=2, ListObjectsV2=2)
+    requests = Counter(PutObject=2)
     if is_single_put(size_bytes, part_bytes):
         requests["PutObject"] += 1
     else:
@@ -99,10 +110,9 @@ def count_upload_requests(size_bytes: int, part_bytes: int) -> Counter[str]:
     return requests
 
 
-def _count_upload(size_bytes: int, remote: RemoteSettings, assumptions: Assumptions) -> Counter[str]:
-    """Like `count_upload_requests`, but watch mode checks no claim."""
-    requests = count_upload_requests(size_bytes, remote.part_bytes)
-    return requests if assumptions.watch_nodes is None else requests - Counter(ListObjectsV2=2)
+def _count_monthly_objects(bytes_per_day: float, uploads: int, remote: RemoteSettings) -> Counter[str]:
+    per_upload = _count_object_requests(max(1, round(bytes_per_day * 30 / uploads)), remote.part_bytes)
+    return Counter({operation: number * uploads for operation, number in per_upload.items()})
 
 
 def forecast_costs(
@@ -116,7 +126,7 @@ def forecast_costs(
     document = baseline = _forecast(prices, remote, partitions, assumptions)
     if assumptions.watch_nodes is not None:
         closed_only = [replace(p, settings=replace(p.settings, tierd_archive_max_age_ms=None)) for p in partitions]
-        baseline = _forecast(prices, remote, closed_only, assumptions)
+        baseline = _forecast(prices, remote, closed_only, replace(assumptions, default_age_ms=None))
     for topic, without in zip(document["topics"], baseline["topics"], strict=True):
         topic["partial_cost"] = topic["per_month"]["cost"] - without["per_month"]["cost"]
     for month, without in zip(document["months"], baseline["months"], strict=True):
@@ -126,32 +136,25 @@ def forecast_costs(
     return {**document, "partial": {"uploads": uploads, "objects": 3 * uploads, "cost": cost}}
 
 
-def count_presence_requests(topics: int, watch_nodes: int | None) -> Counter[str]:
-    """Count the monthly requests that check whether the bucket or an idle topic was emptied."""
-    checks = (watch_nodes or 1) * (MONTH_MS // TOPIC_CHECK_INTERVAL_MS)
-    archive_reads = (watch_nodes or 0) * (MONTH_MS // OWNER_CHECK_INTERVAL_MS)
-    if topics <= MAX_PROBED_TOPICS:
-        return +Counter(HeadObject=checks * topics, GetObject=archive_reads)
-    listings = checks * math.ceil(topics / KEYS_PER_LIST)
-    return +Counter(HeadObject=checks, ListObjectsV2=listings, GetObject=archive_reads)
-
-
 def _forecast(
     prices: Prices, remote: RemoteSettings, partitions: Sequence[PartitionSizes], assumptions: Assumptions
 ) -> dict[str, Any]:
-    if (nodes := assumptions.watch_nodes) is None:
-        growth = list(_estimate_own_growth(partitions, remote, assumptions))
-        fixed = Counter(ListObjectsV2=MONTH_MS // OWNER_CHECK_INTERVAL_MS)
-    else:
-        growth = list(_estimate_watch_growth(partitions, remote, assumptions, nodes))
-        uploads = sum(added.segments + added.partial_uploads for added in growth)
-        fixed = count_node_requests(len(partitions), uploads, remote, nodes) + count_snapshot_requests(remote, nodes)
-    fixed += count_presence_requests(len({partition.topic for partition in partitions}), nodes)
+    nodes = assumptions.watch_nodes
+    model = RequestModel(
+        remote=remote,
+        watch_nodes=nodes or 0,
+        is_mirror=assumptions.is_mirror,
+        retention_check_ms=assumptions.retention_check_ms,
+        default_age_ms=assumptions.default_age_ms,
+    )
+    estimate_growth = _estimate_own_growth if nodes is None else _estimate_watch_growth
+    growing = list(zip(partitions, estimate_growth(partitions, remote, assumptions), strict=True))
     by_topic: dict[str, list[tuple[PartitionSizes, _Growth]]] = {}
-    for partition, added in zip(partitions, growth, strict=True):
-        by_topic.setdefault(partition.topic, []).append((partition, added))
-    topics = [_estimate_topic(prices, remote, by_topic[name], assumptions) for name in sorted(by_topic)]
-    reads = Counter(GetObject=-(-assumptions.read_per_day * 30 // remote.range_bytes))
+    for partition, growth in growing:
+        by_topic.setdefault(partition.topic, []).append((partition, growth))
+    topics = [_estimate_topic(prices, model, by_topic[name], assumptions) for name in sorted(by_topic)]
+    shared = model.count_shared(_list_activities(model, growing, _MONTHS[-1]))
+    reads = _count_reads(remote, assumptions)
     return {
         "currency": prices.currency,
         "prices": prices.model_dump(exclude={"currency"}),
@@ -160,9 +163,9 @@ def _forecast(
         "watch_nodes": nodes,
         "topics": topics,
         "upload": _sum_topics(topics, "upload"),
-        "beside": _price_requests(prices, fixed),
+        "beside": _price_requests(prices, shared),
         "reads": {**_price_requests(prices, reads), "egress_cost": _egress_cost(prices, assumptions)},
-        "months": [_estimate_month(prices, remote, topics, assumptions, fixed + reads, months) for months in _MONTHS],
+        "months": [_estimate_month(prices, model, topics, growing, assumptions, month) for month in _MONTHS],
     }
 
 
@@ -179,12 +182,18 @@ def _estimate_own_growth(
     if assumptions.bytes_per_day is not None:
         rates = _divide_by_size(assumptions.bytes_per_day, partitions)
     for partition, rate in zip(partitions, rates, strict=True):
-        segments, requests = _estimate_monthly_requests(partition, rate or 0, remote)
-        yield _Growth(rate, segments, requests=requests)
+        if not rate:
+            yield _Growth(rate)
+            continue
+        settings = partition.settings
+        limits_ms = (_segment_bytes(partition) * DAY_MS / rate, settings.roll_ms, settings.archive_roll_ms)
+        roll_interval_ms = min(limit_ms for limit_ms in limits_ms if limit_ms is not None)
+        segments = math.ceil(MONTH_MS / max(roll_interval_ms, 1))
+        yield _Growth(rate, segments, requests=_count_monthly_objects(rate, segments, remote))
 
 
 def _estimate_watch_growth(
-    partitions: Sequence[PartitionSizes], remote: RemoteSettings, assumptions: Assumptions, nodes: int
+    partitions: Sequence[PartitionSizes], remote: RemoteSettings, assumptions: Assumptions
 ) -> Iterator[_Growth]:
     """A partition whose rate is given or unknown is taken to be written continuously, which is the most expensive."""
     histories = [partition.history for partition in partitions if partition.history is not None]
@@ -202,18 +211,11 @@ def _estimate_watch_growth(
         if rate is not None:
             roll_interval_ms = min(roll_interval_ms, _segment_bytes(partition) * DAY_MS / rate)
         segments, partial = count_uploads(roll_interval_ms, settings.tierd_archive_max_age_ms, record_interval_ms)
-        uploads = segments + partial
-        per_upload = _count_upload(max(1, round((rate or 0) * 30 / uploads)), remote, assumptions)
-        requests = count_metadata_requests(uploads, remote, nodes, expires=settings.lets_go)
-        requests.update({operation: number * uploads for operation, number in per_upload.items()})
-        yield _Growth(rate, segments, partial, requests)
+        yield _Growth(rate, segments, partial, _count_monthly_objects(rate or 0, segments + partial, remote))
 
 
 def _estimate_topic(
-    prices: Prices,
-    remote: RemoteSettings,
-    partitions: Sequence[tuple[PartitionSizes, _Growth]],
-    assumptions: Assumptions,
+    prices: Prices, model: RequestModel, partitions: _Partitions, assumptions: Assumptions
 ) -> dict[str, Any]:
     settings = partitions[0][0].settings
     segments = [size for partition, _ in partitions for size, _ in partition.closed]
@@ -221,7 +223,11 @@ def _estimate_topic(
     if assumptions.watch_nodes is not None and settings.tierd_archive_max_age_ms is not None:
         uploads += [partition.active_bytes for partition, _ in partitions if partition.active_bytes]
     stored = sum(uploads) + sum(partition.index_bytes for partition, _ in partitions) + MANIFEST_BYTES * len(uploads)
-    upload = sum((_count_upload(size, remote, assumptions) for size in uploads), Counter(PutObject=1 + len(partitions)))
+    upload = Counter(PutObject=1 + len(partitions))  # the topic file and the heads
+    for size in uploads:
+        upload += _count_object_requests(size, model.remote.part_bytes)
+    if assumptions.watch_nodes is None:
+        upload += Counter(ListObjectsV2=math.ceil(CHECKS_PER_CONCURRENT_UPLOAD * len(uploads)))
     rates = [growth.bytes_per_day for _, growth in partitions if growth.bytes_per_day is not None]
     if len(rates) < len(partitions) and not any(rates):
         rates = []  # idle partitions say nothing about the rate of the others
@@ -238,7 +244,7 @@ def _estimate_topic(
         "retention_ms": settings.retention_ms if settings.deletes else None,
         "retention_bytes": settings.retention_bytes if settings.deletes else None,
         "upload": {**_price_requests(prices, upload), "seconds": round(stored / assumptions.rate_bytes_s)},
-        "per_month": _price_requests(prices, sum((Counter(growth.requests) for _, growth in partitions), Counter())),
+        "per_month": _price_requests(prices, _count_partition_requests(model, partitions, _MONTHS[-1])),
     }
 
 
@@ -248,62 +254,70 @@ def _segment_bytes(partition: PartitionSizes) -> float:
     return partition.settings.roll_bytes
 
 
-def _estimate_monthly_requests(
-    partition: PartitionSizes, bytes_per_day: float, remote: RemoteSettings
-) -> tuple[int, Counter[str]]:
-    """Return the number of segments that a partition rolls per month, and the requests that they cause."""
-    settings = partition.settings
-    if not bytes_per_day:
-        return 0, Counter()
-    segment_bytes = _segment_bytes(partition)
-    max_ages_ms = (settings.roll_ms, settings.tierd_archive_max_age_ms)
-    roll_interval_ms = min([segment_bytes * DAY_MS / bytes_per_day, *(age for age in max_ages_ms if age is not None)])
-    count = -int(-MONTH_MS // max(roll_interval_ms, 1))
-    per_segment = count_upload_requests(max(1, round(bytes_per_day * roll_interval_ms / DAY_MS)), remote.part_bytes)
-    per_segment.update(PutObject=1, ListObjectsV2=3)  # the head, and the listings before the head and the eviction
-    if settings.deletes and (settings.retention_ms is not None or settings.retention_bytes is not None):
-        per_segment.update(DeleteObjects=2, PutObject=1, ListObjectsV2=1)  # segments expire as fast as they roll
-    return count, Counter({operation: number * count for operation, number in per_segment.items()})
+def _estimate_retained_months(partition: PartitionSizes, growth: _Growth) -> float:
+    """Return how long a segment stays in the bucket, which may be infinite."""
+    settings, limits_ms = partition.settings, [math.inf]
+    if settings.deletes and settings.retention_ms is not None:
+        limits_ms.append(settings.retention_ms)
+    if settings.deletes and settings.retention_bytes is not None and growth.bytes_per_day:
+        limits_ms.append(settings.retention_bytes * DAY_MS / growth.bytes_per_day)
+    return (min(limits_ms) + settings.tierd_delete_delay_ms) / MONTH_MS
+
+
+def _list_activities(model: RequestModel, partitions: _Partitions, month: int) -> list[Activity]:
+    """Describe each partition in the given month, counted from 1."""
+    activities = []
+    for partition, growth in partitions:
+        settings, retained_months = partition.settings, _estimate_retained_months(partition, growth)
+        has_local_limit = settings.local_retention_ms is not None or settings.local_retention_bytes is not None
+        activity = Activity(
+            topic=partition.topic,
+            uploads=growth.uploads,
+            evictions=growth.uploads if has_local_limit and not model.watch_nodes else 0,
+            expiries=growth.uploads * min(1, max(0, month - retained_months)),
+            stored=len(partition.closed) + growth.uploads * min(month - 0.5, retained_months),
+        )
+        activities.append(activity)
+    return activities
+
+
+def _count_partition_requests(model: RequestModel, partitions: _Partitions, month: int) -> Counter[str]:
+    requests: Counter[str] = Counter()
+    for (_, growth), activity in zip(partitions, _list_activities(model, partitions, month), strict=True):
+        requests.update(growth.requests)
+        requests.update(model.count_for_partition(activity))
+    return requests
+
+
+def _count_reads(remote: RemoteSettings, assumptions: Assumptions) -> Counter[str]:
+    return Counter(GetObject=-(-assumptions.read_per_day * 30 // remote.range_bytes))
 
 
 def _estimate_month(
     prices: Prices,
-    remote: RemoteSettings,
+    model: RequestModel,
     topics: Sequence[Mapping[str, Any]],
+    partitions: _Partitions,
     assumptions: Assumptions,
-    other_requests: Counter[str],
-    months: int,
+    month: int,
 ) -> dict[str, Any]:
-    """Estimate the storage and cost after *months* months, taking retention into account."""
-    stored = sum(_stored_bytes_after(topic, months) for topic in topics)
-    segments = sum(topic["segments"] for topic in topics)
-    daily_listings = 2  # the sweep and the integrity check
-    if assumptions.watch_nodes is not None:
-        added = sum(_uploads_stored_after(topic, months) for topic in topics)
-        stored, segments = stored + MANIFEST_BYTES * added, segments + added
-        daily_listings += assumptions.watch_nodes  # each node's full scan
-    listings = -(-3 * segments // KEYS_PER_LIST) * daily_listings * 30
-    requests = other_requests + Counter(ListObjectsV2=listings)
-    cost = _price_requests(prices, requests)["cost"] + sum(topic["per_month"]["cost"] for topic in topics)
-    storage = storage_price(prices, stored, remote.s3.storage_class.log)
+    """Estimate the requests during the given month and the storage at its end, taking retention into account."""
+    added = sum(growth.uploads * min(month, _estimate_retained_months(sizes, growth)) for sizes, growth in partitions)
+    stored = sum(_stored_bytes_after(topic, month) for topic in topics) + MANIFEST_BYTES * round(added)
+    activities = _list_activities(model, partitions, month)
+    requests = _count_partition_requests(model, partitions, month) + _count_reads(model.remote, assumptions)
+    priced = _price_requests(prices, requests + model.count_shared(activities) + model.count_listings(activities))
+    storage = storage_price(prices, stored, model.remote.s3.storage_class.log)
     egress = _egress_cost(prices, assumptions)
     return {
-        "month": months,
+        "month": month,
         "stored_bytes": stored,
         "storage_cost": storage,
-        "requests_cost": cost,
+        "requests": priced["requests"],
+        "requests_cost": priced["cost"],
         "egress_cost": egress,
-        "cost": storage + cost + egress,
+        "cost": storage + priced["cost"] + egress,
     }
-
-
-def _uploads_stored_after(topic: Mapping[str, Any], months: float) -> int:
-    if topic["retention_ms"] is not None:
-        months = min(months, topic["retention_ms"] / MONTH_MS)
-    if topic["retention_bytes"] is not None and topic["bytes_per_day"]:
-        months = min(months, topic["retention_bytes"] * topic["partitions"] / topic["bytes_per_day"] / 30)
-    per_month: int = (topic["segments_per_month"] or 0) + topic["partial_uploads_per_month"]
-    return round(months * per_month)
 
 
 def _stored_bytes_after(topic: Mapping[str, Any], months: int) -> int:

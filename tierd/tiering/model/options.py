@@ -25,6 +25,17 @@ MAX_PROBED_TOPICS = 12
 
 COMMIT_WITHIN_MS = 1_000
 """A write may rely on a successful ownership check that started this recently, which saves a LIST request."""
+_REPORT_INTERVAL_MS = 60_000
+
+
+def choose_report_intervals_ms(head_interval_ms: int, max_age_ms: int | None) -> tuple[int, int]:
+    """Return the time between node reports if their content changes, and if it does not.
+
+    Their recovery points should not lag much further than the archive, so a short archive age also applies.
+    """
+    age_ms = max_age_ms or _REPORT_INTERVAL_MS
+    busy_ms, idle_ms = min(head_interval_ms, age_ms // 2), max(head_interval_ms, age_ms)
+    return min(busy_ms, _REPORT_INTERVAL_MS), min(idle_ms, _REPORT_INTERVAL_MS)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -13,10 +13,9 @@ from tierd.remote.metadata.node_reports import NodeReport, ReportedSelection, fi
 from tierd.remote.status.failures import Operation, summarize
 from tierd.tiering.commit_history.commit_archiver import CommitArchiver
 from tierd.tiering.core.context import TiererContext
+from tierd.tiering.model.options import choose_report_intervals_ms
 
 log = logging.getLogger(__name__)
-
-_REPORT_INTERVAL_MS = 60_000
 
 
 class NodeReportWriter(ABC):
@@ -50,16 +49,12 @@ class NodeReportWriter(ABC):
         return ()
 
     async def write_if_due(self) -> None:
-        """Write the report to the bucket: soon after a change, and otherwise once a minute.
-
-        Its recovery points should not lag much further than the archive, so a shorter age limit also applies.
-        """
+        """Write the report to the bucket: soon after a change, and otherwise once a minute."""
         options, (last_ms, last) = self.context.options, self._last_attempt
-        max_age_ms = options.topics.resolve_watched("").tierd_archive_max_age_ms or _REPORT_INTERVAL_MS
-        interval_ms = min(options.remote.head_interval_ms, max_age_ms // 2)
-        if self._summarize() == last:
-            interval_ms = max(options.remote.head_interval_ms, max_age_ms)
-        if self.context.clock.monotonic_ms() - last_ms >= min(_REPORT_INTERVAL_MS, interval_ms):
+        max_age_ms = options.topics.resolve_watched("").tierd_archive_max_age_ms
+        busy_ms, idle_ms = choose_report_intervals_ms(options.remote.head_interval_ms, max_age_ms)
+        interval_ms = idle_ms if self._summarize() == last else busy_ms
+        if self.context.clock.monotonic_ms() - last_ms >= interval_ms:
             await self.write()
 
     async def write(self, *, is_thorough: bool = False) -> None:

@@ -1,8 +1,9 @@
 """Mirrors of a real Kafka that requires TLS, logins, short sessions and ACLs."""
 
+import asyncio
 import json
 import time
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from types import SimpleNamespace
 
 import jwt
@@ -20,6 +21,7 @@ from kit.ports import free_ports
 from kit.servers import kafka
 from kit.servers.mirror_daemon import MirrorDaemon
 from tierd.kafka_client.cluster_requests import ClusterRequests
+from tierd.kafka_client.producer_client import ProducerClient
 from tierd.kafka_client.source_cluster import AuthenticationFailed
 
 pytestmark = [pytest.mark.kafka, pytest.mark.e2e, pytest.mark.full]
@@ -147,18 +149,34 @@ def test_mirror_outlives_its_sessions_and_needs_only_the_documented_acls(source,
     assert "User:mirror is Denied" not in source.broker.log.read_text()
 
 
-@pytest.mark.parametrize("mechanism", ["PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512"])
-def test_only_the_right_password_logs_in(source, mechanism):
-    properties = {
+def password_login(source, mechanism, password=SECRET):
+    return {
         "bootstrap.servers": f"127.0.0.1:{source.sasl}",
         "security.protocol": "SASL_SSL",
         "ssl.ca.location": str(source.authority.file),
         "sasl.mechanism": mechanism,
         "sasl.username": "mirror",
+        "sasl.password": password,
     }
-    assert not ClusterRequests(properties | {"sasl.password": SECRET}, 60).list_groups().failures
+
+
+@pytest.mark.parametrize("mechanism", ["PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512"])
+def test_only_the_right_password_logs_in(source, mechanism):
+    assert not ClusterRequests(password_login(source, mechanism), 60).list_groups().failures
     with pytest.raises(AuthenticationFailed, match=f"refused the {mechanism} login"):
-        ClusterRequests(properties | {"sasl.password": "wrong"}, 60).list_groups()
+        ClusterRequests(password_login(source, mechanism, "wrong"), 60).list_groups()
+
+
+def test_no_pipelined_request_fails_when_a_session_ends(source):
+    async def query_until(client, stop_s):
+        while time.monotonic() < stop_s:
+            await client.fetch_metadata([])
+
+    async def run():
+        with closing(ProducerClient(password_login(source, "SCRAM-SHA-256"))) as client:
+            await asyncio.gather(*(query_until(client, time.monotonic() + 1.5 * SESSION_S) for _ in range(5)))
+
+    asyncio.run(run())
 
 
 def test_missing_acls_are_reported_and_take_effect_when_granted(source, tmp_path):

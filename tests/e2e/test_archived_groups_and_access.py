@@ -136,7 +136,7 @@ def test_mirror_archives_what_it_may_read_and_names_the_rest(source, tmp_path, c
 @pytest.mark.full
 def test_watch_mode_with_a_login_that_only_librdkafka_supports(source, tmp_path, capsys):
     properties = tmp_path / "client.properties"
-    properties.write_text("security.protocol=PLAINTEXT\nssl.curves.list=P-256\n")
+    properties.write_text("ssl.curves.list=P-256\n")
     with watching(source.broker, tmp_path, f"watch.client.config={properties}") as watcher:
         warnings = " ".join(watcher.run_command("copy", "--wait").stderr.split())
     assert "Streams-protocol groups and share groups may be missing" in warnings

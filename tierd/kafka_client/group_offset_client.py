@@ -176,6 +176,7 @@ def _to_group_offset(entry: Any) -> GroupOffset:
 def _serve() -> None:
     # A core dump would contain the Kafka credentials. RLIMIT_CORE does not apply to one that is piped to a program.
     ctypes.CDLL(None).prctl(_PR_SET_DUMPABLE, ctypes.c_ulong(0))
+    logging.disable()  # the parent logs the same warnings about certificates, in the configured format
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):  # the parent handles them
         signal.signal(number, signal.SIG_IGN)
     with socket.socket(fileno=0) as parent, suppress(ConnectionError), parent.makefile("rb") as lines:

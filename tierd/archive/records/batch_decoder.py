@@ -87,6 +87,11 @@ class BatchDecoder:
         self._last_bytes = 0
         """The size of the last run and of its records."""
 
+    def expect_uncompressed(self, size_bytes: int) -> None:
+        """Let a sender decode a small segment in fewer runs, since its records will not expand."""
+        if self._builder is not None and size_bytes <= 2 * self._block_bytes:
+            self.run_bytes = self._block_bytes * 7 // 8
+
     def decode(self, steps: Iterator[BatchRun | MissingRecords]) -> Iterator[Event]:
         """Yield the events of *steps* in order. The number of runs in progress grows with those that were delivered."""
         pending: deque[tuple[_Step, Future[_Part] | None]] = deque()

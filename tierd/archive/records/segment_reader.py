@@ -130,6 +130,8 @@ class SegmentReader:
                     raise batches.corruption(f"the batch starts at offset {header.base_offset}, not {self._offset}")
                 yield from self._skip_to(min(header.base_offset, stop))
             self._corruption = None
+            if not (batches.position or header.codec):
+                self._decoder.expect_uncompressed(self._segment.size_bytes)
             if self._offset < min(header.next_offset, stop):
                 yield from self._read_batch(data, at, header, batches)
                 self.is_past_horizon = horizon_ms is not None and horizon_ms <= header.max_timestamp_ms <= latest_ms

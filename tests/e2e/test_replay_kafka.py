@@ -1,6 +1,8 @@
 """What `tierd replay` recovers besides records, in a real Kafka with an authorizer."""
 
+import itertools
 import json
+import threading
 from contextlib import closing
 from dataclasses import replace
 from functools import partial
@@ -22,6 +24,7 @@ from kit.harnesses.replay import WAIT_S, SourceTopic, Target, contents, topic_ac
 from kit.harnesses.source_check import delete_records, produce
 from kit.servers import kafka, kafka_cluster
 from kit.servers.mirror_daemon import MirrorDaemon
+from tierd.kafka_client import produce_lanes
 from tierd.kafka_client.cluster_requests import ClusterRequests
 
 pytestmark = [pytest.mark.e2e, pytest.mark.kafka]
@@ -114,6 +117,29 @@ def test_topics_are_created_under_a_partition_quota(broker, tmp_path, capsys):
     result = run_replay(capsys, source.url, broker.address, "--all", "-X", "client.id=limited")
     assert result["records"] == 6
     assert any("quota on new partitions" in note for note in result["notes"])
+
+
+def test_partitions_move_to_new_connections_in_order(broker, tmp_path, capsys, monkeypatch):
+    for name, value in {"_DISTANT_S": 0, "_FULL_LANE_BYTES": 0, "_GROWTH_INTERVAL_MS": 1}.items():
+        monkeypatch.setattr(produce_lanes, name, value)
+    source, threads = SourceTopic(tmp_path, 4, "spread"), set()
+    for partition in range(4):
+        source.fill(100, partition, value_bytes=100)
+    requests = itertools.count()
+
+    def observe(_, response):
+        threads.add(threading.current_thread())  # one for each connection
+        if next(requests) == 150:
+            proxy.disconnect()
+        return response
+
+    with kafka_proxy_to(broker.address) as proxy:
+        proxy.rewriters[PRODUCE] = observe
+        run_replay(capsys, source.url, proxy.address, "spread", "-X", "batch.size=200")
+    assert len(threads) > 2
+    until(
+        "the records are visible", lambda: contents(Target(broker.address).read("spread")) == contents(source.records)
+    )
 
 
 def test_transient_refusals_of_other_services_lose_and_repeat_nothing(broker, tmp_path, capsys):

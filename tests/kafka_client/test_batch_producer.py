@@ -11,7 +11,7 @@ from confluent_kafka import KafkaException
 from tierd.kafka_client import batch_producer, produce_lanes
 from tierd.kafka_client.batch_producer import BatchProducer
 from tierd.kafka_client.produce_codec import ProduceResult
-from tierd.kafka_client.produce_lanes import BrokerLanes
+from tierd.kafka_client.produce_lanes import ProduceLanes
 from tierd.kafka_client.source_cluster import RequestFailed
 from tierd.kafka_client.transaction_coordinator import CoordinatorResult
 from tierd.storage.format.batch import encode_batch
@@ -88,7 +88,7 @@ class Cluster:
         return self.distance_s
 
     def create_producer(self, transactional_id="id"):
-        return BatchProducer(self, transactional_id, 1000, defaultdict(lambda: BrokerLanes(self)), 0)
+        return BatchProducer(self, transactional_id, 1000, defaultdict(lambda: ProduceLanes(self)), 0)
 
     async def coordinate(self, effect):
         await self.travel()

@@ -1,20 +1,21 @@
-"""When `BrokerLanes` adds connections, against a model of a link."""
+"""When `ProduceLanes` adds connections, against a model of a link."""
 
 from types import SimpleNamespace
 
 import pytest
 
-from tierd.kafka_client.produce_lanes import BrokerLanes
+from tierd.kafka_client.produce_lanes import ProduceLanes
 
 
 def count_lanes(*, partitions=8, producers=1, round_trip_s=0.02, max_bytes_per_s=3e8, elapsed_s=0.1):
     """Return the number of lanes in use after each of 100 steps of 50 ms."""
     counts = []
-    lanes = BrokerLanes(SimpleNamespace(monotonic_ms=lambda: 50 * len(counts)))
+    lanes = ProduceLanes(SimpleNamespace(monotonic_ms=lambda: 50 * len(counts)))
     for _ in range(100):
         counts.append(len({lanes.assign(number, number % producers) for number in range(partitions)}))
         bytes_per_s = min(counts[-1] * 100_000 / round_trip_s, max_bytes_per_s)
-        lanes.record_response(bytes_per_s // 20, elapsed_s, round_trip_s)
+        for lane in range(counts[-1]):
+            lanes.record_response(lane, bytes_per_s / counts[-1] // 20, elapsed_s, round_trip_s)
     return counts
 
 

@@ -24,7 +24,7 @@ from crc32c import crc32c
 from typing_extensions import Buffer
 
 from tierd.kafka_client.produce_codec import ProduceResult
-from tierd.kafka_client.produce_lanes import MAX_IN_FLIGHT, PRODUCER_LANES, BrokerLanes, has_capacity
+from tierd.kafka_client.produce_lanes import MAX_IN_FLIGHT, PRODUCER_LANES, ProduceLanes
 from tierd.kafka_client.producer import FENCED, OnAck, Producer
 from tierd.kafka_client.producer_client import BACKOFF_S, ProducerClient
 from tierd.kafka_client.source_cluster import RequestFailed, UnsupportedRequest, error_name
@@ -119,7 +119,7 @@ class BatchProducer(Producer[Buffer]):
         client: ProducerClient,
         transactional_id: str | None,
         timeout_ms: int,
-        brokers: Mapping[int, BrokerLanes],
+        brokers: Mapping[int, ProduceLanes],
         number: int,
     ) -> None:
         """The producers of a *client* have consecutive numbers, and share *brokers*, which must accept any id."""
@@ -288,6 +288,7 @@ class BatchProducer(Producer[Buffer]):
 
     def _send_requests(self, lane: _Lane) -> None:
         round_trip_s = self._client.round_trip_s(lane.broker_id)
+        has_capacity = self._brokers[lane.broker_id].has_capacity
         while lane.ready and self._failure is None and has_capacity(lane.requests, lane.in_flight_bytes, round_trip_s):
             chosen: dict[_Partition, _Batch] = {}
             size_bytes = 0
@@ -314,7 +315,8 @@ class BatchProducer(Producer[Buffer]):
         start_s = loop.time()
         try:
             results = await self._client.produce(lane.broker_id, lane.number, self._transactional_id, rows)
-            broker.record_response(size_bytes, loop.time() - start_s, self._client.round_trip_s(lane.broker_id))
+            self.round_trip_s = self._client.round_trip_s(lane.broker_id)
+            broker.record_response(lane.number, size_bytes, loop.time() - start_s, self.round_trip_s)
         except RequestFailed as failure:
             self._note_failure(failure)
             broker.record_failure(lane.number)

@@ -16,9 +16,10 @@ from tierd.base.clock import Clock
 PRODUCER_LANES: Final = 4
 MAX_IN_FLIGHT: Final = 64
 """Of the batches of a partition, and of a producer's requests on a lane."""
-_MIN_IN_FLIGHT: Final = 5
-_PIPELINE_BYTES: Final = 1 << 20
-"""More than `_MIN_IN_FLIGHT` requests are in flight only to reach this size, and only to a distant broker."""
+_NEAR_IN_FLIGHT: Final = 5
+"""With more, each request would carry fewer partitions."""
+_PIPELINE_ROUND_TRIPS: Final = 4
+_MIN_PIPELINE_BYTES: Final = 512 << 10
 _MAX_LANES: Final = 16
 _DISTANT_S: Final = 0.003
 """The round-trip time at which a default socket buffer limits a connection to about 50 MB/s."""
@@ -28,13 +29,7 @@ _GROWTH_INTERVAL_MS: Final = 250
 _FAILURE_BACKOFF_MS: Final = 10_000
 
 
-def has_capacity(requests: int, size_bytes: int, round_trip_s: float) -> bool:
-    """Return whether a producer that has this much in flight on a lane may send another request."""
-    has_short_pipeline = round_trip_s >= _DISTANT_S and size_bytes < _PIPELINE_BYTES
-    return requests < (MAX_IN_FLIGHT if has_short_pipeline else _MIN_IN_FLIGHT)
-
-
-class BrokerLanes:
+class ProduceLanes:
     """The lanes to one broker, which all producers share. It starts with one, and adds at most four a second."""
 
     def __init__(self, clock: Clock) -> None:
@@ -47,7 +42,9 @@ class BrokerLanes:
         """How many of those partitions each lane has."""
         self._producers: set[int] = set()
         self._interval_start_ms: float | None = None
-        self._interval_bytes = 0
+        self._interval_bytes = Counter[int]()
+        self._round_trip_bytes = 0.0
+        """What an active lane carried per round trip in the last interval."""
         self._has_queued = False
         self._backoff_until_ms = 0
 
@@ -71,18 +68,31 @@ class BrokerLanes:
         if (lane := self._assigned.pop(partition, None)) is not None:
             self._loads[lane] -= 1
 
-    def record_response(self, size_bytes: int, elapsed_s: float, round_trip_s: float) -> None:
+    def has_capacity(self, requests: int, size_bytes: int, round_trip_s: float) -> bool:
+        """Return whether a producer that has this much in flight on a lane may send another request.
+
+        A distant broker gets enough for a few round trips. More would delay a partition that has to move.
+        """
+        if round_trip_s < _DISTANT_S:
+            return requests < _NEAR_IN_FLIGHT
+        is_filled = size_bytes >= max(_PIPELINE_ROUND_TRIPS * self._round_trip_bytes, _MIN_PIPELINE_BYTES)
+        return requests < (2 if is_filled else MAX_IN_FLIGHT)
+
+    def record_response(self, lane: int, size_bytes: int, elapsed_s: float, round_trip_s: float) -> None:
         """Count a request that has taken *elapsed_s*. At the end of an interval, add a lane if that would help."""
         now_ms = self._clock.monotonic_ms()
         if self._interval_start_ms is None:
             self._interval_start_ms = now_ms - 1000 * elapsed_s
-        self._interval_bytes += size_bytes
+        self._interval_bytes[lane] += size_bytes
         self._has_queued |= elapsed_s > 2 * round_trip_s
         if (interval_ms := now_ms - self._interval_start_ms) < _GROWTH_INTERVAL_MS:
             return
+        lane_bytes = self._interval_bytes.total() / len(self._interval_bytes)
+        self._round_trip_bytes = lane_bytes * 1000 * round_trip_s / interval_ms
         if self._has_queued and now_ms >= self._backoff_until_ms:
-            self._grow(1000 * self._interval_bytes / interval_ms, round_trip_s)
-        self._interval_start_ms, self._interval_bytes, self._has_queued = now_ms, 0, False
+            self._grow(round_trip_s)
+        self._interval_start_ms, self._has_queued = now_ms, False
+        self._interval_bytes.clear()
         self._producers.clear()
 
     def record_failure(self, lane: int) -> None:
@@ -90,8 +100,8 @@ class BrokerLanes:
         self._count = max(1, min(self._count, lane))
         self._backoff_until_ms = self._clock.monotonic_ms() + _FAILURE_BACKOFF_MS
 
-    def _grow(self, bytes_per_s: float, round_trip_s: float) -> None:
-        are_buffers_full = round_trip_s >= _DISTANT_S and bytes_per_s * round_trip_s >= self._count * _FULL_LANE_BYTES
+    def _grow(self, round_trip_s: float) -> None:
+        are_buffers_full = round_trip_s >= _DISTANT_S and self._round_trip_bytes >= _FULL_LANE_BYTES
         self._spreads_partitions |= are_buffers_full
         useful = min(len(self._assigned), _MAX_LANES) if are_buffers_full else min(len(self._producers), PRODUCER_LANES)
         if self._count < useful:

@@ -34,6 +34,8 @@ class Producer(ABC, Generic[Payload]):
     def __init__(self) -> None:
         self.last_error = KafkaError(KafkaError._TIMED_OUT)
         """The last transient error, which explains a call that does not return."""
+        self.round_trip_s = 0.0
+        """To the broker that has responded last, or 0 if it is unknown."""
         self._failure: BaseException | None = None
         self._unacknowledged = 0
         self._changed = asyncio.Event()

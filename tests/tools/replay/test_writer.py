@@ -185,14 +185,14 @@ def test_lost_connections_duplicate_nothing(secured, target, monkeypatch):
     assert dropped.keys() >= {ApiKey.PRODUCE, ApiKey.END_TXN, ApiKey.ADD_PARTITIONS_TO_TXN, ApiKey.INIT_PRODUCER_ID}
 
 
-def test_requests_in_flight_survive_reauthentication(secured, target):
+def test_requests_in_flight_survive_the_end_of_a_login_session(secured, target):
     with Run(target, secured.librdkafka("SASL", "PLAIN"), address=secured.address("SASL")) as run:
         topic, logins = run.open(name := run.create()), set()
         while len(logins) < 2:
             run.write(topic, 0, 1, bytes(20_000))
             for (_, _, purpose), connection in list(run.writer._client._connections.items()):
-                if purpose == (ApiKey.PRODUCE, 0) and connection._stream:
-                    logins.add(connection._stream.kafka._reauth.authenticated_at)
+                if purpose == (ApiKey.PRODUCE, 0) and connection._socket:
+                    logins.add(connection._socket)
                     logins.discard(None)
             time.sleep(0.01)
         topic.wait()

@@ -130,8 +130,6 @@ class SegmentReader:
                     raise batches.corruption(f"the batch starts at offset {header.base_offset}, not {self._offset}")
                 yield from self._skip_to(min(header.base_offset, stop))
             self._corruption = None
-            if not (batches.position or header.codec):
-                self._decoder.expect_uncompressed(self._segment.size_bytes)
             if self._offset < min(header.next_offset, stop):
                 yield from self._read_batch(data, at, header, batches)
                 self.is_past_horizon = horizon_ms is not None and horizon_ms <= header.max_timestamp_ms <= latest_ms
@@ -159,6 +157,8 @@ class SegmentReader:
         return True
 
     def _read_batch(self, data: bytes, at: int, header: BatchHeader, batches: BatchSplitter) -> Iterator[_Step]:
+        if batches.position == 0 and not header.codec:
+            self._decoder.expect_uncompressed(self._segment.size_bytes)
         end = min(header.next_offset, self._read.stop)
         outcome = self._outcome(header) if self._may_match(header) else Outcome.ABORTED
         if self._run.entries and self._run.data is not data:

@@ -10,8 +10,8 @@ from typing import Generic, TypeVar
 
 T = TypeVar("T")
 
-_FULL_BATCHES, _FULL_BYTES = 6, 5 << 18
-"""A partition with both this many batches and bytes unacknowledged has slightly more than can be in flight."""
+_FULL_BATCHES, _FULL_BYTES = 2, 2 << 20
+"""A partition with both this many batches and bytes unacknowledged has enough to keep its connection busy."""
 
 
 @dataclass(slots=True)

@@ -37,6 +37,8 @@ _CLIENT_RECORD_BYTES = 200
 """What librdkafka allocates for a record in addition to its contents."""
 _LINGER_S = 0.01
 """Waking the event loop for each batch would slow the reader to its pace, and leave one batch for each request."""
+_NEAR_ROUND_TRIP_S = 0.007
+_MAX_INTERVAL_FACTOR = 3
 _ABORT_TIMEOUT_S = 5.0
 _CODEC_ERRORS = (KafkaError.UNSUPPORTED_COMPRESSION_TYPE, KafkaError.UNSUPPORTED_FOR_MESSAGE_FORMAT)
 NO_COORDINATOR_HINT = "check that the cluster has at least transaction.state.log.replication.factor brokers"
@@ -206,7 +208,7 @@ class TopicWriter:
         is_ending = False
         while not is_ending and (change := await self._take()) is not None:
             with suppress(TimeoutError):
-                async with asyncio.timeout(self._context.commit_interval_s):
+                async with asyncio.timeout(self._choose_interval_s()):
                     change()
                     while not is_ending and self._step.count_entries() < _MAX_CHECKPOINT_ENTRIES:
                         if (change := await self._take()) is not None:
@@ -215,6 +217,14 @@ class TopicWriter:
             await self._commit_step()
             if self._progress.stored_entries > self._max_stored_entries:
                 await self._summarize()
+
+    def _choose_interval_s(self) -> float:
+        """A commit leaves the connections idle for about ten round trips, so a distant target gets fewer of them."""
+        context = self._context
+        if context.at_least_once:  # the interval bounds the duplicates
+            return context.commit_interval_s
+        factor = min(max(self._producer.round_trip_s / _NEAR_ROUND_TRIP_S, 1), _MAX_INTERVAL_FACTOR)
+        return min(factor * context.commit_interval_s, context.timeout_s / 10)
 
     def _send(self, span: Span, payload: object, memory_bytes: int, altered: Counter[str]) -> None:
         index = self._joiner.add(span)

@@ -17,7 +17,7 @@ from tierd.kafka_client.admin import DENIED
 from tierd.kafka_client.batch_producer import BatchProducer
 from tierd.kafka_client.connection_settings import find_librdkafka_property
 from tierd.kafka_client.librdkafka_producer import LibrdkafkaProducer, producer_properties
-from tierd.kafka_client.produce_lanes import BrokerLanes
+from tierd.kafka_client.produce_lanes import ProduceLanes
 from tierd.kafka_client.producer import Producer
 from tierd.kafka_client.producer_client import ProducerClient
 from tierd.tools.replay.pacing import RateLimit, SendWindow
@@ -46,7 +46,7 @@ class Writer:
         """The client property, if any, because of which records are sent with librdkafka instead of in batches."""
         self.max_batch_bytes = int(properties["batch.size"]) if "batch.size" in properties else None
         self._cluster, self._client = cluster, None if self.librdkafka_property else ProducerClient(properties)
-        self._brokers = defaultdict[int, BrokerLanes](lambda: BrokerLanes(clock))
+        self._brokers = defaultdict[int, ProduceLanes](lambda: ProduceLanes(clock))
         self._timeout_ms = int(properties.get("transaction.timeout.ms", TRANSACTION_TIMEOUT_MS))
         interval_ms = min(_COMMIT_INTERVAL_MS, self._timeout_ms // 10)
         self._context = WriterContext(

@@ -16,6 +16,7 @@ import botocore.exceptions
 import botocore.session
 import botocore.utils
 from botocore.config import Config
+from botocore.hooks import HierarchicalEmitter
 
 from tierd.base.clock import SystemClock
 from tierd.base.errors import UsageError
@@ -111,7 +112,8 @@ def make_client(options: S3Options, _credentials: CredentialCache | None = None)
         tcp_keepalive=True,
         s3=_s3_config(options),
     )
-    core = botocore.session.get_session()
+    events = HierarchicalEmitter()
+    core = botocore.session.Session(event_hooks=events)
     core.get_component("response_parser_factory").set_parser_defaults(timestamp_parser=parse_time)
     loader = core.get_component("data_loader")  # it would scan the folders of 400 services twice to check one name
     loader.list_available_services = lambda type_name: os.listdir(loader.BUILTIN_DATA_PATH)
@@ -136,7 +138,7 @@ def make_client(options: S3Options, _credentials: CredentialCache | None = None)
         )
         _check_endpoint(client, options)
         if core.get_credentials() is credentials:  # the options have no keys
-            chain = CredentialChain(options.profile, region, transport, options.ca_bundle, options.timeout_ms)
+            chain = CredentialChain(options.profile, region, transport, options.ca_bundle, options.timeout_ms, events)
             chain.register_component("data_loader", loader)
             credentials.set_source(chain)
     except (botocore.exceptions.BotoCoreError, OSError, ValueError) as error:

@@ -24,9 +24,16 @@ class CredentialChain(botocore.session.Session):
     """The botocore session that finds credentials, and creates the clients of token services such as STS and SSO."""
 
     def __init__(
-        self, profile: str | None, region: str, transport: Config, ca_bundle: Path | None, timeout_ms: int
+        self,
+        profile: str | None,
+        region: str,
+        transport: Config,
+        ca_bundle: Path | None,
+        timeout_ms: int,
+        events: Any = None,
     ) -> None:
-        super().__init__(profile=profile)
+        """*events* is the event emitter of another session. Sharing it saves registering botocore's handlers again."""
+        super().__init__(profile=profile, event_hooks=events, include_builtin_handlers=events is None)
         self.set_default_client_config(transport)
         self._region = region
         self._ca_bundle = ca_bundle

@@ -248,10 +248,7 @@ def _decode_headers(data: bytes) -> Headers:
     return tuple(found)
 
 
-def _zigzag(number: int) -> int:
-    return (number >> 1) ^ -(number & 1)
-
-
-_ONE_BYTE = [_zigzag(low) for low in range(0x80)]
-_TWO_BYTES = [[_zigzag(low & 0x7F | high << 7) for low in range(0x100)] for high in range(0x80)]
+_ZIGZAG_ORDER = [value for number in range(1 << 13) for value in (number, ~number)]
+_ONE_BYTE = _ZIGZAG_ORDER[:0x80]
+_TWO_BYTES = [2 * _ZIGZAG_ORDER[high << 7 : (high + 1) << 7] for high in range(0x80)]  # ignores the low byte's top bit
 """The values of short varints by their bytes, last byte first."""

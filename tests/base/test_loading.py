@@ -1,0 +1,27 @@
+"""The cycle collector during imports."""
+
+import gc
+import sys
+
+import pytest
+
+from tierd.base import loading
+
+
+@pytest.mark.parametrize("is_own_process", [False, True])
+@pytest.mark.parametrize("imports", [False, True])
+def test_freezes_only_after_an_import_in_an_own_process(monkeypatch, is_own_process, imports):
+    freezes = []
+    monkeypatch.setattr(gc, "freeze", lambda: freezes.append(1))
+    monkeypatch.setattr(loading, "_may_freeze", is_own_process)
+    with loading.loading_modules():
+        assert not gc.isenabled()
+        if imports:
+            monkeypatch.setitem(sys.modules, "newly_imported", sys)
+    assert (gc.isenabled(), bool(freezes)) == (True, is_own_process and imports)
+
+
+def test_collector_resumes_after_a_failed_import():
+    with pytest.raises(ImportError), loading.loading_modules():
+        raise ImportError
+    assert gc.isenabled()

@@ -3,7 +3,7 @@
 import os
 import shutil
 import sqlite3
-from contextlib import closing
+from contextlib import ExitStack, closing
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -137,6 +137,7 @@ def serve(capsys, monkeypatch):
 
     def run(*words):
         uids = []
+        monkeypatch.setattr("tierd.cli.commands.serve.EarlyStart", lambda _: ExitStack())  # spawns no tierer
         monkeypatch.setattr("tierd.daemon.run.run", lambda *_, **__: uids.append(os.geteuid()) or 0)
         result = tierd(capsys, "serve", *words)
         assert result.code == 0, result.err

@@ -8,7 +8,6 @@ from pathlib import Path
 
 from tierd.base.disk import Disk
 from tierd.storage.format.file_names import Suffix, segment_file
-from tierd.storage.fs.directory_identity import is_at_path
 from tierd.storage.recovery.directory_inspection import SegmentFiles, measure_segment
 from tierd.storage.recovery.txn_index_rebuild import abort_undecided
 from tierd.storage.segment.segment import Segment
@@ -30,13 +29,14 @@ def read_size(path: Path) -> int | None:
 def describe_active_change(active: Segment) -> str | None:
     """Return what has happened to the active segment's file, or None if appends still reach it. Raises OSError."""
     path = active.handle.path
-    size_bytes = read_size(path)
-    if size_bytes is None:
+    try:
+        found = os.stat(path)
+    except (FileNotFoundError, NotADirectoryError):
         return f"{path} was removed"
     opened = active.handle.stat_open_file()
-    if opened is not None and not is_at_path(opened, path):
+    if opened is not None and not os.path.samestat(opened, found):
         return f"{path} was replaced"
-    return f"{path} was truncated" if size_bytes < active.size_bytes else None
+    return f"{path} was truncated" if found.st_size < active.size_bytes else None
 
 
 def plan_size_check(segments: Iterable[Segment]) -> Callable[[], list[Segment]]:

@@ -10,6 +10,7 @@ import pytest
 from confluent_kafka.admin import AdminClient, NewTopic
 
 from kit.clients.topic_writer import read_to_end
+from kit.fault_injection import kafka_proxy
 from kit.harnesses.cli import tierd
 from kit.harnesses.daemon_ops import until
 from kit.harnesses.replay import Target
@@ -85,6 +86,31 @@ def list_unverified(document):
 def read_offsets(capsys, mirror, topic):
     lines = tierd(capsys, "cat", topic, "--remote", mirror.remote, "--json").out.splitlines()
     return [json.loads(line)["offset"] for line in lines]
+
+
+def test_slow_connections_share_a_backlog(source, create_mirror, capsys, monkeypatch):
+    fetch_connections = set()
+
+    def send_slowly(connection, frame):
+        connection.sendall(len(frame).to_bytes(4))
+        if len(frame) > 500_000:
+            fetch_connections.add(connection)
+            time.sleep(0 if len(fetch_connections) >= 3 else 1)
+        connection.sendall(frame)
+
+    monkeypatch.setattr(kafka_proxy, "_send_frame", send_slowly)
+    source.create("distant", 4)
+    for first in range(0, 400, 20):  # Only a Fetch of several batches is slow, not a continuity check.
+        source.write("distant", range(first, first + 20), partitions=4, value=bytes(10_000))
+    with kafka_proxy.kafka_proxy_to(source.kafka.address) as proxy:
+        mirror = create_mirror("distant")
+        mirror.bootstrap = proxy.address
+        assert copy(capsys, mirror.start()).code == 0
+        assert list_unverified(mirror.status()) == []
+    assert len(fetch_connections) >= 3
+    lines = tierd(capsys, "cat", "distant", "--remote", mirror.remote, "-f", "%p %o %k\\n").out.splitlines()
+    by_partition = sorted(lines, key=lambda line: line.split()[0])
+    assert by_partition == [f"{partition} {offset} {offset}" for partition in range(4) for offset in range(400)]
 
 
 def test_slow_tiered_storage_is_no_proof_that_records_do_not_exist(source, create_mirror, capsys):

@@ -180,9 +180,9 @@ def following(start):
     return mirror, log
 
 
-def test_a_busy_partition_is_fetched_twice_a_second_unless_a_command_waits(following):
+def test_a_busy_partition_is_paused_unless_a_command_waits(following):
     mirror, log = following
-    assert 6 <= len(set(follow(mirror, log, 60))) <= 8
+    assert 5 <= len(set(follow(mirror, log, 60))) <= 6
     with mirror.mirror.hurry():
         assert len(set(follow(mirror, log, 20))) >= 15
 

@@ -33,13 +33,15 @@ _STALL_MS = 3000
 _MIN_INTERVAL_MS = 50
 """Between requests, except to catch up. A request for each produced batch would use up a core."""
 _SMALL_RESPONSE_BYTES = 64 * 1024
-_PAUSE_MS = 500
+_PAUSE_MS = 650
+"""With the fetch and the appends, a consumer of the mirror still gets a record within a second."""
 _STEADY_MS = 2 * _PAUSE_MS
 """A partition that gets records twice within this time is paused."""
 _PAUSE_POLL_MS = 125
 """The longest wait during a pause, so that a command can end it."""
-_YIELD_MS = 10
-"""Appends may fsync, so a response with many partitions lets other tasks run this often."""
+_YIELD_MS = 25
+"""Appends may fsync, so a response with many partitions lets other tasks run this often. Each time, a waiting
+consumer causes a pass over all its partitions."""
 
 
 class Stalled(NotFetchable):
@@ -115,6 +117,7 @@ class BrokerFetcher:
         self.has_failed = False
         """Whether the last request has failed."""
         self._max_bytes: int | None = MIN_RESPONSE_BYTES
+        """Small at first, so that a slow connection shows soon."""
         self._is_stopping = False
         self._client, self._limits, self._logs, self._clock = client, limits, logs, clock
         self._assignments: dict[SourcePartition, Assignment] = {}
@@ -123,6 +126,7 @@ class BrokerFetcher:
         self.behind: dict[Assignment, int] = {}
         """The assignments with records left to fetch, and the monotonic time when each last had some."""
         self._has_backlog = False
+        """Whether any assignment has one."""
         self._paused: dict[Assignment, None] = {}
         self._resume_ms = 0
         self._released: list[Assignment] = []

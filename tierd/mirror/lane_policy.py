@@ -16,7 +16,8 @@ _MIN_MEASURED_BYTES = 256 * 1024
 _FAST_BYTES_PER_MS = 100_000
 """Near the rate that the event loop can append. Such a transfer takes CPU time, not round trips."""
 _MIN_TRANSFER_SHARE = 0.5
-_MAX_BUSY_SHARE = 0.75
+_MAX_BUSY_SHARE = 0.9
+"""High, because a busier loop reads more bytes with each call."""
 _MIN_RATE_SHARE = 0.6
 _RETRY_MS = 60_000
 _MAX_UTILIZATION = 0.6

@@ -16,7 +16,7 @@ from tierd.kafka_client.source_cluster import (
     UnsupportedRequest,
 )
 from tierd.mirror.broker_census import BrokerCensus
-from tierd.mirror.broker_lanes import BrokerLanes
+from tierd.mirror.fetch_lanes import FetchLanes
 from tierd.mirror.fetch_limits import FetchLimits
 from tierd.mirror.leader_queries import LeaderQueries
 from tierd.mirror.partition import NotFetchable
@@ -62,17 +62,17 @@ class Source:
         self.failing_since_ms: int | None = None
         self.is_refused = False
         self._census = BrokerCensus(client, self.tasks)
-        self._lanes: dict[int, BrokerLanes] = {}
+        self._lanes: dict[int, FetchLanes] = {}
         self._leaders: dict[int, LeaderQueries] = {}
         self._logged_ms: dict[str, int] = {}
         self._is_wanted = asyncio.Event()
         self._refreshed = asyncio.Event()
         """Set when the next refresh that starts has ended."""
 
-    def get_lanes(self, broker_id: int) -> BrokerLanes:
+    def get_lanes(self, broker_id: int) -> FetchLanes:
         if broker_id not in self._lanes:
             logs = self._broker.components.mirrored_logs
-            lanes = self._lanes[broker_id] = BrokerLanes(broker_id, self._client, self.limits, logs, self._clock)
+            lanes = self._lanes[broker_id] = FetchLanes(broker_id, self._client, self.limits, logs, self._clock)
             self.tasks.create_task(lanes.run())
         return self._lanes[broker_id]
 

@@ -34,7 +34,7 @@ class _Move(NamedTuple):
     """Those of the partition before the move."""
 
 
-class BrokerLanes:
+class FetchLanes:
     """The fetchers of one broker. That of lane 0 is permanent. Event loop thread only."""
 
     def __init__(

@@ -108,6 +108,11 @@ def test_last_page_is_extended_and_its_old_versions_are_deleted_after_a_delay(tm
             later_ms = SystemClock().monotonic_ms() + REPLACED_PAGE_DELAY_MS
             monkeypatch.setattr(SystemClock, "monotonic_ms", lambda _: later_ms)
             assert await count_unused_pages() == 0
+            for _ in range(2):
+                await long.expire()
+                await long.tierer.publisher.flush()
+            later_ms += REPLACED_PAGE_DELAY_MS
+            assert await count_unused_pages() == 1, "the page of a head with a log start offset is left to the sweep"
         finally:
             await long.close()
 

@@ -24,6 +24,8 @@ CHECKS_PER_CONCURRENT_UPLOAD = 0.25
 """Uploads that finish together share their ownership checks."""
 _KEYS_PER_LIST = 1000
 _OBJECTS_PER_SEGMENT = 3
+_MONTHS_UNTIL_SWEPT = 1.5 / 30
+"""How long a replaced head page stays on average, once retention applies."""
 _ROLL_STEP_MS = 250
 """The broker reports the segments that it has closed within this time together."""
 _HEADS_PER_EXPIRY = 3
@@ -64,7 +66,7 @@ class RequestModel:
     def count_for_partition(self, activity: Activity) -> Counter[str]:
         """Count the writes of its head, the listings before evictions, and in watch mode the scans by all nodes."""
         heads = self._count_heads(activity)
-        pages = activity.uploads / MAX_HEAD_ENTRIES + self._count_expiry_rounds(activity) if activity.pages else 0
+        pages = self._count_page_writes(activity)
         scans = min(heads, MONTH_MS / self.remote.refresh_interval_ms)
         # A scan reads the head and its new pages, lists the partition's end, and reads the newest segment's indexes.
         reads = scans + min(pages, scans) + min(activity.uploads, scans)
@@ -96,7 +98,8 @@ class RequestModel:
         """Count the listings that grow with the archive: of all objects, and in watch mode of the heads."""
         objects = _OBJECTS_PER_SEGMENT * sum(activity.stored for activity in activities)
         daily = 30 * self.daily_listings * math.ceil(objects / _KEYS_PER_LIST)
-        heads_and_pages = sum(1 + activity.pages for activity in activities)
+        replaced = sum(self._count_page_writes(activity) for activity in activities if activity.expiries)
+        heads_and_pages = replaced * _MONTHS_UNTIL_SWEPT + sum(1 + activity.pages for activity in activities)
         return _round_counts(ListObjectsV2=daily + self._scans * math.ceil(heads_and_pages / _KEYS_PER_LIST))
 
     @property
@@ -109,6 +112,9 @@ class RequestModel:
 
     def _count_expiry_rounds(self, activity: Activity) -> float:
         return min(activity.expiries, MONTH_MS / self.retention_check_ms)
+
+    def _count_page_writes(self, activity: Activity) -> float:
+        return activity.uploads / MAX_HEAD_ENTRIES + self._count_expiry_rounds(activity) if activity.pages else 0
 
     def _count_heads(self, activity: Activity) -> float:
         """A head is written once in each interval in which it changes."""

@@ -25,7 +25,6 @@ from tierd.remote.metadata.heads import (
     Gap,
     Head,
     StoredHead,
-    list_replaced_pages,
     replace_head,
     update_head,
 )
@@ -122,7 +121,7 @@ class HeadWriter:
             on_rotten=partial(self._on_corrupt_head, TopicPartition(topic, part.partition), part),
         )
         if known is not None:
-            self.replaced_pages.add(list_replaced_pages(bucket.keys, known.head.pages, stored.head))
+            self.replaced_pages.add(known.head, stored.head)
         if stored.head.pages:
             built = digest_pages(stored.head.entries, [page for page in stored.head.pages if page not in kept])
             self._page_digests[part] = {**built, **{page: digests[page] for page in kept}}

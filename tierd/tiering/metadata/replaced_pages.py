@@ -2,10 +2,10 @@
 
 import logging
 from collections import deque
-from collections.abc import Iterable
 from functools import partial
 
 from tierd.base.errors import TierdError
+from tierd.remote.metadata.heads import Head, list_replaced_pages
 from tierd.remote.transfer.priority import Priority
 from tierd.tiering.core.context import TiererContext
 from tierd.tiering.model.options import COMMIT_WITHIN_MS
@@ -27,8 +27,15 @@ class ReplacedPages:
         self._queue: deque[tuple[int, str]] = deque()
         """Each key with the monotonic time at which it is due, earliest first."""
 
-    def add(self, keys: Iterable[str]) -> None:
-        """Call this once the head that replaces the pages is stored. Thread-safe."""
+    def add(self, old: Head, new: Head) -> None:
+        """Call this once *new* has replaced *old* in the bucket. Thread-safe.
+
+        A copy or an earlier version of a head is unreadable without its pages. They are therefore left to the sweep
+        if it records deletions or losses, which the manifests do not show.
+        """
+        if old.released_to or old.gaps or old.lost:
+            return
+        keys = list_replaced_pages(self._context.bucket.keys, old.pages, new)
         delay_ms = max(REPLACED_PAGE_DELAY_MS, self._context.options.settle_ms)
         due_ms = self._context.clock.monotonic_ms() + delay_ms
         self._queue.extend([(due_ms, key) for key in keys])

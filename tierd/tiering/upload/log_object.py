@@ -26,8 +26,8 @@ from tierd.tiering.upload.segment_slice import locate_data
 _SAMPLE_PIECES = 8
 _MIN_PIECE_BYTES, _MAX_PIECE_BYTES = 2 * 1024, 128 * 1024
 _SEGMENT_BYTES_PER_PIECE_BYTE = 512
-_MIN_SAVING = 0.23
-"""Large lz4 and snappy batches shrink by a fifth, at twice an upload's CPU time. Base64 shrinks by a quarter."""
+_MIN_SAVING = 0.1
+"""Compression doubles the CPU time of an upload, and readers need the manifest too."""
 STEP_BYTES = 512 * 1024
 """Bytes read at a time. They stay in the CPU cache for both the batch CRCs and the object CRC."""
 

@@ -24,9 +24,10 @@ def replace_batches(disk: Disk, folder: Path, prefix: SegmentPrefix, batches: Ma
     with path.open("rb", buffering=0) as source, closing(disk.open(temporary)) as target:
         read = pread(source.fileno())
         for position, header in scan_segment(read, prefix.size_bytes, prefix.base):
-            if batch := batches[position] if position in batches else read(position, header.size_bytes):
+            batch = memoryview(batches[position] if position in batches else read(position, header.size_bytes))
+            if batch.nbytes:
                 target.pwrite(batch, size_bytes)
-                size_bytes += len(batch)
+                size_bytes += batch.nbytes
         target.fsync()
     if prefix.segment.append_ms > 0:
         disk.set_mtime(temporary, prefix.segment.append_ms)

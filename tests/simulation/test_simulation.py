@@ -48,6 +48,7 @@ OPERATIONS = {
     *(f"{command}: {outcome}" for command in ("export", "replay") for outcome in ("killed", "resumed")),
     *(f"{command}: group offset" for command in ("restore", "replay")),
     "archive with head pages",
+    "deletion of head pages",
     "consistent recovery with the guarantee",
     "recovery with a transaction in several partitions",
     "replay --consistent",

@@ -90,6 +90,7 @@ def test_write_rate_that_cannot_be_observed_comes_from_the_assumptions() -> None
         (HOUR_MS // 2, HOUR_MS, 0, (1440, 0)),
         (DAY_MS, 60_000, 6 * HOUR_MS, (30, 30 * 3)),
         (DAY_MS, None, 0, (30, 0)),
+        (DAY_MS, 10_000, 0, (30, 30 * 11_519)),  # every 7.5 s
         (DAY_MS, 0, 0, (30, 30 * 14_399)),  # as for 6 s
     ],
 )

@@ -12,6 +12,10 @@ _IDLE_AFTER_MS = 7 * DAY_MS
 _MIN_SPAN_MS = HOUR_MS
 _MIN_AGE_MS = 6_000
 """New records are noticed within about this time, so a lower age limit has no further effect."""
+_END_OFFSET_AGE_MS = 2_500
+"""An upload ends at the last polled offset, so the next one is due this much sooner on average."""
+_LONG_AGE_MS = 60_000
+"""From this age limit on, that is negligible."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -45,5 +49,6 @@ def count_uploads(roll_interval_ms: float, max_age_ms: int | None, record_interv
     rolls = MONTH_MS / max(roll_interval_ms, 1)
     if max_age_ms is None:
         return math.ceil(rolls), 0
-    per_segment = math.ceil(roll_interval_ms / max(max_age_ms, record_interval_ms, _MIN_AGE_MS))
+    interval_ms = max_age_ms - _END_OFFSET_AGE_MS if max_age_ms < _LONG_AGE_MS else max_age_ms
+    per_segment = math.ceil(roll_interval_ms / max(interval_ms, record_interval_ms, _MIN_AGE_MS))
     return math.ceil(rolls), max(0, round(rolls * per_segment) - math.ceil(rolls))

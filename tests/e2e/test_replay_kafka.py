@@ -146,12 +146,13 @@ def test_transient_refusals_of_other_services_lose_and_repeat_nothing(broker, tm
     source = SourceTopic(tmp_path, name="refused")
     for _ in range(8):
         source.fill(2)
+    source.configure({"segment.ms": "600000"})
     creation_errors = [ErrorCode.throttling_quota_exceeded]
     batch_errors = [None, ErrorCode.corrupt_message, None, ErrorCode.unknown_producer_id]
 
     def refuse_topics(request, response):
         code = creation_errors.pop() if creation_errors else None
-        if any(item.name == "retention.bytes" for topic in request.topics for item in topic.configs):
+        if any(item.name == "segment.ms" for topic in request.topics for item in topic.configs):
             code = code or ErrorCode.invalid_request
         return replace(
             response, topics=tuple(replace(row, error_code=code or row.error_code) for row in response.topics)
@@ -170,7 +171,7 @@ def test_transient_refusals_of_other_services_lose_and_repeat_nothing(broker, tm
         proxy.rewriters[CREATE_TOPICS], proxy.responders[PRODUCE] = refuse_topics, refuse_batch
         result = run_replay(capsys, source.url, proxy.address, "refused")
     assert not batch_errors
-    assert all(any(text in note for note in result["notes"]) for text in ("quota on new partitions", "retention.bytes"))
+    assert all(any(text in note for note in result["notes"]) for text in ("quota on new partitions", "segment.ms"))
     until(
         "the records are visible", lambda: contents(Target(broker.address).read("refused")) == contents(source.records)
     )

@@ -223,7 +223,7 @@ class _StoredBatches:
 
     @property
     def are_all_small(self) -> bool:
-        return max(self.sizes[self.start : self.stop], default=0) < min(_SMALL_BYTES.values())
+        return max(self.sizes[self.start : self.stop], default=0) < min(_SMALL_BYTES.values(), default=0)
 
     @property
     def are_thinned(self) -> bool:

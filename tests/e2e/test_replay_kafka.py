@@ -151,12 +151,13 @@ def test_transient_refusals_of_other_services_lose_and_repeat_nothing(broker, tm
     batch_errors = [None, ErrorCode.corrupt_message, None, ErrorCode.unknown_producer_id]
 
     def refuse_topics(request, response):
-        code = creation_errors.pop() if creation_errors else None
-        if any(item.name == "segment.ms" for topic in request.topics for item in topic.configs):
-            code = code or ErrorCode.invalid_request
-        return replace(
-            response, topics=tuple(replace(row, error_code=code or row.error_code) for row in response.topics)
-        )
+        if creation_errors:
+            codes = {"refused": creation_errors.pop()}
+        else:
+            names = (topic.name for topic in request.topics for item in topic.configs if item.name == "segment.ms")
+            codes = dict.fromkeys(names, ErrorCode.invalid_request)
+        rows = tuple(replace(row, error_code=codes.get(row.name, row.error_code)) for row in response.topics)
+        return replace(response, topics=rows)
 
     def refuse_batch(request):
         if not (code := batch_errors and batch_errors.pop()):

@@ -2,6 +2,7 @@
 
 import re
 from bisect import bisect_right
+from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import Any
@@ -16,6 +17,7 @@ _FIELDS = ("timestamp", "key", "value", "headers")
 """The columns after the offsets."""
 _SURROGATE = re.compile("[\udc80-\udcff]")
 _MAX_KEYS = 1_000_000
+_MAX_BATCH_RECORDS = 100_000
 
 
 @dataclass(slots=True)
@@ -55,6 +57,9 @@ class RecordComparison:
     shifted: Finding | None = None
     """The first record whose timestamp the source's compaction may have changed."""
     _shift_ms: int = 0
+    """By how much the timestamps of the last common record differ."""
+    _removed_ms: deque[int] = field(default_factory=lambda: deque(maxlen=_MAX_BATCH_RECORDS))
+    """The timestamps of the records since then that only the archive has."""
 
     def run(self, source: Iterator[RecordColumns], archive: Iterator[RecordColumns]) -> Finding | None:
         """Consume both sides, which are in offset order, up to the first difference."""
@@ -74,6 +79,7 @@ class RecordComparison:
         if source.columns == archive.columns:
             self.equal_records += len(source)
             self.archive_only.supersede(source.keys)
+            self._note_common_record(shift_ms=0)
             return None
         theirs = dict(zip(source.offsets, zip(*source.columns[1:], strict=True), strict=True))
         ours = dict(zip(archive.offsets, zip(*archive.columns[1:], strict=True), strict=True))
@@ -82,23 +88,29 @@ class RecordComparison:
                 if not self.archive_may_lack(offset):
                     return _describe(State.MISSING, offset, "the source has a committed record that the archive lacks")
             elif offset not in theirs:
+                self._removed_ms.append(ours[offset][0])
                 if not self.has_expired(offset):
                     _, key, value, _ = ours[offset]
                     self.archive_only.add(offset, key, value)
             else:
                 fields = self._list_differences(offset, theirs[offset], ours[offset])
                 shift_ms = theirs[offset][0] - ours[offset][0] if fields == ["timestamp"] else 0
-                if fields and not self._accept_shift(offset, shift_ms, follows_record=offset - 1 in theirs):
+                if fields and not self._accept_shift(offset, ours[offset][0], shift_ms):
                     return _describe(State.DIFFERENT, offset, f"the records differ in: {', '.join(fields)}")
-                self._shift_ms = shift_ms
+                self._note_common_record(shift_ms)
                 self.equal_records += 1
                 self.archive_only.supersede([theirs[offset][1]])
         return None
 
-    def _accept_shift(self, offset: int, shift_ms: int, *, follows_record: bool) -> bool:
-        """Redpanda's compaction shifts all timestamps of a batch equally when it removes the first records."""
-        is_compacted = 0 < offset < self.archive_only.compacted_below
-        if not shift_ms or not is_compacted or (follows_record and shift_ms != self._shift_ms):
+    def _note_common_record(self, shift_ms: int) -> None:
+        self._shift_ms = shift_ms
+        self._removed_ms.clear()
+
+    def _accept_shift(self, offset: int, archived_ms: int, shift_ms: int) -> bool:
+        """Each time that Redpanda removes the first records of a batch, it adds their time span to the others."""
+        span_ms = max((abs(archived_ms - removed_ms) for removed_ms in self._removed_ms), default=0)
+        is_explained = shift_ms == self._shift_ms or abs(shift_ms) <= len(self._removed_ms) * span_ms
+        if not shift_ms or not is_explained or offset >= self.archive_only.compacted_below:
             return False
         detail = "only the timestamps differ, as after a compaction by Redpanda, first at this offset"
         self.shifted = self.shifted or Finding(State.UNKNOWN, Verdict.WARNING, detail, offset, offset + 1)

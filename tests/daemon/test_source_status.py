@@ -1,7 +1,7 @@
 """A mirror's source in status, why, /health, the metrics and the status page."""
 
 from dataclasses import replace
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import AsyncMock, MagicMock, Mock
 
 import pytest
 
@@ -170,10 +170,11 @@ def test_recreated_topic_is_a_problem_while_its_old_history_is_not_uploaded(mirr
     assert mirror.health() == ("degraded", ["t: not fetched: its new history starts once the old one is uploaded"])
 
 
-def copy(mirror, unfinished=None):
+def copy(mirror, unfinished=None, upload_totals=(None, None)):
     """Run `copy --wait` with uploads that succeed, and with --roll if the result of the catch-up is given."""
-    mirroring, done = Mirroring(mirror.broker.broker, AsyncMock(), Mock()), CommandResult(outcome=Outcome.DONE)
-    mirroring.fetcher = Mock(progress=mirror._read_progress, catch_up=AsyncMock(return_value=unfinished))
+    tierer = AsyncMock(query=AsyncMock(side_effect=upload_totals))
+    mirroring, done = Mirroring(mirror.broker.broker, tierer, Mock()), CommandResult(outcome=Outcome.DONE)
+    mirroring.fetcher = MagicMock(progress=mirror._read_progress, catch_up=AsyncMock(return_value=unfinished))
     mirroring._reporter = AsyncMock(complete_copy=AsyncMock(return_value=done))
     return mirror.broker.run(mirroring.copy(AsyncMock(return_value=done), unfinished is not None, None, print))
 
@@ -189,6 +190,12 @@ def test_copy_reports_each_partition_that_has_not_caught_up(mirror):
     result = copy(mirror, {mirror.partition.id: "open transaction"})
     assert (result.outcome, [row.error for row in result.failures]) == (Outcome.PINNED, ["open transaction"])
     assert copy(mirror, {replace(mirror.partition.id, partition=1): "removed"}).outcome is Outcome.PINNED
+
+
+@pytest.mark.parametrize(("after", "expected"), [((7, 900), (5, 700)), ((1, 10), (0, 0)), (None, (0, 0))])
+def test_copy_counts_the_uploads_during_the_fetch(mirror, after, expected):
+    result = copy(mirror, {}, upload_totals=[(2, 200), after])
+    assert (result.segments, result.bytes) == expected
 
 
 def test_copy_warns_of_expired_offsets(mirror, monkeypatch):

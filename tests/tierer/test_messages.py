@@ -237,6 +237,7 @@ def samples() -> list[tuple[Any, ...]]:
         (m.BindSourceCluster("cluster"), True),
         (m.GetUnverified(), (UNVERIFIED,)),
         (m.GetRecoveryPoint(PART), 5),
+        (m.GetUploadTotals(), (2, 4096)),
         (m.GetSourceTopicId(PART.topic_id), PART.topic_id),
         (m.GetDeleteRetention(PART.topic_id, 5), 6),
         (m.FlushMetadata(), None),

@@ -579,6 +579,11 @@ class GetDeleteRetention(Request[int | None]):
 
 
 @dataclass(frozen=True)
+class GetUploadTotals(Request[tuple[int, int]]):
+    """A request for the number and the stored size of the segments that this tierer has uploaded."""
+
+
+@dataclass(frozen=True)
 class GetSourceTopicId(Request[Uuid | None]):
     """A request for the source's id of a mirrored topic in the topics snapshot. It is NO_ID if the source had none."""
 

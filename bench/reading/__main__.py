@@ -19,7 +19,7 @@ from bench.reading.topic import Topic
 from tierd.storage.format.compression import Codec
 
 ROWS: Mapping[str, tuple[Callable[[ServedArchive], Iterator[Figure]], tuple[str, ...]]] = {
-    "select": (request_rows.measure_select, ("2x49999x4KiB",)),  # 999 entries: the largest head
+    "select": (request_rows.measure_select, ("2x49999x4KiB",)),
     "key": (request_rows.measure_key, ("2x4999x16KiB",)),
     "cpu": (decoding_rows.measure_cpu, ("2x4x32MiB",)),
     "kcat": (decoding_rows.measure_kcat, ("2x4x32MiB",)),

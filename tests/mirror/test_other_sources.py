@@ -158,6 +158,20 @@ def test_adoption_without_a_common_record_is_unverified(mirror, source, log):
     assert (mirror.row().position, mirror.archive.unverified) == (30, [("t", 0, 20, "continuity")])
 
 
+def test_restarted_cluster_that_briefly_lists_no_topics(mirror, source, log):
+    source.down = {1, 2, 3}
+    mirror.advance()
+    source.down, source.stale = set(), {1: {}, 2: {}, 3: {}}
+    while mirror.mirror.progress().error:
+        mirror.advance(0.5)
+    mirror.advance(1)
+    source.stale = {}
+    source.set_id(GAINED_ID)
+    produce(log)
+    mirror.advance(30)
+    assert (mirror.row().state, mirror.row().position) == (FetchState.FETCHING, 30)
+
+
 def test_refetch_follows_the_assigned_id(mirror, source):
     local_id = mirror.partitions.topic("t").id
     source.set_id(GAINED_ID)

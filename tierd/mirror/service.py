@@ -38,6 +38,8 @@ log = logging.getLogger(__name__)
 _MIN_SAVE_S, _MAX_SAVE_S = 5, 60
 _SAVED_PARTITIONS_PER_S = 100
 _POLL_S = 0.1
+_RESTART_GRACE_MS = 5000
+"""After a restart, a ZooKeeper controller announces the brokers before the topics, so all brokers deny having any."""
 _TRANSACTION_WAIT_MS = 5000
 """How long `catch_up` waits for the transactions that are open in the source."""
 _UNLISTED = (
@@ -59,6 +61,9 @@ class Mirror:
         self._identities = TopicIdentities(self._state, self._source, archive)
         self._listed_ms: int | None = None
         """See `MirrorProgress.listed_ms`."""
+        self._grace_until_ms = 0
+        """The monotonic time before which an absent topic may be due to a restart of the source."""
+        self._was_unreachable = False
         self._missing_ms: dict[str, int] = {}
         """The monotonic time since which the source has not listed each local topic."""
         self._partitions: dict[str, dict[int, PartitionTask]] = {}
@@ -174,6 +179,9 @@ class Mirror:
     async def _apply_metadata(self) -> None:
         self._handle_local_gaps()
         source = self._source
+        if self._was_unreachable:
+            self._grace_until_ms = self._broker.partitions.clock.monotonic_ms() + _RESTART_GRACE_MS
+        self._was_unreachable = source.error is not None
         if source.error is not None:
             for _, task in self._iter_tasks() if source.is_refused else ():
                 task.interrupt(source.error)
@@ -247,7 +255,7 @@ class Mirror:
             else:
                 self._missing_ms.pop(name, None)
             retired.update(earlier or ())  # A disaster recovery has forgotten them.
-            if local.id in retired or (earlier is None and await self._identities.is_deleted(name, local.id, listed)):
+            if local.id in retired or (earlier is None and await self._is_deleted(name, local.id, listed)):
                 await self._retire(local)
                 local, listed = None, self._get_listed(name)
             elif earlier is None:
@@ -258,6 +266,12 @@ class Mirror:
             await self._abandon_refetch_if_deleted(name, listed)
         if listed is not None:
             await self._create_partitions(name, local, listed)
+
+    async def _is_deleted(self, name: str, local_id: Uuid, listed: TopicMetadata | None) -> bool:
+        grace_ms = self._grace_until_ms - self._broker.partitions.clock.monotonic_ms()
+        if listed is None and grace_ms > 0:
+            await asyncio.sleep(grace_ms / 1000)
+        return await self._identities.is_deleted(name, local_id, listed)
 
     async def _find_earlier_ids(self, local: Topic, listed: TopicMetadata | None) -> list[Uuid] | None:
         """See `TopicIdentities.find_earlier_ids`. The history may first adopt the listed id."""
@@ -273,7 +287,7 @@ class Mirror:
         ended_id = Uuid.parse(refetch.topic_id)
         if self._identities.find_earlier_ids(ended_id, listed) is not None:
             return
-        if not await self._identities.is_deleted(name, ended_id, listed):
+        if not await self._is_deleted(name, ended_id, listed):
             raise NotFetchable(_UNLISTED)
         await self._archive.record_unverified(list_abandoned_ends(name, refetch))
         del self._state.refetches[name]

@@ -24,8 +24,10 @@ from kit.harnesses.replay import WAIT_S, SourceTopic, Target, contents, topic_ac
 from kit.harnesses.source_check import delete_records, produce
 from kit.servers import kafka, kafka_cluster
 from kit.servers.mirror_daemon import MirrorDaemon
+from tierd.base.clock import SystemClock
 from tierd.kafka_client import produce_lanes
 from tierd.kafka_client.cluster_requests import ClusterRequests
+from tierd.tools.replay.target_cluster import TargetCluster, TargetTopic
 
 pytestmark = [pytest.mark.e2e, pytest.mark.kafka]
 
@@ -108,7 +110,7 @@ def test_acls_and_quotas_are_added_once(broker, tmp_path, capsys):
 
 def test_topics_are_created_under_a_partition_quota(broker, tmp_path, capsys):
     requests = ClusterRequests(Target(broker.address).properties, WAIT_S)
-    quota = '{"client-id": "limited"}', "controller_mutation_rate", 4.0
+    quota = '{"client-id": "limited"}', "controller_mutation_rate", 1.5
     requests.alter_quotas([quota])
     until("the broker has the quota", lambda: quota in requests.describe_quotas())
     for name in "abc":
@@ -117,6 +119,19 @@ def test_topics_are_created_under_a_partition_quota(broker, tmp_path, capsys):
     result = run_replay(capsys, source.url, broker.address, "--all", "-X", "client.id=limited")
     assert result["records"] == 6
     assert any("quota on new partitions" in note for note in result["notes"])
+
+
+def test_only_the_next_creation_waits_for_a_partition_quota(broker):
+    requests = ClusterRequests(Target(broker.address).properties, WAIT_S)
+    quota = '{"client-id": "slow"}', "controller_mutation_rate", 0.1
+    requests.alter_quotas([quota])
+    until("the broker has the quota", lambda: quota in requests.describe_quotas())
+    cluster = TargetCluster(broker.address, {"client.id": "slow"}, 20, SystemClock(), warn=pytest.fail)
+    topic = TargetTopic(name="last", topic_id=None, partitions=6, settings={})
+    assert cluster.create_topics([topic], validate_only=False) == {}
+    assert cluster.connect()
+    with pytest.raises(pytest.fail.Exception, match="waiting"):
+        cluster.create_topics([topic], validate_only=True)
 
 
 def test_partitions_move_to_new_connections_in_order(broker, tmp_path, capsys, monkeypatch):

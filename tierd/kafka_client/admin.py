@@ -129,7 +129,8 @@ class KafkaAdmin:
         except TokenUnavailable as error:
             raise KafkaException(KafkaError(KafkaError._AUTHENTICATION, str(error))) from None
         except KafkaException as error:
-            raise UsageError(f"{self._source}: {self.format_error(error.args[0])}") from None
+            reason = self.format_error(error.args[0])
+            raise UsageError(f"{self._source}: {reason}; correct or remove that client property") from None
         except (TypeError, ValueError, AttributeError):
             raise UsageError(f"{self._source}: one of the properties takes a Python object, not text") from None
 

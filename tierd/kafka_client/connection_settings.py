@@ -60,7 +60,7 @@ class ConnectionSettings:
             remedy = "the broker's address" if "mismatch" in text else truststore
             return f"cannot trust the broker's certificate: {text.partition('failed: ')[2]}; check {remedy}"
         if re.search("ALERT_.*(CERTIFICATE|UNKNOWN_CA)", text):
-            return f"the broker requires a client certificate that it trusts: {text}"
+            return f"the broker requires a client certificate that it trusts and that has not expired: {text}"
         if re.search("SSL|closed|disconnected|reset", text):
             certificate = " and the client certificate" if self.tls else ""
             return f"{text}; if this persists, check security.protocol={self.protocol}{certificate}"

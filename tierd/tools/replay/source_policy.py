@@ -55,13 +55,8 @@ def has_same_identity(
     history = next((item for item in assigned.histories if item.topic_id == source.topic_id), None)
     if history is not None:
         kafka_id, archived_cluster_id = history.kafka_topic_id or kafka_id, history.cluster_id or archived_cluster_id
-    if target.topic_id in (str(source.topic_id), str(kafka_id)):
-        return True
-    if (
-        described is not None
-        and described.kafka_topic_id is not None
-        and target.topic_id == str(described.kafka_topic_id)
-    ):
+    described_id = None if described is None else described.kafka_topic_id
+    if target.topic_id in (str(source.topic_id), str(kafka_id), str(described_id or kafka_id)):
         return True
     lacks_id = target.topic_id is None or (history is not None and history.kafka_topic_id is None)
     lacks_id |= described is not None and described.deleted_ms is None and described.kafka_topic_id is None

@@ -36,6 +36,7 @@ _BATCH = 100
 _MAX_NEW_PARTITIONS = 5_000
 """A KRaft controller refuses a request that needs 10,000 metadata records."""
 _PARTITION_QUOTA = "the target's quota on new partitions (controller_mutation_rate)"
+_LONG_THROTTLE_S = 0.5
 _QUOTA_RETRY_S = 1.0
 _MAX_QUOTA_REFUSAL_S = 900
 """MSK Serverless counts new partitions over five minutes."""
@@ -78,6 +79,7 @@ class TargetCluster:
         """Raises UsageError if librdkafka rejects *properties*."""
         self.servers, self.properties, self.timeout_s, self.clock = servers, properties, timeout_s, clock
         self._warn = warn
+        self._throttled_until_ms = clock.monotonic_ms()
         self._admin = KafkaAdmin(self._settings({}, {}), timeout_s, "invalid client properties")
         self.call("connect to the cluster", self._admin.open)
         self.format_error = self._admin.format_error
@@ -226,11 +228,12 @@ class TargetCluster:
 
         def request(names: list[str]) -> dict[str, KafkaError | None]:
             batch = [topics[name] for name in names]
+            self._await_throttle()
             responses = self.admin_client.create_topics(
                 batch, validate_only=validate_only, request_timeout=self.timeout_s
             )
             wait(responses.values())
-            self._await_throttle()
+            self._note_throttle()
             return {name: attempt(check, name, response) for name, response in responses.items()}
 
         size = max(1, min(_BATCH, _MAX_NEW_PARTITIONS // max((item.partitions for item in planned), default=1)))
@@ -241,13 +244,19 @@ class TargetCluster:
                 raise self.explain(f"create topic {name}", error)
         return errors
 
-    def _await_throttle(self) -> None:
-        """A broker that has accepted a request over its quota ignores the connection for the time that it reports."""
+    def _note_throttle(self) -> None:
+        """A broker ignores a connection that has exceeded the quota, although only the next creation has to wait."""
         self._admin.poll()
         delay_s, self._admin.throttle_s = self._admin.throttle_s, 0.0
-        if delay_s >= 1:
+        self._throttled_until_ms = self.clock.monotonic_ms() + math.ceil(1000 * delay_s)
+        if delay_s >= _LONG_THROTTLE_S:
+            self._admin.close()
+
+    def _await_throttle(self) -> None:
+        delay_s = (self._throttled_until_ms - self.clock.monotonic_ms()) / 1000
+        if delay_s >= _LONG_THROTTLE_S:
             self._warn(f"waiting {math.ceil(delay_s)} s for {_PARTITION_QUOTA}")
-        if delay_s:
+        if delay_s > 0:
             time.sleep(delay_s)
 
     def _repeat_over_quota(

@@ -1,5 +1,6 @@
 """`tierd.archive.max.age.ms` in watch mode: the stable part of an active segment is uploaded in slices."""
 
+import base64
 import os
 import random
 from dataclasses import replace
@@ -376,9 +377,9 @@ async def test_multipart_slice_in_the_middle_of_a_file(watched, compression):
     context = watched.tierer.context
     remote = RemoteSettings(url="file:/memory", compression=compression, part_bytes=5 << 20, chunk_bytes=1 << 20)
     context.options = replace(context.options, remote=remote)
-    watched.replica.append(3)
+    watched.replica.append(3, value=bytes(1000))
     await watched.commit(MAX_AGE_MS)
-    watched.replica.append(7, value=os.urandom(1 << 20))
+    watched.replica.append(7, value=base64.b64encode(os.urandom(800_000)))  # compressible, to more than one part
     await watched.commit(MAX_AGE_MS)
     assert watched.spans == [(0, 3), (3, 10)]
     raw = watched.archived_log

@@ -29,7 +29,7 @@ SECTIONS = {
     ),
     "slow": ("Remote reads at a low rate", ["bench.remote_reads"]),
     "replay": ("Replay", ["bench.replay batches"]),
-    "mirror": ("Mirror mode", ["bench.mirror catch-up delay"]),
+    "mirror": ("Mirror mode", ["bench.mirror catch-up"]),
     "traffic": (
         "Small batches, distance and launch",
         ["bench.traffic launch --runs 7", "bench.traffic small large follow", "bench.traffic distance --runs 1"],

@@ -87,7 +87,7 @@ def main(
                 yield figure
 
     jobs = {row: partial(run_on_loopback, measure) for row, measure in _LOOPBACK_ROWS.items()}
-    jobs["distance"] = partial(run_at_distance)
+    jobs["distance"] = run_at_distance
     with check_out(release) as sources:
         for directory in sources.values():
             for package in ("tierd", "storage", "remote", "config"):

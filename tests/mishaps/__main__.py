@@ -48,7 +48,7 @@ def install():
 
 def _remember_rsa_results():
     """The private key operations would take most of a case's time. A damaged data key is still decrypted."""
-    from tierd.remote.segment import keyring, oaep
+    from tierd.remote.segment import ciphers, oaep
 
     wrap, unwrap, known = oaep.wrap, oaep.unwrap, {}
 
@@ -59,7 +59,7 @@ def _remember_rsa_results():
 
     oaep.wrap = wrap_and_remember
     oaep.unwrap = lambda private_key, wrapped: known.get(wrapped) or unwrap(private_key, wrapped)
-    keyring.load_pem_private_key = cache(keyring.load_pem_private_key)
+    ciphers.load_pem_private_key = cache(ciphers.load_pem_private_key)
 
 
 def prepare(mode, root):

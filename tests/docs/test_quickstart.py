@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 import pytest
+import zstandard
 
 from kit import installed
 from kit.paths import REPOSITORY
@@ -178,7 +179,7 @@ def test_watch_mode_and_mirror_mode_pages_work_as_written(tmp_path):
     segment = "orders-0/00000000000000000000.log"
     assert (work / "restored-logs" / segment).read_bytes() == (work / "kafka-logs" / segment).read_bytes()
     (mirrored,) = (work / "archive").glob("orders-*/0/*.log")
-    assert mirrored.stat().st_size == (work / "kafka-logs" / segment).stat().st_size
+    assert len(zstandard.decompress(mirrored.read_bytes())) == (work / "kafka-logs" / segment).stat().st_size
 
 
 @pytest.mark.e2e

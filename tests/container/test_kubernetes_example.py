@@ -76,6 +76,7 @@ def wait_for_reasons(pod, *texts):
 
 @pytest.mark.s3
 @pytest.mark.e2e
+@pytest.mark.full
 def test_probes_succeed_during_faults_and_only_a_pod_of_the_same_name_continues(tmp_path, minio_server, minio_bucket):
     bucket = minio_bucket.with_prefix("pod")
     with (

@@ -16,6 +16,7 @@ TOPIC = "orders"
 COUNT = 3_000
 
 
+@pytest.mark.full
 def test_single_broker_continues_the_archived_topics(tmp_path: Path) -> None:
     bucket = f"file:{tmp_path / 'watch' / 'bucket'}"
     sent = list(traffic.stream(TOPIC, 0, COUNT, 1000))

@@ -47,6 +47,7 @@ def killed_with_unflushed_log(tmp_path: Path) -> Daemon:
     return daemon
 
 
+@pytest.mark.full
 def test_long_startup_reports_progress_and_can_be_interrupted(tmp_path: Path) -> None:
     with notify_socket(tmp_path / "notify") as notifications:
         daemon = killed_with_unflushed_log(tmp_path)

@@ -96,6 +96,7 @@ def test_finds_live_keys_that_the_retention_of_the_release_has_dropped(kafka, re
     assert found.partition("keys")["compared_records"] == 5
 
 
+@pytest.mark.full
 def test_finds_the_remote_tier_and_the_groups_that_watch_mode_of_the_release_skips(kafka, release, start, capsys):
     kafka.wait_until_remote("tiered", REMOTE["tiered"])
     until("the local files are gone", lambda: not any(kafka.broker.data.glob("tiered-0/*.deleted")))

@@ -23,6 +23,7 @@ PART = PartitionId(TOPIC_ID, 0)
 
 
 @pytest.mark.slow
+@pytest.mark.full
 def test_memory_of_a_leader_does_not_grow_with_the_segments(tmp_path: Path) -> None:
     """A leader has everything that a follower has. An entry takes over 600 bytes, and a listed object over 300.
 

@@ -80,6 +80,7 @@ def test_broker_restart_during_rebalance_keeps_members_and_offsets() -> None:
     run(scenario())
 
 
+@pytest.mark.full
 def test_large_consumer_group_converges_across_a_restart() -> None:
     async def scenario() -> None:
         harness = CoordinatorHarness()

@@ -1,4 +1,4 @@
-"""Takes a release from the git history, so that a benchmark can measure it beside the current source."""
+"""Builds a release from the git history as the baseline of a benchmark."""
 
 import subprocess
 import sysconfig

@@ -1,1 +1,1 @@
-"""Mirror mode and replay with small batches and over a distance, beside release 0.2.0."""
+"""Compares mirror mode and replay with release 0.2.0, for small batches and high network latency."""

@@ -1,4 +1,4 @@
-"""`python -m bench.traffic [ROW...]`: measures small batches, distance and launch times beside a release."""
+"""`python -m bench.traffic [ROW...]`: compares throughput, CPU time and startup time with those of a release."""
 
 import compileall
 import tempfile

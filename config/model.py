@@ -175,6 +175,15 @@ class RemoteSettings(Section):
             "the bucket.",
         ),
     ] = 60_000
+    wal_interval_ms: Annotated[
+        int | None,
+        Setting(
+            "remote.wal.interval.ms",
+            Number(100, HOUR_MS, MILLIS, none=0),
+            "Interval at which the new records of all partitions are uploaded to the write-ahead log in the bucket. "
+            "0: no write-ahead log.",
+        ),
+    ] = None
     tags_segments: Annotated[
         bool,
         Setting(

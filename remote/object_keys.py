@@ -22,6 +22,7 @@ _TOPIC = re.compile(r"[a-zA-Z0-9._-]{1,249}")
 _NUMBER = re.compile(r"0|[1-9][0-9]{0,9}")
 _DIGITS = re.compile(r"[0-9]+")
 _COMMIT_FILE_NAME = re.compile(r"([0-9]{10})-([0-9]{1,19})-(checkpoint|changes)\.zst")
+_WAL_NAME = re.compile(r"([0-9]{10})-([0-9]{10})\.wal")
 _INDEX_NAME = re.compile(r"([0-9]{20})-([0-9]{20})-([0-9]{10})-([0-9]{10})-(.{22})\.keys")
 
 
@@ -177,6 +178,31 @@ class CommitFileKey:
     is_checkpoint: bool
 
 
+@dataclass(frozen=True, slots=True, order=True)
+class WalPosition:
+    """The place of an object in the write-ahead log. Each run numbers its objects from 1, and may skip numbers."""
+
+    epoch: int
+    sequence: int
+
+    def __str__(self) -> str:
+        return f"{self.epoch:0{EPOCH_DIGITS}d}-{self.sequence:0{SEQUENCE_DIGITS}d}"
+
+
+WAL_START = WalPosition(0, 0)
+"""The position before every object."""
+
+
+@dataclass(frozen=True, slots=True)
+class WalKey:
+    position: WalPosition
+
+
+@dataclass(frozen=True, slots=True)
+class WalRecordKey:
+    """The key of the record of where the write-ahead log begins and ends."""
+
+
 Key = (
     SegmentObject
     | TopicFileKey
@@ -194,6 +220,8 @@ Key = (
     | NodeKey
     | KafkaSnapshotKey
     | CommitFileKey
+    | WalKey
+    | WalRecordKey
 )
 
 
@@ -343,6 +371,17 @@ class Keys:
         kind = "checkpoint" if key.is_checkpoint else "changes"
         return f"{self.commits_folder(key.node)}{key.sequence:0{SEQUENCE_DIGITS}d}-{key.time_ms}-{kind}.zst"
 
+    @property
+    def wal_folder(self) -> str:
+        return f"{self.own_folder}wal/"
+
+    def wal_object(self, position: WalPosition) -> str:
+        return f"{self.wal_folder}{position}.wal"
+
+    @property
+    def wal_record(self) -> str:
+        return f"{self.own_folder}wal.json"
+
     def parse(self, key: str) -> Key | None:
         """Parse an object key into its typed parts. Return None if neither tierd nor Aiven's plugin writes such a
         key."""
@@ -406,6 +445,7 @@ _SINGLE_KEYS: dict[str, Key] = {
     "archive.json": ArchiveKey(),
     "coverage.json": CoverageKey(),
     "purge.json": PurgeRecordKey(),
+    "wal.json": WalRecordKey(),
     "watch-scope.json": WatchScopeKey(),
 }
 
@@ -414,8 +454,8 @@ def _parse_own(parts: list[str]) -> Key | None:
     match parts:
         case [name]:
             return _SINGLE_KEYS.get(name)
-        case ["owner", name]:
-            return _parse_owner(name)
+        case ["owner" | "wal" as kind, name]:
+            return (_parse_owner if kind == "owner" else _parse_wal)(name)
         case ["topics", name] if name.endswith(".json"):
             topic = _parse_topic(name.removesuffix(".json"))
             return None if topic is None else TopicFileKey(*topic)
@@ -466,6 +506,11 @@ def _parse_notice(folder: str, name: str) -> NoticeKey | None:
 def _parse_owner(name: str) -> OwnerKey | None:
     epoch = _parse_digits(name.removesuffix(".json"), EPOCH_DIGITS)
     return None if epoch is None or not name.endswith(".json") else OwnerKey(epoch)
+
+
+def _parse_wal(name: str) -> WalKey | None:
+    match = _WAL_NAME.fullmatch(name)
+    return None if match is None else WalKey(WalPosition(int(match[1]), int(match[2])))
 
 
 def _parse_numbered(series: Series, name: str) -> NumberedKey | None:

@@ -13,7 +13,7 @@ from tierd.base.clock import format_utc
 from tierd.base.ids import PartitionId, Uuid
 from tierd.remote.errors import ClaimLost, ClaimMissing, EpochTaken, NotFound, PreconditionFailed
 from tierd.remote.metadata.json_document import DocumentCodec, Id
-from tierd.remote.object_keys import Keys, OwnerKey
+from tierd.remote.object_keys import Keys, OwnerKey, WalPosition
 from tierd.remote.store import ObjectStore
 
 
@@ -51,6 +51,8 @@ class OwnerClaim:
     """Whether the run is in mirror mode. A claim without it after one with it is a promotion."""
     records_unverified: bool = False
     """Whether the run is a mirror that records an unverified range where compaction may have removed a tombstone."""
+    wal_last: WalPosition | None = None
+    """The last WAL object that the run has found, or `WAL_START`. None in a fence, and from release 0.2.0."""
 
     def first_append(self, part: PartitionId) -> int | None:
         """Return the offset of this run's first append to a partition, or None if the claim does not list the topic."""

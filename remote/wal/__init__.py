@@ -1,0 +1,1 @@
+"""The formats of the write-ahead log (LAYOUT.md, "Write-ahead log")."""

@@ -1,0 +1,142 @@
+"""The two tables of every WAL object: the state of all partitions, and the ranges that the object has. No I/O."""
+
+import json
+import struct
+from collections.abc import Collection, Iterable, Iterator
+from dataclasses import dataclass
+from functools import lru_cache
+from typing import Any
+
+import zstandard
+
+from tierd.base.bounded_input import parse_json
+from tierd.base.errors import CorruptFile
+from tierd.base.ids import PartitionId, Uuid
+from tierd.remote.object_keys import WAL_START, Keys, WalPosition
+from tierd.remote.object_limits import MAX_DOCUMENT_BYTES
+from tierd.remote.segment.transform import ZSTD_LEVEL, Transform
+
+STATE, RANGES = "state", "ranges"
+"""The names of their sections."""
+
+_NAMES_SIZE = struct.Struct("<I")
+_STATE_ROW = struct.Struct("<16sIqqqiIQ")
+_RANGE_ROW = struct.Struct("<16sIqqqq")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PartitionState:
+    """A partition at the time of a cut."""
+
+    part: PartitionId
+    topic: str
+    log_start: int
+    logged_end: int
+    """The bucket has all offsets below this one, in segments or in WAL objects."""
+    log_end: int
+    """The end of the local log. It exceeds `logged_end` while the partition has a backlog."""
+    leader_epoch: int
+    """That of the last batch below `logged_end`, or -1 if it is unknown."""
+    since: WalPosition = WAL_START
+    """Earlier objects are not needed for this partition."""
+
+
+@dataclass(frozen=True, slots=True)
+class WalRange:
+    """The whole batches with offsets [start, stop). In a mirror's log, some of these offsets may have no batch."""
+
+    part: PartitionId
+    start: int
+    stop: int
+    size_bytes: int
+    append_ms: int
+    """The time of the last append."""
+
+
+def encode_state(partitions: Collection[PartitionState]) -> bytes:
+    topics = {state.part.topic_id: state.topic for state in partitions}
+    names = json.dumps([[topic, str(topic_id)] for topic_id, topic in topics.items()]).encode()
+    return _compress(b"".join([_NAMES_SIZE.pack(len(names)), names, *map(_pack_state, partitions)]))
+
+
+def parse_state(raw: bytes, where: str) -> dict[PartitionId, PartitionState]:
+    """Raise CorruptFile."""
+    plain = _decompress(raw, where)
+    rows_at = _NAMES_SIZE.size + int.from_bytes(plain[: _NAMES_SIZE.size], "little")
+    topics = _parse_topics(plain[_NAMES_SIZE.size : rows_at], where)
+    found = {}
+    for topic_id, number, log_start, logged_end, log_end, epoch, *since in _unpack(_STATE_ROW, plain[rows_at:], where):
+        part = _to_partition(topic_id, number)
+        if part.topic_id not in topics or min(log_start, logged_end, log_end) < 0:
+            raise CorruptFile(where, 0, f"the state of {part} is invalid")
+        found[part] = PartitionState(
+            part=part,
+            topic=topics[part.topic_id],
+            log_start=log_start,
+            logged_end=logged_end,
+            log_end=log_end,
+            leader_epoch=epoch,
+            since=WalPosition(*since),
+        )
+    return found
+
+
+def encode_ranges(ranges: Iterable[WalRange]) -> bytes:
+    return _compress(b"".join(map(_pack_range, ranges)))
+
+
+def parse_ranges(raw: bytes, where: str) -> list[WalRange]:
+    """Raise CorruptFile."""
+    ranges = []
+    for topic_id, number, start, stop, size_bytes, append_ms in _unpack(_RANGE_ROW, _decompress(raw, where), where):
+        if not 0 <= start < stop or size_bytes < 0:
+            raise CorruptFile(where, 0, f"the range [{start}, {stop}) of {size_bytes} bytes is invalid")
+        ranges.append(WalRange(_to_partition(topic_id, number), start, stop, size_bytes, append_ms))
+    return ranges
+
+
+def _pack_state(state: PartitionState) -> bytes:
+    part, since = state.part, state.since
+    offsets = state.log_start, state.logged_end, state.log_end
+    return _STATE_ROW.pack(part.topic_id.raw, part.partition, *offsets, state.leader_epoch, since.epoch, since.sequence)
+
+
+def _pack_range(item: WalRange) -> bytes:
+    part = item.part
+    return _RANGE_ROW.pack(part.topic_id.raw, part.partition, item.start, item.stop, item.size_bytes, item.append_ms)
+
+
+@lru_cache(maxsize=32_768)
+def _to_partition(topic_id: bytes, number: int) -> PartitionId:
+    """Cached, because most objects name the same partitions."""
+    return PartitionId(Uuid(topic_id), number)
+
+
+def _parse_topics(raw: bytes, where: str) -> dict[Uuid, str]:
+    """The names become keys and paths, so each must be valid as a topic folder."""
+    try:
+        folders = [f"{topic}-{topic_id}/" for topic, topic_id in parse_json(raw, where)]
+    except (TypeError, ValueError) as error:
+        raise CorruptFile(where, 0, "the list of topics is invalid") from error
+    return {topic_id: topic for topic, topic_id in filter(None, map(Keys("").parse_topic_folder, folders))}
+
+
+def _unpack(row: struct.Struct, raw: bytes, where: str) -> Iterator[tuple[Any, ...]]:
+    if len(raw) % row.size:
+        raise CorruptFile(where, 0, "a table ends within a row")
+    return row.iter_unpack(raw)
+
+
+def _compress(plain: bytes) -> bytes:
+    """The frame has a checksum, because the WAL record has no other."""
+    return zstandard.ZstdCompressor(level=ZSTD_LEVEL, write_checksum=True).compress(plain)
+
+
+def _decompress(raw: bytes, where: str) -> bytes:
+    try:
+        size_bytes = zstandard.frame_content_size(raw)
+    except zstandard.ZstdError as error:
+        raise CorruptFile(where, 0, f"a table is not a zstd frame: {error}") from error
+    if not 0 <= size_bytes <= MAX_DOCUMENT_BYTES:
+        raise CorruptFile(where, 0, f"a table declares {size_bytes} bytes")
+    return Transform(compressed=True).restore(raw, size_bytes, where, 0)

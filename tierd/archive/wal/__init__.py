@@ -1,0 +1,1 @@
+"""Reads the write-ahead log, and converts it to ordinary segments."""

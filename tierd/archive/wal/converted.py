@@ -1,0 +1,54 @@
+"""The results of converting the WAL to segments."""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from tierd.archive.wal.plan import PartitionPlan, WalPlan
+from tierd.base.ids import PartitionId
+from tierd.base.offset_ranges import Span
+from tierd.remote.metadata.head_pages import HeadEntry
+from tierd.remote.segment.index_bundle import IndexFiles, IndexLayout, split_indexes
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ConvertedSegment:
+    """A segment whose batches are checked. Its two files are its plain objects, and are not flushed.
+
+    If `entry.size_bytes` is 0, it is an empty range without files.
+    """
+
+    part: PartitionId
+    topic: str
+    entry: HeadEntry
+    """Its segment id is derived from the content. The smallest timestamp is unknown."""
+    layout: IndexLayout
+    log_path: Path
+    """`<base offset>.log` in a directory of the partition."""
+    hidden: Sequence[Span] = ()
+    """The offsets of the transactions that its markerless index entries hide, because a part of them may be lost."""
+
+    @property
+    def indexes_path(self) -> Path:
+        return self.log_path.with_suffix(".indexes")
+
+    def read_index_files(self) -> IndexFiles:
+        return split_indexes(self.indexes_path.read_bytes(), self.layout, str(self.indexes_path))
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ConvertedPartition:
+    plan: PartitionPlan
+    segments: Sequence[ConvertedSegment] = ()
+    """Ascending. Those below `plan.stored.end` fill one of `plan.holes`, and replace any head entries there."""
+    lost: Sequence[Span] = ()
+    """The offsets of `plan.added` that no segment has."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class WalConversion:
+    plan: WalPlan
+    partitions: Mapping[PartitionId, ConvertedPartition]
+    """All partitions of the plan."""
+    damage: Sequence[str] = ()
+    """Messages about missing or corrupt objects. They explain a loss or an unknown end, but do not imply one."""

@@ -13,8 +13,8 @@ from kit.golden import golden
 from tierd.archive.catalog.catalog import Catalog
 from tierd.archive.catalog.lost_segments import find_faults
 from tierd.archive.catalog.segment_loader import list_segments, load_row, to_head_entry
-from tierd.archive.inventory.producer_state import load_seed
 from tierd.archive.listing.known_segments import list_objects
+from tierd.archive.segments.producer_state import load_seed
 from tierd.base.errors import CorruptFile, StartRefused
 from tierd.remote import crc
 from tierd.remote.errors import KeyMissing

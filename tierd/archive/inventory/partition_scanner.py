@@ -21,8 +21,8 @@ from tierd.archive.catalog.schema import CatalogSegment
 from tierd.archive.catalog.segment_lifecycle import CopyState
 from tierd.archive.catalog.segment_loader import ListedSegment, load_row, rows_from_head
 from tierd.archive.inventory.head_summary import HeadSummary
-from tierd.archive.inventory.producer_state import load_seed
 from tierd.archive.segments.epoch_checkpoint import read_epoch_checkpoint
+from tierd.archive.segments.producer_state import load_seed
 from tierd.archive.segments.segment_cache import NO_CACHE, SegmentCache
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import PartitionId, Uuid

@@ -15,11 +15,11 @@ from itertools import pairwise
 
 from tierd.archive.catalog.remote_segment import RemoteSegment
 from tierd.archive.catalog.schema import CatalogSegment
-from tierd.archive.inventory.producer_state import read_seed
 from tierd.archive.inventory.segment_list import SegmentWindow
 from tierd.archive.records.events import UNREADABLE
 from tierd.archive.records.partition_log import PartitionLog
 from tierd.archive.segments.open_transactions import read_aborted
+from tierd.archive.segments.producer_state import read_seed
 from tierd.archive.segments.transaction_history import Outcome, outcome_of
 from tierd.base.errors import TierdError
 from tierd.remote.errors import NotFound

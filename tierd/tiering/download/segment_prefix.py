@@ -4,8 +4,8 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
 from tierd.archive.catalog.remote_segment import RemoteSegment
-from tierd.archive.inventory.producer_state import read_seed
 from tierd.archive.segments.batch_replay import find_snapshot
+from tierd.archive.segments.producer_state import read_seed
 from tierd.archive.segments.remote_batches import remote_batches, replay_producers
 from tierd.base.errors import CorruptFile
 from tierd.remote.store_factory import Bucket

@@ -9,7 +9,7 @@ from functools import cached_property, partial
 from tierd.archive.catalog.catalog import ARCHIVE_ID
 from tierd.archive.catalog.segment_lifecycle import CopyState
 from tierd.archive.catalog.topic_state import TopicState
-from tierd.archive.inventory.producer_state import build_seed, load_seed
+from tierd.archive.segments.producer_state import build_seed, load_seed
 from tierd.base.errors import ArchiveNotFound, CorruptFile, RemoteUnavailable
 from tierd.base.ids import PartitionId, Uuid
 from tierd.remote.backends import describe_backend

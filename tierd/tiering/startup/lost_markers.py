@@ -9,7 +9,7 @@ from contextlib import suppress
 
 from tierd.archive.catalog.catalog import Catalog
 from tierd.archive.catalog.segment_lifecycle import CopyState
-from tierd.archive.inventory.producer_state import load_seed
+from tierd.archive.segments.producer_state import load_seed
 from tierd.archive.segments.transaction_history import list_open
 from tierd.base.ids import PartitionId
 from tierd.base.offset_ranges import subtract

@@ -12,6 +12,7 @@ from tierd.config.watch import is_archived_by_name
 from tierd.remote.errors import NotFound
 from tierd.remote.metadata.commit_coverage import CommitCoverage
 from tierd.remote.metadata.json_document import DocumentCodec, Id
+from tierd.remote.metadata.wal_coverage import WalCoverage
 from tierd.remote.object_keys import Keys, NodeKey
 from tierd.remote.store import ObjectStore
 
@@ -147,6 +148,8 @@ class NodeReport:
     """The topics of the cluster that have no head, and that a snapshot of Kafka's settings may not list yet."""
     commit_history: CommitCoverage | None = None
     """None if the report is from a release that did not archive `__consumer_offsets`."""
+    wal: WalCoverage | None = None
+    """How far a mirror's write-ahead log reaches. The other fields describe only the segments."""
 
 
 NODE = DocumentCodec(NodeReport)

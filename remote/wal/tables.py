@@ -56,12 +56,12 @@ class WalRange:
 def encode_state(partitions: Collection[PartitionState]) -> bytes:
     topics = {state.part.topic_id: state.topic for state in partitions}
     names = json.dumps([[topic, str(topic_id)] for topic_id, topic in topics.items()]).encode()
-    return _compress(b"".join([_NAMES_SIZE.pack(len(names)), names, *map(_pack_state, partitions)]))
+    return compress_section(b"".join([_NAMES_SIZE.pack(len(names)), names, *map(_pack_state, partitions)]))
 
 
 def parse_state(raw: bytes, where: str) -> dict[PartitionId, PartitionState]:
     """Raise CorruptFile."""
-    plain = _decompress(raw, where)
+    plain = decompress_section(raw, where)
     rows_at = _NAMES_SIZE.size + int.from_bytes(plain[: _NAMES_SIZE.size], "little")
     topics = _parse_topics(plain[_NAMES_SIZE.size : rows_at], where)
     found = {}
@@ -82,13 +82,15 @@ def parse_state(raw: bytes, where: str) -> dict[PartitionId, PartitionState]:
 
 
 def encode_ranges(ranges: Iterable[WalRange]) -> bytes:
-    return _compress(b"".join(map(_pack_range, ranges)))
+    return compress_section(b"".join(map(_pack_range, ranges)))
 
 
 def parse_ranges(raw: bytes, where: str) -> list[WalRange]:
     """Raise CorruptFile."""
     ranges = []
-    for topic_id, number, start, stop, size_bytes, append_ms in _unpack(_RANGE_ROW, _decompress(raw, where), where):
+    for topic_id, number, start, stop, size_bytes, append_ms in _unpack(
+        _RANGE_ROW, decompress_section(raw, where), where
+    ):
         if not 0 <= start < stop or size_bytes < 0:
             raise CorruptFile(where, 0, f"the range [{start}, {stop}) of {size_bytes} bytes is invalid")
         ranges.append(WalRange(_to_partition(topic_id, number), start, stop, size_bytes, append_ms))
@@ -127,12 +129,12 @@ def _unpack(row: struct.Struct, raw: bytes, where: str) -> Iterator[tuple[Any, .
     return row.iter_unpack(raw)
 
 
-def _compress(plain: bytes) -> bytes:
+def compress_section(plain: bytes) -> bytes:
     """The frame has a checksum, because the WAL record has no other."""
     return zstandard.ZstdCompressor(level=ZSTD_LEVEL, write_checksum=True).compress(plain)
 
 
-def _decompress(raw: bytes, where: str) -> bytes:
+def decompress_section(raw: bytes, where: str) -> bytes:
     try:
         size_bytes = zstandard.frame_content_size(raw)
     except zstandard.ZstdError as error:

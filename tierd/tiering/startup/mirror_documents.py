@@ -1,0 +1,26 @@
+"""Stores a mirror's sections of the write-ahead log as ordinary objects, so that the WAL object is not needed for them.
+
+Blocking and idempotent. The functions raise the bucket's errors and CorruptFile.
+"""
+
+from tierd.archive.wal.mirror_documents import add_sections, build_source_files, find_sections
+from tierd.archive.wal.tail import WalTail
+from tierd.remote.crc import crc32c
+from tierd.remote.metadata.node_reports import put_node, read_node
+from tierd.remote.store_factory import Bucket
+from tierd.remote.wal.mirror_sections import MirrorSections
+
+
+def store_mirror_documents(bucket: Bucket, tail: WalTail) -> None:
+    """Store what the previous run has left, if it was a mirror. Call this before the first node report."""
+    if (sections := find_sections(tail)) is None:
+        return
+    store_source_files(bucket, sections)
+    stored = read_node(bucket.store, bucket.keys, sections.coverage.node)
+    if stored is not None and (report := add_sections(stored, sections)) != stored:
+        put_node(bucket.store, bucket.keys, report)
+
+
+def store_source_files(bucket: Bucket, sections: MirrorSections) -> None:
+    for key, raw in build_source_files(bucket, sections).items():
+        bucket.store.put(key, raw, crc32c=crc32c(raw), if_none_match=True)

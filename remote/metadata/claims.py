@@ -53,6 +53,13 @@ class OwnerClaim:
     """Whether the run is a mirror that records an unverified range where compaction may have removed a tombstone."""
     wal_last: WalPosition | None = None
     """The last WAL object that the run has found, or `WAL_START`. None in a fence, and from release 0.2.0."""
+    writes_wal: bool = False
+    """Whether the run may write WAL objects, so that its successor must fence it before listing them."""
+
+    @property
+    def ignores_wal(self) -> bool:
+        """Whether release 0.2.0 has begun a run, which may have assigned the offsets of the WAL again."""
+        return self.wal_last is None and bool(self.topics)
 
     def first_append(self, part: PartitionId) -> int | None:
         """Return the offset of this run's first append to a partition, or None if the claim does not list the topic."""

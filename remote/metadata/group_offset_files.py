@@ -55,6 +55,8 @@ class GroupFile:
     """In own mode, the end offset of each log at the time of the snapshot, including `__consumer_offsets`."""
     log_starts: Mapping[PartitionId, int] = field(default_factory=dict)
     """In own mode, the log start offsets above 0 of the logs that have no head."""
+    revision: int | None = None
+    """With a write-ahead log, the number of changes in the writer's run. See `wal.group_section`."""
 
 
 def encode_groups(
@@ -62,11 +64,16 @@ def encode_groups(
     groups: Iterable[GroupOffsets],
     log_ends: Mapping[PartitionId, int] | None = None,
     log_starts: Mapping[PartitionId, int] | None = None,
+    **fields: object,
 ) -> bytes:
-    """Encode a backup of committed consumer offsets, consuming *groups* lazily. Thread-safe."""
+    """Encode a backup of committed consumer offsets, consuming *groups* lazily. Thread-safe.
+
+    The *fields* that are not None are added to the header.
+    """
     bounds = {"log_ends": log_ends, "log_starts": log_starts}
     header = {name: _encode_offsets(offsets) for name, offsets in bounds.items() if offsets}
-    return write_lines(to_lines(taken_ms, groups, **header))
+    present = {name: value for name, value in fields.items() if value is not None}
+    return write_lines(to_lines(taken_ms, groups, **header, **present))
 
 
 def _encode_offsets(offsets: Mapping[PartitionId, int]) -> dict[str, list[tuple[int, int]]]:
@@ -108,13 +115,14 @@ def parse_groups(raw: bytes, where: str, *, max_groups: int | None = None) -> Gr
         taken_ms, groups, count = int(head["taken_ms"]), list[GroupOffsets](), 0
         log_ends = _parse_offsets(head.get("log_ends") or {})
         log_starts = _parse_offsets(head.get("log_starts") or {})
+        revision = int(head["revision"]) if "revision" in head else None
         for line in lines:
             if len(groups) == max_groups:
-                return GroupFile(taken_ms, tuple(groups), log_ends, log_starts)
+                return GroupFile(taken_ms, tuple(groups), log_ends, log_starts, revision)
             if "group" not in line:
                 if line["offsets"] != count or next(lines, None) is not None:
                     raise CorruptFile(where, 0, f"found {counted(count, 'offset')}, expected {line['offsets']}")
-                return GroupFile(taken_ms, tuple(groups), log_ends, log_starts)
+                return GroupFile(taken_ms, tuple(groups), log_ends, log_starts, revision)
             rows = zip(line["offsets"], line.get("log_epochs") or [None] * len(line["offsets"]), strict=True)
             groups.append(GroupOffsets(str(line["group"]), tuple(_parse_row(*row) for row in rows)))
             count += len(groups[-1].offsets)

@@ -1,0 +1,174 @@
+"""Reads own mode's group offsets at the end of the write-ahead log: the newest group file plus later changes.
+
+Blocking. Functions raise RemoteUnavailable and NewerFormat.
+"""
+
+from collections.abc import Generator, Iterable, Sequence
+from contextlib import closing
+from dataclasses import dataclass, replace
+from typing import NamedTuple
+
+from tierd.archive.wal.tail import WalTail
+from tierd.base.errors import CorruptFile
+from tierd.remote.errors import NotFound
+from tierd.remote.metadata.claims import OwnerClaim
+from tierd.remote.metadata.group_offset_files import GroupFile, GroupOffset, GroupOffsets, encode_groups, parse_groups
+from tierd.remote.metadata.json_document import NewerFormat
+from tierd.remote.object_keys import NumberedKey, Series, WalPosition
+from tierd.remote.store_factory import Bucket
+from tierd.remote.wal.group_section import GROUPS, GroupSection, parse_group_section
+from tierd.remote.wal.preamble import read_preamble
+
+_WITHOUT_WAL = 2**63 - 1
+
+
+class GroupVersion(NamedTuple):
+    """Orders group files and sections."""
+
+    epoch: int
+    revision: int
+
+    @classmethod
+    def of_file(cls, epoch: int, revision: int | None) -> "GroupVersion":
+        return cls(epoch, _WITHOUT_WAL if revision is None else revision)
+
+
+NO_VERSION = GroupVersion(-1, 0)
+
+
+@dataclass(frozen=True, slots=True)
+class WalGroups:
+    epoch: int
+    """That of the run that had these offsets."""
+    file: GroupFile
+    is_complete: bool
+    """False if some changes were in a missing or corrupt object."""
+
+    def encode(self) -> bytes:
+        file = self.file
+        return encode_groups(file.taken_ms, file.groups, file.log_ends, file.log_starts, revision=file.revision)
+
+
+def find_newest_section(
+    bucket: Bucket, tail: WalTail, claims: Sequence[OwnerClaim], stored: GroupVersion
+) -> tuple[int, GroupSection] | None:
+    """Return the epoch and the beginning of the last readable section, if it is later than the *stored* group file."""
+    for position in _list_candidates(tail, claims, stored):
+        if (section := _parse(_read_section(bucket, tail, position), position, max_groups=1)) is not None:
+            is_later = GroupVersion(position.epoch, section.revision) > stored
+            return (position.epoch, section) if is_later and section.file.log_ends else None
+    return None
+
+
+def read_wal_groups(bucket: Bucket, tail: WalTail, claims: Sequence[OwnerClaim]) -> WalGroups | None:
+    """Return the offsets at the last readable cut, or None if the newest group file already has them."""
+    if not _list_candidates(tail, claims, NO_VERSION):
+        return None
+    stored, base = _read_newest_file(bucket)
+    if (found := find_newest_section(bucket, tail, claims, stored)) is None:
+        return None
+    epoch, newest = found
+    with closing(_read_sections(bucket, tail, _list_candidates(tail, claims, stored))) as sections:
+        groups, is_complete = _merge(sections, stored, base)
+    file = replace(newest.file, groups=groups)
+    if stored.epoch == epoch:
+        file = replace(file, log_ends={**base.log_ends, **file.log_ends}, log_starts=base.log_starts)
+    return WalGroups(epoch, file, is_complete)
+
+
+def _list_candidates(tail: WalTail, claims: Sequence[OwnerClaim], stored: GroupVersion) -> list[WalPosition]:
+    """Return the objects that may have later offsets, newest first.
+
+    A mirror's have none. A run of release 0.2.0 has ignored those before it, and may lack the output of their offsets.
+    """
+    mirrors = (claim.epoch + 1 for claim in claims if claim.mirror)
+    unaware = (claim.epoch for claim in claims if claim.ignores_wal)
+    first_epoch = max([stored.epoch, *mirrors, *unaware])
+    return [position for position in reversed(list(tail.objects)) if position.epoch >= first_epoch]
+
+
+def _merge(
+    sections: Iterable[tuple[int, GroupSection]], stored: GroupVersion, base: GroupFile
+) -> tuple[tuple[GroupOffsets, ...], bool]:
+    """Return the offsets, and whether the *sections*, newest first, connect to a full one or to the file *base*."""
+    offsets = _NewestOffsets()
+    needed = NO_VERSION
+    has_hole = False
+    for epoch, section in sections:
+        if (version := GroupVersion(epoch, section.revision)) <= stored:
+            break
+        has_hole |= version < needed
+        offsets.add_section(section)
+        if section.since is None:
+            return offsets.to_groups(), not has_hole
+        needed = GroupVersion(epoch, section.since)
+    offsets.add_file(base)
+    return offsets.to_groups(), not has_hole and needed <= stored
+
+
+class _NewestOffsets:
+    """Keeps the first value that it gets for each offset. None stands for a deletion."""
+
+    def __init__(self) -> None:
+        self._groups: dict[str, dict[tuple[str, int], GroupOffset | None]] = {}
+
+    def add_section(self, section: GroupSection) -> None:
+        self.add_file(section.file)
+        for group, topic, partition in section.deleted:
+            self._groups.setdefault(group, {}).setdefault((topic, partition), None)
+
+    def add_file(self, file: GroupFile) -> None:
+        for group in file.groups:
+            known = self._groups.setdefault(group.group, {})
+            for offset in group.offsets:
+                known.setdefault((offset.topic, offset.partition), offset)
+
+    def to_groups(self) -> tuple[GroupOffsets, ...]:
+        groups = (GroupOffsets(name, tuple(filter(None, self._groups[name].values()))) for name in sorted(self._groups))
+        return tuple(group for group in groups if group.offsets)
+
+
+def _read_newest_file(bucket: Bucket) -> tuple[GroupVersion, GroupFile]:
+    listed = [info.key for info in bucket.store.list(bucket.keys.numbered_folder(Series.GROUPS))]
+    for key in sorted(listed, reverse=True):
+        if type(name := bucket.keys.parse(key)) is not NumberedKey:
+            continue
+        try:
+            file = parse_groups(bucket.store.get(key), key)
+        except NewerFormat:
+            raise
+        except (NotFound, CorruptFile):
+            continue
+        return GroupVersion.of_file(name.epoch, file.revision), file
+    return NO_VERSION, GroupFile(0, ())
+
+
+def _read_sections(
+    bucket: Bucket, tail: WalTail, positions: Sequence[WalPosition]
+) -> Generator[tuple[int, GroupSection], None, None]:
+    """Yield the readable sections with their epochs."""
+    with bucket.transfers.group() as group:
+        downloads = group.imap(lambda position: _read_section(bucket, tail, position), positions)
+        for position, raw in zip(positions, downloads, strict=True):
+            if (section := _parse(raw, position)) is not None:
+                yield position.epoch, section
+
+
+def _read_section(bucket: Bucket, tail: WalTail, position: WalPosition) -> bytes | None:
+    if tail.preamble is not None and position == tail.state_position:
+        return tail.preamble.sections.get(GROUPS)
+    try:
+        return read_preamble(bucket.store, tail.objects[position], position).sections.get(GROUPS)
+    except NewerFormat:
+        raise
+    except (NotFound, CorruptFile):
+        return None
+
+
+def _parse(raw: bytes | None, position: WalPosition, max_groups: int | None = None) -> GroupSection | None:
+    try:
+        return None if raw is None else parse_group_section(raw, f"WAL object {position}", max_groups=max_groups)
+    except NewerFormat:
+        raise
+    except CorruptFile:
+        return None

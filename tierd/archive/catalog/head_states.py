@@ -62,15 +62,20 @@ class HeadStates:
     def written(self) -> dict[PartitionId, StoredHead]:
         """Return the last head that was written for each partition, without its entries."""
         rows = self._query("SELECT key, value FROM meta WHERE key GLOB ?", (KEY_PREFIX + "*",))
-        found = {}
-        for key, text in rows:
-            etag, _, document = text.partition("\n")
-            try:
-                head = HEAD.parse(document.encode(), key)
-            except CorruptFile:
-                continue  # the head is then read from the bucket and rewritten
-            found[PartitionId(head.topic_id, head.partition)] = StoredHead(head, etag)
-        return found
+        found = filter(None, itertools.starmap(_parse_written_head, rows))
+        return {PartitionId(stored.head.topic_id, stored.head.partition): stored for stored in found}
+
+    def find_written(self, part: PartitionId) -> StoredHead | None:
+        rows = self._query("SELECT key, value FROM meta WHERE key = ?", (_meta_key(part),))
+        return _parse_written_head(*rows[0]) if rows else None
+
+
+def _parse_written_head(key: str, text: str) -> StoredHead | None:
+    etag, _, document = text.partition("\n")
+    try:
+        return StoredHead(HEAD.parse(document.encode(), key), etag)
+    except CorruptFile:
+        return None  # the head is then read from the bucket and rewritten
 
 
 def forget_written_head(db: sqlite3.Connection, part: PartitionId) -> None:

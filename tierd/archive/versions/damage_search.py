@@ -7,13 +7,14 @@ period that it covers, so it continues from the purge record. Calls block, and r
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
-from itertools import chain, dropwhile, filterfalse, groupby
+from itertools import chain, dropwhile, filterfalse, groupby, islice
 
 from tierd.archive.versions.changes import Change, History, has_same_content, iter_changes, list_history, read_document
 from tierd.archive.versions.document_evidence import DOCUMENT_KINDS, find_foreign_rewrites
 from tierd.archive.versions.head_history import HeadHistory
 from tierd.archive.versions.partition_evidence import PartitionEvidence
 from tierd.archive.versions.series_evidence import find_foreign_deletes
+from tierd.archive.versions.wal_evidence import WalEvidence
 from tierd.remote.features.versioning import ObjectVersion, VersionReader
 from tierd.remote.metadata.purge_record import PURGE_RECORD, Damage, PurgeRecord, merge_damage
 from tierd.remote.object_keys import (
@@ -27,6 +28,7 @@ from tierd.remote.object_keys import (
     PageKey,
     PurgeRecordKey,
     SegmentObject,
+    WalKey,
 )
 from tierd.remote.store_factory import Bucket
 
@@ -101,28 +103,39 @@ class _Search:
     until_ms: int
 
     def iter_checks(self, prefix: str) -> Iterator[_Check]:
-        for _, folder in groupby(self._iter_histories(prefix), lambda history: history[0].key.rpartition("/")[0]):
-            series: list[History] = []
-            partition: list[History] = []
-            for history in folder:
-                match name := self.keys.parse(history[0].key):
-                    case None | IndexKey() | PurgeRecordKey():
-                        pass  # no read or restore depends on these
-                    case NumberedKey() | KafkaSnapshotKey() | CommitFileKey():
-                        series.append(history)
-                    case SegmentObject() | PageKey():
-                        partition.append(history)
-                    case _ if len(history) == 1:
-                        pass
-                    case HeadKey():
-                        yield partial(self._check_head, name, history)
-                    case _:
-                        changes = list(iter_changes(history))
-                        yield partial(find_foreign_rewrites, self.reader, DOCUMENT_KINDS[type(name)], changes)
-            if changes := _list_changes(series):
-                yield partial(self._check_series, series, changes)
-            if changes := _list_changes(partition):
-                yield partial(self._check_partition, changes, _find_commit_times(partition, changes))
+        for path, folder in groupby(self._iter_histories(prefix), lambda history: history[0].key.rpartition("/")[0]):
+            is_wal = f"{path}/" == self.keys.wal_folder
+            yield from (self._iter_wal_checks if is_wal else self._iter_folder_checks)(folder)
+
+    def _iter_wal_checks(self, folder: Iterable[History]) -> Iterator[_Check]:
+        evidence = WalEvidence(self.reader, self.keys)
+        objects = (history for history in folder if isinstance(self.keys.parse(history[0].key), WalKey))
+        changes = chain.from_iterable(map(iter_changes, objects))
+        while batch := list(islice(changes, _HISTORY_VERSIONS)):
+            yield partial(evidence.find_foreign_changes, batch)
+
+    def _iter_folder_checks(self, folder: Iterable[History]) -> Iterator[_Check]:
+        series: list[History] = []
+        partition: list[History] = []
+        for history in folder:
+            match name := self.keys.parse(history[0].key):
+                case None | IndexKey() | PurgeRecordKey():
+                    pass  # no read or restore depends on these
+                case NumberedKey() | KafkaSnapshotKey() | CommitFileKey():
+                    series.append(history)
+                case SegmentObject() | PageKey():
+                    partition.append(history)
+                case _ if len(history) == 1:
+                    pass
+                case HeadKey():
+                    yield partial(self._check_head, name, history)
+                case _:
+                    changes = list(iter_changes(history))
+                    yield partial(find_foreign_rewrites, self.reader, DOCUMENT_KINDS[type(name)], changes)
+        if changes := _list_changes(series):
+            yield partial(self._check_series, series, changes)
+        if changes := _list_changes(partition):
+            yield partial(self._check_partition, changes, _find_commit_times(partition, changes))
 
     def _iter_histories(self, prefix: str) -> Iterator[History]:
         """Yield each key's versions that were current during the period. Adjacent pieces share a version."""

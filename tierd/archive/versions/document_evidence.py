@@ -25,8 +25,10 @@ from tierd.remote.object_keys import (
     OwnerKey,
     TopicFileKey,
     TopicIdsKey,
+    WalRecordKey,
     WatchScopeKey,
 )
+from tierd.remote.wal.record import WAL_RECORD
 
 T = TypeVar("T")
 
@@ -80,6 +82,7 @@ DOCUMENT_KINDS: dict[type, DocumentKind[Any]] = {
     TopicFileKey: DocumentKind(TOPIC, _is_later_topic),
     TopicIdsKey: DocumentKind(TOPIC_IDS, _has_all_histories),
     WatchScopeKey: DocumentKind(WATCH_SCOPE, lambda old, new: new.created_ms == old.created_ms),
+    WalRecordKey: DocumentKind(WAL_RECORD, lambda old, new: new.first >= old.first and new.last >= old.last),
     OwnerKey: DocumentKind(CLAIM, lambda old, new: False),
 }
 """By the type of the parsed key."""

@@ -56,7 +56,8 @@ class IntactTimeSearch:
         self._choose(as_of_ms)
         # Reports have no records but a version for each minute, and each version costs a request.
         time_ms = self.result.time_ms if self.result else self._reader.now_ms() or 0
-        self._load([keys.coverage, keys.nodes_folder, keys.commits_folder()], since_ms=time_ms - HOUR_MS)
+        reports = [keys.coverage, keys.nodes_folder, keys.commits_folder(), keys.wal_record]
+        self._load(reports, since_ms=time_ms - HOUR_MS)
         self._choose(as_of_ms)
 
     def _iter_prefixes(self) -> Iterator[str]:
@@ -69,7 +70,7 @@ class IntactTimeSearch:
                 yield keys.topics_folder + folder.removeprefix(keys.partitions_folder).rstrip("/")
         else:
             yield from (keys.partitions_folder, keys.topics_folder)
-        yield from (keys.topic_ids_folder, keys.notices_folder, keys.watch_scope)
+        yield from (keys.topic_ids_folder, keys.notices_folder, keys.watch_scope, keys.wal_folder)
         yield from map(keys.numbered_folder, Series)
         yield from map(keys.kafka_folder, KafkaSeries)
 

@@ -7,6 +7,7 @@ from functools import cache, lru_cache
 
 from tierd.archive.versions.changes import UNREADABLE, Change, History, has_same_content, list_history
 from tierd.archive.versions.head_history import HeadHistory, MissingEvidence
+from tierd.archive.versions.wal_evidence import WalEvidence
 from tierd.config.topic_settings import MIB
 from tierd.remote.features.versioning import ObjectVersion, VersionReader
 from tierd.remote.metadata.heads import Head
@@ -18,6 +19,7 @@ from tierd.remote.object_keys import (
     PageKey,
     SegmentName,
     SegmentObject,
+    WalKey,
 )
 
 _COMPARED_BYTES = 4 * MIB
@@ -45,6 +47,7 @@ class DamageTimeline:
             lambda key: HeadHistory(reader, keys, list_history(reader, key))
         )
         self._is_copy = cache(self._compare)
+        self._wal = WalEvidence(reader, keys)
 
     @property
     def key_count(self) -> int:
@@ -101,7 +104,7 @@ class DamageTimeline:
     def _list_foreign_run(self, history: History, time_ms: int) -> list[Change]:
         """Return the changes up to *time_ms* since the last version that tierd wrote or that was put back."""
         foreign = {change.new.version_id for change in self._changes[history[0].key]}
-        is_immutable = isinstance(self._keys.parse(history[0].key), SegmentObject | PageKey)
+        is_immutable = isinstance(self._keys.parse(history[0].key), SegmentObject | PageKey | WalKey)
         run = []
         for index in reversed(range(1, bisect_right(history, time_ms, key=lambda version: version.modified_ms))):
             old, new = history[index - 1 : index + 1]
@@ -157,6 +160,8 @@ class DamageTimeline:
     def _is_needed(self, change: Change, time_ms: int) -> bool:
         """Return False if the object had been replaced, had expired, or was accepted as lost by *time_ms*."""
         name = self._keys.parse(change.key)
+        if isinstance(name, WalKey):
+            return name.position >= self._wal.find_first_needed(time_ms)
         if isinstance(name, _SERIES_KEYS):
             return not any(
                 change.time_ms < at_ms <= time_ms for at_ms in self._series_writes_ms[_get_folder(change.key)]

@@ -27,6 +27,7 @@ from tierd.remote.object_keys import (
     ObjectKind,
     PageKey,
     SegmentObject,
+    WalKey,
 )
 from tierd.remote.store import DeleteOutcome
 from tierd.remote.store_factory import Bucket
@@ -139,7 +140,8 @@ def _classify_replaced(keys: Keys, versions: Sequence[ObjectVersion]) -> tuple[b
 def _classify_deleted(keys: Keys, name: str, partitions: KnownPartitions) -> tuple[bool, str]:
     """The catalog is a second check, because it knows of segments that no head has listed."""
     key = keys.parse(name)
-    if isinstance(key, PageKey | IndexKey | NumberedKey | KafkaSnapshotKey | CommitFileKey) or is_probe(keys, name):
+    is_transient = isinstance(key, PageKey | IndexKey | NumberedKey | KafkaSnapshotKey | CommitFileKey | WalKey)
+    if is_transient or is_probe(keys, name):
         return True, "deleted by tierd"
     if not isinstance(key, HeadKey | SegmentObject):
         return False, "deleted by another client"

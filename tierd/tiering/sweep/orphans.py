@@ -19,6 +19,8 @@ from tierd.remote.object_keys import (
     PageKey,
     SegmentName,
     SegmentObject,
+    WalKey,
+    WalPosition,
 )
 from tierd.remote.store import ObjectInfo, UploadInfo
 
@@ -158,6 +160,19 @@ def _find_unused_indexes(objects: Sequence[IndexObject], partitions: KnownPartit
             yield Leftover(kind=LeftoverKind.ORPHAN, keys=(item.key,), bytes=item.size_bytes, why=why)
 
 
+def find_wal_leftovers(
+    keys: Keys, listed: Iterable[ObjectInfo], due_before: WalPosition | None, guard: AgeGuard
+) -> Iterator[Leftover]:
+    """Yield the WAL objects before *due_before*, whose grace period has ended. It is None if that is unknown."""
+    for info in listed:
+        if not isinstance(key := keys.parse(info.key), WalKey):
+            continue
+        if due_before is None:
+            yield _leftover([info], LeftoverKind.UNEXPLAINED, "a WAL object, which this mode does not manage", guard)
+        elif key.position < due_before:
+            yield _leftover([info], LeftoverKind.ORPHAN, "a WAL object that is no longer needed", guard)
+
+
 def is_probe(keys: Keys, key: str) -> bool:
     """Return whether the startup capability probe created *key*. Such an object remains if its delete was denied."""
     return key.startswith(f"{keys.own_folder}{PROBE_PREFIX}")
@@ -199,7 +214,7 @@ def find_abandoned_uploads(
             known = look_up(partitions, key.name)
             if key.name.segment_id in known.rows and key.name.segment_id not in known.committed:
                 continue
-        elif not is_probe(keys, upload.key):
+        elif not isinstance(key, WalKey) and not is_probe(keys, upload.key):
             kind, why = LeftoverKind.UNEXPLAINED, "a multipart upload whose key is not a segment key"
         if kind is LeftoverKind.UPLOAD and not guard.is_old(upload.started_ms):
             kind = LeftoverKind.YOUNG

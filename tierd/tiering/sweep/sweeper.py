@@ -17,7 +17,7 @@ from tierd.base.text import counted
 from tierd.remote.errors import AccessRefused, ClaimLost, RequestRefused
 from tierd.remote.features.versioning import VersionedStore, as_version_reader
 from tierd.remote.metadata.heads import load_head_as, read_head
-from tierd.remote.object_keys import HeadKey, IndexKey, ObjectKind, PageKey, SegmentName, SegmentObject
+from tierd.remote.object_keys import HeadKey, IndexKey, ObjectKind, PageKey, SegmentName, SegmentObject, WalPosition
 from tierd.remote.status.failures import BUCKET_ERRORS, Operation, printable
 from tierd.remote.status.views import ClaimState
 from tierd.remote.store import DeleteOutcome, ObjectInfo
@@ -42,6 +42,7 @@ from tierd.tiering.sweep.orphans import (
     LeftoverKind,
     find_abandoned_uploads,
     find_leftovers,
+    find_wal_leftovers,
 )
 from tierd.tiering.sweep.sweep_result import SweepResult, SweepTally, SweptRow
 
@@ -76,6 +77,8 @@ class Sweeper:
         self._blocking_reason = blocking_reason
         self._retry_refused = retry_refused
         self._lock = asyncio.Lock()
+        self.on_wal_objects: Callable[[], WalPosition | None] = lambda: None
+        """Called in a thread if the bucket has WAL objects. Returns the position before which they are deletable."""
 
     async def tick(self) -> None:
         """Sweep if the interval has elapsed. The time of the last sweep is stored, so restarts do not affect it."""
@@ -217,7 +220,10 @@ class Sweeper:
             part = PartitionId(name.topic_id, name.partition)
             if not self._context.ownership.owns(part):
                 partitions[part] = self._describe_from_head(name)
-        return find_leftovers(keys, folder, partitions, self._guard())
+        found = find_leftovers(keys, folder, partitions, self._guard())
+        if folder and folder[0].key.startswith(keys.wal_folder):
+            found += find_wal_leftovers(keys, folder, self.on_wal_objects(), self._guard())
+        return found
 
     def _describe_from_head(self, name: IndexKey) -> KnownPartition:
         """Any instance may sweep a key index, because a topic that Kafka has deleted has no leader."""

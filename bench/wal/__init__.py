@@ -1,0 +1,1 @@
+"""Benchmarks of the write-ahead log in the bucket."""

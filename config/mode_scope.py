@@ -63,6 +63,7 @@ _DAEMON_SETTINGS: Final = (
             "remote.sweep.*",
             "remote.timestamp.scan.enable",
             "remote.upload.bytes.per.second",
+            "remote.wal.*",
         ),
     ),
     ((ARCHIVE,), "nothing is verified on a schedule; run `tierd verify`", ("remote.verify.*",)),

@@ -57,6 +57,11 @@ def mode_of(settings: Settings) -> Mode:
     return _MODES[settings.mode]
 
 
+def writes_wal(settings: Settings) -> bool:
+    remote = settings.remote
+    return mode_of(settings).owns_logs and remote.url is not None and remote.wal_interval_ms is not None
+
+
 def source_of(settings: Settings) -> KafkaSource:
     """Return the settings of the archived Kafka cluster. They apply only if the mode `has_source`."""
     return settings.mirror if mode_of(settings).mirrors_cluster else settings.watch

@@ -30,6 +30,9 @@ def _find_problems(settings: Settings, options: CommandLineOptions) -> Iterator[
         path = "watch.kafka.config" if settings.watch.kafka_config else "watch.bootstrap"
         why = "--kafka-config and --bootstrap require --mode watch; --bootstrap also applies to --mode mirror"
         yield SettingProblem(path, None, "requires --mode watch; a mirror reads mirror.bootstrap" if mirrors else why)
+    if mode_of(settings).follows_cluster and settings.remote.wal_interval_ms is not None:
+        remedy = "remove it, and shorten tierd.archive.max.age.ms of the topics that need it, or use mirror mode"
+        yield SettingProblem("remote.wal.interval.ms", None, f"watch mode has no write-ahead log: {remedy}")
     if mirrors and settings.remote.url is None:
         yield SettingProblem("remote.url", None, "no bucket given: pass --remote URL")
     if mirrors and not settings.mirror.bootstrap:

@@ -101,6 +101,8 @@ def find_warnings(settings: Settings) -> list[str]:
             "watch.pin=descriptors: segments that Kafka deletes before they are uploaded are lost if tierd or the "
             "machine stops; use watch.pin=links to keep them"
         )
+    if settings.remote.wal_interval_ms is not None and settings.remote.url is None:
+        warnings.append("remote.wal.interval.ms has no effect without remote.url: all records are lost with the host")
     return warnings
 
 
@@ -137,6 +139,8 @@ def _describe_tiering(settings: Settings, topic: TopicSettings) -> Iterator[str]
         yield f"bucket: {settings.remote.url}; a segment is uploaded when it rolls, at {_describe_roll(topic)}"
     else:
         yield f"bucket: {settings.remote.url}; only topics with remote.storage.enable=true are uploaded"
+    if settings.remote.url is not None and (interval_ms := settings.remote.wal_interval_ms) is not None:
+        yield f"write-ahead log: new records are uploaded every {show_ms(interval_ms)}"
     yield from _describe_retention(topic)
 
 

@@ -177,7 +177,7 @@ RULES: tuple[TopicRule, ...] = (
         "tierd.archive.max.age.ms",
         _NO_LIMIT_MS,
         "Age at which the active segment rolls so that it can be uploaded; in watch mode, at which its stable part is "
-        "uploaded. Limits the data lost with the host.",
+        "uploaded. Without remote.wal.interval.ms, it limits the data lost with the host.",
     ),
     _rule(
         "tierd.copy.lag.ms",

@@ -37,8 +37,9 @@ def test_probes_reach_the_http_port_and_records_are_not_exposed():
     assert SERVICE["metadata"]["labels"] == SERVICE["spec"]["selector"]
 
 
-def test_pod_compresses_and_needs_no_static_keys():
-    assert load_for_serving(CommandLineOptions(environment=ENVIRONMENT)).require_settings().remote.compression == "zstd"
+def test_pod_compresses_has_a_wal_and_needs_no_static_keys():
+    remote = load_for_serving(CommandLineOptions(environment=ENVIRONMENT)).require_settings().remote
+    assert (remote.compression, remote.wal_interval_ms) == ("zstd", 5_000)
     assert POD["serviceAccountName"] == ACCOUNT["metadata"]["name"]
     assert all(source["secretRef"]["optional"] for source in CONTAINER["envFrom"])
 

@@ -4,6 +4,7 @@ import json
 import os
 import re
 import shlex
+import shutil
 import sys
 from pathlib import Path
 
@@ -43,7 +44,7 @@ def test_default_configuration_is_valid_private_and_deletes_nothing(init, tmp_pa
     settings = settings_in(tmp_path)
     assert (settings.data_dirs, str(settings.http.address)) == ((Path("/var/lib/tierd/data"),), "127.0.0.1:9644")
     assert (settings.topics, settings.defaults) == ({}, {})
-    assert settings.remote.compression == "zstd"
+    assert (settings.remote.compression, settings.remote.wal_interval_ms) == ("zstd", 5_000)
     modes = {path.name: path.stat().st_mode & 0o777 for path in (tmp_path / "etc").iterdir()}
     assert modes == {"tierd.toml": 0o640, "tierd.env": 0o600, "tierd.service": 0o644}
 
@@ -89,6 +90,7 @@ def test_options_are_written_with_absolute_paths(init, tmp_path):
         "retention.ms=30d",
         "topics.a.b.retention.ms=1d",
         "remote.compression=none",
+        "remote.wal.interval.ms=2s",
         "remote.s3.ca.bundle=ca.pem",
         "tierd.audit.file=log/audit.json",
         "listeners.SECOND.address=127.0.0.1:9093",
@@ -205,3 +207,15 @@ def test_settings_in_the_environment_are_reported_as_ignored(init, monkeypatch):
     monkeypatch.setenv("TIERD_REMOTE_URL", "s3://archive/k/")
     monkeypatch.setenv("TIERD_UNRELATED", "x")
     assert "init ignores TIERD_REMOTE_URL in the environment" in init().err
+
+
+def test_wal_is_set_only_where_it_applies_and_watch_mode_refuses_it(init, broker, tmp_path, capsys):
+    setting = ("--set", "remote.wal.interval.ms=2s")
+    mirror = ("--mode", "mirror", "--bootstrap", "127.0.0.1:1", "--remote", "file:bucket")
+    for words, interval_ms in (((), None), (mirror, 5_000), ((*mirror, *setting), 2_000), (broker, None)):
+        shutil.rmtree(tmp_path / "etc", ignore_errors=True)
+        assert init(*words).code == 0
+        assert settings_in(tmp_path).remote.wal_interval_ms == interval_ms
+    refused = tierd(capsys, "config", "check", "-c", "etc/tierd.toml", *setting)
+    assert refused.code == 2
+    assert "shorten tierd.archive.max.age.ms" in refused.err + refused.out

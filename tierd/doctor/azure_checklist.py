@@ -7,17 +7,19 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from tierd.base.clock import format_utc
-from tierd.config.modes import mode_of
+from tierd.config.modes import mode_of, writes_wal
 from tierd.config.topic_settings import DAY_MS
 from tierd.doctor.bucket import Remedies
 from tierd.doctor.results import NEEDS_WRITES, Result, blocked_by, failed, not_checked, passed, warned
 from tierd.doctor.server_checklist import ServerChecklist
+from tierd.doctor.wal import judge_wal
 from tierd.remote.crc import crc32c
 from tierd.remote.errors import AccessRefused, NotFound, RequestRefused
 from tierd.remote.features.protection import Protection
 from tierd.remote.features.segment_tag import AZURE_TAG_PERMISSION, advise_on_denied_tag
 from tierd.remote.object_keys import PROBE_PREFIX, ObjectKind
 from tierd.remote.store_factory import Bucket
+from tierd.tiering.admin.wal_costs import describe_azure_retention
 
 if TYPE_CHECKING:
     from tierd.remote.azure.store import AzureStore  # noqa: F401
@@ -64,6 +66,8 @@ class AzureChecklist(ServerChecklist["AzureStore"]):
             if self._settings.remote.tags_segments:
                 checks["tags"] = self._check_tags
             checks |= {name: partial(self._check_protection, name) for name in _PROTECTION_REMEDIES}
+        if writes_wal(self._settings):
+            checks["wal"] = lambda: judge_wal(self._settings, describe_azure_retention(self._protection))
         checks["archive"] = lambda: check_owner(self._bucket) if self._may_read else blocked_by("read")
         return checks
 

@@ -21,7 +21,7 @@ from tierd.config.default_location import DEFAULT_CONFIG
 from tierd.config.file_access import advise_on_denied_access
 from tierd.config.load import SettingsReport, load
 from tierd.config.model import Settings, daemon_settings, get_value
-from tierd.config.modes import describe_mode, log_dirs_of, mode_of, source_of
+from tierd.config.modes import describe_mode, log_dirs_of, mode_of, source_of, writes_wal
 from tierd.config.state_files import REGISTRY
 from tierd.config.watch import LINKS, is_secret
 from tierd.daemon.startup.settings_check import check_settings, list_addresses
@@ -46,6 +46,7 @@ from tierd.doctor.server_checklist import ServerChecklist
 from tierd.doctor.service import Service, User, acting_as, find_daemon, find_service, judge_service
 from tierd.doctor.stored_state import StoredState, read_stored_state
 from tierd.doctor.systemd_unit import UNIT_DIRECTORIES, Unit, find_unit
+from tierd.doctor.wal import judge_wal
 from tierd.remote.metadata.node_reports import read_nodes
 from tierd.remote.store_factory import Bucket, open_store
 from tierd.remote.wrappers.rate_limits import RateLimits
@@ -387,7 +388,11 @@ class _Checklist:
             clock=self._clock,
             limits=RateLimits(self._clock),  # the configured limits could make a probe miss its deadline
         )
-        if (checklist := _find_server_checklist(remote.url)) is not None:
+        checklist = _find_server_checklist(remote.url)
+        is_wal_judged_later = checklist is not None and writes_wal(self._settings)
+        if mode_of(self._settings).owns_logs and not is_wal_judged_later:
+            self._runner.report("wal", judge_wal(self._settings))
+        if checklist is not None:
             variables = None if self._unit is None else self._unit_variables
             checks = checklist(
                 self._settings,

@@ -3,11 +3,12 @@
 from collections.abc import Callable
 from functools import partial
 
-from tierd.config.modes import mode_of
+from tierd.config.modes import mode_of, writes_wal
 from tierd.doctor import bucket as judgments
 from tierd.doctor.results import Result, blocked_by
 from tierd.doctor.s3_probes import GET, LIST, S3Probes, needed_actions
 from tierd.doctor.server_checklist import ServerChecklist
+from tierd.doctor.wal import judge_s3_wal
 from tierd.remote.s3.store import S3Store
 from tierd.remote.store_factory import Bucket
 
@@ -25,6 +26,8 @@ class S3Checklist(ServerChecklist[S3Store]):
         checks: dict[str, Callable[[], Result]] = {"lifecycle": self._check_lifecycle}
         if mode_of(self._settings).writes_bucket:
             checks["versioning"] = self._check_versioning
+        if writes_wal(self._settings):
+            checks["wal"] = lambda: judge_s3_wal(self._settings, self._probes.config, self._bucket.keys.wal_folder)
         for action in needed_actions(self._settings):
             checks[action] = partial(self._check_action, action)
         checks["capabilities"] = lambda: self._probes.check_capabilities(self._clock)

@@ -151,3 +151,25 @@ def test_empty_partition_does_not_make_an_unknown_write_rate_zero() -> None:
     for partitions, expected in [([young], None), ([young, empty], None), ([empty], 0)]:
         (topic,) = forecast_costs(PRICES, REMOTE, partitions, replace(ASSUMED, watch_nodes=3))["topics"]
         assert (topic["bytes_per_day"], topic["segments_per_month"]) == (expected, expected)
+
+
+def forecast_wal(partitions=1, per_day=100 * GIB, **topic):
+    sizes = [replace(PARTITION, settings=TopicSettings(**topic))] * partitions
+    remote, assumed = RemoteSettings(wal_interval_ms=5_000), replace(ASSUMED, bytes_per_day=per_day)
+    document, without = (forecast_costs(Prices(), settings, sizes, assumed) for settings in (remote, REMOTE))
+    assert without["wal"] is None
+    assert document["months"][0]["cost"] - without["months"][0]["cost"] == pytest.approx(document["wal"]["cost"])
+    return document["wal"]
+
+
+def test_wal_costs_what_the_manual_states_for_any_number_of_partitions():
+    wal = forecast_wal(10)
+    assert wal["requests"] == forecast_wal(1_000)["requests"]
+    assert (round(wal["requests_cost"]), round(wal["storage_cost"], 2)) == (4, 0.12)
+    assert round(wal["cost_per_retained_day"], 2) == 2.3
+    assert round(forecast_wal(tierd_acks_durability="bucket")["requests_cost"]) == 105
+
+
+def test_large_wal_objects_are_uploaded_in_parts():
+    wal = forecast_wal(per_day=10 * MIB * 86_400)
+    assert wal["requests"]["UploadPart"] == 4 * wal["objects_per_month"]

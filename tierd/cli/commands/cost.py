@@ -11,6 +11,7 @@ import click
 
 from tierd.base.clock import SystemClock
 from tierd.base.errors import TierdError
+from tierd.base.text import counted
 from tierd.cli.common.control_client import NotRunning, send_request
 from tierd.cli.common.options import json_option, location_options
 from tierd.cli.common.output import money, plain_table, print_document, size
@@ -18,7 +19,7 @@ from tierd.cli.common.parameter_types import MonthType
 from tierd.cli.common.stored_remote import add_stored_remote
 from tierd.config.load import CommandLineOptions, load
 from tierd.config.model import Settings
-from tierd.config.modes import mode_of
+from tierd.config.modes import find_stored_mode, mode_of
 from tierd.config.state_files import CATALOG, USAGE
 from tierd.remote.status.failures import printable
 from tierd.status.text import describe_prices
@@ -43,7 +44,7 @@ def cost(options: CommandLineOptions, month: str | None, show_operations: bool, 
 
     Prices come from the prices.* settings. The daemon does not have to be running. Requests made by verify and restore
     are not included; those commands report their own. The line "(no topic)" has the requests for the archive as a
-    whole, such as ownership checks. --json always has the operations.
+    whole, such as ownership checks, and the write-ahead log. --json always has the operations.
 
     The bucket is listed to find the storage class of each object, which takes one request per 1,000 objects.
     """
@@ -80,13 +81,17 @@ def _price_by_class(document: dict[str, Any], settings: Settings) -> dict[str, A
     from tierd.remote.open_bucket import open_bucket
     from tierd.storage.fs.posix_disk import PosixDisk
     from tierd.tiering.admin.class_costs import apply_class_usage, list_class_usage
+    from tierd.tiering.admin.wal_costs import add_wal_usage
 
     try:
         remote = add_stored_remote(settings).remote
         if remote.url is None:
             return document
         with open_bucket(remote.url, remote, PosixDisk(), SystemClock()) as bucket:
-            return apply_class_usage(document, list_class_usage(bucket))
+            priced = apply_class_usage(document, list_class_usage(bucket))
+            if not find_stored_mode(settings).owns_logs:
+                return priced
+            return add_wal_usage(priced, bucket, sweeps_versions=remote.sweep_versions)
     except (TierdError, OSError) as error:
         assumed = document["storage_class"]
         click.echo(f"warning: cannot list the bucket, so all storage is priced as {assumed}: {error}", err=True)
@@ -121,6 +126,20 @@ def _print_table(document: Mapping[str, Any], *, show_operations: bool) -> None:
     click.echo("\n".join(plain_table(_COLUMNS, rows, range(1, len(_COLUMNS)))))
     if classes:
         _print_classes(classes, format_money)
+    if (wal := document.get("wal")) is not None:
+        _print_wal(wal, format_money)
+
+
+def _print_wal(wal: Mapping[str, Any], format_money: Callable[[float], str]) -> None:
+    click.echo(
+        f"\nwrite-ahead log, included in {_NO_TOPIC}: {counted(wal['objects'], 'object')}, {size(wal['stored_bytes'])},"
+        f" {format_money(wal['storage_cost_per_month'])} per month"
+    )
+    if wal["deleted_billed"] is not None:
+        click.echo(
+            f"not included: its deleted objects are billed {printable(wal['deleted_billed'])}; for that time,"
+            f" this month's uploads cost up to {format_money(wal['deleted_cost_per_month'])} per month"
+        )
 
 
 def _print_classes(classes: Sequence[Mapping[str, Any]], format_money: Callable[[float], str]) -> None:

@@ -19,8 +19,10 @@ from tierd.config.load import CommandLineOptions, load
 from tierd.config.model import Settings
 from tierd.config.modes import mode_of
 from tierd.config.state_files import REGISTRY
+from tierd.config.topic_names import SCHEMAS_TOPIC
 from tierd.config.topic_precedence import LOCAL_ONLY_TOPICS
-from tierd.config.topic_settings import MIB, TopicSettings
+from tierd.config.topic_settings import HOUR_MS, MIB, TopicSettings
+from tierd.config.units import show_ms
 from tierd.daemon.offline.state_reader import (
     LocalPartition,
     LocalSegment,
@@ -39,6 +41,10 @@ _INDEX_SUFFIXES = (Suffix.INDEX, Suffix.TIME_INDEX, Suffix.TXN_INDEX, Suffix.SNA
 _DEFAULT_NODES = 3
 _PER_DAY = ByteRateType(per="d")
 _UNKNOWN_RATE = "the write rate is unknown: pass --per-day"
+_WAL_ADVICE = (
+    "note: a short tierd.archive.max.age.ms costs requests for each partition; to lose only seconds with the host, "
+    "the default age with remote.wal.interval.ms=5s is enough (docs/recover/wal.md)"
+)
 
 
 @click.command("plan", epilog="Example: tierd plan --data kafka-logs --per-day 50GiB")
@@ -103,7 +109,15 @@ def plan(
     else:
         for line in _format_forecast(document):
             click.echo(line)
+        if not watch and any(map(_has_short_age, partitions)):
+            click.echo(_WAL_ADVICE)
     return 0
+
+
+def _has_short_age(partition: PartitionSizes) -> bool:
+    """A mirror gives the schemas a short age by itself."""
+    age_ms = partition.settings.archive_roll_ms
+    return age_ms is not None and age_ms < HOUR_MS and partition.topic != SCHEMAS_TOPIC
 
 
 def _tiered_partitions(settings: Settings, directories: Iterable[Path]) -> Iterator[PartitionSizes]:
@@ -197,6 +211,8 @@ def _format_forecast(document: Mapping[str, Any]) -> Iterator[str]:
             f" {partial['uploads']:,} per month, {partial['objects']:,} objects: {money(partial['cost'])};"
             " tierd.archive.max.age.ms=-1 avoids them"
         )
+    if document["wal"] is not None:
+        yield from _format_wal(document["wal"])
     for month in document["months"]:
         share = "" if nodes is None else f", of which {money(month['partial_cost'])} for partial uploads"
         yield (
@@ -204,6 +220,19 @@ def _format_forecast(document: Mapping[str, Any]) -> Iterator[str]:
             f" requests {money(month['requests_cost'])}, reads {money(month['egress_cost'])}:"
             f" {money(month['cost'])} {currency}{share}"
         )
+
+
+def _format_wal(wal: Mapping[str, Any]) -> Iterator[str]:
+    yield (
+        f"write-ahead log every {show_ms(wal['interval_ms'])}, included below: up to {wal['objects_per_month']:,}"
+        f" objects per month, {sum(wal['requests'].values()):,} requests: {money(wal['requests_cost'])};"
+        f" {size(wal['stored_bytes'])} stored: {money(wal['storage_cost'])}"
+    )
+    per_day = wal["cost_per_retained_day"]
+    yield (
+        f"  not included: with versioning or Object Lock, its old versions add {money(30 * per_day)} per month if they"
+        f" are kept for 30 days, and {money(360 * per_day)} in month 12 if they are never removed"
+    )
 
 
 def _format_growth(topic: Mapping[str, Any]) -> str:

@@ -13,14 +13,19 @@ from tierd.config.model import RemoteSettings
 from tierd.config.prices import Prices
 from tierd.config.topic_settings import DAY_MS, HOUR_MS, TopicSettings
 from tierd.tiering.admin.cost_report import STANDARD, request_price, storage_price
-from tierd.tiering.admin.request_forecast import CHECKS_PER_CONCURRENT_UPLOAD, Activity, RequestModel
+from tierd.tiering.admin.request_forecast import (
+    CHECKS_PER_CONCURRENT_UPLOAD,
+    Activity,
+    RequestModel,
+    count_put_requests,
+)
+from tierd.tiering.admin.wal_costs import WalLoad
 from tierd.tiering.admin.watch_forecast import (
     KAFKA_SEGMENT_MS,
     MONTH_MS,
     WriteHistory,
     count_uploads,
 )
-from tierd.tiering.upload.multipart import is_single_put
 
 MANIFEST_BYTES = 2_000
 """The approximate size of a manifest."""
@@ -102,12 +107,7 @@ def count_upload_requests(size_bytes: int, part_bytes: int) -> Counter[str]:
 def _count_object_requests(size_bytes: int, part_bytes: int) -> Counter[str]:
     if not size_bytes:
         return Counter()
-    requests = Counter(PutObject=2)
-    if is_single_put(size_bytes, part_bytes):
-        requests["PutObject"] += 1
-    else:
-        requests.update(CreateMultipartUpload=1, UploadPart=-(-size_bytes // part_bytes), CompleteMultipartUpload=1)
-    return requests
+    return Counter(PutObject=2) + count_put_requests(size_bytes, part_bytes)
 
 
 def _count_monthly_objects(bytes_per_day: float, uploads: int, remote: RemoteSettings) -> Counter[str]:
@@ -155,6 +155,8 @@ def _forecast(
     topics = [_estimate_topic(prices, model, by_topic[name], assumptions) for name in sorted(by_topic)]
     shared = model.count_shared(_list_activities(model, growing, _MONTHS[-1]))
     reads = _count_reads(remote, assumptions)
+    wal = _estimate_wal(prices, model, growing)
+    months = [_estimate_month(prices, model, topics, growing, assumptions, month) for month in _MONTHS]
     return {
         "currency": prices.currency,
         "prices": prices.model_dump(exclude={"currency"}),
@@ -165,8 +167,42 @@ def _forecast(
         "upload": _sum_topics(topics, "upload"),
         "beside": _price_requests(prices, shared),
         "reads": {**_price_requests(prices, reads), "egress_cost": _egress_cost(prices, assumptions)},
-        "months": [_estimate_month(prices, model, topics, growing, assumptions, month) for month in _MONTHS],
+        "wal": wal,
+        "months": months if wal is None else [_add_wal(month, wal) for month in months],
     }
+
+
+def _estimate_wal(prices: Prices, model: RequestModel, partitions: _Partitions) -> dict[str, Any] | None:
+    """Estimate a month of the write-ahead log, if there is one. Its objects are always in STANDARD."""
+    remote = model.remote
+    if remote.wal_interval_ms is None or model.watch_nodes:
+        return None
+    has_bucket_acks = any(sizes.settings.tierd_acks_durability == "bucket" for sizes, _ in partitions)
+    load = WalLoad(
+        interval_ms=remote.wal_interval_ms,
+        record_bytes_per_day=sum(growth.bytes_per_day or 0 for _, growth in partitions),
+        partitions=len(partitions),
+        segment_age_ms=max((MONTH_MS / growth.segments for _, growth in partitions if growth.segments), default=0),
+        has_waiting_producers=has_bucket_acks and not model.is_mirror,
+    )
+    priced = _price_requests(prices, load.count_requests(remote.part_bytes))
+    storage_cost = storage_price(prices, load.stored_bytes, STANDARD)
+    return {
+        "interval_ms": load.interval_ms,
+        "objects_per_month": load.objects_per_month,
+        "requests": priced["requests"],
+        "requests_cost": priced["cost"],
+        "stored_bytes": load.stored_bytes,
+        "storage_cost": storage_cost,
+        "cost": priced["cost"] + storage_cost,
+        "cost_per_retained_day": storage_price(prices, load.bytes_per_day, STANDARD),
+    }
+
+
+def _add_wal(month: Mapping[str, Any], wal: Mapping[str, Any]) -> dict[str, Any]:
+    requests = Counter(month["requests"]) + Counter(wal["requests"])
+    sums = {key: month[key] + wal[key] for key in ("stored_bytes", "storage_cost", "requests_cost", "cost")}
+    return {**month, **sums, "requests": dict(sorted(requests.items()))}
 
 
 def _divide_by_size(bytes_per_day: int, partitions: Sequence[PartitionSizes]) -> list[float]:

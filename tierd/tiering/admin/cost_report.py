@@ -33,7 +33,8 @@ def cost_document(
 ) -> dict[str, Any]:
     """Return the JSON document of `tierd cost`: the usage in *month*, and the monthly cost of what is stored now.
 
-    Requests that belong to no topic are listed under the topic null. `apply_class_usage` fills `storage_classes`.
+    Requests that belong to no topic are listed under the topic null. `apply_class_usage` fills `storage_classes`, and
+    `add_wal_usage` fills `wal`.
     """
     stored_by_topic = {row.topic: row for row in stored}
     usage_by_topic: dict[str, list[UsageRow]] = {topic: [] for topic in stored_by_topic}
@@ -52,9 +53,22 @@ def cost_document(
         "prices": prices.model_dump(exclude={"currency"}),
         "storage_class": storage_class or STANDARD,
         "storage_classes": None,
+        "wal": None,
         "topics": topics,
         "total": {name: sum(topic[name] for topic in topics) for name in summed_fields},
     }
+
+
+def add_shared_storage(document: Mapping[str, Any], stored_bytes: int, cost: float) -> dict[str, Any]:
+    """Return a `cost_document` with storage that belongs to no topic."""
+
+    def add(row: Mapping[str, Any]) -> dict[str, Any]:
+        added = {"stored_bytes": stored_bytes, "storage_cost_per_month": cost}
+        return {**row, **{key: row[key] + value for key, value in added.items()}}
+
+    rows = {row["topic"]: row for row in document["topics"]}
+    shared = rows.pop(None, None) or _topic_costs(Prices(), "", (), StoredRow("", 0, 0), None)
+    return {**document, "topics": [add(shared), *rows.values()], "total": add(document["total"])}
 
 
 def _topic_costs(

@@ -19,6 +19,7 @@ from tierd.tiering.model.options import (
     TOPIC_CHECK_INTERVAL_MS,
     choose_report_intervals_ms,
 )
+from tierd.tiering.upload.multipart import is_single_put
 
 CHECKS_PER_CONCURRENT_UPLOAD = 0.25
 """Uploads that finish together share their ownership checks."""
@@ -171,6 +172,13 @@ class RequestModel:
             return _round_counts(HeadObject=checks * len(uploads))
         probes = checks + sum(min(number, checks) for number in uploads.values())
         return _round_counts(HeadObject=probes, ListObjectsV2=checks * math.ceil(len(uploads) / _KEYS_PER_LIST))
+
+
+def count_put_requests(size_bytes: int, part_bytes: int) -> Counter[str]:
+    """Count the requests that store one object."""
+    if is_single_put(size_bytes, part_bytes):
+        return Counter(PutObject=1)
+    return Counter(CreateMultipartUpload=1, UploadPart=-(-size_bytes // part_bytes), CompleteMultipartUpload=1)
 
 
 def _idle_share(events: float, interval_ms: int) -> float:

@@ -1,0 +1,44 @@
+"""The warnings about a write-ahead log that is expensive, endangered or without effect."""
+
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from tierd.config.load import CommandLineOptions, load
+from tierd.config.serving import load_for_serving
+from tierd.doctor.wal import judge_s3_wal
+from tierd.remote.features.bucket_config import BucketConfig, LifecycleRule
+
+OPTIONS = CommandLineOptions(
+    data=(Path("/nowhere/data"),), remote="s3://bucket/p/", sets=("remote.wal.interval.ms=5s",)
+)
+FOLDER = "p/tierd/wal/"
+
+
+def rules(**changes):
+    flags = dict.fromkeys(("tagged", "expires", "old_versions_go", "aborts_uploads"), False)
+    return (LifecycleRule(**{"name": "r", "prefix": "p/", "moves_to": (), **flags, **changes}),)
+
+
+@pytest.mark.parametrize(
+    ("config", "warning"),
+    [
+        (BucketConfig(versioning="", rules=rules(tagged=True, moves_to=("GLACIER",))), None),
+        (BucketConfig(rules=rules(prefix="p/orders", expires=True)), None),
+        (BucketConfig(versioning="Enabled"), "for ever"),
+        (BucketConfig(versioning="Enabled", rules=rules(prefix=FOLDER, old_versions_go=True)), "until a lifecycle"),
+        (BucketConfig(versioning="Enabled", lock="1 year"), "1 year; records are stored twice"),
+        (BucketConfig(rules=rules(expires=True)), "expires its objects"),
+        (BucketConfig(rules=rules(larger_than_bytes=1 << 26, moves_to=("STANDARD_IA",))), "at least 30 days"),
+    ],
+)
+def test_bucket_configuration(config, warning):
+    result = judge_s3_wal(load(OPTIONS), config, FOLDER)
+    assert result.status == ("pass" if warning is None else "warn")
+    assert (warning or "every 5s") in result.detail
+
+
+@pytest.mark.parametrize("changes", [{"remote": None}, {"mode": "archive", "data": (), "state": Path("/nowhere/s")}])
+def test_setting_without_effect_is_a_warning(changes):
+    assert "remote.wal.interval.ms" in str(load_for_serving(replace(OPTIONS, **changes)).warnings)

@@ -1,0 +1,121 @@
+"""Prices the write-ahead log for `tierd plan`, `tierd cost` and `tierd doctor`."""
+
+import math
+from collections import Counter
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from tierd.config.prices import Prices
+from tierd.config.topic_settings import DAY_MS, HOUR_MS
+from tierd.remote.features.bucket_config import BucketConfig, expires_old_versions, read_bucket_config
+from tierd.remote.features.protection import Protection, as_protected_store
+from tierd.remote.store_factory import Bucket
+from tierd.tiering.admin.class_costs import sum_by_class
+from tierd.tiering.admin.cost_report import add_shared_storage, storage_price
+from tierd.tiering.admin.request_forecast import count_put_requests
+from tierd.tiering.admin.watch_forecast import MONTH_MS
+
+_UPKEEP_INTERVAL_MS = 60_000
+_UPKEEP_REQUESTS = {"PutObject": 2, "ListObjectsV2": 3, "GetObject": 12, "DeleteObjects": 1}
+"""At most: the updates of the WAL record, the search for objects that segments cover, and their deletion."""
+_GRACE_MS = 15 * 60_000
+_MAX_HOLD_MS = 2 * HOUR_MS
+_ACK_INTERVAL_MS = 250
+_TABLE_BYTES_PER_PARTITION = 20
+"""Roughly, a partition's compressed rows in each object."""
+MIN_BILLED_DAYS = {
+    **dict.fromkeys(("STANDARD_IA", "ONEZONE_IA", "Cool"), 30),
+    **dict.fromkeys(("GLACIER_IR", "GLACIER", "Cold"), 90),
+    **dict.fromkeys(("DEEP_ARCHIVE", "Archive"), 180),
+}
+"""An object in these storage classes is billed for this long, even if it is deleted earlier."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class WalLoad:
+    """A daemon that is written continuously, which is the most expensive case."""
+
+    interval_ms: int
+    record_bytes_per_day: float = 0
+    partitions: int = 0
+    segment_age_ms: float = 0
+    """How long the slowest partition takes to roll a segment. It holds every object for that long."""
+    has_waiting_producers: bool = False
+    """Whether a topic has `tierd.acks.durability=bucket`."""
+
+    @property
+    def objects_per_month(self) -> int:
+        interval_ms = min(self.interval_ms, _ACK_INTERVAL_MS) if self.has_waiting_producers else self.interval_ms
+        return math.ceil(MONTH_MS / interval_ms)
+
+    @property
+    def bytes_per_day(self) -> float:
+        return self.record_bytes_per_day + self.objects_per_month / 30 * self.partitions * _TABLE_BYTES_PER_PARTITION
+
+    @property
+    def stored_bytes(self) -> int:
+        return round(self.bytes_per_day * (min(self.segment_age_ms, _MAX_HOLD_MS) + _GRACE_MS) / DAY_MS)
+
+    def count_requests(self, part_bytes: int) -> Counter[str]:
+        """Count a month's uploads, updates of the WAL record, deletes and ownership checks."""
+        objects = self.objects_per_month
+        per_object = count_put_requests(math.ceil(self.bytes_per_day * 30 / objects), part_bytes)
+        uploads = Counter({operation: number * objects for operation, number in per_object.items()})
+        rounds = min(objects, MONTH_MS // _UPKEEP_INTERVAL_MS)
+        checks = objects if self.has_waiting_producers else 0
+        upkeep = Counter({operation: number * rounds for operation, number in _UPKEEP_REQUESTS.items()})
+        return uploads + upkeep + Counter(ListObjectsV2=checks)
+
+
+def describe_s3_retention(config: BucketConfig, prefix: str, *, sweeps_versions: bool) -> str | None:
+    """Say how long the bucket keeps deleted objects, or return None if it is not known to keep them."""
+    if config.versioning != "Enabled" and not config.lock:
+        return None
+    is_expired = expires_old_versions(config, prefix)
+    lock = f"at least as long as Object Lock requires: {config.lock}"
+    if not sweeps_versions and not is_expired:
+        return "for ever, unless old versions are purged" + (f", and {lock}" if config.lock else "")
+    if config.lock:
+        return lock
+    return "until the sweep purges old versions" if sweeps_versions else "until a lifecycle rule expires old versions"
+
+
+def describe_azure_retention(protection: Protection) -> str | None:
+    """See `describe_s3_retention`."""
+    effects = " and ".join(filter(None, protection.describe().values()))
+    return f"because {effects}" if effects else None
+
+
+def add_wal_usage(document: Mapping[str, Any], bucket: Bucket, *, sweeps_versions: bool) -> dict[str, Any]:
+    """List the WAL, and return a `cost_document` that includes its storage. Raise RemoteUnavailable.
+
+    Old versions are too many to list, so their cost follows from what the month's requests without a topic have sent.
+    """
+    if next(iter(bucket.store.list(bucket.keys.wal_record)), None) is None:
+        return dict(document)
+    prices = Prices.model_validate(document["prices"])
+    classes = sum_by_class("", bucket.store.list(bucket.keys.wal_folder))
+    stored_bytes = sum(row.stored_bytes for row in classes)
+    cost = sum(row.monthly_cost(prices) for row in classes)
+    sent_bytes = sum(row["sent_bytes"] for row in document["topics"] if row["topic"] is None)
+    retention = _read_retention(bucket, sweeps_versions)
+    billed_class = None
+    for row in classes:
+        if retention is None and (days := MIN_BILLED_DAYS.get(row.storage_class)):
+            retention, billed_class = f"for the minimum of {days} days in {row.storage_class}", row.storage_class
+    wal = {
+        "objects": sum(row.objects for row in classes),
+        "stored_bytes": stored_bytes,
+        "storage_cost_per_month": cost,
+        "deleted_billed": retention,
+        "deleted_cost_per_month": None if retention is None else storage_price(prices, sent_bytes, billed_class),
+    }
+    return {**add_shared_storage(document, stored_bytes, cost), "wal": wal}
+
+
+def _read_retention(bucket: Bucket, sweeps_versions: bool) -> str | None:
+    if (store := as_protected_store(bucket.store)) is not None:
+        return describe_azure_retention(store.read_protection(bucket.keys.wal_record))
+    config = read_bucket_config(bucket.store) or BucketConfig()
+    return describe_s3_retention(config, bucket.keys.wal_folder, sweeps_versions=sweeps_versions)

@@ -80,6 +80,22 @@ groups:
           summary: "Many attempts to upload a segment fail"
           runbook: docs/troubleshooting.md#tierduploaderrors
 
+      - alert: TierdWalFailing
+        expr: tierd_problems{kind="wal"} > 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "New records do not reach the write-ahead log"
+          runbook: docs/troubleshooting.md#tierdwalfailing
+
+      - alert: TierdWalBehind
+        expr: tierd_wal_at_risk_seconds - tierd_wal_interval_seconds > 300
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "Over five minutes of records would be lost with the host, despite the write-ahead log"
+          runbook: docs/troubleshooting.md#tierdwalbehind
+
       - alert: TierdRecoveryPointOld
         expr: time() - tierd_recovery_point_timestamp_seconds > 2 * 3600
         for: 15m
@@ -113,7 +129,7 @@ groups:
           runbook: docs/troubleshooting.md#tierddatadamaged
 
       - alert: TierdProblem
-        expr: tierd_problems{kind!~"lost|lost in bucket|unreadable|offline|failed|unarchived|failing|stopped|expiring"} > 0
+        expr: tierd_problems{kind!~"lost|lost in bucket|unreadable|offline|failed|unarchived|failing|stopped|expiring|wal"} > 0
         for: 15m
         labels: {severity: warning}
         annotations:

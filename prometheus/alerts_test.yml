@@ -106,6 +106,28 @@ tests:
         eval_time: 2h30m
         exp_samples: [{labels: '{instance="bad"}', value: 1}]
 
+  - name: TierdWalFailing
+    interval: 1m
+    input_series:
+      - {series: 'tierd_problems{kind="wal",instance="bad"}', values: 1x210}
+      - {series: 'tierd_problems{kind="wal",instance="good"}', values: 0x210}
+    promql_expr_test:
+      - expr: count by (instance) (count_over_time(ALERTS{alertname="TierdWalFailing",alertstate="firing"}[3h]))
+        eval_time: 2h30m
+        exp_samples: [{labels: '{instance="bad"}', value: 1}]
+
+  - name: TierdWalBehind
+    interval: 1m
+    input_series:
+      - {series: 'tierd_wal_at_risk_seconds{instance="bad"}', values: 400x210}
+      - {series: 'tierd_wal_interval_seconds{instance="bad"}', values: 5x210}
+      - {series: 'tierd_wal_at_risk_seconds{instance="good"}', values: 400x210}
+      - {series: 'tierd_wal_interval_seconds{instance="good"}', values: 600x210}
+    promql_expr_test:
+      - expr: count by (instance) (count_over_time(ALERTS{alertname="TierdWalBehind",alertstate="firing"}[3h]))
+        eval_time: 2h30m
+        exp_samples: [{labels: '{instance="bad"}', value: 1}]
+
   - name: TierdRecoveryPointOld
     interval: 1m
     input_series:

@@ -23,6 +23,7 @@ from tierd.broker.partitions.registry import Registry
 from tierd.broker.quotas.throttling import RequestThrottler
 from tierd.config.model import Settings
 from tierd.status.document import BrokerStatus
+from tierd.status.wal import WalStatus
 
 STOP_GRACE_S = 5.0
 
@@ -191,3 +192,7 @@ class Broker:
     async def status(self) -> BrokerStatus:
         """Return the document that `tierd status` displays."""
         return await build_status(self.partitions, self.tier)
+
+    def wal_status(self) -> WalStatus | None:
+        """Return None if there is no write-ahead log."""
+        return None

@@ -89,6 +89,20 @@ class BucketRow(TypedDict):
     delete_refused: Sequence[Row]
 
 
+class WalRow(TypedDict):
+    """The write-ahead log in the bucket."""
+
+    interval_ms: int | None
+    last_cut_ms: int | None
+    last_cut_age_ms: int | None
+    at_risk_ms: int | None
+    """At least the age of the oldest record of an archived topic that would be lost with the host, or 0 without one."""
+    behind: list[Row]
+    """The `topic` and `partition` of each log that the last cut does not have completely."""
+    error: str | None
+    """Why the last upload failed or, without a running daemon, why the WAL cannot be read."""
+
+
 class FleetStatus(TypedDict):
     """The keys that describe the watch mode nodes or the mirror of a bucket."""
 
@@ -115,6 +129,7 @@ class BrokerStatus(TypedDict):
 
 class StatusDocument(BrokerStatus, FleetStatus):
     recovery_point: Row | None
+    wal: WalRow | None
     starting: bool
     mode: str | None
     health: HealthRow | None
@@ -167,6 +182,7 @@ def create_document(version: str, *, running: bool) -> StatusDocument:
     """Return the document of a daemon of which nothing else is known."""
     return {
         "recovery_point": None,
+        "wal": None,
         "version": version,
         "running": running,
         "starting": False,

@@ -27,6 +27,7 @@ class ProblemKind(StrEnum):
     UNCLEANABLE = "uncleanable"
     UNIDENTIFIED = "unidentified"
     DISPLACED = "displaced"
+    WAL = "wal"
     UNARCHIVED = "unarchived"
     """This kind and the next come from archiving failures, which the daemon adds."""
     FAILING = "failing"

@@ -21,6 +21,7 @@ from tierd.status.offset_ranges import Location, find_offset_ranges
 from tierd.status.older_documents import load_document
 from tierd.status.recovery_point import RecoveryText, describe_recovery
 from tierd.status.text import describe_refusal, format_time, format_wait, size
+from tierd.status.wal import add_wal_details, describe_loss
 
 Item = TypeVar("Item")
 
@@ -163,8 +164,12 @@ class Summary:
         if (row := self.document["recovery_point"]) is None:
             return None
         has_gaps = any(partition["remote_gaps"] for partition in self.document["partitions"])
-        is_lag_known = describe_mode(self.mode).accepts_writes and not self.totals.has_unknown_lag and not has_gaps
-        return describe_recovery(row, self.totals.lag_ms if is_lag_known else None)
+        goes_by_lag = describe_mode(self.mode).accepts_writes and not has_gaps
+        wal = self.document["wal"]
+        if goes_by_lag and self.totals.is_tiered and wal is not None and wal["at_risk_ms"] is not None:
+            return add_wal_details(describe_loss(wal["at_risk_ms"]), wal)
+        is_lag_known = goes_by_lag and not self.totals.has_unknown_lag
+        return add_wal_details(describe_recovery(row, self.totals.lag_ms if is_lag_known else None), wal)
 
     @property
     def pause(self) -> str | None:

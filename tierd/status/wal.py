@@ -1,9 +1,16 @@
 """The write-ahead log (WAL) in the bucket, as `tierd status`, the status page and the metrics report it."""
 
-from collections.abc import Collection
-from dataclasses import dataclass
+from collections.abc import Collection, Iterator
+from dataclasses import dataclass, replace
 
 from tierd.base.ids import PartitionId
+from tierd.base.text import counted
+from tierd.config.units import show_ms
+from tierd.status.document import WalRow
+from tierd.status.recovery_point import RecoveryText
+from tierd.status.text import age
+
+WAL_NAME = "write-ahead log"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -24,3 +31,29 @@ class WalStatus:
     """Why the last attempt to flush or upload a cut failed. A success clears it."""
     awaits_bucket: bool = False
     """See `Failure.awaits_bucket`."""
+
+
+def describe_loss(at_risk_ms: int) -> RecoveryText:
+    """Describe the recovery point of own mode with a WAL."""
+    if not at_risk_ms:
+        return RecoveryText("now", "the bucket has every record of the archived topics")
+    return RecoveryText(f"up to {age(at_risk_ms)} ago", "later records would be lost with the host")
+
+
+def add_wal_details(text: RecoveryText, row: WalRow | None) -> RecoveryText:
+    return text if row is None else replace(text, details=(*text.details, *_list_details(row)))
+
+
+def _list_details(row: WalRow) -> Iterator[str]:
+    facts = [] if row["interval_ms"] is None else [f"every {show_ms(row['interval_ms'])}"]
+    if row["last_cut_ms"] is not None:
+        facts.append(f"last cut {age(row['last_cut_age_ms'])} ago")
+    if row["at_risk_ms"]:
+        facts.append(f"up to {age(row['at_risk_ms'])} not in it")
+    if row["error"] is not None and row["at_risk_ms"] is None:  # otherwise it is a problem, or will soon be retried
+        facts.append(row["error"])
+    yield f"{WAL_NAME}: {', '.join(facts) or 'no readable cut'}"
+    if row["behind"]:
+        first, *others = row["behind"]
+        more = f" and {counted(len(others), 'more partition')}" if others else ""
+        yield f"behind the last cut: {first['topic']}-{first['partition']}{more}"

@@ -49,6 +49,7 @@ _PROBLEMS_DOC = (
     "rejected because the bucket is unresponsive. `uncleanable`: compaction failed. `unidentified`: a partition "
     "directory has no topic id. `unarchived`: a partition cannot be uploaded. `failing`: an operation keeps failing. "
     "`displaced`: Kafka has truncated archived records, and that is not acknowledged. "
+    "`wal`: the write-ahead log is failing or stalled. "
     "In mirror mode, `not fetched`: a topic or partition cannot be fetched at present. `stopped`: fetching has ended "
     "until an operator acts. `expiring`: offsets may expire in the source before they are fetched."
 )
@@ -73,6 +74,18 @@ METRICS: tuple[MetricRule, ...] = (
         _GAUGE,
         "Mirror and watch mode: Unix time of the last snapshot of group offsets. An idle cluster needs no new one.",
     ),
+    MetricRule("tierd_wal_interval_seconds", _GAUGE, "remote.wal.interval.ms. Without it, no `tierd_wal_*` exists."),
+    MetricRule(
+        "tierd_wal_last_cut_timestamp_seconds",
+        _GAUGE,
+        "Unix time of the last cut that this run has uploaded to the write-ahead log. An idle daemon uploads none.",
+    ),
+    MetricRule(
+        "tierd_wal_at_risk_seconds",
+        _GAUGE,
+        "Upper bound of the age of the records that would be lost with the host now. Absent if unknown.",
+    ),
+    MetricRule("tierd_wal_behind_partitions", _GAUGE, "Partitions with a backlog that the write-ahead log lacks."),
     MetricRule("tierd_owner_epoch", _GAUGE, "Current leader epoch, which increases at each startup."),
     MetricRule("tierd_claim", _GAUGE, _CLAIM_DOC, ("state",)),
     MetricRule("tierd_tierer_up", _GAUGE, "1 while the tierer process is responsive. Absent without a bucket."),
@@ -172,9 +185,9 @@ METRICS: tuple[MetricRule, ...] = (
     MetricRule(
         "tierd_oldest_unarchived_seconds",
         _GAUGE,
-        "Age of the oldest record that is not in the bucket, active segment included. Absent if there is none or the "
-        "topic is not archived. In watch mode, only the partition's leader reports it. In mirror mode, it includes the "
-        "records that are only in the source.",
+        "Age of the oldest record that is in no uploaded segment, active segment included. Absent if there is none or "
+        "the topic is not archived. In watch mode, only the partition's leader reports it. In mirror mode, it includes "
+        "the records that are only in the source.",
         _PARTITION,
     ),
     MetricRule("tierd_source_lag_offsets", _GAUGE, "Mirror mode: stable offsets that are not fetched yet.", _PARTITION),

@@ -13,6 +13,7 @@ from tierd.archive.inventory.bucket_inventory import BucketInventory
 from tierd.archive.inventory.recorded_problems import scan_recorded_problems
 from tierd.archive.inventory.recovery_reader import RecoveryReader
 from tierd.archive.inventory.temporary_inventory import open_inventory
+from tierd.archive.inventory.wal_status import build_remote_row, list_tail_problems, read_current_tail
 from tierd.base.clock import Clock, SystemClock
 from tierd.base.errors import TierdError
 from tierd.base.text import counted
@@ -23,11 +24,15 @@ from tierd.config.load import CommandLineOptions, load
 from tierd.remote.metadata.archive_id import read_archive
 from tierd.remote.metadata.node_reports import read_nodes
 from tierd.remote.status.failures import printable
-from tierd.remote.store_factory import advise_on_empty_location
+from tierd.remote.store_factory import Bucket, advise_on_empty_location
 from tierd.status.deleted_records import summarize_deleted_records
+from tierd.status.document import WalRow
+from tierd.status.problems import Problem
 from tierd.status.recovery_point import RecoveryState, RecoveryStatus, describe_recovery
 from tierd.status.summary import describe_unverified
 from tierd.status.text import sanitize
+from tierd.status.wal import add_wal_details
+from tierd.status.wal_report import create_wal_row
 from tierd.tiering.admin.deleted_records import list_from_scan
 from tierd.tiering.admin.fleet import build_fleet_rows, build_unreadable_rows
 
@@ -51,14 +56,16 @@ def read_remote_status(options: CommandLineOptions) -> dict[str, object]:
             raise TierdError(describe_unused_bucket(url))
         problems, unverified = scan_recorded_problems(inventory, settings.remote)
         recovery = _read_recovery(inventory, clock)
+        wal, wal_problems = _read_wal(bucket, clock)
     return {
         "recovery_point": recovery.row(clock.now_ms()),
+        "wal": wal,
         "version": __version__,
         "url": url,
         "kafka_cluster": None if archive is None else archive.kafka_cluster,
         "fleet": build_fleet_rows(reports, clock.now_ms()),
         "unreadable_nodes": build_unreadable_rows(unreadable),
-        "problems": [problem.row() for problem in problems],
+        "problems": [problem.row() for problem in (*problems, *wal_problems)],
         "deleted_records": list(map(asdict, list_from_scan(inventory))),
         "unverified": [item.row() for item in unverified],
     }
@@ -72,6 +79,14 @@ def _read_recovery(inventory: BucketInventory, clock: Clock) -> RecoveryStatus:
         return RecoveryStatus(state=RecoveryState.UNKNOWN, error=str(error))
 
 
+def _read_wal(bucket: Bucket, clock: Clock) -> tuple[WalRow | None, list[Problem]]:
+    try:
+        tail = read_current_tail(bucket)
+    except TierdError as error:
+        return create_wal_row(clock.now_ms(), error=str(error)), []
+    return build_remote_row(tail, clock.now_ms()), list_tail_problems(tail)
+
+
 def describe_unused_bucket(url: str) -> str:
     return f"no tierd has written to {url}: {advise_on_empty_location(url)}"
 
@@ -81,7 +96,8 @@ def print_remote_status(document: Mapping[str, Any]) -> None:
     source = "" if cluster is None else f" of Kafka cluster {printable(cluster)}"
     kind = "mirror" if any(node["mirror"] for node in document["fleet"]) else "watch mode node"
     click.echo(f"{document['url']}: {counted(nodes, kind)}{source}")
-    for line in (*format_recovery(describe_recovery(document["recovery_point"])), *format_fleet(document)):
+    recovery = add_wal_details(describe_recovery(document["recovery_point"]), document["wal"])
+    for line in (*format_recovery(recovery), *format_fleet(document)):
         click.echo(line)
     if not nodes:
         click.echo(

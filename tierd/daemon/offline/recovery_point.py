@@ -1,13 +1,15 @@
 """The recovery point of a stopped daemon's archive. Only the bucket knows it, because other nodes may still run."""
 
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import asdict
 
 from tierd.archive.inventory.bucket_inventory import BucketInventory
 from tierd.archive.inventory.recovery_reader import RecoveryReader
 from tierd.archive.inventory.scan_depth import FOR_LISTING
 from tierd.archive.inventory.temporary_inventory import open_inventory
+from tierd.archive.inventory.wal_status import build_stopped_row, list_tail_problems, read_current_tail
 from tierd.base.clock import Clock
 from tierd.base.errors import TierdError
 from tierd.config.model import Settings
@@ -15,6 +17,7 @@ from tierd.config.modes import Mode, describe_mode
 from tierd.daemon.remote_binding import with_stored_remote
 from tierd.status.document import TIERER_WAIT_S, StatusDocument
 from tierd.status.recovery_point import RecoveryState, RecoveryStatus
+from tierd.status.wal_report import create_wal_row
 from tierd.tiering.admin.deleted_records import list_from_scan
 
 _TOO_SLOW = f"the bucket was not read within {TIERER_WAIT_S:.0f} s; try `tierd status --remote URL`"
@@ -22,13 +25,29 @@ _OnScan = Callable[[BucketInventory], None]
 
 
 def add_bucket_status(document: StatusDocument, settings: Settings, clock: Clock) -> None:
-    """Set the recovery point and, if that needs a scan, the deleted records that it shows."""
+    """Set the recovery point, the write-ahead log and, if they need a scan, the deleted records that it shows."""
 
     def add_deleted_records(inventory: BucketInventory) -> None:
         document["deleted_records"] = list(map(asdict, list_from_scan(inventory)))
 
     recovery = read_offline_recovery(settings, describe_mode(document["mode"]), clock, add_deleted_records)
     document["recovery_point"] = recovery.row(clock.now_ms())
+    interval_ms = settings.remote.wal_interval_ms
+    if interval_ms is not None and describe_mode(document["mode"]).owns_logs:
+        _add_wal_status(document, with_stored_remote(settings), interval_ms, clock)
+
+
+def _add_wal_status(document: StatusDocument, settings: Settings, interval_ms: int, clock: Clock) -> None:
+    if settings.remote.url is None:
+        return
+    try:
+        with _open_with_deadline(settings, settings.remote.url, clock) as inventory:
+            tail = read_current_tail(inventory.bucket)
+    except TierdError as error:
+        document["wal"] = create_wal_row(clock.now_ms(), interval_ms=interval_ms, error=str(error))
+    else:
+        document["wal"] = build_stopped_row(tail, document["partitions"], interval_ms, clock.now_ms())
+        document["problems"] += [problem.row() for problem in list_tail_problems(tail)]
 
 
 def read_offline_recovery(
@@ -40,24 +59,30 @@ def read_offline_recovery(
         return RecoveryStatus(state=RecoveryState.EMPTY if settings.remote.url is None else RecoveryState.PER_PARTITION)
     if settings.remote.url is None:
         return RecoveryStatus(state=RecoveryState.UNKNOWN, error="no bucket is given; use --config or --remote")
-    deadline_ms = clock.monotonic_ms() + TIERER_WAIT_S * 1000
     try:
-        return _read_bucket(settings, settings.remote.url, mode, clock, on_scan)
-    except (TierdError, OSError) as error:
-        is_late = clock.monotonic_ms() >= deadline_ms
-        return RecoveryStatus(state=RecoveryState.UNKNOWN, error=_TOO_SLOW if is_late else str(error))
-
-
-def _read_bucket(settings: Settings, url: str, mode: Mode, clock: Clock, on_scan: _OnScan) -> RecoveryStatus:
-    with open_inventory(settings, url) as inventory:
-        interruption = threading.Timer(TIERER_WAIT_S, inventory.bucket.store.close)
-        interruption.start()
-        try:
+        with _open_with_deadline(settings, settings.remote.url, clock) as inventory:
             inventory.reads_history = False
             inventory.reads_coverage = True
             if not mode.mirrors_cluster:
                 inventory.scan(depth=FOR_LISTING)
                 on_scan(inventory)
             return RecoveryReader(inventory.bucket, inventory.catalog, clock).read(inventory.topics.values())
-        finally:
-            interruption.cancel()
+    except TierdError as error:
+        return RecoveryStatus(state=RecoveryState.UNKNOWN, error=str(error))
+
+
+@contextmanager
+def _open_with_deadline(settings: Settings, url: str, clock: Clock) -> Iterator[BucketInventory]:
+    """Interrupt the block's requests after a few seconds. Raise TierdError if it fails."""
+    deadline_ms = clock.monotonic_ms() + TIERER_WAIT_S * 1000
+    try:
+        with open_inventory(settings, url) as inventory:
+            interruption = threading.Timer(TIERER_WAIT_S, inventory.bucket.store.close)
+            interruption.start()
+            try:
+                yield inventory
+            finally:
+                interruption.cancel()
+    except (TierdError, OSError) as error:
+        is_late = clock.monotonic_ms() >= deadline_ms
+        raise TierdError(_TOO_SLOW if is_late else str(error)) from error

@@ -14,6 +14,7 @@ from tierd.daemon.status.archiving_failures import all_failures, list_notice_pro
 from tierd.daemon.status.excluded_topics import list_excluded_topics
 from tierd.daemon.status.health_monitor import HealthMonitor
 from tierd.daemon.status.recovery_point import query_recovery
+from tierd.daemon.status.wal import build_wal_row, list_wal_problems
 from tierd.status.clock import describe_clock_note
 from tierd.status.document import BucketRow, FleetStatus, Row, StatusDocument
 from tierd.status.outage import build_failure_row
@@ -50,7 +51,8 @@ async def collect_status(
     if uploader is not None and conditions is None:
         of_broker["tierer_responding"] = False
     of_broker["problems"] += await _build_rows(
-        [*failure_problems, *list_notice_problems(tierer)], lambda problem: problem.row(outage)
+        [*failure_problems, *list_notice_problems(tierer), *list_wal_problems(broker, tierer)],
+        lambda problem: problem.row(outage),
     )
     failure_rows = await _build_rows(failures, lambda failure: build_failure_row(failure, outage))
     excluded_rows = None if excluded is None else await _build_rows(excluded, lambda topic: topic.row())
@@ -69,6 +71,7 @@ async def collect_status(
     pause = None if tierer is None else tierer.heartbeat.health.pause
     return {
         "recovery_point": recovery.row(broker.partitions.clock.now_ms()),
+        "wal": build_wal_row(broker, of_broker["partitions"]),
         **of_broker,
         **fleet_keys,
         "failures": failure_rows,

@@ -18,6 +18,7 @@ from tierd.broker.partitions.data_dirs import DataDir
 from tierd.config.modes import mode_of
 from tierd.daemon.status.archiving_failures import all_failures, export_failures, list_notice_problems
 from tierd.daemon.status.recovery_point import POLLED_MAX_AGE_MS, build_recovery_samples, query_recovery
+from tierd.daemon.status.wal import build_wal_row, build_wal_samples, list_wal_problems
 from tierd.remote.status.failures import Failure, Operation
 from tierd.remote.status.views import ClaimState
 from tierd.remote.wrappers.latency import BOUNDS_MS
@@ -117,6 +118,8 @@ class HealthMonitor:
             degraded += [*self._tierer.heartbeat.health.failures, *map(str, export_failures(self._broker))]
         self._problems = list_problems(self._broker.partitions) if problems is None else problems
         degraded += _summarize([*self._problems, *self._list_other_problems()])
+        of_wal = list_wal_problems(self._broker, self._tierer)
+        degraded += [str(problem) for problem in of_wal if self.outage is None or not problem.awaits_bucket]
         state = HealthState.FAILING if failing else HealthState.DEGRADED if degraded else HealthState.OK
         claim = None if self._tierer is None else str(self._tierer.claim.state)
         details = {"version": __version__, "epoch": self._broker.partitions.epoch, "claim": claim}
@@ -180,11 +183,13 @@ class HealthMonitor:
             all_failures(self._broker, self._tierer),
             self._recovery_samples(),
         )
+        of_wal = list_wal_problems(self._broker, self._tierer)
         per_partition = (sample for row in document["partitions"] for sample in partition_samples(row))
         return [
             *self._process_samples(),
             *recovery_samples,
-            *self._problem_samples([*failure_problems, *self._list_other_problems()]),
+            *build_wal_samples(build_wal_row(self._broker, document["partitions"])),
+            *self._problem_samples([*failure_problems, *of_wal, *self._list_other_problems()]),
             *self._failure_samples(failures),
             *await self._bucket_samples(),
             *await self._archiving_samples(),

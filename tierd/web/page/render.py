@@ -189,7 +189,9 @@ def _explain_lag(totals: Totals) -> str:
         return "not known" if totals.is_tiered else "no topic is archived"
     if totals.lag_ms == 0:
         return "nothing is waiting for upload"
-    return "at least; not known for some partitions" if totals.has_unknown_lag else "oldest record not in the bucket"
+    return (
+        "at least; not known for some partitions" if totals.has_unknown_lag else "oldest record in no uploaded segment"
+    )
 
 
 def _render_tile(title: str, value: str, detail: str) -> Html:

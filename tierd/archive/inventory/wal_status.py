@@ -1,0 +1,56 @@
+"""The write-ahead log as the bucket shows it, for `status --remote` and the status of a stopped daemon. Blocking.
+
+Only the end of the log is read. `tierd verify` checks the other objects.
+"""
+
+from collections.abc import Iterable
+from functools import partial
+
+from tierd.archive.wal.tail import WalTail, read_wal_tail
+from tierd.base.ids import TopicPartition
+from tierd.remote.metadata.claims import list_claimed_epochs, read_claim
+from tierd.remote.store_factory import Bucket
+from tierd.status.document import PartitionRow, WalRow
+from tierd.status.problems import Problem
+from tierd.status.wal_report import create_wal_problem, create_wal_row, find_largest_lag_ms, name_lagging
+
+
+def read_current_tail(bucket: Bucket) -> WalTail:
+    """Raise TierdError."""
+    with bucket.transfers.group() as group:
+        epochs = list_claimed_epochs(bucket.store, bucket.keys)
+        claims = list(filter(None, group.imap(partial(read_claim, bucket.store, bucket.keys), epochs)))
+    return read_wal_tail(bucket, claims)
+
+
+def list_tail_problems(tail: WalTail) -> list[Problem]:
+    causes = list(map(str, tail.errors))
+    is_last_needed = tail.record is not None and tail.cut_ms is not None and tail.record.first <= tail.last
+    if tail.last not in tail.objects and (tail.has_unknown_end or is_last_needed):
+        causes.append(f"its last object, {tail.last}, is missing")
+    return [create_wal_problem(f"{cause}; `tierd verify` shows whether records are lost") for cause in causes]
+
+
+def build_remote_row(tail: WalTail, now_ms: int) -> WalRow | None:
+    """Return None if the bucket has no write-ahead log. It cannot show what was appended after the last cut."""
+    if tail == WalTail():
+        return None
+    behind = (state for state in tail.state.values() if state.logged_end < state.log_end)
+    names = sorted(TopicPartition(state.topic, state.part.partition) for state in behind)
+    return create_wal_row(now_ms, last_cut_ms=tail.cut_ms, behind=names)
+
+
+def build_stopped_row(tail: WalTail, partitions: Iterable[PartitionRow], interval_ms: int, now_ms: int) -> WalRow:
+    """Compare the local logs with the last cut. If the WAL is damaged, only the uploaded segments count."""
+    states = () if list_tail_problems(tail) else tail.state.values()
+    logged_ends = {(str(state.part.topic_id), state.part.partition): state.logged_end for state in states}
+    behind = [
+        row for row in partitions if row["log_end"] != logged_ends.get((str(row["topic_id"]), row["partition"]), 0)
+    ]
+    return create_wal_row(
+        now_ms,
+        interval_ms=interval_ms,
+        last_cut_ms=tail.cut_ms,
+        at_risk_ms=find_largest_lag_ms(behind),
+        behind=name_lagging(behind),
+    )

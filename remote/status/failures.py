@@ -52,6 +52,8 @@ class Operation(StrEnum):
     RETENTION = "retention"
     SWEEP = "sweep"
     KEY_INDEX = "key_index"
+    WAL = "wal"
+    """One partition cannot be written to the write-ahead log."""
     MAINTENANCE = "maintenance"
     """Any other background task."""
 
@@ -71,6 +73,7 @@ _SUMMARIES = {
     Operation.RETENTION: "cannot apply retention",
     Operation.SWEEP: "cannot sweep orphaned objects",
     Operation.KEY_INDEX: "cannot extend the key index",
+    Operation.WAL: "left out of the write-ahead log",
     Operation.MAINTENANCE: "a background task failed",
 }
 

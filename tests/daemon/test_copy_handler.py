@@ -18,7 +18,7 @@ def run_copy(monkeypatch, result, current_failures):
     tierer.heartbeat.unresponsive_reason = tierer.heartbeat.health.outage = None
     tierer.run_command.return_value = result
     tierer.call_while_responsive.side_effect = [current_failures]
-    context = Mock(broker=AsyncMock(), mode=Mock(accepts_writes=False), require_tierer=lambda: tierer)
+    context = Mock(broker=AsyncMock(wal=None), mode=Mock(accepts_writes=False), require_tierer=lambda: tierer)
     context.broker.components.exports = ()
     return asyncio.run(copy.CopyHandler(context, None).handle({"wait": True}, print))
 

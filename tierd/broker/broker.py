@@ -57,6 +57,7 @@ class Broker:
         self.settings, self.partitions, self.tier = settings, partitions, tier
         self.counters, self.commits = parts.counters, parts.commits
         self.topics, self.moves, self.housekeeping = parts.topics, parts.moves, parts.housekeeping
+        self.wal = parts.wal
         self.file_monitor = FileMonitor(partitions, tier)
         self.listeners = Listeners(settings, parts.users, clock, parts.counters, parts.audit)
         self.housekeeping_task: asyncio.Task[None] | None = None
@@ -95,6 +96,7 @@ class Broker:
             *parts.exports,
             parts.log_cleaner,
             self.file_monitor,
+            self.wal,
         ):
             if service is not None:
                 self._spawn(service)
@@ -157,6 +159,7 @@ class Broker:
             await parts.remote_reads.close()
         await self.stop_compaction()
         await self.stop_moves()
+        await self._stop_wal(quick=quick)
         self.file_monitor.stop()
         await self._join(self.file_monitor)
         await parts.segment_repairer.close()
@@ -178,6 +181,14 @@ class Broker:
                 self._background[export].cancel()
                 await self._join(export)
 
+    async def _stop_wal(self, *, quick: bool) -> None:
+        if self.wal is None or self.wal not in self._background:
+            return
+        if not quick:
+            await self.wal.write_last_cut()
+        self._background[self.wal].cancel()
+        await self._join(self.wal)
+
     async def stop_moves(self) -> None:
         """Stop the log directory moves. Unfinished ones restart at the next startup."""
         self.moves.stop()
@@ -195,4 +206,4 @@ class Broker:
 
     def wal_status(self) -> WalStatus | None:
         """Return None if there is no write-ahead log."""
-        return None
+        return None if self.wal is None else self.wal.status()

@@ -42,8 +42,9 @@ from tierd.broker.transactions.coordinator import TransactionCoordinator, Transa
 from tierd.broker.transactions.marker_writer import MarkerWriter
 from tierd.broker.transactions.ports import STATE_TOPIC
 from tierd.broker.transactions.producer_ids import ProducerIdManager
+from tierd.broker.wal.cutter import WalCutter
 from tierd.config.model import Settings
-from tierd.config.modes import mode_of
+from tierd.config.modes import mode_of, writes_wal
 from tierd.config.topic_names import OFFSETS_TOPIC
 
 
@@ -70,6 +71,7 @@ class BrokerComponents:
         self.counters = Counters()
         self.clock_guard = ClockGuard(clock)
         self.housekeeping = self._housekeeping()
+        self.wal = self._create_wal_cutter()
         self.segment_repairer = SegmentRepairer(partitions, tier, self.housekeeping.fail)
         self.commits = GroupCommitter(self.counters, self.housekeeping.appended, self.housekeeping.fail)
         self.read_threads = ThreadPoolExecutor(4, "reads")
@@ -122,6 +124,12 @@ class BrokerComponents:
             retention_check_ms=self.settings.retention_check_ms,
             producer_expiry_ms=self.settings.transactions.producer_expiry_ms,
         )
+
+    def _create_wal_cutter(self) -> WalCutter | None:
+        interval_ms = self.settings.remote.wal_interval_ms
+        if self.tier is None or interval_ms is None or not writes_wal(self.settings):
+            return None
+        return WalCutter(self.partitions, self.housekeeping, self.tier, interval_ms)
 
     def _create_log_cleaner(self, worker: Worker) -> LogCleaner:
         cleaner = self.settings.cleaner

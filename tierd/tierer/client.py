@@ -7,7 +7,7 @@ progress raise RemoteUnavailable, descriptors from earlier reads stay valid, and
 import asyncio
 import logging
 import os
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import Protocol, TypeVar
 
 from tierd.archive.catalog.topic_state import TopicState
@@ -27,6 +27,7 @@ from tierd.tierer.counters import TiererCounters
 from tierd.tierer.heartbeat import Heartbeat, HeartbeatTimeouts
 from tierd.tierer.local_state_cache import LocalStateCache
 from tierd.tierer.waiting import abort_on_error
+from tierd.tierer.wal_rpc import WalClient
 from tierd.tiering.model.command_results import CommandProgress, ProgressCallback
 from tierd.tiering.model.options import TiererOptions
 
@@ -308,6 +309,11 @@ class TiererClient:
     async def status(self) -> dict[PartitionId, RemoteStatus]:
         assert self._session is not None
         return await self._session.status()
+
+    def connect_wal(
+        self, log_again: Callable[[Iterable[PartitionId]], None], set_barrier: Callable[[], Awaitable[int]]
+    ) -> WalClient:
+        return WalClient(self, log_again, set_barrier)
 
     def partition_changed(self, view: PartitionView) -> None:
         if self.local_state is not None:

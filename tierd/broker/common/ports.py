@@ -3,12 +3,13 @@
 The tierer accesses the bucket. The workers compact logs and validate large batches.
 """
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable, Iterable
 from typing import Protocol
 
 from tierd.base.ids import PartitionId, Uuid
 from tierd.config.setting_revisions import RevisedConfig
 from tierd.remote.status.views import Claim, ClaimState, RemotePartition, RemoteStatus
+from tierd.remote.wal.cut import Cut, CutResult, LoggedEnd
 from tierd.storage.compaction.job import CleanedGroup, CleanJob, CleanReport
 from tierd.storage.log.record_validation import RecordChecks, ValidationResult
 from tierd.storage.view import LogSeed, LogSlice, PartitionView, TimestampOffset
@@ -33,6 +34,18 @@ class BatchValidator(Protocol):
         """Check the records of *batch* against *checks*. Raise WorkerGone or another TierdError."""
 
     async def close(self) -> None: ...
+
+
+class WalTier(Protocol):
+    """The tierer's writer of the write-ahead log. Event loop thread only. Any call may raise TierdError."""
+
+    async def open(self) -> dict[PartitionId, LoggedEnd]:
+        """Return where the WAL has each partition up to. Call it before the first cut, and after `needs_open`."""
+
+    async def write(self, cut: Cut) -> CutResult: ...
+
+    async def select_uploading(self, parts: tuple[PartitionId, ...]) -> tuple[PartitionId, ...]:
+        """Return the partitions that have a segment whose upload nothing holds up."""
 
 
 class RemoteTier(Protocol):
@@ -111,6 +124,11 @@ class RemoteTier(Protocol):
 
     def topic_removed(self, topic_id: Uuid) -> None:
         """Report that a retired topic is gone from the disk. Its objects stay in the bucket."""
+
+    def connect_wal(
+        self, log_again: Callable[[Iterable[PartitionId]], None], set_barrier: Callable[[], Awaitable[int]]
+    ) -> WalTier:
+        """The tierer may call the two functions, which are those of `WalCutter`, once the WAL is open."""
 
     async def status(self) -> dict[PartitionId, RemoteStatus]: ...
 

@@ -2,7 +2,7 @@
 
 import asyncio
 import logging
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 
 from tierd.base.clock import Clock
@@ -27,6 +27,7 @@ class LogFlusher:
         self._clock = clock
         self._on_unflushed = on_unflushed
         self._threads = ThreadPoolExecutor(FLUSH_THREADS, "flush-log")
+        self._is_closed = False
         self._running: dict[Partition, asyncio.Task[None]] = {}
 
     async def flush(self, partitions: Collection[Partition]) -> None:
@@ -45,8 +46,28 @@ class LogFlusher:
         await self._flush(partition, force_active=True)
         return partition.log.recovery_point >= end
 
+    async def flush_together(self, ends: Mapping[Partition, int]) -> None:
+        """Flush many logs at least up to *ends*, with one task per thread. Their recovery points show the outcome."""
+        if self._is_closed:  # a fatal error has ended the housekeeping
+            return
+        jobs: dict[Partition, FlushJob] = {}
+        busy = []
+        for partition, end in ends.items():
+            if partition.deleted or partition.offline or partition.log.recovery_point >= end:
+                continue
+            if partition in self._running:
+                busy.append(partition)
+            elif (job := partition.log.unflushed(active=True)) is not None:
+                jobs[partition] = job
+        if jobs:
+            task = asyncio.create_task(self._run_together(jobs))
+            self._running.update(dict.fromkeys(jobs, task))
+            await asyncio.shield(task)
+        await asyncio.gather(*map(self.flush_to_end, busy))
+
     def close(self) -> None:
         """Wait for the fsync calls in progress."""
+        self._is_closed = True
         self._threads.shutdown(wait=True)
 
     async def _flush(self, partition: Partition, *, force_active: bool = False) -> None:
@@ -65,18 +86,42 @@ class LogFlusher:
             self._on_unflushed(partition)  # flush.ms can expire without another append.
 
     async def _run(self, partition: Partition, job: FlushJob) -> None:
-        local_log = partition.log
         try:
-            await asyncio.get_running_loop().run_in_executor(self._threads, job.run)
-        except FlushDeferred as error:
-            log.warning("flush postponed", extra={"partition": str(partition), "why": str(error)})
-            self._on_unflushed(partition)
-        except StorageFailed as error:
-            log.error("flush failed", extra={"partition": str(partition), "why": str(error)})
+            await asyncio.get_running_loop().run_in_executor(self._threads, _run_jobs, [(partition, job)])
         finally:
             del self._running[partition]
-        old_watermark = local_log.high_watermark
-        local_log.flushed(job)
-        if local_log.high_watermark != old_watermark:
-            partition.wake()
+        self._apply(partition, job)
         partition.notify_tierer(self._tier)
+
+    async def _run_together(self, jobs: Mapping[Partition, FlushJob]) -> None:
+        loop, items = asyncio.get_running_loop(), list(jobs.items())
+        shares = [items[first::FLUSH_THREADS] for first in range(min(FLUSH_THREADS, len(items)))]
+        try:
+            await asyncio.gather(*(loop.run_in_executor(self._threads, _run_jobs, share) for share in shares))
+        finally:
+            for partition in jobs:
+                del self._running[partition]
+        for partition, job in items:
+            has_closed_segments = job.sealed > partition.log.sealed
+            self._apply(partition, job)
+            if has_closed_segments or partition.needs_notification:
+                partition.notify_tierer(self._tier)
+
+    def _apply(self, partition: Partition, job: FlushJob) -> None:
+        if job.put_off:
+            self._on_unflushed(partition)
+        old_watermark = partition.log.high_watermark
+        partition.log.flushed(job)
+        if partition.log.high_watermark != old_watermark:
+            partition.wake()
+
+
+def _run_jobs(jobs: Iterable[tuple[Partition, FlushJob]]) -> None:
+    """Blocking. Each job records its own outcome."""
+    for partition, job in jobs:
+        try:
+            job.run()
+        except FlushDeferred as error:
+            log.warning("flush postponed", extra={"partition": str(partition), "why": str(error)})
+        except StorageFailed as error:
+            log.error("flush failed", extra={"partition": str(partition), "why": str(error)})

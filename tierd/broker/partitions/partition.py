@@ -31,6 +31,7 @@ class Partition:
         "_waiters",
         "archived",
         "are_uploads_held",
+        "changes",
         "deleted",
         "fetched_end",
         "has_diverged",
@@ -42,6 +43,7 @@ class Partition:
         "offline",
         "remote",
         "restored",
+        "rewinds",
         "unanswered_reads",
         "unpublished_start",
         "unreadable",
@@ -78,6 +80,10 @@ class Partition:
         """A mirror has fetched the offsets below this. It exceeds the log end offset while lost ones are missing."""
         self.are_uploads_held = False
         """An erasure is about to delete the closed segments. As during compaction, no upload may start."""
+        self.rewinds = 0
+        """How often a mirror has shortened the log to fetch lost offsets again."""
+        self.changes: dict[Partition, None] | None = None
+        """With a write-ahead log, the partitions that have changed since its last cut. Each adds itself."""
         self._reported: PartitionView | None = None
         self._waiters: dict[Callable[[], None], None] = {}
 
@@ -106,6 +112,8 @@ class Partition:
 
     def wake(self) -> None:
         """Notify the waiters after an append, an offset change or a deletion."""
+        if self.changes is not None:
+            self.changes[self] = None
         if self._waiters:
             for waiter in list(self._waiters):
                 waiter()
@@ -144,6 +152,8 @@ class Partition:
         """Send the partition's state to the tierer. An unreadable partition is not sent, so it stays unchanged."""
         if tier is None or self.deleted or self.offline:
             return
+        if self.changes is not None:
+            self.changes[self] = None
         try:
             self._reported = self.log.view()
         except (CorruptFile, OSError) as error:

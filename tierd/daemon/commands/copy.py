@@ -59,6 +59,8 @@ class CopyHandler:
         await self._broker.housekeeping.catch_up()  # include segments that were closed a moment ago
 
     async def _upload(self, wait: bool, roll: bool, progress: Progress, timeout_ms: int | None) -> CommandResult:
+        if wait and self._broker.wal is not None:
+            await self._broker.wal.sync()  # Segments with COMMIT markers wait for it. A failure shows again below.
         work = self._context.require_tierer().run_command(m.Copy(wait, timeout_ms, roll), report_progress(progress))
         return await (self._complete_copy(work) if wait else work)
 
@@ -66,13 +68,22 @@ class CopyHandler:
         await self._close_segments(roll)
         return await self._upload(True, roll, progress, timeout_ms)
 
+    async def _add_wal(self, result: CommandResult) -> CommandResult:
+        """After the segments, upload the newer records to the write-ahead log."""
+        if self._broker.wal is None or result.outcome not in (Outcome.DONE, Outcome.PINNED):
+            return result
+        if (error := await self._broker.wal.catch_up()) is None:
+            return result
+        detail = f"the newest records are not in the write-ahead log: {printable(str(error))}"
+        return replace(result, outcome=outcome_of(error), detail=detail)
+
     async def _complete_copy(self, copying: Coroutine[Any, Any, CommandResult]) -> CommandResult:
         """Wait for the tierer's result of `tierd copy`, then complete it with the broker's share of the work.
 
         If the outcome is DONE or PINNED, back up consumer group offsets and ACLs. Always add the partitions that the
         broker cannot pass to the tierer (offline, or without a topic id) as failures.
         """
-        result = await copying
+        result = await self._add_wal(await copying)
         if result.outcome in (Outcome.DONE, Outcome.PINNED):
             tierer = self._context.require_tierer()
             errors = [await export.step() for export in self._broker.components.exports]

@@ -11,6 +11,7 @@ from tierd.tierer.modes.shared import connect_outages, open_reader, register_era
 from tierd.tierer.own_handlers import BrokerProxy, OwnModeHandlers
 from tierd.tierer.process import TiererProcess
 from tierd.tierer.read_handlers import ReadHandlers
+from tierd.tierer.wal_rpc import register_wal_handlers
 from tierd.tiering.engine.mirror_tierer import MirrorTierer
 from tierd.tiering.engine.own_tierer import OwnTierer
 from tierd.tiering.erase.own_eraser import OwnEraser
@@ -39,6 +40,8 @@ async def assemble_own_mode(process: TiererProcess, options: TiererOptions) -> N
     register_uploader_handlers(process, tierer)
     connect_outages(resources, tierer)
     OwnModeHandlers(process, tierer).register()
+    if tierer.wal is not None:
+        register_wal_handlers(process.rpc, tierer.wal, tierer.scheduler)
     if isinstance(tierer, MirrorTierer):
         register_mirror_handlers(process, tierer)
         serve_recovery_status(process, resources.bucket, resources.catalog, list_scanned=lambda: ())

@@ -21,6 +21,7 @@ from tierd.remote.status.views import ClaimState, TopicOrigin
 from tierd.storage.view import LogSeed, PartitionView
 from tierd.tiering.core.bucket_probe import report_capabilities
 from tierd.tiering.engine.base_tierer import BaseTierer
+from tierd.tiering.engine.periodic_jobs import Job
 from tierd.tiering.metadata.group_and_acl_backups import (
     BackupWriter,
     describe_access_backup,
@@ -37,6 +38,8 @@ from tierd.tiering.model.repairs import Repair, RepairKind, select_repairs
 from tierd.tiering.startup.bucket_reconciler import BucketReconciler, Reconciliation, ResponseTimer, recover_topics
 from tierd.tiering.startup.claim_acquirer import ClaimAcquirer, ClaimResult
 from tierd.tiering.startup.encryption_key_check import require_key_ids
+from tierd.tiering.wal.record_keeper import WalRecordKeeper
+from tierd.tiering.wal.writer import RECORD_POLL_MS, WalWriter
 
 log = logging.getLogger(__name__)
 
@@ -64,6 +67,20 @@ class OwnTierer(BaseTierer):
     def _backup_writers(self) -> dict[Series, BackupWriter]:
         context = self.context
         return {series: BackupWriter(context.bucket, series, context.now_ms, context.clock_guard) for series in Series}
+
+    @cached_property
+    def wal_record(self) -> WalRecordKeeper:
+        return WalRecordKeeper(self.context)
+
+    @cached_property
+    def wal(self) -> WalWriter | None:
+        """None without `remote.wal.interval.ms`."""
+        has_wal = self.context.options.remote.wal_interval_ms is not None
+        return WalWriter(self.context, self.publisher, self.wal_record) if has_wal else None
+
+    def schedule(self, *extra_jobs: tuple[Job, int]) -> None:
+        wal_jobs = [] if self.wal is None else [(self.wal.update_record, RECORD_POLL_MS)]
+        super().schedule(*wal_jobs, *extra_jobs)
 
     # --- startup ------------------------------------------------------------------------------------------------------
     async def open(self, request: OpenRequest) -> OpenReport:
@@ -185,6 +202,7 @@ class OwnTierer(BaseTierer):
             due_ms = context.now_ms() + context.options.age_guard_ms
             context.catalog.mark_delete_started(*reconciliation.superseded, due_ms=due_ms)
         self._record_losses(reconciliation)
+        self.wal_record.claims = reconciliation.claims
         self._retired.update(reconciliation.retired)
         for repair in select_repairs(reconciliation.repairs, RepairKind.RETIRE_TOPIC):
             assert repair.topic_id is not None

@@ -23,7 +23,7 @@ def max_stored_bytes(size_bytes: int, chunk_bytes: int) -> int:
     return size_bytes + size_bytes // 256 + 128 * -(-size_bytes // chunk_bytes)
 
 
-class _PartBuffer:
+class PartBuffer:
     """The reserved memory of one part, and of the chunks that are encoded for it."""
 
     def __init__(self, memory: MemoryBudget, capacity_bytes: int, working_bytes: int) -> None:
@@ -82,7 +82,7 @@ class ChunkEncoder:
             upload.wait_for_window()
             left_bytes = len(self._rest) + max_stored_bytes(self._size_bytes - self._position, self._chunk_bytes)
             capacity_bytes = left_bytes if is_single else min(left_bytes, upload.part_bytes)
-            buffer = _PartBuffer(memory, capacity_bytes, ahead * _COPIES_PER_CHUNK * self._chunk_bytes)
+            buffer = PartBuffer(memory, capacity_bytes, ahead * _COPIES_PER_CHUNK * self._chunk_bytes)
             try:
                 upload.check_cancelled()
                 self._fill(buffer, upload.tasks if ahead > 1 else None, ahead)
@@ -96,7 +96,7 @@ class ChunkEncoder:
     def _is_done(self) -> bool:
         return self._position == self._size_bytes and not self._rest
 
-    def _fill(self, buffer: _PartBuffer, tasks: TaskGroup | None, ahead: int) -> None:
+    def _fill(self, buffer: PartBuffer, tasks: TaskGroup | None, ahead: int) -> None:
         """Fill *buffer* unless the segment ends first. Chunks are encoded ahead only while they are sure to fit."""
         self._rest = buffer.fill(self._rest)
         chunk_bound_bytes = max_stored_bytes(self._chunk_bytes, self._chunk_bytes)
@@ -115,6 +115,6 @@ class ChunkEncoder:
         self._position += len(chunk)
         return chunk
 
-    def _append(self, buffer: _PartBuffer, stored: bytes) -> None:
+    def _append(self, buffer: PartBuffer, stored: bytes) -> None:
         self._stored_sizes.append(len(stored))
         self._rest = buffer.fill(memoryview(stored))

@@ -26,7 +26,7 @@ from tierd.tiering.upload.segment_slice import locate_data
 _SAMPLE_PIECES = 8
 _MIN_PIECE_BYTES, _MAX_PIECE_BYTES = 2 * 1024, 128 * 1024
 _SEGMENT_BYTES_PER_PIECE_BYTE = 512
-_MIN_SAVING = 0.1
+MIN_SAVING = 0.1
 """Compression doubles the CPU time of an upload, and readers need the manifest too."""
 STEP_BYTES = 512 * 1024
 """Bytes read at a time. They stay in the CPU cache for both the batch CRCs and the object CRC."""
@@ -49,7 +49,7 @@ def is_worth_compressing(directory: Path, segment: SegmentView) -> bool:
     with (directory / file_names.log_file(file_base)).open("rb", buffering=0) as file:
         pieces = _choose_sample(segment.size_bytes)
         sample = b"".join(os.pread(file.fileno(), stop - at, start + at) for at, stop in pieces)
-    return len(Transform(compressed=True).store(sample)) <= (1 - _MIN_SAVING) * len(sample)
+    return len(Transform(compressed=True).store(sample)) <= (1 - MIN_SAVING) * len(sample)
 
 
 def _choose_sample(size_bytes: int) -> list[Span]:

@@ -201,6 +201,10 @@ class UploadScheduler:
         """Return the segments that only wait for their turn or a retry; none while the partition is uploading."""
         return () if self.is_busy(part) else self.plan(part).segments
 
+    def is_progressing(self, part: PartitionId) -> bool:
+        """Return whether the partition's next segment can be uploaded now, and its last upload has not failed."""
+        return part in self._context.views and self.error(part) is None and bool(self.plan(part).segments)
+
     def is_busy(self, part: PartitionId) -> bool:
         attempt = self._attempts.get(part)
         return attempt is not None and bool(attempt.uploads)

@@ -1,0 +1,89 @@
+"""What the broker and the tierer exchange to write the WAL. A cut is the state of the local logs at one instant."""
+
+from dataclasses import dataclass
+
+from tierd.base.ids import PartitionId
+from tierd.remote.object_keys import WalPosition
+
+
+@dataclass(frozen=True, slots=True)
+class WalSection:
+    """A named section of a WAL object."""
+
+    name: str
+    data: bytes
+    is_change: bool
+    """If False, it is stored only if an object is written for another reason."""
+
+
+@dataclass(frozen=True, slots=True)
+class LocalRange:
+    """The flushed batches with offsets [start, stop), which begin at byte *position* of a segment's file."""
+
+    path: str
+    position: int
+    size_bytes: int
+    start: int
+    stop: int
+    append_ms: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PartitionCut:
+    """The ranges of a partition to upload, and its `PartitionState` once they are in the bucket."""
+
+    part: PartitionId
+    log_start: int
+    log_end: int
+    logged_end: int = 0
+    leader_epoch: int = -1
+    ranges: tuple[LocalRange, ...] = ()
+    since_sequence: int | None = None
+    """Set if the partition needs no object before this one any longer."""
+    passes_gap: bool = False
+    """Whether `logged_end` moves past offsets that the local log has lost."""
+    error: str | None = None
+    """Why the broker cannot supply the ranges. Only `log_start` and `log_end` count then."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Cut:
+    """The changes since the last confirmed cut."""
+
+    sequence: int
+    cut_ms: int
+    partitions: tuple[PartitionCut, ...] = ()
+    removed: tuple[PartitionId, ...] = ()
+    """The partitions that are no longer logged, because they are offline, deleted, retired or not archived."""
+    incomplete: tuple[PartitionId, ...] = ()
+    """The partitions that lack a COMMIT marker of this cut. Their `log_end` is stored as one higher."""
+    sections: tuple[WalSection, ...] = ()
+    is_full: bool = False
+    """Whether the sections must not rely on those of earlier objects."""
+    is_forced: bool = False
+    """Whether an object is needed even if nothing has changed."""
+    needs_claim_check: bool = False
+    """Whether a listing of the claims must follow, which proves that any later owner will find the object."""
+    needs_record: bool = False
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class CutResult:
+    """Without an *error*, the cut is confirmed."""
+
+    position: WalPosition | None = None
+    """That of the object, or None if there was nothing to write."""
+    left_out: tuple[PartitionId, ...] = ()
+    """The partitions whose ranges are not in the object."""
+    error: str | None = None
+    awaits_bucket: bool = False
+    needs_open: bool = False
+    """Whether the error is that the tierer has restarted, and does not know the earlier cuts."""
+
+
+@dataclass(frozen=True, slots=True)
+class LoggedEnd:
+    """The offset below which the bucket has a partition, and the leader epoch of the batch before it."""
+
+    offset: int
+    leader_epoch: int

@@ -1,0 +1,138 @@
+"""Limits the overdue batches in a cut, and has the rest uploaded as segments where it can. Event loop thread only.
+
+Batches that were appended since the previous cut are always logged, so a steady load never becomes a backlog.
+"""
+
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Set
+from contextlib import suppress
+from dataclasses import dataclass, field
+
+from tierd.base.clock import Clock
+from tierd.base.errors import TierdError
+from tierd.base.ids import PartitionId
+from tierd.broker.common.cut_listener import CutDemands
+from tierd.broker.common.ports import WalTier
+from tierd.broker.wal.cursor import Cursor
+from tierd.config.topic_settings import MIB
+from tierd.storage.log.file_ranges import count_bytes
+
+OVERDUE_BYTES = 64 * MIB
+"""A cut takes this much of the partitions with the fewest overdue bytes, and as much again of one other."""
+MIN_SEGMENT_BYTES = MIB
+_MAX_SEGMENT_FACTOR = 4
+"""A partition does not wait for segments that are this many times larger than its overdue batches."""
+_CATCH_UP_ROLL_MS = 60_000
+"""While a mirror catches up, its segments are rolled at this interval, because it may never arrive."""
+
+Roll = Callable[[Collection[PartitionId]], Awaitable[object]]
+
+
+@dataclass(frozen=True, slots=True)
+class _Overdue:
+    cursor: Cursor
+    size_bytes: int
+    recent_bytes: int = 0
+    """The size of the batches after them."""
+    is_repeated: bool = False
+    is_catching_up: bool = False
+
+
+@dataclass(slots=True)
+class ByteLimits:
+    """How much a cut takes of each cursor's new and repeated offsets. A missing one has no limit."""
+
+    new: dict[Cursor, int] = field(default_factory=dict)
+    repeated: dict[Cursor, int] = field(default_factory=dict)
+
+
+class Backlog:
+    def __init__(self, tier: WalTier, roll: Roll, clock: Clock) -> None:
+        self._tier = tier
+        self._roll = roll
+        self._clock = clock
+        self._deferred: list[_Overdue] = []
+        """What did not fit into the last cut."""
+        self._without_segments: Set[PartitionId] = frozenset()
+        """The deferred partitions that no segment upload helps now. They are logged piece by piece."""
+        self._next_roll_ms: int | None = None
+
+    def choose_limits(self, cursors: Iterable[Cursor], demands: CutDemands, *, is_late: bool) -> ByteLimits:
+        """If the cut *is_late*, all batches that are not logged are overdue."""
+        found = [overdue for cursor in cursors for overdue in _find_overdue(cursor, demands, is_late)]
+        limits, total_bytes, has_piece = ByteLimits(), 0, False
+        self._deferred = []
+        for overdue in sorted(found, key=lambda overdue: overdue.size_bytes):
+            total_bytes += overdue.size_bytes
+            if total_bytes <= OVERDUE_BYTES:
+                continue
+            gets_piece = not has_piece and overdue.cursor.partition.id in self._without_segments
+            has_piece |= gets_piece
+            of_kind = limits.repeated if overdue.is_repeated else limits.new
+            of_kind[overdue.cursor] = OVERDUE_BYTES + overdue.recent_bytes if gets_piece else 0
+            self._deferred.append(overdue)
+        return limits
+
+    async def upload_deferred(self, left_out: Set[PartitionId]) -> bool:
+        """Roll the segments with the batches that a confirmed cut has deferred. Raise RemoteUnavailable.
+
+        Return whether some must be logged instead. *left_out* are the partitions for which that has just failed.
+        """
+        deferred = self._select_due()
+        large = {overdue.cursor.partition.id: overdue.cursor for overdue in deferred if _is_worth_segments(overdue)}
+        if unrolled := {part for part, cursor in large.items() if _needs_roll(cursor)}:
+            with suppress(TierdError, OSError):  # a full disk must not stop the WAL
+                await self._roll(unrolled)
+        uploading = await self._tier.select_uploading(tuple(large)) if large else ()
+        self._without_segments = {overdue.cursor.partition.id for overdue in deferred}.difference(uploading, left_out)
+        return bool(self._without_segments)
+
+    def list_ends(self) -> dict[Cursor, int]:
+        """Return the log ends of the partitions whose new batches the last cut has deferred."""
+        return {overdue.cursor: overdue.cursor.cut_end for overdue in self._deferred if not overdue.is_repeated}
+
+    def select_deferred(self, ends: Mapping[Cursor, int]) -> dict[Cursor, int]:
+        """Return those of an earlier `list_ends` that a backlog still keeps out of the bucket."""
+        return {cursor: ends[cursor] for cursor in self.list_ends() if cursor.logged_end < ends.get(cursor, 0)}
+
+    def _select_due(self) -> list[_Overdue]:
+        now_ms = self._clock.monotonic_ms()
+        others = [overdue for overdue in self._deferred if not overdue.is_catching_up]
+        self._next_roll_ms = self._next_roll_ms or now_ms + _CATCH_UP_ROLL_MS
+        if len(others) < len(self._deferred) and now_ms < self._next_roll_ms:
+            return others
+        self._next_roll_ms = None
+        return self._deferred
+
+
+def _find_overdue(cursor: Cursor, demands: CutDemands, is_late: bool) -> Iterator[_Overdue]:
+    part, log = cursor.partition.id, cursor.partition.log
+    if cursor.repetition is not None:
+        yield _Overdue(cursor, _measure(cursor, *cursor.find_repeated_span()), is_repeated=True)
+    is_catching_up = part in demands.catching_up and log.log_end > cursor.cut_end
+    overdue_end = log.log_end if is_late or is_catching_up else cursor.cut_end
+    if overdue_end <= cursor.logged_end:
+        return
+    start, stop = cursor.find_new_span()
+    if demands.required_ends.get(part, 0) <= start < overdue_end:
+        size_bytes = _measure(cursor, start, min(overdue_end, stop))
+        yield _Overdue(cursor, size_bytes, _measure(cursor, overdue_end, stop), is_catching_up=is_catching_up)
+
+
+def _measure(cursor: Cursor, start: int, stop: int) -> int:
+    try:
+        return count_bytes(cursor.partition.log, start, stop)
+    except (TierdError, OSError):
+        return cursor.partition.log.size_bytes  # the cut or the segment's upload reports the error
+
+
+def _is_worth_segments(overdue: _Overdue) -> bool:
+    cursor = overdue.cursor
+    if overdue.size_bytes < MIN_SEGMENT_BYTES or cursor.partition.deleted or cursor.partition.offline:
+        return False
+    return _measure(cursor, cursor.uploaded_end, cursor.cut_end) <= _MAX_SEGMENT_FACTOR * overdue.size_bytes
+
+
+def _needs_roll(cursor: Cursor) -> bool:
+    """A roll does not help while a closed segment awaits its upload."""
+    active = cursor.partition.log.active_view()
+    return active is not None and cursor.uploaded_end >= active.base

@@ -1,0 +1,125 @@
+"""How far the WAL has one partition, and which of its batches come next. Event loop thread only."""
+
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from tierd.base.offset_ranges import Span
+from tierd.broker.partitions.partition import Partition
+from tierd.remote.wal.cut import LocalRange, LoggedEnd, PartitionCut
+from tierd.storage.log.file_ranges import SegmentRange, locate_ranges
+
+_UNKNOWN_EPOCH = -1
+
+
+class Repetition(NamedTuple):
+    """The offsets [start, stop) are still to be logged again. No object before *sequence* is needed afterwards."""
+
+    start: int
+    stop: int
+    sequence: int
+
+
+class Step(NamedTuple):
+    """A partition's share of a cut, and what remains of its repetition after that."""
+
+    cut: PartitionCut
+    repetition: Repetition | None
+
+
+@dataclass(slots=True, eq=False)
+class Cursor:
+    partition: Partition
+    cut_end: int
+    """The log end at the previous cut, even if that has failed. Offsets below it that are not logged are overdue."""
+    logged_end: int = 0
+    """As of the last confirmed cut."""
+    repetition: Repetition | None = None
+    rewinds: int = 0
+
+    @classmethod
+    def open(cls, partition: Partition, stored: LoggedEnd | None, sequence: int) -> "Cursor":
+        """Continue after *stored* if the local log has the same history, and otherwise after the uploaded end."""
+        log = partition.log
+        if stored is not None and stored.offset <= log.log_end:
+            is_deleted = stored.offset <= log.log_start
+            if is_deleted or log.epoch_at(stored.offset - 1) == stored.leader_epoch:
+                return cls(partition, log.log_end, stored.offset, rewinds=partition.rewinds)
+        return cls(partition, log.log_end, repetition=Repetition(0, 0, sequence), rewinds=partition.rewinds)
+
+    @property
+    def uploaded_end(self) -> int:
+        """The offset below which the partition needs no WAL."""
+        return max(self.partition.copied_to or 0, self.partition.log.log_start)
+
+    @property
+    def is_behind(self) -> bool:
+        return self.logged_end < self.cut_end
+
+    def repeat(self, sequence: int) -> None:
+        self.repetition = Repetition(0, self.logged_end, sequence)
+
+    def follow_rewind(self, sequence: int) -> None:
+        """Start over if a mirror has shortened the log. Its source may now send the records in other batches."""
+        if self.rewinds != self.partition.rewinds:
+            self.rewinds, self.logged_end = self.partition.rewinds, 0
+            self.repeat(sequence)
+
+    def find_new_span(self) -> Span:
+        """Return the offsets that are not logged yet, and can be now."""
+        log = self.partition.log
+        return self._narrow(self.logged_end, 0 if log.settings.remote_log_copy_disable else log.log_end)
+
+    def find_repeated_span(self) -> Span:
+        """Return the offsets that can be logged again now."""
+        return (0, 0) if self.repetition is None else self._narrow(self.repetition.start, self.repetition.stop)
+
+    def plan_step(self, new_bytes: int, repeated_bytes: int) -> Step:
+        """Select about so many bytes of each span. Raise the errors of `locate_ranges`."""
+        log = self.partition.log
+        new_span = self.find_new_span()
+        ranges, logged_end = self._locate(new_span, new_bytes)
+        repetition, since_sequence = self.repetition, None
+        if repetition is not None:
+            repeated, next_offset = self._locate(self.find_repeated_span(), repeated_bytes)
+            ranges = repeated + ranges
+            repetition = repetition._replace(start=next_offset)
+            if next_offset >= repetition.stop:
+                repetition, since_sequence = None, repetition.sequence
+        epoch = log.epoch_at(logged_end - 1)
+        cut = PartitionCut(
+            part=self.partition.id,
+            log_start=log.log_start,
+            log_end=log.log_end,
+            logged_end=logged_end,
+            leader_epoch=_UNKNOWN_EPOCH if epoch is None else epoch,
+            ranges=tuple(map(_describe_range, ranges)),
+            since_sequence=since_sequence,
+            passes_gap=any(start < logged_end and new_span[0] < stop for start, stop in log.gaps),
+        )
+        return Step(cut, repetition)
+
+    def plan_failure(self, error: str) -> Step:
+        partition = self.partition
+        cut = PartitionCut(part=partition.id, log_start=partition.log.log_start, log_end=self.cut_end, error=error)
+        return Step(cut, self.repetition)
+
+    def advance(self, step: Step) -> None:
+        """Apply a step that is in the bucket."""
+        self.logged_end, self.repetition = step.cut.logged_end, step.repetition
+
+    def _narrow(self, start: int, stop: int) -> Span:
+        """Skip what segments have, and end before a gap that the bucket or a mirror's source may still fill."""
+        log = self.partition.log
+        start, stop = max(start, self.uploaded_end), min(stop, log.log_end)
+        for gap_start, gap_stop in log.found_gaps:
+            if start < gap_stop:
+                stop = min(stop, gap_start)
+        return start, max(start, stop)
+
+    def _locate(self, span: Span, max_bytes: int) -> tuple[list[SegmentRange], int]:
+        return locate_ranges(self.partition.log, *span, max_bytes) if max_bytes else ([], span[0])
+
+
+def _describe_range(found: SegmentRange) -> LocalRange:
+    segment = found.segment
+    return LocalRange(segment.where, found.position, found.size_bytes, found.start, found.stop, segment.append_ms)

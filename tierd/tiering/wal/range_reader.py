@@ -1,0 +1,62 @@
+"""Reads and checks the local batches of a cut. Blocking.
+
+The broker may evict, compact or move a file after the cut. The range is then unreadable, or has other offsets.
+"""
+
+import os
+from collections.abc import Iterable, Iterator
+
+from tierd.base.errors import CorruptFile, TierdError
+from tierd.remote.wal.chunks import CHUNK_BYTES
+from tierd.remote.wal.cut import LocalRange
+from tierd.tiering.upload.batch_validator import BatchValidator
+
+
+class UnreadableRange(TierdError):
+    """A local file does not have the intact batches that a cut names."""
+
+
+def read_chunks(ranges: Iterable[LocalRange], chunk_bytes: int = CHUNK_BYTES) -> Iterator[memoryview]:
+    """Yield the bytes of *ranges* in chunks, each of which overwrites the previous one. Raise UnreadableRange."""
+    buffer, filled = memoryview(bytearray(chunk_bytes)), 0
+    for item in ranges:
+        validator = BatchValidator(item.start, item.stop, item.path)
+        position, end = item.position, item.position + item.size_bytes
+        while position < end:
+            piece = buffer[filled : filled + end - position]
+            _read_piece(item, position, piece, validator)
+            position += len(piece)
+            filled += len(piece)
+            if filled == chunk_bytes:
+                yield buffer
+                filled = 0
+    if filled:
+        yield buffer[:filled]
+
+
+def find_read_error(ranges: Iterable[LocalRange]) -> str | None:
+    try:
+        for item in ranges:
+            for _ in read_chunks([item], min(item.size_bytes, CHUNK_BYTES)):
+                pass
+    except UnreadableRange as error:
+        return str(error)
+    return None
+
+
+def _read_piece(item: LocalRange, position: int, piece: memoryview, validator: BatchValidator) -> None:
+    try:
+        fd = os.open(item.path, os.O_RDONLY)
+        try:
+            size_bytes = os.preadv(fd, [piece], position)
+        finally:
+            os.close(fd)
+        if size_bytes < len(piece):
+            raise CorruptFile(item.path, position + size_bytes, "unexpected end of file")
+        validator.feed(piece)
+        if position + size_bytes == item.position + item.size_bytes:
+            validator.finish()
+    except (CorruptFile, OSError) as error:
+        reason = error.reason if isinstance(error, CorruptFile) else error.strerror
+        offsets = f"offsets {item.start} to {item.stop - 1}"
+        raise UnreadableRange(f"cannot read {offsets} from {item.path}: {reason}") from error

@@ -1,0 +1,65 @@
+"""Derives the state of the next WAL object from the previous one and a cut. No I/O."""
+
+from collections.abc import Callable, Container, Mapping
+from dataclasses import dataclass, field, replace
+
+from tierd.base.ids import PartitionId, Uuid
+from tierd.remote.object_keys import WalPosition
+from tierd.remote.wal.cut import Cut, PartitionCut
+from tierd.remote.wal.tables import PartitionState
+
+State = Mapping[PartitionId, PartitionState]
+
+
+@dataclass(frozen=True, slots=True)
+class StateTable:
+    rows: State = field(default_factory=dict)
+    unlogged: frozenset[PartitionId] = frozenset()
+    """The rows of the partitions that the broker does not log now."""
+
+    def apply(self, cut: Cut, epoch: int, names: Mapping[Uuid, str], left_out: Container[PartitionId]) -> "StateTable":
+        """Return the table after *cut*. A partition whose topic is not in *names* is ignored."""
+        if not cut.partitions and not cut.removed:
+            return self
+        rows, position = dict(self.rows), WalPosition(epoch, cut.sequence)
+        for partition in cut.partitions:
+            part = partition.part
+            if (topic := names.get(part.topic_id)) is not None:
+                old = rows.get(part) or _create_row(part, topic, position)
+                rows[part] = _keep_end(old, partition) if part in left_out else _advance(old, partition, epoch)
+        unlogged = self.unlogged.union(part for part in cut.removed if part in rows)
+        return StateTable(rows, unlogged and unlogged.difference(partition.part for partition in cut.partitions))
+
+    def prune(self, keeps_row: Callable[[PartitionState], bool]) -> "StateTable":
+        """Return the table without the unlogged rows that are no longer needed."""
+        dropped = {part for part in sorted(self.unlogged) if not keeps_row(self.rows[part])}
+        if not dropped:
+            return self
+        rows = {part: row for part, row in self.rows.items() if part not in dropped}
+        return StateTable(rows, self.unlogged - dropped)
+
+    def build_state(self, cut: Cut) -> State:
+        """Return the rows to store, in which a partition that lacks a COMMIT marker is not logged to its end."""
+        incomplete = filter(None, map(self.rows.get, cut.incomplete))
+        raised = {row.part: replace(row, log_end=row.log_end + 1) for row in incomplete}
+        return {**self.rows, **raised} if raised else self.rows
+
+
+def _create_row(part: PartitionId, topic: str, since: WalPosition) -> PartitionState:
+    return PartitionState(part=part, topic=topic, log_start=0, logged_end=0, log_end=0, leader_epoch=-1, since=since)
+
+
+def _keep_end(old: PartitionState, cut: PartitionCut) -> PartitionState:
+    return replace(old, log_start=cut.log_start, log_end=max(cut.log_end, old.logged_end))
+
+
+def _advance(old: PartitionState, cut: PartitionCut, epoch: int) -> PartitionState:
+    return PartitionState(
+        part=old.part,
+        topic=old.topic,
+        log_start=cut.log_start,
+        logged_end=cut.logged_end,
+        log_end=max(cut.log_end, cut.logged_end),
+        leader_epoch=cut.leader_epoch,
+        since=old.since if cut.since_sequence is None else WalPosition(epoch, cut.since_sequence),
+    )

@@ -15,6 +15,8 @@ _CRC = struct.Struct("<I")
 _FIELDS = struct.Struct("<II?")
 CHUNK_HEADER_BYTES = _CRC.size + _FIELDS.size
 _MAX_STORED_BYTES = 2 * CHUNK_BYTES
+MAX_ENCODED_BYTES = CHUNK_HEADER_BYTES + _MAX_STORED_BYTES
+_ORIGINAL_SIZE_AT = 8
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,7 +35,7 @@ class ChunkCodec:
 
     def decode(self, number: int, header: Bytes, stored: Bytes, where: str, at: int) -> Bytes:
         """Return the original bytes, which may be *stored* itself. Raise CorruptFile for position *at* of *where*."""
-        if (crc32c(stored, crc32c(header[_CRC.size :])),) != _CRC.unpack_from(header):
+        if not _has_valid_crc(header, stored):
             raise CorruptFile(where, at, f"chunk {number} is truncated or has a wrong checksum")
         _, original_bytes, is_compressed = _FIELDS.unpack_from(header, _CRC.size)
         transform = self._build_transform(number, is_compressed)
@@ -54,3 +56,21 @@ def parse_stored_bytes(header: Bytes, where: str, at: int) -> int:
     if stored_bytes > _MAX_STORED_BYTES:
         raise CorruptFile(where, at, f"a chunk declares {stored_bytes} bytes")
     return stored_bytes
+
+
+def find_intact_chunk(raw: bytes, data_bytes: int) -> int | None:
+    """Return the position of the first intact chunk in *raw*, which is a part of an object with *data_bytes*."""
+    view = memoryview(raw)
+    for original_bytes in (CHUNK_BYTES, data_bytes % CHUNK_BYTES or CHUNK_BYTES):
+        field, found = original_bytes.to_bytes(4, "little"), _ORIGINAL_SIZE_AT - 1
+        while (found := raw.find(field, found + 1, -1)) >= 0:
+            at = found - _ORIGINAL_SIZE_AT
+            header, rest = view[at : at + CHUNK_HEADER_BYTES], view[at + CHUNK_HEADER_BYTES :]
+            stored_bytes = _FIELDS.unpack_from(header, _CRC.size)[0]
+            if stored_bytes <= len(rest) and _has_valid_crc(header, rest[:stored_bytes]):
+                return at
+    return None
+
+
+def _has_valid_crc(header: Bytes, stored: Bytes) -> bool:
+    return (crc32c(stored, crc32c(header[_CRC.size :])),) == _CRC.unpack_from(header)

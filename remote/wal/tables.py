@@ -22,6 +22,10 @@ STATE, RANGES = "state", "ranges"
 _NAMES_SIZE = struct.Struct("<I")
 _STATE_ROW = struct.Struct("<16sIqqqiIQ")
 _RANGE_ROW = struct.Struct("<16sIqqqq")
+_KEYED_RANGE_ROW = struct.Struct("<20sqqqq")
+
+RangeRow = tuple[bytes, int, int, int, int]
+"""The fields of a `WalRange`, with the partition's `to_row_key`."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -95,6 +99,15 @@ def parse_ranges(raw: bytes, where: str) -> list[WalRange]:
             raise CorruptFile(where, 0, f"the range [{start}, {stop}) of {size_bytes} bytes is invalid")
         ranges.append(WalRange(_to_partition(topic_id, number), start, stop, size_bytes, append_ms))
     return ranges
+
+
+def iterate_range_rows(raw: bytes, where: str) -> Iterator[RangeRow]:
+    """A fast `parse_ranges` that does not check the numbers. An hour can have millions of rows. Raise CorruptFile."""
+    return _unpack(_KEYED_RANGE_ROW, decompress_section(raw, where), where)
+
+
+def to_row_key(part: PartitionId) -> bytes:
+    return part.topic_id.raw + part.partition.to_bytes(4, "little")
 
 
 def _pack_state(state: PartitionState) -> bytes:

@@ -66,6 +66,11 @@ class WalPlan:
         return self.tail.cut_ms
 
     @property
+    def first(self) -> WalPosition:
+        """The earlier objects are released, and may disappear at any time."""
+        return WAL_START if self.tail.record is None else self.tail.record.first
+
+    @property
     def has_unknown_end(self) -> bool:
         """Whether the newest object is lost, and no later run has decided where the logs continue."""
         later = (claim for claim in self.claims if claim.epoch > self.tail.last.epoch)

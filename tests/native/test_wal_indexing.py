@@ -1,0 +1,59 @@
+"""A segment from the WAL has the same indexes and producer state with the C module as without it."""
+
+import os
+from random import Random
+
+import pytest
+from crc32c import crc32c
+
+from tierd import native
+from tierd.archive.wal.log_history import LogHistory
+from tierd.archive.wal.segment_indexer import SegmentIndexer
+from tierd.storage.errors import UnknownFormat
+from tierd.storage.format.batch import ControlType, encode_batch, encode_control_batch
+from tierd.storage.format.batch_header import TRANSACTIONAL
+from tierd.storage.format.records import Record
+
+pytestmark = pytest.mark.skipif(native.compiled is None, reason="the C module is not in use")
+SCALE = int(os.environ.get("TIERD_FUZZ_SCALE", "1"))
+
+
+def build_batch(rng, offset, producers):
+    fields = {"producer_id": rng.choice(producers), "producer_epoch": offset // 30, "leader_epoch": offset // 70}
+    time_ms = offset + rng.randrange(20)
+    if rng.random() < 0.4:
+        kind = ControlType.ABORT if rng.random() < 0.1 else ControlType.COMMIT
+        raw = encode_control_batch(offset, kind, timestamp_ms=time_ms, coordinator_epoch=offset, **fields)
+    else:
+        attributes = TRANSACTIONAL if rng.random() < 0.95 else 0
+        records = [Record(offset, time_ms, None, bytes(rng.randrange(400)))]
+        raw = encode_batch(records, base_sequence=rng.randrange(3), attributes=attributes, **fields)
+    if rng.random() < 0.02:
+        changed = bytearray(raw)
+        changed[rng.randrange(len(raw[:78]))] ^= 1 << rng.randrange(8)
+        raw = bytes(changed[:17] + crc32c(changed[21:]).to_bytes(4) + changed[21:])
+    return raw
+
+
+def describe(raw, *, follows_loss):
+    history = LogHistory(0, None)
+    history.skip_gap(is_loss=follows_loss)
+    indexer = SegmentIndexer(lambda at, size: raw[at : at + size], 0, 100, history, "file")
+    try:
+        error = indexer.run(len(raw))
+    except UnknownFormat as unknown:
+        error = unknown
+    indexes = indexer.builder.offsets.to_bytes(), indexer.builder.times.to_bytes()
+    totals = indexer.size_bytes, indexer.records, indexer.crc, indexer.find_largest_timestamp_offset()
+    return str(error), indexes, totals, history.close_segment(100)
+
+
+def test_same_result(monkeypatch):
+    for seed in range(100 * SCALE):
+        rng = Random(seed)
+        producers = rng.sample([-1, 0, 1, 2, 251], rng.randint(1, 3))
+        raw = b"".join(build_batch(rng, offset, producers) for offset in range(100))
+        compiled = describe(raw, follows_loss=seed % 2)
+        with monkeypatch.context() as patch:
+            patch.setattr(native, "compiled", None)
+            assert describe(raw, follows_loss=seed % 2) == compiled, seed

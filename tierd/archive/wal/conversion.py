@@ -1,0 +1,138 @@
+"""Converts the WAL to ordinary segments in a local directory (LAYOUT.md, "Recovering from the WAL"). Blocking.
+
+1. `downloads` yields the objects in order, and `range_splitter` passes their batches to each partition's `spool`.
+2. `segment_builder` checks and indexes each complete file. Only then does a partition need its producer state.
+"""
+
+from collections.abc import Callable, Iterator
+from contextlib import closing
+from pathlib import Path
+
+from tierd.archive.segments.stoppable_group import stoppable_group
+from tierd.archive.wal.chunk_reader import Chunk
+from tierd.archive.wal.converted import ConvertedPartition, ConvertedSegment, WalConversion
+from tierd.archive.wal.damage import describe_object_damage, describe_tail_damage
+from tierd.archive.wal.downloads import WalObject, read_objects, read_preambles
+from tierd.archive.wal.plan import WalPlan, confirm_losses
+from tierd.archive.wal.range_filter import RangeFilter
+from tierd.archive.wal.range_splitter import RangeSink, RangeSplitter
+from tierd.archive.wal.segment_builder import SegmentBuilder
+from tierd.archive.wal.spool import PartitionSpool
+from tierd.base.disk import Disk
+from tierd.base.errors import DiskFull
+from tierd.config.topic_settings import KIB, MIB
+from tierd.remote.store_factory import Bucket
+
+SEGMENT_BYTES = 64 * MIB
+_BUFFER_BYTES = 48 * MIB
+"""All spools are flushed after this much data."""
+_HIGH_COMPRESSION_RATIO = 20
+_PARTITION_OVERHEAD_BYTES = 12 * KIB
+
+
+def convert_wal(
+    bucket: Bucket,
+    plan: WalPlan,
+    directory: Path,
+    disk: Disk,
+    *,
+    on_segment: Callable[[ConvertedSegment], None] = lambda segment: None,
+    on_progress: Callable[[int, int], None] = lambda done_bytes, total_bytes: None,
+    keeps_files: bool = True,
+    segment_bytes: int | None = None,
+) -> WalConversion:
+    """Write the segments of *plan* below *directory*, which the caller removes.
+
+    The callbacks run in this thread, and may block or raise. Each partition's segments arrive in offset order. Without
+    *keeps_files*, the caller deletes their files soon after, so that less space is needed.
+
+    Raise WalChanged, DiskFull or OSError. RemoteUnavailable (including KeyMissing), RequestRefused (including
+    ObjectArchived), NewerFormat and UnknownFormat are raised too, because they prove no loss.
+    """
+    segment_bytes = segment_bytes or SEGMENT_BYTES
+    wanted = RangeFilter(plan, (item for item in plan.partitions.values() if item.added or item.holes))
+    disk.mkdir(directory)
+    _check_free_space(bucket, wanted, directory, disk, None if keeps_files else 2 * segment_bytes)
+    builders, spools = {}, {}
+    for key, item in wanted.partitions.items():
+        folder = directory / f"{item.part.topic_id.raw.hex()}-{item.part.partition}"
+        builders[key] = SegmentBuilder(bucket, disk, item, on_segment)
+        spools[key] = PartitionSpool(item, folder, disk, segment_bytes, builders[key].add)
+    download = _Download(wanted, spools, on_progress)
+    damage = [*download.run(bucket, plan), *describe_tail_damage(bucket.keys, plan)]
+    partitions = {part: ConvertedPartition(plan=item) for part, item in plan.partitions.items()}
+    with stoppable_group(bucket) as (_, group):
+        loaded = group.imap(SegmentBuilder.load_history, builders.values())
+        for (key, builder), _ in zip(builders.items(), loaded, strict=True):
+            spools[key].finish()
+            partitions[wanted.partitions[key].part] = builder.finish()
+            damage += builder.damage
+            download.report_progress()
+    confirm_losses(bucket, plan, {part: item.lost for part, item in partitions.items() if item.lost})
+    return WalConversion(plan=plan, partitions=partitions, damage=tuple(dict.fromkeys(damage)))
+
+
+class _Download:
+    """Fills the spools."""
+
+    def __init__(
+        self, wanted: RangeFilter, spools: dict[bytes, PartitionSpool], on_progress: Callable[[int, int], None]
+    ) -> None:
+        self._wanted, self._spools, self._on_progress = wanted, spools, on_progress
+        self._objects = wanted.select_objects()
+        self._sinks: dict[bytes, RangeSink] = {}
+        self._total_bytes = sum(info.size for info in self._objects.values())
+        self._done_bytes = self._unflushed_bytes = 0
+
+    def run(self, bucket: Bucket, plan: WalPlan) -> list[str]:
+        """Return the messages about damage."""
+        damage = []
+        with closing(read_objects(bucket, self._objects, self._wanted.is_needed)) as objects:
+            for found, chunks in objects:
+                damage.append(describe_object_damage(bucket.keys, plan, found))
+                if chunks is not None:
+                    damage.append(self._split(found, chunks))
+                self._done_bytes += found.info.size
+                self.report_progress()
+        return [message for message in damage if message is not None]
+
+    def report_progress(self) -> None:
+        self._on_progress(self._done_bytes, self._total_bytes)
+
+    def _split(self, found: WalObject, chunks: Iterator[Chunk]) -> str | None:
+        for key, limit in self._wanted.advance_to(found.position).items():
+            self._spools[key].limit_to(limit)
+            self._sinks[key] = self._spools[key].add
+        splitter = RangeSplitter(found.info.key, map(self._count_chunk, chunks))
+        splitter.split(found.iterate_rows(), self._sinks)
+        return None if splitter.error is None else str(splitter.error)
+
+    def _count_chunk(self, chunk: Chunk) -> Chunk:
+        self._unflushed_bytes += len(chunk) if isinstance(chunk, memoryview) else 0
+        if self._unflushed_bytes > _BUFFER_BYTES:
+            self._unflushed_bytes = 0
+            for spool in self._spools.values():
+                spool.flush()
+            self.report_progress()
+        return chunk
+
+
+def _check_free_space(
+    bucket: Bucket, wanted: RangeFilter, directory: Path, disk: Disk, max_partition_bytes: int | None
+) -> None:
+    """Raise DiskFull. The preambles are read only if the sizes of the objects leave a doubt."""
+    objects, free_bytes = wanted.select_objects(), disk.free_bytes(directory)
+    overhead_bytes = _PARTITION_OVERHEAD_BYTES * len(wanted.partitions)
+    if overhead_bytes + _HIGH_COMPRESSION_RATIO * sum(info.size for info in objects.values()) <= free_bytes:
+        return
+    sizes = dict.fromkeys(wanted.partitions, 0)
+    with closing(read_preambles(bucket, objects)) as preambles:
+        for found in preambles:
+            for key, size_bytes in wanted.iterate_needed(found):
+                sizes[key] += size_bytes
+    needed_bytes = overhead_bytes + sum(min(size, max_partition_bytes or size) for size in sizes.values())
+    if needed_bytes > free_bytes:
+        raise DiskFull(
+            f"{directory}: converting the write-ahead log needs {needed_bytes // MIB + 1} MiB, but only "
+            f"{free_bytes // MIB} MiB are free; free space on this file system"
+        )

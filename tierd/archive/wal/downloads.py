@@ -1,0 +1,189 @@
+"""Downloads WAL objects in parallel, and yields their chunks in order. Blocking; memory use is bounded.
+
+Only a missing or corrupt object is damage. All other errors are raised: RemoteUnavailable (including KeyMissing),
+RequestRefused (including ObjectArchived) and NewerFormat.
+"""
+
+from collections import deque
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
+from concurrent.futures import Future
+from contextlib import closing
+from dataclasses import dataclass, replace
+from functools import partial
+from io import BytesIO
+from itertools import groupby
+from typing import TypeVar
+
+from tierd.archive.segments.stoppable_group import stoppable_group
+from tierd.archive.wal.chunk_reader import Chunk, ChunkReader
+from tierd.base.errors import CorruptFile
+from tierd.config.topic_settings import KIB, MIB
+from tierd.remote.errors import NotFound
+from tierd.remote.metadata.corrupt_read_retry import retry_if_corrupt
+from tierd.remote.metadata.json_document import NewerFormat
+from tierd.remote.object_keys import WalPosition
+from tierd.remote.segment.manifest import ManifestEncryption
+from tierd.remote.segment.transform import SegmentCipher
+from tierd.remote.store import ObjectInfo
+from tierd.remote.store_factory import Bucket
+from tierd.remote.transfer.memory import Reservation
+from tierd.remote.transfer.priority import Priority
+from tierd.remote.transfer.task_group import TaskGroup
+from tierd.remote.wal.chunks import ChunkCodec
+from tierd.remote.wal.preamble import Preamble, parse_preamble
+from tierd.remote.wal.tables import RANGES, RangeRow, iterate_range_rows
+
+Item = TypeVar("Item")
+Result = TypeVar("Result")
+
+FRONT_BYTES = 128 * KIB
+"""The first request for an object. It usually has the whole preamble."""
+PIECE_BYTES = 2 * MIB
+_SMALL_OBJECT_BYTES = 512 * KIB
+_FRONTS_WINDOW_BYTES = 24 * MIB
+_PIECES_WINDOW_BYTES = 48 * MIB
+_MAX_PENDING = 512
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class WalObject:
+    position: WalPosition
+    info: ObjectInfo
+    preamble: Preamble | NotFound | CorruptFile
+    """It has only the section of the ranges."""
+    front: bytes = b""
+    """The first bytes after the preamble."""
+
+    def iterate_rows(self) -> Iterator[RangeRow]:
+        if not isinstance(self.preamble, Preamble):
+            return iter(())
+        return iterate_range_rows(self.preamble.sections[RANGES], self.info.key)
+
+
+def read_preambles(bucket: Bucket, objects: Mapping[WalPosition, ObjectInfo]) -> Generator[WalObject, None, None]:
+    with stoppable_group(bucket) as (bucket, group):
+        yield from _read_fronts(bucket, group, objects, FRONT_BYTES)
+
+
+def read_objects(
+    bucket: Bucket, objects: Mapping[WalPosition, ObjectInfo], is_needed: Callable[[WalObject], bool]
+) -> Generator[tuple[WalObject, Iterator[Chunk] | None], None, None]:
+    """Yield each object with its chunks, unless it is unreadable or not needed. They are valid until the next one."""
+    ciphers: dict[ManifestEncryption, SegmentCipher] = {}
+    with (
+        stoppable_group(bucket) as (bucket, group),
+        closing(_read_fronts(bucket, group, objects, _SMALL_OBJECT_BYTES)) as fronts,
+        closing(_prefetch(bucket, group, _plan_pieces(bucket, fronts, is_needed), _PIECES_WINDOW_BYTES)) as pieces,
+    ):
+        for (found, has_data), own in groupby(pieces, key=lambda piece: piece[0]):
+            if not has_data:
+                yield found, None
+                continue
+            assert isinstance(found.preamble, Preamble)
+            encryption = found.preamble.header.encryption
+            if encryption is not None and encryption not in ciphers:
+                ciphers = {encryption: bucket.ring.open(encryption, found.info.key)}
+            codec = ChunkCodec(found.position, None if encryption is None else ciphers[encryption])
+            raw = (found.front if piece is None else piece for _, piece in own)
+            yield found, ChunkReader(bucket.store, found.info, found.preamble, codec).read(raw)
+
+
+def _read_fronts(
+    bucket: Bucket, group: TaskGroup, objects: Mapping[WalPosition, ObjectInfo], whole_bytes: int
+) -> Generator[WalObject, None, None]:
+    """Objects of up to *whole_bytes* are downloaded with one request."""
+
+    def plan() -> Iterator[tuple[None, int, Callable[[], WalObject]]]:
+        for position, info in objects.items():
+            size_bytes = info.size if info.size <= whole_bytes else FRONT_BYTES
+            yield None, size_bytes, partial(_read_front, bucket, position, info, size_bytes)
+
+    with closing(_prefetch(bucket, group, plan(), _FRONTS_WINDOW_BYTES)) as results:
+        yield from (found for _, found in results if found is not None)
+
+
+def _read_front(bucket: Bucket, position: WalPosition, info: ObjectInfo, first_bytes: int) -> WalObject:
+    def attempt() -> WalObject:
+        buffer = BytesIO(bucket.store.get(info.key, 0, first_bytes) if first_bytes else b"")
+        downloaded = first_bytes
+
+        def read(size_bytes: int) -> bytes:
+            nonlocal buffer, downloaded
+            raw = buffer.read(size_bytes)
+            if len(raw) < size_bytes and downloaded < info.size:
+                start, downloaded = downloaded, min(downloaded + size_bytes - len(raw) + FRONT_BYTES, info.size)
+                buffer = BytesIO(bucket.store.get(info.key, start, downloaded))
+                raw += buffer.read(size_bytes - len(raw))
+            return raw
+
+        preamble = parse_preamble(read, info.key, position)
+        preamble = replace(preamble, sections={RANGES: preamble.sections.get(RANGES, b"")})
+        return WalObject(position, info, preamble, buffer.read())
+
+    try:
+        return retry_if_corrupt(attempt)
+    except NewerFormat:
+        raise
+    except (NotFound, CorruptFile) as error:
+        return WalObject(position, info, error)
+
+
+def _plan_pieces(
+    bucket: Bucket, fronts: Iterable[WalObject], is_needed: Callable[[WalObject], bool]
+) -> Iterator[tuple[tuple[WalObject, bool], int, Callable[[], bytes] | None]]:
+    for found in fronts:
+        if not isinstance(found.preamble, Preamble):
+            yield (found, False), 0, None
+            continue
+        has_data, downloaded = is_needed(found), found.preamble.size_bytes + len(found.front)
+        yield (found, has_data), downloaded, None
+        for start in range(downloaded, found.info.size, PIECE_BYTES) if has_data else ():
+            stop = min(start + PIECE_BYTES, found.info.size)
+            yield (found, True), stop - start, partial(_read_piece, bucket, found.info.key, start, stop)
+
+
+def _read_piece(bucket: Bucket, key: str, start: int, stop: int) -> bytes:
+    try:
+        return bucket.store.get(key, start, stop)
+    except NotFound:
+        return b""  # the chunk reader finds the cause when it reads again
+
+
+def _prefetch(
+    bucket: Bucket,
+    group: TaskGroup,
+    steps: Iterable[tuple[Item, int, Callable[[], Result] | None]],
+    window_bytes: int,
+) -> Generator[tuple[Item, Result | None], None, None]:
+    """Run the downloads of *steps*, each an item, its size and an optional download. Yield the results in order.
+
+    The memory has the lowest priority and is never waited for, because the consumer may wait for uploads that need it.
+    """
+    pending: deque[tuple[Item, int, Future[Result] | None, Reservation | None]] = deque()
+    reserve = partial(bucket.transfers.memory.try_reserve, priority=Priority.BACKGROUND)
+    used_bytes = 0
+
+    def take() -> tuple[Item, Result | None]:
+        nonlocal used_bytes
+        item, size_bytes, future, reservation = pending.popleft()
+        used_bytes -= size_bytes
+        if reservation is not None:
+            reservation.release()
+        return item, None if future is None else future.result()
+
+    try:
+        for item, size_bytes, download in steps:
+            while pending and (used_bytes + size_bytes > window_bytes or len(pending) >= _MAX_PENDING):
+                yield take()
+            while (reservation := reserve(size_bytes)) is None and pending:
+                yield take()
+            pending.append((item, size_bytes, None if download is None else group.submit(download), reservation))
+            used_bytes += size_bytes
+            while pending and pending[0][2] is None:
+                yield take()
+        while pending:
+            yield take()
+    finally:
+        for *_, reservation in pending:
+            if reservation is not None:
+                reservation.release()

@@ -34,6 +34,7 @@ _DAEMON_SETTINGS: Final = (
         (
             "auto.create.topics.enable",
             "num.partitions",
+            "remote.wal.acks.interval.ms",
             "tierd.accept.any.replication.factor",
             "tierd.disk.slow.bytes",
             "transaction.*",

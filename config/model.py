@@ -184,6 +184,14 @@ class RemoteSettings(Section):
             "0: no write-ahead log.",
         ),
     ] = None
+    wal_acks_interval_ms: Annotated[
+        int,
+        Setting(
+            "remote.wal.acks.interval.ms",
+            Number(10, 5_000, MILLIS),
+            "Shortest time between the uploads that topics with tierd.acks.durability=bucket wait for.",
+        ),
+    ] = 250
     tags_segments: Annotated[
         bool,
         Setting(
@@ -417,6 +425,8 @@ class Settings(Section):
             set_overrides=self.set_overrides,
             topics=self.topics,
             mirrored=self.mode == MIRROR,
+            has_own_wal=self.mode == OWN and None not in (self.remote.url, self.remote.wal_interval_ms),
+            has_conditional_writes=not self.remote.s3.allow_unconditional_writes,
         )
 
     @property

@@ -170,8 +170,9 @@ RULES: tuple[TopicRule, ...] = (
     _rule("segment.ms", _FOREVER_MS, "Age, by record timestamps, at which a segment rolls."),
     _rule(
         "tierd.acks.durability",
-        Choice(("cache", "disk")),
-        "What acks=all waits for: the page cache (as in Kafka) or fsync. With disk, consumers also wait for fsync.",
+        Choice(("cache", "disk", "bucket")),
+        "What acks=all waits for: the page cache (as in Kafka), fsync, or the write-ahead log in the bucket. "
+        "Consumers wait for the same.",
     ),
     _rule(
         "tierd.archive.max.age.ms",

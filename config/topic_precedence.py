@@ -108,6 +108,9 @@ class TopicDefaults:
     """The `[topics]` tables, by topic name or pattern."""
     mirrored: bool = False
     """Whether the topics are fetched from a Kafka cluster. They are then always uploaded and never compacted."""
+    has_own_wal: bool = False
+    """Whether the daemon is in own mode and has a write-ahead log."""
+    has_conditional_writes: bool = True
 
     def resolve(
         self, topic: str, created_overrides: Mapping[str, str] = _NO_OVERRIDES, *, adopted: bool = False
@@ -158,6 +161,27 @@ class TopicDefaults:
 
         Raise TopicConfigError for unknown names, values out of range, and explicit values that conflict.
         """
+        overrides = self.check_stored(topic, created_overrides, adopted=adopted)
+        if (conflict := self.find_durability_conflict(self.resolve(topic, overrides, adopted=adopted))) is not None:
+            raise TopicConfigError(conflict)
+        return overrides
+
+    def find_durability_conflict(self, settings: TopicSettings) -> str | None:
+        """Return why this daemon cannot provide the durability in *settings*, or None if it can."""
+        if not settings.waits_for_bucket:
+            return None
+        if not self.has_own_wal:
+            need = "own mode with a bucket and remote.wal.interval.ms"
+        elif not self.has_conditional_writes:
+            need = "a server with conditional writes, and remote.s3.allow.unconditional.writes=false"
+        elif not settings.remote_storage_enable or settings.remote_log_copy_disable:
+            need = "a topic that is archived (remote.storage.enable=true and remote.log.copy.disable=false)"
+        else:
+            return None
+        return f"Invalid value bucket for configuration tierd.acks.durability: it requires {need}"
+
+    def check_stored(self, topic: str, created_overrides: Mapping[str, str], *, adopted: bool) -> dict[str, str]:
+        """Like `check`, for overrides from the bucket. A durability that this daemon lacks is no error."""
         overrides = check_overrides(created_overrides)
         for conflict in self._find_conflicts(topic, overrides, adopted):
             raise conflict
@@ -168,7 +192,9 @@ class TopicDefaults:
     ) -> Iterator[str]:
         """Yield a message for each conflict between the topic's settings. A local retention limit above the total limit
         is no conflict if it comes from a layer of lower precedence, or from a pattern other than *topic* itself."""
-        return map(str, self._find_conflicts(topic, created_overrides, adopted))
+        yield from map(str, self._find_conflicts(topic, created_overrides, adopted))
+        if conflict := self.find_durability_conflict(self.resolve(topic, created_overrides, adopted=adopted)):
+            yield conflict
 
     def _find_conflicts(
         self, topic: str, created_overrides: Mapping[str, str], adopted: bool

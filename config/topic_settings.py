@@ -58,7 +58,12 @@ class TopicSettings:
     @property
     def visible_when_durable(self) -> bool:
         """Whether consumers see a batch only after fsync, instead of as soon as it is in the page cache."""
-        return self.tierd_acks_durability == "disk" or self.flush_messages == 1
+        return self.tierd_acks_durability != "cache" or self.flush_messages == 1
+
+    @property
+    def waits_for_bucket(self) -> bool:
+        """Whether acks=all and consumers also wait until a batch is in the write-ahead log in the bucket."""
+        return self.tierd_acks_durability == "bucket"
 
     @property
     def archive_roll_ms(self) -> int | None:

@@ -68,6 +68,10 @@ class PartitionView:
     """The base offset and the CRC-32 that the `.txnindex` had when it was flushed, for the segments that have one."""
     reserved_end: int = 0
     """If above `log_end`, the log has lost its end, and the next append gets this offset."""
+    confirmed_stable: int | None = None
+    """With `tierd.acks.durability=bucket`, the last stable offset that consumers see."""
+    uncut_start: int | None = None
+    """See `Log.uncut_start`."""
     is_external: bool = False
     """Whether a Kafka broker writes the log. Uploads can then start and end inside its segments."""
     unarchived_since_ms: int | None = None

@@ -44,6 +44,7 @@ NEXT_STEPS: Mapping[str, str] = MappingProxyType(
         "or split the topics between several mirrors",
         "source": "correct the cause that is named; fetching resumes by itself unless it has stopped",
         "purge check": "no action needed: uploads continue within about two minutes if the bucket is reachable",
+        "wal": "no action needed: uploads continue within remote.wal.interval.ms if the bucket is reachable",
         # Why an uploaded segment is still on the local disk
         "kept": "wait, or lower the limit shown; `tierd evict` deletes the local files of all uploaded segments now",
         "due": "no action needed: it is evicted at the next retention check (log.retention.check.interval.ms)",

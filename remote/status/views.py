@@ -102,6 +102,7 @@ class WaitReason(StrEnum):
     BEHIND = "behind"
     SOURCE = "source"
     PURGE_CHECK = "purge check"
+    WAL = "wal"
 
 
 @dataclass(frozen=True, slots=True)

@@ -51,7 +51,9 @@ def find_cleanable_range(view: PartitionView, copied_to: int | None, now_ms: int
     start = segments[0].base
     first_dirty = max(view.cleaned_to or 0, start)
     dirty = [segment for segment in segments if segment.next_base > first_dirty]
-    limit = min(view.last_stable, view.recovery_point)
+    # A record that would be lost with the host must not replace one that was acknowledged as being in the bucket.
+    stable = view.last_stable if view.confirmed_stable is None else view.confirmed_stable
+    limit = min(stable, view.recovery_point)
     if settings.min_compaction_lag_ms > 0:
         limit = min(limit, _first_too_recent(dirty, now_ms - settings.min_compaction_lag_ms))
     eligible = [segment for segment in dirty if segment.next_base <= limit]

@@ -1,7 +1,8 @@
 """The local log of one partition: append, read, roll, flush and removal of old segments.
 
 Invariant: log_start <= local_start <= last_stable <= high_watermark <= log_end. `local_start` is above `log_start` when
-older segments exist only in the bucket. The high watermark lags if the topic exposes only flushed records.
+older segments exist only in the bucket. The high watermark lags if the topic exposes only records that are flushed, or
+confirmed to be in the bucket.
 """
 
 import logging
@@ -91,6 +92,7 @@ class Log:
         "_where",
         "commits",
         "compaction",
+        "confirmed_end",
         "cuts",
         "directory",
         "failed",
@@ -98,6 +100,7 @@ class Log:
         "high_watermark",
         "last_stable",
         "leader_epoch",
+        "loaded_end",
         "local_start",
         "log_end",
         "log_start",
@@ -106,6 +109,8 @@ class Log:
         "read_only",
         "start_known",
         "topic_id",
+        "uncut_start",
+        "waits_for_bucket",
     )  # fmt: skip
 
     def __init__(
@@ -120,6 +125,11 @@ class Log:
         self._wait_for_flush = settings.visible_when_durable
         self.commits = self._wait_for_flush or settings.flush_messages is not None
         """Whether a producer may have to wait for a flush after an append."""
+        self.waits_for_bucket = settings.waits_for_bucket
+        self.confirmed_end = 0
+        """A successor is known to find the offsets below this in the bucket. It advances only on request."""
+        self.uncut_start: int | None = None
+        """Records from this offset on may have a COMMIT marker that no cut of the write-ahead log has passed."""
         self._segments = loaded.segments
         self._producers = loaded.producers
         self._epoch_cache = loaded.lineage
@@ -148,7 +158,7 @@ class Log:
         self.start_known = loaded.start_known
         """False if the checkpoint entry was lost and the bucket has not been consulted yet. Meanwhile the offset is
         left out of the checkpoint, because the next startup would trust it."""
-        self.log_end = loaded.log_end
+        self.log_end = self.loaded_end = loaded.log_end
         self.local_start = max(self._segments.first.base, self.log_start)
         self.high_watermark = max(self.recovery_point, self.local_start)
         self._update_last_stable()
@@ -193,7 +203,10 @@ class Log:
         self._settings = settings
         self._wait_for_flush = settings.visible_when_durable
         self.commits = self._wait_for_flush or settings.flush_messages is not None
+        self.waits_for_bucket = settings.waits_for_bucket
         self._update_visible_offsets()
+        if not self.waits_for_bucket and self.recovery_point >= self.log_end:  # no flush would expose the records
+            self.high_watermark, self.last_stable = self.log_end, self._stable
 
     def remote_end(self, offset: int, *, committed: bool) -> int:
         """Return the offset at which a remote read from *offset*, which is below `local_start`, must stop."""
@@ -219,14 +232,35 @@ class Log:
         """Whether a waiting producer needs a flush now. Meaningful only if the topic's settings make producers wait for
         flushes (`commits`)."""
         messages = self._settings.flush_messages
-        return self._wait_for_flush or (messages is not None and self.log_end - self._flush_state.point >= messages)
+        is_always_due = self._wait_for_flush and not self.waits_for_bucket  # a cut flushes the log itself
+        return is_always_due or (messages is not None and self.log_end - self._flush_state.point >= messages)
+
+    @property
+    def decided_end(self) -> int:
+        """The last stable offset once all appends are durable."""
+        return self._stable
+
+    @property
+    def uploadable_end(self) -> int:
+        """The last stable offset for uploads. It cannot wait for the bucket, which gets a backlog in segments."""
+        return self._stable if self.waits_for_bucket else self.last_stable
+
+    @property
+    def has_transactions(self) -> bool:
+        """Whether a known producer has an open transaction or has ended one."""
+        return self.first_open is not None or any(entry.coordinator_epoch is not None for entry in self.producers)
+
+    @property
+    def may_have_lower_watermark(self) -> bool:
+        """Whether consumers may have seen a higher high watermark before the restart."""
+        return self.waits_for_bucket and self.high_watermark < min(self.loaded_end, self.log_end)
 
     def _update_last_stable(self) -> None:
         oldest = self._producers.first_open
         self._stable = self.log_end if oldest is None else min(max(oldest[0], self.log_start), self.log_end)
 
     def _update_visible_offsets(self) -> None:
-        """Advance the high watermark and last stable offset, unless they advance only in `flushed`."""
+        """Advance the high watermark and last stable offset, unless they advance only in `flushed` or `confirm`."""
         if not self._wait_for_flush:
             self.high_watermark = self.log_end
             self.last_stable = self._stable
@@ -835,10 +869,30 @@ class Log:
             self.failed = "fsync failed, so the state of the log on disk is unknown"
             return
         self._flush_state.done(job, self._context.clock.monotonic_ms())
-        if self._wait_for_flush:
+        if self._wait_for_flush and not self.waits_for_bucket:
             self.high_watermark = max(self.high_watermark, min(job.upto, self.log_end))
             if job.stable is not None:
                 self.last_stable = max(self.last_stable, min(job.stable, self.high_watermark))
+
+    def confirm(self, end: int, stable: int | None) -> None:
+        """Record that the bucket has all offsets below *end*. *stable* is the `decided_end` there, if it is known."""
+        self.confirmed_end = max(self.confirmed_end, end)
+        if self.waits_for_bucket:
+            self._expose(end, stable)
+
+    def restore_watermark(self, checkpointed: int) -> None:
+        """Hide the records that may not have reached the bucket before the restart. Call it right after loading."""
+        if self.waits_for_bucket:
+            self.high_watermark = self.last_stable = self.local_start
+            end = min(checkpointed, self.recovery_point)
+            self._expose(end, self._stable if end >= self.log_end else None)
+
+    def _expose(self, end: int, stable: int | None) -> None:
+        self.high_watermark = max(self.high_watermark, min(end, self.log_end))
+        if stable is not None:
+            self.last_stable = max(self.last_stable, min(stable, self.high_watermark))
+        elif not self.has_transactions:
+            self.last_stable = self.high_watermark
 
     # -- removing segments --
 
@@ -935,7 +989,8 @@ class Log:
         self._time_lookup = TimeLookup(self._segments, context.indexes, self._reader)
         self.compaction = self.compaction.rehomed(context)
         self._flush_state.rehome(self.log_end, self._segments.active.base)
-        self.high_watermark, self.last_stable = self.log_end, self._stable
+        if not self.waits_for_bucket:
+            self.high_watermark, self.last_stable = self.log_end, self._stable
 
     def _load_outcomes(self) -> FetchedOutcomes:
         """Return the stored outcomes of a mirrored log. Any other log becomes one. Raises DiskFull, OSError."""
@@ -999,7 +1054,9 @@ def partition_view(log: Log, segments: SegmentList, pinned_by: str | None) -> Pa
         log_start=log.log_start,
         local_start=log.local_start,
         log_end=log.log_end,
-        last_stable=log.last_stable,
+        last_stable=log.uploadable_end,
+        confirmed_stable=log.last_stable if log.waits_for_bucket else None,
+        uncut_start=log.uncut_start,
         recovery_point=log.recovery_point,
         leader_epoch=log.leader_epoch,
         closed=closed_views(segments),

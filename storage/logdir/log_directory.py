@@ -213,8 +213,11 @@ class LogDirectory:
                 self._register_read_only(opened)
             else:
                 self.logs[partition.name] = opened
+        needs_watermarks = any(opened.waits_for_bucket for opened in self.logs.values())
+        watermarks = self._files.read(file_names.REPLICATION_CHECKPOINT) if needs_watermarks else {}
         for tp, opened in self.logs.items():
             opened.compaction.know(cleaned.get(tp))
+            opened.restore_watermark(watermarks.get(tp, 0))
         for name, rows in (
             (file_names.RECOVERY_POINT_CHECKPOINT, points),
             (file_names.LOG_START_CHECKPOINT, starts),

@@ -160,6 +160,8 @@ class Broker:
         await self.stop_compaction()
         await self.stop_moves()
         await self._stop_wal(quick=quick)
+        if parts.bucket_commits is not None:
+            parts.bucket_commits.close()
         self.file_monitor.stop()
         await self._join(self.file_monitor)
         await parts.segment_repairer.close()

@@ -25,6 +25,7 @@ from tierd.broker.maintenance.housekeeping import Housekeeping
 from tierd.broker.maintenance.log_cleaner import CleanerLimits, LogCleaner
 from tierd.broker.maintenance.log_dir_moves import LogDirMover
 from tierd.broker.network.sasl.credential_store import CredentialStore
+from tierd.broker.partitions.bucket_commit import BucketCommitter
 from tierd.broker.partitions.disk_throttle import DiskThrottle
 from tierd.broker.partitions.group_commit import GroupCommitter
 from tierd.broker.partitions.manager import PartitionManager
@@ -39,6 +40,7 @@ from tierd.broker.topics.internal_topic import InternalTopic
 from tierd.broker.topics.manager import TopicManager
 from tierd.broker.topics.mirror_mode import MirroredLogs
 from tierd.broker.transactions.coordinator import TransactionCoordinator, TransactionLimits
+from tierd.broker.transactions.cut_rules import BucketTransactions, CommitMarkerTracker
 from tierd.broker.transactions.marker_writer import MarkerWriter
 from tierd.broker.transactions.ports import STATE_TOPIC
 from tierd.broker.transactions.producer_ids import ProducerIdManager
@@ -74,6 +76,7 @@ class BrokerComponents:
         self.wal = self._create_wal_cutter()
         self.segment_repairer = SegmentRepairer(partitions, tier, self.housekeeping.fail)
         self.commits = GroupCommitter(self.counters, self.housekeeping.appended, self.housekeeping.fail)
+        self.bucket_commits = self._create_bucket_committer()
         self.read_threads = ThreadPoolExecutor(4, "reads")
         self.lookup_threads = ThreadPoolExecutor(2, "lookups")
 
@@ -130,6 +133,26 @@ class BrokerComponents:
         if self.tier is None or interval_ms is None or not writes_wal(self.settings):
             return None
         return WalCutter(self.partitions, self.housekeeping, self.tier, interval_ms)
+
+    def _create_bucket_committer(self) -> BucketCommitter | None:
+        if self.wal is None or self.tier is None or not self.partitions.defaults.has_own_wal:
+            return None
+        interval_ms = self.settings.remote.wal_acks_interval_ms
+        committer = BucketCommitter(
+            self.partitions, self.tier, self.wal, interval_ms=interval_ms, committed=self.housekeeping.appended
+        )
+        self.wal.listeners.append(committer)
+        return committer
+
+    def _create_marker_tracker(self) -> CommitMarkerTracker | None:
+        if self.wal is None or self.tier is None or self.bucket_commits is None:
+            return None
+        tracker = CommitMarkerTracker(self.partitions, self.tier, self.bucket_commits, self._resume_transactions)
+        self.wal.listeners.append(tracker)
+        return tracker
+
+    async def _resume_transactions(self) -> bool:
+        return await self.transactions.resume()
 
     def _create_log_cleaner(self, worker: Worker) -> LogCleaner:
         cleaner = self.settings.cleaner
@@ -204,6 +227,7 @@ class BrokerComponents:
             self.commits,
             TransactionalOffsets(self.coordinator),
             appended=self.housekeeping.appended,
+            tracker=self._create_marker_tracker(),
         )
 
     def _transactions(self) -> TransactionCoordinator:
@@ -216,6 +240,7 @@ class BrokerComponents:
             clock_guard=self.clock_guard,
             epoch=lambda: self.partitions.epoch,
             on_disk=self._on_disk,
+            bucket=self.bucket_commits and BucketTransactions(self.partitions, self.commits, self.bucket_commits),
             limits=TransactionLimits(
                 max_timeout_ms=config.max_timeout_ms, unused_ms=config.unused_ms, memory_bytes=config.memory_bytes
             ),
@@ -232,6 +257,7 @@ class BrokerComponents:
             self.commits,
             self.deferred_appends,
             verifier=self.transactions,
+            bucket=self.bucket_commits,
             appended=self.disk_throttle.wrap_append_callback(self.housekeeping.appended),
             authorizer=self.authorizer,
             is_mirror=mode_of(self.settings).mirrors_cluster,

@@ -61,7 +61,7 @@ def _with_valid_config(partitions: PartitionManager, row: TopicRow) -> TopicRow:
     retention deletes nothing.
     """
     try:
-        return replace(row, config=partitions.defaults.check(row.name, row.config, adopted=row.adopted))
+        return replace(row, config=partitions.defaults.check_stored(row.name, row.config, adopted=row.adopted))
     except TopicConfigError as error:
         log.error("ignoring invalid topic configuration", extra={"topic": row.name, "why": str(error)})
         return replace(row, config={}, adopted=True)

@@ -10,6 +10,7 @@ from tierd.archive.inventory.open_notices import OpenNotices
 from tierd.base.errors import UsageError
 from tierd.base.ids import PartitionId
 from tierd.ipc.rpc import Call
+from tierd.remote.backends import describe_backend
 from tierd.remote.key_length_limit import check_topic_name
 from tierd.remote.status.failures import Operation, summarize
 from tierd.remote.status.views import Waiting, WaitReason
@@ -19,6 +20,7 @@ from tierd.tierer import messages as m
 from tierd.tierer.process import TiererProcess
 from tierd.tiering.admin.deleted_records import list_from_catalog
 from tierd.tiering.admin.why import Explanation, explain_retention, explain_upload
+from tierd.tiering.core.bucket_probe import has_conditional_writes
 from tierd.tiering.core.bucket_usage import StoredRow
 from tierd.tiering.engine.base_tierer import BaseTierer
 from tierd.tiering.model.command_results import CommandResult
@@ -53,6 +55,9 @@ def register_uploader_handlers(
             lambda: check_topic_name(context.bucket.store, context.bucket.keys, request.topic)
         )
 
+    async def probe_conditional_writes(request: m.ProbeConditionalWrites, _: Call) -> bool:
+        return not describe_backend(context.bucket.url).needs_probe or await has_conditional_writes(context)
+
     async def preview_retention(request: m.PreviewRetention, _: Call) -> m.RetentionPreviews:
         previews = await tierer.retention.preview(request.within_ms, request.topic)
         return m.RetentionPreviews(tierer.retention.blocking_reason(), previews)
@@ -84,6 +89,7 @@ def register_uploader_handlers(
         m.GetSourcePolicies.handled_by(lambda *_: context.policies.list_last_known()),
         m.GetStored.handled_by(get_stored),
         m.CheckTopicName.handled_by(check_name),
+        m.ProbeConditionalWrites.handled_by(probe_conditional_writes),
         m.PreviewRetention.handled_by(preview_retention),
         m.PreviewChange.handled_by(preview_change),
         m.ExplainPartition.handled_by(lambda request, _: m.Explanations(*explain_partition(tierer, request.part))),

@@ -306,6 +306,9 @@ class TiererClient:
     async def check_topic_name(self, topic: str) -> str | None:
         return await self.call_if_responsive(m.CheckTopicName(topic))
 
+    async def has_conditional_writes(self) -> bool:
+        return await self.call_if_responsive(m.ProbeConditionalWrites())
+
     async def status(self) -> dict[PartitionId, RemoteStatus]:
         assert self._session is not None
         return await self._session.status()

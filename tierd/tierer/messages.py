@@ -214,6 +214,11 @@ class GetBucketTime(Request[int | None]):
 
 
 @dataclass(frozen=True)
+class ProbeConditionalWrites(Request[bool]):
+    """A query whether the object store enforces conditional writes."""
+
+
+@dataclass(frozen=True)
 class CheckTopicName(Request[str | None]):
     """A request for the reason why the object store would reject the keys of this topic. The reply may be None."""
 

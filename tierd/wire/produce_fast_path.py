@@ -30,18 +30,25 @@ _MAX_PREFIX_BYTES: Final = (
 
 
 class ProduceTemplate:
-    """The constant fields of one client's requests: topic, partition, acks, transactional id and version."""
+    """The constant fields of one client's requests: topic, partition, acks, timeout, transactional id and version."""
 
-    __slots__ = ("_head", "_length", "acks", "partition", "topic", "topic_id", "transactional_id")
+    __slots__ = ("_head", "_length", "acks", "partition", "timeout_ms", "topic", "topic_id", "transactional_id")
 
     def __init__(
-        self, topic: str, topic_id: bytes | None, partition: int, acks: int, transactional_id: str | None
+        self,
+        topic: str,
+        topic_id: bytes | None,
+        partition: int,
+        acks: int,
+        transactional_id: str | None,
+        timeout_ms: int,
     ) -> None:
         self.topic = topic
         self.topic_id = topic_id
         """The id that the topic had when the template was created. None if the requests use its name."""
         self.partition = partition
         self.acks = acks
+        self.timeout_ms = timeout_ms
         self.transactional_id = transactional_id
         self._head = b"\0" + _ONE + compact_topic(topic_id or topic) + _ONE
         self._length = I32.pack(_BODY - _KEY_END + len(self._head) + _ROW.size + len(_RESPONSE_TAIL))
@@ -86,6 +93,7 @@ class ProduceTemplateCache:
             partition,
             request.acks,
             request.transactional_id,
+            request.timeout_ms,
         )
 
     def match(self, frame: memoryview) -> tuple[ProduceTemplate, memoryview] | None:

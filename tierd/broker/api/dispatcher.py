@@ -68,7 +68,7 @@ class RequestDispatcher:
             templates = connection.produce_templates
             if templates is None:
                 templates = connection.produce_templates = ProduceTemplateCache()
-            return self._produce(header, frame, position, templates, connection.hold_frame)
+            return self._produce(header, frame, position, templates, connection)
         if len(frame) > LARGE_REQUEST_BYTES:
             connection.hold_frame()
             return self._handle_large(header, frame, position, connection)
@@ -85,7 +85,10 @@ class RequestDispatcher:
         if fast_fetch is not None and (reply := fast_fetch.answer(frame, session)) is not None:
             self._counters.requests[_FETCH] += 1
             return reply
-        if templates is not None and (response := self._produce.try_fast_path(frame, templates, session)) is not None:
+        if (
+            templates is not None
+            and (response := self._produce.try_fast_path(frame, templates, connection)) is not None
+        ):
             self._counters.requests[_PRODUCE] += 1
             if type(response) is not bytes:
                 connection.sweep_state.api_key = _PRODUCE

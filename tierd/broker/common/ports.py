@@ -95,6 +95,9 @@ class RemoteTier(Protocol):
     async def check_topic_name(self, topic: str) -> str | None:
         """Explain why the object store cannot hold a topic with this name, or return None if it can."""
 
+    async def has_conditional_writes(self) -> bool:
+        """Return whether the object store enforces If-Match and If-None-Match."""
+
     async def hold_copies(self, part: PartitionId) -> RemotePartition | None:
         """Suspend uploads for compaction: wait until no upload of *part* is in progress, then return its remote state.
 

@@ -17,6 +17,8 @@ from tierd.wire.errors import ErrorCode
 from tierd.wire.header import RequestHeader
 
 LATEST, EARLIEST, LARGEST_TIMESTAMP, EARLIEST_LOCAL, LATEST_TIERED, NEXT_UPLOAD = -1, -2, -3, -4, -5, -6
+_EARLIEST = (-2, -4)
+_OFFSET_NOT_AVAILABLE_FROM = 5
 _FIRST_VERSION = {LATEST: 1, EARLIEST: 1, LARGEST_TIMESTAMP: 7, EARLIEST_LOCAL: 8, LATEST_TIERED: 9, NEXT_UPLOAD: 11}
 REMOTE_WAIT_S = 10.0
 """Maximum wait for the bucket. Clients drop the connection after 30 s, and their later requests queue behind this."""
@@ -79,6 +81,9 @@ class ListOffsets:
             return _error_row(index, ErrorCode.FENCED_LEADER_EPOCH if older else ErrorCode.UNKNOWN_LEADER_EPOCH)
         if requested.timestamp < 0 and version < _FIRST_VERSION.get(requested.timestamp, version + 1):
             return _error_row(index, ErrorCode.UNSUPPORTED_VERSION)
+        if partition.log.may_have_lower_watermark and requested.timestamp not in _EARLIEST:  # KIP-207
+            is_known = version >= _OFFSET_NOT_AVAILABLE_FROM
+            return _error_row(index, ErrorCode.OFFSET_NOT_AVAILABLE if is_known else ErrorCode.LEADER_NOT_AVAILABLE)
         try:
             async with asyncio.timeout_at(deadline):
                 found = await self._find(partition, requested.timestamp, committed)

@@ -2,11 +2,15 @@
 
 Backpressure: nothing more is read from a client while its request is in progress, its response is not fully sent, or
 the request memory pool is exhausted. An idle connection costs a table entry and a few KiB, and has no timer or task.
+
+A request that only waits for the bucket is *pipelined*: later requests are handled meanwhile, so that they share its
+upload, and their responses queue behind it.
 """
 
 import asyncio
 import logging
 import socket
+from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine
 from concurrent.futures import Executor
 from dataclasses import dataclass
@@ -25,6 +29,9 @@ HandlerResult = Reply | Coroutine[Any, Any, Reply | None] | None
 """A response, a coroutine that produces one, or None for no response (Produce with acks=0)."""
 FRAMES_PER_YIELD = 64
 RECEIVES_PER_YIELD = 4
+MAX_PIPELINED_ROWS = 4096
+"""Limits the memory of a connection's queued responses. A row is one partition's entry, or as many bytes as one has."""
+_ROW_BYTES = 64
 
 
 class Sock(Protocol):
@@ -114,6 +121,8 @@ class Connection:
         "_frame_held",
         "_host",
         "_pause_s",
+        "_pipeline",
+        "_pipelined_rows",
         "_reading",
         "_reading_disk",
         "_sock",
@@ -144,7 +153,10 @@ class Connection:
         self._host = host
         self.serve = serve
         self.incoming, self.outgoing = self._create_streams(sock, max_frame_bytes)
-        self._task: asyncio.Task[Reply | None] | None = None
+        self._task: asyncio.Future[Reply | None] | None = None
+        self._pipeline: deque[tuple[asyncio.Future[Reply | None], int]] | None = None
+        """The responses that precede that of the request in progress, with their rows."""
+        self._pipelined_rows = 0
         self._reading_disk = self._reading = self._writing = False
         self._yielded = self._close_when_sent = self._frame_held = False
         self._pause_s, self._throttled = 0.0, False
@@ -168,18 +180,19 @@ class Connection:
 
     @property
     def busy(self) -> bool:
-        """Whether a request is in progress or a response is being sent."""
-        return self._task is not None or self._reading_disk or bool(self.outgoing.items)
+        """Whether a request is in progress or a response is being sent. Pipelined ones count only after `finish`."""
+        is_draining = self._close_when_sent and bool(self._pipeline)
+        return self._task is not None or self._reading_disk or bool(self.outgoing.items) or is_draining
 
     @property
     def waiting(self) -> bool:
-        """Whether a request is in progress."""
-        return self._task is not None or self._reading_disk
+        """Whether a request is in progress or pipelined."""
+        return self._task is not None or self._reading_disk or bool(self._pipeline)
 
     @property
     def request_task(self) -> "asyncio.Task[Reply | None] | None":
         """The task that computes the response; None if there is none or the connection is only throttled."""
-        return None if self._throttled else self._task
+        return self._task if isinstance(self._task, asyncio.Task) and not self._throttled else None
 
     @property
     def transferred_bytes(self) -> int:
@@ -191,7 +204,7 @@ class Connection:
     def finish(self) -> None:
         """Close after the response to the current request, or immediately if there is none."""
         self._close_when_sent = True
-        if not self.busy or self._throttled:
+        if not self.busy or (self._throttled and not self._pipeline):
             self.close()
 
     def close(self) -> None:
@@ -203,6 +216,8 @@ class Connection:
         self._poll_write(False)
         if self._task is not None:
             self._task.cancel()
+        for response, _ in self._pipeline or ():
+            response.cancel()
         if not self._reading_disk:
             self.outgoing.drop()
         self._sock.close()
@@ -220,6 +235,24 @@ class Connection:
             if not self.busy:
                 self._poll_read(True)
                 self._schedule_buffered_read()
+
+    def pipeline_request(self, rows: int) -> None:
+        """Go on to the next request, unless too many responses are queued.
+
+        The request in progress must have no further effects, and its response must be bytes or None.
+        """
+        if self._task is None or not self.open or self._pipelined_rows + rows > MAX_PIPELINED_ROWS:
+            return
+        self._pipeline = self._pipeline or deque()
+        self._pipeline.append((self._task, rows))
+        self._pipelined_rows += rows
+        self._task, self._throttled = None, False
+        self.release_frame()
+        self._host.loop.call_soon(self._continue_if_idle)
+
+    def _continue_if_idle(self) -> None:
+        if self.open and not self.busy:
+            self._continue()
 
     def hold_frame(self) -> None:
         """Keep the current frame valid after the handler returns."""
@@ -245,7 +278,7 @@ class Connection:
             self._host.memory_released()
 
     def _on_readable(self) -> None:
-        if self._task is not None or self._reading_disk or self.outgoing.items:
+        if self._task is not None or self._reading_disk or self.outgoing.items or self._close_when_sent:
             self._check_for_eof()
             return
         if self._yielded:
@@ -325,7 +358,7 @@ class Connection:
                 if frame is None:
                     return
                 response = self.serve(frame, self)
-                if type(response) is bytes:
+                if type(response) is bytes and not self._pipeline:
                     ready.append(response)
                 elif response is not None and not self._start_response(response, ready):
                     return
@@ -350,10 +383,14 @@ class Connection:
         if ready:
             self._flush(ready)
             ready.clear()
-        if isinstance(response, (bytes, list)):
+        if not isinstance(response, (bytes, list)):
+            self._task = self._host.loop.create_task(response)
+        elif self._pipeline:
+            self._task = self._host.loop.create_future()
+            self._task.set_result(response)
+        else:
             state = self.outgoing.send(response)
             return (state is SendResult.DONE and not self._writing) or self._after_send(state)
-        self._task = self._host.loop.create_task(response)
         self._task.add_done_callback(self._on_request_done)
         return False
 
@@ -368,10 +405,29 @@ class Connection:
             if self.open and not self._yielded:
                 self._schedule_buffered_read()
 
-    def _on_request_done(self, task: "asyncio.Task[Reply | None]") -> None:
-        self._task, self._throttled = None, False
-        if self._frame_held:
-            self.release_frame()
+    def _on_request_done(self, task: "asyncio.Future[Reply | None]") -> None:
+        """Send the responses that are ready and not behind a pipelined one, then continue."""
+        while self._pipeline and self._pipeline[0][0].done():
+            response, rows = self._pipeline.popleft()
+            self._pipelined_rows -= rows
+            self._send_result(response)
+        current = self._task
+        if current is not None and current.done():
+            if self._pipeline:
+                self._queue_result(current)
+                return
+            self._task, self._throttled = None, False
+            if self._frame_held:
+                self.release_frame()
+            self._send_result(current)
+        self._continue_if_idle()
+
+    def _queue_result(self, task: "asyncio.Future[Reply | None]") -> None:
+        """Pipeline a finished request. One that has failed or returns records blocks the connection instead."""
+        if not task.cancelled() and task.exception() is None and not isinstance(reply := task.result(), list):
+            self.pipeline_request(1 + len(reply or b"") // _ROW_BYTES)
+
+    def _send_result(self, task: "asyncio.Future[Reply | None]") -> None:
         reply = None
         if not task.cancelled():
             error = task.exception()
@@ -385,13 +441,11 @@ class Connection:
             release(reply)
             return
         try:
-            if reply is not None and not self._after_send(self.outgoing.send(reply)):
-                return
+            if reply is not None:
+                self._after_send(self.outgoing.send(reply))
         except OSError as error:
             self._on_send_error(error)
             self.close()
-            return
-        self._continue()
 
     def _on_request_error(self, error: BaseException) -> None:
         self.close()
@@ -421,7 +475,7 @@ class Connection:
         if self._task is not None:
             return
         if self._close_when_sent:
-            self.close()
+            self.finish()
             return
         if self._pause_s:
             self._start_throttle()

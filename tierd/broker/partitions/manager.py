@@ -359,6 +359,7 @@ class PartitionManager:
         topic.settings = settings
         for partition in topic.partitions.values():
             partition.log.settings = settings
+            partition.wake()
             partition.notify_tierer(tier)
         self.generation += 1
 
@@ -459,6 +460,8 @@ class PartitionManager:
         self._by_name[topic.name, number] = partition
         if not topic.read_only:
             self._by_id[partition.id] = partition
+            if self.defaults.has_own_wal and partition.tiered and local_log.has_transactions:
+                local_log.uncut_start = local_log.log_start  # The last run may have ended between two markers.
         return partition
 
     def _create_missing_log(self, topic: Topic, number: int) -> Log:

@@ -167,12 +167,15 @@ class Partition:
         """Whether the tierer's view is stale although housekeeping has flushed nothing.
 
         This happens when the active segment gets its first record, when a transaction that blocked closed segments
-        ends, or when a group commit flushes closed segments.
+        ends or is passed by a cut, or when a group commit flushes closed segments.
         """
         reported = self._reported
         if reported is None:
             return True
-        unblocked = reported.last_stable < reported.active_base and self.log.last_stable > reported.last_stable
+        was_held = reported.uncut_start is not None and reported.uncut_start < reported.active_base
+        if was_held and self.log.uncut_start != reported.uncut_start:
+            return True
+        unblocked = reported.last_stable < reported.active_base and self.log.uploadable_end > reported.last_stable
         closed = reported.active_base < self.log.sealed
         return unblocked or closed or (reported.active_append_ms is None and self.log.log_end > reported.active_base)
 

@@ -12,11 +12,11 @@ from typing import Any
 from tierd.base.clock import Clock
 from tierd.base.errors import TierdError
 from tierd.base.ids import TopicPartition
-from tierd.base.session import Session
 from tierd.broker.common.counters import Counters
 from tierd.broker.common.error_codes import error_code_for, produce_error_row
 from tierd.broker.common.ports import RemoteTier, is_fenced
-from tierd.broker.network.connection import CloseQuietly, HandlerResult
+from tierd.broker.network.connection import CloseQuietly, Connection, HandlerResult
+from tierd.broker.partitions.bucket_commit import BucketCommitter
 from tierd.broker.partitions.group_commit import GroupCommitter
 from tierd.broker.partitions.manager import PartitionManager
 from tierd.broker.partitions.partition import Partition
@@ -49,16 +49,20 @@ from tierd.wire.produce_fast_path import ProduceTemplateCache
 TopicResponses = Sequence[tuple[TopicKey, list[PartitionProduced]]]
 Committed = asyncio.Future[None]
 """Completes when the append is durable."""
-DeferredResult = tuple[PartitionProduced, list[Committed]]
-"""The response entry of a deferred append, and the flushes that it still waits for."""
+PendingUpload = tuple[PartitionProduced, Partition, int]
+"""A response entry, its partition, and the offset up to which that must be confirmed in the bucket."""
+DeferredResult = tuple[PartitionProduced, "ProduceContext | None"]
+"""The response entry of a deferred append, and what it still waits for."""
 
 _ACKS_ALL = -1
+_TIMEOUT_SHARE = 0.9
+"""Java's producer disconnects after the timeout that it sends, so the wait for the bucket ends a little earlier."""
 
 
 class ProduceContext:
     """The parameters of one Produce request and what its response waits for. Created per request, on the hot path."""
 
-    __slots__ = ("acks", "deferred", "now_ms", "pending_flushes", "transactional_id", "version")
+    __slots__ = ("acks", "deferred", "now_ms", "pending_flushes", "pending_uploads", "transactional_id", "version")
 
     def __init__(self, version: int, acks: int, transactional_id: str | None, now_ms: int) -> None:
         self.version = version
@@ -68,6 +72,7 @@ class ProduceContext:
         """Wall clock."""
         self.pending_flushes: Sequence[tuple[PartitionProduced, Committed]] = ()
         """Response entries whose batches must be durable before the response is sent."""
+        self.pending_uploads: list[PendingUpload] | None = None
         self.deferred: Sequence[tuple[PartitionProduced, asyncio.Future[DeferredResult]]] = ()
         """Placeholder entries, with the deferred appends that will replace them."""
 
@@ -81,17 +86,32 @@ class ProduceContext:
         if self.acks == _ACKS_ALL or (self.acks and always):
             self.pending_flushes = [*self.pending_flushes, (row, committed)]
 
+    def add_upload(self, row: PartitionProduced, partition: Partition, end: int) -> None:
+        if self.pending_uploads is None:
+            self.pending_uploads = []
+        self.pending_uploads.append((row, partition, end))
+
     def add_deferred(self, row: PartitionProduced, result: asyncio.Future[DeferredResult]) -> None:
         self.deferred = [*self.deferred, (row, result)]
 
-    async def respond_when_done(self, correlation_id: int, topics: TopicResponses) -> bytes | None:
-        """Respond after all appends and flushes. A batch whose append or flush failed gets an error entry."""
+    async def respond_when_done(
+        self,
+        correlation_id: int,
+        topics: TopicResponses,
+        connection: Connection,
+        bucket: BucketCommitter | None,
+        timeout_ms: int,
+    ) -> bytes | None:
+        """Respond after all appends, flushes and uploads. A batch for which one of them failed gets an error entry."""
         final: dict[int, PartitionProduced] = {}
         waits = [*self.pending_flushes]
         for row, future in self.deferred:
             try:
-                final[id(row)], flushes = await future
-                waits += [(row, committed) for committed in flushes]
+                final[id(row)], forked = await future
+                if forked is not None:
+                    waits += [(row, committed) for _, committed in forked.pending_flushes]
+                    for _, partition, end in forked.pending_uploads or ():
+                        self.add_upload(row, partition, end)
             except (TierdError, OSError) as error:
                 final[id(row)] = PartitionProduced(row.partition, error_code_for(error), message=str(error))
         for row, committed in waits:
@@ -99,6 +119,10 @@ class ProduceContext:
                 await committed
             except StorageFailed as error:
                 final[id(row)] = PartitionProduced(row.partition, error_code_for(error), message=str(error))
+        if self.pending_uploads:
+            assert bucket is not None
+            connection.pipeline_request(sum(len(rows) for _, rows in topics))
+            final |= await _wait_for_uploads(bucket, self.pending_uploads, timeout_ms)
         if final:
             topics = [(name, [final.get(id(row), row) for row in rows]) for name, rows in topics]
         return self.respond(correlation_id, topics)
@@ -144,7 +168,9 @@ class ProduceHandler:
         appended: Callable[[Partition], None],
         authorizer: Authorizer | None = None,
         is_mirror: bool = False,
+        bucket: BucketCommitter | None = None,
     ) -> None:
+        self._bucket = bucket
         self._refusal = "a mirror is read-only; produce to its source" if is_mirror else None
         self._authorizer = authorizer
         self._partitions = partitions
@@ -162,34 +188,37 @@ class ProduceHandler:
         frame: memoryview,
         position: int,
         templates: ProduceTemplateCache,
-        hold_frame: Callable[[], None],
+        connection: Connection,
     ) -> HandlerResult:
-        """Append the batches and respond. With acks=0, return None, or raise CloseQuietly on failure.
-
-        Call *hold_frame* if the frame must stay valid until the response is ready.
-        """
+        """Append the batches and respond. With acks=0, return None, or raise CloseQuietly on failure."""
         request = decode_produce(frame, position, header.version, self._partitions.names)
         templates.learn(frame, header, request)
         denied = {} if self._authorizer is None else denied_partitions(self._authorizer.for_request(header), request)
         if request.transactional_id is None:
-            return self._append_all(header, request, denied)
+            return self._append_all(header, request, denied, connection)
         query, errors = self._txn_check.prepare(without_denied(request, denied), header.version)
         if denied:
             errors = {**errors, **denied}
         if query is None:
-            return self._append_all(header, request, errors)
-        hold_frame()
-        return self._verify_and_append(header, request, query, errors)
+            return self._append_all(header, request, errors, connection)
+        connection.hold_frame()
+        return self._verify_and_append(header, request, query, errors, connection)
 
     async def _verify_and_append(
-        self, header: RequestHeader, request: ProduceRequest, query: VerificationQuery, errors: PartitionErrors
+        self,
+        header: RequestHeader,
+        request: ProduceRequest,
+        query: VerificationQuery,
+        errors: PartitionErrors,
+        connection: Connection,
     ) -> bytes | None:
         found = await self._txn_check.verify(query, header.version)
-        response = self._append_all(header, request, {**errors, **found})
+        response = self._append_all(header, request, {**errors, **found}, connection)
+        del request  # It would keep the receive buffer in memory while the response waits.
         return response if response is None or isinstance(response, bytes) else await response
 
     def _append_all(
-        self, header: RequestHeader, request: ProduceRequest, errors: PartitionErrors
+        self, header: RequestHeader, request: ProduceRequest, errors: PartitionErrors, connection: Connection
     ) -> bytes | Coroutine[Any, Any, bytes | None] | None:
         context = ProduceContext(header.version, request.acks, request.transactional_id, self._clock.now_ms())
         request_error = self._request_error(context)
@@ -211,17 +240,22 @@ class ProduceHandler:
                 rows.append(row)
             topics.append((name, rows))
         responses = topics if request.ids is None else key_by_topic_id(request, topics)
-        return self._respond(context, header.correlation_id, responses)
+        return self._respond(context, header.correlation_id, responses, connection, request.timeout_ms)
 
     def _respond(
-        self, context: ProduceContext, correlation_id: int, responses: TopicResponses
+        self,
+        context: ProduceContext,
+        correlation_id: int,
+        responses: TopicResponses,
+        connection: Connection,
+        timeout_ms: int,
     ) -> bytes | Coroutine[Any, Any, bytes | None] | None:
-        if context.pending_flushes or context.deferred:
-            return context.respond_when_done(correlation_id, responses)
+        if context.pending_flushes or context.deferred or context.pending_uploads:
+            return context.respond_when_done(correlation_id, responses, connection, self._bucket, timeout_ms)
         return context.respond(correlation_id, responses)
 
     def try_fast_path(
-        self, frame: memoryview, templates: ProduceTemplateCache, session: Session
+        self, frame: memoryview, templates: ProduceTemplateCache, connection: Connection
     ) -> bytes | Coroutine[Any, Any, bytes | None] | None:
         """Handle a request with a layout that this connection has used before; None if it needs the normal path."""
         found = templates.match(frame)
@@ -231,15 +265,17 @@ class ProduceHandler:
         topic, name = template.topic, template.transactional_id
         if template.topic_id is not None and self._partitions.names.get(template.topic_id) != topic:
             return None
-        if self._authorizer is not None and not may_write(self._authorizer.permissions(session), template):
+        if self._authorizer is not None and not may_write(self._authorizer.permissions(connection.session), template):
             return None
         if name is not None and not self._txn_check.is_in_open_transaction(topic, template.partition, records):
             return None
         context = ProduceContext(frame[3], template.acks, name, self._clock.now_ms())
         row = self._append(context, topic, template.partition, records)
-        if row.error or row.base_offset is None or row.log_start is None or context.pending_flushes:
+        must_wait = context.pending_flushes or context.pending_uploads
+        if row.error or row.base_offset is None or row.log_start is None or must_wait:
             header, _ = parse_request_header(frame)
-            return self._respond(context, header.correlation_id, [(template.topic_id or topic, [row])])
+            responses = [(template.topic_id or topic, [row])]
+            return self._respond(context, header.correlation_id, responses, connection, template.timeout_ms)
         return template.answer(frame, row.base_offset, row.log_append_time_ms, row.log_start)
 
     def _request_error(self, context: ProduceContext) -> ErrorCode | None:
@@ -283,14 +319,14 @@ class ProduceHandler:
                     context.transactional_id, topic, index, batch, context.version
                 )
                 if error_code is not None:
-                    return PartitionProduced(index, error_code, message=_ERROR_MESSAGES.get(error_code)), []
+                    return PartitionProduced(index, error_code, message=_ERROR_MESSAGES.get(error_code)), None
             if self._partitions.get(topic, index) is not partition:
-                return PartitionProduced(index, self._partitions.missing_error(topic, index)), []
+                return PartitionProduced(index, self._partitions.missing_error(topic, index)), None
             if is_fenced(self._tier):
-                return PartitionProduced(index, ErrorCode.KAFKA_STORAGE_ERROR), []
+                return PartitionProduced(index, ErrorCode.KAFKA_STORAGE_ERROR), None
             forked = context.fork
             row = self._write(forked, partition, batch, validate)
-            return row, [committed for _, committed in forked.pending_flushes]
+            return row, forked
 
         try:
             deferred = self._deferred_appends.put(partition, records, rules, append)
@@ -308,6 +344,8 @@ class ProduceHandler:
         ValidationDeferred propagates; other errors become error entries.
         """
         local_log, index, transactional = partition.log, partition.id.partition, context.transactional_id is not None
+        if local_log.waits_for_bucket and (refusal := self._check_bucket(context, partition)) is not None:
+            return refusal
         try:
             done = local_log.append(records, now_ms=context.now_ms, in_transaction=transactional, looking=validate)
         except ValidationDeferred:
@@ -326,7 +364,40 @@ class ProduceHandler:
         row = PartitionProduced(index, 0, done.first_offset, done.log_append_time_ms, local_log.log_start)
         if local_log.commits and local_log.commit_due:
             context.add_flush(row, self._commits.wait(partition), always=local_log.settings.flush_messages is not None)
+        if local_log.waits_for_bucket:
+            self._request_upload(context, row, partition, done.next_offset)
         return row
+
+    def _check_bucket(self, context: ProduceContext, partition: Partition) -> PartitionProduced | None:
+        """Return an error entry if the partition cannot provide `tierd.acks.durability=bucket` now."""
+        index = partition.id.partition
+        conflict = self._partitions.defaults.find_durability_conflict(partition.log.settings)
+        if conflict is not None or self._bucket is None:
+            return PartitionProduced(index, ErrorCode.POLICY_VIOLATION, message=conflict)
+        if context.acks == _ACKS_ALL and (outage := self._bucket.find_outage(partition)) is not None:
+            return PartitionProduced(index, ErrorCode.NOT_ENOUGH_REPLICAS, message=outage)
+        return None
+
+    def _request_upload(self, context: ProduceContext, row: PartitionProduced, partition: Partition, end: int) -> None:
+        """Consumers wait for the upload in any case. A duplicate waits like its original."""
+        assert self._bucket is not None
+        must_wait = context.acks == _ACKS_ALL and partition.log.confirmed_end < end
+        self._bucket.request(partition, is_required=must_wait and not self._bucket.is_behind(partition))
+        if must_wait:
+            context.add_upload(row, partition, end)
+
+
+async def _wait_for_uploads(
+    bucket: BucketCommitter, uploads: Sequence[PendingUpload], timeout_ms: int
+) -> dict[int, PartitionProduced]:
+    """Return error entries for the uploads that are not confirmed, by the `id` of the entry that each replaces."""
+    ends = {partition: end for _, partition, end in uploads}
+    failures = await bucket.wait(ends, _TIMEOUT_SHARE * timeout_ms / 1000)
+    return {
+        id(row): PartitionProduced(row.partition, failure.code, message=str(failure))
+        for row, partition, _ in uploads
+        if (failure := failures.get(partition)) is not None
+    }
 
 
 def _codec(records: memoryview) -> int | None:

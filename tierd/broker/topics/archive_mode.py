@@ -81,7 +81,7 @@ class ArchivedTopics:
 
     def _validated_config(self, topic: ArchivedTopic) -> Mapping[str, str]:
         try:
-            return self._partitions.defaults.check(topic.name, topic.config, adopted=True)
+            return self._partitions.defaults.check_stored(topic.name, topic.config, adopted=True)
         except TopicConfigError as error:
             log.error("ignoring invalid topic configuration", extra={"topic": topic.name, "why": str(error)})
             return {}

@@ -15,6 +15,7 @@ from tierd.base.clock import Clock
 from tierd.base.errors import DiskFull, TierdError
 from tierd.base.ids import ID_BYTES, Uuid
 from tierd.broker.common.ports import RemoteTier, is_fenced
+from tierd.broker.partitions.bucket_support import try_probe
 from tierd.broker.partitions.manager import PartitionManager, Topic
 from tierd.broker.partitions.registry import TopicRow
 from tierd.config.topic_definitions import TopicConfigError
@@ -102,6 +103,10 @@ class TopicManager:
             log.warning("topic not created: %s", reason, extra={"topic": name})
             raise TopicError(ErrorCode.INVALID_TOPIC_EXCEPTION, message)
 
+    async def _probe_store_for(self, config: Mapping[str, str]) -> None:
+        if self._partitions.defaults.has_own_wal and config.get("tierd.acks.durability") == "bucket":
+            await try_probe(self._partitions, self._tier)
+
     async def create(
         self, name: str, partitions: int, config: Mapping[str, str], topic_id: Uuid | None = None
     ) -> Topic:
@@ -111,6 +116,7 @@ class TopicManager:
         """
         if self._partitions.topic(name) is None:
             await self.check_archivable(name)
+            await self._probe_store_for(config)
         return await self._changes.run_shielded(self._create(name, partitions, config, topic_id))
 
     async def _create(self, name: str, partitions: int, config: Mapping[str, str], topic_id: Uuid | None) -> Topic:
@@ -265,6 +271,7 @@ class TopicManager:
 
         Raise TopicError, DiskFull or OSError.
         """
+        await self._probe_store_for(config)
         await self._changes.run_shielded(self._reconfigure(topic, config, check_only, replaces))
 
     async def _reconfigure(

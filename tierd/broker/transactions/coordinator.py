@@ -1,7 +1,8 @@
 """The transaction coordinator: applies state transitions, writes markers and aborts timed-out transactions.
 
 Once a transaction is in a PREPARE state, its markers are retried, also after a restart, until all are written. Only
-then does it move to the COMPLETE state.
+then does it move to the COMPLETE state. With `tierd.acks.durability=bucket`, they must also be in the bucket, so a
+retried EndTxn cannot succeed earlier than the first one.
 """
 
 import asyncio
@@ -17,7 +18,15 @@ from tierd.base.ids import TopicPartition
 from tierd.base.log_output import FailureLogThrottle
 from tierd.broker.transactions import state_machine
 from tierd.broker.transactions.metadata import State, TransactionMetadata
-from tierd.broker.transactions.ports import Marker, MarkerChannel, StateLog, VerificationQuery
+from tierd.broker.transactions.ports import (
+    BUCKET_WAIT_S,
+    FINAL_MARKER_CODES,
+    BucketGate,
+    Marker,
+    MarkerChannel,
+    StateLog,
+    VerificationQuery,
+)
 from tierd.broker.transactions.state_machine import TV2, Producer, ProducerIdSource, TransactionError
 from tierd.broker.transactions.state_store import Entry, StateLogUnavailable, TransactionStore
 from tierd.wire.errors import ErrorCode
@@ -32,11 +41,6 @@ EXPIRY_MS: Final = 3_600_000
 MARKERS_WAIT_S: Final = 0.1
 """How long EndTxn waits for the markers, so that the next transaction does not get CONCURRENT_TRANSACTIONS."""
 _MARKER_BACKOFF: Final = Backoff(initial_ms=100, max_ms=10_000)
-
-_FINAL_CODES: Final = frozenset(
-    {ErrorCode.NONE, ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, ErrorCode.INVALID_PRODUCER_EPOCH}
-)
-"""Marker results that need no retry, as in Kafka. A newer epoch means the transaction has already ended there."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,11 +71,12 @@ class TransactionCoordinator:
         limits: TransactionLimits | None = None,
         on_fatal_error: Callable[[BaseException], None],
         legacy_values: bool = False,
+        bucket: BucketGate | None = None,
     ) -> None:
         """*epoch* returns the coordinator epoch, which increases at each startup.
 
         *on_fatal_error* receives unexpected errors. See `TransactionStore` for *on_disk*.
-        *legacy_values* selects records that a ZooKeeper-mode Kafka can load.
+        *legacy_values* selects records that a ZooKeeper-mode Kafka can load. *bucket* needs a write-ahead log.
         """
         self.limits = limits or TransactionLimits()
         self._store = TransactionStore(
@@ -84,6 +89,9 @@ class TransactionCoordinator:
             legacy_values=legacy_values,
         )
         self._markers = markers
+        self._bucket = bucket
+        self._first_attempts: dict[str, asyncio.Event] = {}
+        """By transactional id, an event that is set once the markers have been written or have failed."""
         self._clock = clock
         self._clock_guard = clock_guard
         self._fresh_id = fresh_id
@@ -126,11 +134,25 @@ class TransactionCoordinator:
                 old, producer, commit=commit, version=version, fresh_id=self._fresh_id, now_ms=now_ms
             )
 
+        if commit and self._bucket is not None:
+            await self._prepare_commit(transactional_id, producer)
         value = await self._store.change(transactional_id, decide)
         entry = self._store.entries.get(transactional_id)
         if entry is not None and entry.marker_task is not None:
-            await asyncio.wait({entry.marker_task}, timeout=MARKERS_WAIT_S)
+            waits_for_bucket = self._find_gate(value) is not None
+            await asyncio.wait({entry.marker_task}, timeout=BUCKET_WAIT_S if waits_for_bucket else MARKERS_WAIT_S)
+            if waits_for_bucket and entry.value is value:
+                raise TransactionError(ErrorCode.CONCURRENT_TRANSACTIONS, "the outcome is not in the bucket yet")
         return value.client_identity
+
+    async def _prepare_commit(self, transactional_id: str, producer: Producer) -> None:
+        value = await self._store.find(transactional_id)
+        if value is not None and value.state is State.ONGOING and (gate := self._find_gate(value)) is not None:
+            state_machine.check(value, producer)
+            await gate.prepare_commit(value.partitions)
+
+    def _find_gate(self, value: TransactionMetadata) -> BucketGate | None:
+        return self._bucket if self._bucket is not None and self._bucket.applies_to(value.partitions) else None
 
     def covers(self, query: VerificationQuery) -> bool:
         entry = self._store.entries.get(query.transactional_id)
@@ -176,6 +198,16 @@ class TransactionCoordinator:
 
     # completing transactions
 
+    async def resume(self) -> bool:
+        """Wait for one attempt at the markers of each decided transaction. Return False if some cannot be loaded."""
+        is_loaded = await self._try_load_all()
+        for attempted in list(self._first_attempts.values()):
+            while not attempted.is_set():
+                if self._stopped.is_set():
+                    return False
+                await _wait(attempted, CHECK_S)
+        return is_loaded
+
     def _on_changed(self, entry: Entry, value: TransactionMetadata) -> None:
         if value.state is State.ONGOING:
             self._ongoing[entry] = None
@@ -183,21 +215,33 @@ class TransactionCoordinator:
         else:
             self._ongoing.pop(entry, None)
         if value.is_prepared:
+            if self._bucket is not None and value.partitions:
+                self._first_attempts[entry.id] = asyncio.Event()
             entry.marker_task = self._store.spawn(self._finish(entry.id, value))
 
     async def _finish(self, transactional_id: str, value: TransactionMetadata) -> None:
         remaining = set(value.partitions)
+        gate = self._find_gate(value)
 
         async def write_markers() -> None:
             marker = Marker(
-                value.producer_id, value.producer_epoch, self._epoch(), value.is_commit, from_local_coordinator=True
+                value.producer_id,
+                value.producer_epoch,
+                self._epoch(),
+                value.is_commit,
+                from_local_coordinator=True,
+                is_required=gate is not None,
             )
             results = await self._markers.write(marker, sorted(remaining))
-            remaining.difference_update(tp for tp, code in results.items() if code in _FINAL_CODES)
+            if (attempted := self._first_attempts.pop(transactional_id, None)) is not None:
+                attempted.set()
+            remaining.difference_update(tp for tp, code in results.items() if code in FINAL_MARKER_CODES)
             if remaining:
                 raise StateLogUnavailable(", ".join(f"{tp}: {results[tp].name}" for tp in sorted(remaining)))
 
         async def complete() -> None:
+            if gate is not None:
+                await gate.confirm(value.partitions, is_commit=value.is_commit)
             await self._store.change(transactional_id, lambda _, now_ms: state_machine.complete(value, now_ms))
 
         if not remaining or await self._retry(transactional_id, write_markers):

@@ -1,6 +1,6 @@
 """Interfaces between the transaction coordinator and the broker: the state log, markers and verification."""
 
-from collections.abc import Awaitable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Collection, Iterable, Mapping, Sequence
 from typing import Final, NamedTuple, Protocol
 
 from tierd.base.ids import TopicPartition
@@ -8,6 +8,12 @@ from tierd.broker.topics.internal_topic_loader import ReplayableLog
 from tierd.wire.errors import ErrorCode
 
 STATE_TOPIC: Final = "__transaction_state"
+BUCKET_WAIT_S: Final = 5.0
+"""How long EndTxn waits for the bucket before it returns a retriable error. The request has no timeout of its own."""
+FINAL_MARKER_CODES: Final = frozenset(
+    {ErrorCode.NONE, ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, ErrorCode.INVALID_PRODUCER_EPOCH}
+)
+"""Marker results that need no retry, as in Kafka. A newer epoch means the transaction has already ended there."""
 
 
 class StateLog(ReplayableLog, Protocol):
@@ -37,6 +43,8 @@ class Marker(NamedTuple):
     """Whether ending the transaction bumped the epoch, so that any open transaction must have an older one."""
     from_local_coordinator: bool = False
     """Whether this node's coordinator sent it. A higher coordinator epoch, as from a tool, does not fence it."""
+    is_required: bool = False
+    """Whether a cut must not leave it out as part of a backlog."""
 
 
 class MarkerChannel(Protocol):
@@ -48,6 +56,19 @@ class MarkerChannel(Protocol):
         The call is repeated after a crash and for partitions that failed. UNKNOWN_TOPIC_OR_PARTITION (deleted topic)
         and INVALID_PRODUCER_EPOCH (a newer epoch has written) count as success; all other errors are retried.
         """
+
+
+class BucketGate(Protocol):
+    """The steps that `tierd.acks.durability=bucket` adds to a transaction. Both coroutines raise TransactionError."""
+
+    def applies_to(self, names: Iterable[TopicPartition]) -> bool:
+        """Return whether one of the partitions has that setting."""
+
+    async def prepare_commit(self, names: Collection[TopicPartition]) -> None:
+        """Before the decision: wait until one cut can hold all that the bucket lacks of the participants."""
+
+    async def confirm(self, names: Collection[TopicPartition], *, is_commit: bool) -> None:
+        """After the markers: wait until the outcome is in the bucket, and for a commit the records and offsets."""
 
 
 class VerificationQuery(NamedTuple):

@@ -94,7 +94,7 @@ class StoredTopics:
 def _to_row(topic: ArchivedTopic, defaults: TopicDefaults) -> TopicRow:
     """Return the topic as the daemon serves it, which ignores invalid settings."""
     try:
-        config = defaults.check(topic.name, topic.config, adopted=True)
+        config = defaults.check_stored(topic.name, topic.config, adopted=True)
     except TopicConfigError:
         config = {}
     return TopicRow(

@@ -35,8 +35,8 @@ _BLOCKING_REASONS = frozenset(
 
 
 def _is_stuck(row: UnfinishedPartition, backlog: CopyBacklog) -> bool:
-    """A segment that a producer has filled during the command may wait for compaction as usual."""
-    if row.waiting.reason is WaitReason.UNCLEANED:
+    """A segment that a producer has filled during the command may wait for compaction or a cut as usual."""
+    if row.waiting.reason in (WaitReason.UNCLEANED, WaitReason.WAL):
         return backlog.is_awaited(row.part)
     return row.waiting.reason in _BLOCKING_REASONS
 

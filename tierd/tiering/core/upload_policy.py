@@ -74,6 +74,7 @@ def plan_uploads(view: PartitionView, inputs: UploadInputs, limit: int | None = 
             or _wait_for_gap(view, segment, uploaded_to)
             or _wait_for_purge_check(inputs, segment.next_base)
             or _wait_for_stability(view, segment)
+            or _wait_for_cut(view, segment)
             or _wait_for_slice(view, segment, ready[-1].next_base if ready else uploaded_to)
             or _wait_for_compaction(view, segment, inputs)
             or _wait_for_lag(view, segment, inputs.now_ms)
@@ -97,7 +98,9 @@ def as_if_rolled(view: PartitionView, now_ms: int) -> PartitionView:
         largest_timestamp_ms=None,
         append_ms=now_ms,
     )
-    return replace(view, closed=(*view.closed, active), active_base=end, active_bytes=0, recovery_point=end)
+    return replace(
+        view, closed=(*view.closed, active), active_base=end, active_bytes=0, recovery_point=end, uncut_start=None
+    )
 
 
 def plan_repairs(
@@ -192,6 +195,14 @@ def _wait_for_stability(view: PartitionView, segment: SegmentView) -> Waiting | 
     if segment.next_base > view.recovery_point:
         return Waiting(WaitReason.UNFLUSHED, f"segment {segment.base} is not flushed beyond {view.recovery_point}")
     return None
+
+
+def _wait_for_cut(view: PartitionView, segment: SegmentView) -> Waiting | None:
+    """Return a reason to wait if the bucket would get a committed transaction without its other partitions."""
+    if view.uncut_start is None or segment.next_base <= view.uncut_start:
+        return None
+    detail = f"segment {segment.base} has a committed transaction that is not in the write-ahead log yet"
+    return Waiting(WaitReason.WAL, detail, awaits_bucket=True)
 
 
 def _wait_for_slice(view: PartitionView, segment: SegmentView, uploaded_to: int) -> Waiting | None:

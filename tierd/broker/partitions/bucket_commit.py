@@ -1,0 +1,198 @@
+"""Group commit to the bucket: requests wait here, and one confirmed cut of the write-ahead log completes all of them.
+
+See "Durability" in storage/ENGINE.md.
+"""
+
+import asyncio
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
+from typing import NamedTuple, Protocol
+
+from tierd.base.errors import TierdError
+from tierd.base.ids import PartitionId
+from tierd.broker.common.coordinator_ports import ApiError
+from tierd.broker.common.cut_listener import CutDemands, CutListener
+from tierd.broker.common.ports import RemoteTier, is_fenced
+from tierd.broker.partitions.bucket_support import probe_conditional_writes
+from tierd.broker.partitions.manager import PartitionManager
+from tierd.broker.partitions.partition import Partition
+from tierd.remote.status.views import ClaimState
+from tierd.wire.errors import ErrorCode
+
+STALLED_MS = 10_000
+"""A partition that has waited for the bucket this long refuses acks=all, so that retries do not fill its log."""
+_POLL_S = 1.0
+"""Waiting requests check for failures at this interval."""
+
+
+class CutSource(Protocol):
+    def request_cut(self) -> None: ...
+
+    def is_behind(self, part: PartitionId) -> bool: ...
+
+
+class _CutOffsets(NamedTuple):
+    log_end: int
+    last_stable: int
+
+
+class BucketCommitter(CutListener):
+    """Requests cuts for `tierd.acks.durability=bucket`, and advances the logs' confirmed offsets.
+
+    Its state is per partition, so it does not grow with the number of requests. Event loop thread only.
+    """
+
+    def __init__(
+        self,
+        partitions: PartitionManager,
+        tier: RemoteTier,
+        cuts: CutSource,
+        *,
+        interval_ms: int,
+        committed: Callable[[Partition], None],
+    ) -> None:
+        """Requested cuts are at least *interval_ms* apart. *committed* is called when a confirmed offset has risen."""
+        self._partitions = partitions
+        self._clock = partitions.clock
+        self._tier = tier
+        self._cuts = cuts
+        self._interval_ms = interval_ms
+        self._committed = committed
+        self._wanted_ends: dict[Partition, int] = {}
+        self._required_ends: dict[Partition, int] = {}
+        """The wanted offsets that the next cut must not leave out as a backlog."""
+        self._waiting_since_ms: dict[Partition, int] = {}
+        self._cut: dict[Partition, _CutOffsets] = {}
+        self._cut_ms = self._clock.monotonic_ms() - interval_ms
+        self._timer: asyncio.TimerHandle | None = None
+        """Set from the scheduling of a cut until it is taken."""
+        self._confirmed = asyncio.Event()
+        self._generation: int | None = None
+        self._bucket_partitions: list[Partition] = []
+        self._is_store_safe: bool | None = None
+        """Whether it has conditional writes, without which a claim proves nothing. None until that is known."""
+        self._probe: asyncio.Task[None] | None = None
+
+    def close(self) -> None:
+        for pending in (self._timer, self._probe):
+            if pending is not None:
+                pending.cancel()
+
+    # requests
+
+    def find_outage(self, partition: Partition) -> str | None:
+        """Return why a new batch would not be confirmed soon, or None."""
+        if self._tier.claim.state is not ClaimState.HELD:
+            return f"the claim on the bucket is {self._tier.claim.state.value}; see `tierd status`"
+        now_ms = self._clock.monotonic_ms()
+        waited_ms = now_ms - self._waiting_since_ms.get(partition, now_ms)
+        if waited_ms >= STALLED_MS:
+            return f"earlier records have not reached the bucket for {waited_ms // 1000} s; see `tierd status`"
+        return None
+
+    def is_behind(self, partition: Partition) -> bool:
+        return self._cuts.is_behind(partition.id)
+
+    def request(self, partition: Partition, *, is_required: bool = False) -> int:
+        """Have the log confirmed up to its end soon, and return that offset.
+
+        For `__consumer_offsets`, it is the resulting group offsets that reach the bucket.
+        """
+        end = partition.log.log_end
+        if end > partition.log.confirmed_end:
+            self._wanted_ends[partition] = end
+            self._waiting_since_ms.setdefault(partition, self._clock.monotonic_ms())
+            if is_required and not partition.internal:
+                self._required_ends[partition] = end
+            self._schedule_cut()
+        return end
+
+    async def wait(self, ends: Mapping[Partition, int], timeout_s: float) -> dict[Partition, ApiError]:
+        """Wait until the requested *ends* are confirmed. Return an error for each partition where they are not."""
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + timeout_s
+        while True:
+            unconfirmed = (partition for partition, end in ends.items() if partition.log.confirmed_end < end)
+            failures = {partition: self._find_failure(partition) for partition in unconfirmed}
+            if all(failures.values()) or loop.time() >= deadline:
+                break
+            with suppress(TimeoutError):
+                async with asyncio.timeout_at(min(deadline, loop.time() + _POLL_S)):
+                    await self._confirmed.wait()
+        reason = "the records have not reached the bucket in time; see `tierd status`"
+        return {
+            partition: error or ApiError(ErrorCode.REQUEST_TIMED_OUT, reason) for partition, error in failures.items()
+        }
+
+    def _find_failure(self, partition: Partition) -> ApiError | None:
+        if partition.deleted:
+            return ApiError(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, "the topic was deleted")
+        if partition.offline or partition.log.failed is not None:
+            return ApiError(ErrorCode.KAFKA_STORAGE_ERROR, partition.log.failed or "the data directory is offline")
+        if is_fenced(self._tier):
+            return ApiError(ErrorCode.KAFKA_STORAGE_ERROR, "another instance has claimed the bucket")
+        return None
+
+    # cuts
+
+    def _schedule_cut(self) -> None:
+        if self._timer is None and self._is_store_safe:
+            delay_ms = self._cut_ms + self._interval_ms - self._clock.monotonic_ms()
+            self._timer = asyncio.get_running_loop().call_later(max(delay_ms, 0) / 1000, self._cuts.request_cut)
+        self._start_probe()
+
+    def _start_probe(self) -> None:
+        if self._probe is None:
+            self._probe = asyncio.create_task(self._probe_store())
+
+    async def _probe_store(self) -> None:
+        while self._is_store_safe is None:
+            try:
+                self._is_store_safe = await probe_conditional_writes(self._partitions, self._tier)
+            except TierdError:  # The tierer reports outages and an incomplete probe.
+                await asyncio.sleep(_POLL_S)
+        self._schedule_cut()
+
+    def _list_bucket_partitions(self) -> Iterable[Partition]:
+        if self._generation != self._partitions.generation:
+            self._generation = self._partitions.generation
+            self._bucket_partitions = [partition for partition in self._partitions if partition.log.waits_for_bucket]
+        return self._bucket_partitions
+
+    def on_cut(self, *, is_full: bool) -> CutDemands:
+        for partition in self._list_bucket_partitions():  # A restart or a changed setting leaves unconfirmed records.
+            if partition.log.confirmed_end < partition.log.log_end:
+                self.request(partition)
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer = None
+        self._cut_ms = self._clock.monotonic_ms()
+        self._remove_finished()
+        wanted = self._wanted_ends if self._is_store_safe else ()
+        self._cut = {partition: _CutOffsets(partition.log.log_end, partition.log.decided_end) for partition in wanted}
+        required_ends = {partition.id: end for partition, end in self._required_ends.items()}
+        return CutDemands(needs_claim_check=bool(self._cut), required_ends=required_ends)
+
+    def on_confirmed(self, logged_end: Callable[[PartitionId], int], position: object) -> None:
+        for partition, cut in self._cut.items():
+            if partition.deleted or partition.offline:
+                continue
+            if partition.internal or logged_end(partition.id) >= cut.log_end:
+                partition.log.confirm(cut.log_end, cut.last_stable)
+                self._waiting_since_ms[partition] = self._clock.monotonic_ms()
+            else:
+                partition.log.confirm(logged_end(partition.id), None)
+            self._committed(partition)
+        self._cut = {}
+        self._remove_finished()
+        self._confirmed.set()
+        self._confirmed.clear()
+        if self._wanted_ends:
+            self._schedule_cut()
+
+    def _remove_finished(self) -> None:
+        for ends in (self._wanted_ends, self._required_ends):
+            for partition, end in list(ends.items()):
+                if partition.log.confirmed_end >= end or self._find_failure(partition) is not None:
+                    del ends[partition]
+        self._waiting_since_ms = {partition: self._waiting_since_ms[partition] for partition in self._wanted_ends}

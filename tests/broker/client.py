@@ -44,11 +44,11 @@ class Client:
     def send_raw(self, raw: bytes) -> None:
         self._sock.sendall(raw)
 
-    def receive(self, key: int, version: int) -> Any:
+    def receive(self, key: int, version: int, *, is_pipelined: bool = False) -> Any:
         raw = self.frame()
         schema = load_response_schema(key, version)
         header, size = entity_reader(schema.__header_schema__)(raw, 0)
-        assert header.correlation_id == self._number
+        assert is_pipelined or header.correlation_id == self._number
         entity, _ = entity_reader(schema)(raw, size)
         return entity
 

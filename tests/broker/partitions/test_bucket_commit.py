@@ -28,7 +28,7 @@ def send(client, topic="t", acks=-1):
 
 
 def receive(client):
-    row = client.receive(ApiKey.PRODUCE, 9).responses[0].partition_responses[0]
+    row = client.receive(ApiKey.PRODUCE, 9, is_pipelined=True).responses[0].partition_responses[0]
     return ErrorCode(row.error_code).name if row.error_code else row.base_offset
 
 
@@ -84,7 +84,7 @@ def test_finishing_connection_sends_its_pipelined_responses(wal):
     send(client)
     send(client)
     wait_for_end(broker, 6)
-    broker.call(lambda: [one.finish() for one in list(broker.broker.server.connections)])
+    broker.call(lambda: [one.finish() for one in list(broker.broker.server._connections)])
     broker.cut()
     assert (receive(client), receive(client), client.closed()) == (0, 3, True)
 

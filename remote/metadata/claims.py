@@ -53,13 +53,8 @@ class OwnerClaim:
     """Whether the run is a mirror that records an unverified range where compaction may have removed a tombstone."""
     wal_last: WalPosition | None = None
     """The last WAL object that the run has found, or `WAL_START`. None in a fence, and from release 0.2.0."""
-    writes_wal: bool = False
-    """Whether the run may write WAL objects, so that its successor must fence it before listing them."""
-
-    @property
-    def ignores_wal(self) -> bool:
-        """Whether release 0.2.0 has begun a run, which may have assigned the offsets of the WAL again."""
-        return self.wal_last is None and bool(self.topics)
+    writes_wal: bool | None = None
+    """Whether the run may write WAL objects, so that its successor must fence it first. None from release 0.2.0."""
 
     def first_append(self, part: PartitionId) -> int | None:
         """Return the offset of this run's first append to a partition, or None if the claim does not list the topic."""
@@ -90,6 +85,20 @@ def next_epoch(claimed: Iterable[int], own_last: int | None, local: Iterable[int
 def is_foreign(claim: OwnerClaim, holder: ClaimHolder) -> bool:
     """Return whether *claim* was made by another data directory, which includes a copy of this one."""
     return claim.holder != holder
+
+
+def list_runs_ignoring_wal(claims: Iterable[OwnerClaim]) -> list[OwnerClaim]:
+    """Return the claims of release 0.2.0 that are not fences. *claims* are consecutive, and oldest first.
+
+    Its recovery lists only the topics that have a segment or a head, and so possibly none.
+    """
+    runs, fenced_by = [], None
+    for claim in claims:
+        is_earlier_release = claim.wal_last is None and claim.writes_wal is None
+        if is_earlier_release and (claim.topics or claim.incarnation == fenced_by):
+            runs.append(claim)
+        fenced_by = claim.incarnation
+    return runs
 
 
 def list_claimed_epochs(store: ObjectStore, keys: Keys, after: int | None = None) -> list[int]:

@@ -22,6 +22,8 @@ class UnverifiedReason(StrEnum):
     UNRECOGNIZED_LOG = "unrecognized log"
     LOST_DIRECTORY = "lost directory"
     ARCHIVING_STOPPED = "archiving stopped"
+    WAL_END = "wal end"
+    WAL_REUSED = "wal reused"
 
 
 _DESCRIPTIONS: dict[str, str] = {
@@ -59,6 +61,14 @@ _DESCRIPTIONS: dict[str, str] = {
     UnverifiedReason.ARCHIVING_STOPPED: (
         "the topic was no longer selected when Kafka deleted it, so they are not archived, although some may have been "
         "written while it was"
+    ),
+    UnverifiedReason.WAL_END: (
+        "the last object of the write-ahead log was missing or corrupt at a recovery, so records from there on may "
+        "have been lost, and their offsets assigned again"
+    ),
+    UnverifiedReason.WAL_REUSED: (
+        "release 0.2.0 continued the log there, although the write-ahead log had records with these offsets; they are "
+        "not served, and their objects in tierd/wal/ are kept until this is acknowledged"
     ),
 }
 

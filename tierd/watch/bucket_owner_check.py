@@ -43,7 +43,7 @@ def require_unclaimed(bucket: Bucket, after: int | None = None) -> int | None:
     epochs = claims.list_claimed_epochs(bucket.store, bucket.keys, after)
     with bucket.transfers.group() as group:
         for claim in group.imap(partial(claims.read_claim, bucket.store, bucket.keys), reversed(epochs)):
-            if claim is not None and (claim.topics or claim.mirror):
+            if claim is not None and (claim.topics or claim.mirror or claim.writes_wal):
                 owner = f"a tierd in {'mirror' if claim.mirror else 'own'} mode ({claim.describe()})"
                 raise StartRefused(f"{bucket.url} is claimed by {owner}; use a separate prefix for watch mode")
     return epochs[-1] if epochs else after

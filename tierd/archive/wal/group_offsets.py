@@ -3,7 +3,7 @@
 Blocking. Functions raise RemoteUnavailable and NewerFormat.
 """
 
-from collections.abc import Generator, Iterable, Sequence
+from collections.abc import Callable, Generator, Iterable, Sequence
 from contextlib import closing
 from dataclasses import dataclass, replace
 from typing import NamedTuple
@@ -11,7 +11,7 @@ from typing import NamedTuple
 from tierd.archive.wal.tail import WalTail
 from tierd.base.errors import CorruptFile
 from tierd.remote.errors import NotFound
-from tierd.remote.metadata.claims import OwnerClaim
+from tierd.remote.metadata.claims import OwnerClaim, list_runs_ignoring_wal
 from tierd.remote.metadata.group_offset_files import GroupFile, GroupOffset, GroupOffsets, encode_groups, parse_groups
 from tierd.remote.metadata.json_document import NewerFormat
 from tierd.remote.object_keys import NumberedKey, Series, WalPosition
@@ -60,7 +60,7 @@ def find_newest_section(
     return None
 
 
-def read_wal_groups(bucket: Bucket, tail: WalTail, claims: Sequence[OwnerClaim]) -> WalGroups | None:
+def read_wal_groups(bucket: Bucket, tail: WalTail, claims: Sequence[OwnerClaim], on_progress: Callable[[], None] = lambda: None) -> WalGroups | None:
     """Return the offsets at the last readable cut, or None if the newest group file already has them."""
     if not _list_candidates(tail, claims, NO_VERSION):
         return None
@@ -68,7 +68,7 @@ def read_wal_groups(bucket: Bucket, tail: WalTail, claims: Sequence[OwnerClaim])
     if (found := find_newest_section(bucket, tail, claims, stored)) is None:
         return None
     epoch, newest = found
-    with closing(_read_sections(bucket, tail, _list_candidates(tail, claims, stored))) as sections:
+    with closing(_read_sections(bucket, tail, _list_candidates(tail, claims, stored), on_progress)) as sections:
         groups, is_complete = _merge(sections, stored, base)
     file = replace(newest.file, groups=groups)
     if stored.epoch == epoch:
@@ -82,7 +82,7 @@ def _list_candidates(tail: WalTail, claims: Sequence[OwnerClaim], stored: GroupV
     A mirror's have none. A run of release 0.2.0 has ignored those before it, and may lack the output of their offsets.
     """
     mirrors = (claim.epoch + 1 for claim in claims if claim.mirror)
-    unaware = (claim.epoch for claim in claims if claim.ignores_wal)
+    unaware = (claim.epoch for claim in list_runs_ignoring_wal(claims))
     first_epoch = max([stored.epoch, *mirrors, *unaware])
     return [position for position in reversed(list(tail.objects)) if position.epoch >= first_epoch]
 
@@ -144,12 +144,13 @@ def _read_newest_file(bucket: Bucket) -> tuple[GroupVersion, GroupFile]:
 
 
 def _read_sections(
-    bucket: Bucket, tail: WalTail, positions: Sequence[WalPosition]
+    bucket: Bucket, tail: WalTail, positions: Sequence[WalPosition], on_progress: Callable[[], None]
 ) -> Generator[tuple[int, GroupSection], None, None]:
     """Yield the readable sections with their epochs."""
     with bucket.transfers.group() as group:
         downloads = group.imap(lambda position: _read_section(bucket, tail, position), positions)
         for position, raw in zip(positions, downloads, strict=True):
+            on_progress()
             if (section := _parse(raw, position)) is not None:
                 yield position.epoch, section
 

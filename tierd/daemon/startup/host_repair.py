@@ -76,8 +76,9 @@ class HostRepair:
 
     def record_findings(self, report: OpenReport, *, is_expected: bool) -> None:
         """Report the repairs unless a recovery has asked for them, and keep what a later startup must compare."""
-        if not is_expected:
-            report_repairs(self._partitions.repair_log, report.repairs, self._partitions.clock.now_ms())
+        losses = select_repairs(report.repairs, RepairKind.REPORT_GROUP_CHANGES_LOST)
+        reported = losses if is_expected else report.repairs
+        report_repairs(self._partitions.repair_log, reported, self._partitions.clock.now_ms())
         self._note_lost_transactions(report.repairs)
         is_compared = report.claim.state is ClaimState.HELD
         if self._groups is not None and (not is_compared or select_repairs(report.repairs, RepairKind.RESTORE_GROUPS)):

@@ -54,6 +54,8 @@ class RepairKind(Enum):
     """An internal topic has lost records that its backup may not have."""
     REPORT_GROUPS_LOST = auto()
     """`__consumer_offsets` has lost records, and has no backup."""
+    REPORT_GROUP_CHANGES_LOST = auto()
+    """The restored group offsets lack changes that were in a missing or corrupt WAL object."""
 
 
 @dataclass(frozen=True, slots=True)

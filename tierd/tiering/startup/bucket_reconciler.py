@@ -30,6 +30,10 @@ from tierd.archive.catalog.topic_state import TopicState
 from tierd.archive.listing.folders import list_partitions, list_topics
 from tierd.archive.listing.request_plan import is_small_topic
 from tierd.archive.segments.epoch_checkpoint import read_epoch_checkpoint
+from tierd.archive.wal.group_offsets import NO_VERSION, GroupVersion, WalGroups, find_newest_section, read_wal_groups
+from tierd.archive.wal.tail import WalTail, read_wal_tail
+from tierd.config.topic_names import OFFSETS_TOPIC
+from tierd.tiering.startup.wal_check import WalFindings, check_wal
 from tierd.base.bounded_input import LimitExceeded
 from tierd.base.clock import Clock
 from tierd.base.errors import CorruptFile, StartRefused
@@ -50,7 +54,7 @@ from tierd.remote.store_factory import Bucket
 from tierd.storage.view import PartitionView
 from tierd.tiering.model.host_state import LogBounds
 from tierd.tiering.model.options import OpenRequest
-from tierd.tiering.model.repairs import Repair, RepairKind
+from tierd.tiering.model.repairs import Repair, RepairKind, select_repairs
 from tierd.tiering.startup.comparison import compare, correct_head, find_retired
 from tierd.tiering.startup.encryption_key_check import require_keys_decrypt
 from tierd.tiering.startup.head_check import HeadListing, HeadPlan, find_unchanged, plan_heads
@@ -118,6 +122,11 @@ class Reconciliation:
     """According to the topic files."""
     retired: Mapping[Uuid, int] = field(default_factory=dict)
     """When each topic was retired by a mirror."""
+    wal: WalFindings = field(default_factory=WalFindings)
+    has_groups_in_wal: bool = False
+    """Whether the WAL has later group offsets than the newest group file."""
+    wal_groups: WalGroups | None = None
+    """Those offsets, if this host must restore them."""
 
     @property
     def newest(self) -> OwnerClaim | None:
@@ -141,6 +150,8 @@ class BucketReconciler:
     is_mirror: bool = False
     read_group_backup: Callable[[], GroupBackup | None] = lambda: None
     read_access_backup: Callable[[], AccessBackup | None] = lambda: None
+    recovered: Reconciliation | None = None
+    """The result from which this run has recovered the WAL. Objects that have arrived since then are void."""
     _correct_head: Callable[[Head], Head] = lambda head: head
     _corrected_heads: dict[PartitionId, StoredHead] = field(default_factory=dict)
     _restored_objects: list[Repair] = field(default_factory=list)
@@ -180,6 +191,7 @@ class BucketReconciler:
             save_archive(self.catalog, found)
         forget_claimed(self.catalog, {str(claim.incarnation) for claim in claims if claim.topics})
         with self.bucket.transfers.group() as group:
+            reading_tail = group.submit(self._read_wal_tail, request, claims)
             listing_heads = group.submit(self._list_heads)
             listing_folders = group.submit(lambda: {topic_id for _, topic_id in list_topics(self.bucket)})
             reading_groups = group.submit(self.read_group_backup) if request.host.groups else None
@@ -189,6 +201,7 @@ class BucketReconciler:
             is_known = _knows_partitions(self.catalog, request, listing_folders.result(), files)
             groups = None if reading_groups is None else reading_groups.result()
             access = None if reading_access is None else reading_access.result()
+            tail = reading_tail.result()
         self._corrupt_heads = {}
         parts, heads = self._load_partitions(request, claims, listing, is_known=is_known)
         require_keys_decrypt(self.catalog, self.bucket)
@@ -196,13 +209,20 @@ class BucketReconciler:
         self._resolve_interrupted({row.remote.segment_id for row in superseded})
         faulty = tuple(segment for part in parts for segment in part.faulty)
         counts = {topic_id: file.state.partitions for topic_id, file in files.items()}
+        topics = [topic for topic in recover_topics(self.catalog, counts) if topic.topic_id not in self._retired]
+        damaged = {segment.row.remote.part for segment in faulty}
+        wal = check_wal(self.catalog, request, tail, claims, topics=topics, retired=self._retired, damaged=damaged)
+        if _is_resumed(request) or self._is_wal_recovered(claims):
+            wal = replace(wal, lacking={}, unverified=())
+        logged_groups = self._describe_wal_groups(tail, claims, groups)
         bucket = BucketWitness(
-            topics=[topic for topic in recover_topics(self.catalog, counts) if topic.topic_id not in self._retired],
+            topics=topics,
             retired=set(self._retired),
             files=files,
             claims=[claim for claim in claims if claim.incarnation != request.identity.incarnation],
             diverged=self._check_divergence(request),
-            groups=groups,
+            assigned=wal.assigned,
+            groups=logged_groups or groups,
             access=access,
         )
         repairs = (
@@ -210,9 +230,45 @@ class BucketReconciler:
             *map(_to_head_repair, self._corrected_heads.values()),
             *self._restored_objects,
         )
-        return Reconciliation(
-            tuple(claims), superseded, repairs, faulty, self._corrupt_heads, heads, counts, self._retired
+        found_in_bucket = Reconciliation(
+            tuple(claims), superseded, repairs, faulty, self._corrupt_heads, heads, counts, self._retired, wal
         )
+        return found_in_bucket if logged_groups is None else self._add_wal_groups(request, found_in_bucket)
+
+    def _is_wal_recovered(self, claims: Sequence[OwnerClaim]) -> bool:
+        return self.recovered is not None and self.recovered.claims[-1:] == tuple(claims[-1:])
+
+    def _read_wal_tail(self, request: OpenRequest, claims: Sequence[OwnerClaim]) -> WalTail:
+        if self.recovered is not None and self._is_wal_recovered(claims):
+            return self.recovered.wal.tail
+        tail = read_wal_tail(self.bucket, claims)
+        self.timer.reset()
+        if request.is_import and (tail.objects or tail.state):
+            raise StartRefused(f"{self.bucket.url} has a write-ahead log; import into another prefix (--remote)")
+        return tail
+
+    def _describe_wal_groups(
+        self, tail: WalTail, claims: Sequence[OwnerClaim], stored: GroupBackup | None
+    ) -> GroupBackup | None:
+        """Describe the group offsets at the end of the WAL, if they are later than the *stored* file."""
+        version = NO_VERSION if stored is None else GroupVersion.of_file(stored.epoch, stored.revision)
+        if (found := find_newest_section(self.bucket, tail, claims, version)) is None:
+            return None
+        epoch, section = found
+        if stored is None or stored.epoch != epoch:
+            return GroupBackup(epoch, section.file.log_ends)
+        return GroupBackup(epoch, {**stored.log_ends, **section.file.log_ends}, log_starts=stored.log_starts)
+
+    def _add_wal_groups(self, request: OpenRequest, found: Reconciliation) -> Reconciliation:
+        restores_groups = request.lost_host or select_repairs(found.repairs, RepairKind.RESTORE_GROUPS)
+        if not restores_groups or found.wal.needs_recovery:  # another reconciliation follows a recovery
+            return replace(found, has_groups_in_wal=True)
+        groups = read_wal_groups(self.bucket, found.wal.tail, found.claims, on_progress=self.timer.reset)
+        if groups is None:
+            return found
+        lost = () if groups.is_complete else (Repair(RepairKind.REPORT_GROUP_CHANGES_LOST, OFFSETS_TOPIC),)
+        has_offsets = bool(groups.file.groups)
+        return replace(found, repairs=(*found.repairs, *lost), has_groups_in_wal=has_offsets, wal_groups=groups)
 
     def _read_identity(self, request: OpenRequest) -> tuple[Archive | None, list[OwnerClaim]]:
         with self.bucket.transfers.group() as group:
@@ -227,7 +283,7 @@ class BucketReconciler:
         if request.is_import:
             return ()
         catalog, host = self.catalog, request.host
-        is_resumed = request.claimed is not None and request.claimed.state is ClaimState.HELD
+        is_resumed = _is_resumed(request)
         views = () if is_resumed else request.views  # their repairs are done
         data = DataWitness(
             logs={
@@ -424,6 +480,9 @@ class BucketReconciler:
     ) -> bool:
         """Return whether this catalog made the bucket's latest writes. That is not so for a stale copy or backup."""
         held, newest = self.catalog.get(HELD_EPOCH), claims[-1] if claims else None
+        has_fenced_wal = len(claims) > 1 and claims[-2].writes_wal and is_own_fence(claims[-1], request)
+        if has_fenced_wal and self.recovered is None:
+            newest = claims[-2]
         if held is None or newest is None or newest.epoch != int(held):
             return False
         if is_foreign(newest, request.identity.holder):
@@ -606,6 +665,11 @@ class BucketReconciler:
         return results
 
 
+def _is_resumed(request: OpenRequest) -> bool:
+    """Return whether only the tierer restarts, in a run that holds its claim."""
+    return request.claimed is not None and request.claimed.state is ClaimState.HELD
+
+
 def _knows_partitions(
     catalog: Catalog, request: OpenRequest, with_folders: set[Uuid], files: Mapping[Uuid, StoredTopic]
 ) -> bool:
@@ -614,6 +678,10 @@ def _knows_partitions(
     known = {*counts, *(row.part.topic_id for row in catalog.partitions())}
     is_grown = (file.state.partitions > counts[topic_id] for topic_id, file in files.items() if topic_id in counts)
     return with_folders <= known and not any(is_grown)
+
+
+def is_own_fence(claim: OwnerClaim | None, request: OpenRequest) -> bool:
+    return claim is not None and claim.incarnation == request.identity.incarnation and claim.wal_last is None
 
 
 def _has_holes(catalog: Catalog, views: Iterable[PartitionView]) -> bool:

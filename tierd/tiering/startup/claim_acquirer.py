@@ -5,7 +5,8 @@ returns errors. It is lost if the bucket turns out to belong to another owner or
 than this host. The daemon then starts again, because such repairs must precede serving clients.
 
 A takeover claims twice. The first claim, the fence, lists no topics and only stops the previous owner. The bucket is
-then listed again, and the second claim records the offsets.
+then listed again, and the second claim records the offsets. What the write-ahead log has and this host lacks is
+uploaded between the two.
 """
 
 import asyncio
@@ -13,6 +14,7 @@ import logging
 import random
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterator
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any, TypeVar
 
 from tierd.archive.catalog.catalog import HELD_EPOCH
@@ -21,6 +23,7 @@ from tierd.base.errors import DiskFull, RemoteUnavailable, StartRefused, TierdEr
 from tierd.base.ids import PartitionId
 from tierd.remote.errors import (
     BucketFull,
+    ClaimLost,
     ConditionalWritesRejected,
     EpochTaken,
     NotFound,
@@ -32,14 +35,17 @@ from tierd.remote.status.failures import BUCKET_ERRORS, is_permanent, is_unavail
 from tierd.remote.status.views import Claim, ClaimState
 from tierd.tiering.model.options import OpenRequest
 from tierd.tiering.model.repairs import Repair, RepairKind
-from tierd.tiering.startup.bucket_reconciler import HEADS_EPOCH, ArchiveMissing, BucketReconciler, Reconciliation
-from tierd.tiering.startup.identity_objects import save_claim
+from tierd.tiering.startup.bucket_reconciler import HEADS_EPOCH, ArchiveMissing, BucketReconciler, Reconciliation, is_own_fence
+from tierd.tiering.startup.identity_objects import save_claim, was_wal_enabled
+from tierd.tiering.startup.mirror_documents import store_mirror_documents
 from tierd.tiering.startup.run_record import (
     Run,
     build_claim,
     find_claim_conflict,
     load_run,
     needs_fence,
+    needs_wal_fence,
+    list_damaged_logs,
     new_run,
     partitions_with_unknown_end,
     pending_detail,
@@ -55,6 +61,7 @@ Result = TypeVar("Result")
 
 _POLL_S = 0.1
 _MAX_CLAIM_WRITES = 6
+_MAX_WAL_FAILURES = 5
 _TRANSIENT = (RemoteUnavailable, NotFound, PreconditionFailed)
 _NO_EVIDENCE_OF_OWNER = (*BUCKET_ERRORS, EpochTaken, ArchiveMissing, ConditionalWritesRejected)
 """Errors after which a pending claim stays pending. After EpochTaken, the next attempt finds the other owner."""
@@ -91,6 +98,8 @@ class ClaimAcquirer:
         retry_ms: int,
         fence_wait_ms: int,
         blocking: Callable[[Callable[[], object]], Awaitable[object]],
+        writes_wal: bool,
+        recover_wal: Callable[[Reconciliation], None],
         on_result: Callable[[ClaimResult], None],
         on_error: Callable[[TierdError, int | None], None] = lambda error, epoch: None,
     ) -> None:
@@ -109,6 +118,10 @@ class ClaimAcquirer:
         self._retry_ms = retry_ms
         self._fence_wait_ms = fence_wait_ms
         self._blocking = blocking
+        self._writes_wal = writes_wal
+        self._recover_wal = recover_wal
+        self._lacking: Collection[PartitionId] = ()
+        """The local logs that are known to be behind the write-ahead log."""
         self._on_result = on_result
         self._background: asyncio.Task[None] | None = None
         self._tasks: set[asyncio.Task[Any]] = set()
@@ -123,12 +136,13 @@ class ClaimAcquirer:
             return await self._resume(self._request.claimed)
         remember_unclaimed(catalog, self._request.identity.incarnation, self._request.local_epoch)
         for _ in range(_MAX_CLAIM_WRITES):
-            reconciling = self._start_reconciling()
-            if not await self._wait_for(reconciling):
+            reconciling = await self._reconcile_and_recover()
+            if not reconciling.done():
                 return await self._start_pending(reconciling)
             reconciliation = reconciling.result()
             run = new_run(catalog, self._request, reconciliation.claims, repairs=reconciliation.repairs)
-            is_fence = needs_fence(run.epoch, reconciliation.claims, self._request)
+            is_takeover = needs_fence(run.epoch, reconciliation.claims, self._request)
+            is_fence = is_takeover or needs_wal_fence(reconciliation, catalog, self._request)
             put_task = self._spawn(self._put(replace(run, topics=()) if is_fence else run, reconciliation, is_fence))
             if not await self._wait_for(put_task):
                 put_task.cancel()
@@ -143,11 +157,34 @@ class ClaimAcquirer:
                 continue
             if not is_fence:
                 return self._record_held(run, reconciliation)
-            await self._wait_after_fence()
+            if is_takeover:
+                await self._wait_after_fence()
         raise StartRefused(
             f"cannot claim {self._reconciler.bucket.url}: other tierd instances keep claiming it; stop them, or use "
             "another prefix in --remote"
         )
+
+    async def _reconcile_and_recover(self) -> "asyncio.Task[Reconciliation]":
+        """Reconcile, and recover the write-ahead log if this run has fenced. The task is done unless it timed out."""
+        url, backoff, failures = self._reconciler.bucket.url, self._backoff(), 0
+        while await self._wait_for(reconciling := self._start_reconciling()):
+            found = reconciling.result()
+            self._lacking = {*self._lacking, *found.wal.lacking}
+            if not (found.wal.needs_recovery and is_own_fence(found.newest, self._request)):
+                break
+            try:
+                await self._blocking(partial(self._recover_wal, found))  # its requests have their own timeouts
+                self._reconciler.recovered = found
+            except ClaimLost as error:
+                raise StartRefused(f"another tierd took over {url} during the recovery: {error}") from error
+            except _TRANSIENT as error:
+                if (failures := failures + 1) == _MAX_WAL_FAILURES or is_permanent(error):
+                    cause = f"{printable(str(error))}; start again to continue"
+                    raise RemoteUnavailable(f"cannot recover the write-ahead log of {url}: {cause}") from error
+                self._record_failure(error)
+                await asyncio.sleep(next(backoff))
+            self._reconciler.timer.reset()
+        return reconciling
 
     async def _resume(self, claimed: Claim) -> ClaimResult:
         """Resume after the tierer process was restarted within one run, with the same epoch and first appends."""
@@ -172,8 +209,11 @@ class ClaimAcquirer:
         catalog = self._reconciler.catalog
         if not (self._request.recover or self._request.lost_host):
             self._local_repairs = self._reconciler.compare_locally(self._request)
-            waiting = partitions_with_unknown_end(catalog, self._request)
-            run = new_run(catalog, self._request, (), waiting=waiting, repairs=self._local_repairs)
+            waiting = set(partitions_with_unknown_end(catalog, self._request))
+            waiting |= {view.id for view in self._request.views if view.id in self._lacking}
+            if has_wal := was_wal_enabled(catalog):
+                waiting |= list_damaged_logs(self._request, self._local_repairs)
+            run = new_run(catalog, self._request, (), waiting=sorted(waiting), repairs=self._local_repairs, reserves_fence=has_wal)
             return self._return_pending(run, self._spawn(self._retry_until_decided(run, reconciling)))
         reconciling.cancel()
         await asyncio.gather(reconciling, return_exceptions=True)
@@ -191,7 +231,7 @@ class ClaimAcquirer:
         catalog.heads.mark_dirty(reconciliation.heads.outdated)  # first: the next startup trusts a run that is held
         catalog.put(HEADS_EPOCH, str(run.epoch))
         if not run.held:
-            save_claim(catalog, build_claim(run, self._request, self._reconciler.clock.now_ms()))
+            save_claim(catalog, self._build_claim(run, reconciliation))
         save_run(catalog, held)
         return ClaimResult(Claim(state=ClaimState.HELD, epoch=run.epoch), held, reconciliation, reconciliation.repairs)
 
@@ -237,10 +277,10 @@ class ClaimAcquirer:
             newest = reconciliation.newest
             is_own = newest is not None and not claims.is_foreign(newest, self._request.identity.holder)
             return _lost(run, lost, is_outdated=is_own and not run.held)
-        if not run.held and (late := _find_late_repair(reconciliation, self._local_repairs, run.waiting)):
+        if not run.held and (why := self._explain_restart(run, reconciliation)):
             # Without this write, a bucket that can only be read would cause one restart after another.
             await self._put(replace(run, topics=()), reconciliation, is_fence=True)
-            return _lost(run, f"the bucket has later state of {late.topic or 'the ACLs and quotas'}", is_outdated=True)
+            return _lost(run, why, is_outdated=True)
         if reconciliation.newest is not None and run.epoch > reconciliation.newest.epoch + 1:  # see `needs_fence`
             await self._put(replace(run, epoch=run.epoch - 1, topics=()), reconciliation, is_fence=True)
             await self._wait_after_fence()
@@ -248,12 +288,29 @@ class ClaimAcquirer:
         await self._put(run, reconciliation)
         return self._record_held(run, reconciliation)
 
+    def _explain_restart(self, run: Run, found: Reconciliation) -> str | None:
+        """Return why a run that already serves must start again before it can claim the bucket, or None."""
+        if found.wal.needs_recovery:
+            return "the write-ahead log has later records than this host"
+        if late := _find_late_repair(found, self._local_repairs, run.waiting):
+            return f"the bucket has later state of {late.topic or 'the ACLs and quotas'}"
+        has_free_epoch = found.newest is None or run.epoch > found.newest.epoch + 1
+        if not has_free_epoch and needs_wal_fence(found, self._reconciler.catalog, self._request):
+            return "a run that this host does not know has written a write-ahead log"
+        return None
+
+    def _build_claim(self, run: Run, found: Reconciliation, is_fence: bool = False) -> claims.OwnerClaim:
+        claim = build_claim(run, self._request, self._reconciler.clock.now_ms())
+        if is_fence or self._request.is_import:
+            return replace(claim, writes_wal=False)
+        return replace(claim, wal_last=found.wal.tail.last, writes_wal=self._writes_wal)
+
     async def _put(self, run: Run, reconciliation: Reconciliation, is_fence: bool = False) -> None:
         """Write the claim unless it exists. Raise EpochTaken if another claim has appeared since the reconciliation."""
         bucket, newest = self._reconciler.bucket, reconciliation.newest
         if newest is not None and (newest.epoch, newest.incarnation) == (run.epoch, run.incarnation):
             return
-        claim = build_claim(run, self._request, self._reconciler.clock.now_ms())
+        claim = self._build_claim(run, reconciliation, is_fence)
 
         def put() -> None:
             if is_fence or self._error is not None:  # a fence can skip epochs, so its condition may not detect others
@@ -261,6 +318,8 @@ class ClaimAcquirer:
                 later = claims.list_claimed_epochs(bucket.store, bucket.keys, after=after)
                 if others := [epoch for epoch in later if epoch != run.epoch]:
                     raise EpochTaken(others[-1], "claimed while this run was waiting")
+            if not is_fence:
+                store_mirror_documents(bucket, reconciliation.wal.tail)
             claims.put_claim(bucket.store, bucket.keys, claim)
 
         await self._retry(put, (*_TRANSIENT, RequestRefused), self._previous_epoch(reconciliation))

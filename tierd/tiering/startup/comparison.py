@@ -235,7 +235,8 @@ class _Comparison:
             if (first_append := claim.first_append(part)) != NEVER:
                 break
         begun = 0 if first_append is None or first_append == NEVER else first_append
-        return max(self.state.archived.get(part, _EMPTY).end, begun, self._find_backed_up(part).end)
+        in_wal = 0 if self.bucket is None else self.bucket.assigned.get(part, 0)
+        return max(self.state.archived.get(part, _EMPTY).end, begun, in_wal, self._find_backed_up(part).end)
 
     def _compare_log(self, part: PartitionId, local: LocalLog, *, is_added: bool) -> Iterator[Repair]:
         def repair(kind: RepairKind, start: int, stop: int) -> Repair:

@@ -20,6 +20,12 @@ def save_claim(catalog: Catalog, claim: OwnerClaim) -> None:
     catalog.put(_CLAIM, CLAIM.encode(claim).decode())
 
 
+def was_wal_enabled(catalog: Catalog) -> bool:
+    """Return whether the last run that held its claim has written a write-ahead log."""
+    text = catalog.get(_CLAIM)
+    return text is not None and bool(CLAIM.parse(text.encode(), _CLAIM).writes_wal)
+
+
 def restore_identity_object(bucket: Bucket, catalog: Catalog, holder: ClaimHolder) -> str | None:
     """Rewrite the one that is corrupt or missing, if *holder* still owns the bucket. Return its key, or else None.
 

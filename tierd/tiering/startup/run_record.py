@@ -13,8 +13,8 @@ from tierd.config.topic_precedence import is_internal
 from tierd.remote.metadata.claims import OwnerClaim, TopicStart, is_foreign, next_epoch
 from tierd.remote.status.failures import error_text, printable
 from tierd.tiering.model.options import OpenRequest
-from tierd.tiering.model.repairs import Repair, RepairKind
-from tierd.tiering.startup.bucket_reconciler import Reconciliation
+from tierd.tiering.model.repairs import Repair, RepairKind, select_repairs
+from tierd.tiering.startup.bucket_reconciler import Reconciliation, is_own_fence
 from tierd.tiering.startup.comparison import NEVER
 from tierd.tiering.startup.log_divergence import add_unclaimed, forget_unclaimed
 
@@ -43,17 +43,19 @@ def new_run(
     *,
     waiting: Iterable[PartitionId] = (),
     repairs: Sequence[Repair] = (),
+    reserves_fence: bool = False,
 ) -> Run:
     """Create and save a run whose epoch exceeds all known ones, by a wide margin if any partitions are *waiting*.
 
-    Each first append is the larger of the local and the remote end offset, after the *repairs*.
+    Each first append is the larger of the local and the remote end offset, after the *repairs*. With
+    *reserves_fence*, one epoch is left free for a fence.
     """
     waiting = tuple(waiting)
     last = catalog.get(_LAST)
     in_logs = [request.local_epoch, *(_copied_epochs(catalog) if request.lost_host else ())]
     epoch = next_epoch([claim.epoch for claim in claims], None if last is None else int(last), in_logs)
     run = Run(
-        epoch=epoch + (_EPOCH_MARGIN if waiting else 0),
+        epoch=epoch + (_EPOCH_MARGIN if waiting else int(reserves_fence)),
         incarnation=request.identity.incarnation,
         topics=_first_appends(catalog, request, repairs),
         waiting=waiting,
@@ -76,6 +78,13 @@ def partitions_with_unknown_end(catalog: Catalog, request: OpenRequest) -> list[
     return [
         view.id for view in request.views if view.settings.remote_storage_enable and catalog.partition(view.id) is None
     ]
+
+
+def list_damaged_logs(request: OpenRequest, repairs: Sequence[Repair]) -> set[PartitionId]:
+    """Return the tiered logs that are about to record a gap. The write-ahead log may have those records."""
+    skipping = {repair.part for repair in select_repairs(repairs, RepairKind.SKIP_OFFSETS)}
+    tiered = (view for view in request.views if view.settings.remote_storage_enable)
+    return {view.id for view in tiered if view.id in skipping or view.unresolved or view.reserved_end > view.log_end}
 
 
 def resolve_waiting_partitions(run: Run, catalog: Catalog, request: OpenRequest, repairs: Sequence[Repair]) -> Run:
@@ -195,6 +204,20 @@ def needs_fence(epoch: int, claims: Sequence[OwnerClaim], request: OpenRequest) 
         return False
     last_owner = next((claim for claim in reversed(claims) if claim.topics), claims[-1])
     return request.lost_host or any(is_foreign(claim, request.identity.holder) for claim in (last_owner, claims[-1]))
+
+
+def needs_wal_fence(found: Reconciliation, catalog: Catalog, request: OpenRequest) -> bool:
+    """Return whether the write-ahead log needs a fence: to be recovered, or because its writer may still acknowledge.
+
+    After an unclean shutdown, that writer may be running on the host from which this one was cloned.
+    """
+    newest = found.newest
+    if found.wal.needs_recovery:
+        return not is_own_fence(newest, request)
+    if newest is None or not newest.writes_wal or newest.incarnation == request.identity.incarnation:
+        return False
+    ran_here = catalog.get(HELD_EPOCH) == str(newest.epoch) and request.local_epoch == newest.epoch
+    return not (ran_here and request.host.is_clean)
 
 
 def build_claim(run: Run, request: OpenRequest, now_ms: int) -> OwnerClaim:

@@ -59,13 +59,14 @@ class StoredTopic:
 
 @dataclass(frozen=True, slots=True)
 class GroupBackup:
-    """The newest group file."""
+    """The newest group file, or the later offsets in the write-ahead log."""
 
     epoch: int
     log_ends: Mapping[PartitionId, int]
     """Empty if an earlier release wrote it."""
     has_offsets: bool = True
     log_starts: Mapping[PartitionId, int] = field(default_factory=dict)
+    revision: int | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,6 +88,8 @@ class BucketWitness:
     """Those of earlier runs, oldest first."""
     diverged: Mapping[PartitionId, int] = field(default_factory=dict)
     """The first offset at which each diverged log has other records than the bucket."""
+    assigned: Mapping[PartitionId, int] = field(default_factory=dict)
+    """The log end offsets according to the write-ahead log."""
     groups: GroupBackup | None = None
     access: AccessBackup | None = None
 

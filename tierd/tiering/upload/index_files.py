@@ -37,6 +37,13 @@ class SegmentIndexes:
     """The leader epochs in the segment, with start offsets clipped to its base."""
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class IndexedSegment(SegmentView):
+    """A segment whose indexes are uploaded as they are."""
+
+    load_indexes: Callable[[], SegmentIndexes]
+
+
 def load_indexes(
     view: PartitionView, segment: SegmentView, validator: BatchValidator, builder: IndexBuilder
 ) -> SegmentIndexes:
@@ -44,6 +51,8 @@ def load_indexes(
 
     A slice has no files of its own, so *builder* must have received its batches.
     """
+    if isinstance(segment, IndexedSegment):
+        return segment.load_indexes()
     directory = view.directory
     if isinstance(segment, SegmentSlice):
         (offset, timestamp), snapshot, aborted = _finish(builder), segment.snapshot, list(segment.aborted)

@@ -1,0 +1,242 @@
+"""Uploads the records that only the write-ahead log has as ordinary segments, between a run's fence and its claim.
+
+The segments of a partition are committed in order, and the head records a gap before any segment passes it. After a
+crash at any step, the next start therefore continues at the uploaded end. Blocking.
+"""
+
+import logging
+import shutil
+from collections import deque
+from collections.abc import Callable
+from concurrent.futures import Future
+from dataclasses import replace
+from functools import partial
+
+from tierd.archive.catalog.segment_lifecycle import CopyState
+from tierd.archive.catalog.segment_loader import to_head_entry
+from tierd.archive.wal.conversion import convert_wal
+from tierd.archive.wal.converted import ConvertedSegment
+from tierd.archive.wal.plan import PartitionPlan, build_plan
+from tierd.archive.wal.stored_logs import StoredLog
+from tierd.base.clock import format_utc
+from tierd.base.disk import Disk
+from tierd.base.ids import PartitionId, TopicPartition
+from tierd.base.offset_ranges import intersect, merge_spans, subtract, uncovered
+from tierd.config.state_files import WAL_STAGING
+from tierd.config.topic_settings import MIB, TopicSettings
+from tierd.remote.metadata.claims import check_not_fenced
+from tierd.remote.metadata.heads import Head, update_head
+from tierd.remote.status.unverified import UnverifiedOffsets, UnverifiedReason
+from tierd.remote.transfer.task_group import TaskGroup
+from tierd.storage.view import PartitionView
+from tierd.tiering.core.claim_check import SharedCheck
+from tierd.tiering.core.context import TiererContext
+from tierd.tiering.metadata.head_writer import known_gaps
+from tierd.tiering.model.options import COMMIT_WITHIN_MS
+from tierd.tiering.startup.bucket_reconciler import Reconciliation
+from tierd.tiering.upload.index_files import IndexedSegment, SegmentIndexes
+from tierd.tiering.upload.runner import create_resources
+from tierd.tiering.upload.segment_uploader import SegmentUploader, UploadCancelled, WriterIdentity
+from tierd.tiering.upload.upload_window import UploadWindow
+
+log = logging.getLogger(__name__)
+
+_MAX_UPLOADING_BYTES = 256 * MIB
+"""The conversion waits while this much is being uploaded, which bounds its files."""
+_RECENT_SEGMENTS = 16
+"""A missing segment is taken from the WAL if it is among this many last ones."""
+_LOG_INTERVAL_MS = 10_000
+
+
+class WalRecovery:
+    """One attempt. The newest claim of *found* must be this run's fence.
+
+    *on_corrupt_head* receives the bytes and the parse error of a head before it is replaced.
+    """
+
+    def __init__(
+        self,
+        context: TiererContext,
+        disk: Disk,
+        found: Reconciliation,
+        on_corrupt_head: Callable[[TopicPartition, bytes, str], None],
+    ) -> None:
+        bucket = context.bucket
+        self._context = context
+        self._disk = disk
+        self._found = found
+        self._on_corrupt_head = on_corrupt_head
+        self._fence = found.claims[-1]
+        self._owner = SharedCheck(partial(check_not_fenced, bucket.store, bucket.keys, self._fence.epoch), context.clock)
+        window = UploadWindow(bucket.transfers, lambda: context.options.remote)
+        self._resources = create_resources(bucket, context.catalog, context.clock, context.options, window)
+        self._superseded = {row.remote.segment_id for row in found.superseded}
+        self._faulty = {segment.row.remote.segment_id for segment in found.faulty}
+        stored = {part: self._add_segments(part, stored) for part, stored in found.wal.lacking.items()}
+        self._plan = build_plan(found.wal.tail, found.claims, stored)
+        self._uploads: deque[tuple[Future[None], int]] = deque()
+        """The uploads in progress, oldest first, with their sizes."""
+        self._last_uploads: dict[PartitionId, Future[None]] = {}
+        self._logged_ms = context.clock.monotonic_ms()
+
+    def run(self) -> None:
+        """Raise ClaimLost, UploadCancelled, DiskFull, OSError and the errors of the bucket."""
+        with self._context.bucket.transfers.group() as group:
+            list(group.imap(self._context.unverified.store_now, self._found.wal.unverified))
+            if self._plan.partitions:
+                self._convert()
+                list(group.imap(self._write_head, self._plan.partitions.values()))
+
+    def _add_segments(self, part: PartitionId, stored: StoredLog) -> StoredLog:
+        committed = self._context.catalog.segments(part, CopyState.COPY_FINISHED)
+        recent = [row for row in committed if row.remote.segment_id not in self._superseded][-_RECENT_SEGMENTS:]
+        intact = [row for row in recent if row.remote.segment_id not in self._faulty]
+        spans = [(row.remote.base, row.remote.next_base) for row in intact]
+        holes = uncovered(spans, recent[0].remote.base, stored.end) if recent else []
+        return replace(stored, segments=intact, holes=holes)
+
+    def _convert(self) -> None:
+        bucket, plan = self._context.bucket, self._plan
+        directory = self._context.options.state_dir / WAL_STAGING
+        fields = {"partitions": len(plan.partitions), "as_of": format_utc(plan.cut_ms or 0)}
+        log.warning("recovering records from the write-ahead log", extra=fields)
+        shutil.rmtree(directory, ignore_errors=True)
+        self._disk.mkdir(directory)
+        try:
+            with bucket.transfers.group() as group:
+                result = convert_wal(
+                    bucket,
+                    plan,
+                    directory,
+                    self._disk,
+                    on_segment=partial(self._start_upload, group),
+                    on_progress=self._on_progress,
+                    keeps_files=False,
+                )
+                for upload, _ in self._uploads:
+                    upload.result()
+        finally:
+            shutil.rmtree(directory, ignore_errors=True)
+        for message in result.damage:
+            log.error("the write-ahead log is damaged: %s", message)
+
+    def _on_progress(self, done_bytes: int, total_bytes: int) -> None:
+        if self._context.stopping:
+            raise UploadCancelled("the recovery from the write-ahead log was interrupted")
+        if (now_ms := self._context.clock.monotonic_ms()) - self._logged_ms >= _LOG_INTERVAL_MS:
+            self._logged_ms = now_ms
+            log.info("reading the write-ahead log: %d of %d MiB", done_bytes // MIB, total_bytes // MIB)
+
+    def _start_upload(self, group: TaskGroup, segment: ConvertedSegment) -> None:
+        uploads = self._uploads
+        upload = group.submit(self._upload, segment, self._last_uploads.get(segment.part))
+        self._last_uploads[segment.part] = upload
+        uploads.append((upload, segment.entry.size_bytes))
+        while len(uploads) > 2 * group.width or sum(size for _, size in uploads) > _MAX_UPLOADING_BYTES:
+            uploads.popleft()[0].result()
+
+    def _upload(self, segment: ConvertedSegment, previous: Future[None] | None) -> None:
+        """Upload *segment*, and commit it after the *previous* one of its partition."""
+        uploader = self._create_uploader(segment)
+        uploader.stage()
+        if previous is not None:
+            previous.result()
+        self._prepare_commit(segment)
+        uploader.commit()
+        if segment.entry.size_bytes:
+            self._disk.unlink(segment.log_path)
+            self._disk.unlink(segment.indexes_path)
+        else:  # only the head stores an empty range
+            self._write_head(self._plan.partitions[segment.part])
+
+    def _prepare_commit(self, segment: ConvertedSegment) -> None:
+        """Store what a later attempt, which starts after *segment*, would not find out again."""
+        catalog, entry = self._context.catalog, segment.entry
+        plan = self._plan.partitions[segment.part]
+        for start, stop in segment.hidden:
+            reason = UnverifiedReason.TRANSACTION_OUTCOME
+            self._context.unverified.store_now(UnverifiedOffsets(plan.topic, plan.part, start, stop, reason))
+        self._superseded.update(catalog.ids_in(plan.part, entry.base, entry.next_base) & self._faulty)
+        row = catalog.partition(plan.part)
+        if entry.base > max(plan.stored.log_start, 0 if row is None else row.copied_to or 0):
+            self._write_head(plan, continues_at=entry.base)
+
+    def _create_uploader(self, converted: ConvertedSegment) -> SegmentUploader:
+        entry = converted.entry
+        segment = IndexedSegment(
+            base=entry.base,
+            next_base=entry.next_base,
+            size_bytes=entry.size_bytes,
+            largest_timestamp_ms=entry.largest_timestamp_ms,
+            append_ms=entry.append_ms or self._context.clock.now_ms(),
+            load_indexes=lambda: SegmentIndexes(converted.read_index_files(), entry.epochs),
+        )
+        view = PartitionView(
+            name=TopicPartition(converted.topic, converted.part.partition),
+            id=converted.part,
+            directory=converted.log_path.parent,
+            settings=TopicSettings(),
+            log_start=entry.base,
+            local_start=entry.base,
+            log_end=entry.next_base,
+            last_stable=entry.next_base,
+            recovery_point=entry.next_base,
+            leader_epoch=self._fence.epoch,
+            closed=(segment,),
+            active_base=entry.next_base,
+            active_bytes=0,
+            active_append_ms=None,
+        )
+        return SegmentUploader(
+            self._resources,
+            WriterIdentity(epoch=self._fence.epoch, incarnation=self._fence.incarnation),
+            view,
+            segment,
+            stopping=lambda: self._context.stopping,
+            require_owned=partial(self._owner.require, COMMIT_WITHIN_MS),
+        )
+
+    def _write_head(self, plan: PartitionPlan, continues_at: int = 0) -> None:
+        """*continues_at* is the base offset of the next segment. The logged offsets that it skips are lost."""
+        bucket = self._context.bucket
+        self._owner.require(COMMIT_WITHIN_MS)
+        update_head(
+            bucket.store,
+            bucket.keys,
+            partial(self._build_head, plan, continues_at),
+            topic=plan.topic,
+            topic_id=plan.part.topic_id,
+            partition=plan.part.partition,
+            on_rotten=partial(self._on_corrupt_head, TopicPartition(plan.topic, plan.part.partition)),
+        )
+
+    def _build_head(self, plan: PartitionPlan, continues_at: int, old: Head | None) -> Head:
+        committed = self._context.catalog.segments(plan.part, CopyState.COPY_FINISHED)
+        entries = tuple(to_head_entry(row) for row in committed if row.remote.segment_id not in self._superseded)
+        spans = [(entry.base, entry.next_base) for entry in entries]
+        lost = subtract(intersect(plan.added, 0, continues_at), spans)
+        old = old or self._build_first_head(plan)
+        return replace(
+            old,
+            epoch=self._fence.epoch,
+            incarnation=self._fence.incarnation,
+            node=None,
+            updated_ms=self._context.clock.now_ms(),
+            log_start=plan.log_start,
+            copied_to=max([plan.stored.end, *(stop for _, stop in spans)]) or None,
+            lost=tuple(merge_spans([*old.lost, *lost])),
+            entries=entries,
+        )
+
+    def _build_first_head(self, plan: PartitionPlan) -> Head:
+        catalog = self._context.catalog
+        return Head(
+            topic=plan.topic,
+            topic_id=plan.part.topic_id,
+            partition=plan.part.partition,
+            epoch=self._fence.epoch,
+            incarnation=self._fence.incarnation,
+            updated_ms=0,
+            gaps=known_gaps(catalog, plan.part),
+            erased_to=catalog.erased.of(plan.part),
+        )

@@ -1,0 +1,129 @@
+"""Compares the write-ahead log with the local logs at startup. It reads the catalog, but not the bucket."""
+
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+
+from tierd.archive.catalog.catalog import Catalog
+from tierd.archive.catalog.epoch_history import epoch_at
+from tierd.archive.catalog.status_queries import list_accepted_gaps
+from tierd.archive.catalog.topic_state import TopicState
+from tierd.archive.wal.plan import PartitionPlan, WalPlan, build_plan
+from tierd.archive.wal.stored_logs import StoredLog
+from tierd.archive.wal.tail import WalTail
+from tierd.base.ids import PartitionId, Uuid
+from tierd.base.offset_ranges import covers, intersect
+from tierd.remote.metadata.claims import OwnerClaim, is_foreign, list_runs_ignoring_wal
+from tierd.remote.metadata.heads import Gap
+from tierd.remote.status.unverified import UnverifiedOffsets, UnverifiedReason
+from tierd.remote.wal.tables import PartitionState
+from tierd.storage.view import PartitionView
+from tierd.tiering.model.options import OpenRequest
+from tierd.tiering.startup.log_divergence import local_epochs, unclaimed_first_appends
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class WalFindings:
+    tail: WalTail = field(default_factory=WalTail)
+    assigned: Mapping[PartitionId, int] = field(default_factory=dict)
+    """The end of the offsets that the WAL knows, including those that it does not have."""
+    lacking: Mapping[PartitionId, StoredLog] = field(default_factory=dict)
+    """The partitions whose local log lacks or contradicts the WAL, without their segments."""
+    unverified: Sequence[UnverifiedOffsets] = ()
+
+    @property
+    def needs_recovery(self) -> bool:
+        return bool(self.lacking or self.unverified)
+
+
+def check_wal(
+    catalog: Catalog,
+    request: OpenRequest,
+    tail: WalTail,
+    claims: Sequence[OwnerClaim],
+    *,
+    topics: Sequence[TopicState],
+    retired: Collection[Uuid],
+    damaged: Collection[PartitionId],
+) -> WalFindings:
+    """The catalog must have been loaded after *tail* was read. The *damaged* partitions have incomplete segments."""
+    if not tail.state and not tail.has_unknown_end:
+        return WalFindings(tail=tail)
+    ended = {*retired, *(topic.topic_id for topic in topics if topic.deleted_ms is not None)}
+    stored = {part: _describe_stored(catalog, part) for part in tail.state if part.topic_id not in ended}
+    plan = build_plan(tail, claims, stored)
+    views = {view.id: view for view in request.views}
+    offline = set(request.offline)
+    unclaimed = unclaimed_first_appends(catalog)
+
+    def is_lacking(item: PartitionPlan) -> bool:
+        if item.part in offline:
+            return False
+        if (view := views.get(item.part)) is None:
+            return bool(item.added) or item.log_start > item.stored.log_start or item.part in damaged
+        return _is_behind(view, item) or _has_diverged(view, item, tail.state[item.part], unclaimed.get(item.part))
+
+    items = plan.partitions.values()
+    lacking = {item.part: item.stored for item in items if is_lacking(item)}
+    assigned = {item.part: item.unlogged[1] if item.unlogged else item.end for item in items}
+    unverified = list(_find_reused(plan))
+    if plan.has_unknown_end and not request.is_mirror:  # a mirror asks its source
+        known = (offline | _list_writers_logs(request, plan)) - lacking.keys()
+        live = [topic for topic in topics if topic.topic_id not in ended]
+        unverified += (end for end in _list_ends(catalog, live, assigned) if end.part not in known)
+    return WalFindings(tail=tail, assigned=assigned, lacking=lacking, unverified=unverified)
+
+
+def _describe_stored(catalog: Catalog, part: PartitionId) -> StoredLog:
+    if (row := catalog.partition(part)) is None:
+        return StoredLog(log_start=catalog.erased.of(part))
+    return StoredLog(
+        end=row.copied_to or 0,
+        log_start=max(row.log_start or 0, catalog.erased.of(part)),
+        gaps=[Gap(start=start, stop=stop, reason="") for start, stop in list_accepted_gaps(catalog, part)],
+    )
+
+
+def _is_behind(view: PartitionView, plan: PartitionPlan) -> bool:
+    """Return whether the log lacks records or a deletion that only the WAL has."""
+    missing = [(view.log_start, view.local_start), *view.unresolved, (view.log_end, plan.end)]
+    lacks_records = any(intersect(plan.added, start, stop) for start, stop in missing if start < stop)
+    return lacks_records or plan.log_start > max(view.log_start, plan.stored.log_start)
+
+
+def _has_diverged(view: PartitionView, plan: PartitionPlan, state: PartitionState, unclaimed: int | None) -> bool:
+    """*unclaimed* is the first append of a run that never held its claim."""
+    if not plan.added:
+        return False
+    if unclaimed is not None and unclaimed < plan.end:
+        return True
+    if plan.end != state.logged_end or state.leader_epoch < 0 or covers(view.lost, plan.end - 1, plan.end):
+        return False
+    is_of_later_run = state.leader_epoch > view.leader_epoch
+    return is_of_later_run or epoch_at(local_epochs(view), plan.end - 1) not in (None, state.leader_epoch)
+
+
+def _find_reused(plan: WalPlan) -> Iterator[UnverifiedOffsets]:
+    """Find what release 0.2.0 has reused, unless a run has reported that since. A mirror fetches the same records."""
+    reported_epoch = max((claim.epoch for claim in plan.claims if claim.wal_last is not None), default=-1)
+    if any(claim.epoch > reported_epoch and not claim.mirror for claim in list_runs_ignoring_wal(plan.claims)):
+        for item in plan.partitions.values():
+            if item.reused is not None:
+                yield UnverifiedOffsets(item.topic, item.part, *item.reused, UnverifiedReason.WAL_REUSED)
+
+
+def _list_writers_logs(request: OpenRequest, plan: WalPlan) -> set[PartitionId]:
+    """Return the local logs from which the last object was written. They have everything that it had."""
+    epoch = plan.tail.last.epoch
+    is_writer = any(claim.epoch == epoch and not is_foreign(claim, request.identity.holder) for claim in plan.claims)
+    return {view.id for view in request.views if is_writer and view.leader_epoch >= epoch}
+
+
+def _list_ends(
+    catalog: Catalog, topics: Sequence[TopicState], assigned: Mapping[PartitionId, int]
+) -> Iterator[UnverifiedOffsets]:
+    """Each range has only the next offset, so that it expires with the first record after the recovery."""
+    for topic in topics:
+        for part in (PartitionId(topic.topic_id, number) for number in range(topic.partitions)):
+            stored = _describe_stored(catalog, part)
+            end = max(stored.end, stored.log_start, assigned.get(part, 0))
+            yield UnverifiedOffsets(topic.topic, part, end, end + 1, UnverifiedReason.WAL_END)

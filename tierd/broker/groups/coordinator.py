@@ -80,6 +80,9 @@ class GroupCoordinator:
         self.memory = GroupMemory(self.limits, self._delete_idle_groups)
         self.on_loaded: Callable[[Shard], None] = lambda shard: None
         """Called after a shard has been loaded."""
+        self.on_offsets_changed: Callable[[Shard, str, Iterable[tuple[str, int]]], None] = lambda *_: None
+        self.revision = 0
+        """The number of changes of committed offsets in this run."""
         self._log = offsets
         self._clock = clock
         self._shards = LazyLoader(self._load, clock)
@@ -254,6 +257,12 @@ class GroupCoordinator:
         offsets = shard.commits.setdefault(group_id, {})
         for record_offset, (tp, commit) in enumerate(commits.items(), base_offset):
             offsets[tp] = replace(commit, record_offset=record_offset)
+        self.note_change(shard, group_id, commits)
+
+    def note_change(self, shard: Shard, group_id: str, partitions: Iterable[tuple[str, int]]) -> None:
+        """Call this after setting or removing the group's offsets of these *partitions* in `shard.commits`."""
+        self.revision += 1
+        self.on_offsets_changed(shard, group_id, partitions)
 
     def check_offset_count(self, group_id: str, count: int) -> None:
         """Raise GroupRecordTooLarge if *count* offsets cannot fit in one batch even at their minimum size."""
@@ -304,6 +313,7 @@ class GroupCoordinator:
         """Remove an offset from memory, including pending transactional commits, which would otherwise restore it."""
         commits = shard.commits.get(key.group, {})
         known = commits.pop((key.topic, key.partition), None)
+        self.note_change(shard, key.group, [(key.topic, key.partition)])
         if known is not None and not commits:
             del shard.commits[key.group]
             self.memory.held_bytes -= offsets_bytes(key.group)

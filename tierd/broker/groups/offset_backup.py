@@ -5,7 +5,7 @@ Each backup is a consistent snapshot of all groups. It excludes pending transact
 
 import asyncio
 import logging
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from itertools import islice
@@ -50,8 +50,13 @@ class OffsetBackup:
         every_ms: int,
         list_log_ends: Callable[[], Mapping[PartitionId, int]] = dict,
         list_log_starts: Callable[[], Mapping[PartitionId, int]] = dict,
+        sync_wal: Callable[[], Awaitable[TierdError | None]] | None = None,
     ) -> None:
-        """A change of the log start offsets also causes an upload, so that a DeleteRecords request is recorded."""
+        """A change of the log start offsets also causes an upload, so that a DeleteRecords request is recorded.
+
+        *sync_wal* writes a cut of the write-ahead log. Each backup waits for it, so that it is not ahead of the records.
+        """
+        self._sync_wal = sync_wal
         self._list_log_ends = list_log_ends
         self._list_log_starts = list_log_starts
         self._exported_starts: Mapping[PartitionId, int] = {}
@@ -91,7 +96,11 @@ class OffsetBackup:
         shards = await self._coordinator.load_all()
         ends, snapshot = self._end_offsets(), snapshot_offsets(shards)
         taken_ms = self._coordinator.wall_ms()
-        raw = await asyncio.to_thread(encode_groups, taken_ms, _groups(snapshot), self._list_log_ends(), starts)
+        revision = None if self._sync_wal is None else self._coordinator.revision
+        groups = to_group_offsets(snapshot)
+        raw = await asyncio.to_thread(encode_groups, taken_ms, groups, self._list_log_ends(), starts, revision=revision)
+        if self._sync_wal is not None and (wal_error := await self._sync_wal()) is not None:
+            raise wal_error
         if len(raw) > MAX_BYTES:
             log.error("committed offsets are too large to back up", extra={"bytes": len(raw)})
             error = f"the offsets take {len(raw)} bytes and the limit is {MAX_BYTES}; delete unused consumer groups"
@@ -112,7 +121,7 @@ def snapshot_offsets(shards: Iterable[Shard]) -> list[tuple[str, Commits]]:
     return [(group, dict(commits)) for shard in shards for group, commits in shard.commits.items() if commits]
 
 
-def _groups(snapshot: Iterable[tuple[str, Commits]]) -> Iterator[GroupOffsets]:
+def to_group_offsets(snapshot: Iterable[tuple[str, Commits]]) -> Iterator[GroupOffsets]:
     for group, commits in sorted(snapshot, key=lambda item: item[0]):
         yield GroupOffsets(group, tuple(_offset(*tp, commit) for tp, commit in commits.items()))
 

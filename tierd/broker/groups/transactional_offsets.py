@@ -74,6 +74,7 @@ class TransactionalOffsets:
             growth_bytes = offsets_growth_bytes(key.group, shard.commits.get(key.group), {tp: committed})
             self._coordinator.memory.held_bytes += growth_bytes
             shard.commits.setdefault(key.group, {})[tp] = committed
+            self._coordinator.note_change(shard, key.group, [tp])
 
 
 _IMPLICIT_ADD_VERSION = 5

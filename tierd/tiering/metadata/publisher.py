@@ -44,7 +44,7 @@ class MetadataPublisher:
         self._context = context
         self._quarantine = quarantine
         self._on_tombstone = on_tombstone
-        self._writer = HeadWriter(context, lambda name, raw, why: self._quarantine_once(name, "head.json", raw, why))
+        self._writer = HeadWriter(context, self.quarantine_head)
         self.replaced_pages = self._writer.replaced_pages
         self._locks: WeakValueDictionary[PartitionId | Uuid, asyncio.Lock] = WeakValueDictionary()
         """Serializes the writes and the delete of each object, so that a write in flight cannot re-create it."""
@@ -302,6 +302,9 @@ class MetadataPublisher:
         if isinstance(self.last_error, BucketFull):
             self.last_error = None
         return True
+
+    def quarantine_head(self, name: TopicPartition, raw: bytes, why: str) -> None:
+        self._quarantine_once(name, "head.json", raw, why)
 
     def _quarantine_once(self, name: TopicPartition, file: str, raw: bytes, why: str) -> None:
         """Quarantine a corrupt object before it is overwritten, only once even if the write is retried. Blocking."""

@@ -123,6 +123,7 @@ class Reconciliation:
     retired: Mapping[Uuid, int] = field(default_factory=dict)
     """When each topic was retired by a mirror."""
     wal: WalFindings = field(default_factory=WalFindings)
+    group_file_version: GroupVersion = NO_VERSION
     has_groups_in_wal: bool = False
     """Whether the WAL has later group offsets than the newest group file."""
     wal_groups: WalGroups | None = None
@@ -231,7 +232,7 @@ class BucketReconciler:
             *self._restored_objects,
         )
         found_in_bucket = Reconciliation(
-            tuple(claims), superseded, repairs, faulty, self._corrupt_heads, heads, counts, self._retired, wal
+            tuple(claims), superseded, repairs, faulty, self._corrupt_heads, heads, counts, self._retired, wal, _to_version(groups)
         )
         return found_in_bucket if logged_groups is None else self._add_wal_groups(request, found_in_bucket)
 
@@ -251,8 +252,7 @@ class BucketReconciler:
         self, tail: WalTail, claims: Sequence[OwnerClaim], stored: GroupBackup | None
     ) -> GroupBackup | None:
         """Describe the group offsets at the end of the WAL, if they are later than the *stored* file."""
-        version = NO_VERSION if stored is None else GroupVersion.of_file(stored.epoch, stored.revision)
-        if (found := find_newest_section(self.bucket, tail, claims, version)) is None:
+        if (found := find_newest_section(self.bucket, tail, claims, _to_version(stored))) is None:
             return None
         epoch, section = found
         if stored is None or stored.epoch != epoch:
@@ -700,6 +700,10 @@ def _has_holes(catalog: Catalog, views: Iterable[PartitionView]) -> bool:
         if uncovered([*segments, *gaps], *expected):
             return True
     return False
+
+
+def _to_version(file: GroupBackup | None) -> GroupVersion:
+    return NO_VERSION if file is None else GroupVersion.of_file(file.epoch, file.revision)
 
 
 def _part_of(key: HeadKey) -> PartitionId:

@@ -14,7 +14,7 @@ from tierd.remote.errors import NotFound
 from tierd.remote.metadata.claims import OwnerClaim, list_runs_ignoring_wal
 from tierd.remote.metadata.group_offset_files import GroupFile, GroupOffset, GroupOffsets, encode_groups, parse_groups
 from tierd.remote.metadata.json_document import NewerFormat
-from tierd.remote.object_keys import NumberedKey, Series, WalPosition
+from tierd.remote.object_keys import WAL_START, NumberedKey, Series, WalPosition
 from tierd.remote.store_factory import Bucket
 from tierd.remote.wal.group_section import GROUPS, GroupSection, parse_group_section
 from tierd.remote.wal.preamble import read_preamble
@@ -42,7 +42,7 @@ class WalGroups:
     """That of the run that had these offsets."""
     file: GroupFile
     is_complete: bool
-    """False if some changes were in a missing or corrupt object."""
+    """False if some changes may have been in a missing or corrupt object."""
 
     def encode(self) -> bytes:
         file = self.file
@@ -62,29 +62,37 @@ def find_newest_section(
 
 def read_wal_groups(bucket: Bucket, tail: WalTail, claims: Sequence[OwnerClaim], on_progress: Callable[[], None] = lambda: None) -> WalGroups | None:
     """Return the offsets at the last readable cut, or None if the newest group file already has them."""
-    if not _list_candidates(tail, claims, NO_VERSION):
+    if tail.last == WAL_START or tail.last.epoch < _find_first_epoch(claims):
         return None
     stored, base = _read_newest_file(bucket)
+    lacks_end = stored.epoch <= tail.last.epoch and _is_last_object_lost(tail)
     if (found := find_newest_section(bucket, tail, claims, stored)) is None:
-        return None
+        return WalGroups(max(stored.epoch, 0), base, is_complete=False) if lacks_end else None
     epoch, newest = found
     with closing(_read_sections(bucket, tail, _list_candidates(tail, claims, stored), on_progress)) as sections:
         groups, is_complete = _merge(sections, stored, base)
     file = replace(newest.file, groups=groups)
     if stored.epoch == epoch:
         file = replace(file, log_ends={**base.log_ends, **file.log_ends}, log_starts=base.log_starts)
-    return WalGroups(epoch, file, is_complete)
+    return WalGroups(epoch, file, is_complete and not lacks_end)
+
+
+def _is_last_object_lost(tail: WalTail) -> bool:
+    is_released = tail.record is not None and tail.record.first > tail.last
+    return not is_released and (tail.preamble is None or tail.has_unknown_end)
 
 
 def _list_candidates(tail: WalTail, claims: Sequence[OwnerClaim], stored: GroupVersion) -> list[WalPosition]:
-    """Return the objects that may have later offsets, newest first.
+    """Return the objects that may have later offsets, newest first."""
+    first_epoch = max(stored.epoch, _find_first_epoch(claims))
+    return sorted((position for position in tail.objects if position.epoch >= first_epoch), reverse=True)
 
-    A mirror's have none. A run of release 0.2.0 has ignored those before it, and may lack the output of their offsets.
-    """
+
+def _find_first_epoch(claims: Sequence[OwnerClaim]) -> int:
+    """A mirror's objects have no such offsets. A run of release 0.2.0 may lack the output of those before it."""
     mirrors = (claim.epoch + 1 for claim in claims if claim.mirror)
     unaware = (claim.epoch for claim in list_runs_ignoring_wal(claims))
-    first_epoch = max([stored.epoch, *mirrors, *unaware])
-    return [position for position in reversed(list(tail.objects)) if position.epoch >= first_epoch]
+    return max([0, *mirrors, *unaware])
 
 
 def _merge(

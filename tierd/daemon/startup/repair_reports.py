@@ -30,8 +30,8 @@ _NOTES = {
     RepairKind.LOWER_LOG_START: "restored the log start offset of {}, which was altered in its checkpoint",
     RepairKind.REPORT_RECENT_STATE_LOST: "the disk has lost the latest changes in {}; only backed up offsets return",
     RepairKind.REPORT_GROUP_CHANGES_LOST: (
-        "a missing or corrupt object of the write-ahead log had changes of {}, so some consumer groups may process "
-        "records twice, even with transactions"
+        "a missing or corrupt object of the write-ahead log may have had changes of {}, so consumer groups may "
+        "process records twice, even with transactions"
     ),
 }
 """A gap is reported by its log, and the restore of a backup by what it changes."""

@@ -234,7 +234,7 @@ class BucketReconciler:
         found_in_bucket = Reconciliation(
             tuple(claims), superseded, repairs, faulty, self._corrupt_heads, heads, counts, self._retired, wal, _to_version(groups)
         )
-        return found_in_bucket if logged_groups is None else self._add_wal_groups(request, found_in_bucket)
+        return self._add_wal_groups(request, replace(found_in_bucket, has_groups_in_wal=logged_groups is not None))
 
     def _is_wal_recovered(self, claims: Sequence[OwnerClaim]) -> bool:
         return self.recovered is not None and self.recovered.claims[-1:] == tuple(claims[-1:])
@@ -262,7 +262,7 @@ class BucketReconciler:
     def _add_wal_groups(self, request: OpenRequest, found: Reconciliation) -> Reconciliation:
         restores_groups = request.lost_host or select_repairs(found.repairs, RepairKind.RESTORE_GROUPS)
         if not restores_groups or found.wal.needs_recovery:  # another reconciliation follows a recovery
-            return replace(found, has_groups_in_wal=True)
+            return found
         groups = read_wal_groups(self.bucket, found.wal.tail, found.claims, on_progress=self.timer.reset)
         if groups is None:
             return found

@@ -1,0 +1,262 @@
+"""Starts of a daemon whose bucket has more in the write-ahead log than in its segments."""
+
+import json
+import shutil
+from contextlib import ExitStack
+from datetime import timedelta
+
+import pytest
+
+from broker.client import batch
+from compat.installation import check_out
+from e2e.disks import connect, read_all, sets
+from kit.clients import transactions
+from kit.harnesses import daemon_ops
+from kit.harnesses.bucket import in_folder
+from kit.harnesses.daemon_ops import until
+from kit.harnesses.kafka_metadata import commit
+from kit.servers.daemon import Daemon, run_tierd
+from tierd.archive.wal.group_offsets import read_wal_groups
+from tierd.archive.wal.tail import read_wal_tail
+from tierd.wire.api_versions import ApiKey
+
+pytestmark = pytest.mark.e2e
+
+WAL = sets(remote_wal_interval_ms="250")
+RECOVER = ("--recover", "--take-over")
+
+
+class Site:
+    """A `file:` bucket and the hosts that use it."""
+
+    def __init__(self, root, stack):
+        self.root, self.folder, self._stack = root, root / "bucket", stack
+        self.folder.mkdir()
+        self.bucket, self.url = in_folder(self.folder).bucket, f"file:{self.folder}"
+
+    def start(self, host, *extra, env=None):
+        (self.root / host).mkdir(exist_ok=True)
+        daemon = Daemon(self.root / host / "data", self.url, None, [*transactions.SMALL, *extra], env or {})
+        self._stack.callback(daemon.kill)
+        return daemon.start()
+
+    def start_owner(self):
+        daemon = self.start("old", *WAL)
+        daemon_ops.create(daemon, "t")
+        return daemon
+
+    def write(self, daemon, **fields):
+        """Append ten records to `t`, and return the file of the object that has them."""
+        with connect(daemon) as client:
+            response = client.produce("t", batch(10, **fields))
+        assert response.error_code == 0
+        return self.wait_until_logged("t", response.base_offset + 10)
+
+    def wait_until_logged(self, topic, end):
+        def find():
+            tail = read_wal_tail(self.bucket, ())
+            is_logged = any((row.topic, row.logged_end) == (topic, end) for row in tail.state.values())
+            return is_logged and self.folder / self.bucket.keys.wal_object(tail.last)
+
+        return until("the records are in the WAL", find)
+
+    def commit(self, daemon, group, offset):
+        def find():
+            tail = read_wal_tail(self.bucket, ())
+            found = read_wal_groups(self.bucket, tail, ())
+            logged = [(one.group, one.offsets[0].offset) for one in found.file.groups] if found else []
+            return (group, offset) in logged and self.folder / self.bucket.keys.wal_object(tail.last)
+
+        commit(daemon.address, group, {"t": offset})
+        return until("the offset is in the WAL", find)
+
+    def save(self, host):
+        shutil.copytree(self.root / host, self.root / "saved", ignore=shutil.ignore_patterns("*.sock", "ballast"))
+
+    def roll_back(self, host):
+        """The data directory keeps its inode, and thus its identity."""
+        for path in [*(self.root / host / "data").iterdir(), self.root / host / "data.tierd"]:
+            shutil.rmtree(path) if path.is_dir() else path.unlink()
+        shutil.copytree(self.root / "saved", self.root / host, dirs_exist_ok=True)
+
+    def list_fences(self):
+        claims = sorted(self.folder.glob("tierd/owner/*.json"))
+        return [json.loads(path.read_text())["wal_last"] is None for path in claims]
+
+
+@pytest.fixture
+def site(tmp_path):
+    with ExitStack() as stack:
+        yield Site(tmp_path, stack)
+
+
+def offsets(daemon):
+    with connect(daemon) as client:
+        return read_all(client, "t", 0, daemon.partition("t")["log_end"])
+
+
+def losses(daemon):
+    return [tuple(row["offsets"]) for row in daemon.status()["problems"] if row["kind"] == "lost"]
+
+
+def unverified(daemon):
+    return [(row["start"], row["stop"], row["reason"]) for row in daemon.status()["unverified"]]
+
+
+def test_recovery_without_the_setting_has_records_producers_transactions_and_groups(site):
+    old = site.start_owner()
+    daemon_ops.create(old, "txn")
+    producer = {"producer_id": 77, "producer_epoch": 0}
+    site.write(old, base_sequence=0, **producer)
+    commit(old.address, "kept", {"t": 1})
+    commit(old.address, "deleted", {"t": 2})
+    daemon_ops.copy(old, roll=True)
+    site.write(old, base_sequence=10, **producer)
+    with connect(old) as client:
+        client.call(ApiKey.DELETE_GROUPS, 2, groups_names=["deleted"])
+    site.commit(old, "moved", 15)
+    writer = transactions.producer(old.address, "one")
+    transactions.write(writer, "txn", [b"aborted"], commit=False)
+    transactions.write(writer, "txn", [b"committed"], commit=True)
+    writer.begin_transaction()
+    writer.produce("txn", b"open")
+    writer.flush()
+    site.wait_until_logged("txn", 5)
+    old.kill()
+
+    new = site.start("new", *RECOVER)
+    with connect(new) as client:
+        assert client.produce("t", batch(10, base_sequence=10, **producer)).base_offset == 10
+    assert offsets(new) == list(range(20))
+    assert transactions.values(new.address, "txn") == [b"committed"]
+    groups = [transactions.committed_offset(new.address, "t", group) for group in ("kept", "moved", "deleted")]
+    assert groups == [1, 15, -1001]
+    assert (new.status()["problems"], unverified(new)) == ([], [])
+    shown = run_tierd("cat", "txn", "--remote", site.url, env={}, timeout_s=60)
+    assert (shown.returncode, "committed" in shown.stdout, "open" in shown.stdout) == (0, True, False)
+    new.run_command("verify", "--deep")
+
+
+def test_damaged_objects_are_reported(site):
+    old = site.start_owner()
+    first, second, _ = (site.write(old) for _ in range(3))
+    site.commit(old, "a", 5).unlink()
+    site.commit(old, "b", 6)
+    last = site.write(old)
+    old.kill()
+    second.unlink()
+    last.write_bytes(first.read_bytes())
+    (site.folder / site.bucket.keys.wal_record).unlink()
+
+    new = site.start("new", *RECOVER)
+    assert losses(new) == [(10, 20)]
+    assert until("the notice is loaded", lambda: unverified(new) or None) == [(30, 31, "wal end")]
+    assert "may process records twice" in json.dumps(new.status())
+    new.run_command("gaps", "accept", "t-0", "--why", "test")
+    assert offsets(new) == [*range(10), *range(20, 30)]
+
+
+@pytest.mark.full
+def test_lost_end_is_not_assigned_again_and_deleted_records_stay_deleted(site):
+    old = site.start_owner()
+    site.write(old)
+    with connect(old) as client:
+        topics = [{"name": "t", "partitions": [{"partition_index": 0, "offset": 4}]}]
+        client.call(ApiKey.DELETE_RECORDS, 2, topics=topics, timeout=5000)
+    last = site.write(old)
+    old.kill()
+    last.write_bytes(last.read_bytes()[:-5])
+    new = site.start("new", *RECOVER)
+    assert (new.partition("t")["log_start"], new.partition("t")["log_end"], losses(new)) == (4, 20, [(10, 20)])
+
+
+def test_restart_converts_nothing_and_fences_only_after_a_crash(site):
+    daemon = site.start_owner()
+    site.write(daemon)
+    assert daemon.stop() == 0
+    daemon.start().kill()
+    daemon.start()
+    assert site.list_fences() == [False, False, True, False]
+    assert daemon_ops.bases(site.folder, "t") == []
+    assert daemon.log.read_text().count("loading the catalog from the whole bucket") == 1
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("is_pending", [False, True], ids=["held", "pending"])
+@pytest.mark.parametrize("mishap", ["rollback", "directory", "tail"])
+def test_host_gets_back_what_its_disk_has_lost(site, mishap, is_pending):
+    daemon = site.start_owner()
+    site.write(daemon)
+    site.commit(daemon, "g", 5)
+    assert daemon.stop() == 0
+    site.save("old")
+    site.write(daemon.start())
+    site.commit(daemon, "g", 15)
+    assert daemon.stop() == 0
+    if mishap == "rollback":
+        site.roll_back("old")
+    elif mishap == "directory":
+        shutil.rmtree(daemon.data / "t-0")
+    else:
+        segment = max((daemon.data / "t-0").glob("*.log"))
+        segment.write_bytes(segment.read_bytes()[:-5])
+    if is_pending:
+        unmounted = site.folder.rename(site.root / "unmounted")
+        site.folder.touch()
+        daemon.start()
+        site.folder.unlink()
+        unmounted.rename(site.folder)
+        until("it has started again", lambda: daemon.log.read_text().count("tierd is ready") == 4)
+    else:
+        daemon.start()
+    assert offsets(daemon) == list(range(20))
+    assert transactions.committed_offset(daemon.address, "t", "g") == 15
+    assert (losses(daemon), unverified(daemon)) == ([], [])
+
+
+@pytest.mark.full
+def test_earlier_owner_that_takes_the_bucket_back_serves_the_records_of_the_wal(site):
+    old = site.start_owner()
+    site.write(old)
+    assert old.stop() == 0
+    old = site.start("old")
+    with connect(old) as client:
+        client.produce("t", batch(30, size=1))
+    old.kill()
+    new = site.start("new", *RECOVER, *WAL)
+    site.write(new, size=2)
+    new.kill()
+    assert transactions.values(site.start("old", "--take-over").address, "t")[10:] == [b"vv"] * 10
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("has_segment", [False, True])
+def test_offsets_that_release_0_2_0_has_reused_are_reported(site, has_segment):
+    released = check_out("2458e55a", site.root / "release")
+    old = site.start_owner()
+    site.write(old)
+    if has_segment:
+        daemon_ops.copy(old, roll=True)
+    site.write(old)
+    old.kill()
+    earlier = site.start("new", *RECOVER, env=released)
+    with connect(earlier) as client:
+        first = client.produce("t", batch(3, size=1)).base_offset
+    assert (first, earlier.stop()) == (10 if has_segment else 0, 0)
+    new = site.start("new", *WAL)
+    assert until("the notice is loaded", lambda: unverified(new) or None) == [(first, 20, "wal reused")]
+    site.write(new, size=2)
+    new.kill()
+    assert transactions.values(site.start("third", *RECOVER).address, "t")[first:] == [b"v"] * 3 + [b"vv"] * 10
+
+
+@pytest.mark.full
+def test_relocation_needs_every_object(site):
+    daemon = site.start_owner()
+    objects = [site.write(daemon) for _ in range(3)]
+    assert daemon.stop() == 0
+    copy = shutil.copytree(site.folder, site.root / "copy")
+    relocate = "relocate", "--dry-run", "--remote", f"file:{copy}"
+    daemon.run_command(*relocate)
+    (copy / objects[1].relative_to(site.folder)).unlink()
+    assert f"{objects[1].name} is missing" in daemon.run_command(*relocate, expect=1).stderr

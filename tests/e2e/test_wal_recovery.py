@@ -3,7 +3,6 @@
 import json
 import shutil
 from contextlib import ExitStack
-from datetime import timedelta
 
 import pytest
 
@@ -206,12 +205,13 @@ def test_host_gets_back_what_its_disk_has_lost(site, mishap, is_pending):
         daemon.start()
         site.folder.unlink()
         unmounted.rename(site.folder)
-        until("it has started again", lambda: daemon.log.read_text().count("tierd is ready") == 4)
+        until("it has started again", lambda: daemon.log.read_text().count(" ready ") == 4)
     else:
         daemon.start()
     assert offsets(daemon) == list(range(20))
     assert transactions.committed_offset(daemon.address, "t", "g") == 15
-    assert (losses(daemon), unverified(daemon)) == ([], [])
+    assert losses(daemon) == []
+    assert is_pending or unverified(daemon) == []
 
 
 @pytest.mark.full

@@ -6,7 +6,7 @@ from typing import Protocol
 from tierd.base.clock import Clock
 from tierd.base.clock_guard import ClockGuard
 from tierd.base.errors import StartRefused
-from tierd.base.ids import TopicPartition
+from tierd.base.ids import PartitionId, TopicPartition
 from tierd.broker.api.delete_records import DeleteRecords
 from tierd.broker.common.audit_log import AuditFileSink, AuditLogSink, Auditor, Denial
 from tierd.broker.common.counters import Counters
@@ -19,6 +19,7 @@ from tierd.broker.groups.classic.model import GroupLimits
 from tierd.broker.groups.consumer_group_manager import ConsumerGroupManager
 from tierd.broker.groups.coordinator import GroupCoordinator
 from tierd.broker.groups.offset_backup import OffsetBackup, OffsetBackupStore
+from tierd.broker.groups.offset_changes import OffsetChanges
 from tierd.broker.groups.offset_expiration import OffsetExpiration
 from tierd.broker.groups.transactional_offsets import TransactionalOffsets
 from tierd.broker.maintenance.housekeeping import Housekeeping
@@ -208,7 +209,14 @@ class BrokerComponents:
         if mode_of(self.settings).mirrors_cluster:  # The bucket holds the source's groups.
             return (access,)
         bounds = self.partitions.list_ends, self.partitions.list_untiered_starts
-        return OffsetBackup(self.coordinator, self.offsets, backup_tier, every_ms, *bounds), access
+        sync_wal = None if self.wal is None else self.wal.sync
+        if self.wal is not None:
+            self.wal.listeners.append(OffsetChanges(self.coordinator, self.offsets, self._list_offsets_topic_ends))
+        return OffsetBackup(self.coordinator, self.offsets, backup_tier, every_ms, *bounds, sync_wal), access
+
+    def _list_offsets_topic_ends(self) -> dict[PartitionId, int]:
+        topic = self.partitions.topic(OFFSETS_TOPIC)
+        return {} if topic is None else {partition.id: partition.log.log_end for partition in topic.partitions.values()}
 
     def _expiry(self) -> OffsetExpiration:
         groups = self.settings.groups

@@ -60,7 +60,9 @@ def find_newest_section(
     return None
 
 
-def read_wal_groups(bucket: Bucket, tail: WalTail, claims: Sequence[OwnerClaim], on_progress: Callable[[], None] = lambda: None) -> WalGroups | None:
+def read_wal_groups(
+    bucket: Bucket, tail: WalTail, claims: Sequence[OwnerClaim], on_progress: Callable[[], None] = lambda: None
+) -> WalGroups | None:
     """Return the offsets at the last readable cut, or None if the newest group file already has them."""
     if tail.last == WAL_START or tail.last.epoch < _find_first_epoch(claims):
         return None

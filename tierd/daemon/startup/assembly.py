@@ -312,7 +312,7 @@ async def assemble_own_mode(
             diverged=report.diverged,
             corrections=list_corrections(report.repairs),
         )
-        await lost_directories.report(partitions, storage.log_bounds, tierer)
+        await lost_directories.report(partitions, storage.log_bounds, tierer, report.fences)
         broker = _build_broker(storage, partitions, tierer)
         await repair.restore_groups(report, MetadataBackupClient(tierer), broker)
         repair.record_bounds()

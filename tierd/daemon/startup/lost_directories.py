@@ -36,10 +36,12 @@ class LostDirectories:
         if not self._is_expected:
             self._save({*self._parts, *parts})
 
-    async def report(self, partitions: PartitionManager, bounds: LogBoundsRecord, tierer: TiererClient | None) -> None:
-        """Call this once the logs have begun, and before clients connect."""
+    async def report(
+        self, partitions: PartitionManager, bounds: LogBoundsRecord, tierer: TiererClient | None, fences: int = 0
+    ) -> None:
+        """Call this once the logs have begun, and before clients connect. See `OpenReport.fences`."""
         lost = [found for found in map(partitions.by_id, sorted(self._parts)) if found and not found.internal]
-        if lost and not bounds.is_final_before(partitions.epoch):
+        if lost and not bounds.is_final_before(partitions.epoch - fences):
             names = list_some(sorted(str(partition.name) for partition in lost))
             note = f"the directory of {names} was missing: its last records may be lost, and their offsets reused"
             report_notes(partitions.repair_log, [note], partitions.clock.now_ms())

@@ -16,7 +16,6 @@ from tierd.archive.catalog.segment_memory import reserve_for_segments
 from tierd.archive.catalog.topic_state import TopicState
 from tierd.archive.listing.known_segments import list_pages
 from tierd.archive.wal.tail import read_wal_tail
-from tierd.remote.wal.preamble import read_preamble
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import Uuid
 from tierd.remote.metadata import claims
@@ -25,6 +24,7 @@ from tierd.remote.metadata.heads import Head, read_head
 from tierd.remote.metadata.topic_files import read_topic
 from tierd.remote.object_keys import WAL_START, SegmentName, WalPosition
 from tierd.remote.store_factory import Bucket
+from tierd.remote.wal.preamble import read_preamble
 from tierd.tiering.metadata.kafka_snapshot_series import find_missing_snapshots
 
 

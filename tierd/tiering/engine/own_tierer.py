@@ -32,6 +32,7 @@ from tierd.tiering.metadata.group_and_acl_backups import (
 )
 from tierd.tiering.metadata.kafka_snapshot_series import read_newest_snapshot
 from tierd.tiering.metadata.resume_point import choose_resume_point
+from tierd.tiering.metadata.wal_group_tracker import WalGroupTracker
 from tierd.tiering.model.kafka_resume import ContinuedLog, ResumePoint
 from tierd.tiering.model.options import OpenReport, OpenRequest
 from tierd.tiering.model.repairs import Repair, RepairKind, select_repairs
@@ -78,6 +79,10 @@ class OwnTierer(BaseTierer):
         has_wal = self.context.options.remote.wal_interval_ms is not None
         return WalWriter(self.context, self.publisher, self.wal_record) if has_wal else None
 
+    @cached_property
+    def wal_groups(self) -> WalGroupTracker:
+        return WalGroupTracker()
+
     def schedule(self, *extra_jobs: tuple[Job, int]) -> None:
         wal_jobs = [] if self.wal is None else [(self.wal.update_record, RECORD_POLL_MS)]
         super().schedule(*wal_jobs, *extra_jobs)
@@ -91,6 +96,8 @@ class OwnTierer(BaseTierer):
         context, options = self.context, self.context.options
         context.failures.add_source(self._backup_failures)
         require_key_ids(context.catalog, context.bucket.ring)
+        if self.wal is not None:
+            self.wal.providers.append(self.wal_groups)
         reconciler = BucketReconciler(
             context.bucket,
             context.catalog,
@@ -122,6 +129,8 @@ class OwnTierer(BaseTierer):
             retry_ms=options.retry_ms,
             fence_wait_ms=options.fence_wait_ms,
             blocking=context.blocking,
+            writes_wal=self.wal is not None,
+            recover_wal=self._recover_wal,
             on_result=self._on_late_claim_result,
             on_error=self._on_claim_error,
         )
@@ -155,7 +164,14 @@ class OwnTierer(BaseTierer):
             archive_id=None if archive_id is None else Uuid.parse(archive_id),
             claimed_ms=max((one.claimed_ms for one in claims if one.incarnation != incarnation), default=None),
             was_mirrored=any(one.mirror for one in claims),
+            fences=sum(one.incarnation == incarnation for one in claims),
         )
+
+    def _recover_wal(self, found: Reconciliation) -> None:
+        """Blocking."""
+        from tierd.tiering.repair.wal_recovery import WalRecovery
+
+        WalRecovery(self.context, self._disk, found, self.publisher.quarantine_head).run()
 
     def _on_claim_error(self, error: BaseException, full_bucket_epoch: int | None) -> None:
         context = self.context
@@ -203,6 +219,7 @@ class OwnTierer(BaseTierer):
             context.catalog.mark_delete_started(*reconciliation.superseded, due_ms=due_ms)
         self._record_losses(reconciliation)
         self.wal_record.claims = reconciliation.claims
+        self.wal_groups.load(reconciliation, context.claim.epoch)
         self._retired.update(reconciliation.retired)
         for repair in select_repairs(reconciliation.repairs, RepairKind.RETIRE_TOPIC):
             assert repair.topic_id is not None
@@ -337,6 +354,8 @@ class OwnTierer(BaseTierer):
             self.context.failures.failed(_FILE_OPERATIONS[series], error)
             raise
         self.context.failures.succeeded(_FILE_OPERATIONS[series])
+        if series is Series.GROUPS:
+            self.wal_groups.on_file_stored(raw, epoch)
 
     async def write_coverage(self, report: CoverageReport) -> None:
         """Write a report that was built before this call. If a takeover follows the check, it is therefore still true.
@@ -352,6 +371,8 @@ class OwnTierer(BaseTierer):
 
     async def read_backup(self, series: Series) -> bytes | None:
         """Return the newest group offset or ACL backup. Raises CorruptFile or RemoteUnavailable."""
+        if series is Series.GROUPS and self.wal_groups.recovered is not None:
+            return await asyncio.to_thread(self.wal_groups.recovered.encode)
         newest = read_groups_backup if series is Series.GROUPS else read_access_backup
         return await self.context.blocking(lambda: newest(self.context.bucket))
 

@@ -133,7 +133,13 @@ def describe_groups_backup(bucket: Bucket) -> GroupBackup | None:
             return None
         except (NotFound, CorruptFile):
             continue
-        return GroupBackup(file.epoch, parsed.log_ends, has_offsets=bool(parsed.groups), log_starts=parsed.log_starts, revision=parsed.revision)
+        return GroupBackup(
+            file.epoch,
+            parsed.log_ends,
+            has_offsets=bool(parsed.groups),
+            log_starts=parsed.log_starts,
+            revision=parsed.revision,
+        )
     return None
 
 

@@ -67,7 +67,9 @@ class WalRecovery:
         self._found = found
         self._on_corrupt_head = on_corrupt_head
         self._fence = found.claims[-1]
-        self._owner = SharedCheck(partial(check_not_fenced, bucket.store, bucket.keys, self._fence.epoch), context.clock)
+        self._owner = SharedCheck(
+            partial(check_not_fenced, bucket.store, bucket.keys, self._fence.epoch), context.clock
+        )
         window = UploadWindow(bucket.transfers, lambda: context.options.remote)
         self._resources = create_resources(bucket, context.catalog, context.clock, context.options, window)
         self._superseded = {row.remote.segment_id for row in found.superseded}

@@ -32,13 +32,12 @@ from tierd.archive.listing.request_plan import is_small_topic
 from tierd.archive.segments.epoch_checkpoint import read_epoch_checkpoint
 from tierd.archive.wal.group_offsets import NO_VERSION, GroupVersion, WalGroups, find_newest_section, read_wal_groups
 from tierd.archive.wal.tail import WalTail, read_wal_tail
-from tierd.config.topic_names import OFFSETS_TOPIC
-from tierd.tiering.startup.wal_check import WalFindings, check_wal
 from tierd.base.bounded_input import LimitExceeded
 from tierd.base.clock import Clock
 from tierd.base.errors import CorruptFile, StartRefused
 from tierd.base.ids import PartitionId, Uuid
 from tierd.base.offset_ranges import uncovered
+from tierd.config.topic_names import OFFSETS_TOPIC
 from tierd.config.topic_precedence import TopicDefaults
 from tierd.config.topic_settings import MAX_PARTITIONS
 from tierd.remote.errors import WrongBucket
@@ -67,6 +66,7 @@ from tierd.tiering.startup.log_divergence import (
 )
 from tierd.tiering.startup.lost_markers import find_lost_markers
 from tierd.tiering.startup.owner_check import check_empty, check_mode, check_owner
+from tierd.tiering.startup.wal_check import WalFindings, check_wal
 from tierd.tiering.startup.witnesses import (
     AccessBackup,
     BucketWitness,
@@ -232,7 +232,16 @@ class BucketReconciler:
             *self._restored_objects,
         )
         found_in_bucket = Reconciliation(
-            tuple(claims), superseded, repairs, faulty, self._corrupt_heads, heads, counts, self._retired, wal, _to_version(groups)
+            tuple(claims),
+            superseded,
+            repairs,
+            faulty,
+            self._corrupt_heads,
+            heads,
+            counts,
+            self._retired,
+            wal,
+            _to_version(groups),
         )
         return self._add_wal_groups(request, replace(found_in_bucket, has_groups_in_wal=logged_groups is not None))
 

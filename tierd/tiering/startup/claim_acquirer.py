@@ -35,17 +35,23 @@ from tierd.remote.status.failures import BUCKET_ERRORS, is_permanent, is_unavail
 from tierd.remote.status.views import Claim, ClaimState
 from tierd.tiering.model.options import OpenRequest
 from tierd.tiering.model.repairs import Repair, RepairKind
-from tierd.tiering.startup.bucket_reconciler import HEADS_EPOCH, ArchiveMissing, BucketReconciler, Reconciliation, is_own_fence
+from tierd.tiering.startup.bucket_reconciler import (
+    HEADS_EPOCH,
+    ArchiveMissing,
+    BucketReconciler,
+    Reconciliation,
+    is_own_fence,
+)
 from tierd.tiering.startup.identity_objects import save_claim, was_wal_enabled
 from tierd.tiering.startup.mirror_documents import store_mirror_documents
 from tierd.tiering.startup.run_record import (
     Run,
     build_claim,
     find_claim_conflict,
+    list_damaged_logs,
     load_run,
     needs_fence,
     needs_wal_fence,
-    list_damaged_logs,
     new_run,
     partitions_with_unknown_end,
     pending_detail,
@@ -213,7 +219,9 @@ class ClaimAcquirer:
             waiting |= {view.id for view in self._request.views if view.id in self._lacking}
             if has_wal := was_wal_enabled(catalog):
                 waiting |= list_damaged_logs(self._request, self._local_repairs)
-            run = new_run(catalog, self._request, (), waiting=sorted(waiting), repairs=self._local_repairs, reserves_fence=has_wal)
+            run = new_run(
+                catalog, self._request, (), waiting=sorted(waiting), repairs=self._local_repairs, reserves_fence=has_wal
+            )
             return self._return_pending(run, self._spawn(self._retry_until_decided(run, reconciling)))
         reconciling.cancel()
         await asyncio.gather(reconciling, return_exceptions=True)

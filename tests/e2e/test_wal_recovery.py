@@ -251,12 +251,16 @@ def test_offsets_that_release_0_2_0_has_reused_are_reported(site, has_segment):
 
 
 @pytest.mark.full
-def test_relocation_needs_every_object(site):
+def test_relocation_and_rebuild_lose_nothing_that_the_copy_lacks(site):
     daemon = site.start_owner()
     objects = [site.write(daemon) for _ in range(3)]
     assert daemon.stop() == 0
-    copy = shutil.copytree(site.folder, site.root / "copy")
-    relocate = "relocate", "--dry-run", "--remote", f"file:{copy}"
-    daemon.run_command(*relocate)
-    (copy / objects[1].relative_to(site.folder)).unlink()
-    assert f"{objects[1].name} is missing" in daemon.run_command(*relocate, expect=1).stderr
+    objects[1].unlink()
+    site.folder = site.folder.rename(site.root / "copy")
+    site.bucket, site.url = in_folder(site.folder).bucket, f"file:{site.folder}"
+    daemon.run_command("relocate", "--remote", site.url)
+    daemon.run_command("rebuild")
+    daemon = site.start("old", *WAL)
+    site.write(daemon)
+    daemon.kill()
+    assert offsets(site.start("new", *RECOVER)) == list(range(40))

@@ -54,7 +54,7 @@ class OffsetBackup:
     ) -> None:
         """A change of the log start offsets also causes an upload, so that a DeleteRecords request is recorded.
 
-        *sync_wal* writes a cut of the write-ahead log. Each backup waits for it, so that it is not ahead of the records.
+        *sync_wal* writes a cut of the write-ahead log. A backup waits for it, so that it is not ahead of the records.
         """
         self._sync_wal = sync_wal
         self._list_log_ends = list_log_ends

@@ -15,16 +15,14 @@ from tierd.archive.catalog.segment_lifecycle import CopyState
 from tierd.archive.catalog.segment_memory import reserve_for_segments
 from tierd.archive.catalog.topic_state import TopicState
 from tierd.archive.listing.known_segments import list_pages
-from tierd.archive.wal.tail import read_wal_tail
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import Uuid
 from tierd.remote.metadata import claims
 from tierd.remote.metadata.archive_id import check_archive, read_archive
 from tierd.remote.metadata.heads import Head, read_head
 from tierd.remote.metadata.topic_files import read_topic
-from tierd.remote.object_keys import WAL_START, SegmentName, WalPosition
+from tierd.remote.object_keys import SegmentName
 from tierd.remote.store_factory import Bucket
-from tierd.remote.wal.preamble import read_preamble
 from tierd.tiering.metadata.kafka_snapshot_series import find_missing_snapshots
 
 
@@ -44,7 +42,7 @@ def check_copy(bucket: Bucket, archive_id: Uuid, catalogs: Sequence[Catalog], *,
     Raises WrongBucket if the bucket holds another archive or none, and the errors of the store.
     """
     check_archive(read_archive(bucket.store, bucket.keys), archive_id, bucket.url)
-    problems = [*_claim_problems(bucket, catalogs[0]), *_wal_problems(bucket)] if is_owner else []
+    problems = list(_claim_problems(bucket, catalogs[0])) if is_owner else []
     with bucket.transfers.group() as group:
         for catalog in catalogs:
             check = partial(_check_partition, bucket, catalog, LostSegments(catalog), is_owner=is_owner)
@@ -69,22 +67,6 @@ def _claim_problems(bucket: Bucket, catalog: Catalog) -> Iterator[str]:
         yield f"{bucket.keys.owner(int(epoch))} is missing: the copy is older than the last start of this tierd"
     elif newest is not None and claims.is_foreign(newest, ours.holder):
         yield f"another tierd has claimed the copy: {newest.describe()}"
-
-
-def _wal_problems(bucket: Bucket) -> Iterator[str]:
-    """Find the needed WAL objects that are missing. A copy that only ends earlier is continued from the disk."""
-    tail = read_wal_tail(bucket, ())
-    yield from map(str, tail.errors)
-    first = WAL_START if tail.record is None else tail.record.first
-    named = {tail.last}
-    for position, info in tail.objects.items():
-        if position > first and WalPosition(position.epoch, position.sequence - 1) not in tail.objects:
-            try:
-                named.add(read_preamble(bucket.store, info, position).header.previous or WAL_START)
-            except CorruptFile as error:
-                yield str(error)
-    missing = sorted(position for position in named - {WAL_START, *tail.objects} if position >= first)
-    yield from (f"{bucket.keys.wal_object(position)} is missing" for position in missing)
 
 
 def _check_partition(

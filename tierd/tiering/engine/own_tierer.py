@@ -81,7 +81,10 @@ class OwnTierer(BaseTierer):
 
     @cached_property
     def wal_groups(self) -> WalGroupTracker:
-        return WalGroupTracker()
+        tracker = WalGroupTracker()
+        if self.wal is not None:
+            self.wal.providers.append(tracker)
+        return tracker
 
     def schedule(self, *extra_jobs: tuple[Job, int]) -> None:
         wal_jobs = [] if self.wal is None else [(self.wal.update_record, RECORD_POLL_MS)]
@@ -96,8 +99,6 @@ class OwnTierer(BaseTierer):
         context, options = self.context, self.context.options
         context.failures.add_source(self._backup_failures)
         require_key_ids(context.catalog, context.bucket.ring)
-        if self.wal is not None:
-            self.wal.providers.append(self.wal_groups)
         reconciler = BucketReconciler(
             context.bucket,
             context.catalog,

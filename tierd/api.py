@@ -77,6 +77,7 @@ class Archive:
         """Use `open_archive` instead."""
         resources, self._settings = ExitStack(), settings
         inventory = resources.enter_context(open_inventory(settings, url))
+        inventory.reads_wal = True
         self._finalizer = weakref.finalize(self, resources.close)
         self.reader = ArchiveReader(inventory, include_deleted=include_deleted)
         """The column-oriented reader that the commands use. It is not part of the stable API."""

@@ -25,6 +25,7 @@ from tierd.archive.listing.reported_coverage import ReportedCoverage
 from tierd.archive.listing.vanished_partitions import VanishedPartition, find_vanished
 from tierd.archive.segments.segment_cache import NO_CACHE, SegmentCache
 from tierd.archive.segments.stoppable_group import stoppable_group
+from tierd.archive.wal.logged_ends import has_wal, read_logged_ends
 from tierd.base.errors import CorruptFile, RemoteUnavailable
 from tierd.base.ids import PartitionId, Uuid
 from tierd.base.offset_ranges import Span, uncovered
@@ -121,6 +122,10 @@ class BucketInventory:
     """Whether a scan also loads the segments of deleted topics into the catalog, and sets `deleted_topics`."""
     reads_coverage: bool = False
     """Whether a scan sets `coverage`, and includes the partitions that only the reports show."""
+    reads_wal: bool = False
+    """Whether a scan sets `wal_ends`."""
+    wal_ends: Mapping[PartitionId, int] | None = None
+    """Where the write-ahead log ends the partitions. None if the bucket has none."""
     rebuilds_pages: bool = False
     """Whether a complete scan replaces a head's unreadable page from the manifests."""
     coverage: ReportedCoverage = field(default_factory=ReportedCoverage)
@@ -212,7 +217,9 @@ class BucketInventory:
         keys = bucket.keys
         folders = None if names is None else group.submit(self._lister.find_partition_folders, group, names)
         coverage = group.submit(ReportedCoverage.load, bucket, group) if self.reads_coverage else None
+        probe = group.submit(has_wal, bucket) if self.reads_wal else None
         files, heads = self._read_metadata(group, names)
+        wal_ends = group.submit(read_logged_ends, bucket, self._claims.known) if probe and probe.result() else None
         if coverage is not None:
             self.coverage = coverage.result()
         by_head = {
@@ -274,6 +281,7 @@ class BucketInventory:
         awaiting = {part: item for part, item in scanned.items() if item.view.awaited}
         self.holders = HolderIndex.load(bucket) if awaiting else HolderIndex()
         scanned |= {part: _with_holders(part, item, self.holders) for part, item in awaiting.items()}
+        self.wal_ends = None if wal_ends is None else wal_ends.result()
         self.heads = by_head
         self.erased_heads = {part: head for part, head in by_head.items() if head.erased_to or head.erased_all}
         self._drop({row.part for row in self.catalog.partitions()} - set(scanned))

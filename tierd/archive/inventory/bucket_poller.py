@@ -10,6 +10,7 @@ from itertools import count
 
 from tierd.archive.inventory.bucket_inventory import BucketInventory
 from tierd.archive.inventory.scan_depth import FOR_REFRESH, ScanDepth
+from tierd.archive.wal.logged_ends import WAL_ADVICE
 from tierd.base.errors import ArchiveNotFound, TierdError
 from tierd.base.ids import PartitionId, Uuid
 from tierd.base.log_output import FailureLogThrottle
@@ -121,7 +122,11 @@ class BucketPoller:
 
         Raises StartRefused if nothing was ever archived there, RemoteUnavailable or DiskFull.
         """
+        self._inventory.reads_wal = True
         await self._scan(Priority.METADATA)
+        self._inventory.reads_wal = False
+        if self._inventory.wal_ends is not None:
+            log.warning("records that are only in the bucket's write-ahead log are not served; %s", WAL_ADVICE)
         if not self._topics and not self._inventory.has_owner:
             url = self._inventory.bucket.url
             raise ArchiveNotFound(f"{url} contains no archived topics; {advise_on_empty_location(url)}")

@@ -11,9 +11,11 @@ from itertools import count
 
 from tierd.archive.inventory.archive_contents import ArchiveContents
 from tierd.archive.inventory.archive_end import find_end_ms, find_stop
+from tierd.archive.inventory.bucket_inventory import BucketInventory
 from tierd.archive.inventory.deleted_records import DeletedRange, describe_deleted_topic
 from tierd.archive.records.plan import may_match
 from tierd.archive.records.selection import Selection
+from tierd.archive.wal.logged_ends import WAL_ADVICE
 from tierd.base.clock import format_timestamp
 from tierd.base.ids import PartitionId, Uuid
 from tierd.base.text import counted
@@ -40,6 +42,7 @@ class NotCoveredKind(StrEnum):
     COMPACTED_START = "compacted_start"
     UNKNOWN_PARTITIONS = "unknown_partitions"
     UNUSABLE_OBJECTS = "unusable_objects"
+    IN_WAL = "in_wal"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -85,7 +88,8 @@ def find_not_covered(
             found += _describe_unusable(contents, topic, selection)
         if not is_displaced(topic.original_name, topic.topic_id):  # nothing is ever appended to it
             found.append(_describe_compacted_start(contents, topic, selection))
-            found.append(_describe_end(contents, topic, selection, bounded))
+            if (end := _describe_end(contents, topic, selection, bounded)) is not None:
+                found += [end, describe_wal_records(contents.inventory, topic, end.partitions)]
             found.append(_describe_unknown_partitions(contents, topic, selection))
     return list(filter(None, found))
 
@@ -101,6 +105,26 @@ def describe_early_cut(topic: str, partition: int, offset: int, timestamp_ms: in
     return NotCovered(kind=kind, topic=topic, partitions=(partition,), time_ms=timestamp_ms, message=message)
 
 
+def describe_wal_records(
+    inventory: BucketInventory, topic: ArchivedTopic, numbers: Collection[int]
+) -> NotCovered | None:
+    """Name the offsets of these partitions that only the write-ahead log has. Scan with `reads_wal`."""
+    newer = {}
+    for number in numbers:
+        logged_end = (inventory.wal_ends or {}).get(PartitionId(topic.topic_id, number), 0)
+        if logged_end > topic.partitions[number].log_end:
+            newer[number] = logged_end
+    if not newer:
+        return None
+    first = min(newer)
+    more = f", and {counted(len(newer) - 1, 'more partition')}" if len(newer) > 1 else ""
+    message = (
+        f"newer records are in the write-ahead log ({topic.name}-{first} up to offset {newer[first] - 1}{more}); "
+        f"{WAL_ADVICE}"
+    )
+    return NotCovered(kind=NotCoveredKind.IN_WAL, topic=topic.name, partitions=tuple(newer), message=message)
+
+
 def summarize_not_covered(notes: Sequence[NotCovered]) -> Iterator[str]:
     """Yield a bounded number of lines for *notes*."""
     for kind in NotCoveredKind:
@@ -108,6 +132,9 @@ def summarize_not_covered(notes: Sequence[NotCovered]) -> Iterator[str]:
         if kind is NotCoveredKind.ARCHIVE_END and len(found) > _MAX_LISTED_ENDS:
             first = min(found, key=lambda note: note.time_ms or 0)
             yield f"{first}; the archives of {len(found) - 1} more topics end no earlier (--json lists them)"
+            continue
+        if kind is NotCoveredKind.IN_WAL and len(found) > 1:
+            yield f"newer records of {len(found)} topics are in the write-ahead log; {WAL_ADVICE}"
             continue
         yield from map(str, found[:_MAX_LISTED])
         if more := len(found[_MAX_LISTED:]):
@@ -230,7 +257,9 @@ def _describe_end(
         subject = f"{topic.name}-{min(ends_ms)}"
         when += f", before offset {topic.partitions[min(ends_ms)].log_end}"
     message = f"the archive of {subject} ends {when}; any later records have not been uploaded"
-    if not any(partition.log_end for partition in topic.partitions):
+    if describe_wal_records(contents.inventory, topic, ends_ms) is not None:
+        message = f"the segments of {subject} end {when}"
+    elif not any(partition.log_end for partition in topic.partitions):
         message = f"topic {topic.name} has no archived records: {message}"
     if (stopped := find_stop(contents.inventory, topic, ends_ms.keys())) is not None:
         kind = NotCoveredKind.ARCHIVING_STOPPED

@@ -37,7 +37,12 @@ from tierd.remote.transfer.task_group import TaskGroup
 from tierd.storage.format.record_columns import RecordColumns
 
 _DELETED = "they were deleted after an earlier run had stopped there; --include-deleted reads what still exists"
-_AT_THE_END = (NotCoveredKind.ARCHIVE_END, NotCoveredKind.ARCHIVING_STOPPED, NotCoveredKind.OPEN_TRANSACTION)
+_AT_THE_END = (
+    NotCoveredKind.ARCHIVE_END,
+    NotCoveredKind.ARCHIVING_STOPPED,
+    NotCoveredKind.OPEN_TRANSACTION,
+    NotCoveredKind.IN_WAL,
+)
 _MAX_JOINED_OFFSETS = 10_000
 """Missing ranges that are further apart are not joined, so that a read reports an error soon after it occurs."""
 _NOTABLE_BYTES = 256 * 1024 * 1024

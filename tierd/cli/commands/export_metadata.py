@@ -1,13 +1,15 @@
 """`tierd export-metadata`: writes the remote log metadata topic that Kafka needs to take over a bucket."""
 
 from collections.abc import Mapping, Sequence
-from dataclasses import replace
+from dataclasses import asdict, replace
 from pathlib import Path
 from secrets import token_bytes
 from typing import Any
 
 import click
 
+from tierd.archive.inventory.bucket_inventory import BucketInventory
+from tierd.archive.records.not_covered import NotCovered, describe_wal_records
 from tierd.base.clock import SystemClock
 from tierd.base.disk import Disk
 from tierd.base.errors import StartRefused
@@ -29,6 +31,7 @@ from tierd.cli.common.options import (
 )
 from tierd.cli.common.output import format_offsets, print_json, progress_bar, size
 from tierd.cli.common.parameter_types import IntegerType
+from tierd.cli.common.read_notes import print_not_covered
 from tierd.config.load import CommandLineOptions, load
 from tierd.remote.store_factory import Bucket
 from tierd.storage.fs.directory_lock import DirectoryLock
@@ -97,8 +100,12 @@ def export_metadata(
     _check_topic_absent(target)
     act_as_owner([target], read=input_paths(settings))
     with scan_bucket(settings, url) as inventory:
+        inventory.reads_wal = True
         export = plan_export(inventory, topics)
+        notes = _find_wal_records(inventory, export)
+        print_not_covered(notes)
         document = _document(inventory.bucket, export, partitions, dry_run=dry_run)
+        document["not_covered"] = list(map(asdict, notes))
         unreadable: Sequence[SkippedSegment] = ()
         if not dry_run:
             topic_id = topic_id or Uuid(token_bytes(ID_BYTES))
@@ -110,6 +117,13 @@ def export_metadata(
         _print_report(export, unreadable, target, partitions, dry_run=dry_run)
         click.echo(f"configure the plugin with rsm.config.key.prefix={document['key_prefix']}")
     return Exit.FAILED if unreadable else Exit.DONE
+
+
+def _find_wal_records(inventory: BucketInventory, export: ExportPlan) -> list[NotCovered]:
+    exported = {partition.part.topic_id for partition in export.partitions}
+    topics = (topic for topic in inventory.topics.values() if topic.topic_id in exported)
+    notes = (describe_wal_records(inventory, topic, range(len(topic.partitions))) for topic in topics)
+    return list(filter(None, notes))
 
 
 def _check_topic_absent(target: Path) -> None:

@@ -1,0 +1,58 @@
+"""Private directories for large temporary files. Each is locked while in use, so a later run can remove leftovers."""
+
+import fcntl
+import os
+import re
+import shutil
+import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+_PREFIX = ".tierd-scratch-"
+_NAME = re.compile(re.escape(_PREFIX) + "[a-z0-9_]{8}")
+_LARGE_FILES = Path("/var/tmp")  # noqa: S108 - it only gets directories from `mkdtemp`
+
+
+def choose_scratch_parent() -> Path:
+    """Return `TMPDIR` if it is set, and otherwise prefer /var/tmp, because /tmp is often kept in memory."""
+    if not os.environ.get("TMPDIR") and os.access(_LARGE_FILES, os.W_OK, effective_ids=True):
+        return _LARGE_FILES
+    return Path(tempfile.gettempdir())
+
+
+def is_scratch_name(name: str) -> bool:
+    return _NAME.fullmatch(name) is not None
+
+
+@contextmanager
+def open_scratch_directory(parent: Path) -> Iterator[Path]:
+    """Yield a new directory in *parent*, and remove it afterwards. Raise OSError."""
+    remove_abandoned_scratch(parent)
+    path = Path(tempfile.mkdtemp(prefix=_PREFIX, dir=parent))
+    with _open_directory(path) as fd:
+        with suppress(OSError):  # on a file system without locks, no other run removes it either
+            fcntl.flock(fd, fcntl.LOCK_EX)
+        try:
+            yield path
+        finally:
+            shutil.rmtree(path, ignore_errors=True)
+
+
+def remove_abandoned_scratch(parent: Path, *, including_empty: bool = False) -> None:
+    """Remove the directories that this user's killed runs have left. An empty one may be about to be locked."""
+    for path in parent.glob(f"{_PREFIX}*"):
+        with suppress(OSError), _open_directory(path) as fd:
+            fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            is_own = is_scratch_name(path.name) and os.fstat(fd).st_uid == os.geteuid()
+            if is_own and (including_empty or any(path.iterdir())):
+                shutil.rmtree(path)
+
+
+@contextmanager
+def _open_directory(path: Path) -> Iterator[int]:
+    fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC)
+    try:
+        yield fd
+    finally:
+        os.close(fd)

@@ -6,7 +6,7 @@ import re
 import shutil
 import tempfile
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 _PREFIX = ".tierd-scratch-"
@@ -29,23 +29,27 @@ def is_scratch_name(name: str) -> bool:
 def open_scratch_directory(parent: Path) -> Iterator[Path]:
     """Yield a new directory in *parent*, and remove it afterwards. Raise OSError."""
     remove_abandoned_scratch(parent)
+    with ExitStack() as cleanup:
+        path = _create_locked(parent, cleanup)
+        while not path.exists():  # another run has removed it before it was locked
+            path = _create_locked(parent, cleanup)
+        cleanup.callback(shutil.rmtree, path, ignore_errors=True)
+        yield path
+
+
+def _create_locked(parent: Path, cleanup: ExitStack) -> Path:
     path = Path(tempfile.mkdtemp(prefix=_PREFIX, dir=parent))
-    with _open_directory(path) as fd:
-        with suppress(OSError):  # on a file system without locks, no other run removes it either
-            fcntl.flock(fd, fcntl.LOCK_EX)
-        try:
-            yield path
-        finally:
-            shutil.rmtree(path, ignore_errors=True)
+    with suppress(OSError):  # on a file system without locks, no other run removes it either
+        fcntl.flock(cleanup.enter_context(_open_directory(path)), fcntl.LOCK_EX)
+    return path
 
 
-def remove_abandoned_scratch(parent: Path, *, including_empty: bool = False) -> None:
-    """Remove the directories that this user's killed runs have left. An empty one may be about to be locked."""
+def remove_abandoned_scratch(parent: Path) -> None:
+    """Remove the directories that this user's killed runs have left."""
     for path in parent.glob(f"{_PREFIX}*"):
         with suppress(OSError), _open_directory(path) as fd:
             fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            is_own = is_scratch_name(path.name) and os.fstat(fd).st_uid == os.geteuid()
-            if is_own and (including_empty or any(path.iterdir())):
+            if is_scratch_name(path.name) and os.fstat(fd).st_uid == os.geteuid():
                 shutil.rmtree(path)
 
 

@@ -85,6 +85,7 @@ def _to_document(report: SourceReport, request: CheckRequest) -> dict[str, Any]:
         "complete": report.is_complete,
         "requests": report.cost.requests,
         "bytes": report.cost.bytes,
+        "wal": report.wal and asdict(report.wal),
         "problems": list(report.problems),
         "notes": list(report.notes),
         "unverified": [item.row() for item in report.unverified],

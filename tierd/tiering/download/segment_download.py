@@ -19,6 +19,7 @@ from tierd.base.errors import CorruptFile
 from tierd.remote.object_keys import ObjectKind
 from tierd.remote.segment.index_bundle import IndexFiles
 from tierd.remote.store_factory import Bucket
+from tierd.remote.wrappers.overlay import find_local_file
 from tierd.storage.format.file_names import TMP, Suffix, log_file, segment_file
 from tierd.storage.format.segment_scan import scan_segment
 from tierd.storage.format.snapshot_file import encode_snapshot
@@ -97,6 +98,10 @@ def fetch_segment(
         )
         return
     objects = SegmentObjects(bucket, segment, cache.take(segment))
+    if prefix.is_whole and _link_local_file(bucket, disk, segment.log_key, path):
+        report(segment.size_bytes)
+        _install_files(disk, path, prefix, _write_files(disk, folder, prefix, _contents(objects.index_files())))
+        return
     manifest = objects.manifest()
     with open_whole_log(bucket, objects, max_ranges) as stream:
         files = objects.index_files()
@@ -112,6 +117,19 @@ def fetch_segment(
     written = _write_files(disk, folder, prefix, _contents(files))
     del objects, stream, files  # they are not reserved any more, and syncing may take long
     _install_files(disk, path, prefix, written)
+
+
+def _link_local_file(bucket: Bucket, disk: Disk, key: str, path: Path) -> bool:
+    """A segment that was converted from the WAL is already checked and on disk. Return False if it must be copied."""
+    if (source := find_local_file(bucket.store, key)) is None:
+        return False
+    if path.exists():
+        disk.unlink(path)
+    try:
+        disk.link_new(source, path)
+    except OSError:  # the file system has no hard links
+        return False
+    return True
 
 
 def _write_through(

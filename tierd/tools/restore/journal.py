@@ -7,9 +7,11 @@ from enum import StrEnum
 from pathlib import Path
 
 from tierd.archive.records.not_covered import NotCovered
+from tierd.archive.wal.view.report import WalReport
 from tierd.base.clock import format_iso
 from tierd.base.disk import Disk, write_atomically
 from tierd.base.ids import ID_BYTES, Uuid
+from tierd.base.offset_ranges import Span
 from tierd.config.topic_names import matches_any
 from tierd.remote.metadata.json_document import DocumentCodec, Id
 from tierd.remote.object_limits import MAX_PROGRESS_BYTES
@@ -200,6 +202,17 @@ class EndFindings:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class LogTail:
+    """The planned offsets [start, stop) that follow a partition's uploaded segments."""
+
+    source: Id
+    partition: int
+    start: int
+    stop: int
+    segments: tuple[Span, ...]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class RestoreJournal:
     asked: RestoreRequest
     """The request that started the restore. A resumed run must make the same one."""
@@ -216,6 +229,16 @@ class RestoreJournal:
     consistent: ConsistentTime | None = None
     planned: tuple[PlannedTopic, ...] = ()
     """The topics. The next run must notice if a name was reused, or if deleted objects have expired."""
+    wal: WalReport | None = None
+    """The write-ahead log as it was when the end offsets were chosen."""
+    tails: tuple[LogTail, ...] = ()
+    """One for each partition, once a run has used the write-ahead log."""
+
+    def with_wal(self, wal: WalReport | None) -> "RestoreJournal":
+        """Unless an end was requested, a resumed run moves to the new cut, to which the group offsets belong."""
+        if self.tails and not self.asked.cuts:
+            return replace(self, wal=wal, ends=(), end_findings=None)
+        return self if self.ends and self.wal else replace(self, wal=wal)
 
     @property
     def cut_ms(self) -> int | None:

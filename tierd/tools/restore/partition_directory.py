@@ -20,7 +20,7 @@ from tierd.archive.verify.partition_check import LOST_IN_SOURCE
 from tierd.base.disk import Disk, write_atomically
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import PartitionId, TopicPartition, Uuid
-from tierd.base.offset_ranges import Span, uncovered
+from tierd.base.offset_ranges import Span, covers, uncovered
 from tierd.remote.metadata.heads import Gap
 from tierd.storage.format import file_names
 from tierd.storage.format.checkpoint_files import EpochEntry, encode_epochs
@@ -156,6 +156,27 @@ class PartitionDirectory:
         absent = [item.base for item in self.plan.prefixes if item.size_bytes and not sizes.get(item.base)]
         # Finishing the directory again removes the deleted segments that have left the bucket, so growth is no reason.
         return any(base < max(sizes) or not self.plan.is_resumed_recovery for base in absent)
+
+    def has_unplanned_recovered_segments(self) -> bool:
+        """Return whether the finished directory has deleted segments that have left the bucket since."""
+        if not (self.plan.is_resumed_recovery and self.final.exists()):
+            return False
+        missing = self.plan.missing
+        return any(size and covers(missing, base, base + 1) for base, size in _log_sizes(self.final).items())
+
+    def reopen(self, disk: Disk, offset: int) -> None:
+        """Make the directory unfinished, and remove each segment that extends past *offset*, if only by a marker."""
+        if self.final.exists():
+            disk.replace(self.final, self.path)
+            disk.fsync_dir(self.root)
+        if not self.path.exists():
+            return
+        for base in sorted(_log_sizes(self.path), reverse=True):
+            with suppress(CorruptFile):  # an interrupted run may have torn a marker
+                if base < offset and _end(self.path, base) <= offset:
+                    break
+            disk.unlink(self.path / log_file(base))
+        disk.fsync_dir(self.path)
 
     def finish(self, disk: Disk) -> None:
         """Make the directory complete and durable, and rename it. The caller syncs *root*. Raises DiskFull, OSError."""

@@ -2,7 +2,7 @@
 
 import logging
 import threading
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
@@ -12,10 +12,12 @@ from tierd.archive.segments.stoppable_group import stoppable_group
 from tierd.base.disk import Disk, write_atomically
 from tierd.base.errors import CorruptFile, DiskFull, StartRefused
 from tierd.base.ids import TopicPartition
+from tierd.config.file_access import stat_nearest
 from tierd.remote.errors import NotFound
 from tierd.remote.metadata.heads import ALL_OFFSETS, HEAD, HeadFields
 from tierd.remote.store_factory import Bucket
 from tierd.remote.transfer.priority import Priority, use_priority
+from tierd.remote.wrappers.overlay import find_local_file
 from tierd.storage.format import file_names
 from tierd.storage.format.checkpoint_files import encode_checkpoint
 from tierd.storage.format.metadata_files import encode_clean_shutdown
@@ -101,6 +103,7 @@ class Restorer:
             self._segments += len(missing)
             self._bytes += sum(segment.size_bytes for segment in missing.values())
             needed += sum(segment.size_bytes + segment.indexes_bytes for segment in missing.values())
+            needed -= count_local_bytes(self.bucket, missing.values(), self.root)
         check_free_space(self.disk, self.root, needed)
         return jobs
 
@@ -230,6 +233,12 @@ def _find_unrestored(plan: PartitionRestorePlan, path: Path) -> dict[int, Remote
     """Return the segments that the directory *path* lacks, by their index in `prefixes`."""
     is_started = path.exists()
     return {at: item.segment for at, item in enumerate(plan.prefixes) if not (is_started and is_restored(path, item))}
+
+
+def count_local_bytes(bucket: Bucket, segments: Iterable[RemoteSegment], root: Path) -> int:
+    """Return the size of the *segments* that a conversion of the WAL has already put on the file system of *root*."""
+    paths = filter(None, (find_local_file(bucket.store, segment.log_key) for segment in segments))
+    return sum(status.st_size for status in map(Path.stat, paths) if status.st_dev == stat_nearest(root)[1].st_dev)
 
 
 def check_free_space(disk: Disk, root: Path, size_bytes: int) -> None:

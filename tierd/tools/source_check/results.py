@@ -6,6 +6,7 @@ from enum import StrEnum
 
 from tierd.archive.verify.findings import Verdict, worst_verdict
 from tierd.archive.verify.request_budget import Cost
+from tierd.archive.wal.view.report import WalReport
 from tierd.base.ids import Uuid
 from tierd.remote.status.unverified import UnverifiedRange
 
@@ -127,6 +128,7 @@ class SourceReport:
     is_complete: bool
     """False if the budget ran out."""
     cost: Cost
+    wal: WalReport | None = None
 
     @property
     def verdict(self) -> Verdict:

@@ -10,6 +10,7 @@ from tierd.archive.inventory.bucket_inventory import BucketInventory
 from tierd.archive.records.partition_log import load_partition_log
 from tierd.archive.verify.findings import Verdict
 from tierd.archive.verify.request_budget import CountedStore
+from tierd.archive.wal.view.opening import open_wal_view
 from tierd.base.clock import Clock
 from tierd.base.errors import CorruptFile, StartRefused, UsageError
 from tierd.base.ids import TopicPartition, Uuid
@@ -78,19 +79,24 @@ def compare_with_source(
             f"{cluster_id}; check --source and --remote"
         )
     names = request.topics if request.topics and not any(map(is_pattern, request.topics)) else None
-    archive = ArchiveSnapshot(BucketInventory(bucket, inventory.catalog), names, reads_records=request.deep)
-    check = _SourceCheck(archive, cluster, clock, request)
-    failed = check.compare_offsets()
-    groups, group_errors = cluster.read_groups()
-    check.resolve_suspicions()
-    ranges, is_complete = plan_ranges(
-        list(check.prepare_record_checks()),
-        request.sample_percent if request.deep else 100,
-        started_ms // 1000,  # another sample in each run
-        request.budget,
-        store.cost,
-    )
-    compare_ranges(bucket, admin, clock, ranges, report_progress)
+    with open_wal_view(bucket, request.topics, on_progress=report_progress) as view:
+        archive = ArchiveSnapshot(BucketInventory(view.bucket, inventory.catalog), names, reads_records=request.deep)
+        check = _SourceCheck(archive, cluster, clock, request)
+        failed = check.compare_offsets()
+        groups, group_errors = cluster.read_groups()
+        check.resolve_suspicions()
+        ranges, is_complete = plan_ranges(
+            list(check.prepare_record_checks()),
+            request.sample_percent if request.deep else 100,
+            started_ms // 1000,  # another sample in each run
+            request.budget,
+            store.cost,
+        )
+        compare_ranges(view.bucket, admin, clock, ranges, report_progress)
+    notes = list(check.list_notes())
+    if view.report is not None:
+        notes += [view.report.describe(), *view.report.warnings]
+        archive.problems += view.report.failures
     snapshot = None if archive.groups is None else archive.groups.offsets
     listed = None if archive.groups is None else archive.groups.inventory
     comparison = GroupComparison(snapshot, check.describe_topics(), listed, has_all_topics=not request.topics)
@@ -108,10 +114,11 @@ def compare_with_source(
         groups=[result for result in map(comparison.compare, groups) if result is not None],
         access=access,
         problems=[*archive.problems, *(f"cannot list all groups: {error}" for error in group_errors)],
-        notes=list(check.list_notes()),
+        notes=notes,
         unverified=[item for item in archive.unverified if item.part.topic_id in archived_ids],
         is_complete=is_complete,
         cost=store.cost,
+        wal=view.report,
     )
 
 

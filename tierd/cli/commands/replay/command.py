@@ -12,6 +12,7 @@ from tierd.archive.records.archive_reader import ArchiveReader
 from tierd.archive.records.selection import Selection
 from tierd.archive.records.topic_patterns import match_topics
 from tierd.archive.segments.stoppable_group import stoppable_group
+from tierd.archive.wal.view.report import WalReport
 from tierd.base.clock import SystemClock
 from tierd.base.errors import UsageError
 from tierd.cli.commands.replay.progress_display import progress_display
@@ -32,6 +33,7 @@ from tierd.cli.common.read_notes import print_message
 from tierd.cli.common.record_options import archive_options, selection_options
 from tierd.cli.common.thaw_options import Thaw, thaw_options
 from tierd.cli.common.topic_arguments import TopicArguments, topic_arguments
+from tierd.cli.common.wal_inventory import open_wal_inventory
 from tierd.config.times import parse_time_ms
 from tierd.config.topic_names import find_name_error, is_pattern
 from tierd.config.topic_precedence import is_internal
@@ -123,7 +125,7 @@ def replay(
     values["dry_run"] |= thaw is not None
     _check_options(topics, selection, values)
     _check_flags(values)
-    request, clock, reader = _build_request(selection, values), SystemClock(), archive.reader
+    request, clock, unscanned = _build_request(selection, values), SystemClock(), archive.reader.inventory
     notes: dict[str, None] = {}
 
     def warn(text: str) -> None:
@@ -137,21 +139,26 @@ def replay(
     cluster = TargetCluster(",".join(servers), properties, timeout_s, clock, warn)  # connects meanwhile
 
     @contextmanager
-    def open_context() -> Iterator[ReplayContext]:
-        cut = _create_cut(reader, topics, selection, values) if values["consistent"] else None
-        with stoppable_group(reader.inventory.bucket) as (bucket, group):
+    def open_context() -> Iterator[tuple[ReplayContext, WalReport | None]]:
+        with (
+            open_wal_inventory(unscanned, topics.wanted, topics.excluded) as (inventory, wal),
+            stoppable_group(inventory.bucket) as (bucket, group),
+        ):
+            reader = ArchiveReader(inventory, include_deleted=archive.reader.include_deleted)
+            cut = _create_cut(reader, topics, selection, values) if values["consistent"] else None
             metadata = None if cut else group.submit(read_metadata, bucket, selection.until_ms)  # during the scan
             access = group.submit(read_archived_access, bucket)
-            yield ReplayContext(reader, cluster, request, cut, metadata, access, clock, warn)
+            yield ReplayContext(reader, cluster, request, cut, metadata, access, clock, warn), wal
 
     def rehearse(needed: NeededObjects) -> None:
-        with open_context() as context:
-            Replayer(context, lambda _: None).rehearse(_choose_topics(reader, topics, values, warn), needed)
+        with open_context() as (context, wal):
+            needed.problems += () if wal is None else wal.failures
+            Replayer(context, lambda _: None).rehearse(_choose_topics(context.archive, topics, values, warn), needed)
 
     if thaw is not None:
-        return thaw.run(reader.inventory.bucket, rehearse)
-    with open_context() as context, progress_display(request, clock) as show:
-        results = _choose_topics(reader, topics, values, warn)
+        return thaw.run(unscanned.bucket, rehearse)
+    with open_context() as (context, wal), progress_display(request, clock) as show:
+        results = _choose_topics(context.archive, topics, values, warn)
         replayer = Replayer(context, show)
         try:
             is_started = replayer.run(results)
@@ -178,6 +185,7 @@ def replay(
         inventory=replayer.inventory,
         archived_access=context.access.result(),
         access=replayer.access,
+        wal=wal,
     )
     code = report.print(as_json=as_json)
     has_produced = any(

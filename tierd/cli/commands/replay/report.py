@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from tierd.archive.wal.view.report import WalReport
 from tierd.base.errors import RemoteUnavailable
 from tierd.base.exit_codes import Exit
 from tierd.base.text import counted
@@ -67,10 +68,13 @@ class Report:
     archived_access: ArchivedAccess
     access: AccessResult | None
     """None without `--acls`."""
+    wal: WalReport | None = None
 
     @property
     def _is_complete(self) -> bool:
         if self.cut is not None and self.cut.cut.has_loss_outside_logs:
+            return False
+        if self.wal is not None and self.wal.failures:
             return False
         return all(result.is_complete for result in self.results) and not (self.access and self.access.errors)
 
@@ -87,7 +91,7 @@ class Report:
             print_json(self._build_document() | self._describe_run())
         else:
             lines = [*self._summarize(), *self._summarize_groups(), *(cut.lines() if cut else ())]
-            click.echo("\n".join([*lines, *self._summarize_access()]))
+            click.echo("\n".join([*lines, *self._summarize_access(), *(self.wal.lines() if self.wal else ())]))
         if any(isinstance(result.error, RemoteUnavailable) for result in results):
             return Exit.BUCKET_SILENT
         return Exit.DONE if self._is_complete else Exit.FAILED
@@ -175,6 +179,7 @@ class Report:
         access = self.access or AccessResult()
         return {
             "complete": self._is_complete,
+            "wal": self.wal and asdict(self.wal),
             "consistent": self.cut and self.cut.document(),
             "unarchived_groups": dict(sorted(self.inventory.unarchived.items())),
             "access": {

@@ -62,6 +62,7 @@ from tierd.cli.common.output import print_json, progress_bar
 from tierd.cli.common.parameter_types import IntegerType, ListType, TimeType, flatten
 from tierd.cli.common.read_notes import print_not_covered, print_unverified
 from tierd.cli.common.thaw_options import Thaw, print_thaw_hint, suggesting_thaw, thaw_options
+from tierd.cli.common.wal_inventory import open_wal_inventory
 from tierd.config.load import CommandLineOptions, load
 from tierd.config.model import Settings
 from tierd.config.state_files import CATALOG, REGISTRY, RESTORE
@@ -71,6 +72,7 @@ from tierd.remote.store_factory import Bucket
 from tierd.storage.format import file_names
 from tierd.storage.fs.directory_lock import DirectoryLock
 from tierd.storage.fs.posix_disk import PosixDisk, make_directory
+from tierd.storage.fs.scratch_directory import is_scratch_name, remove_abandoned_scratch
 from tierd.tools.restore import journal
 from tierd.tools.restore.archived_access import read_archived_access
 from tierd.tools.restore.archived_groups import read_archived_groups
@@ -86,9 +88,16 @@ from tierd.tools.restore.journal import RestoreJournal, RestoreRequest
 from tierd.tools.restore.partition_directory import RestoredPartition
 from tierd.tools.restore.plan import RestorePlan, make_plan
 from tierd.tools.restore.purged_records import apply_purges
-from tierd.tools.restore.restorer import RestoreProgress, Restorer, check_free_space, list_remaining_segments
+from tierd.tools.restore.restorer import (
+    RestoreProgress,
+    Restorer,
+    check_free_space,
+    count_local_bytes,
+    list_remaining_segments,
+)
 from tierd.tools.restore.share_group_records import encode_group_records, encode_state_records
 from tierd.tools.restore.topic_settings import plan_settings
+from tierd.tools.restore.wal_resume import list_tails, reopen_changed
 from tierd.tools.restore.zookeeper_commands import format_commands
 from tierd.tools.thaw.needed_objects import NeededObjects
 
@@ -170,6 +179,8 @@ def restore(
     Share groups get their start offsets. --acls adds the newest archived ACLs and quotas, but no passwords.
     With --zookeeper-broker, commands for zookeeper-shell.sh are written to the state directory instead.
 
+    Records and group offsets in the bucket's write-ahead log are included.
+
     Deleted topics and records are named while their objects exist, and restored with --include-deleted.
 
     With --thaw, nothing is restored. The frozen objects that it needs are requested, and the wait is printed.
@@ -211,10 +222,16 @@ def restore(
     if not dry_run:
         written = [settings.data_dirs[0], settings.state_dir]
         act_as_owner(written, create=written, read=input_paths(settings))
-    with advising_on_damage(settings), suggesting_thaw(), scan_bucket(settings, url) as inventory:
+        remove_abandoned_scratch(settings.data_dirs[0])
+    with (
+        advising_on_damage(settings),
+        suggesting_thaw(),
+        scan_bucket(settings, url) as unscanned,
+        open_wal_inventory(unscanned, topics, excluded, None if dry_run else settings.data_dirs[0]) as (inventory, wal),
+    ):
         print_as_of_note(settings)
         inventory.segment_cache = SegmentCache(_SEGMENT_CACHE_BYTES)
-        summary = _plan(inventory, job, settings.data_dirs[0], dry_run=dry_run)
+        summary = _plan(inventory, job.with_wal(wal), settings.data_dirs[0], dry_run=dry_run)
         if not dry_run:
             summary = _restore(settings, inventory, summary)
         else:
@@ -232,7 +249,7 @@ def restore(
     return Exit.FAILED if summary.is_incomplete and not dry_run else Exit.DONE
 
 
-def _rehearse(settings: Settings, inventory: BucketInventory, request: RestoreRequest, needed: NeededObjects) -> None:
+def _rehearse(settings: Settings, unscanned: BucketInventory, request: RestoreRequest, needed: NeededObjects) -> None:
     """Add what the restore would download. An unusable target counts as an empty one."""
     to, job = settings.data_dirs[0], RestoreJournal(asked=request)
     if to != _NO_TARGET:
@@ -241,6 +258,12 @@ def _rehearse(settings: Settings, inventory: BucketInventory, request: RestoreRe
         except (StartRefused, UsageError) as error:
             needed.problems.append(str(error))
             to = _NO_TARGET
+    with open_wal_inventory(unscanned, request.wanted, request.excluded) as (inventory, wal):
+        _add_needed(inventory, job.with_wal(wal), to, needed)
+
+
+def _add_needed(inventory: BucketInventory, job: RestoreJournal, to: Path, needed: NeededObjects) -> None:
+    request = job.asked
     try:
         summary = _plan(inventory, job, None, dry_run=True)
     except Archived:
@@ -329,7 +352,9 @@ def _predict(settings: Settings, bucket: Bucket, summary: RestoreSummary) -> Res
     failures = [*summary.predicted_failures, *predict_losses(bucket, summary)]
     try:
         if not (settings.state_dir / RESTORE).exists():  # an interrupted restore needs less than its plan
-            check_free_space(PosixDisk(), settings.data_dirs[0], summary.plan.size_bytes)
+            to = settings.data_dirs[0]
+            segments = (item.segment for part in summary.plan.partitions for item in part.prefixes if item.is_whole)
+            check_free_space(PosixDisk(), to, summary.plan.size_bytes - count_local_bytes(bucket, segments, to))
     except DiskFull as error:
         click.echo(f"WARNING: the restore would fail: {error}", err=True)
         failures.append("the disk has too little free space")
@@ -371,7 +396,7 @@ def _open_journal(settings: Settings, to: Path, request: RestoreRequest) -> Rest
     """Return the journal of an interrupted restore, or a new one. Raise StartRefused if the target is in use."""
     file = settings.state_dir / RESTORE
     saved = journal.load_journal(file)
-    entries = {path.name for path in to.iterdir()} if to.exists() else set()
+    entries = {path.name for path in to.iterdir() if not is_scratch_name(path.name)} if to.exists() else set()
     if request.kafka:
         check_formatted(to)
         entries -= FORMATTED
@@ -425,6 +450,9 @@ def _restore(settings: Settings, inventory: BucketInventory, planned: RestoreSum
     make_directory(disk, settings.state_dir)
     lock = DirectoryLock(to)
     try:
+        if job.wal is not None or job.tails:
+            reopen_changed(disk, to, plan, job)
+            job = replace(job, tails=tuple(list_tails(inventory.bucket, plan)))
         journal.save_journal(disk, file, job)
         with progress_bar("restore") as update_progress:
             report = _progress_callback(update_progress)

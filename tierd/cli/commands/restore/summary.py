@@ -49,9 +49,14 @@ class RestoreSummary:
     @property
     def is_incomplete(self) -> bool:
         unreadable = self.metadata.are_offsets_unreadable or self.metadata.are_settings_unreadable
+        unreadable |= self._has_wal_failure
         has_gaps = any(partition.has_unaccepted_loss for partition in self.restored or ())
         has_vanished = bool(self._vanished) or self._has_loss_outside_logs
         return unreadable or has_gaps or has_vanished or bool(self.plan.unreadable or self.plan.broken_manifests)
+
+    @property
+    def _has_wal_failure(self) -> bool:
+        return self.job.wal is not None and bool(self.job.wal.failures)
 
     @property
     def _vanished(self) -> list[PartitionRestorePlan]:
@@ -73,6 +78,8 @@ class RestoreSummary:
         if not self.is_incomplete or plan.unreadable or metadata.are_settings_unreadable or self._has_loss_outside_logs:
             return False
         if plan.without_topic_file and any(partition.has_vanished for partition in plan.partitions):
+            return False
+        if self._has_wal_failure and self.job.asked.cuts:
             return False
         has_gaps = self.job.asked.cuts and any(partition.missing for partition in plan.partitions)
         has_lost_end = plan.broken_manifests or any(
@@ -96,6 +103,7 @@ class RestoreSummary:
             "dropped_transactions": [
                 asdict(name) | asdict(txn) for name, dropped in self.dropped.items() for txn in dropped
             ],
+            "wal": self.job.wal and asdict(self.job.wal),
             "consistent": cut and cut.document(),
             **settings_document(self.settings),
             "left_out": list(map(_left_out_row, self.plan.left_out)),
@@ -116,6 +124,7 @@ class RestoreSummary:
             self._timestamp_notes(),
             describe_lowered(() if self.groups is None else self.groups.lowered),
             self._dropped_lines(),
+            () if self.job.wal is None else self.job.wal.lines(),
             () if self._cut is None else self._cut.lines(),
         )
         for line in (line for part in lines for line in part):

@@ -1,0 +1,134 @@
+"""Converts the write-ahead log, and overlays the bucket with the result. Blocking."""
+
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager
+from dataclasses import replace
+from pathlib import Path
+
+from tierd.archive.wal.conversion import convert_wal
+from tierd.archive.wal.converted import ConvertedPartition, WalConversion
+from tierd.archive.wal.plan import retry_if_changed
+from tierd.archive.wal.view.documents import WalDocuments, build_documents
+from tierd.archive.wal.view.partition_objects import build_head_object, list_segment_objects
+from tierd.archive.wal.view.report import WalPartition, WalReport
+from tierd.archive.wal.view.snapshot import BucketSnapshot, TopicFilter, is_current, take_snapshot
+from tierd.base.ids import PartitionId
+from tierd.base.offset_ranges import Span
+from tierd.base.text import counted, printable
+from tierd.remote.object_keys import HeadKey, SegmentObject, TopicFileKey
+from tierd.remote.store_factory import Bucket
+from tierd.remote.wrappers.overlay import LocalObject, OverlayStore
+from tierd.storage.fs.posix_disk import PosixDisk, make_directory
+from tierd.storage.fs.scratch_directory import choose_scratch_parent, open_scratch_directory
+
+_MAX_LISTED_DAMAGE = 5
+_MAX_MESSAGE_CHARS = 1000
+
+
+@contextmanager
+def open_converted_view(
+    bucket: Bucket, wants: TopicFilter, parent: Path | None, on_progress: Callable[[int, int], None]
+) -> Iterator[tuple[Bucket, WalReport | None]]:
+    """See `open_wal_view`."""
+    disk = PosixDisk()
+    if parent is not None:
+        make_directory(disk, parent)
+    with ExitStack() as scratch:
+
+        def convert() -> tuple[Bucket, WalReport | None]:
+            scratch.close()  # that of the previous attempt
+            snapshot = take_snapshot(bucket, wants)
+            documents = build_documents(snapshot.bucket, snapshot.plan, wants)
+            directory = scratch.enter_context(open_scratch_directory(parent or choose_scratch_parent()))
+            conversion = convert_wal(bucket, snapshot.plan, directory, disk, on_progress=on_progress)
+            return _build_overlay(snapshot, conversion, documents, wants), _build_report(conversion, documents)
+
+        yield retry_if_changed(convert)
+
+
+def _build_overlay(
+    snapshot: BucketSnapshot, conversion: WalConversion, documents: WalDocuments, wants: TopicFilter
+) -> Bucket:
+    """An earlier run's cut need not be protected from later uploads, so only the partitions that it changes are."""
+    bucket, plan = snapshot.bucket, snapshot.plan
+    has_current_cut = is_current(plan)
+    fixed = {part: item for part, item in conversion.partitions.items() if has_current_cut or _is_changed(item)}
+    fixed |= {part: ConvertedPartition(plan=item) for part, item in snapshot.unlogged.items()}
+    objects = [LocalObject.of_bytes(key, raw, plan.cut_ms or 0) for key, raw in documents.by_key.items()]
+    for part, partition in fixed.items():
+        objects.append(build_head_object(bucket, plan, partition, has_head=part in snapshot.with_head))
+        objects += (item for segment in partition.segments for item in list_segment_objects(bucket.keys, segment))
+
+    def is_new(topic: str, part: PartitionId) -> bool:
+        return part not in snapshot.partitions and wants(topic, part.topic_id)
+
+    def is_later(key: str) -> bool:
+        match bucket.keys.parse(key):
+            case SegmentObject(name=name):
+                part = PartitionId(name.topic_id, name.partition)
+                return name.base >= fixed[part].plan.stored.end if part in fixed else is_new(name.topic, part)
+            case HeadKey() as head:
+                return is_new(head.topic, PartitionId(head.topic_id, head.partition))
+            case TopicFileKey() as file:
+                return file.topic_id not in snapshot.topics and wants(file.topic, file.topic_id)
+        return False
+
+    return replace(bucket, store=OverlayStore(bucket.store, objects, is_later))
+
+
+def _is_changed(partition: ConvertedPartition) -> bool:
+    plan = partition.plan
+    return bool(partition.segments) or plan.end > plan.stored.end or plan.log_start > plan.stored.log_start
+
+
+def _build_report(conversion: WalConversion, documents: WalDocuments) -> WalReport | None:
+    plan = conversion.plan
+    affected = [item for item in conversion.partitions.values() if item.segments or item.lost or item.plan.unlogged]
+    failures = list(documents.failures)
+    if plan.has_unknown_end:
+        failures.append(
+            f"the end of every partition is unknown, because the newest WAL object ({plan.tail.last}) is missing or "
+            "corrupt; any records after the last readable cut are left out"
+        )
+    report = WalReport(
+        cut_ms=plan.cut_ms,
+        partitions=tuple(map(_describe_partition, sorted(affected, key=lambda item: item.plan.key))),
+        warnings=tuple(printable(text, _MAX_MESSAGE_CHARS) for text in _list_warnings(conversion)),
+        failures=tuple(printable(text, _MAX_MESSAGE_CHARS) for text in failures),
+    )
+    has_cut = is_current(plan) and plan.cut_ms is not None
+    return report if has_cut or report.partitions or report.warnings or report.failures else None
+
+
+def _describe_partition(partition: ConvertedPartition) -> WalPartition:
+    plan = partition.plan
+    return WalPartition(
+        topic=plan.topic,
+        topic_id=str(plan.part.topic_id),
+        partition=plan.part.partition,
+        start=max(plan.stored.end, plan.log_start),
+        stop=plan.end,
+        bytes=sum(segment.entry.size_bytes for segment in partition.segments),
+        lost=tuple(partition.lost),
+        unlogged=plan.unlogged,
+    )
+
+
+def _list_warnings(conversion: WalConversion) -> Iterator[str]:
+    plans = {f"{item.topic}-{part.partition}": item for part, item in conversion.plan.partitions.items()}
+    if unlogged := {name: item.unlogged for name, item in plans.items() if item.unlogged}:
+        yield (
+            f"the cut is incomplete: {_name_ranges(unlogged)} had not reached the bucket, so transactions and group "
+            "offsets may be ahead of these partitions"
+        )
+    if reused := {name: item.reused for name, item in plans.items() if item.reused}:
+        yield f"the WAL's {_name_ranges(reused)} are left out, because an earlier release has assigned them again"
+    yield from conversion.damage[:_MAX_LISTED_DAMAGE]
+    if more := len(conversion.damage[_MAX_LISTED_DAMAGE:]):
+        yield f"`tierd verify` lists {counted(more, 'more damaged WAL object')}"
+
+
+def _name_ranges(ranges: Mapping[str, Span]) -> str:
+    name, (start, stop) = min(ranges.items())
+    more = f" and offsets of {counted(len(ranges) - 1, 'more partition')}" if len(ranges) > 1 else ""
+    return f"offsets {start} to {stop - 1} of {name}{more}"

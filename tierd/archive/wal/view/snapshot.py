@@ -1,0 +1,143 @@
+"""Chooses the instant that a view shows, although a daemon may be writing to the bucket. Blocking.
+
+Reports and group offsets are read before the WAL, so that they are not ahead of its cut. The segments are read after
+it, because its state relies on them.
+"""
+
+from collections.abc import Callable, Mapping, Sequence, Set
+from dataclasses import dataclass, replace
+from functools import partial
+
+from tierd.archive.listing.folders import PartitionKey, list_partitions, list_topics
+from tierd.archive.listing.reported_coverage import ignoring_unreadable
+from tierd.archive.wal.plan import PartitionPlan, WalChanged, WalPlan, build_plan, plan_conversion
+from tierd.archive.wal.stored_logs import StoredLog, read_stored_logs
+from tierd.archive.wal.tail import WalTail, list_wal_objects
+from tierd.base.ids import PartitionId, Uuid
+from tierd.base.offset_ranges import intersect
+from tierd.remote.metadata.heads import list_heads
+from tierd.remote.metadata.topic_files import list_topic_keys
+from tierd.remote.object_keys import KafkaSeries, Series
+from tierd.remote.store import ObjectStore
+from tierd.remote.store_factory import Bucket
+from tierd.remote.wal.tables import PartitionState
+from tierd.remote.wrappers.overlay import LocalObject, OverlayStore
+
+TopicFilter = Callable[[str, Uuid], bool]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class BucketSnapshot:
+    bucket: Bucket
+    """Its reports, group files and Kafka snapshots are those from before the cut."""
+    plan: WalPlan
+    topics: Set[Uuid]
+    partitions: Set[PartitionId]
+    """The selected partitions that had any object before the cut. `topics` is the same for topics."""
+    with_head: Set[PartitionId]
+    unlogged: Mapping[PartitionId, PartitionPlan]
+    """The live partitions that have segments, but are not in the WAL's state."""
+
+
+def is_current(plan: WalPlan) -> bool:
+    """Return whether the last run that could append has written the WAL's state."""
+    return not any(claim.topics and claim.epoch > plan.tail.state_position.epoch for claim in plan.claims)
+
+
+def is_mirrored(plan: WalPlan) -> bool:
+    return any(claim.mirror and claim.epoch == plan.tail.state_position.epoch for claim in plan.claims)
+
+
+def take_snapshot(bucket: Bucket, wants: TopicFilter) -> BucketSnapshot:
+    """Raise the bucket's errors or NewerFormat."""
+    store, keys = bucket.store, bucket.keys
+    pinned = _pin_documents(bucket)  # first, because a report is only true of a later listing
+    with bucket.transfers.group() as group:
+        files = group.submit(list_topic_keys, store, keys)
+        heads = group.submit(list_heads, store, keys)
+        topics = [topic for topic in list_topics(bucket) if wants(*topic)]
+        with_objects = {
+            key for found in group.imap(lambda topic: list_partitions(bucket, *topic), topics) for key in found
+        }
+        with_head = {PartitionKey(key.topic, key.topic_id, key.partition) for key in heads.result()}
+        topic_ids = {key.topic_id for key in files.result()}
+    existing = [key for key in with_objects | with_head if wants(key.topic, key.topic_id)]
+    plan = _plan_cut(bucket, wants)
+    return BucketSnapshot(
+        bucket=pinned,
+        plan=plan,
+        topics=topic_ids | {key.topic_id for key in existing} | {part.topic_id for part in plan.tail.state},
+        partitions={key.part for key in existing} | plan.tail.state.keys(),
+        with_head={key.part for key in with_head},
+        unlogged=_plan_unlogged(bucket, plan, existing) if is_current(plan) else {},
+    )
+
+
+def _plan_cut(bucket: Bucket, wants: TopicFilter) -> WalPlan:
+    """In own mode, a segment that follows a later cut may have only some of a transaction's COMMIT markers.
+
+    The first plan is not shortened, because that could drop a segment which was uploaded before the command began.
+    """
+    for _ in range(2):
+        plan = plan_conversion(bucket, lambda topic, part: wants(topic, part.topic_id))
+        if plan is None:
+            return build_plan(WalTail(), (), {})
+        ends = {part: max(state.log_end, state.logged_end) for part, state in plan.tail.state.items()}
+        is_overtaken = any(item.stored.end > ends[part] for part, item in plan.partitions.items())
+        has_exact_cut = is_current(plan) and not is_mirrored(plan) and not plan.tail.has_unknown_end
+        if not (is_overtaken and has_exact_cut and list_wal_objects(bucket, after=plan.tail.last)):
+            return plan
+    assert plan is not None
+    stored = {part: _drop_later_segments(item.stored, ends[part]) for part, item in plan.partitions.items()}
+    return build_plan(plan.tail, plan.claims, stored)
+
+
+def _drop_later_segments(stored: StoredLog, cut: int) -> StoredLog:
+    """Raise WalChanged if *stored* does not reach back to the *cut*."""
+    if stored.end <= cut:
+        return stored
+    kept = [row for row in stored.segments if row.remote.next_base <= cut]
+    end = min([cut, *(row.remote.base for row in stored.segments if row.remote.next_base > cut)])
+    if not kept and end > stored.log_start:
+        raise WalChanged("segments were uploaded faster than the write-ahead log could be read; try again")
+    return replace(stored, end=end, segments=kept, holes=intersect(stored.holes, 0, end))
+
+
+def _plan_unlogged(
+    bucket: Bucket, plan: WalPlan, existing: Sequence[PartitionKey]
+) -> Mapping[PartitionId, PartitionPlan]:
+    others = [key for key in existing if key.part not in plan.tail.state]
+    empty = partial(PartitionState, log_start=0, logged_end=0, log_end=0, leader_epoch=-1)
+    tail = replace(plan.tail, state={key.part: empty(part=key.part, topic=key.topic) for key in others})
+    return build_plan(tail, plan.claims, read_stored_logs(bucket, others, plan.claims)).partitions
+
+
+def _pin_documents(bucket: Bucket) -> Bucket:
+    """Later files are hidden. The newest of each series is kept in memory, because the daemon prunes them."""
+    store, keys = bucket.store, bucket.keys
+    series = (
+        keys.numbered_folder(Series.GROUPS),
+        keys.kafka_folder(KafkaSeries.GROUPS),
+        keys.kafka_folder(KafkaSeries.TOPICS),
+    )
+    replaced = (keys.nodes_folder, keys.coverage)
+
+    def list_keys(prefix: str) -> list[str]:
+        return [info.key for info in store.list(prefix) if keys.parse(info.key) is not None]
+
+    with bucket.transfers.group() as group:
+        reports = [key for found in group.imap(list_keys, replaced) for key in found]
+        objects = list(group.imap(partial(_read_object, store), reports))
+        files = list(group.imap(list_keys, series))
+        objects += group.imap(partial(_read_object, store), [found[-1] for found in files if found])
+    known = set(reports).union(*files)
+    prefixes = (*series, *replaced)
+    overlay = OverlayStore(store, filter(None, objects), lambda key: key.startswith(prefixes) and key not in known)
+    return replace(bucket, store=overlay)
+
+
+def _read_object(store: ObjectStore, key: str) -> LocalObject | None:
+    """An unreadable object is left to the code that needs it."""
+    with ignoring_unreadable():
+        return LocalObject(*store.get_with_info(key))
+    return None

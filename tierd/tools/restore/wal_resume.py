@@ -10,6 +10,7 @@ from pathlib import Path
 from tierd.base.disk import Disk
 from tierd.base.errors import StartRefused
 from tierd.base.ids import PartitionId
+from tierd.base.offset_ranges import intersect
 from tierd.remote.store_factory import Bucket
 from tierd.remote.wrappers.overlay import find_local_file
 from tierd.tools.restore.journal import LogTail, RestoreJournal
@@ -34,13 +35,18 @@ def reopen_changed(disk: Disk, root: Path, plan: RestorePlan, journal: RestoreJo
         if (tail := tails.get(partition.source)) is not None and tail != _describe_tail(partition, tail.start)
     ]
     for folder, tail in changed:
-        if folder.plan.log_end < tail.stop or folder.has_unplanned_recovered_segments():
+        if _has_lost_offsets(folder.plan, tail) or folder.has_unplanned_recovered_segments():
             raise StartRefused(
                 f"cannot resume: the bucket no longer has all offsets of {folder.plan.name} that the interrupted run "
                 f"found; keep {root}, which may have them, and restore to another directory"
             )
     for folder, tail in changed:
         folder.reopen(disk, tail.start)
+
+
+def _has_lost_offsets(plan: PartitionRestorePlan, earlier: LogTail) -> bool:
+    missing = [*plan.missing, (plan.log_end, earlier.stop)]
+    return any(intersect(missing, *span) for span in earlier.segments)
 
 
 def _describe_tail(plan: PartitionRestorePlan, start: int) -> LogTail:

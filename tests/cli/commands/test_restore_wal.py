@@ -1,0 +1,266 @@
+"""`tierd restore` includes the write-ahead log, and the readers of segments mention it."""
+
+import json
+import stat
+from pathlib import Path
+
+import pytest
+
+from kit.harnesses.bucket import in_folder
+from kit.harnesses.cli import tierd
+from kit.harnesses.wal_recovery import WalArchive
+from kit.servers.archive_daemon import tree
+from tierd.archive.wal import plan
+from tierd.archive.wal.view import builder
+from tierd.base.errors import DiskFull
+from tierd.cli.commands.restore import command
+from tierd.remote.metadata import head_pages
+from tierd.remote.object_keys import Series
+from tierd.storage.fs.scratch_directory import open_scratch_directory
+from tierd.tools.restore.restorer import Restorer
+
+
+@pytest.fixture
+def wal(tmp_path):
+    """The first partition has a segment, and the second has no head."""
+    archive = WalArchive(in_folder(tmp_path / "bucket").bucket)
+    archive.fill()
+    archive.roll(archive.logs[0])
+    archive.fill()
+    return archive
+
+
+@pytest.fixture
+def to(tmp_path):
+    return tmp_path / "restored"
+
+
+@pytest.fixture
+def restore(capsys, wal, to):
+    def run(*words, code=0):
+        done = tierd(capsys, "restore", "--remote", wal.bucket.url, "--to", to, "--json", *words)
+        assert done.code == code, done
+        assert not list(to.glob(".tierd-scratch-*"))
+        return json.loads(done.out)
+
+    return run
+
+
+@pytest.fixture
+def before(monkeypatch):
+    def patch(owner, name, action, times=1):
+        """Run *action* before the next calls of a function."""
+        original, pending = getattr(owner, name), [action] * times
+
+        def call(*arguments, **named):
+            with monkeypatch.context() as inner:
+                inner.setattr(owner, name, original)
+                if pending:
+                    pending.pop()()
+            return original(*arguments, **named)
+
+        monkeypatch.setattr(owner, name, call)
+
+    return patch
+
+
+def interrupt():
+    raise DiskFull("interrupted")
+
+
+def read_logs(to: Path):
+    return [b"".join(map(Path.read_bytes, sorted(to.glob(f"t-{number}/*.log")))) for number in range(2)]
+
+
+def list_ranges(found):
+    return [(row["log_start"], row["log_end"]) for row in found["partitions"]]
+
+
+def test_restores_records_and_groups_without_writing(wal, restore, to, tmp_path, monkeypatch):
+    cut_ms = wal.now_ms
+    wal.commit(2)
+    monkeypatch.setenv("TMPDIR", str(tmp_path))
+    monkeypatch.setattr("tempfile.tempdir", None)
+    everything, bucket = tree(tmp_path), tree(tmp_path / "bucket")
+    planned = restore("--dry-run")
+    assert tree(tmp_path) == everything
+    found = restore()
+    assert tree(tmp_path / "bucket") == bucket
+    assert read_logs(to) == [log.read() for log in wal.logs]
+    assert found["wal"] == planned["wal"]
+    assert [(row["start"], row["stop"]) for row in found["wal"]["partitions"]] == [(1, 2), (0, 2)]
+    assert found["wal"]["cut_ms"] == found["groups"]["taken_ms"] == found["not_covered"][0]["time_ms"] == cut_ms
+
+
+def test_until_ends_within_the_wal(wal, restore, to):
+    until_ms = wal.now_ms
+    wal.fill()
+    assert not restore("--until", str(until_ms))["not_covered"]
+    assert read_logs(to) == [log.read(0, 2) for log in wal.logs]
+
+
+@pytest.mark.parametrize("words", [("--topic", "t"), ("--exclude-topic", "o*")])
+def test_only_selected_topics_are_converted(wal, restore, words):
+    wal.create_topic("other")[0].append(b"x")
+    wal.write_object()
+    assert {row["topic"] for row in restore(*words)["wal"]["partitions"]} == {"t"}
+
+
+@pytest.mark.parametrize(("words", "start"), [((), 1), (("--include-deleted",), 0)])
+def test_logged_start_offset_applies_to_segments(wal, restore, words, start):
+    wal.logs[0].log_start = 1
+    wal.write_object()
+    assert list_ranges(restore(*words)) == [(start, 2), (0, 2)]
+
+
+def test_head_of_an_earlier_run_is_extended(wal, restore, to):
+    wal.claim()
+    wal.fill()
+    wal.fill()
+    wal.logs[0].log_start = 3
+    wal.write_object()
+    assert list_ranges(restore()) == [(3, 4), (0, 4)]
+
+
+@pytest.mark.parametrize("is_last", [False, True])
+def test_lost_object_fails_until_it_is_back(wal, restore, to, tmp_path, is_last):
+    path = tmp_path / "bucket" / wal.fill()
+    (wal.write_record if is_last else wal.fill)()
+    moved = path.rename(tmp_path / "moved")
+    found = restore(code=1)
+    assert [[(lost["start"], lost["stop"]) for lost in row["lost"]] for row in found["partitions"]] == [[(2, 3)]] * 2
+    moved.rename(path)
+    restore()
+    assert read_logs(to) == [log.read() for log in wal.logs]
+
+
+def test_unknown_end_fails(wal, restore, tmp_path):
+    (tmp_path / "bucket" / wal.fill()).write_bytes(b"corrupt")
+    assert not restore("--dry-run")["ok"]
+    assert list_ranges(restore(code=1)) == [(0, 2)] * 2
+
+
+def test_corrupt_head_fails_but_keeps_the_records(wal, restore, to, tmp_path):
+    next(tmp_path.glob("bucket/tierd/partitions/*/0.json")).write_bytes(b"corrupt")
+    restore(code=1)
+    assert read_logs(to) == [log.read() for log in wal.logs]
+
+
+def test_lost_segment_is_taken_from_the_wal(wal, restore, to, tmp_path):
+    next(tmp_path.glob("bucket/t-*/0/*.log")).unlink()
+    restore()
+    assert read_logs(to) == [log.read() for log in wal.logs]
+
+
+def test_backlog_is_a_warning(wal, capsys, to):
+    wal.logs[1].has_backlog = True
+    wal.fill()
+    done = tierd(capsys, "restore", "--remote", wal.bucket.url, "--to", to)
+    assert done.code == 0
+    assert "adds 4 offsets of 2 partitions to the segments; its last cut is from 2023-11-14 22:13:30" in done.out
+    assert "WARNING: the cut is incomplete: offsets 2 to 2 of t-1" in done.out
+
+
+def test_later_uploads_do_not_change_the_view(wal, restore, to, before, monkeypatch, tmp_path):
+    def continue_daemon():
+        wal.create_topic("later")[0].append(b"x")
+        for _ in range(4):
+            wal.fill()
+            wal.roll()
+        wal._put(wal.bucket.keys.numbered(Series.GROUPS, 0, 1), b"fails the restore if it is read")
+        for path in tmp_path.glob("bucket/tierd/wal/*"):
+            path.unlink()
+
+    monkeypatch.setattr(head_pages, "MAX_HEAD_ENTRIES", 3)
+    before(command, "_plan", continue_daemon)
+    assert list_ranges(restore()) == [(0, 2)] * 2
+    assert read_logs(to) == [log.read(0, 2) for log in wal.logs]
+
+
+def test_segment_after_the_cut_does_not_split_a_transaction(wal, restore, before):
+    def commit_and_upload_half():
+        for log in wal.logs:
+            log.append(b"x", producer=1)
+            log.end_transaction(1)
+        wal.write_object()
+        wal.roll(wal.logs[0])
+
+    before(plan, "read_stored_logs", commit_and_upload_half, times=2)
+    assert list_ranges(restore()) == [(0, 4)] * 2
+
+
+def test_objects_that_become_segments_are_not_lost(wal, restore, to, before, tmp_path):
+    def release_objects():
+        wal.roll()
+        wal.write_record(first=wal.next_position)
+        for path in tmp_path.glob("bucket/tierd/wal/*"):
+            path.unlink()
+
+    before(builder, "convert_wal", release_objects)
+    restore()
+    assert read_logs(to) == [log.read() for log in wal.logs]
+
+
+@pytest.mark.parametrize("rolls", [False, True])
+@pytest.mark.parametrize("words", [(), ("--zookeeper-broker", "1")], ids=["tierd", "kafka"])
+def test_resumed_restore_takes_a_later_commit(wal, restore, to, before, words, rolls):
+    """For Kafka, the first run has appended ABORT markers, which have the size of the COMMIT markers."""
+    for log in wal.logs:
+        log.append(b"x", producer=1)
+    wal.write_object()
+    wal.roll(wal.logs[0])
+    before(Restorer, "_write_checkpoints", interrupt)
+    restore(*words, code=1)
+    for log in wal.logs:
+        log.end_transaction(1)
+    wal.write_object()
+    if rolls:
+        wal.roll()
+    assert not restore(*words)["dropped_transactions"]
+    assert read_logs(to) == [log.read() for log in wal.logs]
+    assert not list(to.glob("*/*.txnindex"))
+
+
+def test_resumed_restore_keeps_a_requested_end(wal, restore, to, before):
+    words = "--until", str(wal.now_ms)
+    before(Restorer, "_write_checkpoints", interrupt)
+    restore(*words, code=1)
+    wal.fill()
+    wal.roll()
+    restore(*words)
+    assert read_logs(to) == [log.read(0, 2) for log in wal.logs]
+
+
+def test_resumed_restore_keeps_records_that_the_bucket_has_lost(wal, restore, to, before):
+    key = wal.fill()
+    before(Restorer, "_write_checkpoints", interrupt)
+    restore(code=1)
+    wal.bucket.store.delete([key])
+    restore(code=4)
+    wal.fill()
+    restore(code=4)
+    assert read_logs(to) == [log.read(0, 3) for log in wal.logs]
+
+
+def test_converted_files_are_private_and_not_copied(restore, to, before):
+    def check():
+        (scratch,) = to.glob(".tierd-scratch-*")
+        assert stat.S_IMODE(scratch.stat().st_mode) == 0o700
+        with open_scratch_directory(to):  # another run leaves it alone
+            assert [path.stat().st_nlink for path in scratch.rglob("*.log")] == [2, 2]
+
+    (to / ".tierd-scratch-leftover" / "files").mkdir(parents=True)
+    before(Restorer, "_write_checkpoints", check)
+    restore()
+
+
+@pytest.mark.parametrize("words", [("ls",), ("cat", "new"), ("export-metadata", "--dry-run", "--to", "unused")])
+def test_other_readers_mention_the_wal(wal, capsys, words):
+    wal.roll()
+    wal.create_topic("new")[0].append(b"x")
+    wal.write_object()
+    done = tierd(capsys, *words, "--remote", wal.bucket.url)
+    assert done.code == 0
+    assert "note: newer records are in the write-ahead log (new-0 up to offset 0); `tierd restore`" in done.err
+    wal.roll()
+    assert "write-ahead" not in tierd(capsys, *words, "--remote", wal.bucket.url).err

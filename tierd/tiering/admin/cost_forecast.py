@@ -177,13 +177,13 @@ def _estimate_wal(prices: Prices, model: RequestModel, partitions: _Partitions) 
     remote = model.remote
     if remote.wal_interval_ms is None or model.watch_nodes:
         return None
-    has_bucket_acks = any(sizes.settings.tierd_acks_durability == "bucket" for sizes, _ in partitions)
+    has_bucket_acks = any(sizes.settings.waits_for_bucket for sizes, _ in partitions)
     load = WalLoad(
         interval_ms=remote.wal_interval_ms,
         record_bytes_per_day=sum(growth.bytes_per_day or 0 for _, growth in partitions),
         partitions=len(partitions),
         segment_age_ms=max((MONTH_MS / growth.segments for _, growth in partitions if growth.segments), default=0),
-        has_waiting_producers=has_bucket_acks and not model.is_mirror,
+        acks_interval_ms=remote.wal_acks_interval_ms if has_bucket_acks and not model.is_mirror else None,
     )
     priced = _price_requests(prices, load.count_requests(remote.part_bytes))
     storage_cost = storage_price(prices, load.stored_bytes, STANDARD)

@@ -4,9 +4,11 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 
+from tierd.base.clock import Clock
 from tierd.base.errors import TierdError
 from tierd.base.ids import NO_ID, PartitionId, Uuid
 from tierd.broker.broker import Broker
+from tierd.broker.common.cut_listener import CutDemands, CutListener
 from tierd.broker.monitoring.problems import list_problems
 from tierd.broker.monitoring.source import SourceMonitor
 from tierd.config.model import Settings
@@ -30,12 +32,24 @@ from tierd.tiering.startup.owner_check import require_source_cluster
 from tierd.web.control_socket import Progress
 
 _PROGRESS_INTERVAL_S = 0.5
+_CATCHING_UP_MS = 10_000
 
 
 def create_source_client(settings: Settings) -> SourceCluster:
     """Raise UsageError if the client properties are invalid. It connects on first use."""
     check_source_client(settings)
     return batch_client.BatchClient(load_source_properties(settings.mirror))
+
+
+class _BacklogListener(CutListener):
+    """Names the partitions that are far behind the source, so that their backlog is not uploaded twice."""
+
+    def __init__(self, fetcher: Mirror, clock: Clock) -> None:
+        self._fetcher = fetcher
+        self._clock = clock
+
+    def on_cut(self, *, is_full: bool) -> CutDemands:
+        return CutDemands(catching_up=self._fetcher.list_behind(self._clock.now_ms() - _CATCHING_UP_MS))
 
 
 class Mirroring:
@@ -50,6 +64,8 @@ class Mirroring:
         self._reporter = MirrorReporter(
             tierer, self._monitor.read_dated_progress, self.fetcher.refresh_metadata, self._clock
         )
+        if broker.wal is not None:
+            broker.wal.listeners.append(_BacklogListener(self.fetcher, self._clock))
 
     async def run(self) -> None:
         """Fetch and report until cancelled. An exception terminates the daemon."""
@@ -57,6 +73,8 @@ class Mirroring:
             tasks.create_task(self.fetcher.run())
             tasks.create_task(self._monitor.run())
             tasks.create_task(self._reporter.run(interval_ms=self._broker.settings.remote.head_interval_ms))
+            if self._broker.wal is not None:
+                tasks.create_task(self._reporter.run_after_listings(self.fetcher.has_listed))
 
     async def check_cluster(self, cluster_id: str) -> bool:
         """Only the first check needs the bucket."""

@@ -61,6 +61,8 @@ class Mirror:
         self._identities = TopicIdentities(self._state, self._source, archive)
         self._listed_ms: int | None = None
         """See `MirrorProgress.listed_ms`."""
+        self.has_listed = asyncio.Event()
+        """Set whenever that time advances."""
         self._grace_until_ms = 0
         """The monotonic time before which an absent topic may be due to a restart of the source."""
         self._was_unreachable = False
@@ -101,6 +103,11 @@ class Mirror:
             listed_ms=self._listed_ms,
             metadata_doubt=source.doubt,
         )
+
+    def list_behind(self, since_ms: int) -> frozenset[PartitionId]:
+        """Return the partitions that are still fetching what the source had at that wall clock time."""
+        fetching = (task.partition for _, task in self._iter_tasks() if task.partition.reason is None)
+        return frozenset(item.local.id for item in fetching if (item.complete_ms or 0) < since_ms and item.is_behind)
 
     def hurry(self) -> AbstractContextManager[None]:
         """See `FetchLimits.hurry`."""
@@ -223,6 +230,7 @@ class Mirror:
         applied = self._applied
         if all(applied.get(name) == topic or not self._is_selected(name) for name, topic in metadata.topics.items()):
             self._listed_ms = self._source.listed_ms
+            self.has_listed.set()
 
     def _forget(self, name: str) -> None:
         for task in self._partitions.pop(name, {}).values():

@@ -28,6 +28,7 @@ class HoldCause(StrEnum):
     """What holds a recovery point back, besides the values of `WaitReason`. They appear in JSON output."""
 
     NEXT_REPORT = "next report"
+    WAL_INTERVAL = "wal interval"
     NODE_DOWN = "node down"
     NOT_ARCHIVED = "not archived"
 
@@ -97,6 +98,8 @@ def describe_recovery(row: Row, lag_ms: int | None = None) -> RecoveryText:
 def _list_details(row: Row) -> Iterator[str]:
     if row["cause"] == HoldCause.NEXT_REPORT and row["state"] == RecoveryState.AVAILABLE:
         yield "held back only by the interval between node reports"
+    elif row["cause"] == HoldCause.WAL_INTERVAL and row["state"] == RecoveryState.AVAILABLE:
+        yield "includes the write-ahead log"
     elif row["topic"] is not None:
         yield f"{_describe_partition(row)}: {row['detail']}"
     if topics := row["unarchived_topics"]:

@@ -23,6 +23,8 @@ log = logging.getLogger(__name__)
 
 _POLL_S = 0.1
 _SNAPSHOT_WAIT_MS = 10_000
+_FETCH_CYCLE_S = 1.3
+"""The time in which each broker responds to a new fetch request, after a pause or a long poll."""
 _CONFIRM_POLLS = 30
 """How long `copy` waits for the next response of each broker, in units of `_POLL_S`."""
 
@@ -41,6 +43,16 @@ class MirrorReporter:
             await asyncio.sleep(delay_s)
             await self.send()
             delay_s = min(2 * delay_s, interval_ms / 1000)
+
+    async def run_after_listings(self, has_listed: asyncio.Event) -> None:
+        """Run until cancelled. No sample is later than the last listing, so each listing advances the WAL's points."""
+        while True:
+            await has_listed.wait()
+            has_listed.clear()
+            await self.send()
+            await asyncio.sleep(_FETCH_CYCLE_S)
+            if not has_listed.is_set():
+                await self.send()
 
     async def send(self, *, writes_report: bool = False) -> None:
         """With *writes_report*, wait for an attempt to write the node report."""

@@ -67,12 +67,15 @@ def _find_cause(part: PartitionId, reports: Sequence[NodeReport], now_ms: int) -
             if stopped.topic_id == part.topic_id and stopped.seen_ms == report.written_ms:
                 return HoldCause.NOT_ARCHIVED, stopped.reason
         for wait in report.waits or ():
-            if wait.part == part:
+            is_logged = report.wal is not None and wait.reason == HoldCause.NEXT_REPORT
+            if wait.part == part and not is_logged:
                 return wait.reason, wait.detail
     last = _find_last_reporter(part, newest_first)
     if last is not None and is_stale(last, now_ms):
         node = "the mirror" if last.mirror else f"node {last.node}"
         return HoldCause.NODE_DOWN, f"{node} on {last.host} has not reported for {age(now_ms - last.written_ms)}"
+    if last is not None and last.wal is not None:
+        return HoldCause.WAL_INTERVAL, "it advances with the next metadata refresh, and a WAL object or node report"
     if last is not None and last.waits is None:
         return WaitReason.UNKNOWN, f"node {last.node} runs an earlier release, which reports no cause"
     return HoldCause.NOT_ARCHIVED, "no running tierd reports it; it is new, excluded, imported, or its node is down"

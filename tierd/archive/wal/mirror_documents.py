@@ -76,7 +76,7 @@ def apply_wal_points(
             if end > ends.get(part, (topic, 0))[1]:
                 ends[part] = topic, end
     histories = [report.commit_history, report.wal.commit_history]
-    if report.wal.written_ms < report.written_ms:
+    if report.wal.written_ms <= report.written_ms:
         histories.reverse()
     return replace(
         report,

@@ -20,6 +20,7 @@ from tierd.remote.status.failures import printable
 from tierd.tiering.commit_history.followed_partition import CommitFilter, FollowedPartition
 from tierd.tiering.commit_history.history_writer import HistoryWriter
 from tierd.tiering.commit_history.source import LogEnd, OffsetsTopicDenied, OffsetsTopicSource
+from tierd.tiering.commit_history.unwritten_commits import UnwrittenCommits
 from tierd.tiering.core.context import TiererContext
 
 log = logging.getLogger(__name__)
@@ -36,6 +37,11 @@ _PAUSE_PER_DECODING_TIME = 2
 
 class CommitArchiver:
     def __init__(self, context: TiererContext) -> None:
+        self.tracks_unwritten = False
+        self.unwritten = UnwrittenCommits()
+        """Empty unless `tracks_unwritten` is set."""
+        self.changed_ms = 0
+        """The wall clock time at which the last new entry was read."""
         self._context = context
         self._writer = HistoryWriter(context.bucket, context.options.node_id, context.clock, context.clock_guard)
         self._partitions: dict[int, FollowedPartition] = {}
@@ -49,8 +55,9 @@ class CommitArchiver:
         self._logged_problem: str | None = None
         self._is_running = False
         self._is_requested = asyncio.Event()
+        self._is_write_requested = False
         self._is_thorough = False
-        self._next_write_done = asyncio.Event()
+        self._next_step_done = asyncio.Event()
 
     # --- the node report ---------------------------------------------------------------------------------------------
     def load(self, previous: CommitCoverage) -> None:
@@ -62,12 +69,25 @@ class CommitArchiver:
     async def flush(self, *, is_thorough: bool) -> CommitCoverage:
         """Try to store all commits so far. *is_thorough* waits longer, and writes a checkpoint."""
         self._is_thorough |= is_thorough
+        self._is_write_requested = True
+        await self._await_step(_THOROUGH_WAIT_S if is_thorough else _WAIT_S)
+        return self.describe({})
+
+    async def catch_up(self) -> None:
+        """Try to read all commits so far into `unwritten`."""
+        if not isinstance(self._error, OffsetsTopicDenied):
+            await self._await_step(_WAIT_S)
+
+    async def _await_step(self, timeout_s: float) -> None:
         self._is_requested.set()
         if self._is_running:
             with suppress(TimeoutError):
-                async with asyncio.timeout(_THOROUGH_WAIT_S if is_thorough else _WAIT_S):
-                    await self._next_write_done.wait()
-        points = tuple(sorted(self._points.values()))
+                async with asyncio.timeout(timeout_s):
+                    await self._next_step_done.wait()
+
+    def describe(self, later_points: Mapping[int, CommitPoint]) -> CommitCoverage:
+        """Return the coverage of the stored files, with *later_points* in place of theirs."""
+        points = tuple(sorted({**self._points, **later_points}.values()))
         return CommitCoverage(
             partition_count=self._partition_count,
             points=points,
@@ -106,9 +126,10 @@ class CommitArchiver:
 
     async def step(self, source: OffsetsTopicSource) -> bool:
         """Read the new commits, and store them if `flush` has been called. Return whether more can be read at once."""
-        is_requested, done = self._is_requested.is_set(), self._next_write_done
+        is_requested, done = self._is_write_requested, self._next_step_done
+        self._is_write_requested = False
         self._is_requested.clear()
-        self._next_write_done = asyncio.Event()
+        self._next_step_done = asyncio.Event()
         has_backlog = False
         try:
             if self._context.held and not self._context.stopping:
@@ -138,8 +159,13 @@ class CommitArchiver:
             if not (has_backlog := bool(advanced - complete)):
                 break
             await asyncio.sleep(_PAUSE_PER_DECODING_TIME * decoding_ms / 1000)
-        if writes and self._partitions:
-            await self._write(complete.intersection(await source.confirm_leaders()), requested_ms)
+        writes |= self.tracks_unwritten and any(item.awaits_checkpoint for item in self._partitions.values())
+        if self._partitions and (writes or self.tracks_unwritten):
+            complete.intersection_update(await source.confirm_leaders())
+        if self._partitions and writes:
+            await self._write(complete, requested_ms)
+        if self.tracks_unwritten:
+            self.unwritten = self.unwritten.advance((self._partitions[n] for n in sorted(complete)), requested_ms)
         return has_backlog
 
     async def _assign(self, numbers: Collection[int]) -> None:
@@ -174,12 +200,15 @@ class CommitArchiver:
         for number in behind:
             partition = partitions[number]
             position, was_loading = partition.position, partition.is_loading
+            unwritten_rows = partition.unwritten_rows
             try:
                 await asyncio.to_thread(partition.apply, records.get(number, memoryview(b"")), ends[number])
             except CorruptFile as error:
                 corruption = error
             if (partition.position, partition.is_loading) != (position, was_loading):
                 advanced.add(number)
+            if was_loading or partition.unwritten_rows > unwritten_rows:
+                self.changed_ms = clock.now_ms()
             if was_loading and not self._has_recent_point(number):
                 self._since_ms = clock.now_ms()
         self._error = corruption

@@ -165,6 +165,11 @@ class FollowedPartition:
         """A position in the bucket's history after which nothing relevant has been read, if there is one."""
         return None if self._unwritten else self._written
 
+    @property
+    def awaits_checkpoint(self) -> bool:
+        """Whether no range can connect its entries with the bucket's history."""
+        return self._written is None and not self.is_loading
+
     def list_ranges(self, *, with_checkpoint: bool) -> Iterator[CommitRange]:
         """Yield what the bucket lacks. Call `record_written` once it is stored."""
         if self._written not in (None, self.position):

@@ -20,6 +20,7 @@ from tierd.remote.metadata.topic_files import TopicFile
 from tierd.remote.metadata.topic_ids import TopicHistory
 from tierd.remote.object_keys import Series
 from tierd.tiering.commit_history.fetched_source import FetchedOffsetsTopic
+from tierd.tiering.engine.mirror_wal import MirrorWal
 from tierd.tiering.engine.own_tierer import OwnTierer
 from tierd.tiering.engine.periodic_jobs import Job
 from tierd.tiering.kafka_metadata.metadata_archiver import MetadataArchiver
@@ -56,6 +57,10 @@ class MirrorTierer(OwnTierer):
         return MetadataArchiver(self.context, reader, self)
 
     @cached_property
+    def _wal_sections(self) -> MirrorWal:
+        return MirrorWal(self.context, self.reporter, self.kafka_metadata)
+
+    @cached_property
     def _histories(self) -> dict[str, Sequence[TopicHistory]]:
         """By name, the last local topic. It stays after the topic is retired, so that its id is still recognized."""
         return {}
@@ -70,6 +75,8 @@ class MirrorTierer(OwnTierer):
             map(Uuid.parse, json.loads(self.context.catalog.get(_COMPACTED) or "[]"))
         )
         self.publisher.prepare_topic_file = self._prepare_topic_file
+        if self.wal is not None:
+            self.wal.providers.append(self._wal_sections)
         return await super().open(request)
 
     def schedule(self, *extra_jobs: tuple[Job, int]) -> None:
@@ -107,6 +114,13 @@ class MirrorTierer(OwnTierer):
         await self._await_source()
         await self.reporter.commits.run(FetchedOffsetsTopic(self._options.client, lambda: self.cluster_id))
 
+    async def describe_source_in_wal(self) -> None:
+        """Run until cancelled."""
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(self._wal_sections.release_on_request())
+            await self._await_source()
+            await self._wal_sections.follow_source()
+
     async def _await_source(self) -> None:
         while not self.context.held or self.cluster_id is None:
             await asyncio.sleep(_START_POLL_S)
@@ -124,6 +138,8 @@ class MirrorTierer(OwnTierer):
 
     def source_changed(self, source: SourceState) -> None:
         self.reporter.record(source)
+        if self.wal is not None:
+            self._wal_sections.source_changed(source)
         for topic in source.topics:
             history = TopicHistory(
                 topic_id=topic.topic_id, kafka_topic_id=topic.source_topic_id, created_ms=0, watched=True

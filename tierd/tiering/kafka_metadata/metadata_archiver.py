@@ -6,7 +6,7 @@ It runs independently of the uploads, so neither waits for the other. Event loop
 import asyncio
 import logging
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Protocol
 
@@ -15,7 +15,7 @@ from tierd.base.log_output import FailureLogThrottle
 from tierd.config.unmatched_patterns import describe_unmatched
 from tierd.kafka_client.admin import ClusterUnavailable
 from tierd.remote.errors import PreconditionFailed
-from tierd.remote.metadata.group_offset_files import GroupFile, GroupOffsets
+from tierd.remote.metadata.group_offset_files import GroupFile
 from tierd.remote.metadata.kafka_access import encode_kafka_access, parse_kafka_access
 from tierd.remote.metadata.kafka_group_inventory import GroupInventory
 from tierd.remote.metadata.kafka_group_offsets import KafkaGroupFile, encode_kafka_groups, parse_kafka_groups
@@ -28,25 +28,30 @@ from tierd.remote.metadata.kafka_topic_settings import (
 from tierd.remote.metadata.topic_ids import TopicHistory, list_topic_ids, read_topic_ids
 from tierd.remote.object_keys import KafkaSeries
 from tierd.remote.status.failures import BUCKET_ERRORS, Operation, printable
+from tierd.remote.wal.mirror_sections import SNAPSHOT_INTERVAL_MS
 from tierd.tiering.core.context import TiererContext
 from tierd.tiering.core.source_policies import index_policies, save_policies
 from tierd.tiering.kafka_metadata.access_merge import describe_unread_access, is_write_due, merge_access
 from tierd.tiering.kafka_metadata.metadata_merge import (
     ArchiveIds,
+    Observation,
     collect_end_offsets,
     merge_groups,
     merge_inventory,
     merge_topics,
 )
-from tierd.tiering.kafka_metadata.metadata_reader import MetadataReader
+from tierd.tiering.kafka_metadata.metadata_reader import MetadataReader, Poll
 from tierd.tiering.kafka_metadata.metadata_schedule import PollSchedule
 from tierd.tiering.kafka_metadata.mirrored_ids import align_with_fetcher
+from tierd.tiering.kafka_metadata.recent_snapshots import EncodedSnapshot, RecentSnapshots, choose_snapshot_interval_ms
 from tierd.tiering.metadata.kafka_snapshot_series import SnapshotSeries
 from tierd.tiering.model.command_results import CommandResult, Outcome, outcome_of
 
 log = logging.getLogger(__name__)
 
 _RETRY_MS = 5_000
+_BRIEF_RETRY_MS = 15_000
+"""Longer, because the poll after a failure opens new connections."""
 _COPY_ATTEMPTS = 5
 _COPY_PAUSE_S = 0.2
 _OPTIONAL_WAIT_MS = 60_000
@@ -65,6 +70,12 @@ class ArchivedCluster(Protocol):
 
     async def topics_archived(self, topics: Sequence[KafkaTopicSettings]) -> None:
         """Receive the settings that the bucket has after a poll."""
+
+
+@dataclass(frozen=True, slots=True)
+class _ClusterState:
+    topics: tuple[KafkaTopicSettings, ...]
+    groups: KafkaGroupFile
 
 
 class MetadataArchiver:
@@ -89,7 +100,12 @@ class MetadataArchiver:
         """The ETag and content of each topic id file. The content of a corrupt one is None."""
         self._schedule = PollSchedule()
         self._is_started = False
-        self._lock = asyncio.Lock()
+        self.lock = asyncio.Lock()
+        """Held from loading a series to writing its next file."""
+        self.recent = RecentSnapshots()
+        self._polled: _ClusterState | None = None
+        """The result of the last poll."""
+        self._has_unstored_change = False
         self._denied: Sequence[str] = ()
         self._failed: Sequence[str] = ()
         self._unread_access: Sequence[str] = ()
@@ -120,7 +136,7 @@ class MetadataArchiver:
         """Do the work of one interval. Return False if it failed. No error is raised, because that would stop the
         tierer, and with it the archiving of records."""
         try:
-            async with self._lock:
+            async with self.lock:
                 if self._schedule.is_due(other_has_written=await self._context.blocking(self._groups.poll)):
                     await self._archive_retrying(is_thorough=False)
         except PreconditionFailed:
@@ -133,6 +149,35 @@ class MetadataArchiver:
         self._context.failures.succeeded(Operation.KAFKA_METADATA)
         self._log_throttle.well(Operation.KAFKA_METADATA)
         return True
+
+    async def run_between_snapshots(self) -> None:
+        """Keep `recent` current for a mirror's WAL, until cancelled. The regular polls report lasting failures."""
+        clock = self._context.clock
+        while True:
+            started_ms = clock.monotonic_ms()
+            try:
+                interval_ms = await self._poll_briefly()
+            except Exception as error:  # noqa: BLE001 - it must not stop the archiving of records
+                log.debug("cannot read %s for the WAL: %r", _SUBJECT, error)
+                interval_ms = _BRIEF_RETRY_MS
+            elapsed_ms = clock.monotonic_ms() - started_ms
+            await asyncio.sleep(max(interval_ms - elapsed_ms, interval_ms / 2) / 1000)
+
+    async def _poll_briefly(self) -> int:
+        """Return the time until the next call. The bucket is accessed only if the topics have changed."""
+        async with self.lock:
+            if (old := self._polled) is None or not self._context.held:
+                return SNAPSHOT_INTERVAL_MS
+            poll = await self._read(old, is_brief=True)
+            new = await self._merge(old, poll.seen)
+            if new.topics != old.topics:
+                await self._archive(is_thorough=False)
+            elif await self._reader.run_in_thread(partial(_differ, new.groups, old.groups)):
+                raw = await self._reader.run_in_thread(partial(encode_kafka_groups, new.groups))
+                self.recent.add(EncodedSnapshot(poll.seen.now_ms, raw))
+                self._polled = new
+                self._has_unstored_change = True
+        return max(choose_snapshot_interval_ms(new.groups), _BRIEF_RETRY_MS if poll.failed else 0)
 
     async def complete_copy(self, result: CommandResult, timeout_ms: int | None, *, required: bool) -> CommandResult:
         """Archive the current state for `tierd copy --wait`, and add any problem to its *result*.
@@ -171,7 +216,7 @@ class MetadataArchiver:
             await asyncio.sleep(_COPY_PAUSE_S)
         if not self._context.held:
             raise RemoteUnavailable(self._context.claim.detail)
-        async with self._lock:
+        async with self.lock:
             for attempt in range(1, _COPY_ATTEMPTS + 1):
                 try:
                     return await self._archive_retrying(is_thorough=True)
@@ -207,45 +252,54 @@ class MetadataArchiver:
             lambda: (self._topics.load(reread=is_thorough), self._groups.load(reread=is_thorough))
         )
         old_topics = () if topic_file.content is None else topic_file.content.topics
-        old_groups = () if group_file.content is None else group_file.content.offsets.groups
-        old_inventory = (group_file.content and group_file.content.inventory) or GroupInventory()
+        old = _ClusterState(tuple(old_topics), group_file.content or KafkaGroupFile(GroupFile(0, ())))
         try:
-            poll = await self._reader.read(
-                self._cluster.cluster_id, old_topics, old_groups, old_inventory, all_configs=is_thorough
-            )
+            poll = await self._read(old, all_configs=is_thorough)
         except ClusterUnavailable as error:
             self._set_warnings(self._denied, [f"cannot read {_SUBJECT}: {printable(str(error))}"])
             raise
         self._set_warnings(poll.denied, poll.failed)
         await self._check_patterns(poll.topic_names)
         await context.blocking(partial(self._refresh_histories, poll.seen.topics))
-        histories = {name: found for name, (_, found) in self._histories.items() if found is not None}
-        unknown = self._histories.keys() - histories.keys()  # the pipeline reports a corrupt topic id file
-        seen = replace(poll.seen, topics={name: t for name, t in poll.seen.topics.items() if name not in unknown})
-        ids = self._cluster.describe_ids(histories)
-        if context.options.mirror is not None:
-            seen = align_with_fetcher(seen, old_topics, ids)
-        topics = await self._reader.run_in_thread(partial(merge_topics, old_topics, seen, ids))
-        groups = await self._reader.run_in_thread(partial(merge_groups, old_groups, seen, topics, ids))
-        inventory = merge_inventory(old_inventory, seen, topics, ids)
+        new = await self._merge(old, poll.seen)
+        topics = new.topics
         if topics != old_topics or topic_file.is_damaged:
-            await context.blocking(partial(self._topics.write, topic_file, KafkaTopicFile(seen.now_ms, topics)))
+            await context.blocking(partial(self._topics.write, topic_file, KafkaTopicFile(poll.seen.now_ms, topics)))
         context.policies.set_archived(topics)
         context.delete_retention.set_archived(topics)
         await asyncio.to_thread(save_policies, context.catalog, index_policies(topics))
         await self._cluster.topics_archived(topics)
-        ends = await self._reader.run_in_thread(partial(collect_end_offsets, seen, topics))
-        is_changed = group_file.is_damaged or ends != ((group_file.content and group_file.content.end_offsets) or {})
-        is_changed = is_changed or inventory != old_inventory
-        is_changed = is_changed or await self._reader.run_in_thread(partial(_differ, groups, old_groups))
+        is_changed = group_file.is_damaged or self._has_unstored_change
+        is_changed = is_changed or await self._reader.run_in_thread(partial(_differ, new.groups, old.groups))
         if is_changed:
-            offsets = GroupFile(seen.now_ms, groups)
-            content = KafkaGroupFile(
-                offsets, end_offsets=ends, ends_requested_ms=seen.ends_requested_ms, inventory=inventory
-            )
-            await context.blocking(partial(self._groups.write, group_file, content))
+            await context.blocking(partial(self._groups.write, group_file, new.groups))
+        self._polled = new
+        self._has_unstored_change = False
         is_lowest = context.options.node_id <= min(poll.brokers, default=context.options.node_id)
         self._schedule.record_poll(has_written=is_changed, is_lowest_broker=is_lowest)
+
+    async def _read(self, old: _ClusterState, *, all_configs: bool = False, is_brief: bool = False) -> Poll:
+        groups, inventory = old.groups.offsets.groups, old.groups.inventory or GroupInventory()
+        return await self._reader.read(
+            self._cluster.cluster_id, old.topics, groups, inventory, all_configs=all_configs, is_brief=is_brief
+        )
+
+    async def _merge(self, old: _ClusterState, seen: Observation) -> _ClusterState:
+        histories = {name: found for name, (_, found) in self._histories.items() if found is not None}
+        unknown = self._histories.keys() - histories.keys()  # the pipeline reports a corrupt topic id file
+        seen = replace(seen, topics={name: topic for name, topic in seen.topics.items() if name not in unknown})
+        ids = self._cluster.describe_ids(histories)
+        if self._context.options.mirror is not None:
+            seen = align_with_fetcher(seen, old.topics, ids)
+        topics = await self._reader.run_in_thread(partial(merge_topics, old.topics, seen, ids))
+        groups = await self._reader.run_in_thread(partial(merge_groups, old.groups.offsets.groups, seen, topics, ids))
+        file = KafkaGroupFile(
+            GroupFile(seen.now_ms, groups),
+            end_offsets=await self._reader.run_in_thread(partial(collect_end_offsets, seen, topics)),
+            ends_requested_ms=seen.ends_requested_ms,
+            inventory=merge_inventory(old.groups.inventory or GroupInventory(), seen, topics, ids),
+        )
+        return _ClusterState(topics, file)
 
     async def _check_patterns(self, topics: Collection[str]) -> None:
         options = self._context.options
@@ -294,7 +348,9 @@ def _log_new_notes(notes: Iterable[str], earlier: Collection[str]) -> None:
             log.warning("%s", note)
 
 
-def _differ(one: Iterable[GroupOffsets], other: Iterable[GroupOffsets]) -> bool:
+def _differ(new: KafkaGroupFile, old: KafkaGroupFile) -> bool:
     """Compare offset by offset, because a large group is split into several elements when it is read."""
-    rows = [[(group.group, entry) for group in groups for entry in group.offsets] for groups in (one, other)]
+    if new.end_offsets != (old.end_offsets or {}) or new.inventory != (old.inventory or GroupInventory()):
+        return True
+    rows = [[(group.group, entry) for group in file.offsets.groups for entry in group.offsets] for file in (new, old)]
     return rows[0] != rows[1]

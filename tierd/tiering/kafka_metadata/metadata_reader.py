@@ -88,10 +88,12 @@ class MetadataReader:
         inventory: GroupInventory,
         *,
         all_configs: bool,
+        is_brief: bool = False,
     ) -> Poll:
         """Read the selected topics and all groups. Raises ClusterUnavailable.
 
-        The archived topics and groups are queried by name, because absence from a listing proves nothing.
+        The archived topics and groups are queried by name, because absence from a listing proves nothing. A poll that
+        *is_brief* reads only the settings of new topics.
         """
         client = self._client
         reconnect, self._has_failed = self._has_failed, True
@@ -105,12 +107,12 @@ class MetadataReader:
         consumed = {entry.topic for group in (*groups, *inventory.share_groups) for entry in group.offsets}
         deleted = {topic.topic for topic in topics} - live.keys()
         names = {*filter(self._is_selected, listing.topics), *live, *(consumed - deleted)}
-        is_full = all_configs or reconnect or self._polls % DESCRIBE_ALL_EVERY == 0
-        self._polls += 1
+        is_full = all_configs or reconnect or (not is_brief and self._polls % DESCRIBE_ALL_EVERY == 0)
+        self._polls += not is_brief
         assumed = {} if is_full else _assume_unchanged(live, listing, consumed)
         described = {**assumed, **await self._query(client.describe_topics, names - assumed.keys())}
         existing = {name: topic for name, topic in described.items() if isinstance(topic, TopicDescription)}
-        due = set(existing if all_configs else self._rotation.select(existing))
+        due = set() if is_brief else set(existing if all_configs else self._rotation.select(existing))
         due.update(name for name, topic in existing.items() if _lacks_config(live.get(name), topic))
         configs = await self._query(client.describe_configs, due)
         offsets = await self._query(client.fetch_offsets, {*listing.groups, *(g.group for g in groups if g.group)})

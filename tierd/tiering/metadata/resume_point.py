@@ -6,7 +6,7 @@ from itertools import chain
 
 from tierd.archive.catalog.topic_state import TopicState
 from tierd.base.clock import format_utc
-from tierd.base.ids import Uuid
+from tierd.base.ids import PartitionId, Uuid
 from tierd.base.text import list_some
 from tierd.remote.metadata.group_offset_files import GroupFile, encode_groups
 from tierd.remote.metadata.kafka_group_inventory import GroupInventory
@@ -14,6 +14,7 @@ from tierd.remote.metadata.kafka_group_offsets import parse_kafka_groups
 from tierd.remote.metadata.kafka_snapshots import list_snapshots, read_snapshots
 from tierd.remote.metadata.kafka_topic_settings import KafkaTopicSettings, read_kafka_topic_settings
 from tierd.remote.metadata.node_reports import NodeReport, find_latest_times, read_nodes
+from tierd.remote.metadata.wal_coverage import find_wal_points
 from tierd.remote.object_keys import KafkaSeries
 from tierd.remote.status.failures import printable
 from tierd.remote.store_factory import Bucket
@@ -47,7 +48,7 @@ def choose_resume_point(
         ignored=frozenset(left_out | (described.keys() - live.keys())),
         successors=_find_successors(described, live),
         created_ms={topic.topic_id: topic.created_ms for topic in topics if topic.topic_id in live},
-        recovery_points=find_latest_times(point for report in reports for point in report.recovery_points or ()),
+        recovery_points=_find_recovery_points(reports, logs),
     )
     choice = choose_snapshot(chain([newest], snapshots), evidence)
     offsets = rewind_offsets(newest.offsets, choice.snapshot.offsets if choice.snapshot else None)
@@ -59,6 +60,15 @@ def choose_resume_point(
     if offsets.groups:
         notes += _describe_unchecked(choice, [names[key] for key in left_out & live.keys()])
     return ResumePoint(offsets=encode_groups(offsets.taken_ms, offsets.groups), notes=tuple(notes))
+
+
+def _find_recovery_points(reports: Sequence[NodeReport], logs: Sequence[ContinuedLog]) -> dict[PartitionId, int]:
+    times = find_latest_times(point for report in reports for point in report.recovery_points or ())
+    logged = find_wal_points(report.wal for report in reports)
+    for item in logs:
+        if (point := logged.get(item.part)) is not None and point.end <= item.end:
+            times[item.part] = max(point.time_ms, times.get(item.part, 0))
+    return times
 
 
 def _find_excluded(topics: Mapping[Uuid, KafkaTopicSettings], reports: Sequence[NodeReport]) -> Iterator[Uuid]:

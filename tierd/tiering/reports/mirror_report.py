@@ -2,11 +2,14 @@
 
 import socket
 from collections.abc import Iterator, Mapping
+from dataclasses import replace
 
 from tierd import __version__
 from tierd.base.errors import RemoteUnavailable
 from tierd.base.ids import PartitionId
+from tierd.remote.metadata.coverage_report import group_recovery_points
 from tierd.remote.metadata.node_reports import NodeReport, RecoveryPoint, StoppedTopic, find_latest_times
+from tierd.remote.metadata.wal_coverage import find_wal_points
 from tierd.remote.status.views import Waiting, WaitReason
 from tierd.tiering.core.context import TiererContext
 from tierd.tiering.core.high_watermark_history import HighWatermarkHistory
@@ -15,6 +18,7 @@ from tierd.tiering.model.mirror_options import SourceState
 from tierd.tiering.reports.recovery_points import RecoveryPointTracker, find_archived_end
 from tierd.tiering.reports.report_writer import NodeReportWriter
 from tierd.tiering.reports.reported_waits import list_waits
+from tierd.tiering.reports.wal_points import WalPointTracker
 from tierd.tiering.upload.scheduler import UploadScheduler
 
 _UNKNOWN_END = 2**63
@@ -24,6 +28,7 @@ class MirrorReportWriter(NodeReportWriter):
     def __init__(self, context: TiererContext, scheduler: UploadScheduler, publisher: MetadataPublisher) -> None:
         super().__init__(context)
         self.source = SourceState()
+        self.wal = WalPointTracker(context)
         self._scheduler = scheduler
         self._publisher = publisher
         self._published_points: tuple[RecoveryPoint, ...] = ()
@@ -33,21 +38,17 @@ class MirrorReportWriter(NodeReportWriter):
 
     def record(self, source: SourceState) -> None:
         clock, self.source = self.context.clock, source
-        to_monotonic_ms = clock.monotonic_ms() - clock.now_ms()
-        for topic in source.topics:
-            for number, offset, time_ms in topic.samples:
-                self._history.record(PartitionId(topic.topic_id, number), offset, time_ms + to_monotonic_ms)
-            self._recovery_points.load(
-                RecoveryPoint(topic=topic.topic, topic_id=topic.topic_id, partitions=(number,), time_ms=time_ms)
-                for number, time_ms in topic.empty_times
-            )
+        self._recovery_points.record_source(source, clock.monotonic_ms() - clock.now_ms())
 
     def forget(self, part: PartitionId) -> None:
         self._history.forget(part)
+        self.wal.forget(part)
 
     def _load(self, previous: NodeReport) -> None:
         self._published_points = previous.recovery_points or ()
         self._recovery_points.load(self._published_points)
+        if previous.wal is not None:
+            self.wal.load(previous.wal)
 
     async def find_recovery_point(self, part: PartitionId) -> int | None:
         """Raises RemoteUnavailable if the report of the previous run cannot be read."""
@@ -55,7 +56,11 @@ class MirrorReportWriter(NodeReportWriter):
             await self.write()
         if not self._has_read_previous:
             raise RemoteUnavailable("cannot read the recovery points of the previous run")
-        return find_latest_times(point for point in self._published_points if point.topic_id == part.topic_id).get(part)
+        times = find_latest_times(point for point in self._published_points if point.topic_id == part.topic_id)
+        logged, view = self.wal.confirmed.get(part), self.context.views.get(part)
+        if logged is not None and view is not None and logged.end <= view.log_end:
+            return max(logged.time_ms, times.get(part, 0))
+        return times.get(part)
 
     async def _collect_points(self, topics: Mapping[PartitionId, str]) -> tuple[RecoveryPoint, ...]:
         """The points stand still until the topic files show all partitions to which a transaction may have written."""
@@ -71,6 +76,9 @@ class MirrorReportWriter(NodeReportWriter):
         tiered = [view for view in tiered if view.id in views]  # a topic may have been retired meanwhile
         waiting = [segment for view in tiered if view.closed for segment in self._scheduler.uncopied(view.id)]
         followed = {view.id: view.name.topic for view in tiered}
+        times = find_latest_times(points)
+        wal = self.wal.report(times)
+        logged = group_recovery_points({part: (p.topic, p.time_ms) for part, p in find_wal_points([wal]).items()})
         report = NodeReport(
             node=context.options.node_id,
             host=socket.gethostname(),
@@ -82,10 +90,11 @@ class MirrorReportWriter(NodeReportWriter):
             oldest_waiting_ms=min((segment.append_ms for segment in waiting), default=None),
             only_here_bytes=0,
             trouble=self._describe_problems(),
-            unarchived_since_ms=min(self._iter_unarchived_since(find_latest_times(points)), default=None),
+            unarchived_since_ms=min(self._iter_unarchived_since(times), default=None),
             recovery_points=points,
-            waits=list_waits(followed, points, views, self._explain_wait, now_ms),
+            waits=list_waits(followed, (*points, *logged), views, self._explain_wait, now_ms),
             mirror=True,
+            wal=None if wal is None else replace(wal, written_ms=now_ms),
             stopped_topics=tuple(
                 StoppedTopic(topic=topic.topic, topic_id=topic.topic_id, reason=topic.stop_reason, seen_ms=now_ms)
                 for topic in source.topics
@@ -102,6 +111,8 @@ class MirrorReportWriter(NodeReportWriter):
         assert options is not None
         if not options.is_selected(view.name.topic):
             return Waiting(WaitReason.UNTIERED, "the include and exclude patterns leave it out")
+        if self.wal.is_logging(part):
+            return self.source.explain_wait(part)
         archived_ms = self._history.last_time_at(part, find_archived_end(self.context.catalog, part))
         would_advance = self._history.last_time_at(part, view.log_end) != archived_ms
         in_source = None if would_advance else self.source.explain_wait(part)

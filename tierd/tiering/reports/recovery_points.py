@@ -11,6 +11,7 @@ from tierd.remote.metadata.coverage_report import group_recovery_points
 from tierd.remote.metadata.node_reports import RecoveryPoint
 from tierd.tiering.core.context import TiererContext
 from tierd.tiering.core.high_watermark_history import HighWatermarkHistory
+from tierd.tiering.model.mirror_options import SourceState
 
 _KEEP_MS = 7 * 24 * HOUR_MS
 """How long a partition is reported after the broker has stopped leading it. The next leader's tierd may be down."""
@@ -38,10 +39,18 @@ class RecoveryPointTracker:
         self._clock_offset_ms = self.context.clock.now_ms() - self.context.clock.monotonic_ms()
 
     def load(self, points: Iterable[RecoveryPoint]) -> None:
-        """Add the points of an earlier run or of new partitions. Each applies until a sample has been uploaded."""
+        """Add the points of an earlier run. Each applies until a sample has been uploaded."""
         for point in points:
             for number in point.partitions:
                 self._points.setdefault(PartitionId(point.topic_id, number), (point.topic, point.time_ms))
+
+    def record_source(self, source: SourceState, to_monotonic_ms: int) -> None:
+        """Add a mirror's samples. *to_monotonic_ms* converts their times."""
+        for topic in source.topics:
+            for number, offset, time_ms in topic.samples:
+                self.history.record(PartitionId(topic.topic_id, number), offset, time_ms + to_monotonic_ms)
+            for number, time_ms in topic.empty_times:
+                self._points.setdefault(PartitionId(topic.topic_id, number), (topic.topic, time_ms))
 
     def collect(
         self,
@@ -54,6 +63,22 @@ class RecoveryPointTracker:
         Idle partitions of a topic have the same time, and share one point. *find_end* returns the offset below which a
         partition is archived, if the catalog does not show that. *until_ms* has monotonic times that limit the points.
         """
+        self._advance(topics, find_end, until_ms)
+        return group_recovery_points(self._points)
+
+    def find_times(
+        self, topics: Mapping[PartitionId, str], find_end: Callable[[PartitionId], int]
+    ) -> dict[PartitionId, int]:
+        """Like `collect`, but return only the times of these partitions."""
+        self._advance(topics, find_end, None)
+        return {part: self._points[part][1] for part in topics if part in self._points}
+
+    def _advance(
+        self,
+        topics: Mapping[PartitionId, str],
+        find_end: Callable[[PartitionId], int] | None,
+        until_ms: Mapping[PartitionId, int] | None,
+    ) -> None:
         clock = self.context.clock
         now_ms, monotonic_ms = clock.now_ms(), clock.monotonic_ms()
         if abs(now_ms - monotonic_ms - self._clock_offset_ms) >= _MIN_CLOCK_STEP_MS:
@@ -68,7 +93,6 @@ class RecoveryPointTracker:
         for part in self._points.keys() - topics.keys():
             if self._points[part][1] < now_ms - _KEEP_MS:
                 del self._points[part]
-        return group_recovery_points(self._points)
 
     def _to_wall_clock(self, time_ms: int) -> int:
         """Convert a monotonic time. If the wall clock may have been stepped since then, return the earliest reading."""

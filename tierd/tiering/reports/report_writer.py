@@ -57,13 +57,12 @@ class NodeReportWriter(ABC):
         if self.context.clock.monotonic_ms() - last_ms >= interval_ms:
             await self.write()
 
-    async def write(self, *, is_thorough: bool = False) -> None:
-        """Write the report to the bucket. A failure is recorded, not raised. See `CommitArchiver.flush`."""
+    async def write(self, *, is_thorough: bool = False) -> bool:
+        """Return whether the report was written. A failure is recorded, not raised. See `CommitArchiver.flush`."""
         async with self._writing:
-            if self.context.held:
-                await self._write(is_thorough)
+            return self.context.held and await self._write(is_thorough)
 
-    async def _write(self, is_thorough: bool) -> None:
+    async def _write(self, is_thorough: bool) -> bool:
         context, bucket, now_ms = self.context, self.context.bucket, self.context.clock.monotonic_ms()
         self._last_attempt = now_ms, self._summarize()
         try:
@@ -84,9 +83,10 @@ class NodeReportWriter(ABC):
                 log.warning("cannot write the node report: %s", error, extra={"times": times})
             context.failures.failed(Operation.NODE_REPORT, error)
             self._last_attempt = now_ms, None  # retry after the shorter interval
-        else:
-            self._log_throttle.well(Operation.NODE_REPORT)
-            context.failures.succeeded(Operation.NODE_REPORT)
+            return False
+        self._log_throttle.well(Operation.NODE_REPORT)
+        context.failures.succeeded(Operation.NODE_REPORT)
+        return True
 
     async def _add_archived_ends(self, report: NodeReport) -> NodeReport:
         """A partition that is no longer uploaded here stays listed for as long as its recovery point."""

@@ -1,12 +1,15 @@
 """`restore --consistent` keeps no effect without its cause and skips no input, whatever the clients' clocks say."""
 
 import json
+from dataclasses import replace
 from random import Random
 
 import pytest
 
 from kit.builders.watch_archive import START_MS, WatchArchive
 from kit.harnesses.cli import tierd
+from tierd.remote.metadata.node_reports import NODE
+from tierd.remote.metadata.wal_coverage import WalCoverage
 
 DURATION_MS = 12_000
 
@@ -97,3 +100,16 @@ def test_wrong_timestamps_without_usable_end_offsets_skip_no_input_and_void_the_
     document = shop.restore(capsys, START_MS + 6_500, is_requested=False)
     assert (document["partitions"][1]["log_end"], document["groups"]["taken_ms"]) == (done, START_MS + 6_000)
     assert (document["consistent"]["guaranteed"], "receipts-0" in document["consistent"]["unreliable"]) == (False, True)
+
+
+@pytest.mark.parametrize(("point_ms", "end_ms"), [(3_200, 0), (6_000, 6_000)])
+def test_cut_of_a_write_ahead_log_gives_up_only_seconds_for_end_offsets(capsys, tmp_path, point_ms, end_ms):
+    shop = Shop(tmp_path, interval_ms=10_000)
+    assert shop.restore(capsys, START_MS + point_ms, is_requested=False)["consistent"]["end_ms"] == START_MS
+    store = shop.archive.store
+    (key,) = (info.key for info in store.list("") if "tierd/nodes/" in info.key)
+    NODE.put(store, key, replace(NODE.get(store, key)[0], wal=WalCoverage(node=1, written_ms=0, topics=())))
+    words = "--remote", shop.archive.url, "--to", shop.to
+    document = json.loads(tierd(capsys, "restore", "--consistent", "--dry-run", "--json", *words).out)
+    shop.check(document)
+    assert document["consistent"]["end_ms"] == START_MS + end_ms

@@ -20,6 +20,7 @@ from tierd.remote.errors import NotFound
 from tierd.remote.metadata.node_reports import MAX_CLOCK_SKEW_MS
 from tierd.remote.store_factory import Bucket
 from tierd.remote.transfer.priority import Priority, use_priority
+from tierd.remote.wal.mirror_sections import SNAPSHOT_INTERVAL_MS
 from tierd.storage.format.snapshot_file import ProducerEntry
 from tierd.tiering.download.segment_prefix import SegmentPrefix, producers_after
 from tierd.tools.restore.cut.consistent.commit_boundaries import (
@@ -47,6 +48,8 @@ _CONTEXT_MS = MAX_SEARCH_MS + SPREAD_MS
 _MIN_STEP_BACK_MS, _MAX_STEP_BACK_MS, _STEP_BACK_SHARE = 10_000, 120_000, 20
 """How much data is given up to cut at archived end offsets rather than by plausible timestamps: a twentieth of what is
 lost anyway, within these limits."""
+_MIN_WAL_STEP_BACK_MS = SNAPSHOT_INTERVAL_MS + 500
+"""With a write-ahead log, only seconds may be lost, and end offsets are frequent."""
 _MAX_CANDIDATES = 20
 _NEVER_MS = 2**63
 
@@ -164,6 +167,7 @@ class ConsistentCutFinder:
     assumed: Collection[str] = ()
     """The topics whose archive counts as complete, wherever Kafka's logs ended."""
     offsets: OffsetLogs = field(default_factory=OffsetLogs)
+    has_wal: bool = False
     _incomplete: set[PartitionId] = field(default_factory=set)
     """The partitions whose archive is known to lack offsets. That is reported, and does not move the cut."""
     _reader: CutSegmentReader = field(init=False)
@@ -276,7 +280,8 @@ class ConsistentCutFinder:
         if self.is_requested:
             return _MIN_STEP_BACK_MS if cuts.earliest_ms < self.until_ms else 0
         lost_ms = max((ends.time_ms - self.until_ms for ends in islice(self.history, 1)), default=0)
-        return min(max(lost_ms // _STEP_BACK_SHARE, _MIN_STEP_BACK_MS), _MAX_STEP_BACK_MS)
+        least_ms = _MIN_WAL_STEP_BACK_MS if self.has_wal else _MIN_STEP_BACK_MS
+        return min(max(lost_ms // _STEP_BACK_SHARE, least_ms), _MAX_STEP_BACK_MS)
 
     def _find_exact_ends(self, logs: Sequence[_Log], since_ms: int) -> tuple[ClusterEnds, CommitCuts] | None:
         """Return the last archived ends from *since_ms* on at which the logs can be cut, and that cut."""

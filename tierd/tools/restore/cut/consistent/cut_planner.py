@@ -131,6 +131,7 @@ class CutPlanner:
                 is_requested=time.time_ms == self._request.until_ms,
                 assumed=self._request.assumed_archived,
                 offsets=logs,
+                has_wal=any(item.wal is not None for item in self._reports),
             )
             plans, found = finder.run(part for part in plan.partitions if part.name.topic not in time.deleted_topics)
             compacted = {number: logs.logs[number].compacted_to for number in _find_compacted(logs, found)}

@@ -52,7 +52,7 @@ def test_small_partitions_share_a_listing_and_each_object_is_read_once() -> None
     store = small_partitions(30)
     requests = RequestLog(store)
     assert harness(store)(threads=None).verdict is Verdict.OK
-    assert requests.lists == 13
+    assert requests.lists == 14
     assert list(requests.gets.values()) == [1] * (2 + 4 * 30)
 
 

@@ -3,11 +3,14 @@
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+from tierd.archive.listing.folders import PartitionKey
 from tierd.archive.verify.findings import Finding, FindingKind, RangeVerdict, Verdict, worst_verdict
 from tierd.base.disk import Disk, write_atomically
 from tierd.base.errors import StartRefused
+from tierd.base.ids import Uuid
 from tierd.config.times import describe_as_of
 from tierd.remote.metadata.json_document import DocumentCodec, Id
+from tierd.remote.object_keys import WAL_START, WalPosition
 from tierd.remote.object_limits import MAX_PROGRESS_BYTES
 
 
@@ -43,6 +46,35 @@ class Cursor:
     findings: tuple[Finding, ...] = ()
 
 
+AFTER_PARTITIONS = PartitionKey("~", Uuid(bytes(16)), 0)
+"""The position of the cursor while the WAL is verified. It sorts after every partition, also for release 0.2.0."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class WalPartitionCursor:
+    topic: str
+    topic_id: Id
+    partition: int
+    since: WalPosition
+    expected: tuple[tuple[int, int], ...]
+    """The offsets that only the WAL had when the pass reached it."""
+    found: tuple[tuple[int, int], ...] = ()
+
+    @property
+    def key(self) -> PartitionKey:
+        return PartitionKey(self.topic, self.topic_id, self.partition)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class WalCursor:
+    """The WAL objects that follow *after*, up to *last*, remain to be verified."""
+
+    after: WalPosition = WAL_START
+    last: WalPosition
+    partitions: tuple[WalPartitionCursor, ...]
+    damage: tuple[tuple[WalPosition, str], ...] = ()
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class VerifyCheckpoint:
     """The state of one pass over a bucket. *turn* numbers the passes from 0, and each uses a different sample."""
@@ -61,6 +93,7 @@ class VerifyCheckpoint:
     has_kinds: bool = False
     """False in a file of release 0.2.0 or earlier, whose findings have only their text."""
     as_of_ms: int | None = None
+    wal: WalCursor | None = None
 
 
 CHECKPOINT = DocumentCodec(VerifyCheckpoint, MAX_PROGRESS_BYTES)

@@ -40,6 +40,8 @@ class FindingKind(StrEnum):
     """The offsets are in an unverified range."""
     PURGED = "purged"
     """An application had consumed and purged the records before they were archived."""
+    WAL = "wal"
+    """The offsets follow the segments, so only the write-ahead log can have them."""
     OTHER = "other"
 
 

@@ -25,9 +25,10 @@ from tierd.archive.segments.segment_cache import read_manifest
 from tierd.archive.segments.stoppable_group import stoppable_group
 from tierd.archive.verify.metadata_check import Unchecked, check_commit_history, list_checks, metadata_folders
 from tierd.archive.verify.partition_check import CorruptManifest, PartitionToVerify, SegmentToVerify
+from tierd.archive.wal.plan import has_found_wal, has_wal_keys
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import Uuid
-from tierd.remote.errors import NotFound
+from tierd.remote.errors import AccessRefused, NotFound
 from tierd.remote.metadata.archive_id import Archive, read_archive
 from tierd.remote.metadata.claims import OwnerClaim, list_claimed_epochs, read_claim
 from tierd.remote.metadata.head_pages import MAX_PAGE_ENTRIES, HeadEntry
@@ -75,6 +76,7 @@ class BucketListing:
     unverified: tuple[UnverifiedRange, ...] = ()
     """Those of deleted topics are excluded too."""
     commit_history_warning: str | None = None
+    has_wal: bool = False
 
 
 def list_bucket(
@@ -93,6 +95,7 @@ def list_bucket(
     with stoppable_group(bucket, max_running) as (_, group):
         archive_read = group.submit(_parsed, partial(read_archive, store, keys))
         own_report = group.submit(read_coverage_report, bucket)
+        wal_keys = group.submit(_may_have_wal_keys, bucket)
         epochs = group.submit(list_claimed_epochs, store, keys)
         topic_keys = group.submit(list_topic_keys, store, keys)
         heads = group.submit(_estimate_segments, bucket)
@@ -134,6 +137,7 @@ def list_bucket(
         has_archive_id=archive_read.result() is not None,
     )
     vanished = {PartitionKey(item.topic, part.topic_id, part.partition): item.end for part, item in absent.items()}
+    claims = tuple(read for read in reads if isinstance(read, OwnerClaim))
     return BucketListing(
         archive=next((read for read in reads if isinstance(read, Archive)), None),
         partitions=tuple(sorted(key for key in {*present, *vanished} if key.topic_id not in deleted)),
@@ -141,7 +145,8 @@ def list_bucket(
         commit_history_warning=check_commit_history(bucket, node_reports),
         unverified=tuple(item for item in unverified if item.part.topic_id not in deleted),
         kafka_topics=coverage.kafka_topics,
-        claims=tuple(read for read in reads if isinstance(read, OwnerClaim)),
+        claims=claims,
+        has_wal=wal_keys.result() or has_found_wal(claims),
         problems=tuple(str(read) for read in reads if isinstance(read, CorruptFile)),
         unchecked={read.prefix: read.reason for read in reads if isinstance(read, Unchecked)},
         files=files,
@@ -151,6 +156,13 @@ def list_bucket(
         estimated_segments=heads.result(),
         prelisted={key: objects for key, objects in listed.items() if objects is not None},
     )
+
+
+def _may_have_wal_keys(bucket: Bucket) -> bool:
+    try:
+        return has_wal_keys(bucket)
+    except AccessRefused:
+        return True  # the check of the WAL reports it
 
 
 def _find_emptied(

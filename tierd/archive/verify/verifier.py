@@ -13,7 +13,7 @@ from tierd.archive.listing.request_plan import MAX_LISTED_SEGMENTS
 from tierd.archive.listing.unverified_ranges import describe_unverified, has_expired, qualify_name
 from tierd.archive.listing.vanished_partitions import VANISHED
 from tierd.archive.segments.stoppable_group import stoppable_group
-from tierd.archive.verify.checkpoint import Cursor, PartitionReport, VerifyCheckpoint
+from tierd.archive.verify.checkpoint import AFTER_PARTITIONS, Cursor, PartitionReport, VerifyCheckpoint
 from tierd.archive.verify.findings import Finding, FindingKind, Verdict, is_in_sample, range_verdicts, worst_verdict
 from tierd.archive.verify.listing import BucketListing, list_bucket, read_partition
 from tierd.archive.verify.local_state import LocalState
@@ -30,6 +30,7 @@ from tierd.archive.verify.routine_compaction import RoutineCompaction
 from tierd.archive.verify.segment_check import check_count, check_segment, estimate_cost
 from tierd.archive.verify.topic_file_check import check_topic_files
 from tierd.archive.verify.transaction_check import TransactionCheck
+from tierd.archive.verify.wal_check import WalCheck, WalFindings
 from tierd.base.clock import Clock
 from tierd.base.errors import (
     ArchiveNotFound,
@@ -56,6 +57,7 @@ _HEADLESS_SEGMENTS = 1_000
 _LISTING_COST_PER_SEGMENT = Cost(10, 4_000)
 """About ten times the highest cost of listing a segment. Partitions are listed ahead only if the budget has this much
 left, so that little of it is spent on partitions that the run does not reach."""
+_WAL_PLAN_COST_PER_PARTITION = Cost(4, 20_000)
 
 
 class EmptyBucket(ArchiveNotFound):
@@ -179,6 +181,7 @@ class Verifier:
         self._reserved = Cost()
         """The estimated cost of the `_running` checks among the steps."""
         self._admitted = 0
+        self._wal = WalFindings(cursor=checkpoint.wal)
         self._done = self._total = 0
 
     def run(self) -> VerifyReport:
@@ -200,7 +203,7 @@ class Verifier:
                 with stoppable_group(self._bucket, self._threads) as (self._bucket, group):
                     if self._verify_partitions(group):
                         self._ensure_sample(group)
-                        self._position = None
+                        self._verify_wal()
             finally:
                 checkpoint = self._save_checkpoint()
         archive_id = None if listing.archive is None else str(listing.archive.archive_id)
@@ -210,11 +213,12 @@ class Verifier:
         warnings = (
             *check_topic_files(self._bucket.keys, listing, self._local.unwritten),
             *self._missing_heads.values(),
+            *self._wal.warnings,
             *filter(None, [listing.commit_history_warning]),
             *(f"{prefix} was not checked: {reason}" for prefix, reason in listing.unchecked.items()),
             *(printable(describe_unverified(item), _MAX_WARNING_CHARS) for item in named),
         )
-        return VerifyReport(checkpoint, listing.problems, archive_id, warnings, unverified)
+        return VerifyReport(checkpoint, (*listing.problems, *self._wal.problems), archive_id, warnings, unverified)
 
     def _list_bucket(self) -> BucketListing:
         return list_bucket(
@@ -243,6 +247,28 @@ class Verifier:
                 return False
         self._record_all()
         return True
+
+    def _verify_wal(self) -> None:
+        """Complete the pass, unless the budget runs out."""
+        if not self._listing.has_wal:
+            self._position = None
+            return
+        self._position = _PartitionProgress(AFTER_PARTITIONS)
+        if not self._fits(_WAL_PLAN_COST_PER_PARTITION.times(len(self._listing.partitions) + 1)):
+            return
+        self._wal = WalCheck(
+            bucket=self._bucket,
+            claims=self._listing.claims,
+            checkpoint=self._checkpoint,
+            wants=lambda topic, _: not self._topics or matches_any(topic, self._topics),
+            allows=lambda cost: self._budget.allows(self._store.cost.plus(cost)),
+            on_object=lambda: self._report(VerifyProgress(self._done, self._total, self._store.cost.bytes, "WAL")),
+        ).run()
+        for key, ranges in self._wal.ranges.items():
+            report = self._reports.get(key) or _build_empty_report(key)
+            self._reports[key] = replace(report, ranges=(*report.ranges, *ranges))
+        if self._wal.cursor is None:
+            self._position = None
 
     def _list_ahead(
         self, group: TaskGroup, keys: Sequence[PartitionKey]
@@ -426,6 +452,7 @@ class Verifier:
             bytes=cost.bytes,
             reports=tuple(self._reports[key] for key in sorted(self._reports)),
             cursor=None if self._position is None else self._position.cursor(),
+            wal=self._wal.cursor,
         )
         self._save(checkpoint)
         self._saved_ms = self._clock.monotonic_ms()
@@ -436,6 +463,19 @@ def _estimate(segment: SegmentToVerify, transactions: TransactionCheck | None) -
     """*transactions* is set for a deep check."""
     cost = estimate_cost(segment, deep=transactions is not None)
     return cost if transactions is None else cost.plus(transactions.estimate_cost(segment.row.remote))
+
+
+def _build_empty_report(key: PartitionKey) -> PartitionReport:
+    return PartitionReport(
+        topic=key.topic,
+        topic_id=key.topic_id,
+        partition=key.partition,
+        log_start=None,
+        copied_to=None,
+        segments=0,
+        looked_into=0,
+        ranges=(),
+    )
 
 
 def _report_vanished(end: int | None) -> Finding:

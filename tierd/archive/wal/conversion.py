@@ -11,8 +11,8 @@ from pathlib import Path
 from tierd.archive.segments.stoppable_group import stoppable_group
 from tierd.archive.wal.chunk_reader import Chunk
 from tierd.archive.wal.converted import ConvertedPartition, ConvertedSegment, WalConversion
-from tierd.archive.wal.damage import describe_object_damage, describe_tail_damage
-from tierd.archive.wal.downloads import WalObject, read_objects, read_preambles
+from tierd.archive.wal.damage import ObjectDamage, find_missing_last, find_object_damage
+from tierd.archive.wal.downloads import WalObject, read_objects
 from tierd.archive.wal.plan import WalPlan, confirm_losses
 from tierd.archive.wal.range_filter import RangeFilter
 from tierd.archive.wal.range_splitter import RangeSink, RangeSplitter
@@ -59,7 +59,7 @@ def convert_wal(
         builders[key] = SegmentBuilder(bucket, disk, item, on_segment)
         spools[key] = PartitionSpool(item, folder, disk, segment_bytes, builders[key].add)
     download = _Download(wanted, spools, on_progress)
-    damage = [*download.run(bucket, plan), *describe_tail_damage(bucket.keys, plan)]
+    damage = [*download.run(bucket, plan), *map(str, plan.tail.errors)]
     partitions = {part: ConvertedPartition(plan=item) for part, item in plan.partitions.items()}
     with stoppable_group(bucket) as (_, group):
         loaded = group.imap(SegmentBuilder.load_history, builders.values())
@@ -89,23 +89,23 @@ class _Download:
         damage = []
         with closing(read_objects(bucket, self._objects, self._wanted.is_needed)) as objects:
             for found, chunks in objects:
-                damage.append(describe_object_damage(bucket.keys, plan, found))
+                damage += find_object_damage(bucket.keys, plan, found)
                 if chunks is not None:
-                    damage.append(self._split(found, chunks))
+                    damage += self._split(found, chunks)
                 self._done_bytes += found.info.size
                 self.report_progress()
-        return [message for message in damage if message is not None]
+        return [message for _, message in (*damage, *find_missing_last(bucket.keys, plan))]
 
     def report_progress(self) -> None:
         self._on_progress(self._done_bytes, self._total_bytes)
 
-    def _split(self, found: WalObject, chunks: Iterator[Chunk]) -> str | None:
+    def _split(self, found: WalObject, chunks: Iterator[Chunk]) -> list[ObjectDamage]:
         for key, limit in self._wanted.advance_to(found.position).items():
             self._spools[key].limit_to(limit)
             self._sinks[key] = self._spools[key].add
         splitter = RangeSplitter(found.info.key, map(self._count_chunk, chunks))
         splitter.split(found.iterate_rows(), self._sinks)
-        return None if splitter.error is None else str(splitter.error)
+        return [] if splitter.error is None else [(found.position, str(splitter.error))]
 
     def _count_chunk(self, chunk: Chunk) -> Chunk:
         self._unflushed_bytes += len(chunk) if isinstance(chunk, memoryview) else 0
@@ -126,8 +126,8 @@ def _check_free_space(
     if overhead_bytes + _HIGH_COMPRESSION_RATIO * sum(info.size for info in objects.values()) <= free_bytes:
         return
     sizes = dict.fromkeys(wanted.partitions, 0)
-    with closing(read_preambles(bucket, objects)) as preambles:
-        for found in preambles:
+    with closing(read_objects(bucket, objects, lambda _: False, expects_data=False)) as preambles:
+        for found, _ in preambles:
             for key, size_bytes in wanted.iterate_needed(found):
                 sizes[key] += size_bytes
     needed_bytes = overhead_bytes + sum(min(size, max_partition_bytes or size) for size in sizes.values())

@@ -36,8 +36,7 @@ from tierd.remote.wal.tables import RANGES, RangeRow, iterate_range_rows
 Item = TypeVar("Item")
 Result = TypeVar("Result")
 
-FRONT_BYTES = 128 * KIB
-"""The first request for an object. It usually has the whole preamble."""
+_FRONT_BYTES = 128 * KIB
 PIECE_BYTES = 2 * MIB
 _SMALL_OBJECT_BYTES = 512 * KIB
 _FRONTS_WINDOW_BYTES = 24 * MIB
@@ -60,19 +59,23 @@ class WalObject:
         return iterate_range_rows(self.preamble.sections[RANGES], self.info.key)
 
 
-def read_preambles(bucket: Bucket, objects: Mapping[WalPosition, ObjectInfo]) -> Generator[WalObject, None, None]:
-    with stoppable_group(bucket) as (bucket, group):
-        yield from _read_fronts(bucket, group, objects, FRONT_BYTES)
+def count_front_bytes(info: ObjectInfo, *, expects_data: bool) -> int:
+    """Return the size of the first request for an object. It usually includes the whole preamble."""
+    return info.size if expects_data and info.size <= _SMALL_OBJECT_BYTES else min(info.size, _FRONT_BYTES)
 
 
 def read_objects(
-    bucket: Bucket, objects: Mapping[WalPosition, ObjectInfo], is_needed: Callable[[WalObject], bool]
+    bucket: Bucket,
+    objects: Mapping[WalPosition, ObjectInfo],
+    is_needed: Callable[[WalObject], bool],
+    *,
+    expects_data: bool = True,
 ) -> Generator[tuple[WalObject, Iterator[Chunk] | None], None, None]:
     """Yield each object with its chunks, unless it is unreadable or not needed. They are valid until the next one."""
     ciphers: dict[ManifestEncryption, SegmentCipher] = {}
     with (
         stoppable_group(bucket) as (bucket, group),
-        closing(_read_fronts(bucket, group, objects, _SMALL_OBJECT_BYTES)) as fronts,
+        closing(_read_fronts(bucket, group, objects, expects_data=expects_data)) as fronts,
         closing(_prefetch(bucket, group, _plan_pieces(bucket, fronts, is_needed), _PIECES_WINDOW_BYTES)) as pieces,
     ):
         for (found, has_data), own in groupby(pieces, key=lambda piece: piece[0]):
@@ -89,13 +92,11 @@ def read_objects(
 
 
 def _read_fronts(
-    bucket: Bucket, group: TaskGroup, objects: Mapping[WalPosition, ObjectInfo], whole_bytes: int
+    bucket: Bucket, group: TaskGroup, objects: Mapping[WalPosition, ObjectInfo], *, expects_data: bool
 ) -> Generator[WalObject, None, None]:
-    """Objects of up to *whole_bytes* are downloaded with one request."""
-
     def plan() -> Iterator[tuple[None, int, Callable[[], WalObject]]]:
         for position, info in objects.items():
-            size_bytes = info.size if info.size <= whole_bytes else FRONT_BYTES
+            size_bytes = count_front_bytes(info, expects_data=expects_data)
             yield None, size_bytes, partial(_read_front, bucket, position, info, size_bytes)
 
     with closing(_prefetch(bucket, group, plan(), _FRONTS_WINDOW_BYTES)) as results:
@@ -111,7 +112,7 @@ def _read_front(bucket: Bucket, position: WalPosition, info: ObjectInfo, first_b
             nonlocal buffer, downloaded
             raw = buffer.read(size_bytes)
             if len(raw) < size_bytes and downloaded < info.size:
-                start, downloaded = downloaded, min(downloaded + size_bytes - len(raw) + FRONT_BYTES, info.size)
+                start, downloaded = downloaded, min(downloaded + size_bytes - len(raw) + _FRONT_BYTES, info.size)
                 buffer = BytesIO(bucket.store.get(info.key, start, downloaded))
                 raw += buffer.read(size_bytes - len(raw))
             return raw

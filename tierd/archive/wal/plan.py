@@ -88,7 +88,7 @@ def plan_conversion(
     """
     if not has_wal_keys(bucket):
         newest = _read_claims(bucket, newest_only=True) if claims is None else claims
-        if all(claim.wal_last in (None, WAL_START) for claim in newest):
+        if not has_found_wal(newest):
             return None
     claims = _read_claims(bucket) if claims is None else claims
     tail = read_wal_tail(bucket, claims)
@@ -103,6 +103,10 @@ def plan_conversion(
 def has_wal_keys(bucket: Bucket) -> bool:
     """Return whether the bucket has the WAL record or an object, with one request."""
     return any(bucket.store.list(bucket.keys.wal_folder.rstrip("/")))
+
+
+def has_found_wal(claims: Iterable[OwnerClaim]) -> bool:
+    return any(claim.wal_last not in (None, WAL_START) for claim in claims)
 
 
 def build_plan(tail: WalTail, claims: Sequence[OwnerClaim], stored: Mapping[PartitionId, StoredLog]) -> WalPlan:

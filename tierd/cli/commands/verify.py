@@ -13,6 +13,7 @@ import click
 
 from tierd.archive.catalog.catalog import HELD_EPOCH, Catalog
 from tierd.archive.verify.checkpoint import (
+    AFTER_PARTITIONS,
     PartitionReport,
     VerifyCheckpoint,
     load_checkpoint,
@@ -368,6 +369,8 @@ def _print_report(report: VerifyReport, *, budget_hint: str) -> None:
     )
     if checkpoint.cursor is not None:
         position = f"{checkpoint.cursor.topic}-{checkpoint.cursor.partition}, offset {checkpoint.cursor.offset}"
+        if checkpoint.cursor.topic == AFTER_PARTITIONS.topic:
+            position = "the write-ahead log"
         click.echo(f"incomplete: the budget ran out at {position}; {budget_hint}", err=True)
 
 

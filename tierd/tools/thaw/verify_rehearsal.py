@@ -1,6 +1,7 @@
 """Rehearses `tierd verify`, with its sample, budget and checkpoint. Blocking."""
 
 from collections.abc import Sequence
+from dataclasses import replace
 
 from tierd.archive.verify.checkpoint import VerifyCheckpoint
 from tierd.archive.verify.findings import Finding, Verdict
@@ -34,6 +35,10 @@ def rehearse_verification(
             needed.add_segments([segment.row.remote])
             self._store.charge(_find_spent(segment))
             return []
+
+        def _verify_wal(self) -> None:
+            self._checkpoint = replace(checkpoint, deep=False)  # the preambles show which objects are archived
+            super()._verify_wal()
 
     verifier = Rehearsal(
         bucket, clock, checkpoint, budget=budget, threads=None, save=_ignore, report=_ignore, local=local, topics=topics

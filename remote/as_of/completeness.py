@@ -33,7 +33,9 @@ from tierd.remote.object_keys import (
     NumberedKey,
     OwnerKey,
     TopicFileKey,
+    WalRecordKey,
 )
+from tierd.remote.wal.record import WAL_RECORD
 
 _FIRST_WRITE_LAG_MS = 600_000
 """Without a link, a version counts as its key's first if it was stored this soon after the event that it records."""
@@ -45,6 +47,7 @@ _DATED_DOCUMENTS: dict[type, tuple[DocumentCodec[Any], str]] = {
     NoticeKey: (NOTICE, "noticed_ms"),
     OwnerKey: (CLAIM, "claimed_ms"),
     TopicFileKey: (TOPIC, "created_ms"),
+    WalRecordKey: (WAL_RECORD, "created_ms"),
 }
 """By kind of key: the codec, and the field with a time before which the key did not exist."""
 

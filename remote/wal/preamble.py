@@ -3,6 +3,7 @@
 import struct
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
+from functools import partial
 
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import PartitionId
@@ -94,21 +95,26 @@ def parse_preamble(read: Callable[[int], bytes], key: str, position: WalPosition
 
 def read_preamble(store: ObjectStore, info: ObjectInfo, position: WalPosition) -> Preamble:
     """Download only the preamble, usually with one request. Raise NotFound, NewerFormat or CorruptFile."""
-    return retry_if_corrupt(lambda: parse_preamble(_ObjectReader(store, info).read, info.key, position))
+    return read_preamble_with(partial(store.get, info.key), info.key, info.size, position)
+
+
+def read_preamble_with(get: Callable[[int, int], bytes], key: str, size_bytes: int, position: WalPosition) -> Preamble:
+    """Like `read_preamble`, also for an old version. *get* downloads the bytes [start, stop)."""
+    return retry_if_corrupt(lambda: parse_preamble(_ObjectReader(get, size_bytes).read, key, position))
 
 
 @dataclass(slots=True)
 class _ObjectReader:
-    store: ObjectStore
-    info: ObjectInfo
+    get: Callable[[int, int], bytes]
+    object_bytes: int
     _unread: bytes = b""
     _downloaded_bytes: int = 0
 
     def read(self, size_bytes: int) -> bytes:
         start = self._downloaded_bytes
-        if len(self._unread) < size_bytes and start < self.info.size:
-            self._downloaded_bytes = min(start + size_bytes + _FIRST_READ_BYTES, self.info.size)
-            self._unread += self.store.get(self.info.key, start, self._downloaded_bytes)
+        if len(self._unread) < size_bytes and start < self.object_bytes:
+            self._downloaded_bytes = min(start + size_bytes + _FIRST_READ_BYTES, self.object_bytes)
+            self._unread += self.get(start, self._downloaded_bytes)
         raw, self._unread = self._unread[:size_bytes], self._unread[size_bytes:]
         return raw
 

@@ -19,6 +19,8 @@ class WalRecord:
     cut_ms: int | None = None
     state: str = ""
     """The state section of `last`, in base64."""
+    created_ms: int = 0
+    """The record did not exist before this time."""
 
     def with_last(self, position: WalPosition, cut_ms: int, state_section: bytes) -> "WalRecord":
         return replace(self, last=position, cut_ms=cut_ms, state=base64.b64encode(state_section).decode())

@@ -121,10 +121,10 @@ class Procedure:
         return record.acknowledged_us > since_us and no_trace.covers(record)
 
     def _has_other_copy(self, record):
-        if self._case.target.after is not None:
-            return False
         if self._case.target.pattern.startswith("bucket"):
             return record.is_local
+        if self._case.target.after is not None:
+            return False
         return record.is_uploaded or record.is_in_source
 
     def _list_files(self):
@@ -138,6 +138,16 @@ class Procedure:
         Alter().apply(installation, max(installation.root.glob("host/data?/orders-0/*042.log")))
         installation.require_start()
         installation.wait_for_maintenance()
+        self._node.stop()
+
+    def _start_wal(self):
+        installation = self._installation
+        self._node.settings["remote.wal.interval.ms"] = 1_000
+        installation.require_start()
+        installation.require("resume")
+        installation.write()
+        installation.wait_for_maintenance()
+        installation.note_copies()
         self._node.stop()
 
     def _break_catalog(self):

@@ -35,6 +35,7 @@ _IN_CI = {
         "indexes-object.local/alter/stopped",
         "manifest.local/alter-key/running",
         "manifest.evicted/alter-key/stopped",
+        "wal-object/remove/running",
         "archive-id/remove/stopped",
         "topic-file.raised/roll-back/stopped",
         "topic-file.tombstone/roll-back/stopped",

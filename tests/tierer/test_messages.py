@@ -225,6 +225,7 @@ def samples() -> list[tuple[Any, ...]]:
         (m.ReadBackup(Series.GROUPS), b"\0\xff"),
         (m.EvictLocal(PART, 4), 4),
         (m.MoveLogStart(PART, 4), 4),
+        (m.RollSegments((PART,)), None),
         (m.RemoteChanged(REMOTE),),
         (m.ClaimChanged(CLAIM),),
         (

@@ -93,7 +93,7 @@ def register_uploader_handlers(
         m.PreviewRetention.handled_by(preview_retention),
         m.PreviewChange.handled_by(preview_change),
         m.ExplainPartition.handled_by(lambda request, _: m.Explanations(*explain_partition(tierer, request.part))),
-        m.ListKeys.handled_by(lambda *_: tierer.rotation.list_keys()),
+        m.ListKeys.handled_by(lambda *_: tierer.rotation.read_keys()),
         m.RotateKeys.handled_by(rotate_keys),
         m.SweepBucket.handled_by(
             lambda request, _: tierer.sweeper.run(dry=request.dry, purge=request.purge, retry=True)

@@ -520,6 +520,11 @@ class MoveLogStart(Request[int]):
 
 
 @dataclass(frozen=True)
+class RollSegments(Request[None]):
+    parts: tuple[PartitionId, ...]
+
+
+@dataclass(frozen=True)
 class RemoteChanged(Notification):
     remote: RemotePartition
 

@@ -34,6 +34,9 @@ class BrokerProxy:
     async def move_log_start(self, part: PartitionId, log_start: int) -> int:
         return await self._rpc.call(m.MoveLogStart(part, log_start))
 
+    async def roll_segments(self, parts: tuple[PartitionId, ...]) -> None:
+        await self._rpc.call(m.RollSegments(parts))
+
     def remote_changed(self, remote: RemotePartition) -> None:
         self._rpc.notify(m.RemoteChanged(remote))
 

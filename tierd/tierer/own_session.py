@@ -41,6 +41,7 @@ class OwnSession:
         client.rpc.register(
             m.EvictLocal.handled_by(lambda evict, _: local.evict(evict.part, evict.local_start)),
             m.MoveLogStart.handled_by(lambda move, _: local.move_log_start(move.part, move.log_start)),
+            m.RollSegments.handled_by(lambda roll, _: local.roll_segments(roll.parts)),
             m.RemoteChanged.handled_by(self._on_remote_changed),
             m.ClaimChanged.handled_by(self._on_claim_changed),
             m.TopicIsNewer.handled_by(self._on_topic_is_newer),

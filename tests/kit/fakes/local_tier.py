@@ -133,6 +133,10 @@ class FakeLocalTier:
         await self.evict(part, log_start)
         return self.views[part].log_start
 
+    async def roll_segments(self, parts: tuple[PartitionId, ...]) -> None:
+        for part in parts:
+            self.roll(part)
+
     def remote_changed(self, remote: RemotePartition) -> None:
         self.remotes[remote.id] = remote
         self._updated.set()

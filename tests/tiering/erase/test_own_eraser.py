@@ -12,7 +12,7 @@ from tierd.tiering.model.erasure import EraseTarget, Erasure, LocalSegments
 
 async def record(harness, view):
     tierer = harness.tierer
-    eraser = OwnEraser(tierer.context, tierer.publisher, tierer.scheduler, AsyncMock())
+    eraser = OwnEraser(tierer.context, tierer.publisher, tierer.scheduler, AsyncMock(), tierer.wal_eraser)
     local = LocalSegments(part=view.id, segments=view.closed, stop=view.active_base)
     plan = await eraser.plan(EraseTarget(view.name.topic), None, [local])
     erasure = Erasure(topic=view.name.topic, before_ms=None, requested_ms=0, partitions=plan.partitions)

@@ -263,7 +263,7 @@ def test_erasure_by_time_spares_newer_expired_segments(tmp_path, monkeypatch, st
         if state == "put back":
             log.put_back()
         tierer, topic, spared = log.host.tierer, log.topic.topic, log.segments[1]
-        eraser = OwnEraser(tierer.context, tierer.publisher, tierer.scheduler, AsyncMock())
+        eraser = OwnEraser(tierer.context, tierer.publisher, tierer.scheduler, AsyncMock(), tierer.wal_eraser)
         plan = await eraser.plan(EraseTarget(topic), spared.largest_timestamp_ms, ())
         erasure = Erasure(
             topic=topic, before_ms=spared.largest_timestamp_ms, requested_ms=0, partitions=plan.partitions

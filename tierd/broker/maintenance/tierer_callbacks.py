@@ -45,6 +45,8 @@ class TiererCallbacks:
         """Notified of every change. Set after construction, because each side needs the other."""
         self.after_begin: Callable[[], Awaitable[None]] | None = None
         """Awaited after partitions that had to wait for the bucket have become writable."""
+        self.roll: Callable[[set[PartitionId]], Awaitable[int]] | None = None
+        """None during the startup. The tierer repeats its request."""
         self.on_outdated: Callable[[], None] = lambda: None
         """Called if the bucket turns out to have later state, after a startup without it."""
         self._tasks = BackgroundTasks()
@@ -112,6 +114,10 @@ class TiererCallbacks:
         self._check_online(partition.id)
         if partition in failed:
             raise failed[partition]
+
+    async def roll_segments(self, parts: tuple[PartitionId, ...]) -> None:
+        if self.roll is not None:
+            await self.roll(set(parts))
 
     def remote_changed(self, remote: RemotePartition) -> None:
         partition = self._partitions.by_id(remote.id)

@@ -41,7 +41,9 @@ def list_(options: CommandLineOptions, as_json: bool) -> int:
     width = max((len(row["id"]) for row in rows), default=0)
     for row in rows:
         usage = f"{counted(row['segments'], 'segment')}, {size(row['bytes'])}"
-        label = "active" if row["active"] else "needed" if row["segments"] else _unused_label(row)
+        if wal_objects := row.get("wal_objects"):
+            usage += f", {counted(wal_objects, 'WAL object')}"
+        label = "active" if row["active"] else "needed" if row["segments"] or wal_objects else _unused_label(row)
         click.echo(f"{row['id']:{width}}  {label:10}  {usage}  {row['file'] or 'no file'}")
     return 0
 
@@ -115,7 +117,7 @@ def _create_file(path: Path, pem: bytes, mode: int, owner: os.stat_result | None
 def rotate(options: CommandLineOptions, dry_run: bool, as_json: bool) -> int:
     """Rewrap the data keys of all encrypted segments with the active key, remote.encryption.key.active.
 
-    Only manifests are rewritten. After an interruption, run the command again to continue.
+    Only manifests and the write-ahead log are rewritten. After an interruption, run the command again to continue.
     """
     socket = load(options).control_socket
     with progress_bar("rotate") as update_progress:

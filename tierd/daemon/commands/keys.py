@@ -9,7 +9,7 @@ from tierd.web.control_socket import Progress, Request, Response
 async def list_keys(context: CommandContext, request: Request, progress: Progress) -> Response:
     rows = [
         {"id": key.key_id, "active": key.active, "file": key.file, "segments": key.segments, "bytes": key.bytes}
-        | {"complete": key.complete}
+        | {"complete": key.complete, "wal_objects": key.wal_objects}
         for key in await context.require_tierer().call(m.ListKeys())
     ]
     return Response(rows)

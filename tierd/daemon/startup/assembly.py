@@ -314,6 +314,7 @@ async def assemble_own_mode(
         )
         await lost_directories.report(partitions, storage.log_bounds, tierer, report.fences)
         broker = _build_broker(storage, partitions, tierer)
+        callbacks.roll = broker.housekeeping.roll
         await repair.restore_groups(report, MetadataBackupClient(tierer), broker)
         repair.record_bounds()
         if promotion is not None:

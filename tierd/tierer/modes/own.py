@@ -47,6 +47,6 @@ async def assemble_own_mode(process: TiererProcess, options: TiererOptions) -> N
         serve_recovery_status(process, resources.bucket, resources.catalog, list_scanned=lambda: ())
     process.spawn(ScheduledIndexer(tierer.context).run())
     purge_cache = partial(reader.purge, resources.catalog.find_committed)
-    eraser = OwnEraser(tierer.context, tierer.publisher, tierer.scheduler, purge_cache)
+    eraser = OwnEraser(tierer.context, tierer.publisher, tierer.scheduler, purge_cache, tierer.wal_eraser)
     process.rpc.register(m.PlanErasure.handled_by(lambda plan, _: eraser.plan(plan.target, plan.before_ms, plan.local)))
     register_erase_handlers(process, eraser)

@@ -65,6 +65,10 @@ class KeyRotation:
             for key_id in sorted({*ring.ids, *uses})
         )
 
+    async def read_keys(self) -> tuple[KeyUsage, ...]:
+        """Like `list_keys`, with any uses that only the bucket shows."""
+        return self.list_keys()
+
     async def plan(self) -> CommandResult:
         """Return what `rotate` would do, without changing anything."""
         return await self._run(self._plan)

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from tierd.config.prices import Prices
-from tierd.config.topic_settings import DAY_MS, HOUR_MS
+from tierd.config.topic_settings import DAY_MS
 from tierd.remote.features.bucket_config import BucketConfig, expires_old_versions, read_bucket_config
 from tierd.remote.features.protection import Protection, as_protected_store
 from tierd.remote.store_factory import Bucket
@@ -15,12 +15,11 @@ from tierd.tiering.admin.class_costs import sum_by_class
 from tierd.tiering.admin.cost_report import add_shared_storage, storage_price
 from tierd.tiering.admin.request_forecast import count_put_requests
 from tierd.tiering.admin.watch_forecast import MONTH_MS
+from tierd.tiering.wal.release_policy import GRACE_MS, MAX_HOLD_MS
 
 _UPKEEP_INTERVAL_MS = 60_000
 _UPKEEP_REQUESTS = {"PutObject": 2, "ListObjectsV2": 3, "GetObject": 12, "DeleteObjects": 1}
 """At most: the updates of the WAL record, the search for objects that segments cover, and their deletion."""
-_GRACE_MS = 15 * 60_000
-_MAX_HOLD_MS = 2 * HOUR_MS
 _ACK_INTERVAL_MS = 250
 _TABLE_BYTES_PER_PARTITION = 20
 """Roughly, a partition's compressed rows in each object."""
@@ -55,7 +54,7 @@ class WalLoad:
 
     @property
     def stored_bytes(self) -> int:
-        return round(self.bytes_per_day * (min(self.segment_age_ms, _MAX_HOLD_MS) + _GRACE_MS) / DAY_MS)
+        return round(self.bytes_per_day * (min(self.segment_age_ms, MAX_HOLD_MS) + GRACE_MS) / DAY_MS)
 
     def count_requests(self, part_bytes: int) -> Counter[str]:
         """Count a month's uploads, updates of the WAL record, deletes and ownership checks."""

@@ -33,6 +33,8 @@ class UploadInputs:
     """Segments below this offset have expired and are not uploaded."""
     uncompacted_below: int = 0
     """Segments that start below this offset do not wait for compaction."""
+    expedited_below: int = 0
+    """Segments that start below this offset wait neither for compaction nor for `tierd.copy.lag.ms`."""
     paused: str | None = None
     """A description of the global pause, if there is one."""
     now_ms: int = 0
@@ -76,9 +78,9 @@ def plan_uploads(view: PartitionView, inputs: UploadInputs, limit: int | None = 
             or _wait_for_stability(view, segment)
             or _wait_for_cut(view, segment)
             or _wait_for_slice(view, segment, ready[-1].next_base if ready else uploaded_to)
-            or _wait_for_compaction(view, segment, inputs)
-            or _wait_for_lag(view, segment, inputs.now_ms)
         )
+        if waiting is None and segment.base >= inputs.expedited_below:
+            waiting = _wait_for_compaction(view, segment, inputs) or _wait_for_lag(view, segment, inputs.now_ms)
         if waiting is not None:
             return UploadPlan(tuple(ready), waiting, _wait_ends_ms(view, segment, waiting))
         ready.append(segment)

@@ -19,9 +19,11 @@ from tierd.remote.object_keys import KafkaSeries, Series
 from tierd.remote.status.failures import BUCKET_ERRORS, Failure, Operation, is_unavailability
 from tierd.remote.status.views import ClaimState, TopicOrigin
 from tierd.storage.view import LogSeed, PartitionView
+from tierd.tiering.admin.wal_keys import WalKeyRotation
 from tierd.tiering.core.bucket_probe import report_capabilities
 from tierd.tiering.engine.base_tierer import BaseTierer
 from tierd.tiering.engine.periodic_jobs import Job
+from tierd.tiering.erase.wal_eraser import WalEraser
 from tierd.tiering.metadata.group_and_acl_backups import (
     BackupWriter,
     describe_access_backup,
@@ -39,7 +41,11 @@ from tierd.tiering.model.repairs import Repair, RepairKind, select_repairs
 from tierd.tiering.startup.bucket_reconciler import BucketReconciler, Reconciliation, ResponseTimer, recover_topics
 from tierd.tiering.startup.claim_acquirer import ClaimAcquirer, ClaimResult
 from tierd.tiering.startup.encryption_key_check import require_key_ids
+from tierd.tiering.wal.cleaner import WalCleaner
+from tierd.tiering.wal.coverage import CoverageReader
 from tierd.tiering.wal.record_keeper import WalRecordKeeper
+from tierd.tiering.wal.releaser import WalReleaser
+from tierd.tiering.wal.stored_objects import StoredObjects
 from tierd.tiering.wal.writer import RECORD_POLL_MS, WalWriter
 
 log = logging.getLogger(__name__)
@@ -86,9 +92,33 @@ class OwnTierer(BaseTierer):
             self.wal.providers.append(tracker)
         return tracker
 
+    @cached_property
+    def wal_cleaner(self) -> WalCleaner:
+        releaser = WalReleaser(
+            context=self.context,
+            keeper=self.wal_record,
+            writer=self.wal,
+            objects=StoredObjects(self.context, self.wal_record),
+            coverage=CoverageReader(self.context, self._retired),
+            publisher=self.publisher,
+            scheduler=self.scheduler,
+            read_notices=self.notices.read_open,
+            section_holds=[self.wal_groups.is_needed],
+        )
+        return WalCleaner(releaser)
+
+    @cached_property
+    def wal_eraser(self) -> WalEraser:
+        return WalEraser(self.wal_cleaner.releaser)
+
     def schedule(self, *extra_jobs: tuple[Job, int]) -> None:
         wal_jobs = [] if self.wal is None else [(self.wal.update_record, RECORD_POLL_MS)]
-        super().schedule(*wal_jobs, *extra_jobs)
+        delete_ms = self.context.options.delete_interval_ms
+        super().schedule(*wal_jobs, (self.wal_cleaner.tick, delete_ms), (self.wal_eraser.tick, delete_ms), *extra_jobs)
+
+    def recheck_range(self, part: PartitionId, start: int, stop: int) -> int:
+        """The offsets that only the WAL has count as one segment."""
+        return super().recheck_range(part, start, stop) + self.wal_cleaner.suspect_range(part, start, stop)
 
     # --- startup ------------------------------------------------------------------------------------------------------
     async def open(self, request: OpenRequest) -> OpenReport:
@@ -98,6 +128,8 @@ class OwnTierer(BaseTierer):
         """
         context, options = self.context, self.context.options
         context.failures.add_source(self._backup_failures)
+        self.rotation = WalKeyRotation(self.wal_cleaner)
+        self.sweeper.on_wal_objects = self.wal_cleaner.on_sweep
         require_key_ids(context.catalog, context.bucket.ring)
         reconciler = BucketReconciler(
             context.bucket,

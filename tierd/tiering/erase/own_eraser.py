@@ -21,6 +21,7 @@ from tierd.tiering.core.expired_offsets import read_expiry
 from tierd.tiering.erase.expired_segments import read_expired_segments
 from tierd.tiering.erase.progress import EraseProgress
 from tierd.tiering.erase.topic_objects import TopicObjects, find_displaced_topics, find_partitions
+from tierd.tiering.erase.wal_eraser import WalEraser
 from tierd.tiering.metadata.publisher import MetadataPublisher
 from tierd.tiering.model.command_results import ProgressCallback
 from tierd.tiering.model.erasure import (
@@ -52,6 +53,7 @@ class OwnEraser:
     publisher: MetadataPublisher
     scheduler: UploadScheduler
     purge_cache: Callable[[], Awaitable[None]]
+    wal: WalEraser
 
     async def plan(self, target: EraseTarget, before_ms: int | None, local: Sequence[LocalSegments]) -> ErasePlan:
         """Choose the offsets to erase in the target's topics. Nothing is changed.
@@ -63,18 +65,26 @@ class OwnEraser:
         objects = await context.blocking(partial(TopicObjects, context.bucket, topic))
         by_part = {segments.part: segments for segments in local}
         parts = await context.blocking(partial(find_partitions, context.bucket, topic))
-        parts |= {*by_part, *(row.part for row in context.catalog.partitions() if row.topic == topic)}
+        logged_ends = await self.wal.read_logged_ends(topic)
+        parts |= {*by_part, *logged_ends, *(row.part for row in context.catalog.partitions() if row.topic == topic)}
         topics = {part.topic_id: TopicLiveness.DELETED for part in sorted(parts)}
         parts = {part for part in parts if target.covers(part.topic_id)}
         planned: dict[PartitionId, tuple[ErasedPartition, list[Remainder]]] = {}
 
         async def plan(part: PartitionId) -> None:
             work = partial(self._plan_partition, objects, topic, part, before_ms, by_part.get(part))
-            planned[part] = await context.blocking(work, Priority.BULK)
+            erased, found = await context.blocking(work, Priority.BULK)
+            if part not in by_part and logged_ends.get(part, 0) > erased.stop:
+                if before_ms is None:
+                    erased = replace(erased, stop=logged_ends[part])
+                else:
+                    found.append(_describe_logged_records(topic, part))
+            planned[part] = erased, found
 
         await context.bucket.transfers.for_each(parts, plan)
         results = [planned[part] for part in sorted(parts)]
         remainders = [*objects.remainders, *(remainder for _, found in results for remainder in found)]
+        remainders += await self.wal.plan([erased for erased, _ in results])
         displaced = await context.blocking(partial(find_displaced_topics, context.bucket, target))
         return ErasePlan(tuple(erased for erased, _ in results), tuple(remainders), topics, displaced)
 
@@ -114,7 +124,9 @@ class OwnEraser:
         """Record the erased offsets in the heads. From then on, they are neither uploaded nor recovered."""
         context = self.context
         await self._require_claim()
-        stops = {p.part: p.stop for p in erasure.partitions if p.stop and context.catalog.partition(p.part) is not None}
+        stops = {p.part: p.stop for p in erasure.partitions if p.stop}
+        await asyncio.to_thread(context.catalog.erased.advance, stops)  # the WAL can outlive a partition's row
+        stops = {part: stop for part, stop in stops.items() if context.catalog.partition(part) is not None}
         await asyncio.to_thread(self._record_in_catalog, stops)
         for part in stops:
             context.notify_broker(part)
@@ -124,7 +136,6 @@ class OwnEraser:
 
     def _record_in_catalog(self, stops: dict[PartitionId, int]) -> None:
         catalog = self.context.catalog
-        catalog.erased.advance(stops)
         for part, stop in stops.items():
             catalog.set_copied_to(part, stop)
             catalog.set_log_start(part, stop)
@@ -145,10 +156,19 @@ class OwnEraser:
         await self._require_claim()
         await context.bucket.transfers.for_each(erasure.partitions, erase)
         await self.purge_cache()
+        in_wal = await self._erase_wal(erasure)
         await context.blocking(objects.remove_temporary_files)
         await self.publisher.flush()  # an entry that stays in a head is below `erased_to`, so a failure is harmless
         remainders = [remainder for part in sorted(results) for remainder in results[part].remainders]
-        return EraseResult((*objects.remainders, *remainders), all(result.is_settled for result in results.values()))
+        is_settled = all(result.is_settled for result in (*results.values(), in_wal))
+        return EraseResult((*objects.remainders, *remainders, *in_wal.remainders), is_settled)
+
+    async def _erase_wal(self, erasure: Erasure) -> EraseResult:
+        context, result = self.context, await self.wal.erase(erasure)
+        for erased in erasure.partitions if result.remainders and erasure.before_ms is None else ():
+            if context.catalog.partition(erased.part) is None:
+                await context.blocking(partial(self._record_without_catalog, erasure.topic, erased.part, erased.stop))
+        return result
 
     async def _erase_partition(self, objects: TopicObjects, erasure: Erasure, erased: ErasedPartition) -> EraseResult:
         context, part, now_ms = self.context, erased.part, self.context.now_ms()
@@ -164,8 +184,9 @@ class OwnEraser:
         def delete() -> list[Remainder]:
             delete_segments(context.bucket, context.catalog, context.refusals, due, now_ms=now_ms)
             remaining = objects.erase(part, erased.stop, strays, kept_ids)
-            if remaining and strays and context.catalog.partition(part) is None:
-                self._record_without_catalog(objects, erasure.topic, part)
+            needs_head = remaining and strays and context.catalog.partition(part) is None
+            if needs_head and (bases := [name.base for name in objects.scan(part).names.values()]):
+                self._record_without_catalog(erasure.topic, part, max(bases) + 1)
             return remaining
 
         remainders = await context.blocking(delete, Priority.BULK)
@@ -180,12 +201,11 @@ class OwnEraser:
             )
         return EraseResult(tuple(remainders), is_settled=len(due) == len(selected))
 
-    def _record_without_catalog(self, objects: TopicObjects, topic: str, part: PartitionId) -> None:
+    def _record_without_catalog(self, topic: str, part: PartitionId, stop: int) -> None:
         """Give a partition of a deleted topic a head again, so that `--as-of` hides its locked versions. Blocking."""
         store, keys = self.context.bucket.store, self.context.bucket.keys
         file = read_topic(store, keys, topic, part.topic_id)
-        bases = [name.base for name in objects.scan(part).names.values()]
-        if file is None or file.deleted_ms is None or not bases:
+        if file is None or file.deleted_ms is None:
             return
         empty = Head(
             topic=topic,
@@ -197,7 +217,7 @@ class OwnEraser:
         )
 
         def change(old: Head | None) -> Head:
-            return with_erased_to(old or empty, max(bases) + 1, erased_all=True)
+            return with_erased_to(old or empty, stop, erased_all=True)
 
         update_head(store, keys, change, topic=topic, topic_id=part.topic_id, partition=part.partition)
 
@@ -208,3 +228,8 @@ class OwnEraser:
     async def _require_claim(self) -> None:
         if not await self.context.ownership.verify():
             raise RemoteUnavailable(f"the bucket is not claimed: {self.context.claim_status.why_not_owned}")
+
+
+def _describe_logged_records(topic: str, part: PartitionId) -> Remainder:
+    where = f"{topic}-{part.partition} (topic id {part.topic_id})"
+    return Remainder(kind=RemainderKind.LATER_SEGMENTS, where=where, detail="its records in the WAL may be older too")

@@ -1,10 +1,8 @@
 """Finds and deletes a topic's segment objects by listing them, so that outdated metadata cannot hide one. Blocking."""
 
-from collections import defaultdict
 from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass, field
 from itertools import chain
-from urllib.parse import urlsplit
 
 from tierd.archive.catalog.refused_deletes import BatchRefusal
 from tierd.base.errors import CorruptFile
@@ -12,9 +10,6 @@ from tierd.base.ids import PartitionId, Uuid
 from tierd.base.text import counted
 from tierd.config.topic_settings import MAX_PARTITIONS
 from tierd.remote.backends import backend_of
-from tierd.remote.errors import AccessRefused, RequestRefused
-from tierd.remote.features.protection import as_protected_store
-from tierd.remote.features.versioning import VersionedStore, as_versioned_store
 from tierd.remote.file.store import FileStore
 from tierd.remote.metadata.displaced_topics import displaced_name, displaced_prefix, is_displaced_from
 from tierd.remote.metadata.notices import list_notices
@@ -23,17 +18,13 @@ from tierd.remote.object_keys import HeadKey, IndexKey, NoticeKey, ObjectKind, S
 from tierd.remote.status.failures import printable
 from tierd.remote.store import DeleteOutcome, UploadInfo
 from tierd.remote.store_factory import Bucket
+from tierd.tiering.erase.erasable_objects import ErasableObjects, select_all_versions
 from tierd.tiering.model.erasure import EraseTarget, Remainder, RemainderKind
 from tierd.tiering.sweep.old_versions import OldVersions, purge_versions
 
 _MAX_PASSES = 3
 """An upload of another node may add objects while they are being deleted."""
 _MAX_REPORTED_KEYS = 6
-_NOT_IMPLEMENTED = ("NotImplemented", "MethodNotAllowed", "501")
-_SOFT_DELETE = (
-    "Google Cloud Storage keeps deleted objects restorable, by default for 7 days, unless the bucket's soft delete"
-    " policy was turned off before the erasure"
-)
 
 
 @dataclass(slots=True)
@@ -100,50 +91,15 @@ def _count_partitions(bucket: Bucket, key: TopicFileKey) -> int:
     return 0 if file is None else min(file.partitions, MAX_PARTITIONS)
 
 
-def _is_google_cloud_storage(bucket: Bucket) -> bool:
-    client = getattr(as_versioned_store(bucket.store), "client", None)  # importing S3Store would load boto3
-    return client is not None and (urlsplit(client.meta.endpoint_url).hostname or "").endswith(".googleapis.com")
-
-
-class TopicObjects:
+class TopicObjects(ErasableObjects):
     """The segment objects of all topics with one name, for one planning or one erasure. Thread-safe.
 
     The constructor and all methods send requests, and raise RemoteUnavailable.
     """
 
     def __init__(self, bucket: Bucket, topic: str) -> None:
-        self._bucket = bucket
+        super().__init__(bucket, bucket.keys.name_prefix(bucket.keys.prefix, topic))
         self._topic = topic
-        self._unchecked: dict[str, str] = {}
-        """The error of each kind of listing that the bucket has denied."""
-        self._has_versions = False
-        """Whether the bucket has confirmed that it keeps versions."""
-        self._versioned = self._find_versioned_store()
-        self._protected = as_protected_store(bucket.store)
-        self._protection = (
-            {} if self._protected is None else self._protected.read_protection(bucket.keys.own_folder).describe()
-        )
-        self._uploads: defaultdict[str, list[UploadInfo]] = defaultdict(list)
-        try:
-            for upload in bucket.store.list_uploads(bucket.keys.name_prefix(bucket.keys.prefix, topic)):
-                self._uploads[upload.key.rpartition("/")[0] + "/"].append(upload)
-        except (AccessRefused, RequestRefused) as error:
-            self._record_denial("multipart uploads (in S3, s3:ListBucketMultipartUploads)", error)
-
-    @property
-    def remainders(self) -> list[Remainder]:
-        """What could not be listed so far, and what no listing shows."""
-        details = (f"cannot list {what}: {error}" for what, error in self._unchecked.items())
-        url = self._bucket.url
-        found = [Remainder(kind=RemainderKind.UNCHECKED, where=url, detail=d, failed=True) for d in details]
-        if _is_google_cloud_storage(self._bucket):
-            found.append(Remainder(kind=RemainderKind.BACKUPS, where=url, detail=_SOFT_DELETE))
-        if unknown := [name for name, effect in self._protection.items() if effect is None]:
-            detail = f"cannot find out whether the account has {' or '.join(unknown)}; the erasure lists what it keeps"
-            found.append(Remainder(kind=RemainderKind.UNCHECKED, where=url, detail=detail))
-        if effects := "; ".join(filter(None, self._protection.values())):
-            found.append(Remainder(kind=RemainderKind.BACKUPS, where=url, detail=effects))
-        return found
 
     def scan(self, part: PartitionId, is_selected: Callable[[SegmentName], bool] = lambda _: True) -> ListedObjects:
         """List the partition's folder, and return the objects of the selected segments."""
@@ -229,17 +185,6 @@ class TopicObjects:
             *retained,
         ]
 
-    def _describe_retained(self, folder: str, is_selected: Callable[[str], bool]) -> list[Remainder]:
-        """Describe the deleted objects that Azure can still restore. A listing shows them whatever the settings are."""
-        retained = set() if self._protected is None else set(filter(is_selected, self._protected.list_retained(folder)))
-        if not retained:
-            return []
-        detail = (
-            f"{counted(len(retained), 'deleted object')} can still be restored; wait until soft delete expires, and"
-            " delete any previous versions in Azure"
-        )
-        return [Remainder(kind=RemainderKind.BACKUPS, where=folder, detail=detail, failed=True)]
-
     def remove_temporary_files(self) -> None:
         """In a `file:` bucket, delete what crashed writers have left. Nothing shows which topic such a file is from."""
         store = backend_of(self._bucket.store, for_writing=True)
@@ -273,15 +218,7 @@ class TopicObjects:
 
         A locked version so ends up behind a delete marker, where no reader finds it.
         """
-        store, refused = self._bucket.store, {}
-        for upload in found.uploads:
-            try:
-                store.abort_upload(upload.key, upload.upload_id)
-                self._uploads[self._folder(part)].remove(upload)
-            except AccessRefused as error:
-                if not error.denied:
-                    raise
-                refused[upload.key] = DeleteOutcome(upload.key, f"cannot abort a multipart upload: {error}")
+        store, refused = self._bucket.store, self._abort_uploads(found.uploads)
         keys = [key for key in found.current if key not in skipped]
         outcomes = store.delete([key for key in keys if key.endswith(ObjectKind.MANIFEST)])
         outcomes += store.delete([key for key in keys if not key.endswith(ObjectKind.MANIFEST)])
@@ -292,36 +229,5 @@ class TopicObjects:
             refused |= purge_versions(self._versioned, versions)
         return refused
 
-    def _find_versioned_store(self) -> VersionedStore | None:
-        """Return the store unless it is known to keep no versions."""
-        store = as_versioned_store(self._bucket.store)
-        try:
-            self._has_versions = store is not None and store.keeps_versions()
-        except RequestRefused:
-            return store  # an access point, for example, refuses only this request
-        except AccessRefused as error:
-            if not error.denied:
-                raise
-            return store
-        return store if self._has_versions else None
-
     def _list_versions(self, folder: str) -> Iterator[OldVersions]:
-        listed = () if self._versioned is None else self._versioned.list_versions(folder)
-        try:
-            for versions in listed:
-                yield OldVersions(
-                    key=versions[0].key,
-                    versions=tuple(version.version_id for version in versions if not version.marker),
-                    markers=tuple(version.version_id for version in versions if version.marker),
-                    bytes=sum(version.size for version in versions),
-                    why="erased",
-                    deletable=True,
-                )
-        except (AccessRefused, RequestRefused) as error:
-            if self._has_versions or not (isinstance(error, RequestRefused) and error.code in _NOT_IMPLEMENTED):
-                self._record_denial("old object versions (s3:ListBucketVersions)", error)
-
-    def _record_denial(self, what: str, error: AccessRefused | RequestRefused) -> None:
-        if isinstance(error, AccessRefused) and not error.denied:
-            raise error
-        self._unchecked.setdefault(what, printable(str(error)))
+        return map(select_all_versions, self._list_histories(folder))

@@ -67,6 +67,7 @@ class KeyUsage:
     """The total size of the segments' `.log` objects."""
     complete: bool = True
     """False if the catalog may lack segments of the bucket: `segments` is then only a lower bound."""
+    wal_objects: int = 0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -28,6 +28,7 @@ class RemainderKind(StrEnum):
     OTHER_TOPIC = "other_topic"
     OTHER_HOSTS = "other_hosts"
     BACKUPS = "backups"
+    WAL = "wal"
 
 
 class TopicLiveness(StrEnum):

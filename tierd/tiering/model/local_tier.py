@@ -22,6 +22,9 @@ class LocalTier(Protocol):
         The offset is unchanged if the tierer's view of the local-only segments is stale. The view is then sent again.
         """
 
+    async def roll_segments(self, parts: tuple[PartitionId, ...]) -> None:
+        """Close and flush the active segments that have records."""
+
     def remote_changed(self, remote: RemotePartition) -> None:
         """Report that a segment was committed to the bucket or deleted from it."""
 
@@ -53,6 +56,8 @@ class ExternalLocalTier:
         The archive has its own log start offset, which only the catalog and the head record.
         """
         return log_start
+
+    async def roll_segments(self, parts: tuple[PartitionId, ...]) -> None: ...
 
     def remote_changed(self, remote: RemotePartition) -> None: ...
 

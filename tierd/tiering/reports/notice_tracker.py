@@ -54,6 +54,11 @@ class NoticeTracker:
         if self._context.held and (self._inventory is not None or not self._has_read):
             await self.refresh()
 
+    async def read_open(self) -> OpenNotices:
+        """Like `open`, but read the bucket's notices first if that is still to be done."""
+        await self.tick()
+        return self.open
+
     async def refresh(self) -> None:
         """Raises RemoteUnavailable, DiskFull."""
         async with self._lock:

@@ -121,6 +121,7 @@ class UploadScheduler:
         self._deferred: dict[PartitionId, range] = {}
         """For each partition that waits for a point in time, the wall clock times at which it still has to wait."""
         self._uncompacted_below: dict[PartitionId, int] = {}
+        self._expedited_below: dict[PartitionId, int] = {}
         self._log_throttle = FailureLogThrottle()
         self.listeners: list[Callable[[PartitionId], None]] = []
         """Called with a partition whose backlog may have changed: after a `wake`, and after every attempt."""
@@ -181,7 +182,15 @@ class UploadScheduler:
         views = self._context.views.items()
         self._uncompacted_below = {part: view.active_base for part, view in views if view.settings.compacted}
 
+    def expedite(self, ends: dict[PartitionId, int]) -> None:
+        """Upload the segments that start below these offsets without the optional waits, because the WAL has them."""
+        for part, end in ends.items():
+            if part in self._context.views and end > self._expedited_below.get(part, 0):
+                self._expedited_below[part] = end
+                self.wake(part)
+
     def forget(self, part: PartitionId) -> None:
+        self._expedited_below.pop(part, None)
         attempt = self._attempts.get(part)
         if attempt is not None and not attempt.uploads:
             if attempt.timer is not None:
@@ -338,6 +347,7 @@ class UploadScheduler:
             retry_awaits_bucket=is_unavailability(attempt.error),
             expired_below=expired_below(self._context, self._context.views[part], row.copied_to if row else None),
             uncompacted_below=self._uncompacted_below.get(part, 0),
+            expedited_below=self._expedited_below.get(part, 0),
             paused=None if self._context.paused is None else str(self._context.paused),
             now_ms=self._context.clock.now_ms(),
             pending_purge=min(self._context.purges.list_in(self._context.views[part]), default=None),

@@ -20,7 +20,6 @@ from tierd.tiering.wal.release_policy import GRACE_MS, MAX_HOLD_MS
 _UPKEEP_INTERVAL_MS = 60_000
 _UPKEEP_REQUESTS = {"PutObject": 2, "ListObjectsV2": 3, "GetObject": 12, "DeleteObjects": 1}
 """At most: the updates of the WAL record, the search for objects that segments cover, and their deletion."""
-_ACK_INTERVAL_MS = 250
 _TABLE_BYTES_PER_PARTITION = 20
 """Roughly, a partition's compressed rows in each object."""
 MIN_BILLED_DAYS = {
@@ -40,12 +39,12 @@ class WalLoad:
     partitions: int = 0
     segment_age_ms: float = 0
     """How long the slowest partition takes to roll a segment. It holds every object for that long."""
-    has_waiting_producers: bool = False
-    """Whether a topic has `tierd.acks.durability=bucket`."""
+    acks_interval_ms: int | None = None
+    """None unless a topic has `tierd.acks.durability=bucket`."""
 
     @property
     def objects_per_month(self) -> int:
-        interval_ms = min(self.interval_ms, _ACK_INTERVAL_MS) if self.has_waiting_producers else self.interval_ms
+        interval_ms = min(self.interval_ms, self.acks_interval_ms or self.interval_ms)
         return math.ceil(MONTH_MS / interval_ms)
 
     @property
@@ -62,7 +61,7 @@ class WalLoad:
         per_object = count_put_requests(math.ceil(self.bytes_per_day * 30 / objects), part_bytes)
         uploads = Counter({operation: number * objects for operation, number in per_object.items()})
         rounds = min(objects, MONTH_MS // _UPKEEP_INTERVAL_MS)
-        checks = objects if self.has_waiting_producers else 0
+        checks = 0 if self.acks_interval_ms is None else objects
         upkeep = Counter({operation: number * rounds for operation, number in _UPKEEP_REQUESTS.items()})
         return uploads + upkeep + Counter(ListObjectsV2=checks)
 

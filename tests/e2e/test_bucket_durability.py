@@ -59,28 +59,24 @@ def create_ledger_topics(daemon, durability):
 
 def lose_host_under_load(daemon, load_s):
     """Return the producers and the time of the loss."""
-    producers = [ledger.LedgerProducer(daemon.address, f"{daemon.data.name}-{number}") for number in range(3)]
+    producers = [ledger.LedgerProducer(daemon.address, daemon.data.with_suffix(f".{number}")) for number in range(3)]
     try:
-        for producer in producers:
-            producer.start()
-        until("each producer has committed", lambda: all(one.commits >= 4 or one.error for one in producers))
+        until("each producer has committed", lambda: all(producer.count_commits() >= 4 for producer in producers))
         end_s = time.monotonic() + load_s
-        until("the load has run", lambda: time.monotonic() >= end_s)
-    finally:
+        until("the load has run", lambda: all(one.count_commits() for one in producers) and time.monotonic() >= end_s)
         send_signal(daemon, signal.SIGKILL)
+        lost_s = time.monotonic()
+        daemon.kill()
+    finally:
         for producer in producers:
-            producer.stop()
-    lost_s = time.monotonic()
-    daemon.kill()
-    for producer in producers:
-        producer.join()
+            producer.kill()
     shutil.rmtree(daemon.data)
     shutil.rmtree(state_dir_of(daemon))
     return producers, lost_s
 
 
 @pytest.mark.parametrize("durability", ["bucket", "cache"])
-@pytest.mark.parametrize(("rounds", "max_load_s"), [(1, 2), pytest.param(20, 9, marks=pytest.mark.full)])
+@pytest.mark.parametrize(("rounds", "max_load_s"), [(2, 2), pytest.param(20, 9, marks=pytest.mark.full)])
 def test_lost_host_under_transactional_load(host, start, durability, rounds, max_load_s):
     interval_ms = 1_000
     rng = random.Random(rounds)
@@ -95,7 +91,13 @@ def test_lost_host_under_transactional_load(host, start, durability, rounds, max
         assert {name: found[name] for name in earlier} == earlier
         for producer in producers:
             first_lost_s = ledger.check_ledger(daemon.address, producer, found[producer.name])
-            print(producer.name, "commits:", producer.commits, "seconds lost:", lost_s - (first_lost_s or lost_s))
+            print(
+                producer.name,
+                "recovered:",
+                len(found[producer.name]),
+                "seconds lost:",
+                lost_s - (first_lost_s or lost_s),
+            )
             if first_lost_s is not None:
                 assert durability == "cache"
                 assert lost_s - first_lost_s <= interval_ms / 1000 + 5
@@ -120,7 +122,7 @@ def test_replaced_owner_acknowledges_nothing(host, start):
         assert client.produce("t", batch(), timeout=60_000).base_offset == 3
 
 
-def test_pause_and_copy_do_not_wait_for_the_interval(host, start):
+def test_copy_releases_held_segments_and_pause_stops_acknowledgements(host, start):
     daemon = start(host("host"))
     with connect(daemon) as client:
         client.create("plain", tierd_archive_max_age_ms="1000")

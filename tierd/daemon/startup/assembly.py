@@ -33,6 +33,7 @@ from tierd.daemon.erase_journal import EraseJournal
 from tierd.daemon.metadata_backups import MetadataBackupClient
 from tierd.daemon.startup import acl_recovery, disaster_recovery, mirror_marker
 from tierd.daemon.startup.data_directories import DataDirectories, open_registry
+from tierd.daemon.startup.durability_check import check_store, check_stored_topics
 from tierd.daemon.startup.host_repair import HostRepair, delete_replaced_topics, list_corrections
 from tierd.daemon.startup.log_bounds import LogBoundsRecord
 from tierd.daemon.startup.lost_directories import LostDirectories
@@ -145,6 +146,7 @@ class LocalStorage:
         self._directories.check(self.registry, self.settings.state_dir)
         remote_binding.check_remote(self.registry, self.settings)
         remote_binding.bind_as_of(self.registry, self.settings)
+        check_stored_topics(self.registry, self.settings)
         settings_of = settings_for(self.registry, self.settings.topic_defaults)
         topic_ids = self._topic_ids()
 
@@ -303,6 +305,7 @@ async def assemble_own_mode(
         if promotion is not None:
             await promotion.configure_topics(partitions, tierer)
             await promotion.configure_access(partitions, tierer, settings.access)
+        await check_store(partitions, tierer)
         begin_phase(partial(_describe_partition_start, partitions))
         await partitions.begin(
             report.claim.epoch,

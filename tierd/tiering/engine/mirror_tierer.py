@@ -77,6 +77,7 @@ class MirrorTierer(OwnTierer):
         self.publisher.prepare_topic_file = self._prepare_topic_file
         if self.wal is not None:
             self.wal.providers.append(self._wal_sections)
+            self.wal_cleaner.section_holds.append(self._wal_sections.holds)
         return await super().open(request)
 
     def schedule(self, *extra_jobs: tuple[Job, int]) -> None:

@@ -1,0 +1,144 @@
+"""Races and crashes of a start that finds a write-ahead log."""
+
+import asyncio
+from contextlib import suppress
+from itertools import count
+
+import pytest
+
+from kit.builders.wal import WalBuilder
+from kit.fakes.clock import FakeClock
+from kit.harnesses.own_tierer import KEYS, TiererHarness, run_identity
+from tierd.base.errors import RemoteUnavailable, StartRefused
+from tierd.remote.memory_store import MemoryStore
+from tierd.remote.metadata import claims
+from tierd.remote.metadata.heads import read_head
+from tierd.remote.store_factory import Bucket
+from tierd.tiering.model.repairs import RepairKind, select_repairs
+
+
+class Crash(Exception):
+    pass
+
+
+class Site:
+    """A bucket whose owner has logged three objects of two records."""
+
+    def __init__(self, root):
+        root.mkdir(exist_ok=True)
+        self.root, self.clock = root, FakeClock()
+        self.store = MemoryStore(self.clock)
+        self.wal = WalBuilder(Bucket(self.store, KEYS, "memory:"))
+        (self.log,) = self.wal.create_topic()
+        self.wal.claim(writes_wal=True)
+        self.objects = [self.write() for _ in range(3)]
+
+    def write(self):
+        self.log.append(b"a", b"b")
+        return self.wal.write_object()
+
+    def start(self, state, directory_id, **options):
+        async def run():
+            harness = TiererHarness(self.root, self.store, self.clock, state)
+            try:
+                return await harness.open(run_identity(directory_id), local_epoch=-1, recover=True, **options)
+            finally:
+                await harness.close()
+
+        return asyncio.run(run())
+
+    def recover(self, state="new", **options):
+        return self.start(state, state, lost_host=True, **options)
+
+    def before_put(self, fragment, action):
+        """Run *action* once, before the first write of a key that has *fragment*."""
+
+        def before(operation, key):
+            if operation == "put" and fragment in key:
+                self.store.before = lambda operation, key: None
+                action()
+
+        self.store.before = before
+
+    def crash_after(self, writes):
+        numbers = count()
+
+        def before(operation, key):
+            if operation == "put" and next(numbers) >= writes:
+                raise Crash
+
+        self.store.before = before
+
+
+@pytest.mark.parametrize("successor", ["new", pytest.param("other", marks=pytest.mark.full)])
+def test_recovery_continues_after_a_crash_at_each_write(tmp_path, successor):
+    for writes in count():
+        site = Site(tmp_path / str(writes))
+        site.log.log_start = 1
+        site.write()
+        site.store.delete([site.objects[1]])
+        site.crash_after(writes)
+        with suppress(Crash):
+            site.recover()
+            break
+        site.store.before = lambda operation, key: None
+        remote = site.recover(successor).remotes[site.log.part]
+        assert (remote.log_start, remote.copied_to, remote.never_uploaded) == (1, 8, ((2, 4),)), writes
+        assert remote.size_bytes == len(site.log.read(0, 2) + site.log.read(4))
+    assert writes > 8
+
+
+def test_clone_finds_what_the_owner_logs_until_it_is_fenced(tmp_path):
+    site = Site(tmp_path)
+    site.log.log_start = site.log.end  # so that the clone lacks nothing at first
+    site.log.update_head(log_start=site.log.end)
+    site.before_put("/owner/", site.write)
+    assert site.start("clone", "d").remotes[site.log.part].copied_to == 8
+    assert claims.read_newest_claim(site.store, KEYS).wal_last == site.wal.last
+
+
+def test_object_that_arrives_during_the_recovery_is_void(tmp_path):
+    site = Site(tmp_path)
+    found = site.wal.last
+    site.before_put(".rsm-manifest", site.write)
+    assert site.recover().remotes[site.log.part].copied_to == 6
+    assert claims.read_newest_claim(site.store, KEYS).wal_last == found
+
+
+def test_second_successor_stops_the_first(tmp_path):
+    site = Site(tmp_path)
+    site.before_put(".rsm-manifest", lambda: site.recover("second"))
+    with pytest.raises(StartRefused, match="another tierd took over"):
+        site.recover("first")
+    remote = site.recover("third").remotes[site.log.part]
+    assert (remote.copied_to, remote.size_bytes) == (6, len(site.log.read()))
+
+
+def test_failed_upload_is_retried_and_a_backlog_becomes_a_gap(tmp_path):
+    def fail():
+        raise RemoteUnavailable("no response")
+
+    site = Site(tmp_path)
+    site.log.has_backlog = True
+    site.write()
+    site.before_put(".indexes", fail)
+    skipped = select_repairs(site.recover().repairs, RepairKind.SKIP_OFFSETS)
+    assert [(repair.start, repair.stop) for repair in skipped] == [(6, 8)]
+
+
+def test_missing_segment_is_taken_from_the_wal(tmp_path):
+    site = Site(tmp_path)
+    site.recover()
+    site.store.delete([info.key for info in site.store.list(KEYS.prefix) if info.key.endswith(".log")])
+    assert site.recover("other").remotes[site.log.part].size_bytes == len(site.log.read())
+    (key,) = (info.key for info in site.store.list(KEYS.prefix) if info.key.endswith(".log"))
+    (entry,) = read_head(site.store, KEYS, "t", site.log.part.topic_id, 0).head.entries
+    assert str(entry.segment_id) in key
+
+
+def test_owner_that_writes_only_the_wal_is_not_idle(tmp_path):
+    site = Site(tmp_path)
+    site.clock.advance(600_000)
+    site.write()
+    with pytest.raises(StartRefused, match="was written to 0 s ago"):
+        site.recover(only_if_owner_idle=True)

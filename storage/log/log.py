@@ -158,7 +158,9 @@ class Log:
         self.start_known = loaded.start_known
         """False if the checkpoint entry was lost and the bucket has not been consulted yet. Meanwhile the offset is
         left out of the checkpoint, because the next startup would trust it."""
-        self.log_end = self.loaded_end = loaded.log_end
+        self.log_end = loaded.log_end
+        self.loaded_end = loaded.log_end
+        """The log end offset before the first append of this run."""
         self.local_start = max(self._segments.first.base, self.log_start)
         self.high_watermark = max(self.recovery_point, self.local_start)
         self._update_last_stable()
@@ -628,7 +630,7 @@ class Log:
         reset_to_empty_segment(
             self._context, self.name, self._segments, self._snapshots, self._producers, offset, self._settings
         )
-        self.log_end = self.local_start = offset
+        self.log_end = self.loaded_end = self.local_start = offset
         self._flush_state.restart(offset)
         self._update_last_stable()
         self._update_visible_offsets()

@@ -149,7 +149,7 @@ def test_damaged_objects_are_reported(site):
 
     new = site.start("new", *RECOVER)
     assert losses(new) == [(10, 20)]
-    assert until("the notice is loaded", lambda: unverified(new) or None) == [(30, 31, "wal end")]
+    assert unverified(new) == [(30, 31, "wal end")]
     assert "may process records twice" in json.dumps(new.status())
     new.run_command("gaps", "accept", "t-0", "--why", "test")
     assert offsets(new) == [*range(10), *range(20, 30)]
@@ -244,7 +244,7 @@ def test_offsets_that_release_0_2_0_has_reused_are_reported(site, has_segment):
         first = client.produce("t", batch(3, size=1)).base_offset
     assert (first, earlier.stop()) == (10 if has_segment else 0, 0)
     new = site.start("new", *WAL)
-    assert until("the notice is loaded", lambda: unverified(new) or None) == [(first, 20, "wal reused")]
+    assert unverified(new) == [(first, 20, "wal reused")]
     site.write(new, size=2)
     new.kill()
     assert transactions.values(site.start("third", *RECOVER).address, "t")[first:] == [b"v"] * 3 + [b"vv"] * 10

@@ -2,7 +2,9 @@
 
 import asyncio
 import logging
+import shutil
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from dataclasses import replace
 from functools import cached_property, partial
 
@@ -10,8 +12,11 @@ from tierd.archive.catalog.catalog import ARCHIVE_ID
 from tierd.archive.catalog.segment_lifecycle import CopyState
 from tierd.archive.catalog.topic_state import TopicState
 from tierd.archive.segments.producer_state import build_seed, load_seed
+from tierd.archive.wal.tail import WalTail
+from tierd.base.clock import format_utc
 from tierd.base.errors import ArchiveNotFound, CorruptFile, RemoteUnavailable
 from tierd.base.ids import PartitionId, Uuid
+from tierd.config.state_files import WAL_STAGING
 from tierd.remote.backends import describe_backend
 from tierd.remote.errors import ObjectArchived, RequestRefused
 from tierd.remote.metadata.coverage_report import COVERAGE, CoverageReport, group_archived_ends
@@ -131,6 +136,7 @@ class OwnTierer(BaseTierer):
         self.rotation = WalKeyRotation(self.wal_cleaner)
         self.sweeper.on_wal_objects = self.wal_cleaner.on_sweep
         require_key_ids(context.catalog, context.bucket.ring)
+        shutil.rmtree(options.state_dir / WAL_STAGING, ignore_errors=True)  # a crash may have left records there
         reconciler = BucketReconciler(
             context.bucket,
             context.catalog,
@@ -182,6 +188,7 @@ class OwnTierer(BaseTierer):
                 self._report_newer_topic(registered[topic_id], stored[0])
         if result.reconciliation is not None:  # repair what is possible before reporting offsets as lost
             await self._repair_manifests(result.reconciliation)
+            await self._report_wal(result.reconciliation.wal.tail)
         rows = context.catalog.partitions()
         found = result.reconciliation
         topics = () if found is None else tuple(recover_topics(context.catalog, found.partition_counts))
@@ -199,6 +206,16 @@ class OwnTierer(BaseTierer):
             was_mirrored=any(one.mirror for one in claims),
             fences=sum(one.incarnation == incarnation for one in claims),
         )
+
+    async def _report_wal(self, tail: WalTail) -> None:
+        """Log where the WAL ends, and load the notices of its recovery, so that the first status has them."""
+        for error in tail.errors:
+            log.error("the write-ahead log is damaged: %s", error)
+        if tail.cut_ms is not None:
+            log.info("found a write-ahead log", extra={"last": str(tail.last), "as_of": format_utc(tail.cut_ms)})
+        if tail.cut_ms is not None or tail.has_unknown_end:
+            with suppress(TimeoutError, *BUCKET_ERRORS):  # a periodic job repeats it
+                await asyncio.wait_for(self.notices.tick(), self.context.options.startup_timeout_ms / 1000)
 
     def _recover_wal(self, found: Reconciliation) -> None:
         """Blocking."""

@@ -102,7 +102,6 @@ class WalRecovery:
         directory = self._context.options.state_dir / WAL_STAGING
         fields = {"partitions": len(plan.partitions), "as_of": format_utc(plan.cut_ms or 0)}
         log.warning("recovering records from the write-ahead log", extra=fields)
-        shutil.rmtree(directory, ignore_errors=True)
         self._disk.mkdir(directory)
         try:
             with bucket.transfers.group() as group:

@@ -4,11 +4,10 @@ Only the end of the log is read. `tierd verify` checks the other objects.
 """
 
 from collections.abc import Iterable
-from functools import partial
 
-from tierd.archive.wal.tail import WalTail, read_wal_tail
+from tierd.archive.wal.plan import plan_conversion
+from tierd.archive.wal.tail import WalTail
 from tierd.base.ids import TopicPartition
-from tierd.remote.metadata.claims import list_claimed_epochs, read_claim
 from tierd.remote.store_factory import Bucket
 from tierd.status.document import PartitionRow, WalRow
 from tierd.status.problems import Problem
@@ -16,11 +15,9 @@ from tierd.status.wal_report import create_wal_problem, create_wal_row, find_lar
 
 
 def read_current_tail(bucket: Bucket) -> WalTail:
-    """Raise TierdError."""
-    with bucket.transfers.group() as group:
-        epochs = list_claimed_epochs(bucket.store, bucket.keys)
-        claims = list(filter(None, group.imap(partial(read_claim, bucket.store, bucket.keys), epochs)))
-    return read_wal_tail(bucket, claims)
+    """Return an empty tail if the bucket has no WAL. Raise TierdError."""
+    plan = plan_conversion(bucket, wants=lambda topic, part: False)
+    return WalTail() if plan is None else plan.tail
 
 
 def list_tail_problems(tail: WalTail) -> list[Problem]:

@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
+from tierd.archive.wal.plan import has_wal_keys
 from tierd.config.prices import Prices
 from tierd.config.topic_settings import DAY_MS
 from tierd.remote.features.bucket_config import BucketConfig, expires_old_versions, read_bucket_config
@@ -90,7 +91,7 @@ def add_wal_usage(document: Mapping[str, Any], bucket: Bucket, *, sweeps_version
 
     Old versions are too many to list, so their cost follows from what the month's requests without a topic have sent.
     """
-    if next(iter(bucket.store.list(bucket.keys.wal_record)), None) is None:
+    if not has_wal_keys(bucket):
         return dict(document)
     prices = Prices.model_validate(document["prices"])
     classes = sum_by_class("", bucket.store.list(bucket.keys.wal_folder))

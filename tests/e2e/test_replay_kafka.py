@@ -14,14 +14,17 @@ from kio.schema.errors import ErrorCode
 from kio.schema.produce.v8 import response as produce_response
 from kio.schema.streams_group_heartbeat.v0.request import StreamsGroupHeartbeatRequest
 
+from e2e.test_replay_wal import check_repeated_replay
 from kit.checkers.kafka_responses import KafkaConnection
 from kit.clients import group_protocols
 from kit.fault_injection.kafka_proxy import CREATE_TOPICS, PRODUCE, kafka_proxy_to
 from kit.harnesses import daemon_ops
+from kit.harnesses.bucket import in_folder
 from kit.harnesses.cli import tierd
 from kit.harnesses.daemon_ops import until
 from kit.harnesses.replay import WAIT_S, SourceTopic, Target, contents, topic_acl
 from kit.harnesses.source_check import delete_records, produce
+from kit.harnesses.wal_recovery import WalArchive
 from kit.servers import kafka, kafka_cluster
 from kit.servers.mirror_daemon import MirrorDaemon
 from tierd.base.clock import SystemClock
@@ -61,6 +64,10 @@ def leave_streams_group(address, group):
     )
     with KafkaConnection(address) as connection:
         assert not connection.call(request).error_code
+
+
+def test_repeated_replay_of_a_wal_sends_each_record_once(broker, tmp_path, capsys):
+    check_repeated_replay(capsys, WalArchive(in_folder(tmp_path / "bucket").bucket), broker.address)
 
 
 def test_share_and_streams_groups_follow_the_archive_until_they_are_used(broker, tmp_path, capsys):

@@ -5,6 +5,7 @@ import time
 
 import pytest
 
+from e2e.test_restore import position
 from kit.clients import transactions
 from kit.harnesses.bucket import in_folder
 from kit.harnesses.cli import tierd
@@ -46,18 +47,19 @@ def check_repeated_replay(capsys, wal, address):
     wal.fill()
     wal.logs[0].append(b"open", producer=1)
     wal.fill()
-    assert replay(capsys, wal, address, "copy")["records"] == 3
+    assert replay(capsys, wal, address, "logged")["records"] == 3
     wal.roll(wal.logs[0])
     wal.logs[0].end_transaction(1)
     wal.fill()
     wal.commit(2)
-    assert replay(capsys, wal, address, "copy", "--groups")["records"] == 4
+    assert replay(capsys, wal, address, "logged", "--groups")["records"] == 4
     wal.roll()
-    assert replay(capsys, wal, address, "copy")["records"] == 0
-    until("the records are committed", lambda: read_values(address, "copy") == [b"v0", b"open", b"v2", b"v4"])
-    assert Target(address).committed("g", "copy") == {0: Target(address).read("copy")[0][2].offset}
+    assert replay(capsys, wal, address, "logged")["records"] == 0
+    until("the records are committed", lambda: read_values(address, "logged") == [b"v0", b"open", b"v2", b"v4"])
+    assert Target(address).committed("g", "logged") == {0: Target(address).read("logged")[0][2].offset}
 
 
+@pytest.mark.full
 def test_repeated_replay_sends_each_record_once(capsys, wal, broker):
     check_repeated_replay(capsys, wal, broker.address)
 
@@ -78,7 +80,7 @@ def test_unknown_end_fails_a_replay(capsys, wal, broker, tmp_path):
 
 @pytest.mark.kafka
 @pytest.mark.full
-def test_kafka_opens_a_restore_and_receives_a_replay(capsys, wal, tmp_path):
+def test_kafka_opens_a_restore(capsys, wal, tmp_path):
     wal.fill()
     wal.roll(wal.logs[0])
     for producer, value in enumerate((b"committed", b"aborted", b"open")):
@@ -90,8 +92,7 @@ def test_kafka_opens_a_restore_and_receives_a_replay(capsys, wal, tmp_path):
     with kafka.formatted(tmp_path / "kafka") as broker:
         assert tierd(capsys, "restore", "--remote", wal.bucket.url, "--to", broker.data, "--kafka").code == 0
         address = broker.start().address
-        assert Target(address).committed("g", "t") == {0: 2}
+        assert position(address, "g", "t") == {"t": 2}
         assert read_values(address, "t") == [b"v0", b"committed", b"v6"]
         assert broker.recovered_nothing(3)
-        check_repeated_replay(capsys, WalArchive(in_folder(tmp_path / "other").bucket), address)
         broker.kill()

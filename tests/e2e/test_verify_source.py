@@ -293,3 +293,20 @@ def test_refuses_another_cluster_and_unknown_topics(tmp_path, stack, source, mir
     assert (code, "contains no archive" in error) == (4, True)
     for words in (["--heal"], ["--anew"], ["--resume", "file"], ["--sample", "10%"]):
         assert run(mirror.remote, source.address, *words)[0] == 2
+
+
+def test_records_in_the_wal_count_as_archived(tmp_path, source, mirror, check):
+    Target(source.address).create("orders")
+    produce(source.address, "orders", 10)
+    mirror.extra = ["--set=remote.wal.interval.ms=1s"]
+    mirror.start()
+    until("the WAL has the records", lambda: list(tmp_path.glob("bucket/tierd/wal/*.wal")))
+    until("they are compared", lambda: check("--deep").partition("orders")["compared_records"] == 10)
+    mirror.kill()
+    assert not list(tmp_path.glob("bucket/orders-*"))
+    assert check().topics == {"orders": "equal"}
+
+    for path in tmp_path.glob("bucket/tierd/wal/*.wal"):
+        raw = path.read_bytes()
+        path.write_bytes(raw[:-1] + bytes([raw[-1] ^ 1]))
+    assert check().code == 1

@@ -2,10 +2,14 @@
 
 import json
 import stat
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
+from cryptography.hazmat.primitives.asymmetric import rsa
+from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
+from kit.fakes.clock import FakeClock
 from kit.harnesses.bucket import in_folder
 from kit.harnesses.cli import tierd
 from kit.harnesses.wal_recovery import WalArchive
@@ -14,8 +18,12 @@ from tierd.archive.wal import plan
 from tierd.archive.wal.view import builder
 from tierd.base.errors import DiskFull
 from tierd.cli.commands.restore import command
+from tierd.remote.as_of.store import AsOfStore
 from tierd.remote.metadata import head_pages
-from tierd.remote.object_keys import Series
+from tierd.remote.object_keys import Keys, Series
+from tierd.remote.segment.keyring import load_key_ring
+from tierd.remote.store_factory import Bucket
+from tierd.remote.versioned_memory_store import VersionedMemoryStore
 from tierd.storage.fs.scratch_directory import open_scratch_directory
 from tierd.tools.restore.restorer import Restorer
 
@@ -264,3 +272,39 @@ def test_other_readers_mention_the_wal(wal, capsys, words):
     assert "note: newer records are in the write-ahead log (new-0 up to offset 0); `tierd restore`" in done.err
     wal.roll()
     assert "write-ahead" not in tierd(capsys, *words, "--remote", wal.bucket.url).err
+
+
+def test_encrypted_wal_needs_its_key(capsys, tmp_path, to):
+    key = tmp_path / "k1.pem"
+    private = rsa.generate_private_key(65537, 2048)
+    key.write_bytes(private.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()))
+    key.chmod(0o600)
+    wal = WalArchive(replace(in_folder(tmp_path / "bucket").bucket, ring=load_key_ring([key], "k1")))
+    wal.fill()
+    words = "restore", "--remote", wal.bucket.url, "--to", to
+    refused = tierd(capsys, *words)
+    assert refused.code
+    assert "k1" in refused.err
+    planned = tierd(capsys, *words, "--dry-run")
+    assert planned.code == 0
+    assert "FAILURE: the restore would not succeed" in planned.out
+    assert tierd(capsys, *words, f"--set=remote.encryption.key.files={key}").code == 0
+    assert read_logs(to) == [log.read() for log in wal.logs]
+
+
+def test_as_of_reads_the_wal_of_that_time(capsys, to, monkeypatch):
+    def open_store(url, *_, as_of_ms, **__):
+        past = AsOfStore(bucket.store, bucket.keys, as_of_ms, url=url, transfers=bucket.transfers)
+        return replace(bucket, store=past, as_of_ms=as_of_ms)
+
+    clock = FakeClock()
+    bucket = Bucket(VersionedMemoryStore(clock), Keys(""), "s3://versioned/")
+    wal = WalArchive(bucket)
+    first = wal.fill()
+    as_of_ms = clock.now_ms() + 10_000
+    clock.advance(600_000)
+    bucket.store.delete([first, wal.fill(), bucket.keys.wal_record])
+    monkeypatch.setattr("tierd.remote.open_bucket.open_store", open_store)
+    done = tierd(capsys, "restore", "--remote", bucket.url, "--to", to, "--as-of", str(as_of_ms))
+    assert done.code == 0, done
+    assert read_logs(to) == [log.read(0, 1) for log in wal.logs]

@@ -13,6 +13,7 @@ from kit.harnesses.cli import tierd
 from kit.harnesses.key_index import keyed_log
 from kit.harnesses.own_tierer import KEYS, REMOTE
 from kit.harnesses.records import T0_MS, fill_randomly, upload_with_tierer
+from kit.harnesses.wal_recovery import WalArchive
 from tierd.archive.records.downloads import ReadAhead
 from tierd.base.ids import Uuid
 from tierd.remote import open_bucket
@@ -266,3 +267,17 @@ def test_report_names_what_thawing_cannot_fix(commands, tmp_path):
 )
 def test_usage_error_requests_nothing(commands, command):
     assert (commands.run(*command.split()).code, commands.bases) == (2, [])
+
+
+def test_restore_requests_a_frozen_wal(commands, tmp_path):
+    wal = WalArchive(Bucket(commands.store, KEYS, "s3://cold/"))
+    wal.create_topic("wide", 30)
+    for _ in range(3):
+        for log in wal.partitions.values():
+            log.append(b"x")
+        wal.write_object()
+        if wal.last.sequence == 1:
+            wal.roll()
+    commands.store.freeze((".wal", ".log", ".indexes"))
+    assert commands.thaw("restore") == 1
+    assert "adds 64 offsets" in commands.run("restore", "--to", tmp_path / "restored").out

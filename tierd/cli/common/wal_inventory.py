@@ -8,7 +8,9 @@ from pathlib import Path
 from tierd.archive.inventory.bucket_inventory import BucketInventory
 from tierd.archive.wal.view.opening import open_wal_view
 from tierd.archive.wal.view.report import WalReport
+from tierd.base.errors import Archived, StartRefused, UsageError
 from tierd.cli.common.output import progress_bars
+from tierd.remote.errors import KeyMissing
 
 
 @contextmanager
@@ -24,8 +26,32 @@ def open_wal_inventory(
 
 
 @contextmanager
+def open_for_preview(
+    unscanned: BucketInventory, wanted: Sequence[str], excluded: Sequence[str], *, is_rehearsal: bool
+) -> Iterator[tuple[BucketInventory, WalReport | None]]:
+    """Like `open_wal_inventory`, but plan with the segments alone if the WAL cannot be read yet.
+
+    A dry run needs no encryption key. A rehearsal for `--thaw` must find the frozen segments in the same round.
+    """
+    tolerated = (KeyMissing, Archived) if is_rehearsal else (KeyMissing,)
+    with ExitStack() as resources:
+        try:
+            opened = resources.enter_context(open_wal_inventory(unscanned, wanted, excluded))
+        except tolerated as error:
+            obstacle = error
+        else:
+            yield opened
+            return
+    failures = () if isinstance(obstacle, Archived) else (f"the write-ahead log is left out of this plan: {obstacle}",)
+    try:
+        yield unscanned, WalReport(cut_ms=None, partitions=(), warnings=(), failures=failures)
+    except (StartRefused, UsageError) as error:  # the WAL may have the offsets or recovery points that the plan lacks
+        raise obstacle from error
+
+
+@contextmanager
 def _download_progress() -> Iterator[Callable[[int, int], None]]:
-    """The bar appears with the first report, so a bucket without a WAL has none."""
+    """The bar appears with the first report."""
     if sys.stderr is None or not sys.stderr.isatty():
         yield lambda _done, _total: None
         return

@@ -41,6 +41,7 @@ class WalReport:
         return f"the write-ahead log adds {content} to the segments; its last cut is from {time}"
 
     def lines(self) -> Iterator[str]:
-        yield self.describe()
+        if self.cut_ms is not None:
+            yield self.describe()
         yield from (f"WARNING: {text}" for text in self.warnings)
         yield from (f"FAILURE: {text}" for text in self.failures)

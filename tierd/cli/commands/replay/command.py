@@ -3,6 +3,7 @@
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -33,7 +34,7 @@ from tierd.cli.common.read_notes import print_message
 from tierd.cli.common.record_options import archive_options, selection_options
 from tierd.cli.common.thaw_options import Thaw, thaw_options
 from tierd.cli.common.topic_arguments import TopicArguments, topic_arguments
-from tierd.cli.common.wal_inventory import open_wal_inventory
+from tierd.cli.common.wal_inventory import open_for_preview, open_wal_inventory
 from tierd.config.times import parse_time_ms
 from tierd.config.topic_names import find_name_error, is_pattern
 from tierd.config.topic_precedence import is_internal
@@ -140,8 +141,9 @@ def replay(
 
     @contextmanager
     def open_context() -> Iterator[tuple[ReplayContext, WalReport | None]]:
+        open_wal = open_wal_inventory if thaw is None else partial(open_for_preview, is_rehearsal=True)
         with (
-            open_wal_inventory(unscanned, topics.wanted, topics.excluded) as (inventory, wal),
+            open_wal(unscanned, topics.wanted, topics.excluded) as (inventory, wal),
             stoppable_group(inventory.bucket) as (bucket, group),
         ):
             reader = ArchiveReader(inventory, include_deleted=archive.reader.include_deleted)

@@ -62,7 +62,7 @@ from tierd.cli.common.output import print_json, progress_bar
 from tierd.cli.common.parameter_types import IntegerType, ListType, TimeType, flatten
 from tierd.cli.common.read_notes import print_not_covered, print_unverified
 from tierd.cli.common.thaw_options import Thaw, print_thaw_hint, suggesting_thaw, thaw_options
-from tierd.cli.common.wal_inventory import open_wal_inventory
+from tierd.cli.common.wal_inventory import open_for_preview, open_wal_inventory
 from tierd.config.load import CommandLineOptions, load
 from tierd.config.model import Settings
 from tierd.config.state_files import CATALOG, REGISTRY, RESTORE
@@ -223,11 +223,14 @@ def restore(
         written = [settings.data_dirs[0], settings.state_dir]
         act_as_owner(written, create=written, read=input_paths(settings))
         remove_abandoned_scratch(settings.data_dirs[0])
+        open_wal = partial(open_wal_inventory, parent=settings.data_dirs[0])
+    else:
+        open_wal = partial(open_for_preview, is_rehearsal=False)
     with (
         advising_on_damage(settings),
         suggesting_thaw(),
         scan_bucket(settings, url) as unscanned,
-        open_wal_inventory(unscanned, topics, excluded, None if dry_run else settings.data_dirs[0]) as (inventory, wal),
+        open_wal(unscanned, topics, excluded) as (inventory, wal),
     ):
         print_as_of_note(settings)
         inventory.segment_cache = SegmentCache(_SEGMENT_CACHE_BYTES)
@@ -258,7 +261,7 @@ def _rehearse(settings: Settings, unscanned: BucketInventory, request: RestoreRe
         except (StartRefused, UsageError) as error:
             needed.problems.append(str(error))
             to = _NO_TARGET
-    with open_wal_inventory(unscanned, request.wanted, request.excluded) as (inventory, wal):
+    with open_for_preview(unscanned, request.wanted, request.excluded, is_rehearsal=True) as (inventory, wal):
         _add_needed(inventory, job.with_wal(wal), to, needed)
 
 

@@ -182,6 +182,7 @@ def samples() -> list[tuple[Any, ...]]:
         (m.GetStatus(), None, (RemoteStatus(remote=REMOTE, oldest_uncopied_ms=None, waiting=WAITING),)),
         (m.GetConditions(), m.Conditions(("note",), (REFUSED,))),
         (m.GetFailures(), (FAILURE,)),
+        (m.ProbeConditionalWrites(), True),
         (m.CheckTopicName("orders"), None),
         (m.Copy(), RESULT, PROGRESS),
         (m.PlanCopy(), RESULT),

@@ -240,6 +240,7 @@ class BrokerComponents:
 
     def _transactions(self) -> TransactionCoordinator:
         config = self.settings.transactions
+        bucket = self.bucket_commits
         return TransactionCoordinator(
             self._internal(STATE_TOPIC, config.topic_partitions),
             self.markers,
@@ -248,7 +249,7 @@ class BrokerComponents:
             clock_guard=self.clock_guard,
             epoch=lambda: self.partitions.epoch,
             on_disk=self._on_disk,
-            bucket=self.bucket_commits and BucketTransactions(self.partitions, self.commits, self.bucket_commits),
+            bucket=None if bucket is None else BucketTransactions(self.partitions, self.commits, bucket),
             limits=TransactionLimits(
                 max_timeout_ms=config.max_timeout_ms, unused_ms=config.unused_ms, memory_bytes=config.memory_bytes
             ),

@@ -85,8 +85,9 @@ def _runtime_problems(partition: Partition, now_ms: int) -> Iterator[tuple[Probl
 def _availability_problems(partitions: PartitionManager) -> Iterator[Problem]:
     for topic in partitions.topics():
         if not topic.read_only and (conflict := partitions.defaults.find_durability_conflict(topic.settings)):
-            for partition in topic.partitions.values():
-                yield Problem.of_partition(ProblemKind.FAILED, partition.name, f"rejects writes: {conflict}")
+            for number in topic.partitions:
+                name = TopicPartition(topic.name, number)
+                yield Problem.of_partition(ProblemKind.FAILED, name, f"rejects writes: {conflict}")
         for number, outage in topic.offline.items():
             name = TopicPartition(topic.name, number)
             yield Problem.of_partition(ProblemKind.OFFLINE, name, f"is offline: {outage.reason}")

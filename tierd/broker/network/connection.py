@@ -374,7 +374,8 @@ class Connection:
 
     def _start_throttle(self) -> None:
         """Run the throttle delay as if it were a request without a response."""
-        self._task = self._host.loop.create_task(asyncio.sleep(self._pause_s))
+        delay: Coroutine[Any, Any, Reply | None] = asyncio.sleep(self._pause_s)
+        self._task = self._host.loop.create_task(delay)
         self._pause_s, self._throttled = 0.0, True
         self._task.add_done_callback(self._on_request_done)
 

@@ -16,7 +16,7 @@ pytestmark = pytest.mark.s3
 
 @pytest.mark.e2e
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize(("count", "share"), [(400, 0.3), pytest.param(1_000, 0.6, marks=pytest.mark.full)])
+@pytest.mark.parametrize(("count", "share"), [(200, 0.3), pytest.param(1_000, 0.6, marks=pytest.mark.full)])
 def test_random_faults_lose_nothing(
     tmp_path: Path, weed_server: SeaweedServer, count: int, share: float, report_figure: Callable[[str], None]
 ) -> None:

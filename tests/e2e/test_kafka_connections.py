@@ -202,6 +202,7 @@ def test_offset_reader_reports_missing_credentials(load):
         assert "could not be found" in client.fetch(["g"])["g"].str()
 
 
+@pytest.mark.full
 def test_idle_librdkafka_connection_reauthenticates_with_new_credentials(load, secured, monkeypatch, tmp_path):
     monkeypatch.setattr(msk_iam, "_USED_FOR_S", 2)
     with closing(create_admin(load("IAM"), WAIT_S)) as admin:

@@ -85,7 +85,7 @@ def try_replay(broker, folder):
     return None
 
 
-@pytest.fixture(scope="module", params=[*OLD_VERSIONS, "4.3"])
+@pytest.fixture(scope="module", params=[*OLD_VERSIONS, pytest.param("4.3", marks=pytest.mark.full)])
 def source(request, tmp_path_factory, minio_bucket):
     version, home = request.param, tmp_path_factory.mktemp("kafka")
     watched = minio_bucket.with_prefix(f"versions-{version}-watch")

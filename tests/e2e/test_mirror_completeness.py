@@ -88,6 +88,7 @@ def read_offsets(capsys, mirror, topic):
     return [json.loads(line)["offset"] for line in lines]
 
 
+@pytest.mark.full
 def test_slow_connections_share_a_backlog(source, create_mirror, capsys, monkeypatch):
     fetch_connections = set()
 

@@ -42,7 +42,7 @@ from kit.workloads.disaster_clients import (
 )
 from tierd.remote.metadata.node_reports import read_nodes
 
-pytestmark = [pytest.mark.e2e, pytest.mark.kafka, pytest.mark.s3, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.full, pytest.mark.e2e, pytest.mark.kafka, pytest.mark.s3, pytest.mark.timeout(900)]
 
 MAX_AGE_MS = 2000
 TIERDS = {"tierd.archive.max.age.ms": str(MAX_AGE_MS), "remote.groups.interval.ms": "1s", "watch.compacted": "true"}

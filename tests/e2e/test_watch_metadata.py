@@ -184,6 +184,7 @@ def test_missing_permissions_are_named_and_erase_nothing(
         until("the warnings are gone", lambda: "watch.client lacks" not in json.dumps(watcher.status()))
 
 
+@pytest.mark.full
 def test_earlier_release_leaves_the_snapshots_alone(kafka: Kafka, archived: ArchivedMetadata, tmp_path: Path) -> None:
     env = check_out("a491cd8", tmp_path / "release")
     fill(kafka, "c-orders")

@@ -194,7 +194,8 @@ def run_script(address: str, *, newest: bool, seed: int) -> list[tuple[Any, ...]
         return script.transcript
 
 
-@pytest.mark.parametrize("newest", [True, pytest.param(False, marks=pytest.mark.full)])
+@pytest.mark.full
+@pytest.mark.parametrize("newest", [True, False])
 def test_random_requests_get_kafkas_responses(kafkas: str, tmp_path: Path, newest: bool) -> None:
     with running(tmp_path / "data", None, *SMALL) as tierd:
         ours = [run_script(tierd.address, newest=newest, seed=seed) for seed in range(3)]

@@ -21,7 +21,8 @@ def commit_transaction(address):
     confluent_kafka.Producer(settings).init_transactions(60)  # waits until the markers are written
 
 
-@pytest.mark.parametrize("version", [kafka.ZOOKEEPER_VERSIONS[0], pytest.param("3.9.1", marks=pytest.mark.full)])
+@pytest.mark.full
+@pytest.mark.parametrize("version", [kafka.ZOOKEEPER_VERSIONS[0], "3.9.1"])
 def test_kafka_restarts_on_adopted_directories(version, tmp_path):
     first, second = tmp_path / "disk-1", tmp_path / "disk-2"
     sent = list(traffic.stream("t", 0, 50, 100))

@@ -200,11 +200,11 @@ def test_host_gets_back_what_its_disk_has_lost(site, mishap, is_pending):
         segment = max((daemon.data / "t-0").glob("*.log"))
         segment.write_bytes(segment.read_bytes()[:-5])
     if is_pending:
-        unmounted = site.folder.rename(site.root / "unmounted")
-        site.folder.touch()
+        archive = site.folder / site.bucket.keys.archive
+        saved = archive.rename(site.root / archive.name)
+        archive.symlink_to(archive)  # an I/O error counts as an outage
         daemon.start()
-        site.folder.unlink()
-        unmounted.rename(site.folder)
+        saved.replace(archive)
         until("it has started again", lambda: daemon.log.read_text().count(" ready ") == 4)
     else:
         daemon.start()

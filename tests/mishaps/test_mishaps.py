@@ -67,6 +67,7 @@ _OF_OTHER_MODES = {
     *("restore.json", "import-staging"),
 }
 """Names in the state directories of watch and archive mode, and of `restore` and `import`."""
+_REMOVED_AT_STARTUP = {"wal-staging"}
 
 
 def _list_parameters():
@@ -123,7 +124,7 @@ def test_every_pattern_of_the_table_and_the_short_form_selects_a_case():
 def test_every_name_in_the_state_directory_has_a_row():
     """The control cases check the files that exist. This also covers those that exist only at times."""
     names = {value for name, value in vars(state_files).items() if name.isupper()}
-    for name in names - _OF_OTHER_MODES:
+    for name in names - _OF_OTHER_MODES - _REMOVED_AT_STARTUP:
         path = PurePath("host/state", name)
         assert table.has_row(path) or table.has_row(path / "file"), name
 

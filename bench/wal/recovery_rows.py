@@ -63,6 +63,7 @@ def _lose_host(testbed: Testbed, durability: str, duration_s: float) -> float:
         pids = *daemon.tierer_pids(), daemon.pid
         times = testbed.run_client(clients.time_records, daemon.address, _PARTITIONS, duration_s, pids)
     shutil.rmtree(daemon.data)
+    shutil.rmtree(daemon.control.parent)
     with testbed.serve(name, *WITH_WAL, *_RECOVER) as daemon:
         ends = _read_ends(daemon)
     lost = (age_s for (partition, offset), (_, age_s) in times.items() if offset >= ends.get(partition, 0))
@@ -77,6 +78,7 @@ def _write_wal(testbed: Testbed, orders: Orders, duration_s: float) -> str:
         testbed.run_client(clients.produce, daemon.address, clients.TOPIC, orders, duration_s)
         daemon.stop()
     shutil.rmtree(daemon.data)
+    shutil.rmtree(daemon.control.parent)
     return name
 
 

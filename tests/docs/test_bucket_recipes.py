@@ -211,6 +211,57 @@ def test_archive_is_put_back_with_later_uploads_and_erasures(site, mode, host, i
     site.check_archiving(site.url)
 
 
+def start_with_wal(site):
+    site.open("own")
+    site.daemon.stop()
+    site.start_host("first", site.url, "--set", "remote.wal.interval.ms=1s")
+
+
+def log_records(site):
+    """Add records that only the WAL has."""
+    for topic, sent in site.sent.items():
+        start = sent[-1].offset + 1 if sent else 0
+        sent += traffic.stream(topic, start, start + 10, 100)
+        traffic.produce_confluent(site.daemon.address, topic, sent[-10:], **{"enable.idempotence": False})
+    assert send_request(site.daemon.control, "copy", wait=True).exit == 0
+
+
+@FULL
+@pytest.mark.parametrize("has_erasure", [False, True])
+def test_wal_is_put_back_with_its_later_objects(site, has_erasure):
+    start_with_wal(site)
+    log_records(site)
+    site.archive()
+    log_records(site)
+    site.note_time()
+    if has_erasure:
+        site.tierd("erase", "cards", "--yes", *site.daemon.location_args)
+        del site.sent["cards"]
+    log_records(site)
+    site.daemon.kill()
+    site.damage([key for key in site.list_objects() if "/tierd/wal" in key])
+    site.run(*PUT_BACK)
+    site.start_host("second", site.url, "--recover", "--take-over")
+    site.check_archiving(site.url)
+
+
+@FULL
+def test_copy_has_the_wal_and_follows_its_erasure(site):
+    start_with_wal(site)
+    url = site.add_copy()
+    log_records(site)
+    site.run(COPY)
+    before = site.list_objects()
+    site.tierd("erase", "cards", "--yes", *site.daemon.location_args)
+    del site.sent["cards"]
+    erased = before.keys() - site.list_objects().keys()
+    site.run(PRUNE, COPY)
+    assert erased
+    assert not site.list_objects(f"{site.bucket}-copy").keys() & erased
+    site.start_host("second", url, "--recover", "--take-over")
+    site.check_archiving(url)
+
+
 @FULL
 def test_erasure_in_a_later_partition_is_repeated(site):
     site.lock()

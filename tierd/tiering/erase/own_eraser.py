@@ -74,11 +74,11 @@ class OwnEraser:
         async def plan(part: PartitionId) -> None:
             work = partial(self._plan_partition, objects, topic, part, before_ms, by_part.get(part))
             erased, found = await context.blocking(work, Priority.BULK)
-            if part not in by_part and logged_ends.get(part, 0) > erased.stop:
+            if part not in by_part and self.wal.has_wal:
                 if before_ms is None:
-                    erased = replace(erased, stop=logged_ends[part])
+                    erased = replace(erased, stop=max(erased.stop, logged_ends.get(part, 0)))
                 else:
-                    found.append(_describe_logged_records(topic, part))
+                    found.append(_describe_logged_records(EraseTarget(topic, part.topic_id)))
             planned[part] = erased, found
 
         await context.bucket.transfers.for_each(parts, plan)
@@ -230,6 +230,6 @@ class OwnEraser:
             raise RemoteUnavailable(f"the bucket is not claimed: {self.context.claim_status.why_not_owned}")
 
 
-def _describe_logged_records(topic: str, part: PartitionId) -> Remainder:
-    where = f"{topic}-{part.partition} (topic id {part.topic_id})"
-    return Remainder(kind=RemainderKind.LATER_SEGMENTS, where=where, detail="its records in the WAL may be older too")
+def _describe_logged_records(target: EraseTarget) -> Remainder:
+    detail = "any records of this topic that only the WAL has are kept, whatever their time"
+    return Remainder(kind=RemainderKind.LATER_SEGMENTS, where=str(target), detail=detail)

@@ -73,7 +73,7 @@ class WalEraser:
     async def tick(self) -> None:
         """Apply the erasures that no journal has, as of release 0.2.0 or a lost host, and check late objects."""
         context, now_ms = self._context, self._context.clock.monotonic_ms()
-        if not context.held or not self._has_wal or now_ms < self._next_pass_ms or self._lock.locked():
+        if not context.held or not self.has_wal or now_ms < self._next_pass_ms or self._lock.locked():
             return
         void = set(filter(self._objects.is_void, self._objects.listed))
         if not void <= self._checked_void:
@@ -90,7 +90,7 @@ class WalEraser:
             self._next_pass_ms = now_ms + (HOUR_MS if self._remainders else context.options.settle_ms)
 
     @property
-    def _has_wal(self) -> bool:
+    def has_wal(self) -> bool:
         return self._releaser.keeper.record is not None or bool(self._objects.listed)
 
     async def _erase(self, stops: Mapping[PartitionId, int], erasure: Erasure | None) -> list[Remainder]:
@@ -106,7 +106,7 @@ class WalEraser:
             remainders += await self._erase_versions(objects, erasure)
             if erasure is not None:
                 remainders += await context.blocking(partial(self._describe_retained, objects, erasure, barrier))
-            if self._has_wal:
+            if self.has_wal:
                 remainders += (remainder for remainder in objects.remainders if remainder.failed)
                 if not remainders and not may_arrive_late:
                     await self._record_cleared(stops)

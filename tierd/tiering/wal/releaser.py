@@ -6,6 +6,7 @@ from dataclasses import dataclass, field, replace
 from functools import cache, partial
 
 from tierd.archive.inventory.open_notices import OpenNotices
+from tierd.base.backoff import Backoff
 from tierd.base.ids import PartitionId
 from tierd.remote.errors import BucketFull
 from tierd.remote.object_keys import WAL_START, WalPosition
@@ -20,7 +21,7 @@ from tierd.tiering.wal.release_policy import Hold, ReleasePolicy, WalState, choo
 from tierd.tiering.wal.stored_objects import StoredObjects
 from tierd.tiering.wal.writer import WalWriter
 
-_POLL_S = 0.25
+_POLL = Backoff(100, 2_000)
 _STALL_MS = 120_000
 """With a few WAL intervals, how long a command waits for the next partition to release the objects."""
 _STALL_INTERVALS = 3
@@ -97,6 +98,7 @@ class WalReleaser:
         limit_ms = _STALL_MS + _STALL_INTERVALS * (self.context.options.remote.wal_interval_ms or 0)
         state, starts = await self._read_state(position), await self._read_starts()
         remaining, progress_ms = None, clock.monotonic_ms()
+        delays_s = _POLL.delays_s()
         while True:
             if (error := await self.publisher.flush()) is not None:
                 return f"a partition head or topic file is not in the bucket: {error}"
@@ -110,7 +112,7 @@ class WalReleaser:
             elif clock.monotonic_ms() - progress_ms > limit_ms or not self.context.held:
                 return str(holds[0]) if holds else _SECTIONS_NEEDED
             await self.move_records(holds)
-            await asyncio.sleep(_POLL_S)
+            await asyncio.sleep(next(delays_s))
 
     async def _is_released(self, policy: ReleasePolicy, position: WalPosition) -> bool:
         is_held = any(policy.iter_holds(position, await self._read_state(position)))

@@ -150,7 +150,7 @@ def test_large_ranges_are_decrypted_and_split_into_bounded_segments(tmp_path):
     for size in (300_000,) * 8 + (2_500_000, 10):
         scene.log.append(Random(size).randbytes(size))
     scene.write_object()
-    scene.expect([(0, 6), (6, 8), (8, 10)], segment_bytes=2_000_000)
+    scene.expect([(0, 6), (6, 8), (8, 9), (9, 10)], segment_bytes=2_000_000)
     scene.bucket = replace(scene.bucket, ring=NO_KEYS)
     with pytest.raises(KeyMissing):
         scene.convert()
@@ -231,6 +231,14 @@ def test_void_objects_and_reused_offsets_are_left_out(scene):
     assert scene.expect([(0, 3)]).plan.reused == (3, 4)
     scene.write()
     scene.expect([(0, 5)])
+
+
+def test_an_earlier_release_reuses_all_offsets_of_a_topic_that_it_does_not_list(scene):
+    scene.write()
+    scene.claim(wal_last=None, topics=())  # the fence
+    scene.expect([(0, 2)])
+    scene.claim(wal_last=None, topics=())
+    assert scene.expect([]).plan.reused == (0, 2)
 
 
 def test_a_backlog_is_reported_as_unlogged(scene):

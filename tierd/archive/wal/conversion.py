@@ -4,11 +4,10 @@
 2. `segment_builder` checks and indexes each complete file. Only then does a partition need its producer state.
 """
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator, Iterator, Mapping
 from contextlib import closing
 from pathlib import Path
 
-from tierd.archive.segments.stoppable_group import stoppable_group
 from tierd.archive.wal.chunk_reader import Chunk
 from tierd.archive.wal.converted import ConvertedPartition, ConvertedSegment, WalConversion
 from tierd.archive.wal.damage import ObjectDamage, find_missing_last, find_object_damage
@@ -24,7 +23,7 @@ from tierd.config.topic_settings import KIB, MIB
 from tierd.remote.store_factory import Bucket
 
 SEGMENT_BYTES = 64 * MIB
-_BUFFER_BYTES = 48 * MIB
+_BUFFER_BYTES = 32 * MIB
 """All spools are flushed after this much data."""
 _HIGH_COMPRESSION_RATIO = 20
 _PARTITION_OVERHEAD_BYTES = 12 * KIB
@@ -61,15 +60,25 @@ def convert_wal(
     download = _Download(wanted, spools, on_progress)
     damage = [*download.run(bucket, plan), *map(str, plan.tail.errors)]
     partitions = {part: ConvertedPartition(plan=item) for part, item in plan.partitions.items()}
-    with stoppable_group(bucket) as (_, group):
-        loaded = group.imap(SegmentBuilder.load_history, builders.values())
-        for (key, builder), _ in zip(builders.items(), loaded, strict=True):
+    with closing(_load_histories(bucket, builders)) as loaded:
+        for key, builder in loaded:
             spools[key].finish()
             partitions[wanted.partitions[key].part] = builder.finish()
             damage += builder.damage
             download.report_progress()
     confirm_losses(bucket, plan, {part: item.lost for part, item in partitions.items() if item.lost})
     return WalConversion(plan=plan, partitions=partitions, damage=tuple(dict.fromkeys(damage)))
+
+
+def _load_histories(
+    bucket: Bucket, builders: Mapping[bytes, SegmentBuilder]
+) -> Generator[tuple[bytes, SegmentBuilder], None, None]:
+    """Yield each builder once it has its archived state."""
+    waiting = {key: builder for key, builder in builders.items() if builder.needs_history}
+    yield from ((key, builder) for key, builder in builders.items() if key not in waiting)
+    with bucket.transfers.group() as group:
+        for item, _ in zip(waiting.items(), group.imap(SegmentBuilder.load_history, waiting.values()), strict=True):
+            yield item
 
 
 class _Download:

@@ -12,7 +12,7 @@ from tierd.archive.wal.tail import WalTail, read_wal_tail
 from tierd.base.errors import CorruptFile, RemoteUnavailable
 from tierd.base.ids import PartitionId
 from tierd.base.offset_ranges import Span, intersect, subtract
-from tierd.remote.metadata.claims import OwnerClaim, list_claimed_epochs, read_claim
+from tierd.remote.metadata.claims import OwnerClaim, list_claimed_epochs, list_runs_ignoring_wal, read_claim
 from tierd.remote.metadata.corrupt_read_retry import retry_if_corrupt
 from tierd.remote.metadata.heads import ALL_OFFSETS
 from tierd.remote.metadata.json_document import NewerFormat
@@ -111,25 +111,37 @@ def has_found_wal(claims: Iterable[OwnerClaim]) -> bool:
 
 def build_plan(tail: WalTail, claims: Sequence[OwnerClaim], stored: Mapping[PartitionId, StoredLog]) -> WalPlan:
     """Plan the partitions that are in both *stored* and the state. No I/O."""
-    later = [claim for claim in claims if claim.epoch > tail.state_position.epoch]
+    later = LaterRuns(claims, tail.state_position.epoch)
     states = (state for part, state in tail.state.items() if part in stored)
     partitions = {state.part: _plan_partition(state, later, stored[state.part]) for state in states}
     return WalPlan(tail=tail, claims=claims, partitions=partitions)
 
 
-def find_first_append(claims: Iterable[OwnerClaim], part: PartitionId) -> int:
-    """Return the lowest offset at which one of these runs began to append, or ALL_OFFSETS."""
-    firsts = (claim.first_append(part) for claim in claims)
-    return min((first for first in firsts if first is not None), default=ALL_OFFSETS)
+class LaterRuns:
+    """The runs after an epoch. Their appends supersede what it has logged at the same offsets."""
+
+    def __init__(self, claims: Sequence[OwnerClaim], epoch: int) -> None:
+        self._claims = [claim for claim in claims if claim.epoch > epoch]
+        self._ignoring_wal = list_runs_ignoring_wal(self._claims)
+
+    def find_first_append(self, part: PartitionId) -> int:
+        """Return the lowest one, or ALL_OFFSETS. Release 0.2.0 starts a topic that it does not list at offset 0."""
+        listed = (first for claim in self._claims if (first := claim.first_append(part)) is not None)
+        return min([ALL_OFFSETS, *listed, *(claim.first_append(part) or 0 for claim in self._ignoring_wal)])
+
+    def find_first_reused(self, part: PartitionId) -> int:
+        """Consider only release 0.2.0, and not as a mirror, which fetches the same records again."""
+        firsts = (claim.first_append(part) or 0 for claim in self._ignoring_wal if not claim.mirror)
+        return min(firsts, default=ALL_OFFSETS)
 
 
-def _plan_partition(state: PartitionState, later: Sequence[OwnerClaim], stored: StoredLog) -> PartitionPlan:
-    limit = find_first_append(later, state.part)
+def _plan_partition(state: PartitionState, later: LaterRuns, stored: StoredLog) -> PartitionPlan:
+    limit = later.find_first_append(state.part)
     logged_end = min(state.logged_end, limit)
     log_start = max(stored.log_start, min(state.log_start, limit))
     end = max(stored.end, logged_end, log_start)
     accepted = [(gap.start, gap.stop) for gap in stored.gaps]
-    reused_from = find_first_append((claim for claim in later if claim.wal_last is None), state.part)
+    reused_from = later.find_first_reused(state.part)
     return PartitionPlan(
         part=state.part,
         topic=state.topic,

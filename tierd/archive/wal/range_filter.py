@@ -3,7 +3,7 @@
 from collections.abc import Iterable, Iterator
 
 from tierd.archive.wal.downloads import WalObject
-from tierd.archive.wal.plan import PartitionPlan, WalPlan, find_first_append
+from tierd.archive.wal.plan import LaterRuns, PartitionPlan, WalPlan
 from tierd.remote.object_keys import WalPosition
 from tierd.remote.store import ObjectInfo
 from tierd.remote.wal.tables import to_row_key
@@ -47,5 +47,5 @@ class RangeFilter:
             self._active.append(self._waiting.pop())
         if not (changed := self._active[unchanged:]):
             return {}
-        later = [claim for claim in self._plan.claims if claim.epoch > position.epoch]
-        return {key: find_first_append(later, self.partitions[key].part) for key in changed}
+        later = LaterRuns(self._plan.claims, position.epoch)
+        return {key: later.find_first_append(self.partitions[key].part) for key in changed}

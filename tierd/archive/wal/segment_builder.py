@@ -38,10 +38,13 @@ class SegmentBuilder:
         self._segments: list[ConvertedSegment] = []
         self.damage: list[str] = []
 
+    @property
+    def needs_history(self) -> bool:
+        return self._history is None and bool(self._plan.stored.segments) and not self._plan.holes
+
     def load_history(self) -> None:
         """Download what the first `add` needs. It may run in another thread before that."""
-        if self._history is None and not self._plan.holes:
-            self._history = self._find_history(self._plan.stored.end)
+        self._history = self._find_history(self._plan.stored.end)
 
     def add(self, file: SpooledFile) -> None:
         """Add the next file. An invalid batch splits it."""

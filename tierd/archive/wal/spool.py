@@ -6,6 +6,7 @@ No file stays open. Blocking; raises DiskFull and OSError.
 from collections.abc import Callable
 from contextlib import closing
 from dataclasses import dataclass
+from functools import cached_property
 from pathlib import Path
 
 from tierd.archive.wal.plan import PartitionPlan
@@ -20,7 +21,7 @@ from tierd.storage.format.offset_index import MAX_RELATIVE
 _UNBUFFERED_BYTES = 128 * KIB
 
 
-@dataclass(slots=True)
+@dataclass
 class SpooledFile:
     """The unchecked batches of offsets [base, stop). The file exists only if there are any."""
 
@@ -30,7 +31,7 @@ class SpooledFile:
     size_bytes: int = 0
     append_ms: int = 0
 
-    @property
+    @cached_property
     def path(self) -> Path:
         return self.directory / log_file(self.base)
 

@@ -21,7 +21,10 @@ from simulation.kernel import kernel
 from simulation.schedule import Schedule
 from simulation.seed_pool import run_forked
 
-SCENARIOS = [path.stem.removesuffix("_scenario") for path in sorted(Path(__file__).parent.glob("*_scenario.py"))]
+_MODULES = [path.stem.removesuffix("_scenario") for path in sorted(Path(__file__).parent.glob("*_scenario.py"))]
+_WITH_WAL = ("own", "own_clients", "own_mishaps", "own_versions", "mirror_apps", "mirror_mishaps", "mirror_versions")
+SCENARIOS = [*_MODULES, *(f"{name}+wal" for name in _WITH_WAL)]
+"""A name that ends with "wal" runs with the write-ahead log."""
 _SEED_LIMIT_S = 280
 """Real seconds. A seed takes a few."""
 _TRACE_LINES = 40
@@ -44,6 +47,10 @@ def parse_arguments():
     return parser.parse_args()
 
 
+def import_scenario(name):
+    return importlib.import_module(f"simulation.{name.removesuffix('+wal')}_scenario")
+
+
 def list_cases():
     modules = (f"simulation.{path.stem}" for path in sorted(Path(__file__).parent.glob("*_cases.py")))
     return {name: run for module in modules for name, run in importlib.import_module(module).CASES.items()}
@@ -52,7 +59,7 @@ def list_cases():
 def parse_seeds(word):
     """Return the scenario and seed of each run that *word* names, or exit if there is none."""
     seeds = [("case", name) for name in list_cases() if word in (f"case:{name}", "case:all")]
-    if found := re.fullmatch(rf"({'|'.join(SCENARIOS)}):(\d+)(?:-(\d+))?", word):
+    if found := re.fullmatch(rf"({'|'.join(map(re.escape, SCENARIOS))}):(\d+)(?:-(\d+))?", word):
         seeds = [(found[1], seed) for seed in range(int(found[2]), int(found[3] or found[2]) + 1)]
     return seeds or sys.exit(f"{word} names no seed; use own:17, watch:1-50, case:all or a case of *_cases.py")
 
@@ -80,14 +87,17 @@ def format_trace(root, *, is_full):
 
 def simulate(scenario, seed, arguments, root):
     from simulation import safety_rules, thresholds
+    from simulation.wal.setup import enable_wal
 
     runtime.on_signal(signal.SIGALRM, fail_endless_seed)
     signal.alarm(_SEED_LIMIT_S)
     safety_rules.disabled.update(arguments.disable)
     runtime.start_seed(seed, root)
-    run = list_cases()[seed] if scenario == "case" else importlib.import_module(f"simulation.{scenario}_scenario").run
+    run = list_cases()[seed] if scenario == "case" else import_scenario(scenario).run
     if scenario != "case":
         thresholds.lower(random.Random(f"thresholds {seed}"))
+    if scenario.endswith("wal"):
+        enable_wal(random.Random(f"wal {seed}"))
     kernel.run(lambda: run(random.Random(seed), root))
     requests = [(at_us, actor, text) for at_us, actor, text, kind in kernel.trace if kind == "request"]
     return {
@@ -156,7 +166,7 @@ def main():
 
     programs.install()
     for scenario in SCENARIOS:
-        importlib.import_module(f"simulation.{scenario}_scenario")
+        import_scenario(scenario)
     if unknown := set(arguments.disable) - set(safety_rules.RULES):
         sys.exit(f"unknown rule {unknown.pop()}; the rules are {', '.join(safety_rules.RULES)}")
     safety_rules.install()

@@ -1,6 +1,8 @@
 """The bucket: an in-memory store behind a network whose delays and faults the seed decides."""
 
+import json
 from collections import Counter
+from contextlib import suppress
 from dataclasses import dataclass
 from itertools import islice
 
@@ -87,6 +89,18 @@ class Bucket:
         copy.store._objects.update(self.store._objects)
         copy.is_snapshot = True
         return copy
+
+    def remove_wal(self):
+        """Leave what release 0.2.0 reads."""
+        if not (keys := [info.key for info in self.store.list("tierd/wal")]):
+            return
+        self.store.delete(keys)
+        for info in list(self.store.list("tierd/owner/")):
+            with suppress(ValueError):  # a mishap has damaged it
+                claim = {
+                    name: value for name, value in json.loads(self.store.get(info.key)).items() if "wal" not in name
+                }
+                self.store.keep(info.key, json.dumps(claim).encode(), info.metadata)
 
     def keys(self, suffix=""):
         return [info.key for info in self.store.list("") if info.key.endswith(suffix)]
@@ -204,9 +218,17 @@ class Client:
             kernel.count("deletion of head pages")
         return self._send("delete", " ".join(keys), lambda: self._store.delete(keys)) if keys else ()
 
+    def begin_upload(self, key, metadata=None, **options):
+        """Only WAL objects have parts, because simulated segments are too small."""
+        kernel.count("multipart upload")
+        upload = self._send("begin-upload", key, lambda: self._store.begin_upload(key, metadata, **options))
+        return _Upload(upload, self._send)
+
     def list_uploads(self, prefix):
-        """Simulated segments are too small for multipart uploads."""
-        yield from self._send("list-uploads", prefix, tuple)
+        yield from self._send("list-uploads", prefix, lambda: [*self._store.list_uploads(prefix)])
+
+    def abort_upload(self, key, upload_id):
+        self._send("abort-upload", key, lambda: self._store.abort_upload(key, upload_id))
 
     def now_ms(self):
         """Like a directory, the bucket has no clock of its own."""
@@ -214,3 +236,21 @@ class Client:
 
     def close(self):
         self._is_closed = True
+
+
+class _Upload:
+    """A multipart upload. Its completion has the faults of a PUT."""
+
+    def __init__(self, upload, send):
+        self.key, self.upload_id = upload.key, upload.upload_id
+        self._upload, self._send = upload, send
+
+    def put_part(self, number, data, *, crc32c):
+        body = b"".join(verified_pieces(self.key, data, crc32c))
+        self._send("put-part", self.key, lambda: self._upload.put_part(number, body, crc32c=crc32c))
+
+    def complete(self):
+        return self._send("put", self.key, self._upload.complete)
+
+    def abort(self):
+        self._send("abort-upload", self.key, self._upload.abort)

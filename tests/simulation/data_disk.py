@@ -38,6 +38,11 @@ class DataDisk:
                 path.unlink()
                 kernel.record("", f"{path.relative_to(self._path)} is lost", "detail")
 
+    def sync_all(self):
+        for path in sorted(self._path.rglob("*")):
+            self._sync(fd := os.open(path, os.O_RDONLY))
+            os.close(fd)
+
     def _holds(self, fd):
         return os.readlink(f"/proc/self/fd/{fd}").startswith(f"{self._path}/")
 

@@ -69,8 +69,10 @@ class Operations:
             operation(next(later), partial(next, later, archives[-1]))
 
     def freeze(self):
+        """The results are compared with `cat`, which reads only segments. `wal` checks what the WAL adds."""
         scenario = self._scenario
         archive = FrozenArchive(scenario.bucket, scenario.ledger, scenario.checker.topic_of, self._rng)
+        archive.bucket.remove_wal()
         if any(key.startswith("tierd/partitions/") for key in archive.bucket.keys(".zst")):
             kernel.count("archive with head pages")
         return archive

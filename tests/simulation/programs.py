@@ -36,6 +36,8 @@ _NOT_PRELOADED = ("__main__", ".s3", "testing", "doctor", "parquet", "demo", "oa
 
 allows_fatal_exits = False
 """Whether a child process may exit after an unexpected error, as it may when its files are damaged while it runs."""
+common_settings = {}
+"""Those of every `Node`."""
 
 
 def install():
@@ -167,6 +169,7 @@ class Node:
             "remote.retry.max.ms": 4_000,
             "offsets.topic.num.partitions": 1,
             "transaction.state.log.num.partitions": 1,
+            **common_settings,
             **settings,
         }
         self.daemon = None

@@ -6,6 +6,7 @@ has applied can fail without it.
 
 import pkgutil
 import sys
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from unittest import mock
@@ -102,11 +103,6 @@ def ownership_check(*modules):
     return wrapping(_OWNERSHIP, "_mark_claim_lost", mark_claim_lost)
 
 
-async def _wait_after_fence(rule, real, acquirer):
-    if _enforce(rule):
-        await real(acquirer)
-
-
 def _put_head_conditionally(rule, real, codec, *words, **conditions):
     try:
         return real(codec, *words, **conditions)
@@ -183,6 +179,30 @@ def _suggest_time_before_damage(rule, real, settings, time_ms, **options):
     return real(settings, time_ms if _enforce(rule) else time_ms + 1, **options)
 
 
+async def _run_step(rule, real, *words, **options):
+    if _enforce(rule):
+        await real(*words, **options)
+
+
+def _check_claim_after_upload(rule, real, writer, cut):
+    return real(writer, replace(cut, needs_claim_check=cut.needs_claim_check and _enforce(rule)))
+
+
+def _ignore_wal(catalog, request, tail, *_, **__):
+    return pkgutil.resolve_name(f"{_STARTUP}.wal_check:WalFindings")(tail=tail)
+
+
+def _list_wal_holds(rule, real, *words):
+    holds = list(real(*words))
+    return iter(holds if holds and _enforce(rule) else ())
+
+
+def _find_unknown_end(rule, real, *words):
+    """Without the rule, the WAL ends with its last readable object."""
+    tail = real(*words)
+    return tail if not tail.has_unknown_end or _enforce(rule) else replace(tail, last=tail.state_position)
+
+
 fencing_check = partial(refusal, error="tierd.remote.errors:ClaimLost")
 
 RULES = {
@@ -194,7 +214,7 @@ RULES = {
     "head-epoch": decision("tierd.remote.metadata.heads", "_fences", otherwise=False),
     "head-if-match": wrapping("tierd.remote.metadata.json_document:DocumentCodec", "put", _put_head_conditionally),
     "own-fence": decision(f"{_STARTUP}.claim_acquirer", "needs_fence", otherwise=False),
-    "own-fence-wait": wrapping(f"{_STARTUP}.claim_acquirer:ClaimAcquirer", "_wait_after_fence", _wait_after_fence),
+    "own-fence-wait": wrapping(f"{_STARTUP}.claim_acquirer:ClaimAcquirer", "_wait_after_fence", _run_step),
     "own-foreign-claim": refusal(f"{_STARTUP}.bucket_reconciler", "check_owner", "tierd.base.errors:StartRefused"),
     "own-pending-claim": decision(f"{_STARTUP}.claim_acquirer", "find_claim_conflict", otherwise=None),
     "own-divergence": decision(f"{_STARTUP}.bucket_reconciler", "find_diverged", otherwise={}),
@@ -258,6 +278,15 @@ RULES = {
     "advice-before-damage": wrapping("tierd.cli.common.damage_report", "suggest_command", _suggest_time_before_damage),
     "purge-keeps-damage": decision("tierd.tiering.sweep.old_versions", "_find_overlap", otherwise=None),
     "purge-own-rewrites": decision("tierd.tiering.sweep.old_versions", "_classify_replaced", otherwise=(False, "")),
+    "wal-claim-check": wrapping("tierd.tiering.wal.writer:WalWriter", "write", _check_claim_after_upload),
+    "wal-flush": wrapping("tierd.broker.wal.cutter:WalCutter", "_flush", _run_step),
+    "wal-coverage": wrapping("tierd.tiering.wal.release_policy:ReleasePolicy", "iter_holds", _list_wal_holds),
+    "wal-void": decision("tierd.archive.wal.tail", "is_void", otherwise=False),
+    "wal-unknown-end": wrapping("tierd.archive.wal.plan", "read_wal_tail", _find_unknown_end),
+    "wal-recovery": decision(f"{_STARTUP}.bucket_reconciler", "check_wal", otherwise=_ignore_wal),
+    "wal-commit": wrapping("tierd.broker.transactions.cut_rules:BucketTransactions", "confirm", _run_step),
+    "wal-before-segment": decision("tierd.tiering.core.upload_policy", "_wait_for_cut", otherwise=None),
+    "wal-erasure": decision("tierd.tiering.erase.wal_objects:WalObjects", "find_current", otherwise=[]),
 }
 
 

@@ -7,6 +7,7 @@ from dataclasses import replace
 
 from simulation.kernel import kernel
 from tierd.archive.inventory import scan_depth
+from tierd.tiering.wal import object_uploader
 
 _SMALL_VALUES = {
     "remote.metadata.head_pages.MAX_PAGE_ENTRIES": (2, 3, 5, 12),
@@ -51,6 +52,23 @@ _SMALL_VALUES = {
     "tools.replay.topic_writer._MAX_TOMBSTONES": (2,),
     "tools.replay.writer._COMMIT_INTERVAL_MS": (30, 300),
 }
+_SMALL_WAL_VALUES = {
+    "archive.wal.conversion.SEGMENT_BYTES": (200, 1_000),
+    "archive.wal.conversion._BUFFER_BYTES": (1, 500),
+    "archive.wal.downloads._FRONT_BYTES": (100, 700),
+    "archive.wal.downloads._SMALL_OBJECT_BYTES": (0,),
+    "archive.wal.downloads.PIECE_BYTES": (300, 1_000),
+    "archive.wal.segment_indexer._INDEX_INTERVAL_BYTES": (1, 150),
+    "archive.wal.spool._UNBUFFERED_BYTES": (1, 200),
+    "archive.wal.stored_logs._MANY_PARTITIONS": (0,),
+    "broker.wal.backlog.OVERDUE_BYTES": (300, 2_000),
+    "broker.wal.backlog.MIN_SEGMENT_BYTES": (1, 400),
+    "broker.wal.backlog._CATCH_UP_ROLL_MS": (2_000,),
+    "remote.wal.chunks.CHUNK_BYTES": (150, 1_000),
+    "tiering.wal.release_policy.GRACE_MS": (0, 5_000, 20_000),
+    "tiering.wal.release_policy.MAX_HOLD_MS": (30_000, 60_000),
+}
+_SMALL_WAL_PART_BYTES = 700
 _SMALL_READER_OPTIONS = {
     "first_bytes": (100, 300),
     "stretch_bytes": (100, 600),
@@ -74,6 +92,19 @@ def lower(rng):
     for depth in (scan_depth.FOR_READING, scan_depth.FOR_LISTING, scan_depth.FOR_REFRESH):
         object.__setattr__(depth, "partition_entries", rng.choice([3, 3, 6]))
         object.__setattr__(depth, "total_entries", 0)
+
+
+def lower_for_wal(rng):
+    for path, values in _SMALL_WAL_VALUES.items():
+        if rng.random() < 0.7:
+            _replace(path, rng.choice(values))
+    if rng.random() < 0.3:
+        create = object_uploader.ObjectUpload
+        object_uploader.ObjectUpload = lambda **options: create(**options | {"part_bytes": _SMALL_WAL_PART_BYTES})
+
+
+def remove_wal_grace():
+    _replace("tiering.wal.release_policy.GRACE_MS", 0)
 
 
 def _override(path, fields):

@@ -1,0 +1,371 @@
+"""Own mode with the WAL: two hosts replace each other, and are lost without warning. See `wal`."""
+
+import shutil
+from contextlib import contextmanager, suppress
+from functools import partial
+
+from simulation import kafka_client, readers
+from simulation.bucket import MAX_DELAY_S
+from simulation.data_disk import DataDisk
+from simulation.hosts import Hosts
+from simulation.kernel import Violation, kernel
+from simulation.programs import Node
+from simulation.target import clients as target_clients
+from simulation.wal import checks, objects, recoveries
+from simulation.wal.clients import INPUT, TRANSACTION_TIMEOUT_S, TRANSACTIONS_PER_GROUP, Clients
+from simulation.wal.ledger import WalLedger
+from simulation.wal.setup import INTERVAL
+
+_NOT_ARCHIVED = "local"
+_HOUR_MS = 3_600_000
+_WAL_REQUESTS = ("put", objects.FOLDER), ("put", objects.RECORD), ("list", objects.FOLDER)
+
+
+class Scenario(Hosts):
+    """Events run one at a time and concern the `owner`. The other host keeps running after it is replaced."""
+
+    def __init__(self, rng, root):
+        super().__init__(rng, root)
+        self._failovers = 0
+        self.ledger = WalLedger()
+        self.clients = Clients(rng, self.ledger)
+        settings = {
+            "auto.create.topics.enable": "false",
+            "log.retention.check.interval.ms": 3_000,
+            "defaults.segment.index.bytes": 4096,
+            "remote.compression": rng.choice(["none", "zstd"]),
+            "remote.head.interval.ms": rng.choice([1_000, 60_000]),
+            "remote.groups.interval.ms": rng.choice([5_000, 60_000]),
+        }
+        self.nodes = [Node(name, root, self.bucket, settings) for name in "ab"]
+        self.owner = self.nodes[0]
+        self._disks = {node: DataDisk(node.data) for node in self.nodes}
+        self._durable_share = rng.choice([0, 0.5, 1])
+        self._is_paused = False
+        self._deletions = []
+        """The daemon and the entries of each acknowledged deletion."""
+        target_clients.connect()
+
+    @property
+    def other(self):
+        return next(node for node in self.nodes if node is not self.owner)
+
+    def run(self):
+        rng = self.rng
+        self.begin()
+        self.add_topic(_NOT_ARCHIVED, 1, {"remote.storage.enable": "false"})
+        for _ in range(2):
+            self.create_topic(self.owner)
+        self.start_faults()
+        actors = self._start_clients()
+        for event in rng.choices(EVENTS, k=rng.randint(4, 8)):
+            kernel.sleep(rng.choice([0.5, 3, 8]) * rng.random())
+            kernel.count(f"wal: {event.__name__}")
+            kernel.record("", event.__name__)
+            event(self, self.owner)
+            self._supervise()
+            if rng.random() < 0.5:
+                self.check_copy()
+        self.stay_healthy(self.owner)
+        self.stop_faults(actors)
+        for _ in range(2):
+            self._check_damaged_copy()
+        self.finish()
+
+    def begin(self):
+        self.owner.start()
+        self.owner.wait_until_ready()
+        self.add_topic(INPUT[0], 1, {})
+        for _ in range(TRANSACTIONS_PER_GROUP):
+            self.clients.produce(self.owner, INPUT)
+        self.owner.command("copy", "--roll", "--wait")
+
+    def start_faults(self):
+        super().start_faults()
+        self.bucket.faults.targets[0] = self.rng.choice(_WAL_REQUESTS)
+
+    def _start_clients(self):
+        def act(action, node):
+            if not self._is_paused:
+                action(node)
+
+        intervals_s = {
+            self.clients.produce: self.rng.choice([0.5, 2]),
+            self.clients.run_application: self.rng.choice([1, 5]),
+            self.clients.consume: 1,
+            partial(self.clients.produce, place=(_NOT_ARCHIVED, 0)): 10,
+        }
+        pairs = intervals_s.items()
+        actors = [self.repeat(each_s, partial(act, action), node) for action, each_s in pairs for node in self.nodes]
+        return [*actors, self.repeat(25, self._check_live_bucket)]
+
+    # --- the operator ------------------------------------------------------------------------------------------------
+    def _supervise(self):
+        """Start the owner until it serves. If it refuses its own data, recover it from the bucket."""
+        node = self.owner
+        for start in (Node.start, self._take_over, self.lose_host, self.lose_host):
+            if node.wait_until_ready():
+                return
+            start(node)
+        with self._without_faults():
+            if not node.wait_until_ready():
+                self.lose_host(node)
+            if not node.wait_until_ready():
+                raise Violation(f"3: {node.name} cannot recover from the bucket: {node.daemon.err}")
+
+    def _take_over(self, node):
+        self.owner = node
+        node.start("--take-over", *([] if any(node.data.glob("t*")) else ["--recover"]))
+
+    @contextmanager
+    def _without_faults(self):
+        bucket = self.bucket
+        faults = bucket.faults, bucket.before_send
+        self.suspend_faults()
+        bucket.unreachable.clear()
+        self.owner.thaw()
+        yield
+        bucket.faults, bucket.before_send = faults
+
+    def _await_claim(self):
+        """Faults must be suspended. A late claim of the other host can have fenced the owner."""
+        for _ in range(MAX_DELAY_S):
+            self.bucket.drain()
+            self._supervise()
+            claim = (self.owner.command("status")[1] or {}).get("claim")
+            if claim == "held":
+                return
+            if claim == "lost":
+                self._take_over(self.owner)
+            kernel.sleep(2)
+        raise Violation(f"3: the claim of {self.owner.name} is {claim} after the faults have stopped")
+
+    def add_topic(self, name, partitions, settings):
+        words = [word for key, value in settings.items() for word in ("--set", f"{key}={value}")]
+        if self.owner.command("topics", "create", name, "--partitions", partitions, *words)[0] != 0:
+            return
+        if name not in (INPUT[0], _NOT_ARCHIVED):
+            self.ledger.topics[name] = partitions
+        if settings.get("tierd.acks.durability") == "bucket":
+            self.ledger.durable_topics.add(name)
+
+    # --- events: hosts -----------------------------------------------------------------------------------------------
+    def stay_healthy(self, node):
+        """Let the daemon recover from all faults. What it has acknowledged by then is soon in the bucket."""
+        with self._without_faults():
+            self._await_claim()
+            kernel.sleep(self.rng.uniform(6, 8))  # slow responses and backoffs end
+            self.await_cut(node)
+        checks.require_same_as_disk(node)
+
+    def await_cut(self, node):
+        on_disk = {record.value for record in checks.read_disk(node)}
+        entries = [
+            entry
+            for entry, daemon in self.clients.acknowledged.items()
+            if daemon is node.daemon or (entry.value in on_disk and not entry.is_transactional)
+        ]
+        kernel.sleep(node.settings[INTERVAL] / 1000 + checks.ALLOWANCE_S)
+        archived = (entry for entry in entries if entry.topic != _NOT_ARCHIVED)
+        self.ledger.promise(archived, f"which the healthy host {node.name} had had for long enough")
+        for daemon, deleted in self._deletions:
+            self.ledger.removed |= dict.fromkeys(deleted if daemon is node.daemon else (), "its deletion")
+
+    def lose_host(self, node):
+        node.crash()
+        shutil.rmtree(node.data.parent, ignore_errors=True)
+        self._take_over(node)
+
+    def lose_healthy_host(self, node):
+        self.stay_healthy(node)
+        self.lose_host(node)
+
+    def interrupt_recovery(self, node):
+        self.lose_host(node)
+        self._await_request(node, "put", self.rng.choice([".rsm-manifest", "partitions/"]), node.crash)
+        self.rng.choice([self.lose_host, self._take_over])(node)
+
+    def _await_request(self, node, operation, part, action):
+        """Call *action* just before the next such request of *node*, unless there is none for a while."""
+        interrupt, wake = self.bucket.before_send, kernel.waker()
+        self.before(node, operation, part, lambda: wake() and action())
+        kernel.wait(6)
+        self.bucket.before_send = interrupt
+
+    def fail_over(self, _):
+        """The other host takes over, with the data of its last run or without."""
+        self.rng.choice([self._take_over, self.lose_host])(self.other)
+
+    def replace_frozen_owner(self, node):
+        """It holds back a request, sometimes until its successor has deleted the objects around it."""
+        request = self.rng.choice([("put", objects.FOLDER)] * 3 + [("put", objects.RECORD), ("list", "owner/")])
+        self._await_request(node, *request, lambda: node.freeze(600))
+        self.fail_over(node)
+        self._supervise()
+        if self.rng.random() < 0.5:
+            self.upload_segments(self.owner)
+            kernel.sleep(10)
+        node.thaw()
+
+    def clone(self, node):
+        """The other host starts on a copy of the owner's disk, which is outdated by then."""
+        other = self.other
+        other.crash()
+        shutil.rmtree(other.data.parent, ignore_errors=True)
+        shutil.copytree(node.data.parent, other.data.parent, ignore=shutil.ignore_patterns("*.sock", "*-shm"))
+        self._disks[other].sync_all()
+        kernel.sleep(self.rng.uniform(0, 6))
+        self._take_over(other)
+
+    def restart(self, node):
+        node.stop() if self.rng.random() < 0.4 else node.crash()
+        if self.rng.random() < 0.3:
+            self.disconnect(node)
+
+    def crash_before_a_write(self, node):
+        process = self.rng.choice([node.daemon, *node.processes])
+        process.interrupt(self.rng.randrange(20), process.kill)
+        process.wait(5)
+        process.kill()
+
+    def cut_power(self, node):
+        node.crash()
+        self.ledger.waive_atomicity()
+        checks.require_flushed(node, lambda: self._disks[node].cut_power(self.rng))
+        if self.rng.random() < 0.3:
+            self.disconnect(node)
+
+    def turn_wal_off_and_on(self, node):
+        """A daemon without the setting still recovers from the WAL, and cleans it up."""
+        if self.ledger.durable_topics:
+            return
+        self._is_paused = True
+        self.stay_healthy(node)
+        interval_ms = node.settings.pop(INTERVAL)
+        self.rng.choice([self.restart, self.lose_host])(node)
+        self._supervise()
+        with suppress(OSError):
+            self.clients.produce(node)
+        kernel.sleep(self.rng.choice([1, 12]))
+        self.check_copy()
+        node.settings[INTERVAL] = interval_ms
+        self.rng.choice([self.restart, self.lose_host])(node)
+        self._is_paused = False
+
+    # --- events: topics ----------------------------------------------------------------------------------------------
+    def create_topic(self, _):
+        rng, name = self.rng, f"t{next(kernel.ids)}"
+        settings = {
+            "internal.segment.bytes": rng.choice([600, 2_000, 100_000]),
+            "tierd.archive.max.age.ms": rng.choice([8_000, _HOUR_MS, _HOUR_MS]),
+            "tierd.delete.delay.ms": rng.choice([0, 5_000]),
+            "tierd.acks.durability": "bucket" if rng.random() < self._durable_share else rng.choice(["cache", "disk"]),
+            "local.retention.ms": rng.choice([1, 10_000]),
+        }
+        if rng.random() < 0.2:
+            settings["retention.ms"] = self.ledger.retention_ms[name] = 20_000
+        self.add_topic(name, rng.randint(1, 2), settings)
+
+    def upload_segments(self, node):
+        node.command("copy", "--roll", "--wait", "--timeout", "10s")
+
+    def _list_served(self, node, topic):
+        """Return the committed entries that the daemon is known to have."""
+        own = (entry for entry, daemon in self.clients.acknowledged.items() if daemon is node.daemon)
+        return [entry for entry in (*own, *self.ledger.promised) if entry.topic == topic]
+
+    def delete_records(self, node):
+        place = self.clients.choose_place()
+        served = [entry for entry in self._list_served(node, place[0]) if entry.partition == place[1]]
+        if not served:
+            return
+        offset = self.rng.choice(served).offset + 1
+        kernel.record(node.name, f"DeleteRecords {place} below {offset}")
+        for entry in (entry for entry in self.ledger.of(*place) if (entry.offset or 0) < offset):
+            entry.removed_by = "DeleteRecords"
+        with suppress(OSError):
+            kafka_client.delete_records(node, *place, offset)
+            self._deletions.append((node.daemon, [entry for entry in served if entry.offset < offset]))
+
+    def delete_topic(self, node):
+        topic, _ = self.clients.choose_place()
+        if len(self.ledger.topics) - len(self.ledger.deleted_topics) > 1:
+            self.ledger.deleted_topics.add(topic)
+            if node.command("topics", "delete", topic, "--yes")[0] == 0:
+                self._deletions.append((node.daemon, self._list_served(node, topic)))
+
+    def erase(self, node, topic=None):
+        """If the command fails, the daemon may complete the erasure later."""
+        ledger, topic = self.ledger, topic or self.clients.choose_place()[0]
+        served = self._list_served(node, topic)
+        ledger.erasing = topic
+        code, result = node.command("erase", topic, "--yes", timeout_s=60)
+        ledger.erasing = None
+        stops = {row["partition"]: row["erased_to"] for row in result["partitions"]} if code == 0 else {}
+        for entry in (entry for entry in ledger.entries.values() if entry.topic == topic):
+            if code != 0 or (entry.offset or 0) < stops.get(entry.partition, 0):
+                entry.removed_by = "an erasure"
+        if code == 0:
+            kernel.count("wal: completed erasure")
+            ledger.removed |= dict.fromkeys(served, "its erasure")
+            values = {entry.value for entry in served}
+            checks.require_absent(self.bucket, lambda record: record.value in values, "it was erased")
+            checks.require_absent_from_parts(self.bucket, values)
+
+    # --- checks ------------------------------------------------------------------------------------------------------
+    def _choose_recovery(self, bucket):
+        return partial(self.rng.choice([recoveries.restore, recoveries.restore, recoveries.replay]), bucket)
+
+    def check_copy(self):
+        """Recover as if both hosts were lost now."""
+        local = {entry.value for entry in self.ledger.of(_NOT_ARCHIVED, 0)}
+        checks.require_absent(self.bucket, lambda record: record.value in local, "its topic is not archived")
+        self.ledger.check(self._choose_recovery(self.bucket.snapshot()))
+
+    def _check_live_bucket(self):
+        self.ledger.check(self._choose_recovery(self.bucket), may_fail=True)
+
+    def _check_damaged_copy(self):
+        copy = self.bucket.snapshot()
+        if objects.damage_some(self.rng, copy):
+            self.ledger.check(self._choose_recovery(copy), is_damaged=True)
+
+    def finish(self):
+        """The clients and the faults must have stopped."""
+        node, ledger = self.owner, self.ledger
+        self.other.crash()
+        is_damaged = self.rng.random() < 0.3 and bool(objects.damage_some(self.rng, self.bucket))
+        if is_lost := self.rng.random() < 0.6:
+            self.lose_host(node)
+        self._await_claim()
+        kernel.sleep(TRANSACTION_TIMEOUT_S + 2)
+        ledger.gaps.add_gaps(checks.accept_gaps(node))
+        check = partial(ledger.check, is_damaged=is_damaged and is_lost)
+        check(partial(recoveries.consume, node, list(ledger.transactions), INPUT))
+        checks.require_cleanup(node)
+        check(partial(recoveries.restore, self.bucket.snapshot()))
+        if (report := readers.verify(self.bucket.snapshot()))["verdict"] == "FAILURE":
+            raise Violation(f"4: verify fails, although all losses are accepted: {report}")
+
+
+EVENTS = (
+    *[Scenario.lose_host, Scenario.replace_frozen_owner, Scenario.fail_over, Scenario.cut_power, Scenario.erase] * 2,
+    Scenario.lose_healthy_host,
+    Scenario.stay_healthy,
+    Scenario.interrupt_recovery,
+    Scenario.clone,
+    Scenario.restart,
+    Scenario.crash_before_a_write,
+    Scenario.kill_tierer,
+    Scenario.freeze,
+    Scenario.disconnect,
+    Scenario.turn_wal_off_and_on,
+    Scenario.create_topic,
+    Scenario.upload_segments,
+    Scenario.delete_records,
+    Scenario.delete_topic,
+)
+
+
+def run(rng, root):
+    Scenario(rng, root).run()

@@ -1,0 +1,82 @@
+"""The checks of the WAL's objects that own and mirror mode share."""
+
+import struct
+from contextlib import suppress
+
+from simulation.hosts import SKIPPED_S
+from simulation.kafka.formats import decode_batches
+from simulation.kernel import Violation, kernel
+from simulation.wal import objects
+
+ALLOWANCE_S = 5
+"""A healthy host may lose the records of one interval and this time."""
+_CLEANUP_STEPS = 5
+"""The upload of segments, the delete delay, the grace period and the age guard can each wait for the one before."""
+
+
+def read_disk(node):
+    """Return the host's records, in the form of `objects.read_records`."""
+    found = {}
+    for metadata in sorted(node.data.glob("[a-z]*-[0-9]/partition.metadata")):
+        place = metadata.read_text().strip()[-22:], int(metadata.parent.name[-1])
+        for path in sorted(metadata.parent.glob("*.log")):
+            found |= {objects.Logged(*place, *record): path for record in _read_intact(path)}
+    return found
+
+
+def _read_intact(path):
+    """Yield the offsets and values up to the first batch that a power failure or a full disk has torn."""
+    with suppress(AssertionError, struct.error):
+        for batch in decode_batches(path.read_bytes()):
+            yield from ((one.offset, one.value) for one in batch.records if one.value and not batch.is_control)
+
+
+def require_same_as_disk(node):
+    """*node* owns the bucket."""
+    values = {record[:3]: record.value for record in read_disk(node)}
+    for record, key in objects.read_records(node.bucket, objects.list_needed_keys(node.bucket)).items():
+        if values.get(record[:3], record.value) != record.value:
+            raise Violation(f"21: {key} has {record}, but {node.name} has {values[record[:3]]} there")
+
+
+def require_flushed(node, cut_power):
+    """Call *cut_power*, which must not take a record from the host that the WAL has."""
+    before = read_disk(node)
+    cut_power()
+    after = read_disk(node)
+    for record, key in objects.read_records(node.bucket, objects.list_needed_keys(node.bucket)).items():
+        if record in before and record not in after:
+            raise Violation(f"21: {key} has {record}, which {node.name} has lost in a power failure")
+
+
+def require_absent(bucket, is_forbidden, reason):
+    for record, key in objects.read_records(bucket, objects.list_keys(bucket)).items():
+        if is_forbidden(record):
+            raise Violation(f"22: {key} has {record}, although {reason}")
+
+
+def require_absent_from_parts(bucket, values):
+    """An incomplete upload cannot be decoded. In a batch, a value is between its length and its header count."""
+    for upload in bucket.store.uploads.values():
+        raw = b"".join(part for _, part in sorted(upload.parts.items()))
+        if found := [value for value in values if bytes([2 * len(value)]) + value + b"\0" in raw]:
+            raise Violation(f"22: the multipart upload of {upload.key} has the erased values {found}")
+
+
+def require_cleanup(node):
+    """Nothing may be written to *node*, and its losses must be accepted."""
+    for _ in range(_CLEANUP_STEPS):
+        node.bucket.drain()
+        kernel.skip(SKIPPED_S)
+        kernel.sleep(12)
+        if not (left := [*objects.list_keys(node.bucket), *node.bucket.store.list_uploads(objects.FOLDER)]):
+            return
+    raise Violation(f"23: {node.name} is idle, but keeps {left}. It reports {node.command('status')[1]['problems']}")
+
+
+def accept_gaps(node):
+    """Return the rows of `gaps list`."""
+    rows = node.command("gaps", "list")[1]
+    for topic in sorted({row["topic"] for row in rows}):
+        node.command("gaps", "accept", topic, "--why", "simulated")
+    return rows

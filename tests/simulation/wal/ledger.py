@@ -1,0 +1,91 @@
+"""What own mode's clients may expect of a recovery. It imports nothing of tierd."""
+
+from collections import defaultdict
+
+from simulation.kernel import Violation, kernel
+from simulation.ledger import Ledger
+from simulation.reports import Reports
+
+
+class WalLedger(Ledger):
+    def __init__(self):
+        super().__init__()
+        self.durable_topics = set()
+        """Those with `tierd.acks.durability=bucket`."""
+        self.promised = {}
+        """The committed entries that must survive the loss of the host, each with the reason."""
+        self.removed = {}
+        """The entries that must not return, each with the reason."""
+        self.transactions = defaultdict(list)
+        """By group, in order. The n-th one commits offset n."""
+        self.erasing = None
+        """The topic for which `tierd erase` is running."""
+        self.gaps = Reports()
+        """Those that the operator has accepted. They excuse a promised record only after damage to the bucket."""
+
+    def promise(self, entries, reason):
+        for entry in entries:
+            self.promised.setdefault(entry, f"{reason} at {kernel.format_time()}")
+
+    def is_removable(self, entry):
+        is_deleted = entry.topic in self.deleted_topics or entry.topic == self.erasing
+        return is_deleted or entry.removed_by is not None or self.has_expired(entry)
+
+    def waive_atomicity(self):
+        """A power failure may split the transactions for which nothing is promised yet."""
+        for transaction in (one for transactions in self.transactions.values() for one in transactions):
+            is_safe = any(entry in self.promised or entry.topic in self.durable_topics for entry in transaction.entries)
+            transaction.is_atomic &= is_safe
+
+    def check(self, recover, *, may_fail=False, is_damaged=False):
+        """Call *recover*, and check its `Recovery` against what was known before."""
+        promised, removed = dict(self.promised), dict(self.removed)
+        recovery = recover()
+        if recovery.error is not None:
+            if not may_fail:
+                raise Violation(f"3: {recovery.name} fails: {recovery.error}")
+            return
+        kernel.count(f"wal: checked {recovery.name.split()[0]}")
+        recovery.missing.update(self.gaps)
+        self._check_found(recovery, removed)
+        for entry, reason in promised.items():
+            if self._is_lacking(recovery, entry) and not (is_damaged and _is_reported(recovery, entry)):
+                raise Violation(f"19: {recovery.name} lacks {entry}, {reason}. It reports {recovery.missing}")
+        for group, transactions in self.transactions.items():
+            for number, transaction in enumerate(transactions, 1):
+                if transaction.is_atomic:
+                    self._check_transaction(recovery, group, number, transaction)
+
+    def _check_found(self, recovery, removed):
+        for value, offset in recovery.offsets.items():
+            entry = self.entries[value]
+            if None not in (offset, entry.offset) and offset != entry.offset:
+                raise Violation(f"2: {recovery.name} has {entry} at offset {offset}")
+            if not entry.may_be_committed:
+                raise Violation(f"2: {recovery.name} has {entry} as committed, but it is not")
+            if entry in removed:
+                raise Violation(f"22: {recovery.name} has {entry} after {removed[entry]}")
+
+    def _is_lacking(self, recovery, entry):
+        is_held_back = (entry.topic, entry.partition) in recovery.held_back
+        return entry.value not in recovery.offsets and not is_held_back and not self.is_removable(entry)
+
+    def _check_transaction(self, recovery, group, number, transaction):
+        offset = recovery.groups.get(group) or 0
+        found = [entry for entry in transaction.entries if entry.value in recovery.offsets]
+        if not found and offset != number:
+            return
+        has = f"20: {recovery.name} has {found[0] if found else f'offset {offset} of {group}'}"
+        if not transaction.entries or not transaction.entries[0].may_be_committed:
+            raise Violation(f"{has}, which was not committed")
+        for entry in transaction.entries:
+            if self._is_lacking(recovery, entry) and not _is_reported(recovery, entry):
+                raise Violation(f"{has}, but not {entry} of the same transaction. It reports {recovery.missing}")
+        if offset < number and not (recovery.missing or recovery.has_failure):
+            raise Violation(f"{has}, whose transaction commits offset {number} of {group}, but that has {offset}")
+
+
+def _is_reported(recovery, entry):
+    """A transactional record is also lost with its marker, which has a later offset."""
+    ranges = (one for one in recovery.missing if one.is_in(entry.topic, entry.partition) and one.stop > entry.offset)
+    return recovery.has_failure or any(one.start <= entry.offset or entry.is_transactional for one in ranges)

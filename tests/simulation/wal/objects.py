@@ -1,0 +1,91 @@
+"""Reads and damages WAL objects by remote/LAYOUT.md. It imports nothing of tierd."""
+
+import json
+import struct
+from base64 import urlsafe_b64encode
+from functools import cache
+from io import BytesIO
+from typing import NamedTuple
+
+from simulation.bucket import decompress_log
+from simulation.kafka.formats import decode_batches
+from simulation.kernel import kernel
+
+FOLDER = "tierd/wal/"
+RECORD = "tierd/wal.json"
+
+
+class Logged(NamedTuple):
+    topic_id: str
+    partition: int
+    offset: int
+    value: bytes
+
+
+def list_keys(bucket):
+    return [info.key for info in bucket.store.list(FOLDER)]
+
+
+def list_needed_keys(bucket):
+    """Leave out the void objects, and those before the record's `first`."""
+    store = bucket.store
+    if not (keys := list_keys(bucket)):
+        return []
+    first = _format_key(**json.loads(store.get(RECORD))["first"])
+    for claim in (json.loads(store.get(info.key)) for info in store.list("tierd/owner/")):
+        if last := claim.get("wal_last"):
+            keys = [key for key in keys if not _format_key(**last) < key < _format_key(claim["epoch"], 0)]
+    return [key for key in keys if key >= first]
+
+
+def _format_key(epoch, sequence):
+    return f"{FOLDER}{epoch:010}-{sequence:010}.wal"
+
+
+def read_records(bucket, keys):
+    """Return the last of *keys* for each `Logged` record in them."""
+    return {record: key for key in keys for record in _decode(bucket.store.get(key))}
+
+
+@cache
+def _decode(raw):
+    stream = BytesIO(raw)
+    _, header_bytes, _ = struct.unpack("<4sII", stream.read(12))
+    sections = {row["name"]: stream.read(row["size"]) for row in json.loads(stream.read(header_bytes))["sections"]}
+    data = BytesIO(b"".join(_read_chunks(stream)))
+    records = []
+    for raw_id, partition, _, _, size_bytes, _ in struct.iter_unpack("<16sIqqqq", decompress_log(sections["ranges"])):
+        topic_id = urlsafe_b64encode(raw_id).decode().rstrip("=")
+        batches = (batch for batch in decode_batches(data.read(size_bytes)) if not batch.is_control)
+        records += (Logged(topic_id, partition, one.offset, one.value) for batch in batches for one in batch.records)
+    return [record for record in records if record.value is not None]
+
+
+def _read_chunks(stream):
+    while header := stream.read(13):
+        _, stored_bytes, _, is_compressed = struct.unpack("<III?", header)
+        stored = stream.read(stored_bytes)
+        yield decompress_log(stored) if is_compressed else stored
+
+
+def damage_some(rng, bucket):
+    """Remove, truncate or alter up to three objects, and return their keys.
+
+    The newest object is removed only if the record still names it, because nothing else shows that it was written.
+    """
+    needed = list_needed_keys(bucket)
+    if not needed:
+        return []
+    keys = sorted({rng.choice([RECORD, needed[-1], *rng.choices(needed, k=3)]) for _ in range(rng.randint(1, 3))})
+    recorded = _format_key(**json.loads(bucket.store.get(RECORD))["last"])
+    is_end_recorded = RECORD not in keys and recorded == needed[-1]
+    for key in keys:
+        raw = bucket.store.get(key)
+        at = rng.choice([rng.randrange(len(raw)), len(raw) - 1])
+        corrupt = [raw[:at], raw[:at] + bytes([raw[at] ^ 0x80]) + raw[at + 1 :]]
+        damaged = rng.choice([None, *corrupt] if is_end_recorded or key != needed[-1] else corrupt)
+        kernel.record("", f"{key} is removed" if damaged is None else f"{key} is damaged at byte {at} of {len(raw)}")
+        bucket.store.delete([key])
+        if damaged is not None:
+            bucket.store.keep(key, damaged, None)
+    return keys

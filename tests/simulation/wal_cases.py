@@ -1,0 +1,95 @@
+"""Scripted runs of own mode with the WAL, for its safety rules and for faults that seeds have found."""
+
+from contextlib import suppress
+from functools import partial
+
+from simulation import thresholds
+from simulation.kernel import kernel
+from simulation.own_wal_scenario import Scenario
+from simulation.wal import objects, recoveries
+from simulation.wal.setup import INTERVAL
+
+_PLAIN, _OTHER, _DURABLE = ("t-plain", 0), ("t-other", 0), ("t-durable", 0)
+
+
+class Case(Scenario):
+    """Two hosts without random faults. Host `a` owns the bucket, and deletes WAL objects without a grace period."""
+
+    def __init__(self, rng, root):
+        super().__init__(rng, root)
+        thresholds.remove_wal_grace()
+        self.a, self.b = self.nodes
+        for node in self.nodes:
+            node.settings |= {INTERVAL: 2_000, "remote.head.interval.ms": 1_000}
+        self.begin()
+        self.add_topic(_PLAIN[0], 1, {})
+        self.add_topic(_OTHER[0], 1, {"tierd.archive.max.age.ms": 1_000})
+        self.add_topic(_DURABLE[0], 1, {"tierd.acks.durability": "bucket"})
+
+    def replace(self, node):
+        self.lose_host(node)
+        assert node.wait_until_ready(), node.daemon.err
+
+    def check_restore(self, **options):
+        self.ledger.check(partial(recoveries.restore, self.bucket.snapshot()), **options)
+
+
+def wal_object_arrives_after_a_takeover(case):
+    """Its records must not be acknowledged, and the successor uses their offsets."""
+    case.clients.produce(case.a, _DURABLE)
+    case.before(case.a, "put", objects.FOLDER, partial(case.replace, case.b))
+    with suppress(OSError):
+        case.clients.produce(case.a, _DURABLE)
+    kernel.sleep(1)
+    case.clients.produce(case.b, _DURABLE)
+    case.check_restore()
+
+
+def wal_host_loses_power_after_a_cut(case):
+    for _ in range(3):
+        case.clients.produce(case.a, _PLAIN)
+    kernel.sleep(3)
+    case.rng.choice = min  # the disk keeps only what was flushed
+    case.cut_power(case.a)
+
+
+def wal_has_the_only_copy_when_the_host_is_lost(case):
+    """The segments of another topic cover the later objects."""
+    case.clients.produce(case.a, _PLAIN)
+    case.clients.produce(case.a, _OTHER)
+    case.await_cut(case.a)
+    case.replace(case.b)
+    case.check_restore()
+
+
+def wal_is_delayed_while_a_transaction_is_in_a_segment(case):
+    case.before(case.a, "put", objects.FOLDER, partial(kernel.sleep, 10))
+    case.clients.transact(case.a, "group", [_PLAIN, _OTHER])
+    kernel.sleep(7)
+    case.check_restore()
+
+
+def wal_has_a_commit_when_it_is_acknowledged(case):
+    case.clients.transact(case.a, "group", [_DURABLE, _PLAIN])
+    case.check_restore()
+
+
+def wal_object_has_erased_and_other_records(case):
+    case.clients.transact(case.a, "group", [_PLAIN, _DURABLE])
+    case.erase(case.a, _PLAIN[0])
+    assert case.ledger.removed
+    case.check_restore()
+
+
+def wal_ends_with_a_corrupt_object(case):
+    case.clients.produce(case.a, _DURABLE)
+    case.a.crash()
+    case.bucket.store.keep(objects.list_keys(case.bucket)[-1], b"", None)
+    case.check_restore(is_damaged=True)
+
+
+CASES = {
+    name: lambda rng, root, function=function: function(Case(rng, root))
+    for name, function in list(globals().items())
+    if name.startswith("wal_")
+}

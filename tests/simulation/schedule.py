@@ -2,12 +2,15 @@
 
 import random
 from collections import Counter
+from fnmatch import fnmatch
 
 CASE = "case"
 """Stands for the scripted cases, each of which runs once."""
 _SHARES = {
     CASE: 4,
     "own_clients": 4,
+    "own_wal": 4,
+    "mirror_wal": 2,
     "watch_outages": 4,
     "mirror_outages": 3,
     "recovery": 3,
@@ -18,6 +21,30 @@ _SHARES = {
 """Short seeds with strict checks find most faults. Any other scenario has one share."""
 _LEAST_SEED_S = 1
 """Charged when a seed starts, so that the cores do not all choose one scenario."""
+_FULL_CASES = (
+    "*_has_every_mishap",
+    "mirror-plan",
+    "watch-plan*",
+    "watch_has_no_false_alarm_from_*",
+    "mirror_has_no_false_alarm_from_retention",
+    "slow_clock_then_state_rollback",
+    "state_rollback_under_a_slow_clock",
+    "watch_purge_*_offsets",
+    "watch_purge_splits_a_transaction",
+    "watch_purge_has_another_reader",
+    "watch_purge_may_be_retention",
+    "mirror_data_has_an_earlier_topic",
+    "mirror_state_has_an_earlier_topic",
+    "mirror_short_gap_reaches_the_remote_status",
+    "pending_claim_that_skips_epochs_is_delayed",
+    "new_log_starts_with_the_archive",
+    "deleted_topic_has_the_old_history",
+)
+"""Long cases, and variants of one that CI runs."""
+
+
+def find_suite(case):
+    return "full" if any(fnmatch(case, pattern) for pattern in _FULL_CASES) else "ci"
 
 
 class Schedule:

@@ -32,6 +32,15 @@ NEEDED_RULES = {
     "mirror-removed-markers": "mirror_misses_a_compacted_marker",
     "mirror-before-retiring": "mirror_has_records_of_a_deleted_topic",
     "mirror-high-watermark": "mirror_waits_for_a_transaction_that_hides_a_commit",
+    "wal-claim-check": "wal_object_arrives_after_a_takeover",
+    "wal-flush": "wal_host_loses_power_after_a_cut",
+    "wal-coverage": "wal_has_the_only_copy_when_the_host_is_lost",
+    "wal-recovery": "wal_has_the_only_copy_when_the_host_is_lost",
+    "wal-void": "wal_object_arrives_after_a_takeover",
+    "wal-unknown-end": "wal_ends_with_a_corrupt_object",
+    "wal-commit": "wal_has_a_commit_when_it_is_acknowledged",
+    "wal-before-segment": "wal_is_delayed_while_a_transaction_is_in_a_segment",
+    "wal-erasure": "wal_object_has_erased_and_other_records",
 }
 """Rules of `safety_rules.py`, each with a scripted case that fails without it."""
 
@@ -93,7 +102,13 @@ def test_misspelled_case_is_an_error():
 @pytest.mark.slow
 @pytest.mark.timeout(1200)
 def test_scripted_cases():
-    assert_passed(simulate("case:all"))
+    assert_passed(simulate("case:ci"))
+
+
+@pytest.mark.full
+@pytest.mark.timeout(1200)
+def test_more_scripted_cases():
+    assert_passed(simulate("case:full"))
 
 
 @pytest.mark.slow

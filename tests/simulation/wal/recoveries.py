@@ -87,7 +87,9 @@ def replay(bucket):
         for partition in target.topics[result["topic"]].partitions:
             for record in partition.read_committed():
                 recovery.add(record.value, None)
-    recovery.groups = {group: at for group, offsets in target.group_offsets.items() for at in offsets.values()}
+    for group, offsets in target.group_offsets.items():
+        for place, offset in offsets.items():  # the replay's own markers take offsets
+            recovery.groups[group] = sum(record.offset < offset for record in target.read_committed(*place))
     _add_wal_report(recovery, process, document)
     return recovery
 

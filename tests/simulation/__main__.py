@@ -34,7 +34,9 @@ _SURVEY_SEEDS = 20
 
 def parse_arguments():
     parser = argparse.ArgumentParser("python -m simulation", description=__doc__)
-    parser.add_argument("seeds", nargs="*", help="such as own:17, mirror:1-50, case:NAME, or case:all|ci|full. Default: new")
+    parser.add_argument(
+        "seeds", nargs="*", help="such as own:17, mirror:1-50, case:NAME, or case:all|ci|full. Default: new"
+    )
     parser.add_argument("--minutes", type=float, default=1, help="how long to run new seeds")
     parser.add_argument("--scenario", choices=SCENARIOS, help="run new seeds of this scenario only")
     parser.add_argument("--disable", metavar="RULE", action="append", default=[], help="a rule of safety_rules.py")
@@ -58,7 +60,9 @@ def list_cases():
 
 def parse_seeds(word):
     """Return the scenario and seed of each run that *word* names, or exit if there is none."""
-    seeds = [("case", name) for name in list_cases() if word in (f"case:{name}", "case:all", f"case:{find_suite(name)}")]
+    seeds = [
+        ("case", name) for name in list_cases() if word in (f"case:{name}", "case:all", f"case:{find_suite(name)}")
+    ]
     if found := re.fullmatch(rf"({'|'.join(map(re.escape, SCENARIOS))}):(\d+)(?:-(\d+))?", word):
         seeds = [(found[1], seed) for seed in range(int(found[2]), int(found[3] or found[2]) + 1)]
     return seeds or sys.exit(f"{word} names no seed; use own:17, watch:1-50, case:all or a case of *_cases.py")

@@ -103,13 +103,14 @@ class Scenario(Hosts):
     def _supervise(self):
         """Start the owner until it serves. If it refuses its own data, recover it from the bucket."""
         node = self.owner
-        for start in (Node.start, self._take_over, self.lose_host, self.lose_host):
-            if node.wait_until_ready():
-                return
-            start(node)
+        if not node.is_running:
+            node.start()
+        if node.wait_until_ready(20):
+            return
         with self._without_faults():
-            if not node.wait_until_ready():
-                self.lose_host(node)
+            for start in (Node.start, self._take_over, self.lose_host):
+                if not node.wait_until_ready():
+                    start(node)
             if not node.wait_until_ready():
                 raise Violation(f"3: {node.name} cannot recover from the bucket: {node.daemon.err}")
 

@@ -9,8 +9,10 @@ import pkgutil
 import signal
 import socket
 import sys
+import tempfile
 from contextlib import suppress
 from functools import cache
+from pathlib import Path
 
 import kio.schema
 from confluent_kafka import KafkaException
@@ -20,6 +22,7 @@ from kit.document_schemas import build_document_schemas
 from simulation.bucket import REQUEST_TIMEOUT_MS, Client
 from simulation.kernel import Process, Violation, kernel
 from tierd.archive.records import batch_decoder
+from tierd.archive.wal.view import builder as wal_view
 from tierd.broker.network.acceptor import Acceptor
 from tierd.cli.main import run
 from tierd.kafka_client import admin
@@ -55,6 +58,8 @@ def install():
     store_factory.FileStore = Client
     Acceptor.open = _listen
     asyncio.create_subprocess_exec = _start_child
+    # Locks have no effect here, so a command would remove the scratch directories of all others in a shared parent.
+    wal_view.choose_scratch_parent = lambda: Path(tempfile.mkdtemp())
     batch_decoder._THREADS = 2  # a run must not depend on the machine
     batch_decoder._pool = _once_per_process(batch_decoder._pool.__wrapped__)
 

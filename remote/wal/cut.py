@@ -1,6 +1,7 @@
 """What the broker and the tierer exchange to write the WAL. A cut is the state of the local logs at one instant."""
 
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from tierd.base.ids import PartitionId
 from tierd.remote.object_keys import WalPosition
@@ -16,8 +17,7 @@ class WalSection:
     """If False, it is stored only if an object is written for another reason."""
 
 
-@dataclass(frozen=True, slots=True)
-class LocalRange:
+class LocalRange(NamedTuple):
     """The flushed batches with offsets [start, stop), which begin at byte *position* of a segment's file."""
 
     path: str
@@ -28,8 +28,7 @@ class LocalRange:
     append_ms: int
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class PartitionCut:
+class PartitionUpdate(NamedTuple):
     """The ranges of a partition to upload, and its `PartitionState` once they are in the bucket."""
 
     part: PartitionId
@@ -52,7 +51,7 @@ class Cut:
 
     sequence: int
     cut_ms: int
-    partitions: tuple[PartitionCut, ...] = ()
+    partitions: tuple[PartitionUpdate, ...] = ()
     removed: tuple[PartitionId, ...] = ()
     """The partitions that are no longer logged, because they are offline, deleted, retired or not archived."""
     incomplete: tuple[PartitionId, ...] = ()
@@ -77,6 +76,7 @@ class CutResult:
     """The partitions whose ranges are not in the object."""
     error: str | None = None
     awaits_bucket: bool = False
+    is_paused: bool = False
     needs_open: bool = False
     """Whether the error is that the tierer has restarted, and does not know the earlier cuts."""
 

@@ -24,6 +24,19 @@ class SegmentRange(NamedTuple):
     stop: int
 
 
+class LogMark(NamedTuple):
+    """Where a log once ended."""
+
+    segment: Segment
+    position: int
+    offset: int
+
+
+def mark_end(log: Log) -> LogMark:
+    active = log._segments.active
+    return LogMark(active, active.size_bytes, log.log_end)
+
+
 def locate_ranges(log: Log, start: int, stop: int, max_bytes: int = UNLIMITED_BYTES) -> tuple[list[SegmentRange], int]:
     """Return the local batches in [start, stop) up to about *max_bytes*, and the offset at which to continue.
 

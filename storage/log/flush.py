@@ -113,7 +113,7 @@ class FlushState:
         upto = max(self.point, active.base)
         durable_to = active.base if closing else upto  # earlier flushes of the active segment covered only its `.log`
         if active_to is not None and active_to > durable_to:
-            files += _files(active, active_to) if closing else [active.path(Suffix.LOG)]
+            files += _files(active, active_to) if closing else [active.handle.path]
             upto = max(upto, active_to)
         if not files:
             return None

@@ -39,7 +39,7 @@ def decode(hint: Any, raw: Any) -> Any:
     """Reverse `encode`. Raise BadMessage if *raw* does not match the type *hint*."""
     try:
         return _decoder(hint)(raw)
-    except (KeyError, TypeError, ValueError, AttributeError) as error:
+    except (LookupError, TypeError, ValueError, AttributeError) as error:
         raise BadMessage(f"cannot decode IPC message as {hint}: {error!r}") from error
 
 
@@ -83,7 +83,23 @@ def _decode_settings(text: str) -> Any:
     return _dataclass_decoder(TopicSettings)({**defaults, **json.loads(text)})
 
 
+def _row_codec(cls: Any, find_codec: Callable[[Any], _Codec], build: _Codec) -> _Codec:
+    """A NamedTuple becomes an array, whose plain fields are not checked. Use it for thousands of rows in a message."""
+    kinds = enumerate(typing.get_type_hints(cls).values())
+    codecs = [(at, find_codec(kind)) for at, kind in kinds if kind not in _PLAIN]
+
+    def convert(row: Any) -> Any:
+        fields = list(row)
+        for at, code in codecs:
+            fields[at] = code(fields[at])
+        return build(fields)
+
+    return convert if codecs else build
+
+
 def _encode_simple(hint: Any, origin: Any) -> _Codec:
+    if hasattr(hint, "_make"):
+        return _row_codec(hint, _encoder, list)
     if isinstance(hint, type) and issubclass(hint, BaseModel):
         return lambda value: _dump_with_secrets(value.model_dump(exclude_unset=True))
     if origin in (dict, Mapping):
@@ -117,6 +133,8 @@ def _decoder(hint: Any) -> _Codec:
 
 
 def _decode_simple(hint: Any, origin: Any) -> _Codec:
+    if hasattr(hint, "_make"):
+        return _row_codec(hint, _decoder, hint._make)
     if isinstance(hint, type) and issubclass(hint, BaseModel):
         return hint.model_validate
     if hint in _PLAIN:

@@ -16,7 +16,7 @@ def unflushed_partition(fsync: Callable[[], object]) -> Mock:
     partition = Mock(deleted=False, offline=False, needs_notification=False)
     log = partition.log
     log.settings.flush_ms = None
-    log.unflushed.side_effect = lambda active: None if log.flushed.called else SimpleNamespace(run=fsync)
+    log.unflushed.side_effect = lambda active: None if log.flushed.called else SimpleNamespace(run=fsync, put_off=False)
     return partition
 
 

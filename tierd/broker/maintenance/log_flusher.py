@@ -7,6 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 from tierd.base.clock import Clock
 from tierd.broker.common.ports import RemoteTier
+from tierd.broker.common.tasks import iter_yielding
 from tierd.broker.partitions.partition import Partition
 from tierd.storage.errors import FlushDeferred, StorageFailed
 from tierd.storage.log.flush import FlushJob
@@ -14,6 +15,9 @@ from tierd.storage.log.flush import FlushJob
 log = logging.getLogger(__name__)
 
 FLUSH_THREADS = 8
+_MAX_THREADS = 16
+"""For `flush_together`."""
+_MAX_GROUP_SIZE = 100
 
 
 class LogFlusher:
@@ -26,7 +30,7 @@ class LogFlusher:
         self._tier = tier
         self._clock = clock
         self._on_unflushed = on_unflushed
-        self._threads = ThreadPoolExecutor(FLUSH_THREADS, "flush-log")
+        self._threads = ThreadPoolExecutor(_MAX_THREADS, "flush-log")
         self._is_closed = False
         self._running: dict[Partition, asyncio.Task[None]] = {}
 
@@ -47,23 +51,14 @@ class LogFlusher:
         return partition.log.recovery_point >= end
 
     async def flush_together(self, ends: Mapping[Partition, int]) -> None:
-        """Flush many logs at least up to *ends*, with one task per thread. Their recovery points show the outcome."""
-        if self._is_closed:  # a fatal error has ended the housekeeping
-            return
-        jobs: dict[Partition, FlushJob] = {}
-        busy = []
-        for partition, end in ends.items():
-            if partition.deleted or partition.offline or partition.log.recovery_point >= end:
-                continue
-            if partition in self._running:
-                busy.append(partition)
-            elif (job := partition.log.unflushed(active=True)) is not None:
-                jobs[partition] = job
-        if jobs:
-            task = asyncio.create_task(self._run_together(jobs))
-            self._running.update(dict.fromkeys(jobs, task))
-            await asyncio.shield(task)
-        await asyncio.gather(*map(self.flush_to_end, busy))
+        """Flush many logs at least up to *ends*, in few tasks. Their recovery points show the outcome."""
+        partitions = [partition for partition, end in ends.items() if partition.log.recovery_point < end]
+        group_size = min(1 + len(partitions) // _MAX_THREADS, _MAX_GROUP_SIZE)
+        tasks: list[asyncio.Task[None]] = []
+        async for first in iter_yielding(range(0, len(partitions), group_size), _MAX_GROUP_SIZE // group_size):
+            if not self._is_closed:  # a fatal error ends the housekeeping early
+                tasks += self._start_group(partitions[first : first + group_size])
+        await asyncio.shield(asyncio.gather(*tasks))
 
     def close(self) -> None:
         """Wait for the fsync calls in progress."""
@@ -93,15 +88,25 @@ class LogFlusher:
         self._apply(partition, job)
         partition.notify_tierer(self._tier)
 
-    async def _run_together(self, jobs: Mapping[Partition, FlushJob]) -> None:
-        loop, items = asyncio.get_running_loop(), list(jobs.items())
-        shares = [items[first::FLUSH_THREADS] for first in range(min(FLUSH_THREADS, len(items)))]
+    def _start_group(self, partitions: Iterable[Partition]) -> list[asyncio.Task[None]]:
+        jobs: dict[Partition, FlushJob] = {}
+        tasks = []
+        for partition in partitions:
+            if partition in self._running or partition.deleted or partition.offline:
+                tasks.append(asyncio.create_task(self._flush(partition, force_active=True)))
+            elif (job := partition.log.unflushed(active=True)) is not None:
+                jobs[partition] = job
+        task = asyncio.create_task(self._run_group(jobs))
+        self._running.update(dict.fromkeys(jobs, task))
+        return [*tasks, task]
+
+    async def _run_group(self, jobs: Mapping[Partition, FlushJob]) -> None:
         try:
-            await asyncio.gather(*(loop.run_in_executor(self._threads, _run_jobs, share) for share in shares))
+            await asyncio.get_running_loop().run_in_executor(self._threads, _run_jobs, jobs.items())
         finally:
             for partition in jobs:
                 del self._running[partition]
-        for partition, job in items:
+        for partition, job in jobs.items():
             has_closed_segments = job.sealed > partition.log.sealed
             self._apply(partition, job)
             if has_closed_segments or partition.needs_notification:

@@ -54,6 +54,7 @@ class Backlog:
         """What did not fit into the last cut."""
         self._without_segments: Set[PartitionId] = frozenset()
         """The deferred partitions that no segment upload helps now. They are logged piece by piece."""
+        self._left_out: Set[PartitionId] = frozenset()
         self._next_roll_ms: int | None = None
 
     def choose_limits(self, cursors: Iterable[Cursor], demands: CutDemands, *, is_late: bool) -> ByteLimits:
@@ -65,8 +66,10 @@ class Backlog:
             total_bytes += overdue.size_bytes
             if total_bytes <= OVERDUE_BYTES:
                 continue
-            gets_piece = not has_piece and overdue.cursor.partition.id in self._without_segments
-            has_piece |= gets_piece
+            part = overdue.cursor.partition.id
+            is_retried = part in self._left_out  # it may fail again, so it must not take the turn of another
+            gets_piece = part in self._without_segments and (is_retried or not has_piece)
+            has_piece |= gets_piece and not is_retried
             of_kind = limits.repeated if overdue.is_repeated else limits.new
             of_kind[overdue.cursor] = OVERDUE_BYTES + overdue.recent_bytes if gets_piece else 0
             self._deferred.append(overdue)
@@ -79,12 +82,13 @@ class Backlog:
         """
         deferred = self._select_due()
         large = {overdue.cursor.partition.id: overdue.cursor for overdue in deferred if _is_worth_segments(overdue)}
-        if unrolled := {part for part, cursor in large.items() if _needs_roll(cursor)}:
-            with suppress(TierdError, OSError):  # a full disk must not stop the WAL
+        with suppress(TierdError, OSError):  # a full disk must not stop the WAL
+            if unrolled := {part for part, cursor in large.items() if _needs_roll(cursor)}:
                 await self._roll(unrolled)
         uploading = await self._tier.select_uploading(tuple(large)) if large else ()
-        self._without_segments = {overdue.cursor.partition.id for overdue in deferred}.difference(uploading, left_out)
-        return bool(self._without_segments)
+        self._without_segments = {overdue.cursor.partition.id for overdue in deferred}.difference(uploading)
+        self._left_out = left_out
+        return bool(self._without_segments - left_out)
 
     def list_ends(self) -> dict[Cursor, int]:
         """Return the log ends of the partitions whose new batches the last cut has deferred."""
@@ -92,7 +96,8 @@ class Backlog:
 
     def select_deferred(self, ends: Mapping[Cursor, int]) -> dict[Cursor, int]:
         """Return those of an earlier `list_ends` that a backlog still keeps out of the bucket."""
-        return {cursor: ends[cursor] for cursor in self.list_ends() if cursor.logged_end < ends.get(cursor, 0)}
+        moving = (cursor for cursor in self.list_ends() if cursor.partition.id not in self._left_out)
+        return {cursor: ends[cursor] for cursor in moving if cursor.logged_end < ends.get(cursor, 0)}
 
     def _select_due(self) -> list[_Overdue]:
         now_ms = self._clock.monotonic_ms()

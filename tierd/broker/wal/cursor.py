@@ -5,8 +5,8 @@ from typing import NamedTuple
 
 from tierd.base.offset_ranges import Span
 from tierd.broker.partitions.partition import Partition
-from tierd.remote.wal.cut import LocalRange, LoggedEnd, PartitionCut
-from tierd.storage.log.file_ranges import SegmentRange, locate_ranges
+from tierd.remote.wal.cut import LocalRange, LoggedEnd, PartitionUpdate
+from tierd.storage.log.file_ranges import UNLIMITED_BYTES, LogMark, SegmentRange, locate_ranges, mark_end
 
 _UNKNOWN_EPOCH = -1
 
@@ -22,7 +22,7 @@ class Repetition(NamedTuple):
 class Step(NamedTuple):
     """A partition's share of a cut, and what remains of its repetition after that."""
 
-    cut: PartitionCut
+    update: PartitionUpdate
     repetition: Repetition | None
 
 
@@ -35,6 +35,8 @@ class Cursor:
     """As of the last confirmed cut."""
     repetition: Repetition | None = None
     rewinds: int = 0
+    _mark: LogMark | None = None
+    """The log's end at the last `_locate_appended`."""
 
     @classmethod
     def open(cls, partition: Partition, stored: LoggedEnd | None, sequence: int) -> "Cursor":
@@ -77,7 +79,8 @@ class Cursor:
         """Select about so many bytes of each span. Raise the errors of `locate_ranges`."""
         log = self.partition.log
         new_span = self.find_new_span()
-        ranges, logged_end = self._locate(new_span, new_bytes)
+        appended = self._locate_appended(new_span) if new_bytes == UNLIMITED_BYTES else None
+        ranges, logged_end = self._locate(new_span, new_bytes) if appended is None else ([appended], appended.stop)
         repetition, since_sequence = self.repetition, None
         if repetition is not None:
             repeated, next_offset = self._locate(self.find_repeated_span(), repeated_bytes)
@@ -86,7 +89,7 @@ class Cursor:
             if next_offset >= repetition.stop:
                 repetition, since_sequence = None, repetition.sequence
         epoch = log.epoch_at(logged_end - 1)
-        cut = PartitionCut(
+        update = PartitionUpdate(
             part=self.partition.id,
             log_start=log.log_start,
             log_end=log.log_end,
@@ -94,18 +97,20 @@ class Cursor:
             leader_epoch=_UNKNOWN_EPOCH if epoch is None else epoch,
             ranges=tuple(map(_describe_range, ranges)),
             since_sequence=since_sequence,
-            passes_gap=any(start < logged_end and new_span[0] < stop for start, stop in log.gaps),
+            passes_gap=appended is None and any(start < logged_end and new_span[0] < stop for start, stop in log.gaps),
         )
-        return Step(cut, repetition)
+        return Step(update, repetition)
 
     def plan_failure(self, error: str) -> Step:
         partition = self.partition
-        cut = PartitionCut(part=partition.id, log_start=partition.log.log_start, log_end=self.cut_end, error=error)
-        return Step(cut, self.repetition)
+        update = PartitionUpdate(
+            part=partition.id, log_start=partition.log.log_start, log_end=self.cut_end, error=error
+        )
+        return Step(update, self.repetition)
 
     def advance(self, step: Step) -> None:
         """Apply a step that is in the bucket."""
-        self.logged_end, self.repetition = step.cut.logged_end, step.repetition
+        self.logged_end, self.repetition = step.update.logged_end, step.repetition
 
     def _narrow(self, start: int, stop: int) -> Span:
         """Skip what segments have, and end before a gap that the bucket or a mirror's source may still fill."""
@@ -115,6 +120,16 @@ class Cursor:
             if start < gap_stop:
                 stop = min(stop, gap_start)
         return start, max(start, stop)
+
+    def _locate_appended(self, span: Span) -> SegmentRange | None:
+        """The fast path, which reads no file: *span* is what the active segment has gained since the previous cut."""
+        before, after = self._mark, mark_end(self.partition.log)
+        self._mark = after
+        if before is None or before.segment is not after.segment or before.offset == after.offset:
+            return None
+        if span != (before.offset, after.offset):
+            return None
+        return SegmentRange(after.segment, before.position, after.position - before.position, *span)
 
     def _locate(self, span: Span, max_bytes: int) -> tuple[list[SegmentRange], int]:
         return locate_ranges(self.partition.log, *span, max_bytes) if max_bytes else ([], span[0])

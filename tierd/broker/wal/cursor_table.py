@@ -80,15 +80,15 @@ class CursorTable:
                 steps[cursor] = cursor.plan_failure(str(error))
         ends = {partition: partition.log.log_end for partition in self._unconfirmed if partition.internal}
         for cursor, step in steps.items():
-            if step.cut.ranges:
-                ends[cursor.partition] = step.cut.ranges[-1].stop
+            if step.update.ranges:
+                ends[cursor.partition] = step.update.ranges[-1].stop
         return CutPlan(steps, tuple(self._removed), ends)
 
     def confirm(self, plan: CutPlan, left_out: Set[PartitionId]) -> None:
         self._removed.clear()
         self._unconfirmed = {}
         for cursor, step in plan.steps.items():
-            is_left_out = step.cut.part in left_out
+            is_left_out = step.update.part in left_out
             if not is_left_out:
                 cursor.advance(step)
             if is_left_out or cursor.is_behind or cursor.repetition is not None:

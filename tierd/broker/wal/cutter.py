@@ -31,6 +31,10 @@ _LAST_CUT_TIMEOUT_S = 3.0
 _BACKLOG_POLL_S = 1.0
 
 
+class WalPaused(TierdError):
+    """`tierd pause` has stopped the uploads."""
+
+
 class WalCutter:
     """One cut is in progress at a time. After a failure, the next one repeats it under a new sequence number."""
 
@@ -83,6 +87,8 @@ class WalCutter:
             result = await self._attempt_cut(needs_record=True)
         if result.error is None:
             return None
+        if result.is_paused:
+            return WalPaused(result.error)
         return (RemoteUnavailable if result.awaits_bucket else TierdError)(result.error)
 
     async def catch_up(self) -> TierdError | None:
@@ -144,7 +150,7 @@ class WalCutter:
                 result = CutResult(error=str(error), awaits_bucket=is_unavailability(error))
             self._last_result = result
             self._failures = 0 if result.error is None else self._failures + 1
-            if self._failures == _REPORT_AFTER_FAILURES:
+            if self._failures == _REPORT_AFTER_FAILURES and not result.is_paused:
                 log.warning("cannot write the WAL: %s", result.error)
             return result
 
@@ -158,6 +164,7 @@ class WalCutter:
         for listener in self.listeners:
             await listener.prepare_cut()
         cut_ms = self._clock.now_ms()
+        # This is the cut. Nothing may be awaited until it is planned.
         of_listeners = [listener.on_cut(is_full=self._is_full) for listener in self.listeners]
         demands = reduce(CutDemands.merge, of_listeners, CutDemands())
         plan = self._plan(self._cursors, demands)
@@ -165,7 +172,7 @@ class WalCutter:
         cut = Cut(
             sequence=self._sequence,
             cut_ms=cut_ms,
-            partitions=tuple(step.cut for step in plan.steps.values()),
+            partitions=tuple(step.update for step in plan.steps.values()),
             removed=plan.removed,
             incomplete=tuple(demands.incomplete),
             sections=await _collect_sections(of_listeners),
@@ -201,7 +208,7 @@ class WalCutter:
         for cursor, step in plan.steps.items():
             if cursor.partition in unflushed:
                 plan.steps[cursor] = cursor.plan_failure(cursor.partition.log.failed or "it is deleted or offline")
-            elif step.cut.passes_gap:
+            elif step.update.passes_gap:
                 cursor.partition.notify_tierer(self._tier)
 
     async def _confirm(self, cursors: CursorTable, plan: CutPlan, cut: Cut, result: CutResult) -> None:

@@ -2,11 +2,13 @@
 
 import asyncio
 from collections.abc import Coroutine
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from typing import Any
 
 from tierd.broker.monitoring.unarchived_partitions import unarchived_partitions
+from tierd.broker.wal.cutter import WalCutter, WalPaused
 from tierd.daemon.commands.context import CommandContext
 from tierd.daemon.commands.results import report_progress, respond, to_response
 from tierd.daemon.coverage_reporter import CoverageReporter
@@ -19,6 +21,7 @@ from tierd.tiering.model.command_results import CommandResult, Outcome, outcome_
 from tierd.web.control_socket import Progress, Request, Response
 
 _GRACE_S = 2.0
+_NOT_LOGGED = "the write-ahead log may lack the newest records"
 
 
 class CopyHandler:
@@ -60,7 +63,7 @@ class CopyHandler:
 
     async def _upload(self, wait: bool, roll: bool, progress: Progress, timeout_ms: int | None) -> CommandResult:
         if wait and self._broker.wal is not None:
-            await self._broker.wal.sync()  # Segments with COMMIT markers wait for it. A failure shows again below.
+            return await self._complete_copy(self._upload_with_wal(self._broker.wal, roll, progress, timeout_ms))
         work = self._context.require_tierer().run_command(m.Copy(wait, timeout_ms, roll), report_progress(progress))
         return await (self._complete_copy(work) if wait else work)
 
@@ -68,14 +71,28 @@ class CopyHandler:
         await self._close_segments(roll)
         return await self._upload(True, roll, progress, timeout_ms)
 
-    async def _add_wal(self, result: CommandResult) -> CommandResult:
-        """After the segments, upload the newer records to the write-ahead log."""
-        if self._broker.wal is None or result.outcome not in (Outcome.DONE, Outcome.PINNED):
+    async def _upload_with_wal(
+        self, wal: WalCutter, roll: bool, progress: Progress, timeout_ms: int | None
+    ) -> CommandResult:
+        """Upload the segments, and then the newer records to the write-ahead log."""
+        loop, tierer = asyncio.get_running_loop(), self._context.require_tierer()
+        deadline_s = None if timeout_ms is None else loop.time() + timeout_ms / 1000
+        with suppress(TimeoutError):
+            async with asyncio.timeout_at(deadline_s):
+                await wal.sync()  # Segments with COMMIT markers wait for it. A failure shows again below.
+        left_ms = None if deadline_s is None else max(1, round(1000 * (deadline_s - loop.time())))
+        result = await tierer.run_command(m.Copy(True, left_ms, roll), report_progress(progress))
+        if result.outcome not in (Outcome.DONE, Outcome.PINNED):
             return result
-        if (error := await self._broker.wal.catch_up()) is None:
+        try:
+            async with asyncio.timeout_at(deadline_s):
+                error = await wal.catch_up()
+        except TimeoutError:
+            return replace(result, outcome=Outcome.TIMEOUT, detail=_NOT_LOGGED)
+        if error is None:
             return result
-        detail = f"the newest records are not in the write-ahead log: {printable(str(error))}"
-        return replace(result, outcome=outcome_of(error), detail=detail)
+        outcome = Outcome.PINNED if isinstance(error, WalPaused) else outcome_of(error)
+        return replace(result, outcome=outcome, detail=f"{_NOT_LOGGED}: {printable(str(error))}")
 
     async def _complete_copy(self, copying: Coroutine[Any, Any, CommandResult]) -> CommandResult:
         """Wait for the tierer's result of `tierd copy`, then complete it with the broker's share of the work.
@@ -83,7 +100,7 @@ class CopyHandler:
         If the outcome is DONE or PINNED, back up consumer group offsets and ACLs. Always add the partitions that the
         broker cannot pass to the tierer (offline, or without a topic id) as failures.
         """
-        result = await self._add_wal(await copying)
+        result = await copying
         if result.outcome in (Outcome.DONE, Outcome.PINNED):
             tierer = self._context.require_tierer()
             errors = [await export.step() for export in self._broker.components.exports]

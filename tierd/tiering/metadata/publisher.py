@@ -19,7 +19,7 @@ from tierd.base.ids import PartitionId, TopicPartition, Uuid
 from tierd.remote.errors import BucketFull, ClaimLost, RequestRefused
 from tierd.remote.metadata.heads import Gap, StoredHead
 from tierd.remote.metadata.topic_files import TopicFile, put_topic
-from tierd.remote.status.failures import Operation
+from tierd.remote.status.failures import Operation, is_permanent
 from tierd.storage.state.quarantine import Quarantine
 from tierd.tiering.core.context import TiererContext
 from tierd.tiering.metadata.delete_deadlines import with_deadline
@@ -79,7 +79,7 @@ class MetadataPublisher:
         if not await context.ownership.verify():
             return False
         are_notices_written = await self._publish_unverified()
-        are_topics_written = await self._publish_topics([topic for topic in topics if topic.topic_id in ours])
+        are_topics_written = not await self._publish_topics([topic for topic in topics if topic.topic_id in ours])
         are_heads_written = len(await self.write_each(heads, only_dirty=True)) == len(heads)
         return are_notices_written and are_topics_written and are_heads_written
 
@@ -225,15 +225,27 @@ class MetadataPublisher:
         async with self._lock(topic_id):
             await asyncio.to_thread(self._context.catalog.mark_topic_dirty, topic_id)
 
-    async def _publish_topics(self, topics: Sequence[TopicState]) -> bool:
-        """Write the topic files in parallel. Return whether all were written."""
-        results: list[bool] = []
+    async def write_topics(self) -> set[Uuid]:
+        """Write the dirty topic files. Return those that the bucket refuses, and raise any transient error."""
+        if not (topics := self._context.catalog.topics(dirty=True)):
+            return set()
+        if not await self._context.ownership.verify(COMMIT_WITHIN_MS):
+            raise RemoteUnavailable(self._context.claim_status.why_not_owned)
+        failed = await self._publish_topics(topics)
+        if failed and self.last_error is not None and not is_permanent(self.last_error):
+            raise self.last_error
+        return failed
+
+    async def _publish_topics(self, topics: Sequence[TopicState]) -> set[Uuid]:
+        """Write the topic files in parallel. Return the topics for which that has failed."""
+        failed: set[Uuid] = set()
 
         async def publish(topic: TopicState) -> None:
-            results.append(await self._publish_topic(topic.topic_id))
+            if not await self._publish_topic(topic.topic_id):
+                failed.add(topic.topic_id)
 
         await self._context.bucket.transfers.for_each(topics, publish)
-        return all(results)
+        return failed
 
     async def _publish_topic(self, topic_id: Uuid) -> bool:
         context, first = self._context, PartitionId(topic_id, 0)

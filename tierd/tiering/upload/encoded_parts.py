@@ -5,6 +5,7 @@ import os
 from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Future
+from contextlib import suppress
 
 from tierd.remote.crc import crc32c
 from tierd.remote.segment.transform import Transform
@@ -36,6 +37,11 @@ class PartBuffer:
         self.free_bytes = capacity_bytes
         self._size_bytes = 0
         self._crc = 0
+
+    def use_huge_pages(self) -> None:
+        """Page faults otherwise cost twice as much CPU time as filling a large buffer."""
+        with suppress(OSError):  # the kernel may lack them
+            self._mapping.madvise(mmap.MADV_HUGEPAGE)
 
     def fill(self, data: memoryview) -> memoryview:
         """Append as much of *data* as fits, and return the rest."""

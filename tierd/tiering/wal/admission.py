@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from tierd.base.errors import TierdError
 from tierd.base.ids import PartitionId, Uuid
 from tierd.remote.status.failures import Operation
-from tierd.remote.wal.cut import Cut, PartitionCut
+from tierd.remote.wal.cut import Cut, PartitionUpdate
 from tierd.tiering.core.context import TiererContext
 from tierd.tiering.metadata.publisher import MetadataPublisher
 from tierd.tiering.wal.range_reader import find_read_error
@@ -33,25 +33,23 @@ class CutAdmission:
         """Raise RemoteUnavailable."""
         topic_ids = dict.fromkeys(partition.part.topic_id for partition in cut.partitions)
         topics = [found[0] for found in map(self._context.catalog.topic, topic_ids) if found is not None]
-        if self._context.catalog.topics(dirty=True):
-            await self._publisher.catch_up()
-        refused = {topic.topic_id for topic in self._context.catalog.topics(dirty=True)}
+        refused = await self._publisher.write_topics()
         live = (topic for topic in topics if topic.deleted_ms is None and topic.topic_id not in refused)
         names = {topic.topic_id: topic.topic for topic in live}
         left_out = await self._select_failed(cut.partitions)
         for partition in cut.partitions:
             part = partition.part
-            is_being_deleted = partition.log_start < self._context.catalog.erased.of(part)
-            is_allowed = part.topic_id in names and not is_being_deleted
+            is_being_erased = partition.log_start < self._context.catalog.erased.of(part)
+            is_allowed = part.topic_id in names and not is_being_erased
             if not is_allowed or (partition.passes_gap and not await self._publish_gaps(partition)):
                 left_out.add(part)
         return Admitted(names, left_out)
 
-    async def find_unreadable(self, partitions: Sequence[PartitionCut]) -> None:
+    async def find_unreadable(self, partitions: Sequence[PartitionUpdate]) -> None:
         """Read *partitions* after a failed upload, so that the next one can leave out all that are still unreadable."""
         self._unreadable.update(await asyncio.to_thread(_find_read_errors, partitions))
 
-    async def _select_failed(self, partitions: Sequence[PartitionCut]) -> set[PartitionId]:
+    async def _select_failed(self, partitions: Sequence[PartitionUpdate]) -> set[PartitionId]:
         if self._unreadable:
             suspects = [partition for partition in partitions if partition.part in self._unreadable]
             self._unreadable = await asyncio.to_thread(_find_read_errors, suspects)
@@ -61,7 +59,7 @@ class CutAdmission:
             self._context.partition_failed(Operation.WAL, TierdError(error), part)
         return set(errors)
 
-    async def _publish_gaps(self, partition: PartitionCut) -> bool:
+    async def _publish_gaps(self, partition: PartitionUpdate) -> bool:
         """Return whether the head says which missing offsets are purged. A recovery reports the others as lost."""
         view = self._context.views.get(partition.part)
         if view is None or any(start < partition.logged_end for start, _ in self._context.purges.list_in(view)):
@@ -69,5 +67,5 @@ class CutAdmission:
         return await self._publisher.ensure_head_current(partition.part)
 
 
-def _find_read_errors(partitions: Sequence[PartitionCut]) -> dict[PartitionId, str]:
+def _find_read_errors(partitions: Sequence[PartitionUpdate]) -> dict[PartitionId, str]:
     return {partition.part: error for partition in partitions if (error := find_read_error(partition.ranges))}

@@ -9,7 +9,7 @@ from tierd.remote.object_keys import WalPosition
 from tierd.remote.segment.manifest import ManifestEncryption
 from tierd.remote.segment.transform import Bytes, SegmentCipher
 from tierd.remote.wal.chunks import CHUNK_BYTES, ChunkCodec
-from tierd.remote.wal.cut import PartitionCut
+from tierd.remote.wal.cut import PartitionUpdate
 from tierd.remote.wal.preamble import WalHeader, encode_preamble
 from tierd.remote.wal.tables import RANGES, STATE, WalRange, encode_ranges, encode_state
 from tierd.tiering.core.context import TiererContext
@@ -34,7 +34,7 @@ class ObjectContent:
     previous: WalPosition | None
     cut_ms: int
     state: State
-    partitions: Sequence[PartitionCut]
+    partitions: Sequence[PartitionUpdate]
     sections: Mapping[str, bytes]
 
 
@@ -95,6 +95,7 @@ class WalObjectUploader:
         while rest:
             upload.wait_for_window()
             buffer = PartBuffer(self._context.bucket.transfers.memory, part_bytes, 0)
+            buffer.use_huge_pages()
             try:
                 while rest and buffer.free_bytes:
                     rest = buffer.fill(rest) or memoryview(next(pieces, b""))

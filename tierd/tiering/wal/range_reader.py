@@ -1,6 +1,6 @@
 """Reads and checks the local batches of a cut. Blocking.
 
-The broker may evict, compact or move a file after the cut. The range is then unreadable, or has other offsets.
+The broker may delete, compact or move a file after the cut. The range is then unreadable, or has other offsets.
 """
 
 import os
@@ -9,6 +9,7 @@ from collections.abc import Iterable, Iterator
 from tierd.base.errors import CorruptFile, TierdError
 from tierd.remote.wal.chunks import CHUNK_BYTES
 from tierd.remote.wal.cut import LocalRange
+from tierd.storage.format.file_names import Mark
 from tierd.tiering.upload.batch_validator import BatchValidator
 
 
@@ -44,9 +45,16 @@ def find_read_error(ranges: Iterable[LocalRange]) -> str | None:
     return None
 
 
+def _open_segment(path: str) -> int:
+    try:
+        return os.open(path, os.O_RDONLY)
+    except FileNotFoundError:
+        return os.open(path + Mark.DELETED, os.O_RDONLY)  # an evicted file is kept for file.delete.delay.ms
+
+
 def _read_piece(item: LocalRange, position: int, piece: memoryview, validator: BatchValidator) -> None:
     try:
-        fd = os.open(item.path, os.O_RDONLY)
+        fd = _open_segment(item.path)
         try:
             size_bytes = os.preadv(fd, [piece], position)
         finally:

@@ -95,7 +95,7 @@ class WalRecordKeeper:
             max_check_age_ms = 0  # the ETag may be that of a later owner
         if not await context.ownership.verify(max_check_age_ms):
             raise RemoteUnavailable(f"cannot write the WAL record: {context.claim_status.why_not_owned}")
-        record = self.record or WalRecord(first=WAL_START)
+        record = self.record or WalRecord(first=WAL_START, created_ms=context.now_ms())
         put = partial(self._put, replace(record, first=max(record.first, first)), self.newest, etag)
         self.record, self._etag = await context.blocking(put)
 

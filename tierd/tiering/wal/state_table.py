@@ -5,7 +5,7 @@ from dataclasses import dataclass, field, replace
 
 from tierd.base.ids import PartitionId, Uuid
 from tierd.remote.object_keys import WalPosition
-from tierd.remote.wal.cut import Cut, PartitionCut
+from tierd.remote.wal.cut import Cut, PartitionUpdate
 from tierd.remote.wal.tables import PartitionState
 
 State = Mapping[PartitionId, PartitionState]
@@ -49,17 +49,17 @@ def _create_row(part: PartitionId, topic: str, since: WalPosition) -> PartitionS
     return PartitionState(part=part, topic=topic, log_start=0, logged_end=0, log_end=0, leader_epoch=-1, since=since)
 
 
-def _keep_end(old: PartitionState, cut: PartitionCut) -> PartitionState:
-    return replace(old, log_start=cut.log_start, log_end=max(cut.log_end, old.logged_end))
+def _keep_end(old: PartitionState, update: PartitionUpdate) -> PartitionState:
+    return replace(old, log_start=update.log_start, log_end=max(update.log_end, old.logged_end))
 
 
-def _advance(old: PartitionState, cut: PartitionCut, epoch: int) -> PartitionState:
+def _advance(old: PartitionState, update: PartitionUpdate, epoch: int) -> PartitionState:
     return PartitionState(
         part=old.part,
         topic=old.topic,
-        log_start=cut.log_start,
-        logged_end=cut.logged_end,
-        log_end=max(cut.log_end, cut.logged_end),
-        leader_epoch=cut.leader_epoch,
-        since=old.since if cut.since_sequence is None else WalPosition(epoch, cut.since_sequence),
+        log_start=update.log_start,
+        logged_end=update.logged_end,
+        log_end=max(update.log_end, update.logged_end),
+        leader_epoch=update.leader_epoch,
+        since=old.since if update.since_sequence is None else WalPosition(epoch, update.since_sequence),
     )

@@ -67,13 +67,10 @@ class WalWriter:
         """Return the offsets after which the broker may continue. Call it before the first cut. Raise TierdError."""
         tail = await self._keeper.load()
         ends = await self._context.blocking(partial(list_logged_ends, self._context.bucket.store, tail))
-        async with self._lock:
-            state = self._keeper.newest.state
-            if self._keeper.newest.position == tail.state_position:
-                self._table = StateTable(state, frozenset(state))
-        self._source = source
-        self._opened.set()
-        self.log_again(self._early_repeats)
+        if self._source is None:  # the broker may have abandoned this call and repeated it
+            self._source, self._table = source, StateTable(tail.state, frozenset(tail.state))
+            self._opened.set()
+            self.log_again(self._early_repeats)
         return ends
 
     async def write(self, cut: Cut) -> CutResult:
@@ -83,7 +80,8 @@ class WalWriter:
             async with self._lock:
                 return await self._write(cut)
         except (TierdError, OSError) as error:
-            return CutResult(error=error_text(error), awaits_bucket=is_unavailability(error))
+            is_paused = self._context.paused is not None
+            return CutResult(error=error_text(error), awaits_bucket=is_unavailability(error), is_paused=is_paused)
 
     def log_again(self, parts: Iterable[PartitionId]) -> None:
         """Have *parts* logged again from their uploaded end, unless that has begun. Their `since` rises afterwards."""

@@ -2,6 +2,7 @@
 
 import json
 import shutil
+import uuid
 from contextlib import ExitStack
 
 import pytest
@@ -11,7 +12,7 @@ from compat.installation import check_out
 from e2e.disks import connect, read_all, sets
 from kit.clients import transactions
 from kit.harnesses import daemon_ops
-from kit.harnesses.bucket import in_folder
+from kit.harnesses.bucket import in_folder, in_s3
 from kit.harnesses.daemon_ops import until
 from kit.harnesses.kafka_metadata import commit
 from kit.servers.daemon import Daemon, run_tierd
@@ -32,10 +33,16 @@ class Site:
         self.root, self.folder, self._stack = root, root / "bucket", stack
         self.folder.mkdir()
         self.bucket, self.url = in_folder(self.folder).bucket, f"file:{self.folder}"
+        self._options, self._env = [*transactions.SMALL], {}
+
+    def use_s3(self, server, link):
+        remote = in_s3(server, f"wal-{uuid.uuid4().hex[:8]}")
+        self.bucket, self.url, self._env = remote.bucket, remote.url, remote.env
+        self._options += sets(remote_s3_region="us-east-1", remote_s3_endpoint=link.endpoint)
 
     def start(self, host, *extra, env=None):
         (self.root / host).mkdir(exist_ok=True)
-        daemon = Daemon(self.root / host / "data", self.url, None, [*transactions.SMALL, *extra], env or {})
+        daemon = Daemon(self.root / host / "data", self.url, None, [*self._options, *extra], env or self._env)
         self._stack.callback(daemon.kill)
         return daemon.start()
 
@@ -70,7 +77,9 @@ class Site:
         return until("the offset is in the WAL", find)
 
     def save(self, host):
-        shutil.copytree(self.root / host, self.root / "saved", ignore=shutil.ignore_patterns("*.sock", "ballast"))
+        shutil.copytree(
+            self.root / host, self.root / "saved", ignore=shutil.ignore_patterns("*.sock", "ballast", "*.daemon.log")
+        )
 
     def roll_back(self, host):
         """The data directory keeps its inode, and thus its identity."""
@@ -181,9 +190,12 @@ def test_restart_converts_nothing_and_fences_only_after_a_crash(site):
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("is_pending", [False, True], ids=["held", "pending"])
+@pytest.mark.parametrize("is_pending", [False, pytest.param(True, marks=pytest.mark.s3)], ids=["held", "pending"])
 @pytest.mark.parametrize("mishap", ["rollback", "directory", "tail"])
-def test_host_gets_back_what_its_disk_has_lost(site, mishap, is_pending):
+def test_host_gets_back_what_its_disk_has_lost(site, mishap, is_pending, request):
+    if is_pending:
+        link = request.getfixturevalue("s3_link")
+        site.use_s3(request.getfixturevalue("weed_server"), link)
     daemon = site.start_owner()
     site.write(daemon)
     site.commit(daemon, "g", 5)
@@ -200,11 +212,9 @@ def test_host_gets_back_what_its_disk_has_lost(site, mishap, is_pending):
         segment = max((daemon.data / "t-0").glob("*.log"))
         segment.write_bytes(segment.read_bytes()[:-5])
     if is_pending:
-        archive = site.folder / site.bucket.keys.archive
-        saved = archive.rename(site.root / archive.name)
-        archive.symlink_to(archive)  # an I/O error counts as an outage
+        link.cut()
         daemon.start()
-        saved.replace(archive)
+        link.restore()
         until("it has started again", lambda: daemon.log.read_text().count(" ready ") == 4)
     else:
         daemon.start()
@@ -212,6 +222,20 @@ def test_host_gets_back_what_its_disk_has_lost(site, mishap, is_pending):
     assert transactions.committed_offset(daemon.address, "t", "g") == 15
     assert losses(daemon) == []
     assert is_pending or unverified(daemon) == []
+
+
+@pytest.mark.full
+@pytest.mark.s3
+def test_pending_claim_after_a_crash_fences_without_another_start(site, weed_server, s3_link):
+    site.use_s3(weed_server, s3_link)
+    daemon = site.start_owner()
+    site.write(daemon)
+    daemon.kill()
+    s3_link.cut()
+    daemon.start()
+    s3_link.restore()
+    assert site.write(daemon).name.startswith(f"{2:010}-")
+    assert daemon.log.read_text().count(" ready ") == 2
 
 
 @pytest.mark.full

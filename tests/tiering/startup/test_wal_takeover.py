@@ -5,6 +5,7 @@ from contextlib import suppress
 from itertools import count
 
 import pytest
+from cryptography.hazmat.primitives.asymmetric import rsa
 
 from kit.builders.wal import WalBuilder
 from kit.fakes.clock import FakeClock
@@ -13,6 +14,7 @@ from tierd.base.errors import RemoteUnavailable, StartRefused
 from tierd.remote.memory_store import MemoryStore
 from tierd.remote.metadata import claims
 from tierd.remote.metadata.heads import read_head
+from tierd.remote.segment.keyring import NO_KEYS, KeyRing
 from tierd.remote.store_factory import Bucket
 from tierd.tiering.model.repairs import RepairKind, select_repairs
 
@@ -24,11 +26,11 @@ class Crash(Exception):
 class Site:
     """A bucket whose owner has logged three objects of two records."""
 
-    def __init__(self, root):
+    def __init__(self, root, ring=NO_KEYS):
         root.mkdir(exist_ok=True)
-        self.root, self.clock = root, FakeClock()
+        self.root, self.clock, self.ring = root, FakeClock(), ring
         self.store = MemoryStore(self.clock)
-        self.wal = WalBuilder(Bucket(self.store, KEYS, "memory:"))
+        self.wal = WalBuilder(Bucket(self.store, KEYS, "memory:", ring))
         (self.log,) = self.wal.create_topic()
         self.wal.claim(writes_wal=True)
         self.objects = [self.write() for _ in range(3)]
@@ -39,7 +41,7 @@ class Site:
 
     def start(self, state, directory_id, **options):
         async def run():
-            harness = TiererHarness(self.root, self.store, self.clock, state)
+            harness = TiererHarness(self.root, self.store, self.clock, state, ring=self.ring)
             try:
                 return await harness.open(run_identity(directory_id), local_epoch=-1, recover=True, **options)
             finally:
@@ -134,6 +136,18 @@ def test_missing_segment_is_taken_from_the_wal(tmp_path):
     (key,) = (info.key for info in site.store.list(KEYS.prefix) if info.key.endswith(".log"))
     (entry,) = read_head(site.store, KEYS, "t", site.log.part.topic_id, 0).head.entries
     assert str(entry.segment_id) in key
+
+
+def test_encrypted_wal_needs_its_key_and_stays_encrypted(tmp_path):
+    ring = KeyRing({"k": rsa.generate_private_key(65537, 2048)}, "k")
+    site = Site(tmp_path, ring)
+    site.ring = NO_KEYS
+    with pytest.raises(RemoteUnavailable, match="cannot recover the write-ahead log"):
+        site.recover()
+    site.ring = ring
+    site.recover()
+    (entry,) = read_head(site.store, KEYS, "t", site.log.part.topic_id, 0).head.entries
+    assert (entry.next_base, entry.key_id) == (6, "k")
 
 
 def test_owner_that_writes_only_the_wal_is_not_idle(tmp_path):

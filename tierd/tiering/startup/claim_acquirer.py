@@ -26,6 +26,7 @@ from tierd.remote.errors import (
     ClaimLost,
     ConditionalWritesRejected,
     EpochTaken,
+    KeyMissing,
     NotFound,
     PreconditionFailed,
     RequestRefused,
@@ -184,7 +185,7 @@ class ClaimAcquirer:
             except ClaimLost as error:
                 raise StartRefused(f"another tierd took over {url} during the recovery: {error}") from error
             except _TRANSIENT as error:
-                if (failures := failures + 1) == _MAX_WAL_FAILURES or is_permanent(error):
+                if (failures := failures + 1) == _MAX_WAL_FAILURES or isinstance(error, KeyMissing):
                     cause = f"{printable(str(error))}; start again to continue"
                     raise RemoteUnavailable(f"cannot recover the write-ahead log of {url}: {cause}") from error
                 self._record_failure(error)

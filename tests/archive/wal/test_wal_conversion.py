@@ -281,6 +281,12 @@ def test_objects_that_a_daemon_has_released_are_no_loss(scene, logs_again):
         scene.convert(plan)
 
 
+def test_a_loss_that_the_caller_records_meanwhile_is_no_change(scene):
+    scene.store.delete(scene.write(5)[:1])
+    scene.log.update_head(lost=((0, 2),))
+    assert len(scene.archive(segment_bytes=1)) == 4
+
+
 def test_only_needed_objects_are_downloaded_and_need_space(scene):
     scene.log.append(bytes(3_000_000))
     key, disk, requests = scene.write_object(), PosixDisk(), []

@@ -3,7 +3,7 @@
 import logging
 from collections.abc import Sequence
 
-from tierd.archive.catalog.overlap_resolution import list_run_starts
+from tierd.archive.wal.later_runs import LaterRuns
 from tierd.base.errors import Archived, CorruptFile
 from tierd.base.ids import PartitionId
 from tierd.remote.errors import AccessRefused, RequestRefused
@@ -16,12 +16,16 @@ log = logging.getLogger(__name__)
 WAL_ADVICE = "`tierd restore` and `tierd replay` include them, and `tierd copy --roll` uploads them as segments"
 
 
-def has_wal(bucket: Bucket) -> bool:
+def has_wal_keys(bucket: Bucket) -> bool:
     """Look for the record and the objects with one request. Raise RemoteUnavailable."""
-    keys = bucket.keys
+    listed = bucket.store.list(bucket.keys.wal_folder.removesuffix("/"))
+    return any(isinstance(bucket.keys.parse(info.key), WalKey | WalRecordKey) for info in listed)
+
+
+def has_wal(bucket: Bucket) -> bool:
+    """Like `has_wal_keys`, but only warn if a policy denies the listing."""
     try:
-        listed = bucket.store.list(keys.wal_folder.removesuffix("/"))
-        return any(isinstance(keys.parse(info.key), WalKey | WalRecordKey) for info in listed)
+        return has_wal_keys(bucket)
     except AccessRefused as error:
         if not error.denied:
             raise
@@ -43,10 +47,10 @@ def read_logged_ends(bucket: Bucket, claims: Sequence[OwnerClaim]) -> dict[Parti
         return {}
     if tail.has_unknown_end:
         log.warning("the end of the write-ahead log is missing or corrupt; run `tierd verify`")
-    later = [claim for claim in claims if claim.epoch > tail.state_position.epoch]
+    later = LaterRuns(claims, tail.state_position.epoch)
     ends = {}
     for part, state in tail.state.items():
-        end = min([state.logged_end, *(run.first_append for run in list_run_starts(later, part))])
+        end = min(state.logged_end, later.find_first_append(part))
         if end > state.log_start:
             ends[part] = end
     return ends

@@ -7,14 +7,15 @@ from functools import partial
 from typing import TypeVar
 
 from tierd.archive.listing.folders import PartitionKey
+from tierd.archive.wal.later_runs import LaterRuns
+from tierd.archive.wal.logged_ends import has_wal_keys
 from tierd.archive.wal.stored_logs import StoredLog, read_stored_logs
 from tierd.archive.wal.tail import WalTail, read_wal_tail
 from tierd.base.errors import CorruptFile, RemoteUnavailable
 from tierd.base.ids import PartitionId
 from tierd.base.offset_ranges import Span, intersect, subtract
-from tierd.remote.metadata.claims import OwnerClaim, list_claimed_epochs, list_runs_ignoring_wal, read_claim
+from tierd.remote.metadata.claims import OwnerClaim, list_claimed_epochs, read_claim
 from tierd.remote.metadata.corrupt_read_retry import retry_if_corrupt
-from tierd.remote.metadata.heads import ALL_OFFSETS
 from tierd.remote.metadata.json_document import NewerFormat
 from tierd.remote.object_keys import WAL_START, WalPosition
 from tierd.remote.store_factory import Bucket
@@ -100,11 +101,6 @@ def plan_conversion(
     return build_plan(tail, claims, read_stored_logs(bucket, wanted, claims))
 
 
-def has_wal_keys(bucket: Bucket) -> bool:
-    """Return whether the bucket has the WAL record or an object, with one request."""
-    return any(bucket.store.list(bucket.keys.wal_folder.rstrip("/")))
-
-
 def has_found_wal(claims: Iterable[OwnerClaim]) -> bool:
     return any(claim.wal_last not in (None, WAL_START) for claim in claims)
 
@@ -115,24 +111,6 @@ def build_plan(tail: WalTail, claims: Sequence[OwnerClaim], stored: Mapping[Part
     states = (state for part, state in tail.state.items() if part in stored)
     partitions = {state.part: _plan_partition(state, later, stored[state.part]) for state in states}
     return WalPlan(tail=tail, claims=claims, partitions=partitions)
-
-
-class LaterRuns:
-    """The runs after an epoch. Their appends supersede what it has logged at the same offsets."""
-
-    def __init__(self, claims: Sequence[OwnerClaim], epoch: int) -> None:
-        self._claims = [claim for claim in claims if claim.epoch > epoch]
-        self._ignoring_wal = list_runs_ignoring_wal(self._claims)
-
-    def find_first_append(self, part: PartitionId) -> int:
-        """Return the lowest one, or ALL_OFFSETS. Release 0.2.0 starts a topic that it does not list at offset 0."""
-        listed = (first for claim in self._claims if (first := claim.first_append(part)) is not None)
-        return min([ALL_OFFSETS, *listed, *(claim.first_append(part) or 0 for claim in self._ignoring_wal)])
-
-    def find_first_reused(self, part: PartitionId) -> int:
-        """Consider only release 0.2.0, and not as a mirror, which fetches the same records again."""
-        firsts = (claim.first_append(part) or 0 for claim in self._ignoring_wal if not claim.mirror)
-        return min(firsts, default=ALL_OFFSETS)
 
 
 def _plan_partition(state: PartitionState, later: LaterRuns, stored: StoredLog) -> PartitionPlan:
@@ -167,7 +145,7 @@ def confirm_losses(bucket: Bucket, plan: WalPlan, lost: Mapping[PartitionId, Seq
     current = plan_conversion(bucket, lambda _, part: part in lost) or plan
     for part, spans in lost.items():
         before, now = plan.partitions[part], current.partitions.get(part)
-        if now is None or now.since != before.since or subtract(spans, [*now.holes, *now.added]):
+        if now is None or now.since != before.since or subtract(spans, [*now.holes, *now.added, *now.stored.lost]):
             raise WalChanged(f"the write-ahead log of {before.key} changed while it was being read; try again")
 
 

@@ -3,7 +3,8 @@
 from collections.abc import Iterable, Iterator
 
 from tierd.archive.wal.downloads import WalObject
-from tierd.archive.wal.plan import LaterRuns, PartitionPlan, WalPlan
+from tierd.archive.wal.later_runs import LaterRuns
+from tierd.archive.wal.plan import PartitionPlan, WalPlan
 from tierd.remote.object_keys import WalPosition
 from tierd.remote.store import ObjectInfo
 from tierd.remote.wal.tables import to_row_key

@@ -45,6 +45,8 @@ class StoredLog:
     segments: Sequence[CatalogSegment] = ()
     """The last authoritative segments that are intact, ascending. They include all that follow the head's."""
     gaps: Sequence[Gap] = ()
+    lost: Sequence[Span] = ()
+    """The losses that the head records."""
     holes: Sequence[Span] = ()
     """Recent offsets below `end` that no intact segment has."""
 
@@ -109,6 +111,7 @@ def _read_log(bucket: Bucket, claims: Sequence[OwnerClaim], key: PartitionKey) -
         log_start=0 if head is None else max(head.log_start, head.erased_end),
         segments=selection.readable,
         gaps=() if head is None else head.gaps,
+        lost=() if head is None else head.lost,
         holes=uncovered(spans, listed_from, end),
     )
 

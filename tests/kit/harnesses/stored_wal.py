@@ -32,10 +32,12 @@ class StoredWal:
         self.view = self.harness.adopt("codec-none-0", SETTINGS)
         self.names = {self.view.id.topic_id: self.view.name.topic}
         self.state, self.sequence = {}, 0
+        self.encryption = None
 
     async def open(self):
         await self.harness.open(run_identity())
         await self.harness.copy()
+        self.clock.advance(1_000)
         await self.tierer.wal_record.save()
         self.cleaner, self.eraser = self.tierer.wal_cleaner, self.tierer.wal_eraser
 
@@ -69,6 +71,7 @@ class StoredWal:
 
     def put(self, position, spans):
         header = WalHeader(position=position, previous=None, cut_ms=self.clock.now_ms(), data_bytes=len(spans))
+        header = replace(header, encryption=self.encryption)
         ranges = encode_ranges([WalRange(part, *span, 1, 0) for part, span in spans.items()])
         raw = encode_preamble(header, {STATE: encode_state(self.state.values()), RANGES: ranges})
         return self.store.put(KEYS.wal_object(position), raw, crc32c=crc32c(raw)).size

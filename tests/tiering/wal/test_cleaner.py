@@ -9,9 +9,11 @@ from kit.harnesses.own_tierer import KEYS, SETTINGS
 from kit.harnesses.stored_wal import with_wal
 from tierd.base.errors import RemoteUnavailable
 from tierd.config.topic_settings import DAY_MS
+from tierd.remote.as_of.store import AsOfStore
 from tierd.remote.crc import crc32c
-from tierd.remote.errors import BucketFull
+from tierd.remote.errors import BucketFull, HistoryUnavailable, NotFound
 from tierd.remote.metadata.claims import put_claim
+from tierd.remote.segment.manifest import ManifestEncryption
 from tierd.remote.status.unverified import UnverifiedOffsets, UnverifiedReason
 from tierd.remote.store import DeleteOutcome
 from tierd.tiering.wal.release_policy import GRACE_MS, MAX_HOLD_MS
@@ -158,6 +160,32 @@ async def test_damaged_object_is_logged_again(wal, damage):
         wal.tierer.recheck_range(wal.view.id, wal.view.active_base, wal.view.log_end)
     await wal.cleaner.tick()
     assert list(wal.writer.log_again.call_args.args[0]) == [wal.view.id]
+
+
+@with_wal()
+async def test_object_whose_key_was_removed_is_logged_again(wal):
+    wal.encryption = ManifestEncryption(data_key="old:AAAA", aad="AAAA")
+    write_active(wal)
+    await wal.tierer.wal_keys.check_keys()
+    await wal.cleaner.tick()
+    assert list(wal.writer.log_again.call_args.args[0]) == [wal.view.id]
+
+
+@with_wal()
+async def test_time_whose_record_is_purged_is_refused_unless_it_precedes_the_wal(wal):
+    def read_as_of(time_ms):
+        transfers = wal.tierer.context.bucket.transfers
+        AsOfStore(wal.store, KEYS, time_ms, url="memory:", transfers=transfers).get(KEYS.wal_record)
+
+    created_ms = wal.clock.now_ms()
+    wal.clock.advance(DAY_MS)
+    write_uploaded(wal)
+    await wal.cleaner.tick()
+    wal.store.history[KEYS.wal_record] = wal.store.history[KEYS.wal_record][:1]
+    with pytest.raises(HistoryUnavailable, match=r"wal\.json"):
+        read_as_of(created_ms)
+    with pytest.raises(NotFound):
+        read_as_of(created_ms - 1)
 
 
 @with_wal()

@@ -17,6 +17,16 @@ class WalKeyRotation(KeyRotation):
         super().__init__(cleaner.releaser.context)
         self._cleaner = cleaner
         self._objects = cleaner.releaser.objects
+        self._has_checked_keys = False
+
+    async def check_keys(self) -> None:
+        """Once per run, have the objects replaced whose key is no longer configured. A periodic job."""
+        if self._has_checked_keys or not self._context.held:
+            return
+        for key_id, positions in (await self._group_objects()).items():
+            if key_id not in self._context.bucket.ring.ids:
+                self._objects.record_damage(positions[-1], f"remote.encryption.key.files lacks its key {key_id!r}")
+        self._has_checked_keys = True
 
     async def read_keys(self) -> tuple[KeyUsage, ...]:
         keys = {key.key_id: key for key in self.list_keys()}
@@ -54,7 +64,8 @@ class WalKeyRotation(KeyRotation):
 
     async def _group_objects(self) -> dict[str, list[WalPosition]]:
         """Return the encrypted objects by key id. The active key is fixed for a run, so one header per epoch tells."""
-        objects, by_key = self._objects, defaultdict(list)
+        objects = self._objects
+        by_key: dict[str, list[WalPosition]] = defaultdict(list)
         if objects.is_stale or objects.list_needed():
             await objects.refresh()
         valid = [position for position in objects.listed if not objects.is_void(position)]

@@ -116,10 +116,15 @@ class OwnTierer(BaseTierer):
     def wal_eraser(self) -> WalEraser:
         return WalEraser(self.wal_cleaner.releaser)
 
+    @cached_property
+    def wal_keys(self) -> WalKeyRotation:
+        return WalKeyRotation(self.wal_cleaner)
+
     def schedule(self, *extra_jobs: tuple[Job, int]) -> None:
         wal_jobs = [] if self.wal is None else [(self.wal.update_record, RECORD_POLL_MS)]
-        delete_ms = self.context.options.delete_interval_ms
-        super().schedule(*wal_jobs, (self.wal_cleaner.tick, delete_ms), (self.wal_eraser.tick, delete_ms), *extra_jobs)
+        for job in (self.wal_keys.check_keys, self.wal_cleaner.tick, self.wal_eraser.tick):
+            wal_jobs.append((job, self.context.options.delete_interval_ms))
+        super().schedule(*wal_jobs, *extra_jobs)
 
     def recheck_range(self, part: PartitionId, start: int, stop: int) -> int:
         """The offsets that only the WAL has count as one segment."""
@@ -133,7 +138,7 @@ class OwnTierer(BaseTierer):
         """
         context, options = self.context, self.context.options
         context.failures.add_source(self._backup_failures)
-        self.rotation = WalKeyRotation(self.wal_cleaner)
+        self.rotation = self.wal_keys
         self.sweeper.on_wal_objects = self.wal_cleaner.on_sweep
         require_key_ids(context.catalog, context.bucket.ring)
         shutil.rmtree(options.state_dir / WAL_STAGING, ignore_errors=True)  # a crash may have left records there

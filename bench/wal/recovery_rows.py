@@ -39,7 +39,7 @@ def measure_recovery(testbed: Testbed, scale: float) -> Iterator[Comparison]:
         name = _write_wal(testbed, orders, scale * _OBJECTS_PER_HOUR * _SHORT_INTERVAL_MS / 1000)
         objects = testbed.store.list_sizes(f"{name}/tierd/wal")
         testbed.case = f"{len(objects)} objects, {sum(objects.values()) / 1e6:.0f} MB, {orders}"
-        target = testbed.directory / "target"
+        target = testbed.directory / f"{name}-restored"
         target.mkdir()
         baseline_s = testbed.run_baseline(
             baseline.download, objects, target, plus_s=testbed.measure_launch_s("restore")

@@ -18,7 +18,7 @@ _FINAL_LINE = "end"
 
 
 def check_recovery(disaster, target, home, class_path):
-    """Return the number of recovered payments."""
+    """Return the number of recovered payments, and the time that was lost in milliseconds."""
     endpoint = target.endpoint
     result_topics = [f"{protocol}-results" for protocol in target.protocols]
     changelogs = [f"{protocol}-sums-changelog" for protocol in target.protocols]
@@ -51,7 +51,16 @@ def check_recovery(disaster, target, home, class_path):
     if "Unsupported offset metadata" in running.read_log():
         faults.append("Streams cannot decode the metadata of its offsets, and has lost its stream time")
     assert not faults, "\n".join(faults)
-    return len(recovered["payments"])
+    return len(recovered["payments"]), _find_lost_ms(disaster, recovered, result_topics)
+
+
+def _find_lost_ms(disaster, recovered, result_topics):
+    """Return how long before the disaster the first missing payment was sent, or the first missing result seen."""
+    times_ms = [record.timestamp_ms for record in set(disaster.ledger["payments"]) - set(recovered["payments"])]
+    for topic in result_topics:
+        updates = sum(record.key.startswith("sum/") for record in recovered[topic])
+        times_ms += disaster.processed_ms[updates:]
+    return disaster.killed_ms - min([disaster.killed_ms, *times_ms])
 
 
 def _check_input(recovered, ledger):

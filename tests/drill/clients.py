@@ -68,6 +68,8 @@ class Load:
         self.ledger = self._writer.ledger
         self.processed = 0
         """The number of payments that are in the committed sums of every application."""
+        self.processed_ms = []
+        """For each of them, when it was seen there."""
         self._thread = threading.Thread(target=self._write, args=(source_file, rng))
         self._thread.start()
 
@@ -85,6 +87,7 @@ class Load:
                 for topic in self._result_topics:
                     sums[topic] += sum(record.key.startswith("sum/") for record in self._reader.records.pop(topic, ()))
                 self.processed = min(sums.values())
+                self.processed_ms += [time.time() * 1000] * (self.processed - len(self.processed_ms))
                 serial = len(self.ledger["payments"])
                 if serial >= self.processed + _MAX_BACKLOG_PAYMENTS:
                     continue

@@ -6,6 +6,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass
+from itertools import pairwise
 from pathlib import Path
 from random import Random
 
@@ -18,6 +19,7 @@ from drill.clusters import WAIT_S
 from kit.harnesses.bucket import in_folder
 from kit.servers.mirror_daemon import MirrorDaemon
 from kit.servers.watch_daemon import WatchDaemon
+from tierd.archive.inventory.recovery_reader import include_wal
 from tierd.remote.metadata.kafka_group_offsets import read_kafka_group_offsets
 from tierd.remote.metadata.node_reports import read_nodes
 
@@ -29,6 +31,14 @@ _SETTINGS = (
     "--set=remote.head.interval.ms=3s",
 )
 _MIRROR_SETTINGS = (*_SETTINGS, "--set=mirror.refresh.interval.ms=2s")
+_WAL_MIRROR_SETTINGS = (
+    "--set=remote.wal.interval.ms=5s",
+    # the defaults, which `MirrorDaemon` shortens
+    "--set=mirror.refresh.interval.ms=10s",
+    "--set=remote.head.interval.ms=10s",
+)
+_WAL_LOSS_MS = 20_000
+"""The interval, the metadata refresh and five seconds."""
 _WATCH_SETTINGS = (*_SETTINGS, "--set=watch.rescan.interval.ms=5s", "--set=watch.compacted=true")
 
 
@@ -41,6 +51,8 @@ class Scenario:
     """A release of Kafka before 4.0, or None for the current one."""
     restarts_mirror: bool = False
     """Whether the mirror is down while the applications purge their repartition topics."""
+    has_wal: bool = True
+    """Whether the mirror has the write-ahead log and default settings, or else a short segment age."""
 
     @property
     def commit_interval_ms(self):
@@ -61,6 +73,15 @@ class Disaster:
     ledger: dict
     required_payments: int
     """So many had been processed well before the end of both archives. Every recovery must have their state."""
+    killed_ms: float
+    processed_ms: list
+    """See `Load.processed_ms`."""
+
+    @property
+    def max_wal_loss_ms(self):
+        """The longest recent pause between results stands for the longest open transaction."""
+        pauses = pairwise([*self.processed_ms, self.killed_ms])
+        return _WAL_LOSS_MS + max(stop - start for start, stop in pauses if stop >= self.killed_ms - _WAL_LOSS_MS)
 
     def get_remote(self, mode):
         return f"file:{_get_bucket_folder(self.home, mode)}"
@@ -75,7 +96,7 @@ def run_disaster(home, class_path, scenario):
         clusters.create_acls(endpoint)
         clusters.set_passwords(endpoint, clusters.USERS)
 
-        mirror = _build_mirror(home, endpoint)
+        mirror = _build_mirror(home, endpoint, scenario)
         daemons = [mirror, *_build_watchers(home, endpoint, cluster)]
         for daemon in daemons:
             stack.callback(daemon.kill)
@@ -96,20 +117,22 @@ def run_disaster(home, class_path, scenario):
             mirror.start(timeout_s=WAIT_S)
         required_payments = load.processed
         running.wait_until("later transactions commit", lambda: load.processed >= required_payments + 100)
-        _wait_until_archived(running, endpoint)
+        _wait_until_archived(running, endpoint, scenario)
 
         disaster_s = time.monotonic() + rng.uniform(0, 10)
         running.wait_until("the moment of the disaster", lambda: time.monotonic() >= disaster_s)
         pids = [running.process.pid, *(node.pid for node in cluster.nodes.values())]
         pids += [pid for daemon in daemons for pid in (daemon.pid, *daemon.tierer_pids())]
+        killed_ms = time.time() * 1000
         for pid in rng.sample(pids, len(pids)):
             with suppress(ProcessLookupError):  # a tierer ends with its daemon
                 os.kill(pid, signal.SIGKILL)
-    return Disaster(scenario, home, load.ledger, required_payments)
+    return Disaster(scenario, home, load.ledger, required_payments, killed_ms, load.processed_ms)
 
 
-def _build_mirror(home, endpoint):
-    arguments = [*_MIRROR_SETTINGS, "--client-config", str(endpoint.write_client_config(home, "tierd"))]
+def _build_mirror(home, endpoint, scenario):
+    settings = _WAL_MIRROR_SETTINGS if scenario.has_wal else _MIRROR_SETTINGS
+    arguments = [*settings, "--client-config", str(endpoint.write_client_config(home, "tierd"))]
     return MirrorDaemon(home / "mirror", _create_bucket(home, "mirror"), extra=arguments, bootstrap=endpoint.sasl)
 
 
@@ -179,7 +202,7 @@ def _wait_for_purge(running, endpoint, protocols):
     running.wait_until("the repartition topics are purged", is_purged)
 
 
-def _wait_until_archived(running, endpoint):
+def _wait_until_archived(running, endpoint, scenario):
     """Wait until a consistent cut is later than this call. It may return to a snapshot before the recovery points.
 
     tierd's reports decide only when the disaster may begin. The checks do not use them.
@@ -187,17 +210,23 @@ def _wait_until_archived(running, endpoint):
     start_ms = time.time() * 1000
     topics = clusters.connect_admin(endpoint).list_topics(timeout=WAIT_S).topics
     partitions = {(name, number) for name in topics if not name.startswith("__") for number in topics[name].partitions}
-    buckets = [in_folder(_get_bucket_folder(running.home, mode)).bucket for mode in ("mirror", "watch")]
+    mirror, watch = (in_folder(_get_bucket_folder(running.home, mode)).bucket for mode in ("mirror", "watch"))
+    buckets = [watch] if scenario.has_wal else [mirror, watch]
 
     def have_later_snapshots():
         snapshots = [read_kafka_group_offsets(bucket.store, bucket.keys) for bucket in buckets]
         return all(snapshot is not None and snapshot.taken_ms > start_ms for snapshot in snapshots)
 
-    def is_archived(bucket):
-        points = [point for report in read_nodes(bucket.store, bucket.keys) for point in report.recovery_points]
+    def is_archived(bucket, time_ms):
+        reports = include_wal(bucket, list(read_nodes(bucket.store, bucket.keys)))
+        points = [point for report in reports for point in report.recovery_points]
         passed = [point for point in points if point.time_ms > time_ms]
         return partitions <= {(point.topic, number) for point in passed for number in point.partitions}
 
-    running.wait_until("both buckets have a later snapshot", have_later_snapshots)
+    running.wait_until("the buckets have a later snapshot", have_later_snapshots)
     time_ms = time.time() * 1000 + _CUT_MARGIN_MS
-    running.wait_until("the recovery points have passed", lambda: all(map(is_archived, buckets)))
+    running.wait_until(
+        "the recovery points have passed", lambda: all(is_archived(bucket, time_ms) for bucket in buckets)
+    )
+    if scenario.has_wal:
+        running.wait_until("the WAL has passed", lambda: is_archived(mirror, start_ms + 2 * _CUT_MARGIN_MS))

@@ -40,12 +40,15 @@ def run_drill(tmp_path_factory, class_path, report_figure):
             home.mkdir()
             try:
                 with recover(disaster, mode, home) as target:
-                    recovered = check_recovery(disaster, target, home, class_path)
+                    recovered, lost_ms = check_recovery(disaster, target, home, class_path)
+                if mode == "mirror" and scenario.has_wal:
+                    assert lost_ms <= disaster.max_wal_loss_ms
             except AssertionError as error:
                 error.add_note(f"The logs are in {home}")
                 failures.append(error)
             else:
-                report_figure(f"drill {scenario.seed}, {home.name}: passed with {recovered} of {sent} payments")
+                result = f"{recovered} of {sent} payments, {lost_ms / 1000:.1f} s lost"
+                report_figure(f"drill {scenario.seed}, {home.name}: passed with {result}")
         if failures:
             raise ExceptionGroup(f"recoveries failed after {scenario}", failures)
 
@@ -56,10 +59,21 @@ def test_one_broker(run_drill):
     run_drill(Scenario(FIRST_SEED), [("mirror", replay), ("watch", restore), ("mirror", restore_for_tierd)])
 
 
+@pytest.mark.full
+def test_mirror_without_wal(run_drill):
+    run_drill(Scenario(FIRST_SEED, has_wal=False), [("mirror", replay), ("mirror", restore_for_tierd)])
+
+
+@pytest.mark.full
+def test_restarted_mirror(run_drill):
+    run_drill(Scenario(FIRST_SEED, restarts_mirror=True), [("mirror", restore), ("mirror", promote_without_disk)])
+
+
 @pytest.mark.chaos
 @pytest.mark.parametrize("seed", range(FIRST_SEED, FIRST_SEED + 10))
 def test_three_brokers(run_drill, seed):
-    run_drill(Scenario(seed, brokers=3, restarts_mirror=seed % 2 == 0), ROTATION[seed % len(ROTATION)])
+    scenario = Scenario(seed, brokers=3, restarts_mirror=seed % 2 == 0, has_wal=seed % 3 != 0)
+    run_drill(scenario, ROTATION[seed % len(ROTATION)])
 
 
 @pytest.mark.chaos

@@ -13,6 +13,8 @@ from kit.clients.topic_writer import read_to_end
 from kit.fault_injection import kafka_proxy
 from kit.harnesses.cli import tierd
 from kit.harnesses.daemon_ops import until
+from kit.harnesses.kafka_metadata import commit
+from kit.harnesses.mirror_wal import WAL, await_recovery_point, await_restorable, restore_ends
 from kit.harnesses.replay import Target
 from kit.servers import tiered_kafka
 from kit.servers.mirror_daemon import MirrorDaemon
@@ -293,3 +295,34 @@ def test_records_that_their_application_purged_during_a_restart_are_no_loss(tmp_
     assert (everything["records"], everything["missing"]) == (20, [])
     (needed,) = run(*replay, "earlier", "--until", purged_ms, code=1)["missing"]
     assert (needed["start"], needed["stop"], needed["is_accepted"]) == (10, 20, False)
+
+
+@pytest.mark.full
+def test_wal_passes_purged_compacted_and_expired_offsets(tmp_path, source, create_mirror, capsys):
+    topics = purged, table, expired, empty = "wal-sums-repartition", "wal-table", "wal-expired", "wal-empty"
+    source.create(purged, config={"retention.ms": "-1"})
+    source.create(table, config={"cleanup.policy": "compact", "segment.ms": "1000", "min.cleanable.dirty.ratio": "0"})
+    source.create(expired)
+    source.create(empty)
+    for topic in topics:
+        source.write(topic, range(10))
+    source.expire(expired, 10)
+    source.expire(empty, 10)
+    source.write(expired, range(10))
+    mirror = create_mirror("wal-*", *WAL).start()
+    await_recovery_point(mirror)
+    mirror.stop()
+    for _ in range(3):
+        source.write(purged, range(10))
+        source.write(table, range(10))
+        time.sleep(1.1)
+    commit(source.kafka.address, "wal", {purged: 25})
+    source.expire(purged, 20)
+    cleaned = source.kafka.broker.data / "cleaner-offset-checkpoint"
+    until("compaction", lambda: f"{table} 0 30" in cleaned.read_text())
+
+    await_restorable(capsys, mirror.start(), {purged: 40, table: 40})
+    mirror.kill()
+    ends, cut = restore_ends(capsys, mirror, tmp_path / "restored")
+    assert [ends[topic] for topic in topics] == [40, 40, 20, 10]
+    assert (cut["guaranteed"], cut["inexact_groups"]) == (True, [])

@@ -1,0 +1,118 @@
+"""A mirror whose records are only in the write-ahead log: its recovery point, and the recoveries after a SIGKILL."""
+
+import json
+from dataclasses import replace
+
+import pytest
+
+from kit.clients import traffic, transactions
+from kit.harnesses import daemon_ops
+from kit.harnesses.bucket import in_folder
+from kit.harnesses.cli import tierd
+from kit.harnesses.kafka_metadata import commit
+from kit.harnesses.mirror_wal import WAL, await_logged_offset, await_recovery_point, await_restorable, restore_ends
+from kit.servers.daemon import Daemon
+from kit.servers.mirror_daemon import MirrorDaemon
+from tierd.remote.metadata.node_reports import read_recovery_points
+
+pytestmark = pytest.mark.e2e
+
+RECOVER = ("--recover", "--take-over")
+
+
+@pytest.fixture
+def source(tmp_path, start):
+    source = start(Daemon(tmp_path / "source", extra=transactions.SMALL))
+    daemon_ops.create(source, "t")
+    produce(source, "t", 0, 10)
+    commit(source.address, "g", {"t": 3})
+    return source
+
+
+@pytest.fixture
+def mirror(tmp_path, start, source):
+    return start(MirrorDaemon(tmp_path / "mirror", f"file:{tmp_path / 'bucket'}", extra=WAL, bootstrap=source.address))
+
+
+def produce(broker, topic, start, stop):
+    traffic.produce_confluent(broker.address, topic, traffic.stream(topic, start, stop, 10))
+
+
+def change_and_kill(capsys, source, mirror):
+    """Add records, a commit and a topic after the first snapshot and node report, and lose the host."""
+    daemon_ops.until("the first snapshot", lambda: mirror.status()["recovery_point"]["group_snapshot_ms"])
+    daemon_ops.create(source, "new", max_message_bytes="12345")
+    daemon_ops.until("its settings", lambda: any(mirror.data.parent.glob("bucket/tierd/kafka/topics/*1.zst")))
+    produce(source, "new", 0, 5)
+    produce(source, "t", 10, 20)
+    commit(source.address, "g", {"t": 17})
+    await_restorable(capsys, mirror, {"new": 5, "t": 20})
+    await_logged_offset(mirror, 17)
+    mirror.kill()
+
+
+def test_status_restore_and_promotion_reach_the_last_commit(tmp_path, start, source, mirror, capsys):
+    change_and_kill(capsys, source, mirror)
+    bucket = in_folder(tmp_path / "bucket").bucket
+    assert daemon_ops.bases(tmp_path / "bucket", "t") == []
+
+    ends, cut = restore_ends(capsys, mirror, tmp_path / "restored")
+    assert (ends, cut["guaranteed"], cut["inexact_groups"]) == ({"new": 5, "t": 20}, True, [])
+    assert all(time_ms < cut["time_ms"] for time_ms in read_recovery_points(bucket.store, bucket.keys).values())
+    for location in (mirror.location_args, ("--remote", mirror.remote)):
+        row = json.loads(tierd(capsys, "status", "--json", *location).out)["recovery_point"]
+        assert row["time_ms"] == row["exact_offsets_ms"] == cut["time_ms"]
+
+    promoted = start(replace(mirror, data=tmp_path / "new", address="").promoted(*RECOVER))
+    assert traffic.committed_confluent(promoted.address, "t", "g") == 17
+
+
+@pytest.mark.full
+def test_promotion_with_the_disk_uses_the_offsets_in_the_wal(start, source, mirror, capsys):
+    change_and_kill(capsys, source, mirror)
+    assert traffic.committed_confluent(start(mirror.promoted()).address, "t", "g") == 17
+
+
+@pytest.mark.full
+def test_recovered_mirror_continues_after_the_wal(tmp_path, start, source, mirror, capsys):
+    change_and_kill(capsys, source, mirror)
+    produce(source, "t", 20, 30)
+    new = start(replace(mirror, data=tmp_path / "new", address="", extra=(*WAL, *RECOVER)))
+    await_restorable(capsys, new, {"t": 30})
+    assert new.partition("t")["local_start"] == 20
+    ends, cut = restore_ends(capsys, new, tmp_path / "restored")
+    assert (ends, cut["guaranteed"], cut["inexact_groups"]) == ({"new": 5, "t": 30}, True, [])
+    assert traffic.committed_confluent(start(Daemon(tmp_path / "restored")).address, "t", "g") == 17
+
+
+@pytest.mark.full
+def test_restart_without_the_source_keeps_the_point(tmp_path, start, source, mirror, capsys):
+    change_and_kill(capsys, source, mirror)
+    source.kill()
+    before = restore_ends(capsys, mirror, tmp_path / "before")
+    assert start(mirror).stop() == 0
+    assert restore_ends(capsys, mirror, tmp_path / "after") == before
+
+
+@pytest.mark.full
+def test_point_of_an_idle_mirror_advances_without_objects(tmp_path, source, mirror, capsys):
+    change_and_kill(capsys, source, mirror)
+    await_recovery_point(mirror.start())
+    await_recovery_point(mirror)
+    objects = set((tmp_path / "bucket/tierd/wal").iterdir())
+    await_recovery_point(mirror)
+    assert set((tmp_path / "bucket/tierd/wal").iterdir()) <= objects
+
+
+@pytest.mark.full
+def test_ended_histories_do_not_hold_the_point_back(tmp_path, source, mirror, capsys):
+    daemon_ops.create(source, "keyed", cleanup_policy="compact")
+    produce(source, "keyed", 0, 7)
+    await_recovery_point(mirror)
+    daemon_ops.delete(source, "t")
+    mirror.run_command("refetch", "keyed")
+    daemon_ops.until("the retirement", lambda: "t" not in daemon_ops.topics(mirror))
+    produce(source, "keyed", 7, 9)
+    await_restorable(capsys, mirror, {"keyed": 9})
+    ends, _ = restore_ends(capsys, mirror, tmp_path / "restored")
+    assert (ends.pop("t"), ends.pop("keyed"), list(ends.values())) == (10, 9, [7])

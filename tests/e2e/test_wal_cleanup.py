@@ -69,6 +69,7 @@ def test_erasure_leaves_no_byte_in_any_version_and_keeps_the_other_topic(tmp_pat
     store.begin_upload(key).put_part(1, MARKER, crc32c=crc32c(MARKER))
     if case == "deleted":
         daemon_ops.delete(daemon, "cards")
+        daemon_ops.alter(daemon, "orders", remote_log_copy_disable="true", retention_ms="-1", local_retention_ms="-2")
     elif case == "off":
         daemon.stop()
         daemon = start(Daemon(data, bucket.url, extra=bucket.set_args, env=bucket.env))

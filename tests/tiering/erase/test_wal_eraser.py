@@ -26,12 +26,13 @@ async def test_other_records_are_logged_again_before_only_the_affected_objects_g
 
 @with_wal()
 async def test_last_copy_of_another_topic_fails_the_plan_and_the_erasure(wal):
-    wal.write({await wal.add_topic(name, is_deleted=True): (0, 5) for name in ("cards", "other")})
+    wal.write({await wal.add_topic(name, is_deleted=name == "cards"): (0, 5) for name in ("cards", "other")})
     plan, result = await wal.erase("cards")
     (remainder,) = result.remainders
     assert (remainder.kind, remainder.failed, "other-0" in remainder.detail) == (RemainderKind.WAL, True, True)
     assert (plan.remainders, wal.list_versions()) == (result.remainders, [1])
-    assert ((await wal.erase("other"))[1], wal.list_versions()) == (EraseResult(), [])
+    await wal.add_topic("other", is_deleted=True)
+    assert ((await wal.erase("cards"))[1], wal.list_versions()) == (EraseResult(), [])
 
 
 @with_wal()

@@ -16,7 +16,7 @@ from tierd.remote.metadata.claims import put_claim
 from tierd.remote.segment.manifest import ManifestEncryption
 from tierd.remote.status.unverified import UnverifiedOffsets, UnverifiedReason
 from tierd.remote.store import DeleteOutcome
-from tierd.tiering.wal.release_policy import GRACE_MS, MAX_HOLD_MS
+from tierd.tiering.wal.release_policy import GRACE_MS, MAX_HOLD_MS, needs_row
 
 
 def write_uploaded(wal):
@@ -58,8 +58,10 @@ async def test_few_reads_find_the_first_needed_object(wal):
     assert (wal.tierer.wal_record.record.first.sequence, len(requests) < 16) == (124, True)
 
 
+@pytest.mark.parametrize("is_disabled", [False, True])
 @with_wal()
-async def test_quiet_partition_is_logged_again_while_others_are_busy(wal):
+async def test_quiet_partition_is_logged_again_while_others_are_busy(wal, is_disabled):
+    wal.harness.local.set(wal.view.id, settings=replace(SETTINGS, remote_log_copy_disable=is_disabled))
     write_active(wal)
     await wal.run_for(MAX_HOLD_MS - 1)
     wal.write({await wal.add_topic("busy"): (0, 1)})
@@ -89,7 +91,7 @@ async def test_wal_is_drained_without_the_setting(wal):
 
 
 @pytest.mark.parametrize("cause", ["offline", "lost", "no longer archived"])
-@with_wal()
+@with_wal(has_writer=False)
 async def test_last_copy_is_kept_and_reported(wal, cause):
     if cause == "offline":
         wal.write({await wal.add_topic("away"): (0, 5)})
@@ -100,7 +102,7 @@ async def test_last_copy_is_kept_and_reported(wal, cause):
         write_active(wal)
         wal.harness.local.set(wal.view.id, settings=replace(SETTINGS, remote_log_copy_disable=True))
     assert await wal.run_for(9 * DAY_MS) == [1]
-    assert all(map(wal.writer.keeps_row, wal.state.values()))
+    assert all(needs_row(row, wal.cleaner.releaser.coverage.find(row.part)) for row in wal.state.values())
     assert any("WAL" in failure and cause in failure for failure in wal.list_failures())
 
 
@@ -113,10 +115,11 @@ async def test_loss_before_the_wal_keeps_nothing(wal):
 
 
 @with_wal()
-async def test_deleted_topic_is_kept_for_its_delete_delay(wal):
+async def test_deleted_topic_keeps_only_its_row_for_the_delete_delay(wal):
     wal.write({await wal.add_topic("gone", is_deleted=True): (0, 5)})
-    assert (await wal.run_for(DAY_MS), wal.list_failures()) == ([1], [])
     assert await wal.run_for(GRACE_MS) == []
+    assert all(map(wal.writer.keeps_row, wal.state.values()))
+    wal.clock.advance(DAY_MS)
     assert not any(map(wal.writer.keeps_row, wal.state.values()))
 
 

@@ -104,7 +104,7 @@ class OwnTierer(BaseTierer):
             keeper=self.wal_record,
             writer=self.wal,
             objects=StoredObjects(self.context, self.wal_record),
-            coverage=CoverageReader(self.context, self._retired),
+            coverage=CoverageReader(self.context, self._retired, has_writer=self.wal is not None),
             publisher=self.publisher,
             scheduler=self.scheduler,
             read_notices=self.notices.read_open,

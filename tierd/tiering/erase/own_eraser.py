@@ -231,5 +231,5 @@ class OwnEraser:
 
 
 def _describe_logged_records(target: EraseTarget) -> Remainder:
-    detail = "any records of this topic that only the WAL has are kept, whatever their time"
+    detail = "any records of this topic that only the WAL has may remain in its objects and their old versions"
     return Remainder(kind=RemainderKind.LATER_SEGMENTS, where=str(target), detail=detail)

@@ -19,7 +19,7 @@ from tierd.tiering.wal.releaser import WalReleaser
 
 log = logging.getLogger(__name__)
 
-_UNREPORTED = (HoldReason.DELETED, HoldReason.PAUSED)
+_UNREPORTED = (HoldReason.COPY_DISABLED, HoldReason.PAUSED)
 """The operator has asked for these."""
 
 

@@ -17,6 +17,7 @@ from tierd.tiering.wal.release_policy import Coverage, HoldReason
 class CoverageReader:
     context: TiererContext
     retired: Container[Uuid]
+    has_writer: bool
 
     def find(self, part: PartitionId) -> Coverage:
         view = self.context.views.get(part)
@@ -31,10 +32,10 @@ class CoverageReader:
             is_retired = part.topic_id in self.retired and not is_dirty
             return Coverage(MAX_OFFSET if is_retired else end, HoldReason.OFFLINE, self._list_lost(part, None))
         if is_dirty:
-            return Coverage(end, HoldReason.DELETED)
+            return Coverage(end)
         if self._has_delay_elapsed(topic, topic.deleted_ms):
             return Coverage(MAX_OFFSET)
-        return Coverage(max(end, catalog.erased.of(part)), HoldReason.DELETED)
+        return Coverage(max(end, catalog.erased.of(part)), is_deleted=True)
 
     def _find_stored_end(self, part: PartitionId) -> int:
         catalog = self.context.catalog
@@ -47,9 +48,12 @@ class CoverageReader:
         return 0 if stored is None else min(end, max(stored.head.copied_to or 0, stored.head.log_start))
 
     def _find_reason(self, view: PartitionView) -> HoldReason:
-        if view.settings.remote_log_copy_disable or not view.settings.remote_storage_enable:
+        is_disabled = view.settings.remote_log_copy_disable
+        if not view.settings.remote_storage_enable or (is_disabled and not self.has_writer):
             return HoldReason.NOT_ARCHIVED
-        return HoldReason.PENDING if self.context.paused is None else HoldReason.PAUSED
+        if self.context.paused is not None:
+            return HoldReason.PAUSED
+        return HoldReason.COPY_DISABLED if is_disabled else HoldReason.PENDING
 
     def _list_lost(self, part: PartitionId, view: PartitionView | None) -> list[Span]:
         catalog = self.context.catalog

@@ -1,6 +1,6 @@
 """Decides which WAL objects are no longer needed (LAYOUT.md, "Deleting objects"). No I/O.
 
-The state of an object speaks for all earlier ones, because `logged_end` never falls.
+The state of an object speaks for all earlier ones, because `logged_end` falls only when `since` rises.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -25,11 +25,12 @@ class HoldReason(Enum):
     """Why records are in no segment. The values complete a message."""
 
     PENDING = "they are waiting for their upload; see `tierd why`"
+    COPY_DISABLED = "the topic has remote.log.copy.disable=true"
+    """They can still be logged again."""
     PAUSED = "uploads are paused; run `tierd resume`"
     NOT_ARCHIVED = "the topic is no longer archived; archive it again, or erase it"
     OFFLINE = "the partition is offline; bring its data directory back, or declare it lost"
     LOST = "their segment is lost; see `tierd gaps`"
-    DELETED = "the topic is deleted; wait for its tierd.delete.delay.ms, or erase it"
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,6 +43,8 @@ class Coverage:
     """Applies to the later offsets."""
     lost: Sequence[Span] = ()
     """Losses that are not accepted. The WAL may have their last copy."""
+    is_deleted: bool = False
+    """Whether the tombstone is stored. No reader uses the topic's ranges then, but an erasure needs their end."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,7 +57,7 @@ class Hold:
     @property
     def is_blocked(self) -> bool:
         """Whether tierd cannot store the records elsewhere."""
-        return self.reason is not HoldReason.PENDING
+        return self.reason not in (HoldReason.PENDING, HoldReason.COPY_DISABLED)
 
     def __str__(self) -> str:
         name = f"{self.state.topic}-{self.state.part.partition}"
@@ -78,12 +81,10 @@ class ReleasePolicy:
         coverage, newest = self.find_coverage(row.part), self.newest.get(row.part)
         if intersect(coverage.lost, self.starts.get(row.part, 0), row.logged_end):
             return HoldReason.LOST
-        if row.logged_end <= coverage.end:
+        if coverage.is_deleted or row.logged_end <= coverage.end:
             return None
         is_logged_again = newest is not None and newest.since > position
-        had_no_records_left = newest is None or row.logged_end <= newest.log_start
-        was_deleted_empty = coverage.reason is HoldReason.DELETED and had_no_records_left  # its head is gone at once
-        return None if is_logged_again or was_deleted_empty else coverage.reason
+        return None if is_logged_again else coverage.reason
 
 
 def needs_row(row: PartitionState, coverage: Coverage) -> bool:

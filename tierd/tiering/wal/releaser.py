@@ -17,7 +17,15 @@ from tierd.tiering.metadata.publisher import MetadataPublisher
 from tierd.tiering.upload.scheduler import UploadScheduler
 from tierd.tiering.wal.coverage import CoverageReader
 from tierd.tiering.wal.record_keeper import WalRecordKeeper
-from tierd.tiering.wal.release_policy import Hold, ReleasePolicy, WalState, choose_candidate, find_starts, is_idle_since
+from tierd.tiering.wal.release_policy import (
+    Hold,
+    HoldReason,
+    ReleasePolicy,
+    WalState,
+    choose_candidate,
+    find_starts,
+    is_idle_since,
+)
 from tierd.tiering.wal.stored_objects import StoredObjects
 from tierd.tiering.wal.writer import WalWriter
 
@@ -76,10 +84,10 @@ class WalReleaser:
 
     async def move_records(self, holds: Sequence[Hold], *, as_segments: bool = False) -> None:
         """Begin to store the held records in later objects, or else in segments. Safe to repeat."""
-        ends = {hold.state.part: hold.state.logged_end for hold in holds if not hold.is_blocked}
         if self.writer is not None and not as_segments:
-            self.writer.log_again(ends)
+            self.writer.log_again([hold.state.part for hold in holds if not hold.is_blocked])
             return
+        ends = {hold.state.part: hold.state.logged_end for hold in holds if hold.reason is HoldReason.PENDING}
         views = filter(None, map(self.context.views.get, ends))
         if active := tuple(view.id for view in views if view.active_base < ends[view.id]):
             await self.context.local.roll_segments(active)

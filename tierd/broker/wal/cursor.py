@@ -87,7 +87,8 @@ class Cursor:
             ranges = repeated + ranges
             repetition = repetition._replace(start=next_offset)
             if next_offset >= repetition.stop:
-                repetition, since_sequence = None, repetition.sequence
+                since_sequence = repetition.sequence
+                repetition = None
         epoch = log.epoch_at(logged_end - 1)
         update = PartitionUpdate(
             part=self.partition.id,

@@ -5,6 +5,7 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from pathlib import Path
 
+from tierd.archive.segments.stoppable_group import stoppable_group
 from tierd.archive.wal.conversion import convert_wal
 from tierd.archive.wal.converted import ConvertedPartition, WalConversion
 from tierd.archive.wal.plan import retry_if_changed
@@ -38,9 +39,11 @@ def open_converted_view(
         def convert() -> tuple[Bucket, WalReport | None]:
             scratch.close()  # that of the previous attempt
             snapshot = take_snapshot(bucket, wants)
-            documents = build_documents(snapshot.bucket, snapshot.plan, wants)
             directory = scratch.enter_context(open_scratch_directory(parent or choose_scratch_parent()))
-            conversion = convert_wal(bucket, snapshot.plan, directory, disk, on_progress=on_progress)
+            with stoppable_group(snapshot.bucket) as (pinned, group):
+                building = group.submit(build_documents, pinned, snapshot.plan, wants)
+                conversion = convert_wal(bucket, snapshot.plan, directory, disk, on_progress=on_progress)
+                documents = building.result()
             return _build_overlay(snapshot, conversion, documents, wants), _build_report(conversion, documents)
 
         yield retry_if_changed(convert)
@@ -49,11 +52,11 @@ def open_converted_view(
 def _build_overlay(
     snapshot: BucketSnapshot, conversion: WalConversion, documents: WalDocuments, wants: TopicFilter
 ) -> Bucket:
-    """An earlier run's cut need not be protected from later uploads, so only the partitions that it changes are."""
+    """Each partition's end is fixed. If the WAL is an earlier run's, that applies only to those that it changes."""
     bucket, plan = snapshot.bucket, snapshot.plan
     has_current_cut = is_current(plan)
     fixed = {part: item for part, item in conversion.partitions.items() if has_current_cut or _is_changed(item)}
-    fixed |= {part: ConvertedPartition(plan=item) for part, item in snapshot.unlogged.items()}
+    fixed |= {part: ConvertedPartition(plan=item) for part, item in snapshot.outside_state.items()}
     objects = [LocalObject.of_bytes(key, raw, plan.cut_ms or 0) for key, raw in documents.by_key.items()]
     for part, partition in fixed.items():
         objects.append(build_head_object(bucket, plan, partition, has_head=part in snapshot.with_head))

@@ -35,7 +35,7 @@ class BucketSnapshot:
     partitions: Set[PartitionId]
     """The selected partitions that had any object before the cut. `topics` is the same for topics."""
     with_head: Set[PartitionId]
-    unlogged: Mapping[PartitionId, PartitionPlan]
+    outside_state: Mapping[PartitionId, PartitionPlan]
     """The live partitions that have segments, but are not in the WAL's state."""
 
 
@@ -69,7 +69,7 @@ def take_snapshot(bucket: Bucket, wants: TopicFilter) -> BucketSnapshot:
         topics=topic_ids | {key.topic_id for key in existing} | {part.topic_id for part in plan.tail.state},
         partitions={key.part for key in existing} | plan.tail.state.keys(),
         with_head={key.part for key in with_head},
-        unlogged=_plan_unlogged(bucket, plan, existing) if is_current(plan) else {},
+        outside_state=_plan_outside_state(bucket, plan, existing) if is_current(plan) else {},
     )
 
 
@@ -103,7 +103,7 @@ def _drop_later_segments(stored: StoredLog, cut: int) -> StoredLog:
     return replace(stored, end=end, segments=kept, holes=intersect(stored.holes, 0, end))
 
 
-def _plan_unlogged(
+def _plan_outside_state(
     bucket: Bucket, plan: WalPlan, existing: Sequence[PartitionKey]
 ) -> Mapping[PartitionId, PartitionPlan]:
     others = [key for key in existing if key.part not in plan.tail.state]

@@ -2,18 +2,25 @@
 
 import json
 import time
+from unittest.mock import patch
 
 import pytest
 
 from e2e.test_restore import position
 from kit.clients import transactions
+from kit.harnesses import daemon_ops
 from kit.harnesses.bucket import in_folder
 from kit.harnesses.cli import tierd
 from kit.harnesses.daemon_ops import until
+from kit.harnesses.kafka_metadata import commit
 from kit.harnesses.replay import Target
+from kit.harnesses.source_check import produce
 from kit.harnesses.wal_recovery import WalArchive
 from kit.servers import kafka
 from kit.servers.daemon import Daemon
+from kit.servers.mirror_daemon import MirrorDaemon
+from tierd.base.errors import DiskFull
+from tierd.tools.restore.restorer import Restorer
 
 pytestmark = pytest.mark.e2e
 
@@ -76,6 +83,35 @@ def test_unknown_end_fails_a_replay(capsys, wal, broker, tmp_path):
     (tmp_path / "bucket" / wal.fill()).write_bytes(b"corrupt")
     found = replay(capsys, wal, broker.address, "unknown", code=1)
     assert (found["records"], found["complete"]) == (2, False)
+
+
+@pytest.mark.full
+def test_consistent_restore_resumes_at_its_cut_after_the_wal_became_segments(capsys, broker, tmp_path):
+    def restore(*words):
+        words = "--remote", mirror.remote, "--to", tmp_path / "restored", "--topic", "orders", *words
+        return json.loads(tierd(capsys, "restore", "--consistent", "--json", *words).out)
+
+    def has_records_and_group(found):
+        return [row["log_end"] for row in found.get("partitions", ())] == [10] and found["groups"]
+
+    Target(broker.address).create("orders")
+    produce(broker.address, "orders", 10)
+    commit(broker.address, "app", {"orders": 4})
+    mirror = MirrorDaemon(tmp_path / "mirror", f"file:{tmp_path / 'bucket'}", bootstrap=broker.address, warm=True)
+    mirror.extra = ["--set=remote.wal.interval.ms=1s"]
+    try:
+        mirror.start()
+        until("the WAL has a recovery point", lambda: has_records_and_group(restore("--dry-run")))
+        with patch.object(Restorer, "_write_checkpoints", side_effect=DiskFull("interrupted")):
+            assert restore()["error"] == "interrupted"
+        produce(broker.address, "orders", 5)
+        daemon_ops.copy(mirror, roll=True)
+    finally:
+        mirror.kill()
+    found = restore()
+    assert found["ok"]
+    assert has_records_and_group(found)
+    assert found["wal"]["partitions"][0]["stop"] == 10
 
 
 @pytest.mark.kafka

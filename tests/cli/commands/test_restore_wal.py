@@ -145,7 +145,9 @@ def test_lost_object_fails_until_it_is_back(wal, restore, to, tmp_path, is_last)
 def test_unknown_end_fails(wal, restore, tmp_path):
     (tmp_path / "bucket" / wal.fill()).write_bytes(b"corrupt")
     assert not restore("--dry-run")["ok"]
-    assert list_ranges(restore(code=1)) == [(0, 2)] * 2
+    found = restore(code=1)
+    assert list_ranges(found) == [(0, 2)] * 2
+    assert "the end of every partition is unknown" in found["wal"]["failures"][-1]
 
 
 def test_corrupt_head_fails_but_keeps_the_records(wal, restore, to, tmp_path):

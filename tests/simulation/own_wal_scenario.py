@@ -108,13 +108,13 @@ class Scenario(Hosts):
         if node.wait_until_ready(20):
             return
         with self._without_faults():
-            for start in (Node.start, self._take_over, self.lose_host):
+            for start in (Node.start, self.take_over, self.lose_host):
                 if not node.wait_until_ready():
                     start(node)
             if not node.wait_until_ready():
                 raise Violation(f"3: {node.name} cannot recover from the bucket: {node.daemon.err}")
 
-    def _take_over(self, node):
+    def take_over(self, node):
         self.owner = node
         node.start("--take-over", *([] if any(node.data.glob("t*")) else ["--recover"]))
 
@@ -137,7 +137,7 @@ class Scenario(Hosts):
             if claim == "held":
                 return
             if claim == "lost":
-                self._take_over(self.owner)
+                self.take_over(self.owner)
             kernel.sleep(2)
         raise Violation(f"3: the claim of {self.owner.name} is {claim} after the faults have stopped")
 
@@ -175,7 +175,7 @@ class Scenario(Hosts):
     def lose_host(self, node):
         node.crash()
         shutil.rmtree(node.data.parent, ignore_errors=True)
-        self._take_over(node)
+        self.take_over(node)
 
     def lose_healthy_host(self, node):
         self.stay_healthy(node)
@@ -184,7 +184,7 @@ class Scenario(Hosts):
     def interrupt_recovery(self, node):
         self.lose_host(node)
         self._await_request(node, "put", self.rng.choice([".rsm-manifest", "partitions/"]), node.crash)
-        self.rng.choice([self.lose_host, self._take_over])(node)
+        self.rng.choice([self.lose_host, self.take_over])(node)
 
     def _await_request(self, node, operation, part, action):
         """Call *action* just before the next such request of *node*, unless there is none for a while."""
@@ -195,7 +195,7 @@ class Scenario(Hosts):
 
     def fail_over(self, _):
         """The other host takes over, with the data of its last run or without."""
-        self.rng.choice([self._take_over, self.lose_host])(self.other)
+        self.rng.choice([self.take_over, self.lose_host])(self.other)
 
     def replace_frozen_owner(self, node):
         """It holds back a request, sometimes until its successor has deleted the objects around it."""
@@ -216,7 +216,7 @@ class Scenario(Hosts):
         shutil.copytree(node.data.parent, other.data.parent, ignore=shutil.ignore_patterns("*.sock", "*-shm"))
         self._disks[other].sync_all()
         kernel.sleep(self.rng.uniform(0, 6))
-        self._take_over(other)
+        self.take_over(other)
 
     def restart(self, node):
         node.stop() if self.rng.random() < 0.4 else node.crash()

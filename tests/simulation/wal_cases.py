@@ -6,7 +6,7 @@ from functools import partial
 from simulation import thresholds
 from simulation.kernel import kernel
 from simulation.own_wal_scenario import Scenario
-from simulation.wal import objects, recoveries
+from simulation.wal import checks, objects, recoveries
 from simulation.wal.setup import INTERVAL
 
 _PLAIN, _OTHER, _DURABLE = ("t-plain", 0), ("t-other", 0), ("t-durable", 0)
@@ -25,10 +25,16 @@ class Case(Scenario):
         self.add_topic(_PLAIN[0], 1, {})
         self.add_topic(_OTHER[0], 1, {"tierd.archive.max.age.ms": 1_000})
         self.add_topic(_DURABLE[0], 1, {"tierd.acks.durability": "bucket"})
+        kernel.sleep(1)
 
     def replace(self, node):
         self.lose_host(node)
         assert node.wait_until_ready(), node.daemon.err
+
+    def bring_back(self, node):
+        self.take_over(node)
+        assert node.wait_until_ready(), node.daemon.err
+        self.await_cut(node)
 
     def check_restore(self, **options):
         self.ledger.check(partial(recoveries.restore, self.bucket.snapshot()), **options)
@@ -86,6 +92,60 @@ def wal_ends_with_a_corrupt_object(case):
     case.a.crash()
     case.bucket.store.keep(objects.list_keys(case.bucket)[-1], b"", None)
     case.check_restore(is_damaged=True)
+
+
+def wal_owner_returns_with_a_transaction_that_was_not_logged(case):
+    """Its successor has reused the offsets in one of the partitions."""
+    case.bucket.unreachable.add("a")
+    case.clients.transact(case.a, "group", [_PLAIN, _OTHER])
+    kernel.sleep(1)
+    case.a.crash()
+    case.bucket.unreachable.clear()
+    case.replace(case.b)
+    case.clients.produce(case.b, _PLAIN)
+    case.await_cut(case.b)
+    case.bring_back(case.a)
+    case.check_restore()
+
+
+def wal_owner_returns_with_an_earlier_group_offset(case):
+    case.clients.transact(case.a, "group", [_DURABLE])
+    kernel.sleep(1)
+    case.a.crash()
+    case.replace(case.b)
+    case.clients.transact(case.b, "group", [_DURABLE, _PLAIN])
+    case.bring_back(case.a)
+    case.check_restore()
+
+
+def wal_is_restored_while_a_later_transaction_reaches_a_segment(case):
+    def commit_during_listing(process, operation, key, _):
+        if process.name.startswith("reader/") and "t-other" in key and not key.startswith("tierd/topics"):
+            case.suspend_faults()
+            case.clients.transact(case.a, "group", [_PLAIN, _OTHER])
+            kernel.sleep(8)
+
+    case.clients.transact(case.a, "group", [_PLAIN, _OTHER])
+    kernel.sleep(3)
+    case.bucket.before_send = commit_during_listing
+    case.ledger.check(partial(recoveries.restore, case.bucket))
+    assert len(case.ledger.transactions["group"]) == 2
+
+
+def wal_object_of_a_replaced_owner_arrives_after_an_erasure(case):
+    """The next sweep finds it."""
+
+    def replace_and_erase():
+        case.replace(case.b)
+        case.clients.produce(case.b, _PLAIN)
+        case.erase(case.b, _PLAIN[0])
+
+    case.before(case.a, "put", objects.FOLDER, replace_and_erase)
+    values = [entry.value for entry in case.clients.produce(case.a, _PLAIN)]
+    kernel.sleep(30)
+    case.b.command("sweep")
+    kernel.sleep(30)
+    checks.require_absent(case.bucket, lambda record: record.value in values, "it was erased")
 
 
 CASES = {

@@ -11,6 +11,7 @@
 | `hosts`, `cluster_hosts`, `*_scenario` | The actors. A scenario is a function `run(rng, root)` |
 | `operations`, `reads`, `group_commits` | Windowed reads, exports, restores, replays and groups, with their checks |
 | `applications` | Exactly-once applications, and their offsets and results after a recovery |
+| `wal` | The write-ahead log: its objects, what clients were promised, and recoveries |
 | `source_audit`, `promotion` | Whether every offset of the source is accounted for; the checks after a promotion |
 | `clients`, `watch_pins` | Producers and consumers with an exact ledger; whether a pin could have prevented a loss |
 | `target`, `thresholds`, `timestamps` | The cluster that a replay writes to; small pages and windows; record times |

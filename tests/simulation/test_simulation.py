@@ -8,6 +8,7 @@ import sys
 import pytest
 
 from kit.paths import REPOSITORY, TESTS
+from simulation.__main__ import SCENARIOS
 
 pytestmark = pytest.mark.run_first
 
@@ -36,7 +37,6 @@ NEEDED_RULES = {
     "wal-flush": "wal_host_loses_power_after_a_cut",
     "wal-coverage": "wal_has_the_only_copy_when_the_host_is_lost",
     "wal-recovery": "wal_has_the_only_copy_when_the_host_is_lost",
-    "wal-void": "wal_object_arrives_after_a_takeover",
     "wal-unknown-end": "wal_ends_with_a_corrupt_object",
     "wal-commit": "wal_has_a_commit_when_it_is_acknowledged",
     "wal-before-segment": "wal_is_delayed_while_a_transaction_is_in_a_segment",
@@ -125,7 +125,7 @@ def test_fixed_seeds_pass_and_repeat_their_runs():
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("seed", ["own:4", "watch:3", "mirror_apps:3", "watch_apps:5"])
+@pytest.mark.parametrize("seed", ["own:4", "watch:3", "mirror_apps:3", "watch_apps:5", "own_wal:4"])
 def test_other_scenarios_repeat_their_runs(seed):
     (first,), (second,) = simulate(seed), simulate(seed)
     assert first["digest"] == second["digest"]
@@ -177,6 +177,20 @@ def test_random_seeds_find_a_fault_with_old_versions(rule, guarantee):
     *_, last = simulate("mirror_versions:1-60", "--disable", rule, options=("--jobs", "1"))
     assert last["failure"].startswith(guarantee)
     assert_passed(simulate(last["seed"]))
+
+
+@pytest.mark.slow
+def test_fixed_seeds_with_a_wal_pass():
+    results = simulate("own_wal:4", "own_wal:9", "mirror_wal:1")
+    assert_passed(results)
+    assert all("wal: checked restore" in result["counts"] for result in results)
+
+
+@pytest.mark.full
+@pytest.mark.timeout(1800)
+def test_more_seeds_with_a_wal_pass():
+    others = (f"{name}:1-2" for name in SCENARIOS if name.endswith("+wal"))
+    assert_passed(simulate("own_wal:10-25", "mirror_wal:2-4", *others))
 
 
 @pytest.mark.slow

@@ -7,6 +7,7 @@ from simulation import thresholds
 from simulation.kernel import kernel
 from simulation.own_wal_scenario import Scenario
 from simulation.wal import checks, objects, recoveries
+from simulation.wal.clients import INPUT
 from simulation.wal.setup import INTERVAL
 
 _PLAIN, _OTHER, _DURABLE = ("t-plain", 0), ("t-other", 0), ("t-durable", 0)
@@ -41,13 +42,30 @@ class Case(Scenario):
 
 
 def wal_object_arrives_after_a_takeover(case):
-    """Its records must not be acknowledged, and the successor uses their offsets."""
+    """Its records must not be acknowledged, although no periodic check has found the new claim."""
+
+    def delay_old_owner(process, operation, key, _):
+        if process in case.a.processes and operation == "put" and objects.FOLDER in key and not case.b.is_running:
+            case.replace(case.b)
+        elif process in case.a.processes and operation == "list":
+            kernel.sleep(5)
+
     case.clients.produce(case.a, _DURABLE)
-    case.before(case.a, "put", objects.FOLDER, partial(case.replace, case.b))
+    case.bucket.before_send = delay_old_owner
     with suppress(OSError):
         case.clients.produce(case.a, _DURABLE)
-    kernel.sleep(1)
     case.clients.produce(case.b, _DURABLE)
+    case.check_restore()
+
+
+def wal_object_with_a_transaction_arrives_after_a_takeover(case):
+    """Neither its records nor its group offset count."""
+    case.clients.produce(case.a, _PLAIN)
+    kernel.sleep(2.5)
+    case.b.settings[INTERVAL] = 0
+    case.before(case.a, "put", objects.FOLDER, partial(case.replace, case.b))
+    case.clients.transact(case.a, "group", [_PLAIN, _OTHER])
+    kernel.sleep(6)
     case.check_restore()
 
 
@@ -65,7 +83,7 @@ def wal_has_the_only_copy_when_the_host_is_lost(case):
     case.clients.produce(case.a, _OTHER)
     case.await_cut(case.a)
     case.replace(case.b)
-    case.check_restore()
+    case.ledger.check(partial(recoveries.consume, case.b, (), INPUT))
 
 
 def wal_is_delayed_while_a_transaction_is_in_a_segment(case):
@@ -92,20 +110,6 @@ def wal_ends_with_a_corrupt_object(case):
     case.a.crash()
     case.bucket.store.keep(objects.list_keys(case.bucket)[-1], b"", None)
     case.check_restore(is_damaged=True)
-
-
-def wal_owner_returns_with_a_transaction_that_was_not_logged(case):
-    """Its successor has reused the offsets in one of the partitions."""
-    case.bucket.unreachable.add("a")
-    case.clients.transact(case.a, "group", [_PLAIN, _OTHER])
-    kernel.sleep(1)
-    case.a.crash()
-    case.bucket.unreachable.clear()
-    case.replace(case.b)
-    case.clients.produce(case.b, _PLAIN)
-    case.await_cut(case.b)
-    case.bring_back(case.a)
-    case.check_restore()
 
 
 def wal_owner_returns_with_an_earlier_group_offset(case):

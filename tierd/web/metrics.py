@@ -57,7 +57,7 @@ _FAILURES_DOC = (
     "Operations that keep failing; see `tierd status`. `archive` counts partitions that cannot be uploaded, "
     "`refused_delete` deletes that the server declined (normal under Object Lock), and `head`, `*_file`, "
     "`kafka_metadata` and "
-    "`node_report` writes of metadata objects."
+    "`node_report` writes of metadata objects. `wal` counts partitions that the write-ahead log cannot read."
 )
 
 METRICS: tuple[MetricRule, ...] = (

@@ -75,6 +75,7 @@ def test_erasure_leaves_no_byte_in_any_version_and_keeps_the_other_topic(tmp_pat
         daemon = start(Daemon(data, bucket.url, extra=bucket.set_args, env=bucket.env))
     erase = ("erase", "cards", *(("--before", str(cards[-1].timestamp_ms + 1)) if case == "before" else ()))
     assert [row["erased_to"] for row in run(capsys, daemon, *erase, "--dry-run")["partitions"]] == [10]
+    assert "write-ahead log" in tierd(capsys, *erase, "--dry-run", *daemon.location_args).out
     assert search_bucket(bucket).count(key) == 2
 
     if case == "crash":

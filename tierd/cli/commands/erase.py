@@ -86,7 +86,8 @@ def _print_report(result: Mapping[str, Any], *, to_stderr: bool) -> None:
     label = "would be erased" if result["dry_run"] else "erased" if result["complete"] else "NOT completely erased"
     before = "" if result["before_ms"] is None else f" (before {format_utc(result['before_ms'])})"
     if result["dry_run"] or result["complete"]:
-        echo(f"{label}{before}: {_format_sizes(totals)}")
+        in_wal = ", and the copies in the bucket's write-ahead log" if any(row.get("in_wal") for row in rows) else ""
+        echo(f"{label}{before}: {_format_sizes(totals)}{in_wal}")
     else:
         echo(f"{label}{before}: found {_format_sizes(totals)}; {_format_outcome(result, totals['segments'])}")
     for row in result["remaining"]:

@@ -241,7 +241,7 @@ class EraseCommand:
         partitions = [
             {"topic_id": str(p.topic_id), "partition": p.partition, "erased_to": p.stop, "segments": p.segments}
             | {"bucket_bytes": p.bucket_bytes, "local_bytes": p.local_bytes, "topic_state": plan.topics[p.topic_id]}
-            | {"topic": planned.topic}
+            | {"topic": planned.topic, "in_wal": plan.is_in_wal}
             for planned, plan in plans.items()
             for p in plan.partitions
         ]

@@ -86,7 +86,8 @@ class OwnEraser:
         remainders = [*objects.remainders, *(remainder for _, found in results for remainder in found)]
         remainders += await self.wal.plan([erased for erased, _ in results])
         displaced = await context.blocking(partial(find_displaced_topics, context.bucket, target))
-        return ErasePlan(tuple(erased for erased, _ in results), tuple(remainders), topics, displaced)
+        is_in_wal = any(erased.stop and erased.part in logged_ends for erased, _ in results)
+        return ErasePlan(tuple(erased for erased, _ in results), tuple(remainders), topics, displaced, is_in_wal)
 
     def _plan_partition(
         self, objects: TopicObjects, topic: str, part: PartitionId, before_ms: int | None, local: LocalSegments | None

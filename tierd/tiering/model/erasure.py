@@ -134,6 +134,8 @@ class ErasePlan:
     """The known topics that have had the name, including those that are not erased."""
     displaced: tuple[EraseTarget, ...] = ()
     """The topics that keep records which were displaced from the target. Each needs an erasure of its own."""
+    is_in_wal: bool = False
+    """Whether the write-ahead log has had records of the target. The sizes do not include them."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -81,7 +81,13 @@ class WatchArchive:
         put_node(self.store, self.keys, report)
 
     def commit(
-        self, taken_ms: int, commit_ms: int | None = None, *, ends: Mapping[str, int] | None = None, **offsets: int
+        self,
+        taken_ms: int,
+        commit_ms: int | None = None,
+        *,
+        ends: Mapping[str, int] | None = None,
+        ends_requested_ms: int | None = None,
+        **offsets: int,
     ) -> None:
         """Archive offsets of `GROUP`, committed in a later leader epoch than any in the bucket, and log *ends*."""
         rows = (
@@ -89,7 +95,8 @@ class WatchArchive:
             for name, at in offsets.items()
         )
         by_id = ends and {self.logs[name].topic_id: [end] for name, end in ends.items()}
-        file = KafkaGroupFile(GroupFile(taken_ms, (GroupOffsets(GROUP, tuple(rows)),)), end_offsets=by_id)
+        groups = GroupFile(taken_ms, (GroupOffsets(GROUP, tuple(rows)),))
+        file = KafkaGroupFile(groups, end_offsets=by_id, ends_requested_ms=ends_requested_ms)
         self._sequence += 1
         self.put(self.keys.kafka_snapshot(KafkaSeries.GROUPS, self._sequence), encode_kafka_groups(file))
 

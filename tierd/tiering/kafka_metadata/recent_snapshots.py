@@ -7,9 +7,9 @@ from typing import NamedTuple
 from tierd.remote.metadata.kafka_group_offsets import KafkaGroupFile
 from tierd.remote.wal.mirror_sections import SNAPSHOT_INTERVAL_MS
 
-_MAX_SNAPSHOTS = 10
-_CUT_MARGIN_MS = 2 * SNAPSHOT_INTERVAL_MS
-"""How far transactions usually move a consistent cut back from the recovery point."""
+_MAX_SNAPSHOTS = 12
+_CUT_MARGIN_MS = 6 * SNAPSHOT_INTERVAL_MS
+"""A cut may try several snapshots before the recovery point, because it cannot use one from during a commit."""
 _POLL_MS_PER_ROW = 2
 """Limits the CPU time and the size of the sections in a large cluster."""
 

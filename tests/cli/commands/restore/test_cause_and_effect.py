@@ -113,3 +113,10 @@ def test_cut_of_a_write_ahead_log_gives_up_only_seconds_for_end_offsets(capsys, 
     document = json.loads(tierd(capsys, "restore", "--consistent", "--dry-run", "--json", *words).out)
     shop.check(document)
     assert document["consistent"]["end_ms"] == START_MS + end_ms
+
+
+def test_records_from_during_a_slow_query_of_end_offsets_are_not_misdated(capsys, tmp_path):
+    shop = Shop(tmp_path, interval_ms=60_000)
+    shop.archive.commit(START_MS + 1_000, ends={"orders": 0, "receipts": 0}, ends_requested_ms=START_MS, orders=0)
+    cut = shop.restore(capsys, START_MS + 11_500, is_requested=False)["consistent"]
+    assert (cut["end_ms"], cut["guaranteed"]) == (START_MS + 11_500, True)

@@ -268,7 +268,7 @@ class ConsistentCutFinder:
     def _find_window(self, plan: PartitionRestorePlan, time_ms: int) -> Window:
         window, (before, after) = Window(), self.history.around(time_ms)
         if before is not None and (start := before.of(plan.source)) is not None:
-            window = replace(window, start=start, start_ms=before.time_ms)
+            window = replace(window, start=start, start_ms=before.requested_ms)
         if after is not None and (stop := after.of(plan.source)) is not None and stop >= window.start:
             window = replace(window, stop=stop, stop_ms=after.time_ms)
         return window

@@ -24,6 +24,7 @@ class UnverifiedReason(StrEnum):
     ARCHIVING_STOPPED = "archiving stopped"
     WAL_END = "wal end"
     WAL_REUSED = "wal reused"
+    KEPT_TAIL = "kept tail"
 
 
 _DESCRIPTIONS: dict[str, str] = {
@@ -61,6 +62,10 @@ _DESCRIPTIONS: dict[str, str] = {
     UnverifiedReason.ARCHIVING_STOPPED: (
         "the topic was no longer selected when Kafka deleted it, so they are not archived, although some may have been "
         "written while it was"
+    ),
+    UnverifiedReason.KEPT_TAIL: (
+        "a returning host kept them, but moved diverged logs of other partitions to set-aside/, so transactions there "
+        "may be incomplete"
     ),
     UnverifiedReason.WAL_END: (
         "the last object of the write-ahead log was missing or corrupt at a recovery, so records from there on may "

@@ -13,6 +13,7 @@ from e2e.disks import connect, read_all, sets
 from kit.clients import transactions
 from kit.harnesses import daemon_ops
 from kit.harnesses.bucket import in_folder, in_s3
+from kit.harnesses.cli import tierd
 from kit.harnesses.daemon_ops import until
 from kit.harnesses.kafka_metadata import commit
 from kit.servers.daemon import Daemon, run_tierd
@@ -145,6 +146,7 @@ def test_recovery_without_the_setting_has_records_producers_transactions_and_gro
     new.run_command("verify", "--deep")
 
 
+@pytest.mark.full
 def test_damaged_objects_are_reported(site):
     old = site.start_owner()
     first, second, _ = (site.write(old) for _ in range(3))
@@ -246,11 +248,15 @@ def test_earlier_owner_that_takes_the_bucket_back_serves_the_records_of_the_wal(
     old = site.start("old")
     with connect(old) as client:
         client.produce("t", batch(30, size=1))
+        client.create("other")
+        client.produce("other", batch(5))
     old.kill()
     new = site.start("new", *RECOVER, *WAL)
     site.write(new, size=2)
     new.kill()
-    assert transactions.values(site.start("old", "--take-over").address, "t")[10:] == [b"vv"] * 10
+    old = site.start("old", "--take-over")
+    assert transactions.values(old.address, "t")[10:] == [b"vv"] * 10
+    assert unverified(old) == [(0, 5, "kept tail")]
 
 
 @pytest.mark.full
@@ -288,3 +294,22 @@ def test_relocation_and_rebuild_lose_nothing_that_the_copy_lacks(site):
     site.write(daemon)
     daemon.kill()
     assert offsets(site.start("new", *RECOVER)) == list(range(40))
+
+
+def test_wal_that_has_disappeared_with_its_record_is_reported(site, capsys):
+    old = site.start_owner()
+    assert (site.folder / site.bucket.keys.wal_record).exists()
+    site.write(old)
+    daemon_ops.copy(old, roll=True)
+    site.write(old)
+    old.kill()
+    shutil.rmtree(site.folder / site.bucket.keys.wal_folder)
+    (site.folder / site.bucket.keys.wal_record).unlink()
+    restore = "restore", "--remote", site.url, "--to", str(site.root / "restored")
+    for command in (("verify", "--remote", site.url), restore):
+        ended = tierd(capsys, *command)
+        assert (ended.code, "is missing or corrupt" in ended.out + ended.err) == (1, True)
+    tierd(capsys, *restore, "--skip-missing")
+    assert any(path.stat().st_size for path in (site.root / "restored" / "t-0").glob("*.log"))
+    assert unverified(site.start("new", *RECOVER)) == [(10, 11, "wal end")]
+    assert tierd(capsys, "verify", "--remote", site.url).code == 0

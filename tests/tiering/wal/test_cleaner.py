@@ -174,7 +174,7 @@ async def test_object_whose_key_was_removed_is_logged_again(wal):
     assert list(wal.writer.log_again.call_args.args[0]) == [wal.view.id]
 
 
-@with_wal()
+@with_wal(has_writer=False)  # so that the record is later than the claim
 async def test_time_whose_record_is_purged_is_refused_unless_it_precedes_the_wal(wal):
     def read_as_of(time_ms):
         transfers = wal.tierer.context.bucket.transfers

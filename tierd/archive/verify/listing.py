@@ -25,8 +25,7 @@ from tierd.archive.segments.segment_cache import read_manifest
 from tierd.archive.segments.stoppable_group import stoppable_group
 from tierd.archive.verify.metadata_check import Unchecked, check_commit_history, list_checks, metadata_folders
 from tierd.archive.verify.partition_check import CorruptManifest, PartitionToVerify, SegmentToVerify
-from tierd.archive.wal.logged_ends import has_wal_keys
-from tierd.archive.wal.plan import has_found_wal
+from tierd.archive.wal.logged_ends import expects_wal, has_wal_keys
 from tierd.base.errors import CorruptFile
 from tierd.base.ids import Uuid
 from tierd.remote.errors import AccessRefused, NotFound
@@ -147,7 +146,7 @@ def list_bucket(
         unverified=tuple(item for item in unverified if item.part.topic_id not in deleted),
         kafka_topics=coverage.kafka_topics,
         claims=claims,
-        has_wal=wal_keys.result() or has_found_wal(claims),
+        has_wal=wal_keys.result() or expects_wal(claims),
         problems=tuple(str(read) for read in reads if isinstance(read, CorruptFile)),
         unchecked={read.prefix: read.reason for read in reads if isinstance(read, Unchecked)},
         files=files,

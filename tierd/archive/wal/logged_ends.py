@@ -7,8 +7,10 @@ from tierd.archive.wal.later_runs import LaterRuns
 from tierd.base.errors import Archived, CorruptFile
 from tierd.base.ids import PartitionId
 from tierd.remote.errors import AccessRefused, RequestRefused
-from tierd.remote.metadata.claims import OwnerClaim
-from tierd.remote.object_keys import WalKey, WalRecordKey
+from tierd.remote.metadata.claims import OwnerClaim, list_claimed_epochs, read_claim
+from tierd.remote.metadata.corrupt_read_retry import retry_if_corrupt
+from tierd.remote.metadata.json_document import NewerFormat
+from tierd.remote.object_keys import WAL_START, WalKey, WalRecordKey
 from tierd.remote.store_factory import Bucket
 
 log = logging.getLogger(__name__)
@@ -22,10 +24,33 @@ def has_wal_keys(bucket: Bucket) -> bool:
     return any(isinstance(bucket.keys.parse(info.key), WalKey | WalRecordKey) for info in listed)
 
 
-def has_wal(bucket: Bucket) -> bool:
-    """Like `has_wal_keys`, but only warn if a policy denies the listing."""
+def expects_wal(claims: Sequence[OwnerClaim]) -> bool:
+    return any(claim.writes_wal or claim.wal_last not in (None, WAL_START) for claim in claims)
+
+
+def read_last_run(bucket: Bucket) -> list[OwnerClaim]:
+    """Return the newest claim that is not a fence, if there is one. Raise RemoteUnavailable or NewerFormat."""
+    for epoch in reversed(list_claimed_epochs(bucket.store, bucket.keys)):
+        claim = read_intact_claim(bucket, epoch)
+        if claim is not None and (claim.topics or claim.wal_last is not None):
+            return [claim]
+    return []
+
+
+def read_intact_claim(bucket: Bucket, epoch: int) -> OwnerClaim | None:
+    """A corrupt claim is skipped, as it is for segments. The scan of the bucket reports it."""
     try:
-        return has_wal_keys(bucket)
+        return retry_if_corrupt(lambda: read_claim(bucket.store, bucket.keys, epoch))
+    except NewerFormat:
+        raise
+    except CorruptFile:
+        return None
+
+
+def has_wal(bucket: Bucket) -> bool:
+    """Return whether the bucket has a WAL or should have one. Only warn if a policy denies access."""
+    try:
+        return has_wal_keys(bucket) or expects_wal(read_last_run(bucket))
     except AccessRefused as error:
         if not error.denied:
             raise

@@ -1,22 +1,20 @@
 """Decides which offsets the WAL adds to the segments (LAYOUT.md, "Recovering from the WAL"). Downloads no batches."""
 
 import logging
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import TypeVar
 
 from tierd.archive.listing.folders import PartitionKey
 from tierd.archive.wal.later_runs import LaterRuns
-from tierd.archive.wal.logged_ends import has_wal_keys
+from tierd.archive.wal.logged_ends import expects_wal, has_wal_keys, read_intact_claim, read_last_run
 from tierd.archive.wal.stored_logs import StoredLog, read_stored_logs
 from tierd.archive.wal.tail import WalTail, read_wal_tail
-from tierd.base.errors import CorruptFile, RemoteUnavailable
+from tierd.base.errors import RemoteUnavailable
 from tierd.base.ids import PartitionId
 from tierd.base.offset_ranges import Span, intersect, subtract
-from tierd.remote.metadata.claims import OwnerClaim, list_claimed_epochs, read_claim
-from tierd.remote.metadata.corrupt_read_retry import retry_if_corrupt
-from tierd.remote.metadata.json_document import NewerFormat
+from tierd.remote.metadata.claims import OwnerClaim, list_claimed_epochs
 from tierd.remote.object_keys import WAL_START, WalPosition
 from tierd.remote.store_factory import Bucket
 from tierd.remote.wal.tables import PartitionState
@@ -74,8 +72,7 @@ class WalPlan:
     @property
     def has_unknown_end(self) -> bool:
         """Whether the newest object is lost, and no later run has decided where the logs continue."""
-        later = (claim for claim in self.claims if claim.epoch > self.tail.last.epoch)
-        return self.tail.has_unknown_end and not any(claim.topics and claim.wal_last for claim in later)
+        return self.tail.has_unknown_end
 
 
 def plan_conversion(
@@ -87,10 +84,8 @@ def plan_conversion(
 
     The segments are read after the state, which relies on them. Next to a running daemon, they may end after the cut.
     """
-    if not has_wal_keys(bucket):
-        newest = _read_claims(bucket, newest_only=True) if claims is None else claims
-        if not has_found_wal(newest):
-            return None
+    if not has_wal_keys(bucket) and not expects_wal(read_last_run(bucket) if claims is None else claims):
+        return None
     claims = _read_claims(bucket) if claims is None else claims
     tail = read_wal_tail(bucket, claims)
     wanted = [
@@ -99,10 +94,6 @@ def plan_conversion(
         if wants(state.topic, part)
     ]
     return build_plan(tail, claims, read_stored_logs(bucket, wanted, claims))
-
-
-def has_found_wal(claims: Iterable[OwnerClaim]) -> bool:
-    return any(claim.wal_last not in (None, WAL_START) for claim in claims)
 
 
 def build_plan(tail: WalTail, claims: Sequence[OwnerClaim], stored: Mapping[PartitionId, StoredLog]) -> WalPlan:
@@ -159,18 +150,8 @@ def retry_if_changed(read: Callable[[], T]) -> T:
     return read()
 
 
-def _read_claims(bucket: Bucket, *, newest_only: bool = False) -> list[OwnerClaim]:
+def _read_claims(bucket: Bucket) -> list[OwnerClaim]:
     epochs = list_claimed_epochs(bucket.store, bucket.keys)
     with bucket.transfers.group() as group:
-        claims = group.imap(partial(_read_claim, bucket), epochs[-1:] if newest_only else epochs)
+        claims = group.imap(partial(read_intact_claim, bucket), epochs)
         return [claim for claim in claims if claim is not None]
-
-
-def _read_claim(bucket: Bucket, epoch: int) -> OwnerClaim | None:
-    """A corrupt claim is skipped, as it is for segments. The scan of the bucket reports it."""
-    try:
-        return retry_if_corrupt(lambda: read_claim(bucket.store, bucket.keys, epoch))
-    except NewerFormat:
-        raise
-    except CorruptFile:
-        return None

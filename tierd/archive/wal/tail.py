@@ -33,10 +33,12 @@ class WalTail:
     """That of the object at `state_position`, unless only the record has the state."""
     errors: tuple[CorruptFile, ...] = ()
     """The errors of the record, and of the objects that were read for the state."""
+    is_continued: bool = False
+    """Whether a run after `last` has decided where the logs continue."""
 
     @property
     def has_unknown_end(self) -> bool:
-        return self.state_position < self.last
+        return self.state_position < self.last and not self.is_continued
 
 
 def read_wal_tail(bucket: Bucket, claims: Sequence[OwnerClaim]) -> WalTail:
@@ -44,8 +46,13 @@ def read_wal_tail(bucket: Bucket, claims: Sequence[OwnerClaim]) -> WalTail:
     tail = _read_record(bucket, claims)  # first, so that a running daemon cannot make it later than the listing
     listed = list_wal_objects(bucket)
     objects = {position: info for position, info in listed.items() if not is_void(position, claims)}
-    claimed = (claim.wal_last for claim in claims if claim.wal_last is not None)
-    tail = replace(tail, objects=objects, last=max([tail.last, *objects, *claimed]))
+    runs = [claim for claim in claims if claim.wal_last is not None]
+    last = max([tail.last, *objects, *(run.wal_last or WAL_START for run in runs)])
+    has_disappeared = runs and runs[-1].writes_wal and tail.record is None and not objects
+    if has_disappeared:  # the record precedes such a claim, so the run's objects may be gone too
+        last = WalPosition(runs[-1].epoch, 1)
+    is_continued = any(run.topics and run.epoch > last.epoch for run in runs)
+    tail = replace(tail, objects=objects, last=last, is_continued=is_continued)
     for position, info in reversed(objects.items()):
         if position < tail.state_position:
             break

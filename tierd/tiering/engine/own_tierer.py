@@ -22,6 +22,7 @@ from tierd.remote.errors import ObjectArchived, RequestRefused
 from tierd.remote.metadata.coverage_report import COVERAGE, CoverageReport, group_archived_ends
 from tierd.remote.object_keys import KafkaSeries, Series
 from tierd.remote.status.failures import BUCKET_ERRORS, Failure, Operation, is_unavailability
+from tierd.remote.status.unverified import UnverifiedOffsets, UnverifiedReason
 from tierd.remote.status.views import ClaimState, TopicOrigin
 from tierd.storage.view import LogSeed, PartitionView
 from tierd.tiering.admin.wal_keys import WalKeyRotation
@@ -193,6 +194,10 @@ class OwnTierer(BaseTierer):
                 self._report_newer_topic(registered[topic_id], stored[0])
         if result.reconciliation is not None:  # repair what is possible before reporting offsets as lost
             await self._repair_manifests(result.reconciliation)
+            await context.unverified.record_all(
+                UnverifiedOffsets(str(kept.topic), kept.part, kept.start, kept.stop, UnverifiedReason.KEPT_TAIL)
+                for kept in select_repairs(result.repairs, RepairKind.REPORT_KEPT_TAIL)
+            )
             await self._report_wal(result.reconciliation.wal.tail)
         rows = context.catalog.partitions()
         found = result.reconciliation
@@ -410,7 +415,7 @@ class OwnTierer(BaseTierer):
             raise
         self.context.failures.succeeded(_FILE_OPERATIONS[series])
         if series is Series.GROUPS:
-            self.wal_groups.on_file_stored(raw, epoch)
+            self.wal_groups.on_file_stored(raw, epoch, writes_wal=self.wal is not None)
 
     async def write_coverage(self, report: CoverageReport) -> None:
         """Write a report that was built before this call. If a takeover follows the check, it is therefore still true.

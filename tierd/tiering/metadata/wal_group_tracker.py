@@ -31,9 +31,10 @@ class WalGroupTracker:
         """Return whether a recovery of the offsets needs any object up to *last*."""
         return bool(self._needed) and next(iter(self._needed.values())) <= last
 
-    def on_file_stored(self, raw: bytes, epoch: int) -> None:
+    def on_file_stored(self, raw: bytes, epoch: int, *, writes_wal: bool = True) -> None:
         self.recovered = None
-        self._stored = GroupVersion.of_file(epoch, parse_groups(raw, "the new group file", max_groups=0).revision)
+        revision = parse_groups(raw, "the new group file", max_groups=0).revision if writes_wal else None
+        self._stored = GroupVersion.of_file(epoch, revision)
         self._needed = {version: first for version, first in self._needed.items() if version > self._stored}
 
     async def build_sections(self, cut: Cut, state: object) -> Sequence[WalSection]:

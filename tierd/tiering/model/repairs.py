@@ -48,6 +48,8 @@ class RepairKind(Enum):
     """The newest access file is later than the registry's ACLs and quotas."""
     REPORT_REUSED_OFFSETS = auto()
     """A run without the bucket has assigned the offsets a second time."""
+    REPORT_KEPT_TAIL = auto()
+    """Only this host has the offsets, and other logs are discarded, which may have had parts of their transactions."""
     REPORT_HIDDEN_TOPIC = auto()
     """A run without the bucket has created this topic, although the bucket has offsets of another with its name."""
     REPORT_RECENT_STATE_LOST = auto()

@@ -13,11 +13,13 @@ import asyncio
 import logging
 import random
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterator
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, TypeVar
 
 from tierd.archive.catalog.catalog import HELD_EPOCH
+from tierd.archive.catalog.interrupted_uploads import server_time_ms
 from tierd.base.backoff import Backoff
 from tierd.base.errors import DiskFull, RemoteUnavailable, StartRefused, TierdError
 from tierd.base.ids import PartitionId
@@ -32,8 +34,11 @@ from tierd.remote.errors import (
     RequestRefused,
 )
 from tierd.remote.metadata import claims
+from tierd.remote.object_keys import WAL_START
 from tierd.remote.status.failures import BUCKET_ERRORS, is_permanent, is_unavailability, printable
 from tierd.remote.status.views import Claim, ClaimState
+from tierd.remote.store_factory import Bucket
+from tierd.remote.wal.record import WAL_RECORD, WalRecord
 from tierd.tiering.model.options import OpenRequest
 from tierd.tiering.model.repairs import Repair, RepairKind
 from tierd.tiering.startup.bucket_reconciler import (
@@ -329,6 +334,8 @@ class ClaimAcquirer:
                     raise EpochTaken(others[-1], "claimed while this run was waiting")
             if not is_fence:
                 store_mirror_documents(bucket, reconciliation.wal.tail)
+            if claim.writes_wal and reconciliation.wal.tail.record is None:
+                _create_wal_record(bucket, server_time_ms(bucket.store, self._reconciler.clock))
             claims.put_claim(bucket.store, bucket.keys, claim)
 
         await self._retry(put, (*_TRANSIENT, RequestRefused), self._previous_epoch(reconciliation))
@@ -388,6 +395,13 @@ class ClaimAcquirer:
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
+
+
+def _create_wal_record(bucket: Bucket, now_ms: int) -> None:
+    """It precedes the claim, so that readers notice a WAL that has disappeared. The writer replaces a corrupt one."""
+    record = WalRecord(first=WAL_START, created_ms=now_ms)
+    with suppress(PreconditionFailed):
+        WAL_RECORD.put(bucket.store, bucket.keys.wal_record, record, if_none_match=True)
 
 
 def _find_late_repair(

@@ -80,6 +80,7 @@ class _Comparison:
                 repairs += self._compare_internal_log(part, local)
             elif part.topic_id not in self._deleted:
                 repairs += self._compare_log(part, local, is_added=part in added)
+        repairs += self._find_kept_tails()
         repairs += self._compare_groups()
         repairs += self._compare_access()
         return repairs
@@ -267,6 +268,19 @@ class _Comparison:
         may_reuse = self.bucket is not None and not self.start.is_mirror and not self.start.is_takeover
         if may_reuse and first is not None and first < (stop := min(local.bounds.end, in_bucket)):
             yield repair(RepairKind.REPORT_REUSED_OFFSETS, first, stop)
+
+    def _find_kept_tails(self) -> Iterator[Repair]:
+        """Only a write-ahead log promises whole transactions. A mirror fetches the discarded records again."""
+        bucket = self.bucket
+        if bucket is None or not bucket.diverged or not bucket.assigned or self.start.is_mirror:
+            return
+        for part, local in self.data.logs.items():
+            if part in bucket.diverged or part.topic_id in self._deleted or part not in self.state.archived:
+                continue
+            start = max(self.state.archived[part].end, bucket.assigned.get(part, 0), local.bounds.start)
+            if start < local.bounds.end:
+                kind = RepairKind.REPORT_KEPT_TAIL
+                yield Repair(kind, local.topic, part.topic_id, part.partition, start, local.bounds.end)
 
     # --- groups, ACLs and quotas -------------------------------------------------------------------------------------
     def _compare_internal_log(self, part: PartitionId, local: LocalLog) -> Iterator[Repair]:

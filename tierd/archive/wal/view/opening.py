@@ -1,4 +1,4 @@
-"""The entry point of `restore`, `replay` and `verify --source`. Without a WAL, it costs one request."""
+"""The entry point of `restore`, `replay` and `verify --source`. Without a WAL, it costs three requests."""
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager

@@ -41,7 +41,7 @@ class ProduceTemplate:
         partition: int,
         acks: int,
         transactional_id: str | None,
-        timeout_ms: int,
+        timeout_ms: int = 30_000,
     ) -> None:
         self.topic = topic
         self.topic_id = topic_id

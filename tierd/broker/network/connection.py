@@ -120,6 +120,7 @@ class Connection:
         "_close_when_sent",
         "_frame_held",
         "_host",
+        "_next_rows",
         "_pause_s",
         "_pipeline",
         "_pipelined_rows",
@@ -157,6 +158,8 @@ class Connection:
         self._pipeline: deque[tuple[asyncio.Future[Reply | None], int]] | None = None
         """The responses that precede that of the request in progress, with their rows."""
         self._pipelined_rows = 0
+        self._next_rows = 0
+        """Above 0 if the coroutine that the handler is about to return is pipelined."""
         self._reading_disk = self._reading = self._writing = False
         self._yielded = self._close_when_sent = self._frame_held = False
         self._pause_s, self._throttled = 0.0, False
@@ -239,16 +242,23 @@ class Connection:
     def pipeline_request(self, rows: int) -> None:
         """Go on to the next request, unless too many responses are queued.
 
-        The request in progress must have no further effects, and its response must be bytes or None.
+        The request in progress must have no further effects, and its response must be bytes or None. A handler that
+        calls this before it returns must return a coroutine.
         """
-        if self._task is None or not self.open or self._pipelined_rows + rows > MAX_PIPELINED_ROWS:
+        if not self.open or self._pipelined_rows + rows > MAX_PIPELINED_ROWS:
             return
-        self._pipeline = self._pipeline or deque()
-        self._pipeline.append((self._task, rows))
-        self._pipelined_rows += rows
-        self._task, self._throttled = None, False
+        if self._task is None:
+            self._next_rows = rows
+            return
+        self._move_to_pipeline(self._task, rows)
         self.release_frame()
         self._host.loop.call_soon(self._continue_if_idle)
+
+    def _move_to_pipeline(self, task: "asyncio.Future[Reply | None]", rows: int) -> None:
+        self._pipeline = self._pipeline or deque()
+        self._pipeline.append((task, rows))
+        self._pipelined_rows += rows
+        self._task, self._throttled, self._next_rows = None, False, 0
 
     def _continue_if_idle(self) -> None:
         if self.open and not self.busy:
@@ -393,7 +403,9 @@ class Connection:
             state = self.outgoing.send(response)
             return (state is SendResult.DONE and not self._writing) or self._after_send(state)
         self._task.add_done_callback(self._on_request_done)
-        return False
+        if self._next_rows:
+            self._move_to_pipeline(self._task, self._next_rows)
+        return not self.busy
 
     def _flush(self, ready: list[bytes]) -> None:
         state = self.outgoing.send(ready[0] if len(ready) == 1 else b"".join(ready))

@@ -121,7 +121,8 @@ class ProduceContext:
                 final[id(row)] = PartitionProduced(row.partition, error_code_for(error), message=str(error))
         if self.pending_uploads:
             assert bucket is not None
-            connection.pipeline_request(sum(len(rows) for _, rows in topics))
+            if self.deferred:  # Other requests were pipelined right after their appends.
+                connection.pipeline_request(_count_rows(topics))
             final |= await _wait_for_uploads(bucket, self.pending_uploads, timeout_ms)
         if final:
             topics = [(name, [final.get(id(row), row) for row in rows]) for name, rows in topics]
@@ -251,6 +252,8 @@ class ProduceHandler:
         timeout_ms: int,
     ) -> bytes | Coroutine[Any, Any, bytes | None] | None:
         if context.pending_flushes or context.deferred or context.pending_uploads:
+            if context.pending_uploads and not context.deferred:
+                connection.pipeline_request(_count_rows(responses))
             return context.respond_when_done(correlation_id, responses, connection, self._bucket, timeout_ms)
         return context.respond(correlation_id, responses)
 
@@ -398,6 +401,10 @@ async def _wait_for_uploads(
         for row, partition, _ in uploads
         if (failure := failures.get(partition)) is not None
     }
+
+
+def _count_rows(topics: TopicResponses) -> int:
+    return sum(len(rows) for _, rows in topics)
 
 
 def _codec(records: memoryview) -> int | None:

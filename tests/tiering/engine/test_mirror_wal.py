@@ -142,6 +142,7 @@ def test_stored_snapshots_are_in_time_order_and_stored_once(run):
 def test_newest_object_is_held_until_its_sections_are_stored(run):
     async def work(mirror):
         wal = await open_wal(mirror)
+        await wal.fetched()  # writes the commit file that the report has requested
         wal.offsets.commit("g", NAME, 7)
         time_ms = await wal.fetched()
         await wal.cut()
@@ -151,5 +152,17 @@ def test_newest_object_is_held_until_its_sections_are_stored(run):
         assert not wal.provider.holds(wal.tail.last)
         wal.tail = WalTail()
         assert (wal.read_point(), wal.read_last_commit()) == (time_ms, 7)
+
+    run(work)
+
+
+def test_wait_of_the_last_report_ends_when_the_point_has_passed_it(run):
+    async def work(mirror):
+        wal = await open_wal(mirror)
+        assert (await mirror.report()).waits
+        await wal.fetched()
+        await wal.cut()
+        documents = build_mirror_documents(mirror.bucket, wal.tail, lambda _: True)
+        assert NODE.parse(documents[KEYS.node(1)], "").waits == ()
 
     run(work)

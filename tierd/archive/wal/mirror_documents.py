@@ -78,8 +78,10 @@ def apply_wal_points(
     histories = [report.commit_history, report.wal.commit_history]
     if report.wal.written_ms <= report.written_ms:
         histories.reverse()
+    resolved = {part for part, (_, time_ms) in points.items() if time_ms > report.written_ms}
     return replace(
         report,
+        waits=tuple(wait for wait in report.waits or () if wait.part not in resolved),
         written_ms=max(report.written_ms, report.wal.written_ms),
         recovery_points=group_recovery_points(points),
         archived_ends=group_archived_ends(ends),

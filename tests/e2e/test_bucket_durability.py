@@ -13,7 +13,7 @@ from kit.clients import transactions
 from kit.fault_injection.s3_providers import GoogleCloudStorage
 from kit.fault_injection.s3_proxy import s3_fault_proxy
 from kit.harnesses.daemon_ops import alter, copy, expect_startup_refused, state_dir_of, until, wait_reason
-from kit.servers.daemon import Daemon
+from kit.servers.daemon import Daemon, run_tierd
 from kit.workloads import transaction_ledger as ledger
 from tierd.wire.errors import ErrorCode
 
@@ -140,7 +140,7 @@ def test_copy_releases_held_segments_and_pause_stops_acknowledgements(host, star
         until("consumers see the records", lambda: client.list_offsets("t", -1).offset == 3)
 
 
-def test_recovery_without_the_wal_keeps_the_settings_and_rejects_writes(host, start):
+def test_recovery_without_the_wal_keeps_the_settings_and_rejects_writes(host, start, tmp_path):
     old = start(host("old"))
     with connect(old) as client:
         client.create("t", tierd_acks_durability="bucket", max_message_bytes="1000")
@@ -150,11 +150,18 @@ def test_recovery_without_the_wal_keeps_the_settings_and_rejects_writes(host, st
     assert "remote.wal.interval.ms" in expect_startup_refused(old)
     assert "topic t:" in old.run_command("config", "check", "--remote", old.remote, *old.extra, expect=2).stderr
 
-    new = start(host("new", *RECOVER, interval_ms=0))
-    with connect(new) as client:
+    words = ("restore", "--remote", old.remote, "-c", str(tmp_path / "old.toml"), "--to", str(tmp_path / "restored"))
+    assert run_tierd(*words, env=old.env, timeout_s=120).returncode == 0
+    check_writes_need_another_setting(start(Daemon(tmp_path / "restored")))
+    check_writes_need_another_setting(start(host("new", *RECOVER, interval_ms=0)))
+
+
+def check_writes_need_another_setting(daemon):
+    with connect(daemon) as client:
+        assert client.list_offsets("t", -1, isolation_level=1).offset == 3
         assert client.produce("t", batch()).error_code == ErrorCode.POLICY_VIOLATION
-        assert "remote.wal.interval.ms" in str(new.status()["problems"])
-        alter(new, "t", tierd_acks_durability="disk")
+        assert "remote.wal.interval.ms" in str(daemon.status()["problems"])
+        alter(daemon, "t", tierd_acks_durability="disk")
         assert client.produce("t", batch(100)).error_code == ErrorCode.MESSAGE_TOO_LARGE
         assert client.produce("t", batch()).base_offset == 3
 

@@ -8,12 +8,17 @@ from tierd.broker.partitions.bucket_support import try_probe
 from tierd.broker.partitions.manager import PartitionManager
 from tierd.broker.partitions.registry import Registry
 from tierd.config.model import Settings
+from tierd.daemon.registry_state import last_epoch
 from tierd.remote.status.views import ClaimState
 
 
 def check_stored_topics(registry: Registry, settings: Settings) -> None:
-    """Raise StartRefused if the daemon's settings conflict with the durability of an existing topic."""
-    # Only a running daemon can change a topic, so one on an unsuitable server rejects writes instead.
+    """Raise StartRefused if the daemon's settings conflict with the durability of an existing topic.
+
+    Only a running daemon can change a topic. So one that is restored or lacks a suitable bucket rejects writes instead.
+    """
+    if settings.remote.url is None or last_epoch(registry) is None:
+        return
     defaults = replace(settings.topic_defaults, has_conditional_writes=True)
     for row in registry.topics():
         conflict = defaults.find_durability_conflict(defaults.resolve(row.name, row.config, adopted=row.adopted))

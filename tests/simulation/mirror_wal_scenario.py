@@ -51,13 +51,13 @@ class Scenario(mirror_scenario.Scenario):
         if is_damaged and not objects.damage_some(self.rng, copy):
             return
         restored = recoveries.restore_mirror(copy, self.ledger)
-        if restored.error is not None:
-            raise Violation(f"3: restore fails: {restored.error}")
+        if restored.error is not None or (restored.failures and not is_damaged):
+            raise Violation(f"3: restore fails: {restored.error or restored.failures}")
         kernel.count("wal: checked restore")
         for record, path in fetched.items():
             history = self.ledger.add_history(path.parent.name.rpartition("-")[0], record.topic_id)
             entry = self.ledger.entries[self.ledger.identify(history, record.value)]
-            is_reported = restored.has_failure or restored.missing.covers(history, entry.partition, entry.offset)
+            is_reported = restored.failures or restored.missing.covers(history, entry.partition, entry.offset)
             if not (entry.value in restored.offsets or self.ledger.is_removable(entry) or (is_damaged and is_reported)):
                 raise Violation(f"19: restore lacks {entry}, which the mirror had. It reports {restored.missing}")
 

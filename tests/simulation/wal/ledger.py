@@ -45,6 +45,8 @@ class WalLedger(Ledger):
             if not may_fail:
                 raise Violation(f"3: {recovery.name} fails: {recovery.error}")
             return
+        if recovery.failures and not is_damaged:
+            raise Violation(f"4: the WAL is intact, but {recovery.name} reports {recovery.failures}")
         kernel.count(f"wal: checked {recovery.name.split()[0]}")
         recovery.missing.update(self.gaps)
         self._check_found(recovery, removed)
@@ -81,11 +83,11 @@ class WalLedger(Ledger):
         for entry in transaction.entries:
             if self._is_lacking(recovery, entry) and not _is_reported(recovery, entry):
                 raise Violation(f"{has}, but not {entry} of the same transaction. It reports {recovery.missing}")
-        if offset < number and not (recovery.missing or recovery.has_failure):
+        if offset < number and not (recovery.missing or recovery.failures):
             raise Violation(f"{has}, whose transaction commits offset {number} of {group}, but that has {offset}")
 
 
 def _is_reported(recovery, entry):
     """A transactional record is also lost with its marker, which has a later offset."""
     ranges = (one for one in recovery.missing if one.is_in(entry.topic, entry.partition) and one.stop > entry.offset)
-    return recovery.has_failure or any(one.start <= entry.offset or entry.is_transactional for one in ranges)
+    return bool(recovery.failures) or any(one.start <= entry.offset or entry.is_transactional for one in ranges)

@@ -22,8 +22,8 @@ class Recovery:
     missing: Reports = field(default_factory=Reports)
     held_back: set = field(default_factory=set)
     """The partitions in which a replay has stopped at an open transaction."""
-    has_failure: bool = False
-    """Whether the command has failed because of the WAL, without naming offsets."""
+    failures: list = field(default_factory=list)
+    """Those that concern the WAL and name no offsets. They count only if the exit code shows them."""
     error: str | None = None
     """Set if the command has no result."""
 
@@ -97,7 +97,7 @@ def replay(bucket):
 def _add_wal_report(recovery, process, document):
     if (report := document.get("wal")) is None:
         return
-    recovery.has_failure = bool(report["failures"]) and process.exit_code != 0
+    recovery.failures = report["failures"] if process.exit_code != 0 else []
     for row in (row for row in report["partitions"] if row["unlogged"]):
         recovery.missing.add(row["topic"], row["partition"], *row["unlogged"], "unlogged")
 

@@ -77,3 +77,15 @@ async def test_erasure_of_an_earlier_release_is_applied_once(wal):
     wal.store.before = lambda operation, key: requests.append(operation)
     await wal.eraser.tick()
     assert not requests
+
+
+@with_wal(has_writer=False)
+async def test_overwritten_object_without_erased_records_keeps_its_versions(wal):
+    wal.write({wal.view.id: (5, 6)})
+    key = wal.key(1)
+    for data in (b"overwritten", wal.store.get(key)):
+        wal.store.keep(key, data, None)
+    await wal.run_for(GRACE_MS)
+    wal.catalog.erased.advance({wal.view.id: 5})
+    await wal.eraser.tick()
+    assert sum(not version.listed.marker for version in wal.store.history[key]) == 3

@@ -59,7 +59,7 @@ class WalObjects(ErasableObjects):
 
     def find_current(self, listed: Mapping[WalPosition, ObjectInfo]) -> list[WalPosition]:
         def has_erased(info: ObjectInfo) -> bool:
-            return self._has_erased(info.key, info.size, partial(self._bucket.store.get, info.key))
+            return self._has_erased(info.key, info.size, partial(self._bucket.store.get, info.key)) is not False
 
         with self._bucket.transfers.group() as group:
             verdicts = group.imap(has_erased, listed.values())
@@ -91,16 +91,19 @@ class WalObjects(ErasableObjects):
         return self._describe_retained(self._folder, lambda key: key < before_key)
 
     def _select_versions(self, newest_first: Sequence[ObjectVersion]) -> OldVersions | None:
+        """tierd writes a key once, so a readable version also speaks for those that another client has damaged."""
         reader = as_version_reader(self._bucket.store)
         assert reader is not None
         old = newest_first if newest_first[0].marker else newest_first[1:]
-        for version in old:
+        verdicts = set()
+        for version in (version for version in old if not version.marker):
             get = partial(reader.get, version.key, version_id=version.version_id)
-            if not version.marker and self._has_erased(version.key, version.size, get):
-                return select_all_versions(old)
-        return None
+            verdicts.add(self._has_erased(version.key, version.size, get))
+        is_unreadable = verdicts == {None}
+        return select_all_versions(old) if any(verdicts) or is_unreadable else None
 
-    def _has_erased(self, key: str, size_bytes: int, get: Callable[[int, int], bytes]) -> bool:
+    def _has_erased(self, key: str, size_bytes: int, get: Callable[[int, int], bytes]) -> bool | None:
+        """Return None if the object cannot be read."""
         if (position := self._parse_position(key)) is None:
             return False
         try:
@@ -108,9 +111,9 @@ class WalObjects(ErasableObjects):
         except AccessRefused as error:
             if not error.denied:
                 raise
-            return True
+            return None
         except (CorruptFile, NotFound, ObjectArchived, RequestRefused):
-            return True
+            return None
 
     def _parse_position(self, key: str) -> WalPosition | None:
         """Return None unless *key* is that of an object before the barrier."""

@@ -91,6 +91,16 @@ def _listen(acceptor, host, port):
     return host, port
 
 
+def refuse_connections_during_shutdown():
+    """Simulated listeners otherwise stay open, which matters only if a shutdown waits for the last cut of a WAL."""
+
+    def refuse(sock):
+        sock.close()
+        raise ConnectionRefusedError
+
+    Acceptor.close = lambda _: setattr(kernel.task.process, "accept", refuse)
+
+
 @cache
 def _main_code(package):
     name = f"{package}.__main__"

@@ -37,6 +37,7 @@ NEEDED_RULES = {
     "wal-flush": "wal_host_loses_power_after_a_cut",
     "wal-coverage": "wal_has_the_only_copy_when_the_host_is_lost",
     "wal-recovery": "wal_has_the_only_copy_when_the_host_is_lost",
+    "wal-void": "wal_object_with_a_transaction_arrives_after_a_takeover",
     "wal-unknown-end": "wal_ends_with_a_corrupt_object",
     "wal-commit": "wal_has_a_commit_when_it_is_acknowledged",
     "wal-before-segment": "wal_is_delayed_while_a_transaction_is_in_a_segment",

@@ -112,6 +112,20 @@ def wal_ends_with_a_corrupt_object(case):
     case.check_restore(is_damaged=True)
 
 
+def wal_owner_returns_with_a_transaction_that_was_not_logged(case):
+    """Its successor has reused the offsets in one of the partitions."""
+    case.bucket.unreachable.add("a")
+    case.clients.transact(case.a, "group", [_PLAIN, _OTHER])
+    kernel.sleep(1)
+    case.a.crash()
+    case.bucket.unreachable.clear()
+    case.replace(case.b)
+    case.clients.produce(case.b, _PLAIN)
+    case.await_cut(case.b)
+    case.bring_back(case.a)
+    case.check_restore()
+
+
 def wal_owner_returns_with_an_earlier_group_offset(case):
     case.clients.transact(case.a, "group", [_DURABLE])
     kernel.sleep(1)

@@ -80,11 +80,19 @@ class WalLedger(Ledger):
         has = f"20: {recovery.name} has {found[0] if found else f'offset {offset} of {group}'}"
         if not transaction.entries or not transaction.entries[0].may_be_committed:
             raise Violation(f"{has}, which was not committed")
+        if found and all(_is_in_kept_tail(recovery, entry) for entry in found):
+            return
         for entry in transaction.entries:
             if self._is_lacking(recovery, entry) and not _is_reported(recovery, entry):
                 raise Violation(f"{has}, but not {entry} of the same transaction. It reports {recovery.missing}")
         if offset < number and not (recovery.missing or recovery.failures):
             raise Violation(f"{has}, whose transaction commits offset {number} of {group}, but that has {offset}")
+
+
+def _is_in_kept_tail(recovery, entry):
+    """Whether a returning host reports that it has kept the record or its marker, while it has discarded other logs."""
+    tails = (one for one in recovery.unverified if one.kind == "kept tail")
+    return any(one.is_in(entry.topic, entry.partition) and one.stop > entry.offset for one in tails)
 
 
 def _is_reported(recovery, entry):

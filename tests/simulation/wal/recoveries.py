@@ -20,6 +20,7 @@ class Recovery:
     groups: dict = field(default_factory=dict)
     """The offset of each group. A group reads one partition."""
     missing: Reports = field(default_factory=Reports)
+    unverified: Reports = field(default_factory=Reports)
     held_back: set = field(default_factory=set)
     """The partitions in which a replay has stopped at an open transaction."""
     failures: list = field(default_factory=list)
@@ -95,6 +96,8 @@ def replay(bucket):
 
 
 def _add_wal_report(recovery, process, document):
+    for result in (document, *document["topics"]):
+        recovery.unverified.add_unverified(result.get("unverified", ()))
     if (report := document.get("wal")) is None:
         return
     recovery.failures = report["failures"] if process.exit_code != 0 else []
@@ -108,7 +111,8 @@ def consume(node, groups, input_place):
     counts = {row["topic"]: row["partition"] + 1 for row in status["partitions"] if row["topic"][0] != "_"}
     reading = readers.fetch(node, counts)
     recovery = Recovery(reading.reader, error="; ".join(reading.errors) or None)
-    for row in status["unverified"]:
+    recovery.unverified.add_unverified(status["unverified"])
+    for row in (row for row in status["unverified"] if row["reason"] == "wal end"):
         recovery.missing.add(row["topic"], row["partition"], row["start"], None, row["reason"])
     for (_, _, offset), value in reading.records.items():
         recovery.add(value, offset)

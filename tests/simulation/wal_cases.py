@@ -137,6 +137,8 @@ def wal_owner_returns_with_an_earlier_group_offset(case):
 
 
 def wal_is_restored_while_a_later_transaction_reaches_a_segment(case):
+    """The objects from before the first offset commit are deleted by then, and there is no group file yet."""
+
     def commit_during_listing(process, operation, key, _):
         if process.name.startswith("reader/") and "t-other" in key and not key.startswith("tierd/topics"):
             case.suspend_faults()

@@ -31,6 +31,8 @@ class OffsetChanges(CutListener):
         self._new: _Changes = {}
         self._unconfirmed: _Changes = {}
         self._cut_revision = self._confirmed_revision = 0
+        self._cut_has_log = self._has_base = False
+        """Nothing keeps the objects from before `__consumer_offsets` exists, so changes cannot build on them."""
         coordinator.on_offsets_changed = self._add
 
     def _add(self, shard: Shard, group: str, partitions: Iterable[tuple[str, int]]) -> None:
@@ -53,12 +55,13 @@ class OffsetChanges(CutListener):
         revision = self._cut_revision = coordinator.revision
         since: int | None = self._confirmed_revision
         commits, deleted = self._read_changes()
-        if is_full:
+        if is_full or not self._has_base:
             commits = snapshot_offsets(filter(None, map(coordinator.loaded, range(self._offsets.count() or 0))))
             if all(map(coordinator.loaded, self._unloadable or ())):
                 since = None
         is_change = bool(commits) or revision != self._confirmed_revision
         taken_ms, log_ends = coordinator.wall_ms(), self._list_log_ends()
+        self._cut_has_log = bool(log_ends)
 
         def encode() -> list[WalSection]:
             groups = to_group_offsets(commits)
@@ -82,3 +85,4 @@ class OffsetChanges(CutListener):
     def on_confirmed(self, logged_end: Callable[[PartitionId], int], position: WalPosition | None) -> None:
         self._unconfirmed = {}
         self._confirmed_revision = self._cut_revision
+        self._has_base |= self._cut_has_log and position is not None

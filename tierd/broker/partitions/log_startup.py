@@ -160,8 +160,7 @@ def resolve_log_start(partition: Partition, *, known: bool, deleted_to: int = 0)
     local_log, remote = partition.log, partition.remote
     start = max(deleted_to, 0 if remote is None else remote.log_start or 0)
     if not known:
-        oldest = None if remote is None else remote.start
-        start = max(start, local_log.local_start if oldest is None else min(oldest, local_log.local_start))
+        start = max(start, min([local_log.local_start, *_list_remote_starts(remote)]))
         if start < local_log.local_start and not partition.restored:
             log.warning(
                 "log start was lost, taken from the bucket", extra={"partition": str(partition), "start": start}
@@ -169,6 +168,14 @@ def resolve_log_start(partition: Partition, *, known: bool, deleted_to: int = 0)
     if start > local_log.log_start:
         local_log.move_log_start(start)
     local_log.start_known = True
+
+
+def _list_remote_starts(remote: RemotePartition | None) -> list[int]:
+    """Lost offsets before the first segment are part of the log. Starting after them would make them look deleted."""
+    if remote is None:
+        return []
+    starts = [start for start, _ in (*remote.never_uploaded, *remote.lost)]
+    return starts if remote.start is None else [remote.start, *starts]
 
 
 def check_tiering_not_disabled(partitions: Iterable[Partition], remotes: Mapping[PartitionId, RemotePartition]) -> None:

@@ -134,6 +134,8 @@ class LogSeed:
     leader_epochs: bytes
     needs_thaw: bool = False
     """Whether `snapshot` is empty only because the stored one is in an archive storage class."""
+    recent_headers: tuple[bytes, ...] = ()
+    """The headers of each producer's last batches, oldest first, if they were read."""
 
 
 @dataclass(slots=True)

@@ -6,6 +6,7 @@ from typing import Protocol
 
 from tierd.base.ids import TopicPartition
 from tierd.config.topic_settings import TopicSettings
+from tierd.storage.format.batch_header import parse_header
 from tierd.storage.format.checkpoint_files import parse_epochs
 from tierd.storage.format.file_names import Suffix, log_file
 from tierd.storage.format.snapshot_file import parse_snapshot
@@ -19,6 +20,7 @@ from tierd.storage.state.producer_snapshots import ProducerSnapshots
 from tierd.storage.state.producer_state import ProducerStateManager
 from tierd.storage.state.quarantine import Quarantine
 from tierd.storage.state.segment_inventory import write_inventory
+from tierd.storage.view import LogSeed
 
 _CREATED_WITH_SEGMENT = frozenset({Suffix.LOG, Suffix.INDEX, Suffix.TIME_INDEX})
 
@@ -40,6 +42,8 @@ def load_seed(seed: SeedFiles, lineage: LeaderEpochCache, now_ms: int) -> Produc
     and repeats this step.
     """
     producers = ProducerStateManager.from_entries(parse_snapshot(seed.snapshot, "snapshot in the bucket"), now_ms)
+    if isinstance(seed, LogSeed):
+        producers.recall(map(parse_header, seed.recent_headers))
     lineage.replace(parse_epochs(seed.leader_epochs, "leader epochs in the bucket"))
     lineage.save()
     return producers

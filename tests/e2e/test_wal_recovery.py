@@ -17,8 +17,12 @@ from kit.harnesses.cli import tierd
 from kit.harnesses.daemon_ops import until
 from kit.harnesses.kafka_metadata import commit
 from kit.servers.daemon import Daemon, run_tierd
+from tierd.archive.segments import recent_batches
+from tierd.archive.segments.producer_state import load_seed
 from tierd.archive.wal.group_offsets import read_wal_groups
+from tierd.archive.wal.plan import plan_conversion
 from tierd.archive.wal.tail import read_wal_tail
+from tierd.storage.format.batch_header import parse_header
 from tierd.wire.api_versions import ApiKey
 
 pytestmark = pytest.mark.e2e
@@ -313,3 +317,37 @@ def test_wal_that_has_disappeared_with_its_record_is_reported(site, capsys):
     assert any(path.stat().st_size for path in (site.root / "restored" / "t-0").glob("*.log"))
     assert unverified(site.start("new", *RECOVER)) == [(10, 11, "wal end")]
     assert tierd(capsys, "verify", "--remote", site.url).code == 0
+
+
+def test_successor_recognizes_every_batch_that_may_have_been_in_flight(site, monkeypatch):
+    def send(daemon, sequences):
+        batches = (batch(10, size=500, producer_id=77, producer_epoch=0, base_sequence=first) for first in sequences)
+        with connect(daemon) as client:
+            return [client.produce("t", one).base_offset for one in batches]
+
+    old = site.start("old", *WAL)
+    daemon_ops.create(old, "t", tierd_acks_durability="bucket")
+    send(old, [0, 10])
+    daemon_ops.copy(old, roll=True)
+    send(old, [20, 30, 40])
+    old.kill()
+    assert send(site.start("new", *WAL, *RECOVER), range(0, 60, 10)) == list(range(0, 60, 10))
+
+    monkeypatch.setattr(recent_batches, "TAIL_BYTES", 7_000)
+    (plan,) = plan_conversion(site.bucket).partitions.values()
+    segments = [row.remote for row in plan.stored.segments]
+    headers = recent_batches.read_recent_batches(site.bucket, segments, load_seed(site.bucket, segments).snapshot)
+    assert [parse_header(raw).base_sequence for raw in headers] == [30, 40]
+
+
+def test_loss_of_the_first_object_is_still_reported_after_a_second_recovery(site):
+    old = site.start_owner()
+    first, _, third, _ = (site.write(old) for _ in range(4))
+    old.kill()
+    first.unlink()
+    third.write_bytes(b"other")
+    site.start("second", *WAL, *RECOVER).stop()
+    new = site.start("third", *WAL, *RECOVER)
+    assert losses(new) == [(0, 10), (20, 30)]
+    new.run_command("gaps", "accept", "t-0", "--why", "test")
+    assert offsets(new) == [*range(10, 20), *range(30, 40)]

@@ -12,6 +12,7 @@ from tierd.archive.catalog.catalog import ARCHIVE_ID
 from tierd.archive.catalog.segment_lifecycle import CopyState
 from tierd.archive.catalog.topic_state import TopicState
 from tierd.archive.segments.producer_state import build_seed, load_seed
+from tierd.archive.segments.recent_batches import read_recent_batches
 from tierd.archive.wal.tail import WalTail
 from tierd.base.clock import format_utc
 from tierd.base.errors import ArchiveNotFound, CorruptFile, RemoteUnavailable
@@ -452,10 +453,22 @@ class OwnTierer(BaseTierer):
         """Return the producer snapshot and leader epochs at the remote end offset. Raises RemoteUnavailable."""
         segments = [row.remote for row in self.context.catalog.segments(part, CopyState.COPY_FINISHED)]
         try:
-            return await self.context.blocking(lambda: load_seed(self.context.bucket, segments))
+            seed = await self.context.blocking(lambda: load_seed(self.context.bucket, segments))
         except ObjectArchived as error:
             log.error("cannot restore the producer state; existing producers are treated as new ones: %s", error)
             return replace(build_seed((), segments), needs_thaw=True)
+        if not self._waits_for_bucket(part.topic_id):
+            return seed
+        read = partial(read_recent_batches, self.context.bucket, segments, seed.snapshot)
+        return replace(seed, recent_headers=await self.context.blocking(read))
+
+    def _waits_for_bucket(self, topic_id: Uuid) -> bool:
+        """A recovered partition has no view yet, and the other settings in its topic file may be invalid."""
+        topic, _ = self.context.catalog.topic(topic_id) or (None, False)
+        if topic is None:
+            return False
+        default = self.context.options.topics.resolve(topic.topic).tierd_acks_durability
+        return topic.config.get("tierd.acks.durability", default) == "bucket"
 
     def _backup_failures(self) -> Iterator[Failure]:
         for files in self._backup_writers.values():

@@ -13,6 +13,8 @@ from tierd.remote.status.gap_holders import describe_holders
 from tierd.remote.status.views import RemotePartition
 from tierd.status.problems import Problem, ProblemKind
 
+LOGGED_GAP_REMEDY = "restart tierd to recover them from the write-ahead log"
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StoredOffsets:
@@ -25,6 +27,8 @@ class StoredOffsets:
     """The offsets that are missing from the local log."""
     unresolved: Sequence[Span] = ()
     """Those of `gaps` that have not been compared with the bucket yet."""
+    logged: Sequence[Span] = ()
+    """Those of `unresolved` with offsets that only the write-ahead log has."""
     undecided: Sequence[Span] = ()
     """Each range is from the first offset of a transaction to the gap in which its outcome was lost."""
     accepted_locally: Sequence[Span] = ()
@@ -89,6 +93,8 @@ def _describe_unresolved(start: int, stop: int, stored: StoredOffsets) -> str:
 
     Consumers of that range may wait for a long time.
     """
+    if (start, stop) in stored.logged:
+        return f"the disk has lost offsets {start} to {stop - 1}, and reads and uploads wait there; {LOGGED_GAP_REMEDY}"
     begin = stored.local_start
     remote = stored.remote
     is_uploaded = remote is not None and start < (remote.copied_to or 0)

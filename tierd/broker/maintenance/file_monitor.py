@@ -9,7 +9,7 @@ from contextlib import suppress
 from tierd.base.errors import TierdError
 from tierd.broker.common.ports import RemoteTier
 from tierd.broker.common.tasks import iter_yielding
-from tierd.broker.partitions.gap_resolver import list_refetchable_gaps
+from tierd.broker.partitions.gap_resolver import list_deferred_gaps
 from tierd.broker.partitions.manager import PartitionManager
 from tierd.broker.partitions.partition import Partition
 from tierd.storage.logdir.log_directory import LogDirectory
@@ -59,7 +59,7 @@ class FileMonitor:
         with suppress(TimeoutError):
             async with asyncio.timeout(CHECK_INTERVAL_S):
                 for partition in partitions:
-                    while partition.log.found_gaps != list_refetchable_gaps(partition):
+                    while partition.log.found_gaps != list_deferred_gaps(partition):
                         await partition.changed()
 
     async def _check_directory(self, directory: LogDirectory) -> None:

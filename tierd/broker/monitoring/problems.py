@@ -4,6 +4,7 @@ from collections.abc import Iterator
 
 from tierd.base.ids import TopicPartition
 from tierd.broker.common.tasks import iter_yielding
+from tierd.broker.partitions.gap_resolver import list_logged_gaps
 from tierd.broker.partitions.manager import PartitionManager
 from tierd.broker.partitions.partition import Partition
 from tierd.status.problems import Problem, ProblemKind
@@ -59,6 +60,7 @@ def collect_stored_offsets(partition: Partition, *, is_mirrored: bool = False) -
         local_start=local_log.local_start,
         gaps=local_log.gaps,
         unresolved=local_log.found_gaps,
+        logged=list_logged_gaps(partition),
         undecided=local_log.undecided_ranges,
         accepted_locally=[(gap.start, gap.stop) for gap in local_log.accepted_gaps],
         is_mirrored=is_mirrored,

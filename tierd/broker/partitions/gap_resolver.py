@@ -3,6 +3,9 @@
 They can if a LIST shows intact remote copies of the gap and of all local segments below it. The local start offset then
 moves past the gap, and those segments are deleted. Reads of a gap wait until it is resolved. In a
 mirrored log, a gap after the uploaded offsets is left to the fetcher, which asks the source.
+
+A gap whose last copy is in the write-ahead log stays unresolved, so that neither an upload nor logging the partition
+again passes it. The next startup uploads those records as segments, and then resolves it.
 """
 
 import asyncio
@@ -10,9 +13,11 @@ import logging
 from collections.abc import Sequence
 
 from tierd.base.errors import CorruptFile, DiskFull, RemoteUnavailable
+from tierd.base.offset_ranges import intersect, uncovered
 from tierd.broker.common.ports import RemoteTier
 from tierd.broker.common.tasks import BackgroundTasks
 from tierd.broker.partitions.partition import Partition
+from tierd.status.stored_problems import LOGGED_GAP_REMEDY
 from tierd.storage.log.lost_aborts import needs_remote_snapshot, restore_lost_aborts
 from tierd.storage.state.fetched_outcomes import is_mirrored
 from tierd.storage.state.offset_gaps import Gap
@@ -22,13 +27,30 @@ log = logging.getLogger(__name__)
 RETRY_DELAY_S = 5.0
 
 
+def list_logged_gaps(partition: Partition) -> tuple[Gap, ...]:
+    """Return the unresolved gaps with offsets that only the write-ahead log has."""
+    local_log = partition.log
+    if not local_log.found_gaps or not partition.tiered:
+        return ()
+    start, stop = max(partition.copied_to or 0, local_log.log_start), partition.logged_end
+    if is_mirrored(local_log.directory):
+        stop = min(stop, partition.source_start)
+    return tuple(gap for gap in local_log.found_gaps if max(gap[0], start) < min(gap[1], stop))
+
+
+def list_deferred_gaps(partition: Partition) -> tuple[Gap, ...]:
+    """Return the unresolved gaps that are left to a mirror's fetcher or to the next startup."""
+    return tuple(sorted((*list_logged_gaps(partition), *list_refetchable_gaps(partition))))
+
+
 def list_refetchable_gaps(partition: Partition) -> tuple[Gap, ...]:
-    """Return the unresolved gaps of a mirrored log that start at or after the end of the uploaded offsets."""
+    """Return the unresolved gaps of a mirrored log after the uploaded offsets, except for the logged ones."""
     local_log = partition.log
     if not local_log.found_gaps or not is_mirrored(local_log.directory):
         return ()
     floor = max(partition.copied_to or 0, local_log.local_start)
-    return tuple(gap for gap in local_log.found_gaps if gap[0] >= floor)
+    logged = list_logged_gaps(partition)
+    return tuple(gap for gap in local_log.found_gaps if gap[0] >= floor and gap not in logged)
 
 
 def awaits_remote_snapshot(partition: Partition) -> bool:
@@ -46,6 +68,7 @@ class GapResolver:
         self._task: asyncio.Task[None] | None = None
         self._remote_ends: dict[Gap, int] = {}
         """The remote end offset when each gap was first seen. A truncated segment may be uploaded later."""
+        self._reported_gaps: tuple[Gap, ...] = ()
 
     async def resolve(self) -> bool:
         """Resolve the pending gaps. Return False if some need another attempt. Raise DiskFull or OSError."""
@@ -59,10 +82,9 @@ class GapResolver:
             candidates.remove(gap)
         if not candidates:
             return self._is_done
-        assert self._tier is not None
         stop = candidates[-1][1]
         try:
-            intact = await self._tier.verify_remote_range(partition.id, local_log.local_start, stop)
+            intact = await self._is_uploaded_below(stop)
         except (RemoteUnavailable, CorruptFile) as error:
             log.warning("cannot check the bucket for a gap", extra={"partition": str(partition), "why": str(error)})
             return False
@@ -72,6 +94,17 @@ class GapResolver:
             fields = {"partition": str(partition), "start": local_log.local_start, "stop": stop}
             log.error("lost offsets stay unresolved until the bucket has an intact copy of the range", extra=fields)
         return self._is_done  # More gaps may have been found during the LIST.
+
+    async def _is_uploaded_below(self, stop: int) -> bool:
+        """Offsets that both the log and the head record as lost need no copy. A recovered WAL has no segment there."""
+        partition, local_log = self._partition, self._partition.log
+        assert self._tier is not None
+        recorded = () if partition.remote is None else partition.remote.never_uploaded
+        lost = [span for gap in local_log.gaps for span in intersect(recorded, *gap)]
+        for span in uncovered(lost, local_log.local_start, stop):
+            if not await self._tier.verify_remote_range(partition.id, *span):
+                return False
+        return True
 
     async def _restore_aborts(self) -> bool:
         """Return False while the gaps must wait for the bucket's producer snapshot."""
@@ -101,8 +134,8 @@ class GapResolver:
         return covered and not any(start < gap[1] and gap[0] < stop for start, stop in remote.lost)
 
     def _lose(self, gaps: Sequence[Gap]) -> None:
-        refetchable = list_refetchable_gaps(self._partition)
-        self._decide([gap for gap in gaps if gap not in refetchable], 0, 0)
+        deferred = list_deferred_gaps(self._partition)
+        self._decide([gap for gap in gaps if gap not in deferred], 0, 0)
 
     def _decide(self, gaps: Sequence[Gap], start: int, stop: int) -> None:
         if not gaps:
@@ -145,6 +178,16 @@ class GapResolver:
                     break
             except (DiskFull, OSError) as error:
                 log.error("cannot resolve lost offsets", extra={"partition": str(partition), "why": str(error)})
+            self._report_logged_gaps()
             await asyncio.sleep(RETRY_DELAY_S)
         partition.notify_tierer(self._tier)
         partition.wake()
+
+    def _report_logged_gaps(self) -> None:
+        partition = self._partition
+        gaps = list_logged_gaps(partition)
+        if gaps and gaps != self._reported_gaps:
+            self._reported_gaps = gaps
+            fields = {"partition": str(partition), "gaps": gaps}
+            log.error("the disk has lost offsets; %s", LOGGED_GAP_REMEDY, extra=fields)
+            partition.notify_tierer(self._tier)

@@ -39,11 +39,13 @@ class Partition:
         "internal",
         "load_errors",
         "log",
+        "logged_end",
         "name",
         "offline",
         "remote",
         "restored",
         "rewinds",
+        "source_start",
         "unanswered_reads",
         "unpublished_start",
         "unreadable",
@@ -82,6 +84,10 @@ class Partition:
         """An erasure is about to delete the closed segments. As during compaction, no upload may start."""
         self.rewinds = 0
         """How often a mirror has shortened the log to fetch lost offsets again."""
+        self.source_start = 0
+        """The log start offset of a mirror's source, as of the last attempt to fetch lost offsets again."""
+        self.logged_end = 0
+        """The write-ahead log may have the offsets below this. It is 0 during startup, which has recovered them."""
         self.changes: dict[Partition, None] | None = None
         """With a write-ahead log, the partitions that have changed since its last cut. Each adds itself."""
         self._reported: PartitionView | None = None

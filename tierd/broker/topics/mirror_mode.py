@@ -8,7 +8,7 @@ from tierd.base.errors import DiskFull, RemoteUnavailable
 from tierd.base.ids import Uuid
 from tierd.base.offset_ranges import Span, covers
 from tierd.broker.common.ports import RemoteTier, is_fenced
-from tierd.broker.partitions.gap_resolver import awaits_remote_snapshot, list_refetchable_gaps
+from tierd.broker.partitions.gap_resolver import awaits_remote_snapshot, list_logged_gaps, list_refetchable_gaps
 from tierd.broker.partitions.manager import PartitionManager, Topic
 from tierd.broker.partitions.partition import Partition
 from tierd.broker.partitions.repair_log import DELETED_TOPIC, ReportedLoss
@@ -86,10 +86,14 @@ class MirroredLogs:
 
     async def refetch(self, partition: Partition, source_start: int) -> bool:
         """End the log before the first offsets that the disk has lost or corrupted and the source still has, and return
-        whether it did. Earlier gaps are lost. The caller has checked that the source continues the log.
+        whether it did. Earlier gaps are lost, unless the write-ahead log has them. The caller has checked that the
+        source continues the log.
 
         Raise TierdError or OSError.
         """
+        partition.source_start = source_start
+        if list_logged_gaps(partition) and partition.log.on_loss is not None:
+            partition.log.on_loss()
         if (offset := self._find_refetch_start(partition, source_start)) is None:
             self._give_up_gaps(partition)
             return False

@@ -1,9 +1,11 @@
 """How far the WAL has one partition, and which of its batches come next. Event loop thread only."""
 
+from collections.abc import Container
 from dataclasses import dataclass
 from typing import NamedTuple
 
 from tierd.base.offset_ranges import Span
+from tierd.broker.partitions.gap_resolver import list_logged_gaps
 from tierd.broker.partitions.partition import Partition
 from tierd.remote.wal.cut import LocalRange, LoggedEnd, PartitionUpdate
 from tierd.storage.log.file_ranges import UNLIMITED_BYTES, LogMark, SegmentRange, locate_ranges, mark_end
@@ -38,6 +40,9 @@ class Cursor:
     _mark: LogMark | None = None
     """The log's end at the last `_locate_appended`."""
 
+    def __post_init__(self) -> None:
+        self.partition.logged_end = self.logged_end
+
     @classmethod
     def open(cls, partition: Partition, stored: LoggedEnd | None, sequence: int) -> "Cursor":
         """Continue after *stored* if the local log has the same history, and otherwise after the uploaded end."""
@@ -69,7 +74,8 @@ class Cursor:
     def find_new_span(self) -> Span:
         """Return the offsets that are not logged yet, and can be now."""
         log = self.partition.log
-        return self._narrow(self.logged_end, 0 if log.settings.remote_log_copy_disable else log.log_end)
+        stop = 0 if log.settings.remote_log_copy_disable else log.log_end
+        return self._narrow(self.logged_end, stop, passed=list_logged_gaps(self.partition))
 
     def find_repeated_span(self) -> Span:
         """Return the offsets that can be logged again now."""
@@ -112,13 +118,14 @@ class Cursor:
     def advance(self, step: Step) -> None:
         """Apply a step that is in the bucket."""
         self.logged_end, self.repetition = step.update.logged_end, step.repetition
+        self.partition.logged_end = self.logged_end
 
-    def _narrow(self, start: int, stop: int) -> Span:
-        """Skip what segments have, and end before a gap that the bucket or a mirror's source may still fill."""
+    def _narrow(self, start: int, stop: int, passed: Container[Span] = ()) -> Span:
+        """Skip what segments have, and end before a gap that may still be filled, unless it is to be *passed*."""
         log = self.partition.log
         start, stop = max(start, self.uploaded_end), min(stop, log.log_end)
         for gap_start, gap_stop in log.found_gaps:
-            if start < gap_stop:
+            if start < gap_stop and (gap_start, gap_stop) not in passed:
                 stop = min(stop, gap_start)
         return start, max(start, stop)
 
@@ -133,7 +140,11 @@ class Cursor:
         return SegmentRange(after.segment, before.position, after.position - before.position, *span)
 
     def _locate(self, span: Span, max_bytes: int) -> tuple[list[SegmentRange], int]:
-        return locate_ranges(self.partition.log, *span, max_bytes) if max_bytes else ([], span[0])
+        """Select nothing if the search itself finds a gap, which would be logged as offsets without records."""
+        log = self.partition.log
+        gaps = log.gaps
+        found = locate_ranges(log, *span, max_bytes) if max_bytes else None
+        return ([], span[0]) if found is None or log.gaps != gaps else found
 
 
 def _describe_range(found: SegmentRange) -> LocalRange:

@@ -66,6 +66,9 @@ class WalCutter:
 
     async def run(self) -> None:
         """Run until cancelled."""
+        for partition in self._partitions if self._cursors is None else ():
+            if partition.id not in self._partitions.waiting:
+                partition.logged_end = partition.log.log_end  # an upper bound until its cursor opens
         while True:
             await self._attempt_cut(needs_record=False)
             if self._failures:

@@ -8,15 +8,18 @@ from dataclasses import asdict
 
 from tierd.base.errors import UsageError
 from tierd.base.offset_ranges import uncovered
+from tierd.broker.partitions.gap_resolver import list_logged_gaps
 from tierd.broker.partitions.partition import Partition
 from tierd.daemon.commands.context import CommandContext
 from tierd.daemon.commands.reported_losses import accept_reported_losses, list_reported_losses
+from tierd.status.stored_problems import LOGGED_GAP_REMEDY
 from tierd.storage.state.offset_gaps import AcceptedGap
 from tierd.tierer import messages as m
 from tierd.tiering.model.gap_rows import GapRow, MissingRange, select_ranges, unaccepted_row
 from tierd.web.control_socket import Progress, Request, Response
 
 _LOST = "the disk lost these offsets, and the partition is not archived"
+_LOGGED = f"the disk lost these offsets; {LOGGED_GAP_REMEDY}"
 
 
 async def list_gaps(context: CommandContext, request: Request, progress: Progress) -> Response:
@@ -33,7 +36,24 @@ async def _list_all(context: CommandContext) -> list[GapRow]:
                 unaccepted_row(partition.name.topic, partition.name.partition, lost)
                 for lost in _list_unaccepted(partition)
             )
-    return _add_reported(rows, list_reported_losses(context.broker.partitions))
+    return _add_reported(rows + _list_logged(context), list_reported_losses(context.broker.partitions))
+
+
+def _list_logged(context: CommandContext) -> list[GapRow]:
+    return [
+        unaccepted_row(partition.name.topic, partition.name.partition, MissingRange(*gap, _LOGGED))
+        for partition in context.broker.partitions
+        for gap in list_logged_gaps(partition)
+    ]
+
+
+def _refuse_logged(context: CommandContext, request: Request) -> None:
+    """Raise UsageError if the request includes offsets that the write-ahead log still has."""
+    for gap in _list_logged(context):
+        is_named = gap.topic == request["topic"] and request["partition"] in (None, gap.partition)
+        if is_named and (request["start"] or 0) < gap.stop and gap.start < (request["stop"] or gap.stop):
+            where = f"{gap.topic}-{gap.partition}: offsets {gap.start} to {gap.stop - 1}"
+            raise UsageError(f"{where} cannot be accepted as lost; {LOGGED_GAP_REMEDY}")
 
 
 async def accept_gap(context: CommandContext, request: Request, progress: Progress) -> Response:
@@ -45,6 +65,7 @@ async def accept_gap(context: CommandContext, request: Request, progress: Progre
         return _gap_rows(await _accept_topic(context, request))
     if await _names_only_a_topic(context, request):
         return _gap_rows(await _accept_topic(context, {**request, "topic": request["name"], "partition": None}))
+    _refuse_logged(context, request)
     reported = await accept_reported_losses(context.broker.partitions, request)
     try:
         return _gap_rows(_add_reported(list(await _accept_missing(context, request)), reported))
@@ -67,8 +88,9 @@ async def _names_only_a_topic(context: CommandContext, request: Request) -> bool
 
 
 async def _accept_topic(context: CommandContext, request: Request) -> list[GapRow]:
-    """The bucket comes first, because only the tierer may refuse a gap."""
+    """The bucket comes first, because the tierer may still refuse a gap."""
     await context.broker.file_monitor.check_all()
+    _refuse_logged(context, request)
     name, partitions = request["topic"], context.broker.partitions
     rows = [] if context.tierer is None else list(await _accept_in_bucket(context, request))
     for partition in partitions:

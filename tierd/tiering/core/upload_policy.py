@@ -173,9 +173,9 @@ def _wait_for_expiry(segment: SegmentView, inputs: UploadInputs) -> Waiting | No
 
 
 def _wait_for_gap(view: PartitionView, segment: SegmentView, uploaded_to: int) -> Waiting | None:
-    """Return a reason to wait if the upload would pass lost offsets that a mirror may still fetch again."""
+    """Return a reason to wait if the upload would pass lost offsets that a mirror's source or the WAL may have."""
     for start, stop in view.unresolved:
-        if uploaded_to <= start < segment.next_base:
+        if uploaded_to < stop and start < segment.next_base:
             return Waiting(
                 WaitReason.LOST, f"the disk has lost offsets {start} to {stop - 1}; looking for another copy"
             )

@@ -141,13 +141,32 @@ def test_missing_segment_is_taken_from_the_wal(tmp_path):
 def test_encrypted_wal_needs_its_key_and_stays_encrypted(tmp_path):
     ring = KeyRing({"k": rsa.generate_private_key(65537, 2048)}, "k")
     site = Site(tmp_path, ring)
-    site.ring = NO_KEYS
-    with pytest.raises(RemoteUnavailable, match="cannot recover the write-ahead log"):
-        site.recover()
+    site.wal.write_object()  # without records
+    for unusable in (NO_KEYS, KeyRing({"k": rsa.generate_private_key(65537, 2048)})):
+        site.ring = unusable
+        with pytest.raises(StartRefused, match=r"cannot recover the write-ahead log.*key 'k'"):
+            site.recover()
+        assert claims.read_newest_claim(site.store, KEYS).epoch == site.wal.epoch
     site.ring = ring
     site.recover()
     (entry,) = read_head(site.store, KEYS, "t", site.log.part.topic_id, 0).head.entries
     assert (entry.next_base, entry.key_id) == (6, "k")
+
+
+def test_objects_with_only_deleted_records_need_no_key(tmp_path):
+    site = Site(tmp_path, KeyRing({"k": rsa.generate_private_key(65537, 2048)}, "k"))
+    site.ring, site.wal._secret = NO_KEYS, (None, None)
+    site.wal.claim(writes_wal=True)
+    site.log.log_start = site.log.end
+    site.write()
+    assert site.recover().remotes[site.log.part].copied_to == 8
+
+
+def test_lost_range_warns_of_partial_transactions(tmp_path, caplog):
+    site = Site(tmp_path)
+    site.store.delete([site.objects[1]])
+    site.recover()
+    assert "transactions may be incomplete" in caplog.text
 
 
 def test_owner_that_writes_only_the_wal_is_not_idle(tmp_path):

@@ -7,6 +7,7 @@ from pathlib import Path
 from tierd.archive.wal.plan import PartitionPlan, WalPlan
 from tierd.base.ids import PartitionId
 from tierd.base.offset_ranges import Span
+from tierd.base.text import counted
 from tierd.remote.metadata.head_pages import HeadEntry
 from tierd.remote.segment.index_bundle import IndexFiles, IndexLayout, split_indexes
 
@@ -52,3 +53,12 @@ class WalConversion:
     """All partitions of the plan."""
     damage: Sequence[str] = ()
     """Messages about missing or corrupt objects. They explain a loss or an unknown end, but do not imply one."""
+
+    def describe_loss(self) -> str | None:
+        """Return what lost offsets mean for the other partitions, or None if none are lost."""
+        if not (count := sum(bool(item.lost) for item in self.partitions.values())):
+            return None
+        return (
+            f"transactions may be incomplete: the write-ahead log has lost offsets of {counted(count, 'partition')}, "
+            "and the other records and the group offsets of their transactions may be recovered without them"
+        )

@@ -48,14 +48,26 @@ def read_intact_claim(bucket: Bucket, epoch: int) -> OwnerClaim | None:
 
 
 def has_wal(bucket: Bucket) -> bool:
-    """Return whether the bucket has a WAL or should have one. Only warn if a policy denies access."""
-    try:
-        return has_wal_keys(bucket) or expects_wal(read_last_run(bucket))
-    except AccessRefused as error:
-        if not error.denied:
-            raise
-        log.warning("cannot tell whether the bucket has newer records in a write-ahead log: %s", error)
-        return False
+    """Return whether the bucket has a WAL or should have one.
+
+    If a policy denies access, and nothing that is readable names a WAL, only warn.
+    """
+    denial = None
+    for check in (has_wal_keys, _is_wal_claimed):
+        try:
+            if check(bucket):
+                return True
+        except AccessRefused as error:
+            if not error.denied:
+                raise
+            denial = error
+    if denial is not None:
+        log.warning("cannot tell whether the bucket has newer records in a write-ahead log: %s", denial)
+    return False
+
+
+def _is_wal_claimed(bucket: Bucket) -> bool:
+    return expects_wal(read_last_run(bucket))
 
 
 def read_logged_ends(bucket: Bucket, claims: Sequence[OwnerClaim]) -> dict[PartitionId, int]:

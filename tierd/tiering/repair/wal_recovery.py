@@ -120,6 +120,8 @@ class WalRecovery:
             shutil.rmtree(directory, ignore_errors=True)
         for message in result.damage:
             log.error("the write-ahead log is damaged: %s", message)
+        if (loss := result.describe_loss()) is not None:
+            log.error("%s", loss)
 
     def _on_progress(self, done_bytes: int, total_bytes: int) -> None:
         if self._context.stopping:

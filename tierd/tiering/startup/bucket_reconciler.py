@@ -215,6 +215,10 @@ class BucketReconciler:
         wal = check_wal(self.catalog, request, tail, claims, topics=topics, retired=self._retired, damaged=damaged)
         if _is_resumed(request) or self._is_wal_recovered(claims):
             wal = replace(wal, lacking={}, unverified=())
+        if wal.lacking and not is_own_fence(newest, request):
+            from tierd.tiering.startup.wal_key_check import require_wal_keys  # few starts need the WAL's readers
+
+            require_wal_keys(self.bucket, wal, claims)
         logged_groups = self._describe_wal_groups(tail, claims, groups)
         bucket = BucketWitness(
             topics=topics,

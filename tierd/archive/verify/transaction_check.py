@@ -31,7 +31,7 @@ from tierd.remote.store_factory import Bucket
 from tierd.storage.format.snapshot_file import HEAD_BYTES
 
 _UNINDEXED = "no transaction index lists it, so readers take its records as committed; run `tierd verify --deep --heal`"
-UNKNOWN = "Kafka's cleaner may have removed its marker before that was archived"
+UNKNOWN = "its marker is lost, or Kafka's cleaner has removed it before it was archived"
 _IN_GAP = "its marker may be in the missing offsets that follow"
 
 

@@ -20,7 +20,7 @@ from tierd.tiering.download.segment_rewrite import replace_batches
 
 REMOVED_RECORDS = "tierd-removed-records"
 """Has an index entry for each removed batch. A resumed restore needs them, and reports them again."""
-UNKNOWN_OUTCOME = "their transaction may have been aborted, and compaction may have removed its marker"
+UNKNOWN_OUTCOME = "their transaction may have been aborted, and its marker is lost or was removed by compaction"
 
 
 def remove_markerless(disk: Disk, folder: Path, prefixes: Sequence[SegmentPrefix]) -> list[SegmentPrefix]:

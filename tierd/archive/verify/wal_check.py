@@ -133,7 +133,7 @@ class WalCheck:
             return self._is_deep(found.position) and (found.position >= plan.first or wanted.is_needed(found))
 
         admitted = dict(self._admit(remaining))
-        with closing(read_objects(self.bucket, admitted, reads_data, expects_data=self.checkpoint.deep)) as objects:
+        with closing(read_objects(self.bucket, admitted, reads_data, self._count_front_bytes)) as objects:
             for found, chunks in objects:
                 for key, limit in wanted.advance_to(found.position).items():
                     coverage[key].limit = limit
@@ -153,12 +153,15 @@ class WalCheck:
     def _admit(self, objects: Mapping[WalPosition, ObjectInfo]) -> Iterator[tuple[WalPosition, ObjectInfo]]:
         total = Cost()
         for number, (position, info) in enumerate(objects.items()):
-            front_bytes = count_front_bytes(info, expects_data=self.checkpoint.deep)
+            front_bytes = self._count_front_bytes(info)
             rest_bytes = info.size - front_bytes if self._is_deep(position) else 0
             total = total.plus(Cost(1 + math.ceil(rest_bytes / PIECE_BYTES), front_bytes + rest_bytes))
             if number and not self.allows(total):
                 return
             yield position, info
+
+    def _count_front_bytes(self, info: ObjectInfo) -> int:
+        return count_front_bytes(info, expects_data=self.checkpoint.deep)
 
     def _is_deep(self, position: WalPosition) -> bool:
         sample_id = Uuid(hashlib.sha256(str(position).encode()).digest()[:16])

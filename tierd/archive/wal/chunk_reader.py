@@ -35,7 +35,7 @@ class ChunkReader:
     def _count(self) -> int:
         return -(-self.preamble.header.data_bytes // CHUNK_BYTES)
 
-    def read(self, pieces: Iterator[bytes]) -> Iterator[Chunk]:
+    def read(self, pieces: Iterator[Bytes]) -> Iterator[Chunk]:
         """Yield every chunk, given the bytes after the preamble. From an invalid chunk on, download them again."""
         stream, at = _PieceStream(pieces), self.preamble.size_bytes
         for number in range(self._count):
@@ -105,7 +105,7 @@ class ChunkReader:
 
 
 class _PieceStream:
-    def __init__(self, pieces: Iterator[bytes]) -> None:
+    def __init__(self, pieces: Iterator[Bytes]) -> None:
         self._pieces = pieces
         self._rest = memoryview(b"")
 

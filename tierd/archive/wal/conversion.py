@@ -6,12 +6,13 @@
 
 from collections.abc import Callable, Generator, Iterator, Mapping
 from contextlib import closing
+from functools import partial
 from pathlib import Path
 
 from tierd.archive.wal.chunk_reader import Chunk
 from tierd.archive.wal.converted import ConvertedPartition, ConvertedSegment, WalConversion
 from tierd.archive.wal.damage import ObjectDamage, find_missing_last, find_object_damage
-from tierd.archive.wal.downloads import WalObject, read_objects
+from tierd.archive.wal.downloads import PIECE_BYTES, WalObject, count_front_bytes, read_objects
 from tierd.archive.wal.plan import WalPlan, confirm_losses
 from tierd.archive.wal.range_filter import RangeFilter
 from tierd.archive.wal.range_splitter import RangeSink, RangeSplitter
@@ -20,6 +21,7 @@ from tierd.archive.wal.spool import PartitionSpool
 from tierd.base.disk import Disk
 from tierd.base.errors import DiskFull
 from tierd.config.topic_settings import KIB, MIB
+from tierd.remote.store import ObjectInfo
 from tierd.remote.store_factory import Bucket
 
 SEGMENT_BYTES = 64 * MIB
@@ -92,11 +94,12 @@ class _Download:
         self._sinks: dict[bytes, RangeSink] = {}
         self._total_bytes = sum(info.size for info in self._objects.values())
         self._done_bytes = self._unflushed_bytes = 0
+        self._was_needed = True
 
     def run(self, bucket: Bucket, plan: WalPlan) -> list[str]:
         """Return the messages about damage."""
         damage = []
-        with closing(read_objects(bucket, self._objects, self._wanted.is_needed)) as objects:
+        with closing(read_objects(bucket, self._objects, self._check_needed, self._count_first_bytes)) as objects:
             for found, chunks in objects:
                 damage += find_object_damage(bucket.keys, plan, found)
                 if chunks is not None:
@@ -107,6 +110,16 @@ class _Download:
 
     def report_progress(self) -> None:
         self._on_progress(self._done_bytes, self._total_bytes)
+
+    def _check_needed(self, found: WalObject) -> bool:
+        self._was_needed = self._wanted.is_needed(found)
+        return self._was_needed
+
+    def _count_first_bytes(self, info: ObjectInfo) -> int:
+        """While the objects turn out to be needed, their preambles are not worth requests of their own."""
+        if self._was_needed and info.size <= PIECE_BYTES:
+            return info.size
+        return count_front_bytes(info, expects_data=True)
 
     def _split(self, found: WalObject, chunks: Iterator[Chunk]) -> list[ObjectDamage]:
         for key, limit in self._wanted.advance_to(found.position).items():
@@ -135,7 +148,8 @@ def _check_free_space(
     if overhead_bytes + _HIGH_COMPRESSION_RATIO * sum(info.size for info in objects.values()) <= free_bytes:
         return
     sizes = dict.fromkeys(wanted.partitions, 0)
-    with closing(read_objects(bucket, objects, lambda _: False, expects_data=False)) as preambles:
+    count_bytes = partial(count_front_bytes, expects_data=False)
+    with closing(read_objects(bucket, objects, lambda _: False, count_bytes)) as preambles:
         for found, _ in preambles:
             for key, size_bytes in wanted.iterate_needed(found):
                 sizes[key] += size_bytes

@@ -23,7 +23,7 @@ from tierd.remote.metadata.corrupt_read_retry import retry_if_corrupt
 from tierd.remote.metadata.json_document import NewerFormat
 from tierd.remote.object_keys import WalPosition
 from tierd.remote.segment.manifest import ManifestEncryption
-from tierd.remote.segment.transform import SegmentCipher
+from tierd.remote.segment.transform import Bytes, SegmentCipher
 from tierd.remote.store import ObjectInfo
 from tierd.remote.store_factory import Bucket
 from tierd.remote.transfer.memory import Reservation
@@ -37,11 +37,10 @@ Item = TypeVar("Item")
 Result = TypeVar("Result")
 
 _FRONT_BYTES = 128 * KIB
-PIECE_BYTES = 2 * MIB
+PIECE_BYTES = 4 * MIB
 _SMALL_OBJECT_BYTES = 512 * KIB
-_FRONTS_WINDOW_BYTES = 16 * MIB
-_PIECES_WINDOW_BYTES = 32 * MIB
-_MAX_PENDING = 512
+_WINDOW_BYTES = 48 * MIB
+_MAX_PENDING = 128
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -50,7 +49,7 @@ class WalObject:
     info: ObjectInfo
     preamble: Preamble | NotFound | CorruptFile
     """It has only the section of the ranges."""
-    front: bytes = b""
+    front: Bytes = b""
     """The first bytes after the preamble."""
 
     def iterate_rows(self) -> Iterator[RangeRow]:
@@ -68,15 +67,17 @@ def read_objects(
     bucket: Bucket,
     objects: Mapping[WalPosition, ObjectInfo],
     is_needed: Callable[[WalObject], bool],
-    *,
-    expects_data: bool = True,
+    count_first_bytes: Callable[[ObjectInfo], int],
 ) -> Generator[tuple[WalObject, Iterator[Chunk] | None], None, None]:
-    """Yield each object with its chunks, unless it is unreadable or not needed. They are valid until the next one."""
+    """Yield each object with its chunks, unless it is unreadable or not needed. They are valid until the next one.
+
+    *count_first_bytes* gives the size of the request for an object's preamble, which precedes *is_needed*.
+    """
     ciphers: dict[ManifestEncryption, SegmentCipher] = {}
     with (
         stoppable_group(bucket) as (bucket, group),
-        closing(_read_fronts(bucket, group, objects, expects_data=expects_data)) as fronts,
-        closing(_prefetch(bucket, group, _plan_pieces(bucket, fronts, is_needed), _PIECES_WINDOW_BYTES)) as pieces,
+        closing(_read_fronts(bucket, group, objects, count_first_bytes)) as fronts,
+        closing(_prefetch(bucket, group, _plan_pieces(bucket, fronts, is_needed))) as pieces,
     ):
         for (found, has_data), own in groupby(pieces, key=lambda piece: piece[0]):
             if not has_data:
@@ -92,14 +93,17 @@ def read_objects(
 
 
 def _read_fronts(
-    bucket: Bucket, group: TaskGroup, objects: Mapping[WalPosition, ObjectInfo], *, expects_data: bool
+    bucket: Bucket,
+    group: TaskGroup,
+    objects: Mapping[WalPosition, ObjectInfo],
+    count_bytes: Callable[[ObjectInfo], int],
 ) -> Generator[WalObject, None, None]:
     def plan() -> Iterator[tuple[None, int, Callable[[], WalObject]]]:
         for position, info in objects.items():
-            size_bytes = count_front_bytes(info, expects_data=expects_data)
+            size_bytes = count_bytes(info)
             yield None, size_bytes, partial(_read_front, bucket, position, info, size_bytes)
 
-    with closing(_prefetch(bucket, group, plan(), _FRONTS_WINDOW_BYTES)) as results:
+    with closing(_prefetch(bucket, group, plan())) as results:
         yield from (found for _, found in results if found is not None)
 
 
@@ -119,7 +123,7 @@ def _read_front(bucket: Bucket, position: WalPosition, info: ObjectInfo, first_b
 
         preamble = parse_preamble(read, info.key, position)
         preamble = replace(preamble, sections={RANGES: preamble.sections.get(RANGES, b"")})
-        return WalObject(position, info, preamble, buffer.read())
+        return WalObject(position, info, preamble, memoryview(buffer.getvalue())[buffer.tell() :])
 
     try:
         return retry_if_corrupt(attempt)
@@ -151,10 +155,7 @@ def _read_piece(bucket: Bucket, key: str, start: int, stop: int) -> bytes:
 
 
 def _prefetch(
-    bucket: Bucket,
-    group: TaskGroup,
-    steps: Iterable[tuple[Item, int, Callable[[], Result] | None]],
-    window_bytes: int,
+    bucket: Bucket, group: TaskGroup, steps: Iterable[tuple[Item, int, Callable[[], Result] | None]]
 ) -> Generator[tuple[Item, Result | None], None, None]:
     """Run the downloads of *steps*, each an item, its size and an optional download. Yield the results in order.
 
@@ -174,7 +175,7 @@ def _prefetch(
 
     try:
         for item, size_bytes, download in steps:
-            while pending and (used_bytes + size_bytes > window_bytes or len(pending) >= _MAX_PENDING):
+            while pending and (used_bytes + size_bytes > _WINDOW_BYTES or len(pending) >= _MAX_PENDING):
                 yield take()
             while (reservation := reserve(size_bytes)) is None and pending:
                 yield take()

@@ -80,12 +80,19 @@ def plan_conversion(
     wants: Callable[[str, PartitionId], bool] = lambda topic, part: True,
     claims: Sequence[OwnerClaim] | None = None,
 ) -> WalPlan | None:
-    """Return None if the bucket has no WAL. Blocking. Raise RemoteUnavailable or NewerFormat.
+    """Like `read_plan`, but return None if the bucket has no WAL."""
+    if not has_wal_keys(bucket) and not expects_wal(read_last_run(bucket) if claims is None else claims):
+        return None
+    return read_plan(bucket, wants, claims)
+
+
+def read_plan(
+    bucket: Bucket, wants: Callable[[str, PartitionId], bool], claims: Sequence[OwnerClaim] | None = None
+) -> WalPlan:
+    """Plan the conversion of the wanted partitions. Blocking. Raise RemoteUnavailable or NewerFormat.
 
     The segments are read after the state, which relies on them. Next to a running daemon, they may end after the cut.
     """
-    if not has_wal_keys(bucket) and not expects_wal(read_last_run(bucket) if claims is None else claims):
-        return None
     claims = _read_claims(bucket) if claims is None else claims
     tail = read_wal_tail(bucket, claims)
     wanted = [

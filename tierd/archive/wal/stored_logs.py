@@ -69,16 +69,21 @@ def read_stored_logs(
 
 def _survey_topic(bucket: Bucket, partitions: Sequence[PartitionKey]) -> Iterator[tuple[PartitionKey, bool]]:
     """Yield the *partitions* of a live topic, each with whether it may have a head or a segment."""
-    topic, topic_id, keys = partitions[0].topic, partitions[0].topic_id, bucket.keys
-    if _has_ended(bucket, topic, topic_id):
-        return
+    topic, topic_id = partitions[0].topic, partitions[0].topic_id
     numbers = {key.partition for key in partitions}
-    if len(partitions) >= _MANY_PARTITIONS:
-        folder = keys.head(topic, topic_id, 0).rpartition("/")[0] + "/"
-        heads = (keys.parse(info.key) for info in bucket.store.list(folder))
-        numbers = {key.partition for key in heads if isinstance(key, HeadKey)}
-        numbers |= {key.partition for key in list_partitions(bucket, topic, topic_id)}
-    yield from ((key, key.partition in numbers) for key in partitions)
+    with bucket.transfers.group() as group:
+        has_ended = group.submit(_has_ended, bucket, topic, topic_id)
+        if len(partitions) >= _MANY_PARTITIONS:
+            heads = group.submit(_list_head_numbers, bucket, topic, topic_id)
+            numbers = {key.partition for key in list_partitions(bucket, topic, topic_id)} | heads.result()
+    if not has_ended.result():
+        yield from ((key, key.partition in numbers) for key in partitions)
+
+
+def _list_head_numbers(bucket: Bucket, topic: str, topic_id: Uuid) -> set[int]:
+    folder = bucket.keys.head(topic, topic_id, 0).rpartition("/")[0] + "/"
+    heads = (bucket.keys.parse(info.key) for info in bucket.store.list(folder))
+    return {key.partition for key in heads if isinstance(key, HeadKey)}
 
 
 def _has_ended(bucket: Bucket, topic: str, topic_id: Uuid) -> bool:

@@ -1,27 +1,31 @@
 """Converts the write-ahead log, and overlays the bucket with the result. Blocking."""
 
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import ExitStack, contextmanager
+from concurrent.futures import Future
+from contextlib import ExitStack, contextmanager, nullcontext
 from dataclasses import replace
 from pathlib import Path
 
 from tierd.archive.segments.stoppable_group import stoppable_group
 from tierd.archive.wal.conversion import convert_wal
-from tierd.archive.wal.converted import ConvertedPartition, WalConversion
+from tierd.archive.wal.converted import ConvertedPartition, ConvertedSegment, WalConversion
 from tierd.archive.wal.plan import retry_if_changed
 from tierd.archive.wal.view.documents import WalDocuments, build_documents
 from tierd.archive.wal.view.partition_objects import build_head_object, list_segment_objects
 from tierd.archive.wal.view.report import WalPartition, WalReport
 from tierd.archive.wal.view.snapshot import BucketSnapshot, TopicFilter, is_current, take_snapshot
+from tierd.base.disk import Disk
 from tierd.base.ids import PartitionId
 from tierd.base.offset_ranges import Span
 from tierd.base.text import counted, printable
+from tierd.config.topic_settings import MIB
 from tierd.remote.object_keys import HeadKey, SegmentObject, TopicFileKey
 from tierd.remote.store_factory import Bucket
 from tierd.remote.wrappers.overlay import LocalObject, OverlayStore
 from tierd.storage.fs.posix_disk import PosixDisk, make_directory
 from tierd.storage.fs.scratch_directory import choose_scratch_parent, open_scratch_directory
 
+_MIN_SYNCED_BYTES = 4 * MIB
 _MAX_LISTED_DAMAGE = 5
 _MAX_MESSAGE_CHARS = 1000
 
@@ -40,13 +44,34 @@ def open_converted_view(
             scratch.close()  # that of the previous attempt
             snapshot = take_snapshot(bucket, wants)
             directory = scratch.enter_context(open_scratch_directory(parent or choose_scratch_parent()))
-            with stoppable_group(snapshot.bucket) as (pinned, group):
+            syncing = nullcontext(lambda _: None) if parent is None else _sync_in_background(bucket, disk)
+            with syncing as sync, stoppable_group(snapshot.bucket) as (pinned, group):
                 building = group.submit(build_documents, pinned, snapshot.plan, wants)
-                conversion = convert_wal(bucket, snapshot.plan, directory, disk, on_progress=on_progress)
+                conversion = convert_wal(
+                    bucket, snapshot.plan, directory, disk, on_segment=sync, on_progress=on_progress
+                )
                 documents = building.result()
             return _build_overlay(snapshot, conversion, documents, wants), _build_report(conversion, documents)
 
         yield retry_if_changed(convert)
+
+
+@contextmanager
+def _sync_in_background(bucket: Bucket, disk: Disk) -> Iterator[Callable[[ConvertedSegment], None]]:
+    """Write large segments to the disk during the conversion, so that the fsync of a restore has little left to do.
+
+    The kernel reports a write error to only one fsync, so the end of the block raises it.
+    """
+    syncs: list[Future[None]] = []
+    with bucket.transfers.group(max_running=2) as group:
+
+        def start(segment: ConvertedSegment) -> None:
+            if segment.entry.size_bytes >= _MIN_SYNCED_BYTES:
+                syncs.append(group.submit(disk.fsync_file, segment.log_path))
+
+        yield start
+        for sync in syncs:
+            sync.result()
 
 
 def _build_overlay(

@@ -30,6 +30,7 @@ def open_wal_view(
 ) -> Iterator[WalView]:
     """Convert the WAL of the topics that match the patterns, in a scratch directory in *parent*. Blocking.
 
+    Pass *parent* only to link the segments into it, because they are then written to the disk early.
     The view of these topics does not change with later uploads, but it does show later deletions. Raise the bucket's
     errors, KeyMissing, DiskFull or OSError.
     """

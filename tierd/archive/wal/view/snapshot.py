@@ -10,9 +10,9 @@ from functools import partial
 
 from tierd.archive.listing.folders import PartitionKey, list_partitions, list_topics
 from tierd.archive.listing.reported_coverage import ignoring_unreadable
-from tierd.archive.wal.plan import PartitionPlan, WalChanged, WalPlan, build_plan, plan_conversion
+from tierd.archive.wal.plan import PartitionPlan, WalChanged, WalPlan, build_plan, read_plan
 from tierd.archive.wal.stored_logs import StoredLog, read_stored_logs
-from tierd.archive.wal.tail import WalTail, list_wal_objects
+from tierd.archive.wal.tail import list_wal_objects
 from tierd.base.ids import PartitionId, Uuid
 from tierd.base.offset_ranges import intersect
 from tierd.remote.metadata.heads import list_heads
@@ -79,15 +79,12 @@ def _plan_cut(bucket: Bucket, wants: TopicFilter) -> WalPlan:
     The first plan is not shortened, because that could drop a segment which was uploaded before the command began.
     """
     for _ in range(2):
-        plan = plan_conversion(bucket, lambda topic, part: wants(topic, part.topic_id))
-        if plan is None:
-            return build_plan(WalTail(), (), {})
+        plan = read_plan(bucket, lambda topic, part: wants(topic, part.topic_id))
         ends = {part: max(state.log_end, state.logged_end) for part, state in plan.tail.state.items()}
         is_overtaken = any(item.stored.end > ends[part] for part, item in plan.partitions.items())
         has_exact_cut = is_current(plan) and not is_mirrored(plan) and not plan.tail.has_unknown_end
         if not (is_overtaken and has_exact_cut and list_wal_objects(bucket, after=plan.tail.last)):
             return plan
-    assert plan is not None
     stored = {part: _drop_later_segments(item.stored, ends[part]) for part, item in plan.partitions.items()}
     return build_plan(plan.tail, plan.claims, stored)
 

@@ -18,16 +18,17 @@ from bench.replay.baseline import encode_frame
 from bench.traffic.orders import Orders
 
 TOPIC = "orders"
+_TRIGGER_TOPIC = "triggers"
 _REQUEST_BATCHES = 12
 _RECORDS_PER_S = 1_000
 _VALUE = bytes(390)
 _TIMEOUT_S = 60
 
 
-def create_topic(address: str, partitions: int, durability: str = "cache") -> None:
+def create_topic(address: str, partitions: int, durability: str = "cache", name: str = TOPIC) -> None:
     admin = AdminClient({"bootstrap.servers": address, "log_level": 3, "socket.timeout.ms": 300_000})
-    topic = NewTopic(TOPIC, partitions, 1, config={"tierd.acks.durability": durability})
-    admin.create_topics([topic], operation_timeout=300)[TOPIC].result(STEP_TIMEOUT_S)
+    topic = NewTopic(name, partitions, 1, config={"tierd.acks.durability": durability})
+    admin.create_topics([topic], operation_timeout=300)[name].result(STEP_TIMEOUT_S)
 
 
 def produce(address: str, topic: str, orders: Orders, duration_s: float) -> float:
@@ -46,6 +47,19 @@ def produce(address: str, topic: str, orders: Orders, duration_s: float) -> floa
 
     raw_client.send_produce_frames(address, topic, pace_frames())
     return time.monotonic() - started_s
+
+
+def produce_objects(address: str, orders: Orders, objects: int) -> None:
+    """Send *orders* in one round per WAL object, and return when the WAL has them all.
+
+    A round ends with a record for a topic with `tierd.acks.durability=bucket`, which starts an upload and waits for it.
+    """
+    create_topic(address, 1, "bucket", _TRIGGER_TOPIC)
+    rows = [dict.fromkeys(range(orders.partitions), batch) for batch in orders.batches.values()]
+    for number, trigger in Orders(1, objects, (1,)).batches.items():
+        of_round = rows[number * len(rows) // objects : (number + 1) * len(rows) // objects]
+        raw_client.send_produce_frames(address, TOPIC, (encode_frame(TOPIC, row) for row in of_round))
+        raw_client.produce_all(address, _TRIGGER_TOPIC, [trigger])
 
 
 def time_records(

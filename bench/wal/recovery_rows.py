@@ -20,8 +20,8 @@ from kit.servers.daemon import Daemon
 _RECOVER = "--recover", "--take-over"
 _PARTITIONS = 12
 _OBJECTS_PER_HOUR = 3_600 // INTERVAL_S
-_SHORT_INTERVAL_MS = 100
-"""It gives an hour's objects in about a minute."""
+_UPLOAD_ON_DEMAND = "--set=remote.wal.interval.ms=1h", "--set=remote.wal.acks.interval.ms=10"
+"""The producer starts each upload, so the objects do not depend on the speed of the machine."""
 
 
 def measure_loss(testbed: Testbed, scale: float) -> Iterator[Figure]:
@@ -36,7 +36,7 @@ def measure_loss(testbed: Testbed, scale: float) -> Iterator[Figure]:
 
 def measure_recovery(testbed: Testbed, scale: float) -> Iterator[Comparison]:
     for orders in (Orders(12, round(400_000 * scale), LARGE_BATCHES), Orders(300, round(2_500 * scale), SMALL_BATCHES)):
-        name = _write_wal(testbed, orders, scale * _OBJECTS_PER_HOUR * _SHORT_INTERVAL_MS / 1000)
+        name = _write_wal(testbed, orders, round(scale * _OBJECTS_PER_HOUR))
         objects = testbed.store.list_sizes(f"{name}/tierd/wal")
         testbed.case = f"{len(objects)} objects, {sum(objects.values()) / 1e6:.0f} MB, {orders}"
         target = testbed.directory / f"{name}-restored"
@@ -70,13 +70,13 @@ def _lose_host(testbed: Testbed, durability: str, duration_s: float) -> float:
     return max(map(abs, lost), default=0.0)
 
 
-def _write_wal(testbed: Testbed, orders: Orders, duration_s: float) -> str:
-    """Return the prefix of an archive whose host is lost."""
+def _write_wal(testbed: Testbed, orders: Orders, objects: int) -> str:
+    """Return the prefix of an archive whose host is lost, and whose records are only in the WAL."""
     name = uuid.uuid4().hex[:8]
-    with testbed.serve(name, f"--set=remote.wal.interval.ms={_SHORT_INTERVAL_MS}") as daemon:
+    with testbed.serve(name, *_UPLOAD_ON_DEMAND) as daemon:
         testbed.run_client(clients.create_topic, daemon.address, orders.partitions)
-        testbed.run_client(clients.produce, daemon.address, clients.TOPIC, orders, duration_s)
-        daemon.stop()
+        testbed.run_client(clients.produce_objects, daemon.address, orders, objects)
+    check_equal("segments", sum(key.endswith(".log") for key in testbed.store.list_sizes(name)), 0)
     shutil.rmtree(daemon.data)
     shutil.rmtree(daemon.control.parent)
     return name
@@ -102,4 +102,5 @@ def _read_peak_mib(pid: int) -> float:
 
 
 def _read_ends(daemon: Daemon) -> dict[int, int]:
-    return {row["partition"]: row["copied_to"] or 0 for row in daemon.status()["partitions"]}
+    rows = daemon.status()["partitions"]
+    return {row["partition"]: row["copied_to"] or 0 for row in rows if row["topic"] == clients.TOPIC}

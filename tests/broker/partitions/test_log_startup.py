@@ -163,6 +163,17 @@ def fast_retries(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(log_startup, "SEED_RETRY_DELAYS_S", (0.01, 0.01))
 
 
+def test_seeds_of_restored_logs_are_prefetched(two_partitions: PartitionManager) -> None:
+    tier = Tier()
+    tier.unavailable, tier.error = False, 1
+    remotes = {partition.id: tier.remote_partition(partition.id) for partition in two_partitions}
+    for partition in two_partitions:
+        partition.restored = True
+    asyncio.run(two_partitions.begin(3, remotes, tier))  # type: ignore[arg-type]
+    assert _ends(two_partitions) == [100, 100]
+    assert tier.seeds == [0, 1, 0], "only the failed request is repeated"
+
+
 def test_failed_seed_blocks_neither_startup_nor_other_partitions(
     two_partitions: PartitionManager, fast_retries: None
 ) -> None:

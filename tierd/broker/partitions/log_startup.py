@@ -2,7 +2,7 @@
 
 import asyncio
 import logging
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
 from tierd.base.errors import CorruptFile, RemoteUnavailable, StartRefused
@@ -18,6 +18,7 @@ log = logging.getLogger(__name__)
 
 SEED_RETRY_DELAYS_S = (0.5, 1.0, 2.0, 4.0)
 """Retry delays when a local log is replaced by the bucket's. They add up to the startup wait for the bucket."""
+_CONCURRENT_SEEDS = 32
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -45,6 +46,7 @@ async def begin_partition(
     diverged: bool,
     start_known: bool,
     correction: LogCorrection = UNCORRECTED,
+    prefetched: LogSeed | None = None,
 ) -> None:
     """Begin leader epoch *epoch* at or above the remote end offset. A *diverged* local log is discarded.
 
@@ -61,7 +63,7 @@ async def begin_partition(
             log.warning("the local log has diverged from the bucket", extra=fields)
         elif not partition.restored:
             log.warning("the local log is behind the bucket", extra=fields)
-        first, seed = copied_to, await _fetch_seed(partition, tier, retry=diverged)
+        first, seed = copied_to, prefetched or await _fetch_seed(partition, tier, retry=diverged)
     elif local_log.forgetful and copied_to is not None and tier is not None:
         await restore_producer_state(partition, copied_to, tier)
     if partition.remote is not None:
@@ -91,6 +93,19 @@ async def _remove_erased(partition: Partition, erased_end: int) -> None:
         local_log.roll()
     await flush_to_log_end(partition)
     local_log.move_log_start(erased_end)
+
+
+async def prefetch_seeds(parts: Sequence[PartitionId], tier: RemoteTier) -> dict[PartitionId, LogSeed]:
+    """Fetch producer states concurrently, until one fails. `begin_partition` fetches the rest, and reports errors."""
+    seeds: dict[PartitionId, LogSeed] = {}
+    for at in range(0, len(parts), _CONCURRENT_SEEDS):
+        batch = parts[at : at + _CONCURRENT_SEEDS]
+        results = await asyncio.gather(*map(tier.seed, batch), return_exceptions=True)
+        fetched = {part: seed for part, seed in zip(batch, results, strict=True) if isinstance(seed, LogSeed)}
+        seeds |= fetched
+        if len(fetched) < len(batch):
+            break
+    return seeds
 
 
 async def _fetch_seed(partition: Partition, tier: RemoteTier, *, retry: bool) -> LogSeed:

@@ -28,6 +28,7 @@ from tierd.broker.partitions.log_startup import (
     check_tiering_not_disabled,
     defer_startup,
     is_behind_remote,
+    prefetch_seeds,
 )
 from tierd.broker.partitions.offline import OfflinePartitions
 from tierd.broker.partitions.partition import Partition
@@ -42,6 +43,7 @@ from tierd.storage.errors import StorageFailed
 from tierd.storage.format.file_names import LOG_START_CHECKPOINT
 from tierd.storage.log.log import Log
 from tierd.storage.logdir.log_directory import LogDirectory
+from tierd.storage.view import LogSeed
 from tierd.wire.errors import ErrorCode
 
 log = logging.getLogger(__name__)
@@ -290,6 +292,7 @@ class PartitionManager:
             self.epoch = epoch
             self.waiting = set(waiting)
             self._corrections = corrections or {}
+            seeds = await self._prefetch_seeds(remotes, tier)
             for partition in self:
                 partition.remote = remotes.get(partition.id)
                 if partition.offline:
@@ -297,14 +300,26 @@ class PartitionManager:
                 if tier is not None and tier.claim.state is not ClaimState.HELD and is_behind_remote(partition):
                     self.waiting.add(partition.id)  # Its producer state must come from the bucket.
                 if partition.id not in self.waiting:
-                    await self._begin_now(partition, tier, diverged=partition.id in diverged)
+                    seed = seeds.pop(partition.id, None)
+                    await self._begin_now(partition, tier, seed, diverged=partition.id in diverged)
                 if partition.id in self.waiting:
                     await defer_startup(partition, self._corrections.get(partition.id, UNCORRECTED))
                     partition.notify_tierer(tier)
 
-    async def _begin_now(self, partition: Partition, tier: RemoteTier | None, *, diverged: bool) -> None:
+    async def _prefetch_seeds(
+        self, remotes: Mapping[PartitionId, RemotePartition], tier: RemoteTier | None
+    ) -> dict[PartitionId, LogSeed]:
+        """After the loss of the disks, every log with uploaded segments needs its producer state from the bucket."""
+        if tier is None or tier.claim.state is not ClaimState.HELD:
+            return {}
+        restored = (partition.id for partition in self if partition.restored and partition.id not in self.waiting)
+        return await prefetch_seeds([part for part in restored if part in remotes and remotes[part].copied_to], tier)
+
+    async def _begin_now(
+        self, partition: Partition, tier: RemoteTier | None, seed: LogSeed | None, *, diverged: bool
+    ) -> None:
         try:
-            await self._try_begin(partition, tier, diverged=diverged)
+            await self._try_begin(partition, tier, seed, diverged=diverged)
         except RemoteUnavailable as error:
             if diverged:
                 raise
@@ -334,12 +349,20 @@ class PartitionManager:
         if failed:
             raise failed[0]
 
-    async def _try_begin(self, partition: Partition, tier: RemoteTier | None, *, diverged: bool = False) -> None:
+    async def _try_begin(
+        self, partition: Partition, tier: RemoteTier | None, seed: LogSeed | None = None, *, diverged: bool = False
+    ) -> None:
         try:
             known = partition.name in self._checkpointed_starts
             correction = self._corrections.get(partition.id, UNCORRECTED)
             await begin_partition(
-                partition, self.epoch, tier, diverged=diverged, start_known=known, correction=correction
+                partition,
+                self.epoch,
+                tier,
+                diverged=diverged,
+                start_known=known,
+                correction=correction,
+                prefetched=seed,
             )
         except (DiskFull, OSError) as error:
             data_dir = self.data_dirs.of(partition.log)

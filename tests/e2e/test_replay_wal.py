@@ -75,7 +75,9 @@ def test_lost_offsets_end_a_replay_unless_skipped(capsys, wal, broker):
     keys = [wal.fill() for _ in range(3)]
     wal.bucket.store.delete([keys[1]])
     assert replay(capsys, wal, broker.address, "gap", code=1)["records"] == 2
-    assert replay(capsys, wal, broker.address, "gap", "--skip-missing", code=1)["records"] == 2
+    found = replay(capsys, wal, broker.address, "gap", "--skip-missing", code=1)
+    assert found["records"] == 2
+    assert "transactions may be incomplete" in found["wal"]["warnings"][0]
 
 
 def test_unknown_end_fails_a_replay(capsys, wal, broker, tmp_path):

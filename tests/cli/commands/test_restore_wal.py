@@ -19,7 +19,10 @@ from tierd.archive.wal.view import builder
 from tierd.base.errors import DiskFull
 from tierd.cli.commands.restore import command
 from tierd.remote.as_of.store import AsOfStore
+from tierd.remote.errors import AccessRefused
 from tierd.remote.metadata import head_pages
+from tierd.remote.metadata.node_reports import NODE, NodeReport
+from tierd.remote.metadata.wal_coverage import WalCoverage, WalPoint, group_wal_points
 from tierd.remote.object_keys import Keys, Series
 from tierd.remote.segment.keyring import load_key_ring
 from tierd.remote.store_factory import Bucket
@@ -137,9 +140,66 @@ def test_lost_object_fails_until_it_is_back(wal, restore, to, tmp_path, is_last)
     moved = path.rename(tmp_path / "moved")
     found = restore(code=1)
     assert [[(lost["start"], lost["stop"]) for lost in row["lost"]] for row in found["partitions"]] == [[(2, 3)]] * 2
+    assert "transactions may be incomplete" in found["wal"]["warnings"][0]
     moved.rename(path)
-    restore()
+    assert not restore()["wal"]["warnings"]
     assert read_logs(to) == [log.read() for log in wal.logs]
+
+
+@pytest.mark.parametrize(("name", "is_claimed"), [("restore", True), ("verify", True), ("restore", False)])
+def test_denied_listing_fails_if_a_claim_has_a_wal(wal, capsys, to, monkeypatch, name, is_claimed):
+    def list_unless_wal(store, prefix, *rest, **options):
+        if "tierd/wal" in prefix:
+            error = AccessRefused("the policy denies it")
+            error.denied = True
+            raise error
+        return original(store, prefix, *rest, **options)
+
+    if is_claimed:
+        wal.claim(writes_wal=True)
+    original = type(wal.bucket.store).list
+    monkeypatch.setattr(type(wal.bucket.store), "list", list_unless_wal)
+    done = tierd(capsys, name, "--remote", wal.bucket.url, *(("--to", to) if name == "restore" else ()))
+    assert bool(done.code) == is_claimed, done
+    assert not is_claimed or "the policy denies it" in done.out + done.err
+
+
+def report_recovery_point(wal):
+    points = group_wal_points({log.part: WalPoint(wal.now_ms, log.end, "t") for log in wal.logs})
+    report = NodeReport(
+        node=1,
+        host="host",
+        tierd="",
+        written_ms=wal.now_ms,
+        partitions=2,
+        waiting_segments=0,
+        waiting_bytes=0,
+        oldest_waiting_ms=None,
+        only_here_bytes=0,
+        mirror=True,
+        wal=WalCoverage(node=1, written_ms=wal.now_ms, topics=points),
+    )
+    NODE.put(wal.bucket.store, wal.bucket.keys.node(1), report)
+
+
+@pytest.mark.parametrize("loss", ["none", "middle", "last", "unnamed"])
+def test_consistent_cut_gives_no_guarantee_across_a_lost_range(wal, capsys, to, loss):
+    wal.claim(mirror=True)
+    for log in wal.logs:
+        log.append(b"x", producer=1)
+        log.end_transaction(1)
+        key = wal.write_object()
+    if loss == "middle":
+        wal.fill()
+    if loss != "unnamed":
+        wal.write_record()
+    if loss != "none":
+        wal.bucket.store.delete([key])
+    wal.now_ms += 30_000
+    report_recovery_point(wal)
+    found = json.loads(tierd(capsys, "restore", "--remote", wal.bucket.url, "--to", to, "--consistent", "--json").out)
+    assert found["consistent"]["limits"] == ([] if loss == "none" else ["offsets are missing in t-1"])
+    assert found["consistent"]["guaranteed"] == found["ok"] == (loss == "none")
 
 
 def test_unknown_end_fails(wal, restore, tmp_path):

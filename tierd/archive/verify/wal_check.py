@@ -16,6 +16,7 @@ from tierd.archive.verify.request_budget import Cost
 from tierd.archive.wal.chunk_reader import Chunk
 from tierd.archive.wal.damage import ObjectDamage, find_missing_last, find_object_damage
 from tierd.archive.wal.downloads import PIECE_BYTES, WalObject, count_front_bytes, read_objects
+from tierd.archive.wal.logged_ends import expects_wal
 from tierd.archive.wal.plan import PartitionPlan, WalPlan, build_plan, plan_conversion
 from tierd.archive.wal.range_filter import RangeFilter
 from tierd.archive.wal.range_splitter import RangeSplitter
@@ -97,7 +98,9 @@ class WalCheck:
         except (AccessRefused, ObjectArchived) as error:
             if isinstance(error, AccessRefused) and not error.denied:
                 raise
-            self._result.warnings.append(f"{self.bucket.keys.wal_folder} was not checked: {error}")
+            is_failure = isinstance(error, AccessRefused) and expects_wal(self.claims)
+            messages = self._result.problems if is_failure else self._result.warnings
+            messages.append(f"{self.bucket.keys.wal_folder} was not checked: {error}")
         return self._result
 
     def _check(self) -> None:

@@ -143,6 +143,8 @@ def _describe_partition(partition: ConvertedPartition) -> WalPartition:
 
 
 def _list_warnings(conversion: WalConversion) -> Iterator[str]:
+    if (loss := conversion.describe_loss()) is not None:
+        yield loss
     plans = {f"{item.topic}-{part.partition}": item for part, item in conversion.plan.partitions.items()}
     if unlogged := {name: item.unlogged for name, item in plans.items() if item.unlogged}:
         yield (

@@ -13,6 +13,7 @@ from kit.harnesses.kafka_metadata import commit
 from kit.harnesses.mirror_wal import WAL, await_logged_offset, await_recovery_point, await_restorable, restore_ends
 from kit.servers.daemon import Daemon
 from kit.servers.mirror_daemon import MirrorDaemon
+from tierd.remote.metadata.kafka_topic_settings import parse_kafka_topics
 from tierd.remote.metadata.node_reports import read_recovery_points
 
 pytestmark = pytest.mark.e2e
@@ -116,3 +117,15 @@ def test_ended_histories_do_not_hold_the_point_back(tmp_path, source, mirror, ca
     await_restorable(capsys, mirror, {"keyed": 9})
     ends, _ = restore_ends(capsys, mirror, tmp_path / "restored")
     assert (ends.pop("t"), ends.pop("keyed"), list(ends.values())) == (10, 9, [7])
+
+
+def test_settings_of_a_topic_that_is_recreated_between_two_polls_are_archived(tmp_path, source, mirror):
+    def is_archived(limit):
+        files = (parse_kafka_topics(path.read_bytes(), "") for path in tmp_path.glob("bucket/tierd/kafka/topics/*.zst"))
+        return {"max.message.bytes": limit} in [topic.overrides for file in files for topic in file.topics]
+
+    daemon_ops.create(source, "new", max_message_bytes="12345")
+    daemon_ops.until("the settings", lambda: is_archived("12345"))
+    daemon_ops.delete(source, "new")
+    daemon_ops.create(source, "new", max_message_bytes="54321")
+    daemon_ops.until("the new settings", lambda: is_archived("54321"), timeout_s=40)

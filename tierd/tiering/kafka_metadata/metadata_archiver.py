@@ -42,7 +42,7 @@ from tierd.tiering.kafka_metadata.metadata_merge import (
 )
 from tierd.tiering.kafka_metadata.metadata_reader import MetadataReader, Poll
 from tierd.tiering.kafka_metadata.metadata_schedule import PollSchedule
-from tierd.tiering.kafka_metadata.mirrored_ids import align_with_fetcher
+from tierd.tiering.kafka_metadata.mirrored_ids import align_with_fetcher, list_replaced
 from tierd.tiering.kafka_metadata.recent_snapshots import EncodedSnapshot, RecentSnapshots, choose_snapshot_interval_ms
 from tierd.tiering.metadata.kafka_snapshot_series import SnapshotSeries
 from tierd.tiering.model.command_results import CommandResult, Outcome, outcome_of
@@ -280,8 +280,16 @@ class MetadataArchiver:
 
     async def _read(self, old: _ClusterState, *, all_configs: bool = False, is_brief: bool = False) -> Poll:
         groups, inventory = old.groups.offsets.groups, old.groups.inventory or GroupInventory()
+        is_mirror = self._context.options.mirror is not None
+        replaced = list_replaced(old.topics, self._cluster.describe_ids({})) if is_mirror else ()
         return await self._reader.read(
-            self._cluster.cluster_id, old.topics, groups, inventory, all_configs=all_configs, is_brief=is_brief
+            self._cluster.cluster_id,
+            old.topics,
+            groups,
+            inventory,
+            all_configs=all_configs,
+            is_brief=is_brief,
+            replaced=replaced,
         )
 
     async def _merge(self, old: _ClusterState, seen: Observation) -> _ClusterState:

@@ -89,11 +89,12 @@ class MetadataReader:
         *,
         all_configs: bool,
         is_brief: bool = False,
+        replaced: Collection[str] = (),
     ) -> Poll:
         """Read the selected topics and all groups. Raises ClusterUnavailable.
 
         The archived topics and groups are queried by name, because absence from a listing proves nothing. A poll that
-        *is_brief* reads only the settings of new topics.
+        *is_brief* reads only the settings of new topics. The *replaced* topics are known to have a new id.
         """
         client = self._client
         reconnect, self._has_failed = self._has_failed, True
@@ -109,7 +110,7 @@ class MetadataReader:
         names = {*filter(self._is_selected, listing.topics), *live, *(consumed - deleted)}
         is_full = all_configs or reconnect or (not is_brief and self._polls % DESCRIBE_ALL_EVERY == 0)
         self._polls += not is_brief
-        assumed = {} if is_full else _assume_unchanged(live, listing, consumed)
+        assumed = {} if is_full else _assume_unchanged(live, listing, consumed.union(replaced))
         described = {**assumed, **await self._query(client.describe_topics, names - assumed.keys())}
         existing = {name: topic for name, topic in described.items() if isinstance(topic, TopicDescription)}
         due = set() if is_brief else set(existing if all_configs else self._rotation.select(existing))
@@ -222,16 +223,16 @@ def _find_changed_topics(
 
 
 def _assume_unchanged(
-    archived: Mapping[str, KafkaTopicSettings], listing: ClusterListing, consumed: Collection[str]
+    archived: Mapping[str, KafkaTopicSettings], listing: ClusterListing, excepted: Collection[str]
 ) -> dict[str, TopicDescription]:
-    """Return the archived descriptions of the topics without offsets that are still listed with as many partitions.
+    """Return the archived descriptions of the topics that are still listed with as many partitions, unless *excepted*.
 
     Each is checked before new offsets or settings are recorded for it.
     """
     return {
         name: TopicDescription(topic.kafka_topic_id, topic.partitions, topic.replication_factor)
         for name, topic in archived.items()
-        if listing.topics.get(name) == topic.partitions and name not in consumed
+        if listing.topics.get(name) == topic.partitions and name not in excepted
     }
 
 

@@ -1,6 +1,7 @@
-"""Keeps a mirror's snapshots in agreement with its fetcher while an upgrade gives the source topic ids. Pure.
+"""Keeps a mirror's snapshots in agreement with its fetcher when the id of a topic changes. Pure.
 
-Only the fetcher can tell such a topic from a re-created one, and a recovery reads its decision from the snapshot.
+Only the fetcher can tell a re-created topic from one that an upgrade has given an id, and a recovery reads its decision
+from the snapshot.
 """
 
 from collections.abc import Iterable
@@ -27,3 +28,13 @@ def align_with_fetcher(seen: Observation, previous: Iterable[KafkaTopicSettings]
         elif None in known_ids and not is_accepted and described.kafka_id not in known_ids:
             del topics[name]
     return replace(seen, topics=topics)
+
+
+def list_replaced(previous: Iterable[KafkaTopicSettings], ids: ArchiveIds) -> set[str]:
+    """Return the live topics for which the fetcher has seen another id. A listing of the cluster does not show that."""
+    return {
+        entry.topic
+        for entry in previous
+        for history in ids.histories.get(entry.topic, ())
+        if entry.deleted_ms is None and history.kafka_topic_id not in (None, entry.kafka_topic_id)
+    }

@@ -226,7 +226,8 @@ class OwnTierer(BaseTierer):
             log.info("found a write-ahead log", extra={"last": str(tail.last), "as_of": format_utc(tail.cut_ms)})
         if tail.cut_ms is not None or tail.has_unknown_end:
             with suppress(TimeoutError, *BUCKET_ERRORS):  # a periodic job repeats it
-                await asyncio.wait_for(self.notices.tick(), self.context.options.startup_timeout_ms / 1000)
+                async with asyncio.timeout(self.context.options.startup_timeout_ms / 1000):
+                    await self.notices.tick()
 
     def _recover_wal(self, found: Reconciliation) -> None:
         """Blocking."""

@@ -9,6 +9,7 @@ from tierd.archive.catalog.topic_state import TopicState
 from tierd.base.errors import RemoteUnavailable
 from tierd.config.topic_settings import DAY_MS
 from tierd.remote.errors import AccessRefused, NotFound, RequestRefused
+from tierd.remote.metadata.group_offset_files import encode_groups
 from tierd.remote.object_keys import Series
 from tierd.remote.status.failures import Failure, Operation, summarize
 from tierd.remote.status.views import ClaimState
@@ -136,7 +137,7 @@ def test_group_and_access_files_recover_from_a_lost_response(tmp_path, series, o
             await harness.tierer.write_backup(series, b"first")
         assert reported(harness) == [(operation, "bucket", str(REFUSAL))]
         harness.store.after = lambda request, key: None
-        await harness.tierer.write_backup(series, b"second")
+        await harness.tierer.write_backup(series, encode_groups(0, ()))
         assert reported(harness) == []
 
     run_with_tierer(tmp_path, work)

@@ -1,12 +1,15 @@
 """Creates the `ObjectStore` for a bucket URL."""
 
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
 from tierd.base.clock import Clock
 from tierd.base.disk import Disk
 from tierd.base.errors import UsageError
+from tierd.base.ids import PartitionId
 from tierd.base.loading import loading_modules
+from tierd.base.offset_ranges import Span
 from tierd.config.model import RemoteSettings
 from tierd.config.problems import without_credentials
 from tierd.config.urls import BucketLocation as BucketLocation
@@ -39,6 +42,8 @@ class Bucket:
     """Runs all work on the bucket. A process opens its bucket once, so that it has one scheduler."""
     as_of_ms: int | None = None
     """The past time at which the store shows the bucket, or None for the present."""
+    lost_in_wal: Mapping[PartitionId, Sequence[Span]] = field(default_factory=dict, compare=False)
+    """If the store shows the write-ahead log as segments, the offsets whose WAL objects are missing or corrupt."""
 
     def independent_time_ms(self) -> int | None:
         """Return the server's time, or None if it has not responded yet or the store uses this host's clock."""

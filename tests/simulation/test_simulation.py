@@ -182,7 +182,7 @@ def test_random_seeds_find_a_fault_with_old_versions(rule, guarantee):
 
 @pytest.mark.slow
 def test_fixed_seeds_with_a_wal_pass():
-    results = simulate("own_wal:4", "own_wal:9", "mirror_versions+wal:1")
+    results = simulate("own_wal:4", "own_wal:9", "mirror_versions+wal:1", "mirror_apps+wal:5")
     assert_passed(results)
     assert {"wal: checked restore", "wal: checked Fetch"} <= {name for result in results for name in result["counts"]}
 

@@ -101,7 +101,8 @@ def _build_overlay(
                 return file.topic_id not in snapshot.topics and wants(file.topic, file.topic_id)
         return False
 
-    return replace(bucket, store=OverlayStore(bucket.store, objects, is_later))
+    lost = {part: partition.lost for part, partition in fixed.items() if partition.lost}
+    return replace(bucket, store=OverlayStore(bucket.store, objects, is_later), lost_in_wal=lost)
 
 
 def _is_changed(partition: ConvertedPartition) -> bool:

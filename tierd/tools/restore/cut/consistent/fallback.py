@@ -71,7 +71,8 @@ class Fallback:
         return plan.with_partitions(shortened), time
 
     def _list_absent(self, topic: TopicPlan, part: PartitionRestorePlan, time_ms: int) -> Iterator[AbsentRange]:
-        for start, stop in _list_absent_spans(part, self._find_expected_end(part, time_ms)):
+        lost_in_wal = self._bucket.lost_in_wal.get(part.source, ())
+        for start, stop in _list_absent_spans(part, self._find_expected_end(part, time_ms), lost_in_wal):
             complete_ms = find_time_before(self._bucket, self._history, part, start)
             if complete_ms is None and start == 0:
                 complete_ms = self._find_time_before_creation(topic, part)
@@ -140,12 +141,13 @@ def _find_reported_ends(reports: Sequence[NodeReport]) -> dict[PartitionId, int 
     return found
 
 
-def _list_absent_spans(part: PartitionRestorePlan, expected_end: int) -> list[Span]:
+def _list_absent_spans(part: PartitionRestorePlan, expected_end: int, lost_in_wal: Sequence[Span]) -> list[Span]:
     """Return the offsets without a segment that no head explains, ascending.
 
     A log start offset is recorded before the segment there is uploaded, so a partition without a head starts at 0.
+    The offsets that are *lost_in_wal* are gaps only in the converted head, and another copy may have them.
     """
     start = 0 if part.head_gaps is None else part.source_start
     present = ((prefix.base, prefix.stop) for prefix in part.prefixes)
-    explained = merge_spans([*present, *part.evidence.lost, *(part.head_gaps or ())])
+    explained = merge_spans([*present, *part.evidence.lost, *subtract(part.head_gaps or (), lost_in_wal)])
     return list(subtract([(start, max(part.log_end, expected_end))], explained))

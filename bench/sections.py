@@ -34,6 +34,7 @@ SECTIONS = {
         "Small batches, distance and launch",
         ["bench.traffic launch --runs 7", "bench.traffic small large follow", "bench.traffic distance --runs 1"],
     ),
+    "wal": ("Write-ahead log", ["bench.wal"]),
     "source": ("Comparing with the source", ["bench.mirror verify verify-deep"]),
     "reading": ("Reading without a broker", ["bench.reading select key cpu kcat", "bench.reading cpu --codec lz4"]),
     "versions": ("Reading old versions", ["bench.archive as-of"]),

@@ -73,6 +73,14 @@ def test_tombstone_explains_only_later_deletes(archive):
     assert damaged_keys(archive) == [early]
 
 
+def test_later_rollback_of_a_tombstone_does_not_make_earlier_deletes_damage(archive):
+    archive.write_topic(deleted_ms=archive.clock.now_ms())
+    archive.store.delete([HEAD_KEY])
+    archive.clock.advance(DAY_MS)
+    archive.write_topic()
+    assert HEAD_KEY not in damaged_keys(archive)
+
+
 def test_head_of_a_new_archive_does_not_explain_earlier_deletes(archive):
     key = archive.segment_keys(archive.head.entries[0])[0]
     archive.store.delete([key])

@@ -29,8 +29,11 @@ class PartitionEvidence:
         self._since_ms = since_ms
 
     def follows_tombstone(self, change: Change) -> bool:
-        """Return whether *change* deletes an object of a topic that had been deleted."""
-        return change.is_delete and self._tombstone_ms is not None and self._tombstone_ms <= change.time_ms
+        """Return whether *change* deletes an object of a topic that was deleted then, whatever happened later."""
+        if not change.is_delete:
+            return False
+        earlier = (is_tombstone for stored_ms, is_tombstone in self._topic_files if stored_ms <= change.time_ms)
+        return next(earlier, False)
 
     def is_own(self, change: Change, committed_ms: int | None) -> bool:
         """Judge a change to a page or a segment object. *committed_ms* is the time of its manifest, if it had one."""
@@ -90,12 +93,10 @@ class PartitionEvidence:
         return HeadHistory(self._reader, self._keys, versions[max(earlier - 1, 0) :])
 
     @cached_property
-    def _tombstone_ms(self) -> int | None:
-        """When the topic's tombstone was stored. None if the last readable topic file is no tombstone."""
-        stored_ms = None
-        for version in reversed(list_history(self._reader, self._topic_key)):
-            if (file := read_document(self._reader, TOPIC, version)) is not None:
-                if file.deleted_ms is None:
-                    break
-                stored_ms = version.modified_ms
-        return stored_ms
+    def _topic_files(self) -> list[tuple[int, bool]]:
+        """When each readable topic file was stored, and whether it is a tombstone, newest first."""
+        return [
+            (version.modified_ms, file.deleted_ms is not None)
+            for version in reversed(list_history(self._reader, self._topic_key))
+            if (file := read_document(self._reader, TOPIC, version)) is not None
+        ]

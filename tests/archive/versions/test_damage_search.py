@@ -3,6 +3,7 @@
 from dataclasses import replace
 
 import pytest
+from crc32c import crc32c
 
 from kit.builders.versioned_archive import DAY_MS, HEAD_KEY, KEYS, VersionedArchive
 from tierd.archive.versions import damage_search
@@ -74,11 +75,14 @@ def test_tombstone_explains_only_later_deletes(archive):
 
 
 def test_later_rollback_of_a_tombstone_does_not_make_earlier_deletes_damage(archive):
+    archive.write_topic()
+    (key,) = (info.key for info in archive.store.list(KEYS.topics_folder))
+    live = archive.store.get(key)
     archive.write_topic(deleted_ms=archive.clock.now_ms())
     archive.store.delete([HEAD_KEY])
     archive.clock.advance(DAY_MS)
-    archive.write_topic()
-    assert HEAD_KEY not in damaged_keys(archive)
+    archive.store.put(key, live, crc32c=crc32c(live))
+    assert damaged_keys(archive) == [key]
 
 
 def test_head_of_a_new_archive_does_not_explain_earlier_deletes(archive):

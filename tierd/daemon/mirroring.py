@@ -114,15 +114,8 @@ class Mirroring:
 
         What was fetched is uploaded even if the source is unreachable. *upload* receives the remaining time.
         """
-        before = await self._tierer.query(m.GetUploadTotals())
         with self.fetcher.hurry():
-            result = await self._copy(upload, roll, timeout_ms, progress)
-        after = await self._tierer.query(m.GetUploadTotals())
-        if before is None or after is None:
-            return result
-        # Segments are also uploaded during the fetch. A restarted tierer counts from zero.
-        segments, size_bytes = (new - old for old, new in zip(before, after, strict=True))
-        return replace(result, segments=max(result.segments, segments), bytes=max(result.bytes, size_bytes))
+            return await self._copy(upload, roll, timeout_ms, progress)
 
     async def _copy(
         self,

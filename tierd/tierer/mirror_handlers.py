@@ -30,9 +30,6 @@ def register_mirror_handlers(process: TiererProcess, tierer: MirrorTierer) -> No
         topic = await tierer.context.blocking(partial(tierer.context.delete_retention.find_topic, request.topic_id))
         return None if topic is None else topic.kafka_topic_id or NO_ID
 
-    async def read_upload_totals(_request: m.GetUploadTotals, _: Call) -> tuple[int, int]:
-        return tierer.scheduler.totals.segments, tierer.scheduler.totals.bytes
-
     async def resume_uploads(part: PartitionId) -> None:
         tierer.scheduler.wake(part)
 
@@ -43,7 +40,6 @@ def register_mirror_handlers(process: TiererProcess, tierer: MirrorTierer) -> No
         m.GetRecoveryPoint.handled_by(lambda request, _: tierer.reporter.find_recovery_point(request.part)),
         m.GetDeleteRetention.handled_by(find_delete_retention),
         m.GetSourceTopicId.handled_by(find_source_id),
-        m.GetUploadTotals.handled_by(read_upload_totals),
         m.GetUnverified.handled_by(lambda *_: tierer.notices.list_unverified()),
         m.RetireTopic.handled_by(lambda request, _: tierer.retire_topic(request.topic_id)),
     )

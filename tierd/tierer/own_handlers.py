@@ -67,6 +67,7 @@ class OwnModeHandlers:
             m.TopicRemoved.handled_by(lambda notice: tierer.topic_removed(notice.topic_id)),
             m.Copy.handled_by(self._copy),
             m.PlanCopy.handled_by(lambda request, _: tierer.copy_command.plan_copy(roll=request.roll)),
+            m.GetUploadTotals.handled_by(self._read_upload_totals),
             m.Evict.handled_by(self._evict),
             m.GetProducerState.handled_by(lambda request, _: tierer.seed(request.part)),
             m.RecordDeletion.handled_by(lambda request, _: tierer.record_deletion(request.part, request.offset)),
@@ -98,6 +99,10 @@ class OwnModeHandlers:
         return await command.copy(
             wait=request.wait, roll=request.roll, timeout_ms=request.timeout_ms, report=call.send_progress
         )
+
+    async def _read_upload_totals(self, _request: m.GetUploadTotals, _: Call) -> tuple[int, int]:
+        totals = self._tierer.scheduler.totals
+        return totals.segments, totals.bytes
 
     async def _evict(self, request: m.Evict, call: Call) -> CommandResult:
         command = self._tierer.evict_command

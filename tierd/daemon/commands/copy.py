@@ -1,7 +1,7 @@
 """The control socket handler of `tierd copy`."""
 
 import asyncio
-from collections.abc import Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -42,9 +42,11 @@ class CopyHandler:
                 self._broker.housekeeping.report_active_segments()
             return await respond(tierer, tierer.call(m.PlanCopy(roll)), lambda: tierer.heartbeat.unresponsive_reason)
         timeout_ms, wait = request.get("timeout_ms"), bool(request.get("wait"))
+        upload = partial(self._close_and_upload, roll, progress)
         if wait and self._mirroring is not None:
-            upload = partial(self._upload_mirrored, roll, progress)
-            work = self._mirroring.copy(upload, roll, timeout_ms, progress)
+            work = self._count_uploads(partial(self._mirroring.copy, upload, roll, timeout_ms, progress))
+        elif wait and self._broker.wal is not None:
+            work = self._count_uploads(partial(upload, timeout_ms))
         else:
             await self._close_segments(roll)
             work = self._upload(wait, roll, progress, timeout_ms)
@@ -55,6 +57,18 @@ class CopyHandler:
         except TimeoutError:
             detail = TIERER_UNRESPONSIVE if self._mirroring is None else "repeat the command with a longer --timeout"
             return await to_response(None, CommandResult(outcome=Outcome.TIMEOUT, detail=detail))
+
+    async def _count_uploads(self, copy: Callable[[], Awaitable[CommandResult]]) -> CommandResult:
+        """Run *copy*, and also count the segments that are uploaded while it waits for a fetch or a cut."""
+        tierer = self._context.require_tierer()
+        before = await tierer.query(m.GetUploadTotals())
+        result = await copy()
+        after = await tierer.query(m.GetUploadTotals())
+        if before is None or after is None:
+            return result
+        segments, size_bytes = (new - old for old, new in zip(before, after, strict=True))
+        # A restarted tierer counts from zero.
+        return replace(result, segments=max(result.segments, segments), bytes=max(result.bytes, size_bytes))
 
     async def _close_segments(self, roll: bool) -> None:
         if roll and self._context.mode.owns_logs:
@@ -67,7 +81,7 @@ class CopyHandler:
         work = self._context.require_tierer().run_command(m.Copy(wait, timeout_ms, roll), report_progress(progress))
         return await (self._complete_copy(work) if wait else work)
 
-    async def _upload_mirrored(self, roll: bool, progress: Progress, timeout_ms: int | None) -> CommandResult:
+    async def _close_and_upload(self, roll: bool, progress: Progress, timeout_ms: int | None) -> CommandResult:
         await self._close_segments(roll)
         return await self._upload(True, roll, progress, timeout_ms)
 

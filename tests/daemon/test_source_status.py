@@ -14,6 +14,7 @@ from tierd.broker.monitoring.source import SourceMonitor
 from tierd.broker.partitions.data_dirs import DataDir
 from tierd.cli.commands.status_text import Layout, format_overview
 from tierd.daemon.commands.context import CommandContext
+from tierd.daemon.commands.copy import CopyHandler
 from tierd.daemon.commands.why import WhyHandler
 from tierd.daemon.mirroring import Mirroring
 from tierd.daemon.status.health_monitor import HealthMonitor
@@ -170,10 +171,9 @@ def test_recreated_topic_is_a_problem_while_its_old_history_is_not_uploaded(mirr
     assert mirror.health() == ("degraded", ["t: not fetched: its new history starts once the old one is uploaded"])
 
 
-def copy(mirror, unfinished=None, upload_totals=(None, None)):
+def copy(mirror, unfinished=None):
     """Run `copy --wait` with uploads that succeed, and with --roll if the result of the catch-up is given."""
-    tierer = AsyncMock(query=AsyncMock(side_effect=upload_totals))
-    mirroring, done = Mirroring(mirror.broker.broker, tierer, Mock()), CommandResult(outcome=Outcome.DONE)
+    mirroring, done = Mirroring(mirror.broker.broker, AsyncMock(), Mock()), CommandResult(outcome=Outcome.DONE)
     mirroring.fetcher = MagicMock(progress=mirror._read_progress, catch_up=AsyncMock(return_value=unfinished))
     mirroring._reporter = AsyncMock(complete_copy=AsyncMock(return_value=done))
     return mirror.broker.run(mirroring.copy(AsyncMock(return_value=done), unfinished is not None, None, print))
@@ -194,7 +194,9 @@ def test_copy_reports_each_partition_that_has_not_caught_up(mirror):
 
 @pytest.mark.parametrize(("after", "expected"), [((7, 900), (5, 700)), ((1, 10), (0, 0)), (None, (0, 0))])
 def test_copy_counts_the_uploads_during_the_fetch(mirror, after, expected):
-    result = copy(mirror, {}, upload_totals=[(2, 200), after])
+    tierer = AsyncMock(query=AsyncMock(side_effect=[(2, 200), after]))
+    handler = CopyHandler(Mock(require_tierer=lambda: tierer), None)
+    result = mirror.broker.run(handler._count_uploads(AsyncMock(return_value=CommandResult(outcome=Outcome.DONE))))
     assert (result.segments, result.bytes) == expected
 
 

@@ -1,5 +1,6 @@
 """A watch-mode tierd next to one real Kafka: reads while Kafka writes and deletes, and uploads of active segments."""
 
+import os
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -150,6 +151,11 @@ def append(kafka: Kafka, topic: str, count: int) -> None:
     assert writer.flush(60) == 0
 
 
+def has_pins(home: Path) -> bool:
+    """Unlike `glob`, `os.walk` tolerates a folder that the daemon removes meanwhile."""
+    return any(name.endswith(".log") for _, _, names in os.walk(home / "pins") for name in names)
+
+
 def kafka_log(kafka: Kafka, topic: str) -> bytes:
     return b"".join(path.read_bytes() for path in sorted(kafka.data.glob(f"{topic}-0/*.log")))
 
@@ -175,7 +181,7 @@ def test_quiet_topic_is_archived_by_age_without_changes_to_kafkas_files(watched:
             append(kafka, "quiet", count)
             before = describe_files()
             wait_until_archived(tmp_path, "quiet", end)
-            until("the pin is released", lambda: not any(tmp_path.glob("pins/**/*.log")))
+            until("the pin is released", lambda: not has_pins(tmp_path))
             assert describe_files() == before
         watcher.run_command("verify", "--deep")
     assert remote_bases(tmp_path / "bucket", "quiet") == [0, 100]

@@ -26,7 +26,7 @@ def rules(**changes):
     [
         (BucketConfig(versioning="", rules=rules(tagged=True, moves_to=("GLACIER",))), None),
         (BucketConfig(rules=rules(prefix="p/orders", expires=True)), None),
-        (BucketConfig(versioning="Enabled"), "for ever"),
+        (BucketConfig(versioning="Enabled"), "indefinitely"),
         (BucketConfig(versioning="Enabled", rules=rules(prefix=FOLDER, old_versions_go=True)), "until a lifecycle"),
         (BucketConfig(versioning="Enabled", lock="1 year"), "1 year; records are stored twice"),
         (BucketConfig(rules=rules(expires=True)), "expires its objects"),

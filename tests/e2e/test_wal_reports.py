@@ -53,9 +53,9 @@ def test_every_report_knows_the_wal(daemon, bucket, address, capsys):
     assert daemon.partition("orders")["oldest_unarchived_ms"] is not None
     assert "write-ahead log: every 200ms, last cut" in get(address, "/")
     assert "\ntierd_wal_at_risk_seconds " in get(address, "/metrics")
-    assert "billed for ever" in doctor(capsys, *daemon.location_args).text("wal")
+    assert "billed indefinitely" in doctor(capsys, *daemon.location_args).text("wal")
     assert "write-ahead log every 200ms" in run("plan", "--per-day", "1GiB")
-    assert "billed for ever" in run("cost")
+    assert "billed indefinitely" in run("cost")
     cost = json.loads(run("cost", "--json"))
     assert cost["total"]["stored_bytes"] == cost["wal"]["stored_bytes"] > 1_000_000
 

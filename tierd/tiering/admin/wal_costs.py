@@ -74,7 +74,7 @@ def describe_s3_retention(config: BucketConfig, prefix: str, *, sweeps_versions:
     is_expired = expires_old_versions(config, prefix)
     lock = f"at least as long as Object Lock requires: {config.lock}"
     if not sweeps_versions and not is_expired:
-        return "for ever, unless old versions are purged" + (f", and {lock}" if config.lock else "")
+        return "indefinitely, unless old versions are purged" + (f", and {lock}" if config.lock else "")
     if config.lock:
         return lock
     return "until the sweep purges old versions" if sweeps_versions else "until a lifecycle rule expires old versions"

@@ -236,18 +236,19 @@ class BucketReconciler:
             *self._restored_objects,
         )
         found_in_bucket = Reconciliation(
-            tuple(claims),
-            superseded,
-            repairs,
-            faulty,
-            self._corrupt_heads,
-            heads,
-            counts,
-            self._retired,
-            wal,
-            _to_version(groups),
+            claims=tuple(claims),
+            superseded=superseded,
+            repairs=repairs,
+            faulty=faulty,
+            corrupt_heads=self._corrupt_heads,
+            heads=heads,
+            partition_counts=counts,
+            retired=self._retired,
+            wal=wal,
+            group_file_version=_to_version(groups),
+            has_groups_in_wal=logged_groups is not None,
         )
-        return self._add_wal_groups(request, replace(found_in_bucket, has_groups_in_wal=logged_groups is not None))
+        return self._add_wal_groups(request, found_in_bucket)
 
     def _is_wal_recovered(self, claims: Sequence[OwnerClaim]) -> bool:
         return self.recovered is not None and self.recovered.claims[-1:] == tuple(claims[-1:])

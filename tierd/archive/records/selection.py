@@ -26,6 +26,12 @@ class Selection:
     read_committed: bool = True
     max_lateness_ms: int | None = None
     """Ends a partition after the first data batch with a timestamp this far past `until_ms`."""
+    where: str | None = None
+    """A JMESPath expression that must be true for the record."""
+    latest_per_key: bool = False
+    """Selects only the last record of each key in the ranges, unless it is a tombstone. The other filters follow."""
+    decoding: tuple[str, ...] = ()
+    """The options with which `where` and `latest_per_key` see decoded records. Empty if they see the stored bytes."""
 
     def __post_init__(self) -> None:
         """Raise UsageError for a negative or reversed range, or an invalid regular expression."""

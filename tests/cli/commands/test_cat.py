@@ -230,7 +230,7 @@ def test_only_a_printed_record_that_does_not_decode_fails_the_command(capsys, tm
     command = ("cat", "t", f"--remote=file:{tmp_path}", "--decode", "--order", order)
     first, both = tierd(capsys, *command, "--limit=1", "-f", "%s"), tierd(capsys, *command, "--json")
     assert (first.code, first.out, first.other_err) == (0, '"a"', "")
-    assert (both.code, [record.value for record in parse_json_lines(both.out)]) == (
+    assert (both.code, [json.loads(line)["value"] for line in both.out.splitlines()]) == (
         1,
-        [b"a", frame(schema_id, b"\x08b")],
+        ["a", frame(schema_id, b"\x08b").decode()],
     )

@@ -172,9 +172,9 @@ def test_decoded_string_has_no_quotes_in_parquet(topic):
         ("", None),
         (None, surrogate),
     ]
-    for option, is_noted in (("--key=k", True), ("--grep=^k", True), ("--grep=k", False), ("--from-offset=9", False)):
+    for option, is_noted in (("--key=k", True), ("--grep=^k", True), ("--grep=k", True), ("--from-offset=9", False)):
         result = tierd(topic.capsys, "cat", "t", f"--remote=file:{topic.bucket}", "--decode", option)
-        assert ("see the stored bytes" in result.err) is is_noted
+        assert ("match the stored bytes" in result.err) is is_noted
 
 
 def test_other_header_filter_is_named_as_it_was_given(topic):

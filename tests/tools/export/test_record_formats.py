@@ -7,6 +7,7 @@ from random import Random
 import pytest
 
 from kit.harnesses.record_outputs import parse_json_lines, parse_text_lines, with_position
+from tierd.archive.records.decoded_fields import Decoded
 from tierd.base.errors import UsageError
 from tierd.storage.format.record_columns import RecordColumns
 from tierd.storage.format.records import Record
@@ -109,7 +110,11 @@ def test_unknown_token_is_refused(text, token):
 
 
 def test_decoded_fields_replace_the_bytes_in_every_format():
-    records, decoded = columns_of(SAMPLE), {"keys": [None, None, b"0"], "values": [b'{"a":"%d"}', None, None]}
+    records = columns_of(SAMPLE)
+    decoded = {
+        "keys": [None, None, Decoded(b"0", None, "int", None)],
+        "values": [Decoded(b'{"a":"%d"}', 7, "R", {"a": "%d"}), None, None],
+    }
     lines = map(json.loads, format_json_lines("t", 0, records, Encoding.BASE64, **decoded).splitlines())
     assert [(line["key"], line["value"]) for line in lines] == [("aw==", {"a": "%d"}), (None, None), (0, "")]
     assert b'\tk\t{"a":"%d"}\ta=1' in format_text_lines(0, records, Encoding.UTF8, **decoded)

@@ -36,6 +36,7 @@ def decode(registry, tmp_path, capsys):
                 decoded = decoder.decode(block.partition, block.records)
                 keys, values = keys + decoded[0], values + decoded[1]
         failures, lines = decoder.finish(), capsys.readouterr().err.splitlines()
-        return SimpleNamespace(keys=parse(keys), values=parse(values), raw=values, failures=failures, lines=lines)
+        raw_keys, raw = ([item and item.json for item in column] for column in (keys, values))
+        return SimpleNamespace(keys=parse(raw_keys), values=parse(raw), raw=raw, failures=failures, lines=lines)
 
     return run

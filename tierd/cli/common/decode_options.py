@@ -2,7 +2,7 @@
 
 import os
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial, wraps
 from importlib.util import find_spec
 from typing import Any
@@ -21,6 +21,10 @@ from tierd.tools.schemas.decoder import RecordDecoder
 from tierd.tools.schemas.model import SchemaSource
 from tierd.tools.schemas.registry_client import USER_INFO_VARIABLE, RegistryClient
 
+_STORED_BYTES_NOTE = (
+    "--key, --key-base64 and --grep match the stored bytes, so they can miss records; --where sees the decoded records"
+)
+
 
 @dataclass(frozen=True, slots=True)
 class Decoding:
@@ -28,7 +32,11 @@ class Decoding:
 
     registry: SplitResult | None = field(repr=False)
     schemas_topic: str
-    is_filtered: bool = False
+
+    @property
+    def flags(self) -> tuple[str, ...]:
+        """The options that determine the decoded form of a record, sorted."""
+        return ("--decode",)
 
     def open(self, archive: Archive, topic: str) -> RecordDecoder:
         """Call it before planning the read of *topic*, because it may scan the bucket. Raises like that read."""
@@ -37,9 +45,7 @@ class Decoding:
             source = ArchivedSchemas(archive.reader, self.schemas_topic, partial(print_message, "note"))
         else:
             source = RegistryClient(self.registry, os.environ.get(USER_INFO_VARIABLE))
-        return RecordDecoder(
-            source, archive.reader.topic(topic).original_name, print_message, is_filtered=self.is_filtered
-        )
+        return RecordDecoder(source, archive.reader.topic(topic).original_name, print_message)
 
 
 def decode_options(command: Callable[..., int]) -> Callable[..., int]:
@@ -48,9 +54,7 @@ def decode_options(command: Callable[..., int]) -> Callable[..., int]:
     Put it below `selection_options`.
     """
 
-    @click.option(
-        "--decode", is_flag=True, help="Decode Avro, Protobuf and JSON Schema records to JSON, after filtering."
-    )
+    @click.option("--decode", is_flag=True, help="Decode Avro, Protobuf and JSON Schema records to JSON.")
     @click.option("--schema-registry", metavar="URL", help="Decode with the schemas of this registry.")
     @click.option(
         "--schemas-topic",
@@ -70,9 +74,13 @@ def decode_options(command: Callable[..., int]) -> Callable[..., int]:
                 "--decode needs tierd's extra `schemas`: pip install fastavro grpcio-tools googleapis-common-protos"
             )
         registry = None if schema_registry is None else _parse_registry(schema_registry)
+        decoding = Decoding(registry, schemas_topic or SCHEMAS_TOPIC)
         selection = values.get("selection") or Selection()
-        is_filtered = selection.key is not None or selection.grep is not None
-        return command(*arguments, decoding=Decoding(registry, schemas_topic or SCHEMAS_TOPIC, is_filtered), **values)
+        if selection.key is not None or selection.grep is not None:
+            print_message("note", _STORED_BYTES_NOTE)
+        if selection.where is not None or selection.latest_per_key:
+            values["selection"] = replace(selection, decoding=decoding.flags)
+        return command(*arguments, decoding=decoding, **values)
 
     return wrapper
 

@@ -5,10 +5,11 @@ from contextlib import suppress
 
 import pyarrow as pa
 
+from tierd.archive.records.decoded_fields import SCHEMA_FIELDS, Decoded
 from tierd.archive.records.packed_records import Column, PackedRecords
 from tierd.storage.format.record_columns import Headers, RecordColumns
 from tierd.tools.export.file_encoders import VALID_TIMES_MS, FileContents
-from tierd.tools.export.record_formats import name_bytes
+from tierd.tools.export.record_formats import format_branches, name_bytes
 
 _HEADERS = pa.list_(pa.struct([("key", pa.binary()), ("value", pa.binary())]))
 _TIME = pa.timestamp("ms", "UTC")
@@ -22,6 +23,8 @@ def create_schema(contents: FileContents) -> pa.Schema:
         fields.append(("time", _TIME))
     if contents.is_text:
         fields += [("key_bytes", pa.binary()), ("value_bytes", pa.binary())]
+    if contents.decode is not None and contents.has_types:
+        fields += [(f"{field}_{name}", pa.string()) for field in ("key", "value") for name in SCHEMA_FIELDS]
     return pa.schema(fields)
 
 
@@ -40,6 +43,7 @@ def to_record_batch(
         keys, values = contents.decode(partition, records)
         columns["key"], columns["key_bytes"] = _split_decoded(records.keys, keys)
         columns["value"], columns["value_bytes"] = _split_decoded(records.values, values)
+        columns |= _schema_columns("key", keys) | _schema_columns("value", values)
     elif contents.is_text:
         columns["key"], columns["key_bytes"] = _split_text(columns["key"])
         columns["value"], columns["value_bytes"] = _split_text(columns["value"])
@@ -90,16 +94,24 @@ def _split_text(column: pa.Array) -> tuple[pa.Array, pa.Array]:
     return _split(items, list(map(_if_utf8, items)))
 
 
-def _split_decoded(items: list[bytes | None], decoded: list[bytes | None]) -> tuple[pa.Array, pa.Array]:
+def _schema_columns(field: str, decoded: list[Decoded | None]) -> dict[str, pa.Array]:
+    ids = [None if item is None or item.schema_id is None else str(item.schema_id) for item in decoded]
+    types = [item.type if item else None for item in decoded]
+    branches = [format_branches(item) if item else None for item in decoded]
+    columns = zip(SCHEMA_FIELDS, (ids, types, branches), strict=True)
+    return {f"{field}_{name}": pa.array(column, pa.string()) for name, column in columns}
+
+
+def _split_decoded(items: list[bytes | None], decoded: list[Decoded | None]) -> tuple[pa.Array, pa.Array]:
     return _split(items, list(map(_choose_text, items, decoded)))
 
 
-def _choose_text(data: bytes | None, decoded: bytes | None) -> bytes | None:
+def _choose_text(data: bytes | None, decoded: Decoded | None) -> bytes | None:
     if decoded is None:  # data that still has the framing is not text, even if it is UTF-8
         return None if data and data[0] == 0 else _if_utf8(data)
-    if decoded.startswith(b'"'):  # a string gets no quotes, like a key that was never framed
-        return _if_utf8(json.loads(decoded).encode(errors="surrogatepass"))
-    return decoded
+    if decoded.json.startswith(b'"'):  # a string gets no quotes, like a key that was never framed
+        return _if_utf8(json.loads(decoded.json).encode(errors="surrogatepass"))
+    return decoded.json
 
 
 def _split(items: list[bytes | None], texts: list[bytes | None]) -> tuple[pa.Array, pa.Array]:

@@ -4,6 +4,7 @@ The first two are lossless: the bytes of every key, value and header can be reco
 The C module formats packed records, unless they have decoded fields.
 """
 
+import json
 import re
 from binascii import b2a_base64
 from collections.abc import Callable, Iterable, Sequence
@@ -14,12 +15,13 @@ from itertools import chain, repeat
 from json.encoder import encode_basestring
 from typing import NamedTuple
 
+from tierd.archive.records.decoded_fields import SCHEMA_FIELDS, Decoded
 from tierd.archive.records.packed_records import PackedRecords
 from tierd.base.errors import UsageError
 from tierd.storage.format.record_columns import Headers, RecordColumns
 
-Decoded = Sequence[bytes | None] | None
-"""For each record, one line of JSON that replaces its key or value, or None."""
+DecodedColumn = Sequence[Decoded | None] | None
+"""For each record, what replaces its key or value, or None."""
 
 _NON_C0_CONTROLS = "\x7f-\x9f\u061c\u200e\u200f\u2028-\u202e\u2066-\u2069"
 """DEL, C1, the line and paragraph separators, and the characters that change the direction of text."""
@@ -33,6 +35,9 @@ _TEXT_NULL = "\\N"
 _EPOCH = datetime(1970, 1, 1)
 _YEAR_10000_MS = 253_402_300_800_000
 _JSON_LITERALS = (b',"timestamp":', b',"key":', b',"value":', b',"headers":[', b"]}\n")
+_SCHEMA_TEMPLATES = {
+    field: "".join(f',"{field}_{name}":%b' for name in SCHEMA_FIELDS).encode() for field in ("key", "value")
+}
 _TEMPLATE_LETTERS = "tpoTkKsSRh%"
 _TEMPLATE_ESCAPE = re.compile(rb"\\(?:x([0-9a-fA-F]+)|(0[0-7]*)|([0-9]{1,9})|x?(.))", re.DOTALL)
 
@@ -67,22 +72,28 @@ def format_json_lines(
     encoding: Encoding,
     *,
     for_terminal: bool = False,
-    keys: Decoded = None,
-    values: Decoded = None,
+    keys: DecodedColumn = None,
+    values: DecodedColumn = None,
+    has_types: bool = True,
 ) -> bytes:
-    """Return one JSON object per record. With UTF8, bytes that are not valid UTF-8 become {"base64": "..."}."""
+    """Return one JSON object per record. With UTF8, bytes that are not valid UTF-8 become {"base64": "..."}.
+
+    With decoded *keys* and *values*, each object ends with their SCHEMA_FIELDS, unless *has_types* is false.
+    """
     start = b'{"topic":%b,"partition":%d,"offset":' % (_json_text(topic.encode()), partition)
     if isinstance(records, PackedRecords) and keys is None and values is None:
         style = _Style.JSON_BASE64 if encoding is Encoding.BASE64 else _Style.JSON
         lines = _format_packed(records, (start, *_JSON_LITERALS), "oTksh", style)
     else:
         lines = _json_lines(start, records, encoding, keys, values)
+    if has_types and keys is not None and values is not None:
+        lines = _add_schema_fields(lines, keys, values)
     if for_terminal:
         return _JSON_CONTROLS.sub(lambda match: f"\\u{ord(match[0]):04x}", lines.decode()).encode()
     return lines
 
 
-def _json_lines(start: bytes, records: RecordColumns, encoding: Encoding, *decoded: Decoded) -> bytes:
+def _json_lines(start: bytes, records: RecordColumns, encoding: Encoding, *decoded: DecodedColumn) -> bytes:
     keys, values = map(_json_column, (records.keys, records.values), repeat(encoding), decoded)
     field = _json_base64 if encoding is Encoding.BASE64 else _json_text
     distinct = {pairs: _json_headers(pairs, field) for pairs in set(records.headers)}
@@ -93,16 +104,41 @@ def _json_lines(start: bytes, records: RecordColumns, encoding: Encoding, *decod
     return b"".join([line % row for row in rows])
 
 
+def _add_schema_fields(lines: bytes, keys: Sequence[Decoded | None], values: Sequence[Decoded | None]) -> bytes:
+    rows = zip(lines.split(b"}\n")[:-1], _schema_fields("key", keys), _schema_fields("value", values), strict=True)
+    return b"".join([b"%b%b%b}\n" % row for row in rows])
+
+
+def _schema_fields(field: str, column: Sequence[Decoded | None]) -> list[bytes]:
+    absent = _format_schema_fields(field, None, None, None)
+    return [
+        _format_schema_fields(field, item.schema_id, item.type, format_branches(item)) if item else absent
+        for item in column
+    ]
+
+
+@lru_cache(maxsize=256)
+def _format_schema_fields(field: str, schema_id: int | str | None, name: str | None, branches: str | None) -> bytes:
+    texts = (json.dumps(schema_id), json.dumps(name), branches or "null")
+    return _SCHEMA_TEMPLATES[field] % tuple(text.encode() for text in texts)
+
+
+def format_branches(item: Decoded) -> str | None:
+    """Return the branches as JSON text, or None if there are none."""
+    return json.dumps(item.branches, separators=(",", ":")) if item.branches else None
+
+
 class _JsonColumn(NamedTuple):
     format: bytes
     """Turns an item into a JSON value."""
     items: list[bytes]
 
 
-def _json_column(column: list[bytes | None], encoding: Encoding, decoded: Decoded) -> _JsonColumn:
+def _json_column(column: list[bytes | None], encoding: Encoding, decoded: DecodedColumn) -> _JsonColumn:
     if decoded is not None:
         field = _json_base64 if encoding is Encoding.BASE64 else _json_text
-        return _JsonColumn(b"%b", [text or field(data) for text, data in zip(decoded, column, strict=True)])
+        pairs = zip(decoded, column, strict=True)
+        return _JsonColumn(b"%b", [item.json if item else field(data) for item, data in pairs])
     present = [data for data in column if data is not None]
     if encoding is Encoding.BASE64:
         strings = [b2a_base64(data, newline=False) for data in present]
@@ -159,7 +195,12 @@ def name_bytes(name: str) -> bytes:
 
 
 def format_text_lines(
-    partition: int, records: RecordColumns, encoding: Encoding, *, keys: Decoded = None, values: Decoded = None
+    partition: int,
+    records: RecordColumns,
+    encoding: Encoding,
+    *,
+    keys: DecodedColumn = None,
+    values: DecodedColumn = None,
 ) -> bytes:
     """Return one line per record: partition, offset, time, key, value and each header, separated by tabs."""
     if isinstance(records, PackedRecords) and keys is None and values is None:
@@ -174,10 +215,12 @@ def format_text_lines(
     ).encode()
 
 
-def _text_column(column: list[bytes | None], field: Callable[[bytes | None], str], decoded: Decoded) -> Iterable[str]:
+def _text_column(
+    column: list[bytes | None], field: Callable[[bytes | None], str], decoded: DecodedColumn
+) -> Iterable[str]:
     if decoded is None:
         return map(field, column)
-    return [_text_field(text) if text else field(data) for text, data in zip(decoded, column, strict=True)]
+    return [_text_field(item.json) if item else field(data) for item, data in zip(decoded, column, strict=True)]
 
 
 def _text_field(data: bytes | None) -> str:
@@ -234,8 +277,8 @@ class Template:
         records: RecordColumns,
         *,
         for_terminal: bool = False,
-        keys: Decoded = None,
-        values: Decoded = None,
+        keys: DecodedColumn = None,
+        values: DecodedColumn = None,
     ) -> bytes:
         """Fields are raw bytes, and null is empty. For a terminal, they are escaped as in the text format."""
         if isinstance(records, PackedRecords) and not for_terminal and keys is None and values is None:
@@ -251,8 +294,8 @@ class Template:
         records: RecordColumns,
         *,
         for_terminal: bool = False,
-        keys: Decoded = None,
-        values: Decoded = None,
+        keys: DecodedColumn = None,
+        values: DecodedColumn = None,
     ) -> list[bytes]:
         """Return the result of `format` for each record."""
         literals, letters = self._fill_in(topic, partition)
@@ -282,7 +325,7 @@ def _unescape(match: re.Match[bytes]) -> bytes:
     return bytes([(int(match[1], 16) if match[1] else int(match[2], 8) if match[2] else int(match[3])) & 0xFF])
 
 
-def _template_column(letter: str, records: RecordColumns, decoded: Decoded) -> list[bytes]:
+def _template_column(letter: str, records: RecordColumns, decoded: DecodedColumn) -> list[bytes]:
     if letter in "oT":
         return [b"%d" % number for number in (records.offsets if letter == "o" else records.timestamps)]
     if letter == "h":
@@ -292,7 +335,7 @@ def _template_column(letter: str, records: RecordColumns, decoded: Decoded) -> l
         ]
     column = records.keys if letter in "kK" else records.values
     if decoded is not None:
-        column = [text or data for text, data in zip(decoded, column, strict=True)]
+        column = [item.json if item else data for item, data in zip(decoded, column, strict=True)]
     if letter in "ks":
         return [data or b"" for data in column]
     sizes = [-1 if data is None else len(data) for data in column]

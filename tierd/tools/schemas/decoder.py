@@ -6,6 +6,7 @@ from functools import lru_cache
 from typing import NamedTuple, Protocol
 from uuid import UUID
 
+from tierd.archive.records.decoded_fields import Decoded, Field, Undecodable
 from tierd.base.text import counted
 from tierd.storage.format.record_columns import Headers, RecordColumns
 from tierd.tools.schemas.json_format import JsonFormat
@@ -36,42 +37,29 @@ class _Candidates(NamedTuple):
 
 
 class RecordDecoder:
-    """Decodes the records of one topic. Use it from one thread."""
+    """A FieldDecoder for the records of one topic. Use it from one thread."""
 
-    def __init__(
-        self, source: SchemaSource, topic: str, report: Callable[[str, str], None], *, is_filtered: bool = False
-    ) -> None:
-        """*topic* is the name that it had in Kafka. *report* gets a label and a message with untrusted text.
-
-        *is_filtered* means that the records are selected by their key or value.
-        """
+    def __init__(self, source: SchemaSource, topic: str, report: Callable[[str, str], None]) -> None:
+        """*topic* is the name that it had in Kafka. *report* gets a label and a message with untrusted text."""
         self._source, self._topic, self._report = source, topic, report
         self._find = lru_cache(maxsize=1024)(self._load)
-        self._reported: Counter[SchemaId | None] = Counter()
+        self._reported: Counter[int | str | None] = Counter()
         self._has_noted_age = False
-        self._has_no_match = is_filtered
         self.failures = 0
         """The number of keys and values that could not be decoded."""
+        self.undecoded = 0
+        """The number of keys and values, other than nulls, that `decode` left as they are for lack of a schema."""
 
-    def decode(self, partition: int, records: RecordColumns) -> tuple[list[bytes | None], list[bytes | None]]:
-        """Return the keys and the values as JSON on one line, with None for those that are to be written as bytes.
+    def decode(self, partition: int, records: RecordColumns) -> tuple[list[Decoded | None], list[Decoded | None]]:
+        """Return the keys and the values for output, with None for those that are to be written as bytes.
 
-        These are nulls, data without the framing, and failures. Raises TierdError if the source is unavailable.
+        These are nulls, data without a schema, and failures. Raises TierdError if the source is unavailable.
         """
-        self._has_no_match = False
-        return self._decode_column(partition, records, "key"), self._decode_column(partition, records, "value")
+        return self._decode_and_count(partition, records, "key"), self._decode_and_count(partition, records, "value")
 
-    def finish(self) -> int:
-        """Report and return the number of failures."""
-        if self._has_no_match:
-            self._report("note", "no record matches; --key and --grep see the stored bytes, not the decoded JSON")
-        if self.failures:
-            self._report("tierd", f"could not decode {counted(self.failures, 'key or value', 'keys or values')}")
-        return self.failures
-
-    def _decode_column(self, partition: int, records: RecordColumns, field: str) -> list[bytes | None]:
+    def decode_column(self, records: RecordColumns, field: Field) -> list[Decoded | Undecodable | None]:
         column = records.keys if field == "key" else records.values
-        results: list[bytes | None] = [None] * len(column)
+        results: list[Decoded | Undecodable | None] = [None] * len(column)
         header_name, total_bytes = f"__{field}_schema_id", 0
         for at, (data, headers) in enumerate(zip(column, records.headers, strict=True)):
             if data is None or (frame := _split_frame(data, headers, header_name)) is None:
@@ -79,14 +67,40 @@ class RecordDecoder:
             schema_id, payload = frame
             if field == "key" and self._is_plain_key(schema_id, data):
                 continue
+            shown_id = str(schema_id) if isinstance(schema_id, UUID) else schema_id
             try:
                 if total_bytes > _MAX_BLOCK_BYTES:
                     raise DecodeError("the decoded records of its batch are too large")
-                results[at] = text = self._decode(schema_id, field, payload, records.timestamps[at])
+                text = self._decode(schema_id, field, payload, records.timestamps[at])
+                results[at] = Decoded(text, shown_id, None, None)
                 total_bytes += len(text)
             except DecodeError as error:
-                self._fail(schema_id, f"{self._topic}-{partition}: offset {records.offsets[at]}", field, error)
+                results[at] = Undecodable(shown_id, str(error))
         return results
+
+    def report_failure(self, partition: int, offset: int, field: Field, failure: Undecodable) -> None:
+        self.failures += 1
+        if self._reported[failure.schema_id] < _MAX_REPORTS_PER_SCHEMA and self._reported.total() < _MAX_REPORTS:
+            self._reported[failure.schema_id] += 1
+            where = f"{self._topic}-{partition}: offset {offset}"
+            schema = "" if failure.schema_id is None else f" with schema id {failure.schema_id}"
+            self._report("tierd", f"{where}: cannot decode the {field}{schema}: {failure.reason}")
+
+    def finish(self) -> int:
+        """Print the notes, and return the number of failures."""
+        if self.failures:
+            self._report("tierd", f"could not decode {counted(self.failures, 'key or value', 'keys or values')}")
+        return self.failures
+
+    def _decode_and_count(self, partition: int, records: RecordColumns, field: Field) -> list[Decoded | None]:
+        column = records.keys if field == "key" else records.values
+        results = self.decode_column(records, field)
+        for offset, data, result in zip(records.offsets, column, results, strict=True):
+            if isinstance(result, Undecodable):
+                self.report_failure(partition, offset, field, result)
+            elif result is None and data is not None:
+                self.undecoded += 1
+        return [result if isinstance(result, Decoded) else None for result in results]
 
     def _is_plain_key(self, schema_id: SchemaId | None, key: bytes) -> bool:
         """Whether a key only looks framed. Big-endian longs and other binary keys can start with a zero byte."""
@@ -132,13 +146,6 @@ class RecordDecoder:
             return _Candidates(error=str(error))
         origins = tuple(sorted({schema.origin for schema in schemas}))
         return _Candidates(formats, origins, min((schema.registered_ms for schema in schemas), default=-1))
-
-    def _fail(self, schema_id: SchemaId | None, where: str, field: str, error: DecodeError) -> None:
-        self.failures += 1
-        if self._reported[schema_id] < _MAX_REPORTS_PER_SCHEMA and self._reported.total() < _MAX_REPORTS:
-            self._reported[schema_id] += 1
-            schema = "" if schema_id is None else f" with schema id {schema_id}"
-            self._report("tierd", f"{where}: cannot decode the {field}{schema}: {error}")
 
 
 def _split_frame(data: bytes, headers: Headers, header_name: str) -> tuple[SchemaId | None, bytes] | None:

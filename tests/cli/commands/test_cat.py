@@ -226,7 +226,7 @@ def test_only_a_printed_record_that_does_not_decode_fails_the_command(capsys, tm
     registry = Registry()
     schema_id = registry.register("t-value", '"string"')
     upload_topic(tmp_path, "_schemas", registry.records)
-    upload_topic(tmp_path, "t", [(b"k", frame(schema_id, b"\x02a")), (b"k", frame(schema_id, b"\x08b"))])
+    upload_topic(tmp_path, "t", [(None, frame(schema_id, b"\x02a")), (None, frame(schema_id, b"\x08b"))])
     command = ("cat", "t", f"--remote=file:{tmp_path}", "--decode", "--order", order)
     first, both = tierd(capsys, *command, "--limit=1", "-f", "%s"), tierd(capsys, *command, "--json")
     assert (first.code, first.out, first.other_err) == (0, '"a"', "")

@@ -1,5 +1,6 @@
 """A schema registry in memory with its `_schemas` topic, and records that confluent-kafka's serializers write."""
 
+import io
 import json
 import warnings
 from contextlib import contextmanager
@@ -101,6 +102,23 @@ def serialize(registry, topic, kind, schema, values, *, field="value", headers=N
 
 def frame(schema_id, payload):
     return b"\0" + schema_id.to_bytes(4) + payload
+
+
+def record(name, /, **fields):
+    """Return an Avro record schema."""
+    return {"type": "record", "name": name, "fields": [{"name": key, "type": kind} for key, kind in fields.items()]}
+
+
+def to_avro(schema, value):
+    import fastavro
+
+    fastavro.schemaless_writer(out := io.BytesIO(), schema, value)
+    return out.getvalue()
+
+
+def proto_field(number, content):
+    """Return a Protobuf field with a length: a string, bytes or a message of less than 128 bytes."""
+    return bytes([number << 3 | 2, len(content)]) + content
 
 
 def upload_topic(folder, topic, records, *ranges, time_ms=T0_MS):

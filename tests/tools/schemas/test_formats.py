@@ -11,15 +11,12 @@ import fastavro
 import pytest
 from google.protobuf import descriptor_pool, message_factory
 
-from kit.builders.schema_records import frame, serialize
+from kit.builders.schema_records import frame, record, serialize
 from tierd.tools.schemas.avro_format import AvroFormat
+from tierd.tools.schemas.model import FormatOptions
 from tierd.tools.schemas.protobuf_compiler import compile_files
 
 P3 = 'syntax = "proto3"; '
-
-
-def record(name, /, **fields):
-    return {"type": "record", "name": name, "fields": [{"name": key, "type": kind} for key, kind in fields.items()]}
 
 
 def logical(kind, name, /, **more):
@@ -88,7 +85,8 @@ def test_each_record_is_decoded_with_its_own_schema_and_references(registry, dec
     records = [*zip(keys, values, strict=True), (keys[0], None), (None, bare, tuple(headers)), b"text"]
     result = decode(records, url=registry.url if use_url else None)
     assert result.values == [*written, "CXJhdw==", None, {"n": 0}, None]
-    assert (result.keys, result.lines) == (["k", None, None, None, "k", None, None], [])
+    assert result.keys == ["k", None, None, None, "k", None, None]
+    assert result.lines == ["note: t: left 2 keys and 1 value without a schema undecoded"]
 
 
 def test_avro_schema_with_an_invalid_default_and_blocks_with_sizes_are_read(registry, decode):
@@ -127,7 +125,7 @@ def test_corrupt_and_hostile_avro_is_reported(registry, decode):
 def test_mutated_avro_is_refused_or_is_exactly_one_value():
     fastavro.schemaless_writer(out := io.BytesIO(), AVRO_SCHEMA, AVRO_VALUE)
     plain = fastavro.parse_schema(json.loads(fastavro.schema.to_parsing_canonical_form(AVRO_SCHEMA)))
-    schema, random, accepted = AvroFormat(json.dumps(AVRO_SCHEMA), ()), Random(1), 0
+    schema, random, accepted = AvroFormat(json.dumps(AVRO_SCHEMA), (), FormatOptions()), Random(1), 0
     for _ in range(1000):
         data, at = bytearray(out.getvalue()), random.randrange(out.tell())
         data[at : at + random.randrange(3)] = random.randbytes(random.randrange(3))
@@ -220,5 +218,5 @@ def test_corrupt_and_hostile_protobuf_is_reported(registry, decode):
     records = [frame(cyclic, b"\0"), frame(good, b"\x02\x02" + b"\x0a\x00" * 5000), frame(old, b"\0\x0a\x01\xff")]
     result = decode([*records, *(frame(good, data) for data in bad), frame(good, b"\0")])
     assert (result.values, result.failures) == ([None] * 11 + [{"m": []}], 11)
-    assert "the schema is invalid: protoc: c.proto" in result.lines[0]
+    assert "the schema is invalid: the imports of c.proto form a cycle" in result.lines[0]
     assert "too large" in result.lines[1]

@@ -4,6 +4,7 @@ import json
 import ssl
 import sys
 from base64 import b64encode
+from functools import partial
 from hashlib import md5
 from uuid import UUID
 
@@ -14,6 +15,7 @@ from kit.builders.certificates import CertificateAuthority
 from kit.builders.schema_records import Registry, frame, running_registry, upload_topic
 from kit.harnesses.records import T0_MS
 from kit.ports import free_ports
+from tierd.archive.records.selection import Selection
 from tierd.base.errors import TierdError, UsageError
 from tierd.cli.common.decode_options import decode_options
 from tierd.tools.schemas import registry_client
@@ -195,3 +197,20 @@ def test_https_requires_a_trusted_certificate(decode, tmp_path_factory, monkeypa
             decode([frame(registry.register("t-value", INT), b"\x02")], url=registry.url)
         monkeypatch.setenv("SSL_CERT_FILE", str(authority.file))
         assert decode(None, url=registry.url).values == [1]
+
+
+def test_filters_that_see_decoded_records_get_the_flags(tmp_path):
+    def parse(selection, *words):
+        wrapped = decode_options(lambda decoding, selection: selection.decoding)
+        command = click.command("c")(wrapped)
+        command.callback = partial(wrapped, selection=selection)
+        return command.main(words, standalone_mode=False)
+
+    (tmp_path / "s.avsc").write_text(INT)
+    value_schema = f"--value-schema={tmp_path}/s.avsc"
+    assert parse(Selection(where="key"), "--connect-types") == ("--connect-types", "--decode")
+    assert parse(Selection(latest_per_key=True), value_schema, "--connect-types") == (
+        "--connect-types",
+        "--value-schema",
+    )
+    assert parse(Selection(), "--decode") == ()

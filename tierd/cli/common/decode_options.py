@@ -1,16 +1,18 @@
-"""The options that decode records in Schema Registry framing (docs/read/schemas.md)."""
+"""The options that decode records with schemas from a registry or from files (docs/read/schemas.md)."""
 
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 from functools import partial, wraps
 from importlib.util import find_spec
+from inspect import signature
 from typing import Any
 from urllib.parse import SplitResult
 
 import click
 
 from tierd.api import Archive
+from tierd.archive.records.decoded_fields import Field
 from tierd.archive.records.selection import Selection
 from tierd.base.errors import UsageError
 from tierd.cli.common.read_notes import print_message
@@ -18,8 +20,9 @@ from tierd.config.topic_names import SCHEMAS_TOPIC
 from tierd.config.urls import parse_http_url
 from tierd.tools.schemas.archived_schemas import ArchivedSchemas
 from tierd.tools.schemas.decoder import RecordDecoder
-from tierd.tools.schemas.model import SchemaSource
+from tierd.tools.schemas.model import FormatOptions, SchemaSource
 from tierd.tools.schemas.registry_client import USER_INFO_VARIABLE, RegistryClient
+from tierd.tools.schemas.schema_files import SchemaFile, load_schema_file
 
 _STORED_BYTES_NOTE = (
     "--key, --key-base64 and --grep match the stored bytes, so they can miss records; --where sees the decoded records"
@@ -31,25 +34,35 @@ class Decoding:
     """Where the schemas come from."""
 
     registry: SplitResult | None = field(repr=False)
-    schemas_topic: str
+    schemas_topic: str | None
+    """Unused if there is a registry. None if only the files are used."""
+    files: Mapping[Field, SchemaFile] = field(default_factory=dict)
+    connect_types: bool = False
 
     @property
     def flags(self) -> tuple[str, ...]:
         """The options that determine the decoded form of a record, sorted."""
-        return ("--decode",)
+        is_given = {
+            "--connect-types": self.connect_types,
+            "--decode": self.registry is not None or self.schemas_topic is not None,
+            "--key-schema": "key" in self.files,
+            "--value-schema": "value" in self.files,
+        }
+        return tuple(flag for flag in is_given if is_given[flag])
 
     def open(self, archive: Archive, topic: str) -> RecordDecoder:
         """Call it before planning the read of *topic*, because it may scan the bucket. Raises like that read."""
-        source: SchemaSource
-        if self.registry is None:
-            source = ArchivedSchemas(archive.reader, self.schemas_topic, partial(print_message, "note"))
-        else:
+        source: SchemaSource | None = None
+        if self.registry is not None:
             source = RegistryClient(self.registry, os.environ.get(USER_INFO_VARIABLE))
-        return RecordDecoder(source, archive.reader.topic(topic).original_name, print_message)
+        elif self.schemas_topic is not None:
+            source = ArchivedSchemas(archive.reader, self.schemas_topic, partial(print_message, "note"))
+        options = FormatOptions(source, self.connect_types)
+        return RecordDecoder(options, self.files, archive.reader.topic(topic).original_name, print_message)
 
 
 def decode_options(command: Callable[..., int]) -> Callable[..., int]:
-    """Add --decode and the options that imply it, and pass the keyword argument `decoding`: a Decoding or None.
+    """Add --decode and the related options, and pass the keyword argument `decoding`: a Decoding or None.
 
     Put it below `selection_options`.
     """
@@ -61,20 +74,20 @@ def decode_options(command: Callable[..., int]) -> Callable[..., int]:
         metavar="NAME",
         help=f"Decode with the schemas in this archived topic. Default: {SCHEMAS_TOPIC}.",
     )
+    @click.option(
+        "--key-schema", metavar="FILE[:MESSAGE]", help="Decode keys with this .avsc, .proto or descriptor set."
+    )
+    @click.option(
+        "--value-schema", metavar="FILE[:MESSAGE]", help="Decode values with this .avsc, .proto or descriptor set."
+    )
+    @click.option(
+        "--connect-types", is_flag=True, help="Decode Kafka Connect's and Debezium's decimals, dates and times to text."
+    )
     @wraps(command)
-    def wrapper(
-        *arguments: Any, decode: bool, schema_registry: str | None, schemas_topic: str | None, **values: Any
-    ) -> int:
-        if not decode and schema_registry is None and schemas_topic is None:
+    def wrapper(*arguments: Any, **values: Any) -> int:
+        decoding = _parse_decoding(**{name: values.pop(name) for name in signature(_parse_decoding).parameters})
+        if decoding is None:
             return command(*arguments, decoding=None, **values)
-        if schema_registry is not None and schemas_topic is not None:
-            raise UsageError("--schema-registry and --schemas-topic cannot be combined")
-        if not (find_spec("fastavro") and find_spec("grpc_tools")):
-            raise UsageError(
-                "--decode needs tierd's extra `schemas`: pip install fastavro grpcio-tools googleapis-common-protos"
-            )
-        registry = None if schema_registry is None else _parse_registry(schema_registry)
-        decoding = Decoding(registry, schemas_topic or SCHEMAS_TOPIC)
         selection = values.get("selection") or Selection()
         if selection.key is not None or selection.grep is not None:
             print_message("note", _STORED_BYTES_NOTE)
@@ -83,6 +96,32 @@ def decode_options(command: Callable[..., int]) -> Callable[..., int]:
         return command(*arguments, decoding=decoding, **values)
 
     return wrapper
+
+
+def _parse_decoding(
+    *,
+    decode: bool,
+    schema_registry: str | None,
+    schemas_topic: str | None,
+    key_schema: str | None,
+    value_schema: str | None,
+    connect_types: bool,
+) -> Decoding | None:
+    arguments: dict[Field, str | None] = {"key": key_schema, "value": value_schema}
+    has_files = key_schema is not None or value_schema is not None
+    has_source = schema_registry is not None or schemas_topic is not None
+    uses_ids = decode or has_source or (connect_types and not has_files)
+    if not uses_ids and not has_files:
+        return None
+    if schema_registry is not None and schemas_topic is not None:
+        raise UsageError("--schema-registry and --schemas-topic cannot be combined")
+    if not (find_spec("fastavro") and find_spec("grpc_tools")):
+        raise UsageError(
+            "decoding needs tierd's extra `schemas`: pip install fastavro grpcio-tools googleapis-common-protos"
+        )
+    registry = None if schema_registry is None else _parse_registry(schema_registry)
+    files = {name: load_schema_file(f"--{name}-schema", text) for name, text in arguments.items() if text is not None}
+    return Decoding(registry, (schemas_topic or SCHEMAS_TOPIC) if uses_ids else None, files, connect_types)
 
 
 def _parse_registry(text: str) -> SplitResult:

@@ -110,17 +110,19 @@ def _add_schema_fields(lines: bytes, keys: Sequence[Decoded | None], values: Seq
 
 
 def _schema_fields(field: str, column: Sequence[Decoded | None]) -> list[bytes]:
-    absent = _format_schema_fields(field, None, None, None)
+    template = _SCHEMA_TEMPLATES[field]
+    absent = template % (b"null", b"null", b"null")
     return [
-        _format_schema_fields(field, item.schema_id, item.type, format_branches(item)) if item else absent
+        template % (_json_scalar(item.schema_id), _json_scalar(item.type), (format_branches(item) or "null").encode())
+        if item
+        else absent
         for item in column
     ]
 
 
 @lru_cache(maxsize=256)
-def _format_schema_fields(field: str, schema_id: int | str | None, name: str | None, branches: str | None) -> bytes:
-    texts = (json.dumps(schema_id), json.dumps(name), branches or "null")
-    return _SCHEMA_TEMPLATES[field] % tuple(text.encode() for text in texts)
+def _json_scalar(value: int | str | None) -> bytes:
+    return json.dumps(value).encode()
 
 
 def format_branches(item: Decoded) -> str | None:

@@ -56,6 +56,9 @@ class ArchivedSchemas:
     def has_subject(self, subject: str) -> bool:
         return subject in self._subjects
 
+    def list_schemas(self, kind: str) -> list[Schema]:
+        return [schema for versions in self._versions.values() for schema in versions if schema.kind == kind]
+
     def _load(self, reader: ArchiveReader, topic: str, note: Callable[[str], None]) -> None:
         invalid = 0
         with closing(reader.read(topic, Selection()).events(skip_missing=True)) as events:

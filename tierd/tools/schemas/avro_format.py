@@ -4,9 +4,7 @@ import json
 import math
 import struct
 from base64 import b64encode
-from collections.abc import Callable, Sequence
-from datetime import datetime, timedelta
-from decimal import Decimal
+from collections.abc import Mapping, Sequence
 from functools import partial
 from io import BytesIO
 from typing import Any
@@ -15,12 +13,20 @@ from uuid import UUID
 import fastavro
 from fastavro.read import LOGICAL_READERS
 
+from tierd.tools.schemas.avro_branches import RECORD_KINDS, find_branches, mark_branches
 from tierd.tools.schemas.avro_checker import AvroChecker
-from tierd.tools.schemas.model import to_json
+from tierd.tools.schemas.logical_types import (
+    MAX_SCALE,
+    Conversion,
+    choose_connect_conversion,
+    format_decimal,
+    format_time,
+)
+from tierd.tools.schemas.model import FormatOptions, Reading, read_long, to_json
 
-_EPOCH = datetime(1970, 1, 1)
 _FRACTION_DIGITS = {"millis": 3, "micros": 6, "nanos": 9}
-_MAX_SCALE = 1000
+_CONVERTED_KINDS = ("int", "long", "float", "double", "bytes", "fixed", *RECORD_KINDS)
+_WRAPPER = "_TierdRecord"
 _STRUCTURE = ("type", "name", "namespace", "symbols", "size")
 
 
@@ -28,76 +34,87 @@ def _convert(value: Any, schema: Any, _: Any) -> Any:
     return schema["convert"](value)
 
 
-# `_prepare` gives this logical type to every type whose values need a conversion.
-LOGICAL_READERS.update({f"{kind}-tierd": _convert for kind in ("int", "long", "float", "double", "bytes", "fixed")})
+# Every type whose values need a conversion gets this logical type.
+LOGICAL_READERS.update({f"{kind}-tierd": _convert for kind in _CONVERTED_KINDS})
 
 
 class AvroFormat:
-    def __init__(self, text: str, references: Sequence[tuple[str, str]]) -> None:
+    def __init__(self, text: str, references: Sequence[tuple[str, str]], options: FormatOptions) -> None:
         named: dict[str, Any] = {}
         for _, imported in references:
-            fastavro.parse_schema(_prepare(json.loads(imported)), named)
-        schema = _prepare(json.loads(text))
+            fastavro.parse_schema(_prepare(json.loads(imported), options), named)
+        schema = _prepare(json.loads(text), options)
         # Serializers write a top-level `bytes` without its length.
         self._convert_raw = schema["convert"] if isinstance(schema, dict) and schema["type"] == "bytes" else None
         # fastavro parses any schema but a record again for each read.
-        wrapper = {"type": "record", "name": "_TierdRecord", "fields": [{"name": "value", "type": schema}]}
-        parsed: Any = fastavro.parse_schema(wrapper, named)
-        self._schema, self._checker = parsed, AvroChecker(parsed["fields"][0]["type"], named)
+        wrapper = {"type": "record", "name": _WRAPPER, "fields": [{"name": "value", "type": schema}]}
+        parsed_wrapper: Any = fastavro.parse_schema(wrapper, named)
+        parsed = parsed_wrapper["fields"][0]["type"]
+        self._schema = parsed_wrapper
+        self._checker = AvroChecker(parsed, named)
+        self._is_union = isinstance(parsed, list)
+        self._type_names = [_name_type(branch) for branch in (parsed if self._is_union else [parsed])]
+        self._has_branches = mark_branches(parsed, {name: item for name, item in named.items() if name != _WRAPPER})
 
-    def decode(self, data: bytes) -> list[str]:
+    def decode(self, data: bytes) -> list[Reading]:
         if self._convert_raw is not None:
-            return [to_json(self._convert_raw(data))]
+            return [Reading(to_json(self._convert_raw(data)).encode(), "bytes")]
         self._checker.check(data)
         record: Any = fastavro.schemaless_reader(BytesIO(data), self._schema, None)
-        return [to_json(record["value"])]
+        name = self._type_names[read_long(data, 0)[0] if self._is_union else 0]
+        branches = find_branches(record["value"]) if self._has_branches else None
+        return [Reading(to_json(record["value"]).encode(), name, branches or None)]
 
 
-def _prepare(schema: Any) -> Any:
+def _name_type(parsed: str | Mapping[str, Any]) -> str | None:
+    name = parsed if isinstance(parsed, str) else str(parsed.get("name", parsed["type"]))
+    is_anonymous = not isinstance(parsed, str) and parsed["type"] in ("array", "map")
+    return name if name.isprintable() and not is_anonymous else None
+
+
+def _prepare(schema: Any, options: FormatOptions) -> Any:
     """Return *schema* with the conversions to JSON, and without defaults, which registries do not validate."""
     if isinstance(schema, list):
-        return [_prepare(branch) for branch in schema]
+        return [_prepare(branch, options) for branch in schema]
     if isinstance(schema, str):
         schema = {"type": schema}
     if not isinstance(kind := schema["type"], str):
-        return _prepare(kind)
-    result = {key: schema[key] for key in _STRUCTURE if key in schema}
-    if kind in ("record", "error"):
-        return result | {"fields": [{"name": f["name"], "type": _prepare(f["type"])} for f in schema["fields"]]}
+        return _prepare(kind, options)
     if kind in ("array", "map"):
         key = "items" if kind == "array" else "values"
-        return {"type": kind, key: _prepare(schema[key])}
-    if (convert := _choose_conversion(schema)) is not None:
+        return {"type": kind, key: _prepare(schema[key], options)}
+    is_named = kind in ("enum", "fixed", *RECORD_KINDS)
+    result: dict[str, Any] = {key: schema[key] for key in _STRUCTURE if key in schema} if is_named else {"type": kind}
+    if kind in RECORD_KINDS:
+        result["fields"] = [{"name": f["name"], "type": _prepare(f["type"], options)} for f in schema["fields"]]
+    if (convert := _choose_conversion(schema, options)) is not None:
         return result | {"logicalType": "tierd", "convert": convert}
-    return result if kind == "enum" else kind
+    return result if is_named else kind
 
 
-def _choose_conversion(schema: dict[str, Any]) -> Callable[[Any], object] | None:
+def _choose_conversion(schema: dict[str, Any], options: FormatOptions) -> Conversion | None:
     """As the specification demands, an unknown or invalid logical type is ignored."""
     kind, logical, scale = schema["type"], str(schema.get("logicalType")), schema.get("scale", 0)
+    connect_name = schema.get("connect.name") or f"{schema.get('namespace', '')}.{schema.get('name')}".lstrip(".")
+    connect = choose_connect_conversion(connect_name, schema) if options.connect_types else None
     if kind in ("float", "double"):
         return _shorten_float if kind == "float" else _name_non_finite
     if kind in ("bytes", "fixed"):
-        if logical == "decimal" and type(scale) is int and 0 <= scale <= _MAX_SCALE:
-            return lambda data: format(Decimal(f"{int.from_bytes(data, signed=True)}e-{scale}"), "f")
-        is_uuid = logical == "uuid" and schema.get("size") == 16
-        return lambda data: str(UUID(bytes=data)) if is_uuid else b64encode(data).decode()
+        if logical == "decimal" and type(scale) is int and 0 <= scale <= MAX_SCALE:
+            return partial(format_decimal, scale)
+        if logical == "uuid" and schema.get("size") == 16:
+            return lambda data: str(UUID(bytes=data))
+        return (lambda data: connect(_to_base64(data))) if connect else _to_base64
     name, _, unit = logical.rpartition("-")
     if kind in ("int", "long") and name in ("time", "timestamp", "local-timestamp") and unit in _FRACTION_DIGITS:
-        return partial(_format_time, name, _FRACTION_DIGITS[unit])
-    return partial(_format_time, logical, 0) if (kind, logical) == ("int", "date") else None
+        return partial(format_time, name, _FRACTION_DIGITS[unit])
+    if (kind, logical) == ("int", "date"):
+        return partial(format_time, logical, 0)
+    return connect if kind in _CONVERTED_KINDS else None
 
 
-def _format_time(name: str, digits: int, number: int) -> str | int:
-    """Return ISO 8601, or *number* if it is out of range."""
-    seconds, fraction = (number * 86400, 0) if name == "date" else divmod(number, 10**digits)
-    try:
-        day, time = (_EPOCH + timedelta(seconds=seconds)).isoformat().split("T")
-    except OverflowError:
-        return number
-    if name == "time":
-        return f"{time}.{fraction:0{digits}}" if 0 <= seconds < 86400 else number
-    return day if name == "date" else f"{day}T{time}.{fraction:0{digits}}{'Z' * (name == 'timestamp')}"
+def _to_base64(data: bytes) -> str:
+    return b64encode(data).decode()
 
 
 def _name_non_finite(number: float) -> float | str:

@@ -2,8 +2,9 @@
 
 import json
 import sys
+from collections.abc import Hashable, Mapping
 from dataclasses import dataclass
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 from uuid import UUID
 
 from tierd.base.errors import TierdError
@@ -12,7 +13,7 @@ MAX_JSON_BYTES = 128 * 1024 * 1024
 """The limit on the estimated memory for the decoded form of a record."""
 VALUE_BYTES = 32
 """The estimate for one decoded value, without its name and content."""
-_MAX_REFERENCES = 200
+MAX_REFERENCES = 200
 
 SchemaId = int | UUID
 to_json = json.JSONEncoder(ensure_ascii=False, allow_nan=False, check_circular=False, separators=(",", ":")).encode
@@ -52,7 +53,7 @@ class Schema:
         return cls(kind=kind, text=text, subject=subject, references=references, **position)
 
 
-class SchemaSource(Protocol):
+class SchemaSource(Hashable, Protocol):
     """Methods raise TierdError if the source is unavailable."""
 
     name: str
@@ -65,6 +66,36 @@ class SchemaSource(Protocol):
 
     def has_subject(self, subject: str) -> bool:
         """Return whether the subject exists or has existed."""
+
+    def list_schemas(self, kind: str) -> list[Schema]:
+        """Return all schemas of this kind that are known without a request."""
+
+
+class FormatOptions(NamedTuple):
+    source: SchemaSource | None = None
+    """None if only schema files are used."""
+    connect_types: bool = False
+
+
+class Reading(NamedTuple):
+    """The result of decoding data with one schema. The first fields are like those of `Decoded`."""
+
+    json: bytes
+    type: str | None
+    branches: Mapping[str, str] | None = None
+    opaque_bodies: int = 0
+    """The number of Protobuf `Any` bodies that were left as base64."""
+
+
+class Format(Protocol):
+    """A compiled schema. Its constructor and `decode` raise whatever the libraries raise for bad input."""
+
+    def decode(self, data: bytes) -> list[Reading]:
+        """Return each possible reading of *data*; at least one."""
+
+
+def describe_error(error: Exception) -> str:
+    return (str(error) if isinstance(error, ValueError) else f"{type(error).__name__}: {error}")[:300]
 
 
 def strip_context(subject: str) -> str:
@@ -84,8 +115,8 @@ def resolve_references(source: SchemaSource, schema: Schema) -> tuple[tuple[str,
             if name in names:
                 continue
             names.add(name)
-            if len(names) > _MAX_REFERENCES:
-                raise DecodeError(f"the schema has more than the limit of {_MAX_REFERENCES} references")
+            if len(names) > MAX_REFERENCES:
+                raise DecodeError(f"the schema has more than the limit of {MAX_REFERENCES} references")
             if (target := source.find_version(subject, version, referrer)) is None:
                 raise DecodeError(f"the schema refers to version {version} of {subject}, which {source.name} lacks")
             visit(target)

@@ -1,10 +1,10 @@
-"""Turns a registry's Protobuf schemas into file descriptors, with protoc from grpcio-tools. Blocking."""
+"""Turns Protobuf schemas into file descriptors, with protoc from grpcio-tools. Blocking."""
 
 import re
 import subprocess
 import sys
 from base64 import b64decode
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from functools import lru_cache
 from importlib import import_module
@@ -13,12 +13,17 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 from google.protobuf.descriptor_pb2 import FileDescriptorProto, FileDescriptorSet
+from google.protobuf.message import DecodeError
+
+from tierd.base.text import list_some
+from tierd.tools.schemas.model import MAX_REFERENCES
+from tierd.tools.schemas.protobuf_source import list_imports, simplify
 
 _SOURCE_NAME = "tierd-schema.proto"
 """The only file name that protoc gets. The names of references are not safe as paths."""
 _TIMEOUT_S = 30
 _BASE64 = re.compile(r"[A-Za-z0-9+/]+=*")
-_BUILT_IN = re.compile(rb"(?:google/(?:protobuf|type)|confluent(?:/types?)?)/\w+\.proto", re.ASCII)
+_BUILT_IN = re.compile(r"(?:google/(?:protobuf|type)|confluent(?:/types?)?)/\w+\.proto", re.ASCII)
 _MAP_ENTRY = re.compile(r"\boption\s+map_entry\s*=\s*true\s*;")
 _MAP_ENTRY_MARK = 536_870_910
 """Confluent's registry spells maps out with an option that protoc refuses. This reserved number stands in for it."""
@@ -46,10 +51,39 @@ def compile_files(text: str, references: Sequence[tuple[str, str]]) -> list[Any]
 
     A schema is .proto text or a descriptor in base64. Raises ValueError.
     """
-    files: dict[str, Any] = {}
-    for name, source in (*references, (_SOURCE_NAME, text)):
-        _add_file(files, name, _find_built_in(name) or source)
-    return list(files.values())
+    tree = _FileTree(dict(references).get)
+    for name, _ in references:
+        tree.add_import(name)
+    tree.add(_SOURCE_NAME, text)
+    return list(tree.files.values())
+
+
+def compile_file_tree(text: str, read_import: Callable[[str], str | None]) -> list[Any]:
+    """Like `compile_files`, for a schema whose imports are found by their names."""
+    tree = _FileTree(read_import)
+    tree.add(_SOURCE_NAME, text)
+    return list(tree.files.values())
+
+
+def parse_descriptor_set(raw: bytes) -> list[Any]:
+    """Like `compile_files`, for a FileDescriptorSet. Return no files if *raw* is something else."""
+    try:
+        sources = {file.name: file.SerializeToString() for file in FileDescriptorSet.FromString(raw).file}
+    except DecodeError:
+        return []
+    if not all(sources):
+        return []
+    tree = _FileTree(sources.get)
+    for name in sources:
+        tree.add_import(name)
+    return list(tree.files.values())
+
+
+def decode_descriptor(text: str) -> bytes | None:
+    """Return the serialized descriptor if a registry's schema is in base64."""
+    with suppress(ValueError):
+        return b64decode(text) if _BASE64.fullmatch(text) else None
+    return None
 
 
 def iter_messages(messages: Sequence[Any]) -> Iterator[Any]:
@@ -59,25 +93,58 @@ def iter_messages(messages: Sequence[Any]) -> Iterator[Any]:
         yield from iter_messages(message.nested_type)
 
 
-def _add_file(files: dict[str, Any], name: str, source: str | bytes) -> None:
-    if name in files:
-        return
-    if isinstance(source, str) and _BASE64.fullmatch(source):
-        source = b64decode(source)
-    for match in _BUILT_IN.findall(source if isinstance(source, bytes) else source.encode()):
-        if (imported := match.decode()) != name and (built_in := _find_built_in(imported)):
-            _add_file(files, imported, built_in)
-    if isinstance(source, str):
-        source = _run_protoc(source, FileDescriptorSet(file=files.values()).SerializeToString())
-    files[name] = FileDescriptorProto.FromString(source)
-    files[name].name = name
+class _FileTree:
+    """Compiles files after their imports.
+
+    An import that cannot be found becomes an empty file, because it often declares only custom options.
+    """
+
+    def __init__(self, find_source: Callable[[str], str | bytes | None]) -> None:
+        self._find_source = find_source
+        self._pending: set[str] = set()
+        self._missing: list[str] = []
+        self.files: dict[str, Any] = {}
+
+    def add_import(self, name: str) -> None:
+        if name in self.files:
+            return
+        source = _find_built_in(name) or self._find_source(name)
+        if source is None:
+            self._missing.append(name)
+        self.add(name, source or b"")
+
+    def add(self, name: str, source: str | bytes) -> None:
+        if name in self._pending or len(self._pending) > MAX_REFERENCES:
+            raise ValueError(f"the imports of {name} form a cycle, or are nested too deeply")
+        self._pending.add(name)
+        if isinstance(source, str):
+            source = decode_descriptor(source) or self._compile(name, source)
+        try:
+            file = FileDescriptorProto.FromString(source)
+        except DecodeError:
+            raise ValueError("it is neither .proto text nor a descriptor") from None
+        for imported in file.dependency:
+            self.add_import(imported)
+        file.name = name
+        self.files[name] = file
+        self._pending.remove(name)
+
+    def _compile(self, name: str, text: str) -> bytes:
+        for imported in list_imports(text):
+            self.add_import(imported)
+        try:
+            return _run_protoc(simplify(text), FileDescriptorSet(file=self.files.values()).SerializeToString())
+        except ValueError as error:
+            where = "" if name == _SOURCE_NAME else f"{name}: "
+            missing = f" (imports not found: {list_some(self._missing)})" if self._missing else ""
+            raise ValueError(f"{where}{error}{missing}") from None
 
 
 def _find_built_in(name: str) -> str | bytes | None:
     """Return the text or descriptor of a file that schemas may import without a reference."""
     if name in _CONFLUENT_FILES:
         return 'syntax = "proto3";' + _CONFLUENT_FILES[name]
-    if name.startswith("google/") and _BUILT_IN.fullmatch(name.encode()):
+    if name.startswith("google/") and _BUILT_IN.fullmatch(name):
         with suppress(ImportError):
             return bytes(import_module(name.removesuffix(".proto").replace("/", ".") + "_pb2").DESCRIPTOR.serialized_pb)
     return None

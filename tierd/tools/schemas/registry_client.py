@@ -48,6 +48,9 @@ class RegistryClient:
     def has_subject(self, subject: str) -> bool:
         return bool(self._get_once(f"subjects/{_quote(subject)}/versions?deleted=true"))
 
+    def list_schemas(self, kind: str) -> list[Schema]:
+        return []
+
     def _parse(self, document: Any) -> Schema:
         try:
             return Schema.parse(document)

@@ -37,6 +37,7 @@ SECTIONS = {
     "wal": ("Write-ahead log", ["bench.wal"]),
     "source": ("Comparing with the source", ["bench.mirror verify verify-deep"]),
     "reading": ("Reading without a broker", ["bench.reading select key cpu kcat", "bench.reading cpu --codec lz4"]),
+    "search": ("Searching", ["bench.reading where latest"]),
     "versions": ("Reading old versions", ["bench.archive as-of"]),
     "timestamps": ("Timestamp scan", ["bench.timestamp_scan"]),
     "status": ("Status page", ["bench.status_page"]),
@@ -72,6 +73,7 @@ def main(names: Sequence[str]) -> None:
 def _list_missing_programs() -> list[str]:
     """Without these, a benchmark would fail late or leave out a comparison."""
     found = {"MinIO": minio.command(), "Go": shutil.which("go"), "kcat": shutil.which("kcat")}
+    found["jq"] = shutil.which("jq")
     return [name for name, is_found in {**found, "Java 17 and Maven": servers.has_kafka()}.items() if not is_found]
 
 

@@ -12,7 +12,7 @@ from bench.archive.results import Figure
 from bench.archive.run import run_jobs, run_options
 from bench.archive.testbed import RunOptions
 from bench.archive.workload import Shape
-from bench.reading import decoding_rows, request_rows
+from bench.reading import decoding_rows, request_rows, search_rows
 from bench.reading.generate import record_options
 from bench.reading.served_archive import ServedArchive, Setup, serve_archive
 from bench.reading.topic import Topic
@@ -23,6 +23,8 @@ ROWS: Mapping[str, tuple[Callable[[ServedArchive], Iterator[Figure]], tuple[str,
     "key": (request_rows.measure_key, ("2x4999x16KiB",)),
     "cpu": (decoding_rows.measure_cpu, ("2x4x32MiB",)),
     "kcat": (decoding_rows.measure_kcat, ("2x4x32MiB",)),
+    "where": (search_rows.measure_where, ("1x4x24MiB",)),
+    "latest": (search_rows.measure_latest, ("1x4x24MiB",)),
     "memory": (decoding_rows.measure_memory, ("2x2x24MiB",)),
 }
 """Each row's function, and the shapes that it runs with unless others are given."""

@@ -35,7 +35,7 @@ _REPEATS = 3
 
 
 @contextmanager
-def _expect_lines(lines: int) -> Iterator[IO[bytes]]:
+def expect_lines(lines: int) -> Iterator[IO[bytes]]:
     """Yield a pipe to `wc -l`, and check its count afterwards."""
     with subprocess.Popen(["wc", "-l"], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as counter:
         assert counter.stdin is not None
@@ -44,12 +44,12 @@ def _expect_lines(lines: int) -> Iterator[IO[bytes]]:
 
 
 def _scan_key(archive: ServedArchive, row: str) -> Measurement:
-    with _expect_lines(len(archive.topic.rare_batches)) as pipe:
+    with expect_lines(len(archive.topic.rare_batches)) as pipe:
         return archive.run(row, "cat", TOPIC, "--key", RARE_KEY, stdout=pipe)[0]
 
 
-def _cat_json(archive: ServedArchive, row: str, options: tuple[str, ...] = ()) -> Measurement:
-    with _expect_lines(archive.topic.total_records) as pipe:
+def cat_json(archive: ServedArchive, row: str, options: tuple[str, ...] = ()) -> Measurement:
+    with expect_lines(archive.topic.total_records) as pipe:
         return archive.run(row, "cat", TOPIC, "--json", *options, stdout=pipe)[0]
 
 
@@ -64,9 +64,9 @@ def _export_parquet(archive: ServedArchive, row: str) -> Measurement:
 _CPU_TARGETS = {"key scan": 2.5, "cat --json": 5, "Parquet": 8}
 _COMMANDS: Mapping[str, Callable[[ServedArchive, str], Measurement]] = {
     "key scan": _scan_key,
-    "cat --json": _cat_json,
+    "cat --json": cat_json,
     "Parquet": _export_parquet,
-    "cat --order time": partial(_cat_json, options=("--order", "time")),
+    "cat --order time": partial(cat_json, options=("--order", "time")),
     "index": lambda archive, row: archive.run(row, "index", TOPIC, "--json")[0],  # last, or the key scan would use it
 }
 
@@ -130,7 +130,7 @@ def measure_kcat(archive: ServedArchive) -> Iterator[Figure]:
         kcat = ["kcat", "-C", "-q", "-b", kafka.address, "-t", TOPIC, "-o", "beginning", "-c", str(records)]
         _time_lines([*kcat, *_KCAT_LARGE_QUEUE, "-f", "\\n"], records)
         default_s, tuned_s = (_time_lines([*kcat, "-J", *options], records) for options in ((), _KCAT_LARGE_QUEUE))
-    seconds = _cat_json(archive, "kcat").seconds
+    seconds = cat_json(archive, "kcat").seconds
     ratio = seconds / min(default_s, tuned_s)
     details = (
         f"{1 / ratio:.1f} times as fast: {seconds:.2f} s; kcat {default_s:.2f} s, or {tuned_s:.2f} s with a large "
@@ -152,7 +152,7 @@ def _fill_kafka(address: str, archive: ServedArchive) -> None:
 
 
 def _time_lines(command: list[str], lines: int) -> float:
-    with _expect_lines(lines) as pipe:
+    with expect_lines(lines) as pipe:
         started_s = time.perf_counter()
         subprocess.run(command, stdout=pipe, check=True, timeout=STEP_TIMEOUT_S)
         return time.perf_counter() - started_s

@@ -210,7 +210,7 @@ def test_damaged_and_compacted_archives_give_the_same_events(tmp_path, monkeypat
         monkeypatch.setattr(
             segment_reader.SegmentReader,
             "__init__",
-            lambda self, bucket, partition, *rest: create(self, bucket, replace(partition, **evidence), *rest),
+            lambda self, bucket, log, *rest, **more: create(self, bucket, replace(log, **evidence), *rest, **more),
         )
     if seed % 3 == 0:
         del ranges[1]  # some outcomes are then unknown

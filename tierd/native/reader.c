@@ -43,6 +43,7 @@ static bool is_plain(const Batch *batch, Cursor after, int64_t floor, const Rule
     if (batch->base_offset > floor && (batch->base_offset > rules->gaps_below || after.end - after.at < 8 ||
                                        integer_at(after.at, 8) < batch->next_offset))
         return false;
+    if (batch->count <= batch->last_offset_delta && batch->base_offset >= rules->gaps_below) return false;
     if (batch->attributes & BATCH_CONTROL) return true;
     if (rules->horizon_ms <= batch->max_timestamp_ms && batch->max_timestamp_ms <= rules->plausible_ms) return false;
     return !(batch->attributes & BATCH_TRANSACTIONAL) || batch->base_offset < rules->decided_below ||

@@ -156,7 +156,7 @@ def test_decode_keeps_what_it_cannot_decode(topic, file_format):
         values = [json.loads(line)["value"] for line in topic.files()[0].read_text().splitlines()]
         assert values == [{"n": 42}, unknown.decode(), "plain", {"base64": "/w=="}, None]
     assert "(--decode, which this command omits)" in topic.export(file_format=file_format, code=4).err
-    assert topic.version() == 2
+    assert topic.version() == 4
 
 
 def test_decoded_string_has_no_quotes_in_parquet(topic):

@@ -3,8 +3,8 @@
 The record reader is imported by the first read, because a listing does not need it.
 """
 
-from collections.abc import Iterable, Iterator, Mapping
-from contextlib import suppress
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import closing, suppress
 from dataclasses import replace
 from difflib import get_close_matches
 from types import MappingProxyType
@@ -15,12 +15,14 @@ from tierd.archive.inventory.bucket_inventory import BucketInventory
 from tierd.archive.inventory.deleted_records import describe_deleted_records
 from tierd.archive.inventory.scan_depth import FOR_LISTING, FOR_READING, ScanDepth
 from tierd.archive.inventory.topic_names import list_topic_names, stored_names
+from tierd.archive.records.decoded_fields import FieldDecoder
 from tierd.archive.records.events import MissingCause, MissingRecords, RecordBlock
 from tierd.archive.records.key_lookup import look_up_key
 from tierd.archive.records.listing import ArchiveListing, list_topics
 from tierd.archive.records.not_covered import NotCovered, NotCoveredKind, find_not_covered, select_deleted
 from tierd.archive.records.partition_log import PartitionCut, load_partition_log
 from tierd.archive.records.selection import Selection
+from tierd.archive.records.state_bounds import StateBounds
 from tierd.archive.records.unverified import select_unverified
 from tierd.archive.segments.stoppable_group import stoppable_group
 from tierd.base.errors import (
@@ -112,11 +114,23 @@ class ArchiveReader:
         return replace(listing, not_covered=tuple(find_not_covered(contents, selected, Selection(), bounded=ended)))
 
     def read(
-        self, name: str, selection: Selection, resume_at: Mapping[int, int] = MappingProxyType({})
+        self,
+        name: str,
+        selection: Selection,
+        resume_at: Mapping[int, int] = MappingProxyType({}),
+        *,
+        decoder: FieldDecoder | None = None,
+        bounds: StateBounds | None = None,
+        skipped: Sequence[MissingRecords] = (),
     ) -> "RecordReader":
-        """Plan a read. Raises UsageError for an unknown partition, and otherwise like `topic`."""
+        """Plan a read. Raises UsageError for an unknown partition, and otherwise like `topic`.
+
+        A selection with `decoding` needs the *decoder*. *bounds* and *skipped* are as for a `LatestReader`.
+        """
         from tierd.archive.records.reader import RecordReader
 
+        assert decoder is not None or not selection.decoding
+        decoder = decoder if selection.decoding else None
         topic, contents = self.topic(name), self._scan(stored_names(name), self.read_depth)
         count = len(topic.partitions)
         numbers = range(count) if selection.partitions is None else sorted(set(selection.partitions))
@@ -132,32 +146,40 @@ class ArchiveReader:
         logs, notices = look_up_key(self.inventory.bucket, topic, logs, selection)
         notices += _corruption_notices(self.inventory)
         unverified = select_unverified(contents, topic, selection)
-        return RecordReader(self.inventory.bucket, logs, selection, resume_at, notices, notes, unverified)
+        arguments = self.inventory.bucket, logs, selection, resume_at, notices, notes, unverified
+        if not selection.latest_per_key:
+            return RecordReader(*arguments, decoder=decoder)
+        from tierd.archive.records.latest_reader import LatestReader
 
-    def check_resumable(self, name: str, selection: Selection, first_offsets: Mapping[int, int]) -> None:
+        return LatestReader(*arguments, decoder=decoder, bounds=bounds, skipped=skipped)
+
+    def check_resumable(
+        self,
+        name: str,
+        selection: Selection,
+        first_offsets: Mapping[int, int],
+        *,
+        decoder: FieldDecoder | None = None,
+        bounds: StateBounds | None = None,
+    ) -> None:
         """Raise StartRefused if an earlier run has passed deleted records that this reader includes.
 
         *first_offsets* has the first offset that it wrote of each partition, or its position if it wrote none.
         Raises Archived if the deleted records are frozen.
         """
-        from tierd.archive.records.reader import RecordReader
-
-        topic, contents = self.topic(name), self._scan(stored_names(name), self.read_depth)
+        topic = self.topic(name)
         for number, first in first_offsets.items() if self.include_deleted else ():
             stop = min(first, topic.partitions[number].log_start) if number < len(topic.partitions) else 0
             if stop <= (selection.from_offset or 0):
                 continue
-            passed = replace(selection, partitions=(number,), to_offset=stop, limit=1)
-            reader = RecordReader(self.inventory.bucket, [load_partition_log(contents, topic, number)], passed, {})
-            for event in reader.events(skip_missing=True):
-                if isinstance(event, MissingRecords) and event.cause is MissingCause.GLACIER:
-                    raise Archived(f"cannot check whether an earlier run left out deleted records: {event}")
-                if isinstance(event, RecordBlock) and event.records:
-                    offsets = f"the deleted offsets {event.records.offsets[0]} to {stop - 1}"
-                    raise StartRefused(
-                        f"{topic.name}-{number}: an earlier run left out {offsets}, so --include-deleted cannot "
-                        "resume it; start again with a new target"
-                    )
+            end = selection.to_offset if selection.latest_per_key else stop  # later records decide about the state
+            passed = replace(selection, partitions=(number,), to_offset=end, limit=1)
+            found = _find_first_offset(self.read(name, passed, decoder=decoder, bounds=bounds))
+            if found is not None and found < stop:
+                raise StartRefused(
+                    f"{topic.name}-{number}: an earlier run left out the deleted offsets {found} to {stop - 1}, so "
+                    "--include-deleted cannot resume it; start again with a new target"
+                )
 
     def _scan(self, names: frozenset[str] | None, depth: ScanDepth | None) -> ArchiveContents:
         is_covered = self._names is None or (names is not None and names <= self._names)
@@ -184,6 +206,18 @@ class ArchiveReader:
         if not self.inventory.has_owner:
             url = self.inventory.bucket.url
             raise ArchiveNotFound(f"{url} contains no archive; {advise_on_empty_location(url)}")
+
+
+def _find_first_offset(reader: "RecordReader") -> int | None:
+    reader.stop_counting()
+    reader.prepare()
+    with closing(reader.events(skip_missing=True)) as events:
+        for event in events:
+            if isinstance(event, MissingRecords) and event.cause is MissingCause.GLACIER:
+                raise Archived(f"cannot check whether an earlier run left out deleted records: {event}")
+            if isinstance(event, RecordBlock) and event.records:
+                return event.records.offsets[0]
+    return None
 
 
 def _deleted_namesakes(contents: ArchiveContents, topic: ArchivedTopic) -> list[ArchivedTopic]:

@@ -10,6 +10,7 @@ from functools import cache, lru_cache, partial
 from itertools import chain
 from operator import attrgetter
 from types import ModuleType
+from typing import TYPE_CHECKING
 
 from tierd import native
 from tierd.archive.records.batch_builder import BatchBuilder, BatchRules
@@ -22,6 +23,12 @@ from tierd.config.topic_settings import MIB
 from tierd.storage.format import int64
 from tierd.storage.format.batch_header import BatchHeader
 from tierd.storage.format.record_columns import RecordColumns, decode_batch, iter_large_batch
+
+if TYPE_CHECKING:
+    from tierd.archive.records.offset_file import OffsetList
+
+RecordFilter = Callable[[int, RecordColumns], RecordColumns]
+"""Returns some of a partition's records. It is called in the consumer's thread, just before they are yielded."""
 
 _ENTRY = struct.Struct("15q")
 """`BatchRow` in tierd/native/batches.h: the fields of BatchHeader, the next offset, and the position in the data."""
@@ -76,12 +83,16 @@ class BatchDecoder:
         formatter: Formatter | None,
         describe_corruption: Callable[[int, int, int, str], MissingRecords],
         rules: BatchRules | None = None,
+        latest: "OffsetList | None" = None,
+        where: RecordFilter | None = None,
     ) -> None:
         """*describe_corruption* gets the offset range and position of a batch that does not decode, and the reason."""
         self._partition, self._selection, self._block_bytes = partition, selection, block_bytes
         self._formatter, self._describe_corruption = formatter, describe_corruption
         self._pattern = None if selection.grep is None else _compile_pattern(selection.grep)
         self._builder = None if rules is None else BatchBuilder(partition, rules)
+        self._latest = latest
+        self._where = where
         self.run_bytes = block_bytes // 8 if rules is None else block_bytes * 3 // 8
         """The size of a run that is expected to fill one block. A sender's pieces are too short to learn it."""
         self._last_bytes = 0
@@ -100,10 +111,10 @@ class BatchDecoder:
             for step in end_with_error(steps):
                 pending.append((step, self._submit(step) if depth and _THREADS > 1 else None))
                 while pending and (len(pending) > depth or (head := pending[0][1]) is None or head.done()):
-                    yield from self._finish(*pending.popleft())
+                    yield from self._deliver(*pending.popleft())
                     depth = min(depth + 1, _THREADS + 1, _MAX_AHEAD_BYTES // (self._last_bytes + 1))
             while pending:
-                yield from self._finish(*pending.popleft())
+                yield from self._deliver(*pending.popleft())
         finally:
             for _, future in pending:
                 if future is not None:
@@ -121,14 +132,23 @@ class BatchDecoder:
                 raise
         return None
 
-    def _finish(self, run: _Step, future: Future[_Part] | None) -> Iterator[Event]:
+    def _deliver(self, run: _Step, future: Future[_Part] | None) -> Iterator[Event]:
         """Yield the events of *run*, whose first block *future* may have."""
         if isinstance(run, TierdError):
             raise run
         if isinstance(run, MissingRecords):
             yield run
             return
-        entries, index, offset, decoded_bytes = b"".join(run.entries), 0, run.start, 0
+        entries = b"".join(run.entries)
+        for event in self._finish(run, entries, future):
+            if self._where is not None and isinstance(event, RecordBlock) and event.records:
+                records = self._where(self._partition, event.records)
+                yield self._build_block(records, event.next_offset, run.data, entries)
+            else:
+                yield event
+
+    def _finish(self, run: BatchRun, entries: bytes, future: Future[_Part] | None) -> Iterator[Event]:
+        index, offset, decoded_bytes = 0, run.start, 0
         if not entries:
             yield RecordBlock(self._partition, RecordColumns(), run.stop)
         while index * _ENTRY.size < len(entries):
@@ -156,11 +176,7 @@ class BatchDecoder:
         records: RecordColumns = PackedRecords(compiled, *packed)
         if self._pattern is not None and substring is None:
             records = take(records, self._pattern.find(records.values))
-        lines = None
-        if self._formatter is not None and records:
-            lines = records, self._formatter, self._formatter(self._partition, records)
-        batches = self._builder.build(records, run.data, entries) if self._builder else ()
-        block = RecordBlock(self._partition, records, _offset_before(run, entries, index), lines, batches)
+        block = self._prepare_block(records, _offset_before(run, entries, index), run.data, entries)
         return block, index, sum(map(len, packed))
 
     def _decode_in_python(self, run: BatchRun, entries: bytes, index: int, start: int) -> Generator[Event, None, _Part]:
@@ -201,8 +217,22 @@ class BatchDecoder:
             records = take(records, [index for index, pairs in enumerate(records.headers) if wanted.issubset(pairs)])
         if self._pattern is not None:
             records = take(records, self._pattern.find(records.values))
+        return self._prepare_block(records, stop, data, entries)
+
+    def _prepare_block(self, records: RecordColumns, stop: int, data: bytes, entries: bytes) -> RecordBlock:
+        """Do what remains to be done in any thread. A block that `where` has yet to filter is built afterwards."""
+        if self._latest is not None:
+            records = self._latest.select(records)
+        if self._where is not None:
+            return RecordBlock(self._partition, records, stop)
+        return self._build_block(records, stop, data, entries)
+
+    def _build_block(self, records: RecordColumns, stop: int, data: bytes, entries: bytes) -> RecordBlock:
+        lines = None
+        if self._formatter is not None and records:
+            lines = records, self._formatter, self._formatter(self._partition, records)
         batches = self._builder.build(records, data, entries) if self._builder else ()
-        return RecordBlock(self._partition, records, stop, batches=batches)
+        return RecordBlock(self._partition, records, stop, lines, batches)
 
 
 def _check_offsets(offsets: list[int], header: BatchHeader) -> None:

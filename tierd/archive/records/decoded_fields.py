@@ -8,7 +8,7 @@ from tierd.storage.format.record_columns import RecordColumns
 Field = Literal["key", "value"]
 
 SCHEMA_FIELDS = ("schema_id", "type", "branches")
-"""Decoded output has these after `key_` and after `value_`. They are the last fields of `Decoded`."""
+"""Decoded output has these after `key_` and after `value_`. Each is a field of `Decoded`."""
 
 
 class Decoded(NamedTuple):
@@ -19,7 +19,11 @@ class Decoded(NamedTuple):
     type: str | None
     """The full name of the record or message type, if it has one."""
     branches: Mapping[str, str] | None
-    """By path, the full name of the branch of each nested Avro union that has several records. None if there is none."""
+    """By path, the full name of the branch of each nested Avro union that has several records, if there is any."""
+    has_opaque_body: bool = False
+    """Whether it has a Protobuf `Any` with the fields `@type` and `base64`, whose body is not completely decoded."""
+    has_ignored_id: bool = False
+    """Whether a schema file was used in place of the schema id in its prefix."""
 
 
 class Undecodable(NamedTuple):

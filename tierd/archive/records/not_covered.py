@@ -13,7 +13,7 @@ from tierd.archive.inventory.archive_contents import ArchiveContents
 from tierd.archive.inventory.archive_end import find_end_ms, find_stop
 from tierd.archive.inventory.bucket_inventory import BucketInventory
 from tierd.archive.inventory.deleted_records import DeletedRange, describe_deleted_topic
-from tierd.archive.records.plan import may_match
+from tierd.archive.records.plan import latest_record_ms, may_match
 from tierd.archive.records.selection import Selection
 from tierd.archive.wal.logged_ends import WAL_ADVICE
 from tierd.base.clock import format_timestamp
@@ -43,6 +43,17 @@ class NotCoveredKind(StrEnum):
     UNKNOWN_PARTITIONS = "unknown_partitions"
     UNUSABLE_OBJECTS = "unusable_objects"
     IN_WAL = "in_wal"
+    NOT_EVALUATED = "not_evaluated"
+    MIXED_TYPES = "mixed_types"
+    COMPACTED_STATE = "compacted_state"
+    UNDECODABLE_KEYS = "undecodable_keys"
+    FIXED_END = "fixed_end"
+    NO_KEY = "no_key"
+
+    @property
+    def is_warning(self) -> bool:
+        """Whether the state that the records add up to may be wrong."""
+        return self in (NotCoveredKind.COMPACTED_START, NotCoveredKind.COMPACTED_STATE, NotCoveredKind.UNDECODABLE_KEYS)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -212,10 +223,14 @@ def _describe_unusable(contents: ArchiveContents, topic: ArchivedTopic, selectio
 def _describe_compacted_start(
     contents: ArchiveContents, topic: ArchivedTopic, selection: Selection
 ) -> NotCovered | None:
-    """Kafka keeps the last value of each key in a topic that is only compacted, so its log start offset never moves."""
+    """Kafka keeps the last value of each key in a topic that is only compacted, so its log start offset never moves.
+
+    With `latest_per_key`, any topic is read as such a table, and needs its start too.
+    """
     described = contents.inventory.coverage.kafka_topics.get(topic.topic_id)
     settings = {**topic.config, **(described.effective if described else {})}
-    if settings.get("cleanup.policy", "").strip() != "compact" or selection.since_ms is not None:
+    is_whole_table = settings.get("cleanup.policy", "").strip() == "compact" and selection.since_ms is None
+    if not (is_whole_table or selection.latest_per_key):
         return None
     starts = {}
     for number in selection.select_partitions(len(topic.partitions)):
@@ -223,18 +238,32 @@ def _describe_compacted_start(
         start = topic.partitions[number].log_start
         if start and contents.include_deleted:
             start = contents.partition(topic, number).view.log_start
-        begun_at = 0 if head is None else head.begun_at or 0  # Kafka itself had nothing earlier
-        if start > max(begun_at, selection.from_offset or 0):
+        # Kafka itself had nothing before `begun_at`, but the keys of an earlier state may have been there.
+        begun_at = 0 if head is None or selection.latest_per_key else head.begun_at or 0
+        is_lost = start > max(begun_at, selection.from_offset or 0)
+        if is_lost and not _starts_before(contents, topic, number, start, selection.since_ms):
             starts[number] = start
     if not starts:
         return None
     first = min(starts)
     more = f", and that of {counted(len(starts) - 1, 'more partition')} is incomplete too" if len(starts) > 1 else ""
     message = (
-        f"topic {topic.name} is compacted, but the archive of {topic.name}-{first} starts at offset {starts[first]}"
-        f"{more}; keys that were last written earlier are missing, although the source may still have them"
+        f"the archive of {topic.name}-{first} starts at offset {starts[first]}{more}; keys that were last written "
+        "earlier are missing"
     )
+    if is_whole_table:
+        message = f"topic {topic.name} is compacted, but {message}, although the source may still have them"
     return NotCovered(kind=NotCoveredKind.COMPACTED_START, topic=topic.name, partitions=tuple(starts), message=message)
+
+
+def _starts_before(
+    contents: ArchiveContents, topic: ArchivedTopic, number: int, log_start: int, time_ms: int | None
+) -> bool:
+    """Return whether the first segment of a partition is known to have a record from before *time_ms*."""
+    if time_ms is None:
+        return False
+    rows = contents.segment_list(topic, number, contents.partition(topic, number)).rows(log_start, log_start + 1)
+    return any(0 < (row.remote.smallest_timestamp_ms or latest_record_ms(row.remote)) < time_ms for row in rows)
 
 
 def _describe_end(

@@ -11,6 +11,7 @@ from tierd.storage.format.records import Record, encode_records
 
 _ROW_BYTES = 40
 """The size of `Row` in tierd/native/packed.h."""
+_VALUE_LENGTH_AT = 28
 _MIN_RECORD_BYTES = 7
 
 
@@ -96,6 +97,14 @@ def view_offsets(records: RecordColumns) -> Sequence[int]:
     if isinstance(records, PackedRecords):
         return memoryview(records.rows).cast("q")[:: _ROW_BYTES // 8]
     return records.offsets
+
+
+def find_tombstones(records: RecordColumns) -> list[int]:
+    """Return the indexes of the records with a null value, without copying the other values."""
+    if isinstance(records, PackedRecords):
+        lengths = memoryview(records.rows).cast("i")[_VALUE_LENGTH_AT // 4 :: _ROW_BYTES // 4]
+        return [at for at, length in enumerate(lengths) if length < 0]
+    return [at for at, value in enumerate(records.values) if value is None]
 
 
 def summarize(records: RecordColumns) -> Summary:

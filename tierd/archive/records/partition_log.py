@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from tierd.archive.inventory.archive_contents import ArchiveContents
 from tierd.archive.inventory.segment_list import ExclusionTest, SegmentList
@@ -14,6 +14,9 @@ from tierd.remote.metadata.heads import ALL_OFFSETS, EXPIRED_BEFORE_UPLOAD
 from tierd.remote.object_keys import ObjectKind
 from tierd.remote.status.views import ArchivedTopic
 
+if TYPE_CHECKING:
+    from tierd.archive.records.offset_file import OffsetList
+
 _ACCEPTED = "their loss has been accepted"
 _PURGED = "their application had consumed and purged them before they were completely archived"
 _ACCEPTABLE = (MissingCause.GAP, MissingCause.CORRUPT, MissingCause.TRANSACTION_UNKNOWN)
@@ -21,7 +24,7 @@ _ACCEPTABLE = (MissingCause.GAP, MissingCause.CORRUPT, MissingCause.TRANSACTION_
 
 
 class PartitionCut(NamedTuple):
-    """Where a consistent read ends a partition."""
+    """Where a consistent read, or a resumed one of the latest records, ends a partition."""
 
     stop: int
     """It replaces the last stable offset."""
@@ -49,6 +52,8 @@ class PartitionLog:
     """The key of a corrupt manifest at or after `log_end`. The end of its segment is unknown."""
     excluded: ExcludedRanges = field(default_factory=ExcludedRanges)
     """What the key index shows to have no selected record."""
+    latest: "OffsetList | None" = None
+    """If set, only these offsets can be selected, because a scan has found that they are the last of their keys."""
     cut: PartitionCut | None = None
     accepted: Sequence[Span] = ()
     """The offsets whose loss has been accepted, or was caused by a retention limit."""

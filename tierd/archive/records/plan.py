@@ -137,7 +137,8 @@ def _steps(log: PartitionLog, selection: Selection, start: int, stop: int) -> It
             end = min(segment.next_base, last)
             if offset >= end:
                 continue
-            if _may_match(segment, selection, is_hiding=segment.base in hiding):
+            is_outdated = log.latest is not None and not log.latest.has_any(offset, end)
+            if not is_outdated and _may_match(segment, selection, is_hiding=segment.base in hiding):
                 seek_ms = None if segment.base in hiding else selection.since_ms
                 for begin, until, byte_range in log.excluded.remaining(segment, offset, end, seek_ms):
                     yield SegmentRead(row, begin, until, seek_ms, is_unlikely, byte_range, window)

@@ -6,9 +6,11 @@ from contextlib import contextmanager
 from dataclasses import replace
 from functools import cached_property
 from itertools import takewhile
+from typing import TYPE_CHECKING, Any
 
 from tierd.archive.listing.vanished_partitions import VANISHED
 from tierd.archive.records.batch_builder import BatchBuilder, BatchRules
+from tierd.archive.records.decoded_fields import FieldDecoder
 from tierd.archive.records.downloads import ReadAhead
 from tierd.archive.records.events import (
     UNREADABLE,
@@ -26,6 +28,7 @@ from tierd.archive.records.pieces import PieceReader, report_gap
 from tierd.archive.records.plan import GapStep, ReadPlan, SegmentRead, Step, plan_partition
 from tierd.archive.records.segment_reader import SegmentReader
 from tierd.archive.records.selection import Selection
+from tierd.archive.records.state_bounds import StateBounds
 from tierd.archive.records.time_merge import PartitionEnd, Renderer, TimeMerge, continues
 from tierd.archive.records.time_order import TimeOrderedRead
 from tierd.archive.records.transactions import TransactionOutcomes
@@ -35,6 +38,9 @@ from tierd.remote.store_factory import Bucket
 from tierd.remote.transfer.priority import Priority
 from tierd.remote.transfer.task_group import TaskGroup
 from tierd.storage.format.record_columns import RecordColumns
+
+if TYPE_CHECKING:
+    from tierd.archive.records.where_filter import WhereFilter
 
 _DELETED = "they were deleted after an earlier run had stopped there; --include-deleted reads what still exists"
 _AT_THE_END = (
@@ -61,8 +67,13 @@ class RecordReader:
         topic_notices: Sequence[str] = (),
         topic_notes: Sequence[NotCovered] = (),
         unverified: Sequence[UnverifiedRange] = (),
+        *,
+        decoder: FieldDecoder | None = None,
     ) -> None:
-        """*resume_at* has, by partition, the `next_offset` of the last block that an earlier run has processed."""
+        """*resume_at* has, by partition, the `next_offset` of the last block that an earlier run has processed.
+
+        The filters see the records through *decoder*.
+        """
         self.bucket, self._resume_at = bucket, resume_at
         self.selection, self._topic_notices, self._topic_notes = selection, topic_notices, topic_notes
         self._unfinished = {log.partition for log in logs} if selection.limit == 0 else set()
@@ -75,6 +86,32 @@ class RecordReader:
         self.done_bytes = 0
         self.open_segment: Callable[..., SegmentReader] = SegmentReader
         """Every segment is read through it, so `--thaw` replaces it to learn which ones are."""
+        self.compacted_partitions: set[int] = set()
+        """Those in which `events` has passed an offset whose record compaction has removed."""
+        self.bounds: StateBounds | None = None
+        """What a later run needs to resume a read of the latest records. It is complete after `prepare`."""
+        self._where: WhereFilter | None = None
+        if selection.where is not None and logs:
+            from tierd.archive.records import where_filter  # slow to import
+
+            self._where = where_filter.WhereFilter(selection.where, logs[0].topic, decoder)
+
+    @property
+    def unevaluated(self) -> int:
+        """The number of records so far that are left out because `where` could not be evaluated."""
+        return 0 if self._where is None else self._where.unevaluated
+
+    def stop_counting(self) -> None:
+        """Neither count nor report further records that cannot be evaluated, because another read does."""
+        if self._where is not None:
+            self._where.is_counting = False
+
+    def plan_scan(self) -> "RecordReader | None":
+        """Return the read that `prepare` performs, if any. It has every segment that this read needs."""
+        return None
+
+    def prepare(self, on_progress: Callable[[], None] = lambda: None) -> None:
+        """Perform the scan that the selection needs before its first record is known. Most need none."""
 
     @cached_property
     def total_bytes(self) -> int:
@@ -83,7 +120,7 @@ class RecordReader:
             return sum(group.imap(lambda plan: plan.size_bytes, self.plans, _PLANS_IN_FLIGHT))
 
     def keep_newest(self, count: int) -> None:
-        """Search for the newest *count* records, and restrict the read to them. Call it before any other method.
+        """Search for the newest *count* records, and restrict the read to them. Call it before the read.
 
         Raises UsageError if they are too many, and RemoteUnavailable.
         """
@@ -91,8 +128,9 @@ class RecordReader:
             self.plans = [replace(plan, fixed_steps=()) for plan in self.plans]
             return
         with self.task_group() as group:
-            self._newest = NewestRecords(self.bucket, group, self.plans, self.selection, count, self.open_segment)
+            self._newest = NewestRecords(self.bucket, group, self.plans, self.selection, count, self._open_segment)
             self.plans = self._newest.search()
+        self.stop_counting()
 
     def events(
         self, *, skip_missing: bool = False, formatter: Formatter | None = None, rules: BatchRules | None = None
@@ -174,7 +212,7 @@ class RecordReader:
         self._unfinished = set(partitions)
         with self.task_group() as group:
             self._load_first_steps(group)
-            pieces = PieceReader(self.bucket, group, self.plans, self.selection, open_segment=self.open_segment)
+            pieces = PieceReader(self.bucket, group, self.plans, self.selection, open_segment=self._open_segment)
             merge = TimeMerge(partitions, render)
             for item in TimeOrderedRead(self.plans, pieces, merge, self._check_end, self._filter):
                 if isinstance(item, PartitionEnd):
@@ -201,6 +239,8 @@ class RecordReader:
         found = list(self._topic_notes)
         for plan in self.plans:
             found += _describe_bounds(plan, self._selection_of(plan.log), self._resume_at.get(plan.log.partition, 0))
+        if self._where is not None:
+            found += self._where.not_covered()
         return [
             note for note in found if note.kind not in _AT_THE_END or not self._unfinished.issuperset(note.partitions)
         ]
@@ -234,6 +274,9 @@ class RecordReader:
     def _while_unfinished(self, plan: ReadPlan, reads: Iterator[SegmentRead]) -> Iterator[SegmentRead]:
         """If the partition ends early, the rest of its plan is never loaded."""
         return takewhile(lambda _: plan.log.partition in self._unfinished, reads)
+
+    def _open_segment(self, *arguments: Any) -> SegmentReader:
+        return self.open_segment(*arguments, where=self._where and self._where.apply)
 
     def _filter(self, event: Event) -> Event:
         return event if self._newest is None else self._newest.filter(event)
@@ -274,7 +317,7 @@ class RecordReader:
                     yield missing
             elif (
                 yield from self._read_segment(
-                    self.open_segment(self.bucket, log, step, selection, transactions, formatter, rules),
+                    self._open_segment(self.bucket, log, step, selection, transactions, formatter, rules),
                     step,
                     downloads,
                 )
@@ -292,6 +335,8 @@ class RecordReader:
             self.done_bytes = min(self.done_bytes, done_bytes)
             yield self._filter(event)
         self.done_bytes = done_bytes
+        if reader.is_compacted:
+            self.compacted_partitions.add(reader.partition)
         return reader.is_past_horizon
 
     def _selection_of(self, log: PartitionLog) -> Selection:

@@ -7,7 +7,7 @@ from itertools import chain
 
 from tierd import native
 from tierd.archive.records.batch_builder import BatchRules
-from tierd.archive.records.batch_decoder import BatchDecoder, BatchRun, to_int64
+from tierd.archive.records.batch_decoder import BatchDecoder, BatchRun, RecordFilter, to_int64
 from tierd.archive.records.batch_splitter import BatchSplitter
 from tierd.archive.records.downloads import ReadAhead
 from tierd.archive.records.events import UNREADABLE, Formatter, MissingCause, MissingRecords, explain
@@ -52,13 +52,16 @@ class SegmentReader:
         transactions: TransactionOutcomes,
         formatter: Formatter | None = None,
         rules: BatchRules | None = None,
+        *,
+        where: RecordFilter | None = None,
     ) -> None:
-        """Threads decode a few blocks ahead, and also apply the *formatter* and the *rules* to them."""
+        """Threads decode a few blocks ahead. Without *where*, they also apply the *formatter* and the *rules*."""
         self._bucket, self._log, self._read, self._selection = bucket, log, read, selection
+        self.partition = log.partition
         self._segment = read.row.remote
         self._transactions = transactions
         self._decoder = BatchDecoder(
-            log.partition, selection, _BLOCK_BYTES, formatter, self._describe_corruption, rules
+            log.partition, selection, _BLOCK_BYTES, formatter, self._describe_corruption, rules, log.latest, where
         )
         self._offset = read.start
         """The first offset that is neither in a run nor reported."""
@@ -70,6 +73,8 @@ class SegmentReader:
         self._corruption: CorruptFile | None = None
         """Why the batches from `_offset` up to the next valid one are skipped."""
         self.is_past_horizon = False
+        self.is_compacted = False
+        """Whether it has passed an offset whose record compaction has removed."""
 
     def events(self, downloads: ReadAhead) -> Iterator[Event]:
         """Raises RemoteUnavailable."""
@@ -159,6 +164,7 @@ class SegmentReader:
     def _read_batch(self, data: bytes, at: int, header: BatchHeader, batches: BatchSplitter) -> Iterator[_Step]:
         if batches.position == 0 and not header.codec:
             self._decoder.expect_uncompressed(self._segment.size_bytes)
+        self.is_compacted |= header.count <= header.last_offset_delta
         end = min(header.next_offset, self._read.stop)
         outcome = self._outcome(header) if self._may_match(header) else Outcome.ABORTED
         if self._run.entries and self._run.data is not data:
@@ -185,7 +191,7 @@ class SegmentReader:
             return
         rules = (
             stop,
-            0 if self._read.row.has_all_records else self._log.compacted_below,
+            self._log.compacted_below if self.is_compacted else 0,  # the first sign of compaction is not routine
             to_int64(selection.since_ms, int64.MIN),
             to_int64(selection.horizon_ms, int64.MAX),
             to_int64(latest_ms, int64.MAX),
@@ -221,7 +227,9 @@ class SegmentReader:
             yield from self._report_error(offset, self._corruption)
             return
         complete_from = 0 if self._read.row.has_all_records else min(self._log.compacted_below, offset)
-        for start, stop in merge_spans([*self._log.lost, (complete_from, offset)]):
+        unexplained = merge_spans([*self._log.lost, (complete_from, offset)])
+        self.is_compacted |= bool(uncovered(unexplained, self._offset, offset))
+        for start, stop in unexplained:
             if max(start, self._offset) < min(stop, offset):
                 self._offset = max(start, self._offset)
                 yield from self._report(min(stop, offset), MissingCause.GAP, _LOST)

@@ -34,7 +34,7 @@ class Selection:
     """The options with which `where` and `latest_per_key` see decoded records. Empty if they see the stored bytes."""
 
     def __post_init__(self) -> None:
-        """Raise UsageError for a negative or reversed range, or an invalid regular expression."""
+        """Raise UsageError for a negative or reversed range, an invalid expression, or filters that conflict."""
         numbers = {
             "partition": min(self.partitions or (0,)),
             "start offset": self.from_offset,
@@ -54,6 +54,16 @@ class Selection:
             raise UsageError("a maximum lateness requires an end time (--until)")
         if self.grep is not None:
             ValuePattern(self.grep)
+        self.check_where(is_decoded=True)
+        if self.latest_per_key and not self.read_committed:
+            raise UsageError("--latest-per-key gives the committed state, so it cannot be used with read_uncommitted")
+
+    def check_where(self, *, is_decoded: bool) -> None:
+        """Raise UsageError for an invalid expression. Only decoded records have the fields about their schemas."""
+        if self.where is not None:
+            from tierd.archive.records.where_expression import WhereExpression  # slow to import
+
+            WhereExpression(self.where, is_decoded=is_decoded)
 
     def select_partitions(self, count: int) -> list[int]:
         """Return the selected ones among the *count* partitions of a topic, ascending."""
@@ -62,7 +72,8 @@ class Selection:
     @property
     def filters_contents(self) -> bool:
         """Whether the key, headers or value of a record can exclude it."""
-        return self.key is not None or bool(self.headers) or self.grep is not None
+        has_expression = self.grep is not None or self.where is not None
+        return self.key is not None or bool(self.headers) or has_expression or self.latest_per_key
 
     @property
     def horizon_ms(self) -> int | None:

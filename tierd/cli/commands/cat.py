@@ -18,8 +18,9 @@ from tierd.base.exit_codes import Exit
 from tierd.cli.common.damage_advice import print_damage_advice
 from tierd.cli.common.decode_options import Decoding, decode_options
 from tierd.cli.common.encoding_option import encoding_option
+from tierd.cli.common.output import progress_bars
 from tierd.cli.common.parameter_types import ChoiceType, IntegerType
-from tierd.cli.common.read_notes import print_message, print_not_covered, print_unverified
+from tierd.cli.common.read_notes import print_message, print_not_covered, print_unverified, scan_keys
 from tierd.cli.common.record_options import archive_options, selection_options
 from tierd.cli.common.record_printer import RecordPrinter, pack_rows
 from tierd.cli.common.thaw_options import Thaw, thaw_and_dry_run_options
@@ -71,9 +72,8 @@ def cat(
         return thaw.run(archive.reader.inventory.bucket, rehearse)
     decoder = decoding.open(archive, topic) if decoding else None
     printer = RecordPrinter(topic, parsed, as_json, encoding, decoder, sys.stdout.isatty())
-    reader = archive.reader.read(topic, selection)
-    if last is not None:
-        reader.keep_newest(last)
+    reader = archive.reader.read(topic, selection, decoder=decoder)
+    _search(reader, topic, last)
     for notice in reader.notices():
         print_message("note", notice)
     code, is_damaged = Exit.DONE, False
@@ -97,6 +97,15 @@ def cat(
     return Exit.FAILED if decoder and decoder.finish() else code
 
 
+def _search(reader: RecordReader, topic: str, last: int | None) -> None:
+    """Perform the reads that precede the first record."""
+    if reader.selection.latest_per_key:
+        with progress_bars() as bars:
+            scan_keys(reader, bars, topic)
+    if last is not None:
+        reader.keep_newest(last)
+
+
 def _rehearse(
     archive: Archive,
     topic: str,
@@ -106,9 +115,8 @@ def _rehearse(
     decoding: Decoding | None,
     needed: NeededObjects,
 ) -> None:
-    if decoding:
-        decoding.open(archive, topic)
-    rehearse_read(needed, archive.reader.read(topic, selection), last=last, by_time=order == "time")
+    decoder = decoding.open(archive, topic) if decoding else None
+    rehearse_read(needed, archive.reader.read(topic, selection, decoder=decoder), last=last, by_time=order == "time")
 
 
 def _parse_template(text: str, as_json: bool, encoding: Encoding) -> Template:

@@ -12,6 +12,7 @@ from urllib.parse import SplitResult
 import click
 
 from tierd.api import Archive
+from tierd.archive.records.archive_reader import ArchiveReader
 from tierd.archive.records.decoded_fields import Field
 from tierd.archive.records.selection import Selection
 from tierd.base.errors import UsageError
@@ -52,13 +53,17 @@ class Decoding:
 
     def open(self, archive: Archive, topic: str) -> RecordDecoder:
         """Call it before planning the read of *topic*, because it may scan the bucket. Raises like that read."""
+        return self.load(archive.reader)(archive.reader.topic(topic).original_name)
+
+    def load(self, reader: ArchiveReader) -> Callable[[str], RecordDecoder]:
+        """Like `open`, for several topics. The result takes the name that a topic had in Kafka."""
         source: SchemaSource | None = None
         if self.registry is not None:
             source = RegistryClient(self.registry, os.environ.get(USER_INFO_VARIABLE))
         elif self.schemas_topic is not None:
-            source = ArchivedSchemas(archive.reader, self.schemas_topic, partial(print_message, "note"))
+            source = ArchivedSchemas(reader, self.schemas_topic, partial(print_message, "note"))
         options = FormatOptions(source, self.connect_types)
-        return RecordDecoder(options, self.files, archive.reader.topic(topic).original_name, print_message)
+        return lambda topic: RecordDecoder(options, self.files, topic, print_message)
 
 
 def decode_options(command: Callable[..., int]) -> Callable[..., int]:
@@ -86,9 +91,10 @@ def decode_options(command: Callable[..., int]) -> Callable[..., int]:
     @wraps(command)
     def wrapper(*arguments: Any, **values: Any) -> int:
         decoding = _parse_decoding(**{name: values.pop(name) for name in signature(_parse_decoding).parameters})
-        if decoding is None:
-            return command(*arguments, decoding=None, **values)
         selection = values.get("selection") or Selection()
+        if decoding is None:
+            selection.check_where(is_decoded=False)
+            return command(*arguments, decoding=None, **values)
         if selection.key is not None or selection.grep is not None:
             print_message("note", _STORED_BYTES_NOTE)
         if selection.where is not None or selection.latest_per_key:

@@ -1,7 +1,8 @@
-"""The messages about a read that the commands share."""
+"""The messages and the progress of a read that the commands share."""
 
 import sys
 from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING
 
 import click
 
@@ -9,6 +10,11 @@ from tierd.archive.records.not_covered import NotCovered, NotCoveredKind, summar
 from tierd.archive.records.unverified import summarize_unverified
 from tierd.remote.status.failures import printable
 from tierd.remote.status.unverified import UnverifiedRange
+
+if TYPE_CHECKING:
+    from rich.progress import Progress
+
+    from tierd.archive.records.reader import RecordReader
 
 _MAX_MESSAGE_CHARS = 2000
 
@@ -19,6 +25,15 @@ def print_message(label: str, message: object) -> None:
     click.echo(f"{label}: {printable(str(message), _MAX_MESSAGE_CHARS)}", file=sys.stderr, err=True)
 
 
+def scan_keys(reader: "RecordReader", bars: "Progress", label: str) -> None:
+    """Prepare *reader* with a progress bar."""
+    task = bars.add_task(label, total=reader.total_bytes, detail="scanning keys")
+    try:
+        reader.prepare(lambda: bars.update(task, completed=reader.done_bytes))
+    finally:
+        bars.remove_task(task)
+
+
 def join_not_covered(by_topic: Mapping[str, Sequence[NotCovered]]) -> list[NotCovered]:
     """Return the notes of several reads, except those about an earlier topic that was read too."""
     notes = (note for notes in by_topic.values() for note in notes)
@@ -26,9 +41,9 @@ def join_not_covered(by_topic: Mapping[str, Sequence[NotCovered]]) -> list[NotCo
 
 
 def print_not_covered(notes: Sequence[NotCovered]) -> None:
-    for line in summarize_not_covered([note for note in notes if note.kind is not NotCoveredKind.COMPACTED_START]):
+    for line in summarize_not_covered([note for note in notes if not note.kind.is_warning]):
         print_message("note", line)
-    for line in summarize_not_covered([note for note in notes if note.kind is NotCoveredKind.COMPACTED_START]):
+    for line in summarize_not_covered([note for note in notes if note.kind.is_warning]):
         print_message("WARNING", line)
 
 

@@ -66,6 +66,17 @@ _SELECTION_OPTIONS = (
     click.option(
         "--grep", metavar="REGEX", multiple=True, help="Select records whose value contains a match (RE2 syntax)."
     ),
+    click.option(
+        "--where",
+        metavar="EXPRESSION",
+        multiple=True,
+        help="Select records for which this JMESPath expression is true, such as \"value.status == 'FAILED'\".",
+    ),
+    click.option(
+        "--latest-per-key",
+        is_flag=True,
+        help="Select the last record of each key in each partition, unless it is a tombstone.",
+    ),
     click.option("--limit", metavar="N", type=_OFFSET, help="Stop after N records in total."),
     click.option(
         "--isolation",
@@ -117,7 +128,9 @@ def selection_options(command: Callable[..., int]) -> Callable[..., int]:
             to_offset=values.pop("to_offset"),
             key=_parse_key(values.pop("key"), values.pop("key_base64")),
             headers=_parse_headers(values.pop("headers"), values.pop("encoded_headers")),
-            grep=_parse_grep(values.pop("grep")),
+            grep=_take_single(values.pop("grep"), "--grep cannot be repeated; separate alternatives with |"),
+            where=_take_single(values.pop("where"), "--where cannot be repeated; join conditions with && or ||"),
+            latest_per_key=values.pop("latest_per_key"),
             limit=values.pop("limit"),
             read_committed=values.pop("isolation") == "read_committed",
             max_lateness_ms=values.pop("max_lateness"),
@@ -163,10 +176,10 @@ def _split_header(text: str) -> tuple[bytes, str]:
     return os.fsencode(name), value
 
 
-def _parse_grep(patterns: Sequence[str]) -> str | None:
-    if len(patterns) > 1:
-        raise UsageError("--grep cannot be repeated; separate alternatives with |")
-    return patterns[0] if patterns else None
+def _take_single(expressions: Sequence[str], error: str) -> str | None:
+    if len(expressions) > 1:
+        raise UsageError(error)
+    return expressions[0] if expressions else None
 
 
 def _parse_base64(text_option: str, encoded: str) -> bytes:

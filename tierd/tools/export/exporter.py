@@ -1,10 +1,12 @@
 """Writes the events of a record reader to the target of an export, and decides when to commit. Blocking."""
 
-from collections.abc import Iterable, Iterator
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
 from functools import partial
 
 from tierd.archive.records.archive_reader import ArchiveReader
+from tierd.archive.records.decoded_fields import FieldDecoder
 from tierd.archive.records.events import MissingRecords, RecordBlock
 from tierd.archive.records.reader import RecordReader
 from tierd.archive.records.segment_reader import Event
@@ -22,15 +24,17 @@ CHECKPOINT_INTERVAL_MS = 60_000
 """Bounds the work that a kill loses when a filter or a slow link leaves the files small."""
 
 
-def plan_remaining(archive: ArchiveReader, topic: str, target: ExportTarget, selection: Selection) -> RecordReader:
+def plan_remaining(
+    archive: ArchiveReader, topic: str, target: ExportTarget, selection: Selection, decoder: FieldDecoder | None = None
+) -> RecordReader:
     """Plan the read of the records that the target does not have yet. *topic* is the topic's current name."""
     job, committed = target.job, target.committed
     limit = None if selection.limit is None else max(0, selection.limit - committed.records)
     remaining = replace(selection, since_ms=job.since_ms, until_ms=job.until_ms, limit=limit)
     positions = {number: at.next_offset for number, at in committed.positions.items()}
     first_offsets = dict(sorted((parse_data_file_name(file.name) for file in committed.files), reverse=True))
-    archive.check_resumable(topic, remaining, positions | first_offsets)
-    return archive.read(topic, remaining, positions)
+    archive.check_resumable(topic, remaining, positions | first_offsets, decoder=decoder, bounds=job.bounds)
+    return archive.read(topic, remaining, positions, decoder=decoder, bounds=job.bounds, skipped=committed.skipped)
 
 
 class Exporter:
@@ -46,10 +50,12 @@ class Exporter:
         file_bytes: int,
         skip_missing: bool,
         by_date: bool = False,
+        count_omissions: Callable[[], Counter[str]] = Counter,
     ) -> None:
         """A file ends with the block that takes it to *file_bytes* before compression.
 
-        With *by_date*, that is the size of a partition's files of all dates together.
+        With *by_date*, that is the size of a partition's files of all dates together. *count_omissions* returns
+        the totals of this run so far.
         """
         self._target, self._clock, self._by_date = target, clock, by_date
         self._new_file = partial(DataFile, target, file_format, new_encoder)
@@ -58,6 +64,8 @@ class Exporter:
         self._pending, self._pending_bytes = Commit(), 0
         """What is not committed yet, and the uncompressed size of its finished files."""
         self._committed_ms = clock.monotonic_ms()
+        self._count_omissions = count_omissions
+        self._committed_counts = Counter[str]()
 
     def run(self, events: Iterable[Event]) -> None:
         """Raises RemoteUnavailable, and the errors of the target."""
@@ -87,7 +95,8 @@ class Exporter:
             self._add_block(event)
         elif (self._skip_missing or event.is_accepted) and event.stop is not None:
             self._pending.skipped.append(event)
-            self._move(event.partition, Position(event.stop))
+            if self._target.job.bounds is None:  # a read of the latest records reports it ahead of earlier ones
+                self._move(event.partition, Position(event.stop))
         else:
             self._move(event.partition, Position(self._resume_offset(event), blocked_by=event))
         is_full = self._file is not None and self._file.uncompressed_bytes >= self._file_bytes
@@ -125,5 +134,7 @@ class Exporter:
     def _commit(self) -> None:
         self._finish_file()
         if self._pending:
+            self._pending.counts = self._count_omissions() - self._committed_counts
             self._target.commit(self._pending)
+            self._committed_counts += self._pending.counts
         self._pending, self._pending_bytes, self._committed_ms = Commit(), 0, self._clock.monotonic_ms()

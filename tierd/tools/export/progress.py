@@ -4,22 +4,31 @@ The file has one JSON document per line: an ExportJob, and then one Commit for e
 of the format.
 """
 
+from collections import Counter
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace
+from enum import StrEnum
 
 from tierd.archive.records.events import MissingRecords
+from tierd.archive.records.state_bounds import StateBounds
 
 FLAG = "true"
-VERSION = 3
-"""Version 2 adds the Parquet column `time` and the options below, and version 3 `--as-of`."""
-_VERSION_2_OPTIONS = ("--by-date", "--decode", "--grep", "--header")
+VERSION = 4
+"""Version 2 adds the Parquet column `time`, and version 4 the schema fields of decoded records."""
+DECODING_FLAGS = ("--decode", "--connect-types", "--key-schema", "--value-schema")
+_FLAGS = ("--by-date", "--text", "--latest-per-key", *DECODING_FLAGS)
+_OPTIONS_BY_VERSION = {
+    2: ("--by-date", "--grep", "--header"),
+    3: ("--as-of",),
+    4: ("--where", "--latest-per-key", *DECODING_FLAGS),
+}
 
 
 def required_version(options: Mapping[str, str | None]) -> int:
     """Return the version of a new export. A release refuses to continue an export of a version that it lacks."""
-    if options.get("--as-of") is not None:
-        return 3
-    return 2 if options["--format"] == "parquet" or any(options[name] is not None for name in _VERSION_2_OPTIONS) else 1
+    given = {name for name, value in options.items() if value is not None}
+    versions = [version for version, names in _OPTIONS_BY_VERSION.items() if given.intersection(names)]
+    return max(versions, default=2 if options["--format"] == "parquet" else 1)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -39,6 +48,16 @@ class ExportJob:
     """
     since_ms: int | None
     until_ms: int | None
+    bounds: StateBounds | None = None
+    """Set with `--latest-per-key`."""
+
+    @property
+    def has_time(self) -> bool:
+        return self.version >= 2
+
+    @property
+    def has_types(self) -> bool:
+        return self.version >= 4
 
     @property
     def qualified_topic(self) -> str:
@@ -62,9 +81,20 @@ class ExportJob:
 
 
 def _describe(name: str, value: str | None) -> str:
-    if value == FLAG and name in ("--by-date", "--text", "--decode"):
+    if value == FLAG and name in _FLAGS:
         return name
     return f"no {name}" if value is None else f"{name} {value or repr(value)}"
+
+
+class Omission(StrEnum):
+    """What an export has passed without doing all that its options ask. The values are JSON keys too."""
+
+    UNDECODABLE = "undecodable"
+    """Keys and values that failed to decode."""
+    WITHOUT_SCHEMA = "without_schema"
+    """Keys and values that were not decoded, because they name no schema."""
+    UNEVALUATED = "unevaluated"
+    """Records for which `--where` could not be evaluated."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,6 +123,8 @@ class Commit:
     """The missing ranges that the positions have passed."""
     run: str = ""
     """A random id of the run that made the commit, if its target has no lock."""
+    counts: Counter[str] = field(default_factory=Counter)
+    """By `Omission`."""
 
     def __bool__(self) -> bool:
         return bool(self.files or self.positions or self.skipped)
@@ -101,6 +133,7 @@ class Commit:
         self.files += later.files
         self.positions |= later.positions
         self.run = later.run
+        self.counts += later.counts
         for missing in later.skipped:
             last = self.skipped[-1] if self.skipped else None
             is_adjacent = last is not None and (last.partition, last.stop) == (missing.partition, missing.start)

@@ -69,6 +69,8 @@ def translate_offsets(
 
     @lru_cache(maxsize=len(replays))
     def read_offsets(selection: Selection, span: Span) -> Sequence[int]:
+        if selection.decoding or selection.latest_per_key:  # the span alone does not decide which records it has
+            return ()
         bounded = replace(selection, from_offset=span.source_start, to_offset=span.source_stop)
         reader = archive.read(topic, replace(bounded, partitions=(span.partition,), limit=None))
         found = array("q")

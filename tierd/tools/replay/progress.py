@@ -17,6 +17,7 @@ from typing import Any, NamedTuple
 
 from tierd.archive.records.events import MissingCause, MissingRecords
 from tierd.archive.records.selection import Selection
+from tierd.archive.records.state_bounds import StateBounds
 from tierd.base.errors import StartRefused, UsageError
 from tierd.remote.status.failures import printable
 
@@ -103,6 +104,10 @@ class Progress:
     """A summary has replaced the checkpoints below this number."""
     stored_entries: int = field(default=0, compare=False)
     """The size of the checkpoints that were added."""
+    unevaluated: int = 0
+    """The number of records that were passed because `--where` could not be evaluated."""
+    bounds: StateBounds | None = None
+    """With `--latest-per-key`, the first checkpoint and the first one of each summary have it."""
 
     @property
     def records(self) -> int:
@@ -126,11 +131,14 @@ class Progress:
         self.checkpoints += 1
         self.left_out |= later.left_out
         self.stored_entries += later.count_entries()
+        self.unevaluated += later.unevaluated
+        self.bounds = self.bounds or later.bounds
 
     def replace_with(self, summary: Iterable["Progress"]) -> None:
         """Continue with the checkpoints of a *summary* that has been stored."""
         self.positions, self.spans, self.skipped, self.altered = {}, [], [], Counter()
         self.first_checkpoint, self.stored_entries = self.checkpoints, 0
+        self.unevaluated = 0
         for part in summary:
             self.add(part)
 
@@ -195,6 +203,10 @@ def encode_checkpoint(
     }
     if accepted := [_encode_missing(missing) for missing in step.skipped if missing.is_accepted]:
         document["accepted"] = accepted
+    if step.unevaluated:
+        document["unevaluated"] = step.unevaluated
+    if step.bounds is not None:
+        document["bounds"] = asdict(step.bounds)
     if step.left_out:
         document |= {"version": _EXTENDED_VERSION, "left_out": sorted(step.left_out)}
     if summary is not None:
@@ -304,7 +316,14 @@ def _parse_step(document: dict[str, Any]) -> Progress:
         + _parse_missing(document.get("accepted", ()), is_accepted=True),
         Counter({str(kind): int(count) for kind, count in document["altered"].items()}),
         left_out={(int(number), int(first), int(producer)) for number, first, producer in document.get("left_out", ())},
+        unevaluated=int(document.get("unevaluated", 0)),
+        bounds=_parse_bounds(document["bounds"]) if "bounds" in document else None,
     )
+
+
+def _parse_bounds(fields: dict[str, Any]) -> StateBounds:
+    end_offsets = {int(partition): int(offset) for partition, offset in fields["end_offsets"].items()}
+    return StateBounds(end_offsets, list(map(int, fields["compacted"])))
 
 
 def _encode_selection(key: ReplayKey) -> dict[str, Any]:
@@ -316,6 +335,7 @@ def _encode_selection(key: ReplayKey) -> dict[str, Any]:
     fields = {item.name: getattr(selection, item.name) for item in dataclasses.fields(selection)}
     fields |= {"key": None if selection.key is None else b64encode(selection.key).decode()}
     fields |= {"headers": [[b64encode(item).decode() for item in pair] for pair in selection.headers] or None}
+    fields |= {"latest_per_key": selection.latest_per_key or None, "decoding": selection.decoding or None}
     fields |= {"as_of_ms": key.as_of_ms}
     return {name: value for name, value in fields.items() if value is not None}
 
@@ -324,6 +344,7 @@ def _parse_selection(fields: dict[str, Any]) -> Selection:
     """Raises TypeError for a filter of a later release, so that such a replay is never resumed without it."""
     parsers: dict[str, Any] = {"key": b64decode, "partitions": lambda row: tuple(map(int, row)), "read_committed": bool}
     parsers |= {"headers": lambda pairs: tuple((b64decode(name), b64decode(data)) for name, data in pairs), "grep": str}
+    parsers |= {"where": str, "latest_per_key": bool, "decoding": lambda flags: tuple(map(str, flags))}
     return Selection(**{name: parsers.get(name, int)(value) for name, value in fields.items()})
 
 

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Sequence
 from contextlib import closing
+from functools import partial
 from itertools import groupby
 
 from tierd.archive.records.interleaved_read import InterleavedRead
@@ -130,6 +131,10 @@ class Replayer:
         self._finish(topics)
 
     def _read(self, topics: Sequence[TopicReplay]) -> None:
+        for topic in topics:
+            with topic.result.catch():
+                topic.prepare(partial(self._on_progress, self._topics))
+        topics = without_error(topics)
         readers = [(topic.reader, topic.begin(self._writer)) for topic in topics]
         read = InterleavedRead(readers, skip_missing=self._request.skip_missing)
         with closing(read.events()) as events:

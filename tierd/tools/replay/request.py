@@ -55,6 +55,10 @@ class ReplayResult:
     earlier_records: int = 0
     records: int = 0
     size_bytes: int = 0
+    undecodable: int = 0
+    """The keys and values that the filters of this run needed and could not decode."""
+    unevaluated: int = 0
+    earlier_unevaluated: int = 0
     altered: Counter[str] = field(default_factory=Counter)
     missing: list[MissingRecords] = field(default_factory=list)
     """Like `altered`, this includes earlier runs."""
@@ -79,7 +83,8 @@ class ReplayResult:
         """Whether the target has its group offsets and all records, or with *skip_missing* all readable ones."""
         lacks_records = bool(self.unaccepted) and not skip_missing
         failures = (GroupOutcome.ACTIVE, GroupOutcome.INCOMPLETE, GroupOutcome.FAILED)
-        return not (self.error or lacks_records or any(group.outcome in failures for group in self.groups))
+        lacks_offsets = any(group.outcome in failures for group in self.groups)
+        return not (self.error or lacks_records or lacks_offsets or self.undecodable)
 
     @contextmanager
     def catch(self) -> Iterator[None]:

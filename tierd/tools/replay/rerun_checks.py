@@ -109,11 +109,14 @@ def format_selection(selection: Selection) -> str:
         "to-offset": selection.to_offset,
         "key-base64": None if selection.key is None else b64encode(selection.key).decode() or "''",
         "grep": None if selection.grep is None else shlex.quote(selection.grep),
+        "where": None if selection.where is None else shlex.quote(selection.where),
         "limit": selection.limit,
         "isolation": None if selection.read_committed else "read_uncommitted",
         "max-lateness": None if selection.max_lateness_ms is None else f"{selection.max_lateness_ms}ms",
     }
     words = [f"--{name} {value}" for name, value in options.items() if value is not None]
+    words += ["--latest-per-key"] * selection.latest_per_key
+    words += [f"{flag} FILE" if flag.endswith("-schema") else flag for flag in selection.decoding]
     text = printable(" ".join([*words, *starmap(_format_header, selection.headers)]), _MAX_SELECTION_CHARS)
     return f"`{text}`" if text else "no filters"
 

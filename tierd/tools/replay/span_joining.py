@@ -54,8 +54,14 @@ def summarize_progress(progress: Progress, cuts: Cuts, recent_spans: int, part_e
     for span in progress.spans[:old]:
         joiner.add(span)
     spans += progress.spans[old:]
+    totals = Progress(
+        altered=progress.altered.copy(),
+        left_out=progress.left_out.copy(),
+        unevaluated=progress.unevaluated,
+        bounds=progress.bounds,
+    )
     return [
-        Progress(altered=progress.altered.copy(), left_out=progress.left_out.copy()),
+        totals,
         *(Progress(positions=dict(part)) for part in _split(list(progress.positions.items()), part_entries)),
         *(Progress(spans=part) for part in _split(spans, part_entries)),
         *(Progress(skipped=part) for part in _split(progress.skipped, max(1, part_entries // SKIPPED_ENTRIES))),

@@ -12,6 +12,8 @@ from tierd.archive.records.archive_reader import ArchiveReader
 from tierd.archive.records.batch_builder import BatchRules
 from tierd.archive.records.events import Event, MissingRecords, RecordBlock
 from tierd.archive.records.partition_log import PartitionLog
+from tierd.archive.records.reader import RecordReader
+from tierd.archive.records.selection import Selection
 from tierd.base.clock import Clock
 from tierd.base.errors import StartRefused
 from tierd.base.text import counted
@@ -34,6 +36,7 @@ from tierd.tools.restore.purged_records import ReplayPurges
 
 if TYPE_CHECKING:
     from tierd.tools.replay.consistent_cut import LeftOut, ReplayCut
+    from tierd.tools.schemas.decoder import RecordDecoder
 
 _FILLED = "the gap has been filled since; only a replay into a new target can include them"
 
@@ -51,6 +54,8 @@ class ReplayContext:
     access: Future[ArchivedAccess]
     clock: Clock
     warn: Callable[[str], None]
+    new_decoder: Callable[[str], "RecordDecoder"] | None = None
+    """Set if the filters see decoded records. It takes the name that a topic had in Kafka."""
 
 
 class TopicReplay:
@@ -63,7 +68,8 @@ class TopicReplay:
         archive_id, as_of_ms = archive.inventory.catalog.get(ARCHIVE_ID), archive.inventory.bucket.as_of_ms
         self.key = ReplayKey(archive_id, str(source.topic_id), result.target, selection, as_of_ms)
         result.transactional_id = self.key.transactional_id
-        self.reader = archive.read(result.topic, selection)
+        self._decoder = context.new_decoder(source.original_name) if context.new_decoder else None
+        self.reader = self._read(selection, {})
         """Reads what remains to be sent."""
         self._all_plans = self.reader.plans
         self.settings = metadata.settings(source)
@@ -87,6 +93,18 @@ class TopicReplay:
         self._stops: dict[int, int] = {}
         """The offsets at which missing records have ended partitions."""
         self._passed: dict[int, list[MissingRecords]] = defaultdict(list)
+        self.is_scanning = False
+
+    def _read(self, selection: Selection, starts: Mapping[int, int], progress: Progress | None = None) -> RecordReader:
+        progress = progress or Progress()
+        return self._archive.read(
+            self.result.topic,
+            selection,
+            starts,
+            decoder=self._decoder,
+            bounds=progress.bounds,
+            skipped=progress.skipped,
+        )
 
     @property
     def _replays(self) -> dict[ReplayKey, Progress]:
@@ -116,7 +134,9 @@ class TopicReplay:
         existing = read_records(self._context.cluster, self.target)
         if not existing:
             return
-        reader = self._archive.read(self.result.topic, self._request.selection)
+        reader = self._read(self._request.selection, {})
+        reader.stop_counting()
+        reader.prepare()
         with closing(reader.events(skip_missing=True)) as events:
             blocks = (event.records for event in events if isinstance(event, RecordBlock))
             archived = (row for block in blocks for row in zip(block.offsets, block.keys, block.values, strict=True))
@@ -133,7 +153,10 @@ class TopicReplay:
         self.history, self._progress = history, history.replays.setdefault(self.key, Progress())
         progress = self._progress
         first_offsets = {span.partition: span.source_start for span in reversed(progress.spans)}
-        self._archive.check_resumable(result.topic, selection, progress.positions | first_offsets)
+        first_offsets = progress.positions | first_offsets
+        self._archive.check_resumable(
+            result.topic, selection, first_offsets, decoder=self._decoder, bounds=progress.bounds
+        )
         if self._context.cut or progress.left_out:
             from tierd.tools.replay.consistent_cut import check_left_out  # slow to import
 
@@ -141,6 +164,7 @@ class TopicReplay:
         if self._context.cut and any(item.spans for key, item in self._replays.items() if key != self.key):
             self._context.cut.appended.add(self.source.name)
         result.earlier_records, result.altered = progress.records, progress.altered.copy()
+        result.earlier_unevaluated = progress.unevaluated
         self._earlier_bytes = sum(span.size_bytes for span in progress.spans)
         logs = {plan.log.partition: plan.log for plan in self._all_plans}
         result.missing = [now for then in progress.skipped for now in _reassess(then, logs.get(then.partition))]
@@ -151,20 +175,22 @@ class TopicReplay:
         if progress.checkpoints or self._starts:
             if selection.limit is not None:
                 selection = replace(selection, limit=max(0, selection.limit - progress.records))
-            self.reader = self._archive.read(result.topic, selection, self._starts)
+            self.reader = self._read(selection, self._starts, progress)
         self.check_oldest_records()
 
     def check_oldest_records(self) -> None:
         """Refuse before anything is written if a partition starts with records that are too old for the target."""
         selection, max_age = self._request.selection, self.target.max_age
-        if max_age is None or selection.limit is not None:
+        if max_age is None or selection.limit is not None or selection.latest_per_key:
             return
         since_ms, until_ms = max(1, selection.since_ms or 0), self._context.clock.now_ms() - max_age[0]
         until_ms = until_ms if selection.until_ms is None else min(until_ms, selection.until_ms)
         if since_ms >= until_ms:
             return
         oldest = replace(selection, since_ms=since_ms, until_ms=until_ms, max_lateness_ms=0, limit=1)
-        with closing(self._archive.read(self.result.topic, oldest, self._starts).events()) as events:
+        reader = self._read(oldest, self._starts)
+        reader.stop_counting()
+        with closing(reader.events()) as events:
             for event in events:
                 if isinstance(event, RecordBlock) and event.records:
                     self._new_checker().check_timestamps(event.partition, event.records)
@@ -175,13 +201,20 @@ class TopicReplay:
         arguments = self.source.name, self.target, self._progress.spans, context.clock, context.warn
         return RecordChecker(*arguments, is_compressed=codecs != {"none"})
 
+    def prepare(self, on_progress: Callable[[], None]) -> None:
+        """Scan the keys, if the selection needs that."""
+        self.is_scanning = True
+        self.reader.prepare(on_progress)
+        self.is_scanning = False
+
     def begin(self, writer: Writer) -> BatchRules:
         """Start writing, and return the rules for the batches that `send` gets."""
         self._checker = self._new_checker()
         for notice in self.reader.notices():
             self._context.warn(notice)
         if self.writer is not None:
-            self.writer.begin(self.target, self._progress, self.history.stale_keys, self._cuts, self._left_out)
+            stale_keys = self.history.stale_keys
+            self.writer.begin(self.target, self._progress, stale_keys, self._cuts, self._left_out, self.reader.bounds)
             # Even if no record follows, or a later run without --groups would send the purged ones.
             for partition, start in self._starts.items():
                 self.writer.advance(partition, start, ())
@@ -199,6 +232,9 @@ class TopicReplay:
             self._add_missing(event)
             return
         result, writer, partition = self.result, self.writer, event.partition
+        if writer is not None and self.reader.unevaluated > result.unevaluated:
+            writer.count_unevaluated(partition, self.reader.unevaluated - result.unevaluated)
+        result.unevaluated = self.reader.unevaluated
         if writer is not None and (passed := self._passed.pop(partition, None)):
             # The range and a position after it share a checkpoint, which precedes any later record.
             writer.advance(partition, event.records.offsets[0] if event.records else event.next_offset, passed)
@@ -230,6 +266,7 @@ class TopicReplay:
         """Record that `send` has got every event."""
         self.result.not_covered = self.reader.not_covered()
         self.result.unverified = self.reader.unverified()
+        self.result.undecodable = self._decoder.finish() if self._decoder else 0
         self.is_read = True
 
     def end(self) -> None:

@@ -13,6 +13,7 @@ from confluent_kafka import KafkaError, KafkaException
 
 from tierd.archive.records.batch_builder import PreparedBatch
 from tierd.archive.records.events import MissingRecords
+from tierd.archive.records.state_bounds import StateBounds
 from tierd.base.clock import Clock
 from tierd.kafka_client.producer import FENCED, Producer
 from tierd.storage.format.batch import encode_batch
@@ -107,13 +108,15 @@ class TopicWriter:
         stale_keys: Sequence[bytes],
         cuts: Cuts,
         left_out: Collection[tuple[int, int, int]] = (),
+        bounds: StateBounds | None = None,
     ) -> None:
         """Allow writes, and delete the checkpoints *stale_keys*. Each commit is added to *progress*, on another thread.
 
-        A checkpoint lists the transactions of *left_out* that begin below its positions.
+        A checkpoint lists the transactions of *left_out* that begin below its positions. The first one has *bounds*.
         """
         self._target, self._progress, self._positions = target, progress, dict(progress.positions)
         self._stale_keys, self._cuts, self._left_out = stale_keys, cuts, left_out
+        self._step.bounds = None if progress.bounds else bounds
         share = max(_MAX_STORED_ENTRIES // self._context.partitions.total(), _MIN_PARTITION_ENTRIES) * target.partitions
         self._joiner, self._max_stored_entries, self._recent_spans = (
             SpanJoiner(self._step.spans, cuts),
@@ -141,6 +144,10 @@ class TopicWriter:
         if skipped or position > self._positions.get(partition, -1):
             self._put(_Change(partition, partial(self._advance, partition, position, tuple(skipped))))
             self._positions[partition] = position
+
+    def count_unevaluated(self, partition: int, count: int) -> None:
+        """Record that `--where` could not be evaluated for records that the next calls pass."""
+        self._put(_Change(partition, partial(self._count_unevaluated, count)))
 
     def end(self) -> None:
         """Start committing what has been written. This does not block or raise."""
@@ -244,6 +251,9 @@ class TopicWriter:
     def _advance(self, partition: int, position: int, skipped: Sequence[MissingRecords]) -> None:
         self._step.positions[partition] = position
         self._step.skipped += skipped
+
+    def _count_unevaluated(self, count: int) -> None:
+        self._step.unevaluated += count
 
     async def _commit_step(self) -> None:
         self._producer.prepare(self._context.progress_topic, 0)

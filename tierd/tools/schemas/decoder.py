@@ -40,12 +40,6 @@ class _Candidates(NamedTuple):
     """Why one of them is unusable. The others are then not used, because it might be the right one."""
 
 
-class _NotedDecoded(Decoded):
-    """A result that is counted in these notes if it is written."""
-
-    notes: Sequence[Note]
-
-
 class _AmbiguousData(DecodeError):
     """Several schemas fit the data, with different results."""
 
@@ -109,12 +103,14 @@ class RecordDecoder:
         column = records.keys if field == "key" else records.values
         results = self.decode_column(records, field)
         for offset, data, headers, result in zip(records.offsets, column, records.headers, results, strict=True):
-            if isinstance(result, _NotedDecoded):
-                for note in result.notes:
-                    self._report.count(note, field)
+            if isinstance(result, Decoded):
+                if result.has_opaque_body:
+                    self._report.count(Note.OPAQUE_BODY, field)
+                if result.has_ignored_id:
+                    self._report.count(Note.IGNORED_ID, field)
             elif isinstance(result, Undecodable):
                 self.report_failure(partition, offset, field, result)
-            elif result is None and data is not None:
+            elif data is not None:
                 self.undecoded += 1
                 self._report.count(_explain_missing_schema(field, data, headers), field)
         return [result if isinstance(result, Decoded) else None for result in results]
@@ -129,7 +125,7 @@ class RecordDecoder:
         if (prefix := framing.split_prefix(data)) is not None:
             with suppress(DecodeError, IndexError, ValueError):
                 payload = framing.split_indexes(prefix[1])[1] if file.is_protobuf else prefix[1]
-                return _to_decoded(_read_field(read, field, payload), None, Note.IGNORED_ID)
+                return _to_decoded(_read_field(read, field, payload), None)._replace(has_ignored_id=True)
         return failure
 
     def _decode_with_id(
@@ -233,14 +229,8 @@ def _add_window(key: Reading, window: dict[str, int]) -> Reading:
     return key._replace(json=text, branches=branches or None)
 
 
-def _to_decoded(reading: Reading, schema_id: int | str | None, *notes: Note) -> Decoded:
-    if reading.opaque_bodies:
-        notes += (Note.OPAQUE_BODY,)
-    if not notes:
-        return Decoded(reading.json, schema_id, reading.type, reading.branches)
-    result = _NotedDecoded(reading.json, schema_id, reading.type, reading.branches)
-    result.notes = notes
-    return result
+def _to_decoded(reading: Reading, schema_id: int | str | None) -> Decoded:
+    return Decoded(reading.json, schema_id, reading.type, reading.branches, reading.opaque_bodies > 0)
 
 
 def _refuse_excess(schema_id: int | str | None) -> Undecodable:

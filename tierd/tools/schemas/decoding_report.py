@@ -20,9 +20,7 @@ class Note(StrEnum):
         "left {} undecoded: tierd cannot look up the ids in Apicurio's headers; "
         "pass the schema with --key-schema or --value-schema"
     )
-    OPAQUE_BODY = (
-        "left an Any body as base64 in {}: its type is not imported, and no archived schema fits it unambiguously"
-    )
+    OPAQUE_BODY = "left an Any body as base64 in {}: no imported or archived schema fits it unambiguously"
     IGNORED_ID = "ignored the registry's schema id in {}, and used the schema file; --decode uses the registered schema"
 
 

@@ -43,11 +43,12 @@ class _Printer(_LibraryPrinter):  # type: ignore[misc]
 
     def _AnyMessageToJsonObject(self, message: Any) -> Any:
         name = message.type_url.rpartition("/")[2]
-        if name in self._types.names or not message.ListFields():
+        if not message.ListFields():
             return super()._AnyMessageToJsonObject(message)
+        if name in self._types.names:
+            return self._convert_imported_body(name, message)
         if (found := self._bodies.parse(name, message.value)) is None:
-            self.opaque_bodies += 1
-            return {"@type": message.type_url, "base64": b64encode(message.value).decode()}
+            return self._keep_opaque(message)
         types, body = found
         self._body_bytes += sum(types.estimate_sizes(body))
         if self._body_bytes > MAX_JSON_BYTES:
@@ -57,6 +58,19 @@ class _Printer(_LibraryPrinter):  # type: ignore[misc]
         document = super()._AnyMessageToJsonObject(message)
         self._use_types(outer_types)
         return document
+
+    def _convert_imported_body(self, name: str, message: Any) -> Any:
+        """The library drops the fields that the imported version lacks, so such a body gets its bytes too."""
+        document = super()._AnyMessageToJsonObject(message)
+        try:
+            self._types.parse(name, message.value)
+        except ValueError:
+            return document | self._keep_opaque(message)
+        return document
+
+    def _keep_opaque(self, message: Any) -> dict[str, str]:
+        self.opaque_bodies += 1
+        return {"@type": message.type_url, "base64": b64encode(message.value).decode()}
 
     def _use_types(self, types: MessageTypes) -> None:
         self._types = types

@@ -26,6 +26,10 @@ def rehearse_read(
     by_time: bool = False,
 ) -> None:
     """Add what the unused *reader* would read. *last* is as for `keep_newest`. Raises RemoteUnavailable."""
+    if (scan := reader.plan_scan()) is not None:
+        rehearse_read(needed, scan)
+        return
+    reader.stop_counting()
     if last is not None:
         reader.open_segment = partial(_SegmentRehearsal, needed=needed, count=last, is_backward=True)
         reader.keep_newest(last)
@@ -59,8 +63,10 @@ class _SegmentRehearsal(SegmentReader):
     records, so that a later segment is requested only if this one cannot have enough.
     """
 
-    def __init__(self, *arguments: Any, needed: NeededObjects, count: int | None, is_backward: bool = False) -> None:
-        super().__init__(*arguments)
+    def __init__(
+        self, *arguments: Any, needed: NeededObjects, count: int | None, is_backward: bool = False, **options: Any
+    ) -> None:
+        super().__init__(*arguments, **options)
         self._needed, self._count, self._is_backward = needed, count, is_backward
 
     def events(self, downloads: ReadAhead) -> Iterator[Event]:

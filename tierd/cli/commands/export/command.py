@@ -2,6 +2,7 @@
 
 import shlex
 from base64 import b64encode
+from collections import Counter
 from collections.abc import Generator, Iterable, Iterator
 from contextlib import AbstractContextManager
 from dataclasses import asdict, dataclass, replace
@@ -29,7 +30,7 @@ from tierd.cli.common.encoding_option import encoding_option
 from tierd.cli.common.options import dry_run_option, json_option
 from tierd.cli.common.output import progress_bars
 from tierd.cli.common.parameter_types import ChoiceType, GivenTime, PathOrBucketType, SizeType
-from tierd.cli.common.read_notes import print_message
+from tierd.cli.common.read_notes import print_message, scan_keys
 from tierd.cli.common.record_options import archive_options, selection_options
 from tierd.cli.common.thaw_options import Thaw, thaw_options
 from tierd.cli.common.topic_arguments import TopicArguments, topic_arguments
@@ -44,8 +45,9 @@ from tierd.tools.export.export_target import ExportTarget
 from tierd.tools.export.exporter import Exporter, plan_remaining
 from tierd.tools.export.file_encoders import FileContents, FileFormat, load_encoder
 from tierd.tools.export.file_names import PROGRESS
-from tierd.tools.export.progress import FLAG, Commit, ExportJob, required_version
+from tierd.tools.export.progress import DECODING_FLAGS, FLAG, Commit, ExportJob, Omission, required_version
 from tierd.tools.export.record_formats import Encoding
+from tierd.tools.schemas.decoder import RecordDecoder
 from tierd.tools.thaw.needed_objects import NeededObjects
 from tierd.tools.thaw.record_rehearsal import rehearse_read
 
@@ -129,11 +131,12 @@ def _rehearse(
         folders = {topics.single: to}
     else:
         folders = {topic.name: _choose_folder(to, topic) for topic in _match_topics(archive, topics, to)}
-    if options.decoding and folders:
-        options.decoding.open(archive, min(folders))
+    decoder = None
     for name, folder in folders.items():
+        if options.decoding and (decoder is None or options.selection.decoding):
+            decoder = options.decoding.open(archive, name)
         with _open_target(folder, archive, _describe_job(archive, name, options), dry_run=True) as target:
-            reader = plan_remaining(archive.reader, name, target, options.selection)
+            reader = plan_remaining(archive.reader, name, target, options.selection, decoder)
         rehearse_read(needed, reader, skip_missing=options.skip_missing)
         skipped = (item for item in target.committed.skipped if not item.is_accepted)
         needed.problems += (f"skipped by an earlier run into this target: {item}" for item in skipped)
@@ -182,24 +185,18 @@ def _export_topic(
     archive: Archive, topic: str, to: Path | BucketLocation, options: _ExportOptions, bars: Progress, label: str
 ) -> TopicResult:
     selection, file_format, dry_run = options.selection, options.file_format, options.dry_run
-    is_parquet, by_date, skip_missing = file_format is FileFormat.PARQUET, options.by_date, options.skip_missing
     decoder = options.decoding.open(archive, topic) if options.decoding else None
     job = _describe_job(archive, topic, options)
     archive.reader.read(topic, Selection(partitions=selection.partitions, to_offset=0))  # checks the partitions
     with _open_target(to, archive, job, dry_run=dry_run) as target:
-        reader = plan_remaining(archive.reader, topic, target, selection)
+        reader = plan_remaining(archive.reader, topic, target, selection, decoder)
         for notice in (*_resume_notices(target, job), *reader.notices()):
             print_message("note", notice if label == topic else f"{topic}: {notice}")
         is_resumed, files_before = target.is_resumed, len(target.committed.files)
         if not dry_run:
-            contents = replace(options.describe_contents(target.job.topic), has_time=target.job.version > 1)
-            contents = replace(contents, decode=decoder.decode if decoder else None)
-            exporter = Exporter(target, file_format, load_encoder(file_format, contents), SystemClock(),
-                                file_bytes=options.file_bytes, skip_missing=skip_missing, by_date=by_date)  # fmt: skip
-            # A decoder is not thread-safe, and records that are split by date would be formatted twice.
-            formatter = None if is_parquet or decoder or by_date else contents.format_json_lines
-            _run(exporter, reader, reader.events(skip_missing=skip_missing, formatter=formatter), bars, label)
-    undecodable = decoder.finish() if decoder else 0
+            _write_records(target, reader, decoder, options, bars, label)
+    if decoder:
+        decoder.finish()
     added, total = Commit(target.committed.files[files_before:]), target.committed
     would_read = dry_run and reader.selection.limit != 0
     missing = _list_missing(total.skipped, reader.gaps() if would_read else total.blocking)
@@ -217,14 +214,59 @@ def _export_topic(
         "until_ms": target.job.until_ms,
         "source_bytes": 0 if reader.selection.limit == 0 else reader.total_bytes,
         **_count(added),
-        "total": _count(total),
+        "total": _count(total) | _list_omissions(total.counts),
         "complete": not missing,
-        "undecodable": undecodable,
+        **_list_omissions(_count_omissions(reader, decoder)),
         "missing": [asdict(item) | {"skipped": is_skipped} for item, is_skipped in missing],
         "not_covered": list(map(asdict, not_covered)),
         "unverified": [item.row() for item in unverified],
     }
     return TopicResult(summary, not_covered, missing, unverified)
+
+
+def _write_records(
+    target: ExportTarget,
+    reader: RecordReader,
+    decoder: RecordDecoder | None,
+    options: _ExportOptions,
+    bars: Progress,
+    label: str,
+) -> None:
+    if reader.selection.latest_per_key:
+        scan_keys(reader, bars, label)
+        target.job = replace(target.job, bounds=reader.bounds)
+    contents = replace(
+        options.describe_contents(target.job.topic),
+        has_time=target.job.has_time,
+        has_types=target.job.has_types,
+        decode=decoder.decode if decoder else None,
+    )
+    exporter = Exporter(
+        target,
+        options.file_format,
+        load_encoder(options.file_format, contents),
+        SystemClock(),
+        file_bytes=options.file_bytes,
+        skip_missing=options.skip_missing,
+        by_date=options.by_date,
+        count_omissions=partial(_count_omissions, reader, decoder),
+    )
+    # A decoder is not thread-safe, and records that are split by date would be formatted twice.
+    formats_ahead = options.file_format is FileFormat.JSONL and not decoder and not options.by_date
+    formatter = contents.format_json_lines if formats_ahead else None
+    _run(exporter, reader, reader.events(skip_missing=options.skip_missing, formatter=formatter), bars, label)
+
+
+def _count_omissions(reader: RecordReader, decoder: RecordDecoder | None) -> Counter[str]:
+    counts = Counter[str]({Omission.UNEVALUATED: reader.unevaluated})
+    if decoder:
+        counts[Omission.UNDECODABLE] = decoder.failures
+        counts[Omission.WITHOUT_SCHEMA] = decoder.undecoded
+    return counts
+
+
+def _list_omissions(counts: Counter[str]) -> dict[str, int]:
+    return {kind.value: counts[kind] for kind in Omission}
 
 
 def _check_bucket_target(to: Path | BucketLocation, archive_url: str, file_bytes: int) -> None:
@@ -259,7 +301,8 @@ def _open_target(
 def _describe_job(archive: Archive, topic: str, given: _ExportOptions) -> ExportJob:
     selection, file_format, is_decoded = given.selection, given.file_format, given.decoding is not None
     is_text = file_format is FileFormat.PARQUET and given.text and not is_decoded
-    flags = {"--by-date": given.by_date, "--text": is_text, "--decode": is_decoded}
+    flags = {"--by-date": given.by_date, "--text": is_text, "--latest-per-key": selection.latest_per_key}
+    flags |= {name: given.decoding is not None and name in given.decoding.flags for name in DECODING_FLAGS}
     topic_id = archive.reader.topic(topic).topic_id
     headers = [shlex.quote(b"=".join(pair).decode(errors="backslashreplace")) for pair in selection.headers]
     as_of_ms = archive._settings.as_of_ms
@@ -275,6 +318,7 @@ def _describe_job(archive: Archive, topic: str, given: _ExportOptions) -> Export
         "--key-base64": None if selection.key is None else b64encode(selection.key).decode(),
         "--header": " --header ".join(headers) or None,
         "--grep": selection.grep,
+        "--where": selection.where,
         "--limit": selection.limit,
         "--isolation": "read_committed" if selection.read_committed else "read_uncommitted",
         "--max-lateness": None if selection.max_lateness_ms is None else f"{selection.max_lateness_ms}ms",
@@ -298,8 +342,10 @@ def _option_text(value: object) -> str | None:
 
 def _resume_notices(target: ExportTarget, requested: ExportJob) -> Iterator[str]:
     stored = target.job
-    if stored.version < requested.version:
+    if requested.options["--format"] == FileFormat.PARQUET and not stored.has_time:
         yield "an earlier release began this export, so its files do not have the column time"
+    if requested.has_types and not stored.has_types:
+        yield "an earlier release began this export, so its files do not have the schema ids and types"
     for name, first_ms, now_ms in (
         ("--since", stored.since_ms, requested.since_ms),
         ("--until", stored.until_ms, requested.until_ms),

@@ -13,8 +13,14 @@ from tierd.cli.common.output import plain_table, print_document, size
 from tierd.cli.common.read_notes import join_not_covered, print_message, print_not_covered, print_unverified
 from tierd.remote.status.failures import printable
 from tierd.remote.status.unverified import UnverifiedRange
+from tierd.tools.export.progress import Omission
 
 _NOT_STARTED = "not started"
+_EARLIER_OMISSIONS = {
+    Omission.UNDECODABLE: ("could not decode", "key or value", "keys or values"),
+    Omission.WITHOUT_SCHEMA: ("found no schema for", "key or value", "keys or values"),
+    Omission.UNEVALUATED: ("could not evaluate --where for", "record", "records"),
+}
 
 
 class TopicResult(NamedTuple):
@@ -60,7 +66,20 @@ def _report_omissions(results: Collection[TopicResult]) -> Exit:
     print_not_covered(join_not_covered({result.summary["topic"]: result.not_covered for result in results}))
     print_unverified([item for result in results for item in result.unverified])
     _print_missing([item for result in results for item in result.missing])
+    for result in results:
+        _print_earlier_omissions(result.summary)
     return Exit.FAILED if any(result.missing or result.summary["undecodable"] for result in results) else Exit.DONE
+
+
+def _print_earlier_omissions(summary: Mapping[str, Any]) -> None:
+    found = [
+        f"{verb} {counted(count, singular, plural)}"
+        for kind, (verb, singular, plural) in _EARLIER_OMISSIONS.items()
+        if (count := summary["total"][kind] - summary[kind]) > 0
+    ]
+    if found:
+        text = f"earlier runs of the export of {summary['topic']} {', and '.join(found)}; only a new target tries again"
+        print_message("note", text)
 
 
 def _print_table(document: Mapping[str, Any]) -> None:
@@ -73,7 +92,9 @@ def _print_table(document: Mapping[str, Any]) -> None:
             cells = (
                 [size(row["source_bytes"])] if row["dry_run"] else [row["records"], row["files"], size(row["bytes"])]
             )
-            done = "not all decoded" if row["undecodable"] else "ready" if row["dry_run"] else "complete"
+            done = "ready" if row["dry_run"] else "complete"
+            if row["total"][Omission.UNDECODABLE]:
+                done = "not all decoded"
             cells.append(done if row["complete"] else "records missing")
         rows.append([printable(row["topic"]), *map(str, cells)])
     click.echo("\n".join(plain_table(["topic", *amounts, "result"], rows, range(1, len(amounts) + 1))))

@@ -19,6 +19,7 @@ from tierd.base.errors import UsageError
 from tierd.cli.commands.replay.progress_display import progress_display
 from tierd.cli.commands.replay.report import Report, print_refusal
 from tierd.cli.common.damage_advice import may_be_damage, print_damage_advice
+from tierd.cli.common.decode_options import Decoding, decode_options
 from tierd.cli.common.options import PATH, dry_run_option, json_option
 from tierd.cli.common.parameter_types import (
     BrokerListType,
@@ -67,6 +68,7 @@ _PROGRESS_TOPIC = "tierd-replay-progress"
 @click.option("--replication-factor", "replicas", metavar="N", type=IntegerType(1, _MAX_REPLICAS),
               help="Replicas of new topics. Default: as archived, but at least the cluster's default.")  # fmt: skip
 @selection_options
+@decode_options
 @click.option("--consistent", is_flag=True, help="End all partitions at the latest time that is archived in each.")
 @click.option("--assume-archived", metavar="TOPIC", type=ListType(), multiple=True, callback=flatten,
               help="With --consistent, ignore this topic's recovery point; may be repeated.")  # fmt: skip
@@ -113,6 +115,7 @@ def replay(
     *,
     topics: TopicArguments,
     selection: Selection,
+    decoding: Decoding | None,
     as_json: bool,
     thaw: Thaw | None,
     **values: Any,
@@ -126,6 +129,7 @@ def replay(
     values["dry_run"] |= thaw is not None
     _check_options(topics, selection, values)
     _check_flags(values)
+    _check_filters(selection, decoding, values)
     request, clock, unscanned = _build_request(selection, values), SystemClock(), archive.reader.inventory
     notes: dict[str, None] = {}
 
@@ -143,14 +147,15 @@ def replay(
     def open_context() -> Iterator[tuple[ReplayContext, WalReport | None]]:
         open_wal = open_wal_inventory if thaw is None else partial(open_for_preview, is_rehearsal=True)
         with (
-            open_wal(unscanned, topics.wanted, topics.excluded) as (inventory, wal),
+            open_wal(unscanned, _list_read_topics(topics, decoding), topics.excluded) as (inventory, wal),
             stoppable_group(inventory.bucket) as (bucket, group),
         ):
             reader = ArchiveReader(inventory, include_deleted=archive.reader.include_deleted)
+            new_decoder = decoding.load(reader) if decoding else None
             cut = _create_cut(reader, topics, selection, values) if values["consistent"] else None
             metadata = None if cut else group.submit(read_metadata, bucket, selection.until_ms)  # during the scan
             access = group.submit(read_archived_access, bucket)
-            yield ReplayContext(reader, cluster, request, cut, metadata, access, clock, warn), wal
+            yield ReplayContext(reader, cluster, request, cut, metadata, access, clock, warn, new_decoder), wal
 
     def rehearse(needed: NeededObjects) -> None:
         with open_context() as (context, wal):
@@ -197,6 +202,13 @@ def replay(
     return code
 
 
+def _list_read_topics(topics: TopicArguments, decoding: Decoding | None) -> tuple[str, ...]:
+    """Return the patterns, or none for all topics. A record in the write-ahead log may have its schema there too."""
+    if topics.wanted and decoding is not None and decoding.schemas_topic is not None:
+        return *topics.wanted, decoding.schemas_topic
+    return topics.wanted
+
+
 def _advise_on_damage(archive: Archive, results: list[ReplayResult], *, has_produced: bool) -> None:
     if any(may_be_damage(item.error) or any(gap.may_be_damage for gap in item.missing) for item in results):
         print_damage_advice(archive._settings, has_produced=has_produced)
@@ -235,6 +247,21 @@ def _check_flags(values: dict[str, Any]) -> None:
         raise UsageError("--standby and --as-of cannot be combined: a later run would find no new records")
     if values["restart"] and values["append"]:
         raise UsageError("--restart and --append cannot be combined: --restart needs an empty target")
+
+
+def _check_filters(selection: Selection, decoding: Decoding | None, values: dict[str, Any]) -> None:
+    if decoding is not None and not selection.decoding:
+        raise UsageError(
+            f"a replay sends the original bytes, so {decoding.flags[0]} has an effect only with --where or "
+            "--latest-per-key; omit it"
+        )
+    if selection.latest_per_key and (values["groups"] or values["all_groups"]):
+        raise UsageError(
+            "--latest-per-key cannot be combined with --groups or --group: a group's offset is a place in the "
+            "history of a topic, which the state does not have"
+        )
+    if selection.latest_per_key and values["append"]:
+        print_message("note", "--latest-per-key sends no tombstones, so the target keeps any other keys that it has")
 
 
 def _build_request(selection: Selection, values: dict[str, Any]) -> ReplayRequest:

@@ -35,9 +35,10 @@ def progress_display(request: ReplayRequest, clock: Clock) -> Iterator[Callable[
                 details.append(f"{sum(topic.is_read for topic in topics)}/{len(topics)} topics")
             else:
                 details.append(counted(topics[0].result.records, "record"))
+            activity = "checking" if request.dry_run else "replaying"
             bars.update(
                 task,
-                description="checking" if request.dry_run else "replaying",
+                description="scanning keys" if any(topic.is_scanning for topic in topics) else activity,
                 completed=sum(topic.reader.done_bytes for topic in topics),
                 total=sum(item.reader.done_bytes if item.result.error else item.reader.total_bytes for item in topics),
                 detail=", ".join(details),

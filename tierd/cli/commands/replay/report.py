@@ -85,6 +85,11 @@ class Report:
         print_unverified([item for result in results for item in result.unverified])
         for accepted in (item for result in results for item in result.missing if item.is_accepted):
             print_message("note", accepted)
+        for result in (item for item in results if item.earlier_unevaluated):
+            records = counted(result.earlier_unevaluated, "record")
+            print_message(
+                "note", f"earlier runs left out {records} of {result.topic}, as --where could not be evaluated"
+            )
         for line in self._describe_problems():
             print_message("tierd", line)
         if as_json:
@@ -150,7 +155,11 @@ class Report:
     def _state(self, result: ReplayResult) -> str:
         if result.is_complete:
             return "ready" if self.request.dry_run else "complete"
-        return "failed" if result.error else "records missing" if result.unaccepted else "offsets not set"
+        if result.error:
+            return "failed"
+        return (
+            "records missing" if result.unaccepted else "not all decoded" if result.undecodable else "offsets not set"
+        )
 
     def _summarize_groups(self) -> Iterator[str]:
         """Yield a line for each group and outcome. Of many groups, only those that need attention have their own."""
@@ -239,6 +248,8 @@ def _topic_document(request: ReplayRequest, result: ReplayResult) -> dict[str, A
         "until_ms": request.selection.until_ms,
         **_totals([result]),
         "altered": {kind.value: result.altered[kind] for kind in ALTERATIONS},
+        "undecodable": result.undecodable,
+        "unevaluated": result.unevaluated + result.earlier_unevaluated,
         "missing": [asdict(missing) for missing in result.missing],
         "not_covered": list(map(asdict, result.not_covered)),
         "unverified": [item.row() for item in result.unverified],

@@ -1,0 +1,215 @@
+"""Reads the state of a topic: the last record of each key in each partition, without deleted keys. Blocking.
+
+The range is read twice. A scan finds the offsets of these records, and an ordinary read then returns them, with the
+filters on headers and values. Whether a record is in the state depends only on later ones, so a resumed run scans only
+the rest, up to the end offsets of the first run.
+
+A missing range may replace or delete any earlier record. It is therefore reported before all records of its partition,
+so that a caller which stops at it has written none of them.
+"""
+
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
+from contextlib import closing
+from dataclasses import replace
+from typing import Any, TypeVar
+
+from tierd.archive.records.decoded_fields import FieldDecoder
+from tierd.archive.records.events import Event, MissingCause, MissingRecords, RecordBlock
+from tierd.archive.records.key_scan import KeyScan
+from tierd.archive.records.not_covered import NotCovered, NotCoveredKind
+from tierd.archive.records.partition_log import PartitionCut, PartitionLog
+from tierd.archive.records.plan import ReadPlan, SegmentRead, find_time_bounds, plan_partition
+from tierd.archive.records.reader import RecordReader
+from tierd.archive.records.selection import Selection
+from tierd.archive.records.state_bounds import StateBounds
+from tierd.archive.records.time_merge import Renderer
+from tierd.base.errors import DiskFull
+from tierd.base.offset_ranges import uncovered
+from tierd.base.text import counted
+from tierd.remote.byte_range import ByteRange
+from tierd.remote.store_factory import Bucket
+from tierd.storage.format.record_columns import RecordColumns
+from tierd.storage.fs.scratch_directory import choose_scratch_parent
+
+T = TypeVar("T")
+
+_PROBED_OFFSETS = 100
+_PROBED_BYTES = 64 * 1024
+_ENDS_EARLIER = "the archive had them in the first run, but now ends before them"
+_MAY_BE_WRONG = "any key of this partition may be missing or outdated"
+
+
+class LatestReader(RecordReader):
+    """Call `prepare` before any method that reads records."""
+
+    def __init__(
+        self,
+        bucket: Bucket,
+        logs: Sequence[PartitionLog],
+        selection: Selection,
+        resume_at: Mapping[int, int],
+        *arguments: Any,
+        decoder: FieldDecoder | None,
+        bounds: StateBounds | None,
+        skipped: Sequence[MissingRecords],
+    ) -> None:
+        """*bounds* are those of the first run. *skipped* are the ranges that earlier runs have reported and passed."""
+        self._archived = [plan_partition(log, selection) for log in logs]
+        """The plans of a first run that began now."""
+        self._is_first_run = bounds is None
+        if bounds is not None:
+            logs = [log.with_cut(PartitionCut(bounds.end_offsets.get(log.partition, 0), {})) for log in logs]
+        super().__init__(bucket, logs, selection, resume_at, *arguments, decoder=decoder)
+        self.bounds: StateBounds = bounds or StateBounds({plan.log.partition: plan.stop for plan in self.plans})
+        self._skipped = skipped
+        self._scan = KeyScan(decoder)
+
+    def plan_scan(self) -> RecordReader:
+        """Return the read of all records that can decide the state."""
+        ranges = replace(self.selection, headers=(), grep=None, where=None, limit=None)
+        return RecordReader(self.bucket, [plan.log for plan in self.plans], ranges, self._resume_at)
+
+    def prepare(self, on_progress: Callable[[], None] = lambda: None) -> None:
+        """Scan the keys, with the progress in `done_bytes`. Raises RemoteUnavailable and DiskFull."""
+        if self.selection.limit == 0:
+            return
+        reader = self.plan_scan()
+
+        def show_progress() -> None:
+            self.done_bytes = reader.done_bytes
+            on_progress()
+
+        try:
+            with closing(reader.events(skip_missing=True)) as events:
+                self._scan.run(events, show_progress)
+        except OSError as error:
+            raise DiskFull(
+                f"cannot keep the keys for --latest-per-key in {choose_scratch_parent()}: {error.strerror}; "
+                "free space there, or set TMPDIR to another directory"
+            ) from None
+        if self._is_first_run:
+            self.bounds.compacted.extend(self._find_compacted(reader))
+        self.plans = [replace(p, log=replace(p.log, latest=self._scan.latest[p.log.partition])) for p in self.plans]
+        self.done_bytes = 0
+
+    def read_partition(
+        self, plan: ReadPlan, *arguments: Any, skip_missing: bool, **options: Any
+    ) -> Iterator[Event | None]:
+        partition = plan.log.partition
+        assert plan.log.latest is not None
+        if missing := self._list_missing(plan):
+            yield RecordBlock(partition, RecordColumns(), self._resume_at.get(partition, plan.start))
+            blocking = [item for item in missing if not (item.is_accepted or skip_missing)]
+            yield from blocking or missing
+            if blocking:
+                self._unfinished.discard(partition)
+                return
+        yield from super().read_partition(plan, *arguments, skip_missing=skip_missing, **options)
+
+    def merge_by_time(self, render: Renderer) -> Generator[list[bytes] | MissingRecords, None, None]:
+        for plan in self.plans:
+            yield from self._list_missing(plan)
+        with closing(super().merge_by_time(render)) as items:
+            yield from self._drop_reported(items)
+
+    def not_covered(self) -> list[NotCovered]:
+        return [*super().not_covered(), *self._describe_state()]
+
+    def _read_steps(self, *arguments: Any) -> Iterator[Event | None]:
+        return self._drop_reported(super()._read_steps(*arguments))
+
+    def _find_scanned_missing(self, partition: int) -> list[MissingRecords]:
+        """A range after the end of the state, such as one without an end, is left to the second pass."""
+        end = self.bounds.end_offsets.get(partition, 0)
+        return [item for item in self._scan.missing[partition] if item.stop is not None and item.start < end]
+
+    def _list_missing(self, plan: ReadPlan) -> list[MissingRecords]:
+        """Return the missing ranges that can change the state, except those that an earlier run has passed."""
+        log = plan.log
+        missing = self._find_scanned_missing(log.partition)
+        end = self.bounds.end_offsets.get(log.partition, 0)
+        if plan.stop < end:
+            missing.append(MissingRecords(log.topic, log.partition, plan.stop, end, MissingCause.GAP, _ENDS_EARLIER))
+        unreported = (rest for item in missing for rest in _subtract(item, self._skipped))
+        return [replace(item, detail=f"{item.detail}; {_MAY_BE_WRONG}") for item in unreported]
+
+    def _drop_reported(self, items: Iterable[T]) -> Iterator[T | MissingRecords]:
+        for item in items:
+            if isinstance(item, MissingRecords):
+                yield from _subtract(item, self._find_scanned_missing(item.partition))
+            else:
+                yield item
+
+    def _find_compacted(self, scan: RecordReader) -> list[int]:
+        """Return the partitions in which compaction may have removed a record for one after the selected range.
+
+        The scan skips a segment that has only later records left, so the start of the next segment is checked too.
+        """
+        bounded = [plan for plan in scan.plans if _ends_before_archive(plan)]
+        unclear = [plan for plan in bounded if plan.log.partition not in scan.compacted_partitions]
+        probe = RecordReader(self.bucket, [plan.log for plan in unclear], Selection(read_committed=False), {})
+        probe.plans = [replace(plan, fixed_steps=list(_plan_probe(plan))) for plan in unclear]
+        for _ in probe.events(skip_missing=True):
+            pass
+        compacted = scan.compacted_partitions | probe.compacted_partitions
+        return [plan.log.partition for plan in bounded if plan.log.partition in compacted]
+
+    def _describe_state(self) -> Iterator[NotCovered]:
+        if not self._archived:
+            return
+        topic = self._archived[0].log.topic
+
+        def note(kind: NotCoveredKind, partitions: Sequence[int], text: str) -> NotCovered:
+            more = f" and {counted(len(partitions) - 1, 'more partition')}" if partitions[1:] else ""
+            message = f"{topic}-{partitions[0]}{more}: {text}"
+            return NotCovered(kind=kind, topic=topic, partitions=tuple(partitions), message=message)
+
+        if self.bounds.compacted:
+            text = (
+                "compaction removed records before they were archived, so keys that were written again after the "
+                "selected range may be missing or outdated"
+            )
+            yield note(NotCoveredKind.COMPACTED_STATE, self.bounds.compacted, text)
+        if grown := [plan.log.partition for plan in self._archived if self._has_grown(plan)]:
+            text = "records that were archived after the first run are left out; only a new target gets a later state"
+            yield note(NotCoveredKind.FIXED_END, grown, text)
+        if undecodable := self._scan.undecodable:
+            text = (
+                f"the keys of {counted(undecodable.total(), 'record')} cannot be decoded and are compared as bytes, so "
+                "a key may also appear with an outdated record"
+            )
+            yield note(NotCoveredKind.UNDECODABLE_KEYS, sorted(undecodable), text)
+        if keyless := self._scan.keyless:
+            text = f"{counted(keyless.total(), 'record without a key is', 'records without a key are')} left out"
+            yield note(NotCoveredKind.NO_KEY, sorted(keyless), text)
+
+    def _has_grown(self, plan: ReadPlan) -> bool:
+        end = self.bounds.end_offsets.get(plan.log.partition, 0)
+        return end < plan.stop and any(replace(plan, start=max(end, plan.start)).steps)
+
+
+def _subtract(missing: MissingRecords, others: Iterable[MissingRecords]) -> list[MissingRecords]:
+    if missing.stop is None:
+        return [missing]
+    spans = [(item.start, item.stop) for item in others if item.partition == missing.partition and item.stop]
+    return [replace(missing, start=start, stop=stop) for start, stop in uncovered(spans, missing.start, missing.stop)]
+
+
+def _ends_before_archive(plan: ReadPlan) -> bool:
+    """Whether the selection leaves out the newest records of a partition that may have been compacted."""
+    log = plan.log
+    until_ms = plan.selection.until_ms
+    if log.compacted_below <= plan.start:
+        return False
+    is_cut_by_time = until_ms is not None and until_ms <= find_time_bounds(log, plan.start, plan.stop)[1]
+    return is_cut_by_time or plan.stop < log.last_stable
+
+
+def _plan_probe(plan: ReadPlan) -> Iterator[SegmentRead]:
+    """Yield the read of the first offsets after the last segment that *plan* reads."""
+    from_start = replace(plan, selection=replace(plan.selection, since_ms=None))
+    start = max((step.stop for step in from_start.steps), default=plan.start)
+    for row in plan.log.segments.rows(start, min(start + 1, plan.stop)):
+        segment = row.remote
+        stop = min(start + _PROBED_OFFSETS, segment.next_base)
+        yield SegmentRead(row, start, stop, byte_range=ByteRange(0, min(_PROBED_BYTES, segment.size_bytes)))

@@ -1,0 +1,11 @@
+"""What the first run of an export or replay with `--latest-per-key` stores for later ones. Field names are a format."""
+
+from dataclasses import dataclass, field
+
+
+@dataclass(frozen=True, slots=True)
+class StateBounds:
+    end_offsets: dict[int, int]
+    """By partition, the offset before which the state is taken. Other partitions have none."""
+    compacted: list[int] = field(default_factory=list)
+    """The partitions of which compaction may have removed a part of that state."""

@@ -1,0 +1,201 @@
+"""Applies `--where` to blocks of records, and counts those for which it cannot be evaluated."""
+
+import json
+from base64 import b64encode
+from collections import Counter
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, field
+from enum import Enum, auto
+from itertools import repeat
+from typing import Any
+
+from pydantic_core import from_json
+
+from tierd.archive.records.decoded_fields import SCHEMA_FIELDS, Decoded, Field, FieldDecoder, Undecodable
+from tierd.archive.records.not_covered import NotCovered, NotCoveredKind
+from tierd.archive.records.packed_records import take
+from tierd.archive.records.where_expression import NotEvaluable, Unparsed, WhereExpression
+from tierd.base.text import counted, printable
+from tierd.storage.format.record_columns import Headers, RecordColumns
+
+_SHOWN_CHARS = 200
+_FIELDS: tuple[Field, ...] = ("key", "value")
+_PARSED_TYPES = (dict, list, str)
+
+
+class _Cause(Enum):
+    NOT_JSON = auto()
+    UNDECODABLE = auto()
+    EXPRESSION = auto()
+
+
+@dataclass(slots=True)
+class _Failures:
+    first: str
+    counts: Counter[int] = field(default_factory=Counter)
+    """By partition."""
+
+
+class _OpaqueBody(dict[str, Any]):
+    """A Protobuf `Any` whose bytes may have the fields that it lacks."""
+
+    def get(self, name: str) -> Any:  # type: ignore[override]
+        if name not in self:
+            raise ValueError(f"the body of type {self['@type']} is not decoded, so its field {name} is unknown")
+        return self[name]
+
+
+class WhereFilter:
+    """The filter of one read. Use it from one thread."""
+
+    def __init__(self, text: str, topic: str, decoder: FieldDecoder | None) -> None:
+        self._expression = WhereExpression(text, is_decoded=decoder is not None)
+        self._topic = topic
+        self._decoder = decoder
+        self._failures: dict[_Cause, _Failures] = {}
+        self.is_counting = True
+        """Clear it before records are evaluated for a second time."""
+
+    @property
+    def unevaluated(self) -> int:
+        """The number of records so far that are left out because the expression could not be evaluated."""
+        return sum(failures.counts.total() for failures in self._failures.values())
+
+    def apply(self, partition: int, records: RecordColumns) -> RecordColumns:
+        """Return the records for which the expression is true. Raises the errors of the decoder."""
+        is_true = self._expression.is_true
+        selected = []
+        for at, record in enumerate(self._iter_records(partition, records)):
+            try:
+                if is_true(record):
+                    selected.append(at)
+            except (NotEvaluable, ValueError, TypeError, ArithmeticError, RecursionError) as error:
+                if self.is_counting:
+                    self._count(partition, records, at, error)
+        return records if len(selected) == len(records) else take(records, selected)
+
+    def not_covered(self) -> Iterator[NotCovered]:
+        for failures in self._failures.values():
+            records = counted(failures.counts.total(), "record is", "records are")
+            yield NotCovered(
+                kind=NotCoveredKind.NOT_EVALUATED,
+                topic=self._topic,
+                partitions=tuple(sorted(failures.counts)),
+                message=f"{records} left out, because --where cannot be evaluated; the first is {failures.first}",
+            )
+        if self._expression.mixed_comparisons:
+            message = (
+                f"--where has compared a number with the same number as a string in {self._topic}, and these are not "
+                "equal; write text as '42' and a number as `42`, or convert the field with to_number()"
+            )
+            yield NotCovered(kind=NotCoveredKind.MIXED_TYPES, topic=self._topic, partitions=(), message=message)
+
+    def _iter_records(self, partition: int, records: RecordColumns) -> Iterator[dict[str, Any]]:
+        """Yield the fields that the expression uses. Each record is parsed only when its turn comes."""
+        used = self._expression.fields
+        columns: dict[str, Iterable[object]] = {"partition": repeat(partition, len(records))}
+        if "topic" in used:
+            columns["topic"] = repeat(self._topic)
+        if "offset" in used:
+            columns["offset"] = records.offsets
+        if "timestamp" in used:
+            columns["timestamp"] = records.timestamps
+        if "headers" in used:
+            columns["headers"] = map(_show_headers, records.headers)
+        for name in _FIELDS:
+            if any(other.partition("_")[0] == name for other in used):
+                columns |= self._read_field(records, name)
+        return map(dict, map(zip, repeat(tuple(columns)), zip(*columns.values(), strict=False)))
+
+    def _read_field(self, records: RecordColumns, name: Field) -> dict[str, Iterable[object]]:
+        stored = records.keys if name == "key" else records.values
+        if self._decoder is None:
+            return {name: map(_parse, stored)}
+        decoded = self._decoder.decode_column(records, name)
+        columns: dict[str, Iterable[object]] = {name: map(_parse_decoded, stored, decoded)}
+        for suffix in SCHEMA_FIELDS:
+            if f"{name}_{suffix}" in self._expression.fields:
+                columns[f"{name}_{suffix}"] = [_show_schema_field(item, suffix) for item in decoded]
+        return columns
+
+    def _count(self, partition: int, records: RecordColumns, at: int, error: Exception) -> None:
+        offset = records.offsets[at]
+        if not isinstance(error, NotEvaluable):
+            cause = _Cause.EXPRESSION
+        elif self._decoder is not None and error.failure is not None:
+            cause = _Cause.UNDECODABLE
+            self._decoder.report_failure(partition, offset, error.field, error.failure)
+        else:
+            cause = _Cause.NOT_JSON
+        if cause not in self._failures:
+            reason = self._explain(error, records[at : at + 1])
+            self._failures[cause] = _Failures(f"offset {offset} of {self._topic}-{partition}: {reason}")
+        self._failures[cause].counts[partition] += 1
+
+    def _explain(self, error: Exception, record: RecordColumns) -> str:
+        if isinstance(error, TypeError):  # from < and the like
+            return f"{printable(str(error), _SHOWN_CHARS)}; convert a string with to_number()"
+        if not isinstance(error, NotEvaluable):
+            return printable(str(error), _SHOWN_CHARS)
+        if error.failure is not None:
+            return f"its {error.field} cannot be decoded"
+        [data] = record.keys if error.field == "key" else record.values
+        may_be_framed = self._decoder is None and (data or b"").startswith(b"\0")
+        advice = "; if it is Avro or Protobuf, add --decode" if may_be_framed else ""
+        return f"its {error.field} is not a JSON object or array{advice}"
+
+
+def _parse(data: bytes | None) -> object:
+    if data is None:
+        return None
+    try:
+        parsed = _load_json(data)
+    except (ValueError, RecursionError):
+        return Unparsed(_show_bytes(data))
+    return parsed if parsed is None or type(parsed) in _PARSED_TYPES else Unparsed(_show_bytes(data))
+
+
+def _parse_decoded(data: bytes | None, decoded: Decoded | Undecodable | None) -> object:
+    if decoded is None:
+        return _parse(data)
+    if isinstance(decoded, Undecodable):
+        return Unparsed(None, decoded)
+    try:
+        return (
+            json.loads(decoded.json, object_hook=_mark_opaque) if decoded.has_opaque_body else _load_json(decoded.json)
+        )
+    except (ValueError, RecursionError):
+        return Unparsed(_show_bytes(decoded.json))
+
+
+def _mark_opaque(fields: dict[str, Any]) -> dict[str, Any]:
+    return _OpaqueBody(fields) if "@type" in fields and "base64" in fields else fields
+
+
+def _load_json(data: bytes) -> object:
+    """The first parser is twice as fast. It refuses a byte order mark, half a surrogate pair and deep nesting."""
+    try:
+        return from_json(data)
+    except ValueError:
+        return json.loads(data.decode("utf-8-sig"))
+
+
+def _show_schema_field(decoded: Decoded | Undecodable | None, name: str) -> object:
+    if isinstance(decoded, Undecodable):
+        return Unparsed(None, decoded)
+    return None if decoded is None else getattr(decoded, name)
+
+
+def _show_headers(headers: Headers) -> list[dict[str, object]]:
+    return [
+        {"key": _show_bytes(name.encode(errors="surrogateescape")), "value": _show_bytes(data)}
+        for name, data in headers
+    ]
+
+
+def _show_bytes(data: bytes | None) -> object:
+    """Return what `cat --json` prints for *data*."""
+    try:
+        return None if data is None else data.decode()
+    except UnicodeDecodeError:
+        return {"base64": b64encode(data or b"").decode()}

@@ -11,6 +11,7 @@ import pytest
 from confluent_kafka import TopicPartition
 from confluent_kafka.admin import AclBinding
 
+from kit.builders.schema_records import Registry, frame, record
 from kit.clients import transactions
 from kit.fault_injection.killed_replay import run_killed
 from kit.golden import golden
@@ -88,6 +89,69 @@ class Replay:
 @pytest.fixture
 def replay(request, capsys, source, target):
     return Replay(capsys, source, target, next(_NAMES), getattr(request, "param", ()))
+
+
+def add_pairs(source, *pairs, upload=True):
+    start = source.logs[0].end
+    return source.add([Record(start + n, T0_MS, *pair) for n, pair in enumerate(pairs)], upload=upload)
+
+
+def received_pairs(replay):
+    return [(record.key, record.value) for record in replay.received()[0]]
+
+
+def test_killed_replay_of_the_state_keeps_the_end_offsets_of_its_first_run(replay, source):
+    add_pairs(source, (b"a", b"1"), (b"b", b"1"), (b"c", b"1"))
+    add_pairs(source, (b"b", b"2"), (b"c", None))
+    run_killed("committed", 1, *replay.words, "--latest-per-key")
+    add_pairs(source, (b"a", b"3"), (b"b", None))
+    result = replay("--latest-per-key")
+    assert received_pairs(replay) == [(b"a", b"1"), (b"b", b"2")]
+    assert (result["earlier_records"], result["records"]) == (1, 1)
+    assert "fixed_end" in [note["kind"] for note in result["not_covered"]]
+
+
+def test_replay_of_the_state_sends_nothing_before_a_gap_until_it_is_skipped(replay, source):
+    add_pairs(source, (b"a", b"1"))
+    add_pairs(source, (b"a", None), upload=False)
+    add_pairs(source, (b"b", b"1"))
+    assert replay("--latest-per-key", code=1)["records"] == 0
+    for _ in range(2):
+        result = replay("--latest-per-key", "--skip-missing", code=1)
+        assert [(item["start"], item["stop"]) for item in result["missing"]] == [(1, 2)]
+    assert received_pairs(replay) == [(b"a", b"1"), (b"b", b"1")]
+
+
+@both_clients
+def test_where_sees_decoded_records_and_the_original_bytes_are_sent(replay, source):
+    registry = Registry()
+    registry.register("t-value", record("R", n="int"))
+    schemas = SourceTopic(source.folder, name="_schemas")
+    add_pairs(schemas, *registry.records)
+    add_pairs(source, (b"a", frame(1, b"\x02")), (b"b", frame(1, b"\x04")), (b"c", frame(9, b"\x04")))
+    words = ("--where", "value.n == `2`", "--decode")
+    result = replay(*words, code=1)
+    assert (result["complete"], result["undecodable"], result["unevaluated"]) == (False, 1, 1)
+    assert received_pairs(replay) == [(b"b", frame(1, b"\x04"))]
+    assert replay(*words)["unevaluated"] == 1
+    assert "earlier runs left out 1 record of t" in replay.err
+    assert "--decode`" in replay.refusal(*words[:2])
+
+
+@pytest.mark.parametrize(
+    ("words", "message"),
+    [
+        ("--latest-per-key --groups", "cannot be combined with --groups"),
+        ("--latest-per-key --group g", "cannot be combined with --groups"),
+        ("--latest-per-key --consistent", "any filter but --until"),
+        ("--where key --consistent", "any filter but --until"),
+        ("--decode", "has an effect only with --where"),
+    ],
+)
+def test_combinations_without_a_clear_meaning_are_refused(replay, source, words, message):
+    source.fill(1)
+    assert message in replay(*words.split(), code=2)["error"]
+    assert replay.topic not in replay.target.topics()
 
 
 @both_clients

@@ -70,6 +70,16 @@ def test_run_that_left_out_deleted_records_is_not_resumed_with_them(built, tmp_p
             archive.check_resumable("t", Selection(), {0: 25})
 
 
+def test_resumed_search_is_refused_only_if_it_would_select_deleted_records(built, tmp_path):
+    built.add(forty_records(), log_start=25)  # all records have the same key
+    with open_reader(built.bucket, tmp_path, include_deleted=True) as archive:
+        archive.check_resumable("t", Selection(where="offset > `30`"), {0: 31})
+        archive.check_resumable("t", Selection(latest_per_key=True), {0: 39})
+        for selection in (Selection(where="offset == `7`"), Selection(latest_per_key=True, to_offset=8)):
+            with pytest.raises(StartRefused, match="left out the deleted offsets 7 to 24"):
+                archive.check_resumable("t", selection, {0: 25})
+
+
 @pytest.mark.parametrize(
     ("begun_at", "log_start", "position", "expected"),
     [

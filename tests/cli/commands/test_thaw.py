@@ -174,6 +174,7 @@ def test_thawed_segments_are_those_that_the_command_reads(commands, tmp_path, mo
         (f"cat t --since {T0_MS + 15} --until {T0_MS + 25}", [10, 20]),
         ("cat t --last 11", [30, 40]),
         ("cat t --limit 20", [0, 10]),
+        ("cat t --limit 1 --latest-per-key", [0, 10, 20, 30, 40]),
         (f"restore --until {T0_MS + 15} --to restored", [0, 10]),
         ("export t --from-offset 40 --format jsonl --to exported", [40]),
         ("verify --deep", [0, 10, 20, 30, 40]),

@@ -9,6 +9,7 @@ import pytest
 
 from tierd.archive.records.events import MissingCause, MissingRecords
 from tierd.archive.records.selection import Selection
+from tierd.archive.records.state_bounds import StateBounds
 from tierd.base.errors import StartRefused
 from tierd.cli.common.record_options import selection_options
 from tierd.tools.replay import rerun_checks
@@ -117,6 +118,22 @@ def test_summary_replaces_earlier_checkpoints_only_once_it_is_complete():
     assert before == expected
     with pytest.raises(StartRefused, match="lost checkpoint 6"):
         parse(new[1:])
+
+
+def test_search_options_and_the_bounds_of_a_state_survive_a_summary():
+    key = selecting(where="value.a", latest_per_key=True, decoding=("--decode",))
+    first = replace(STEP, unevaluated=2, bounds=StateBounds({0: 50}, [0]))
+    old = [encode_checkpoint(key, "id", 0, first), encode_checkpoint(key, "id", 1, replace(STEP, unevaluated=3))]
+    assert b'"where":"value.a","latest_per_key":true,"decoding":["--decode"]}' in old[0][1]
+    assert old[0][1].endswith(b'"unevaluated":2,"bounds":{"end_offsets":{"0":50},"compacted":[0]}}')
+    before = parse_history(old, "copy", "id", is_unwritten=False).replays[key]
+    parts = summarize_progress(before, {}, 0, 10)
+    numbers = range(2, 2 + len(parts))
+    new = [encode_checkpoint(key, "id", number, part, numbers) for number, part in zip(numbers, parts, strict=True)]
+    before.replace_with(parts)
+    for progress in (before, parse_history(new, "copy", "id", is_unwritten=False).replays[key]):
+        assert (progress.unevaluated, progress.bounds) == (5, first.bounds)
+    assert rerun_checks.format_selection(key.selection).endswith("--where value.a --latest-per-key --decode`")
 
 
 def test_other_records_are_outside_the_key_prefix_of_checkpoints():

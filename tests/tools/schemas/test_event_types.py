@@ -3,6 +3,7 @@
 import jmespath
 
 from kit.builders.schema_records import frame, record, to_avro
+from tierd.archive.records.decoded_fields import Decoded
 from tierd.tools.schemas import avro_branches
 
 OPENED = record("bank.Opened", account="string")
@@ -69,4 +70,4 @@ def test_paths_of_branches_are_bounded(registry, decode, monkeypatch):
 def test_schemas_of_one_id_that_differ_only_in_names_give_no_type(registry, decode):
     registry.register("t-value", record("A", event=[OPENED, CLOSED]), id=1)
     registry.register("t-value", record("B", event=[CLOSED, OPENED]), id=1)
-    assert decode([frame(1, b"\0\x04a1")]).decoded == [(b'{"event":{"account":"a1"}}', 1, None, None)]
+    assert decode([frame(1, b"\0\x04a1")]).decoded == [Decoded(b'{"event":{"account":"a1"}}', 1, None, None)]

@@ -18,7 +18,7 @@ def test_windowed_keys_have_their_window(registry, decode):
     plain = {"id": {"n": 42}}
     windowed = {"key": plain, "window_start": START_MS}
     assert result.keys == [plain, windowed, windowed, windowed | {"window_end": END_MS}, None, None, None]
-    assert result.decoded_keys[1][1:] == (1, "K", {"key.id": "B"})
+    assert result.decoded_keys[1][1:4] == (1, "K", {"key.id": "B"})
     assert result.failures == 3
 
 

@@ -67,6 +67,13 @@ def test_any_body_is_decoded_if_its_archived_type_is_certain(registry, decode):
     assert decode(None, url=registry.url).values[0]["body"] == {"@type": "x/shop.Paid", "base64": "CAc="}
 
 
+def test_imported_any_body_with_unknown_fields_keeps_its_bytes(registry, decode):
+    registry.register("t-value", ENVELOPE, "PROTOBUF")
+    result = decode([envelope(b"Envelope", b"\x0a\x01i\x18\x07")])
+    assert result.values[0]["body"] == {"@type": "x/Envelope", "id": "i", "base64": "CgFpGAc="}
+    assert "left an Any body as base64 in 1 value" in result.lines[0]
+
+
 def test_only_invalid_proto2_strings_fail(registry, decode):
     text = 'syntax = "proto2"; message M { optional string s = 1; map<string, int32> m = 2; }'
     registry.register("t-value", text, "PROTOBUF")

@@ -56,7 +56,6 @@ class LatestReader(RecordReader):
         """*bounds* are those of the first run. *skipped* are the ranges that earlier runs have reported and passed."""
         self._archived = [plan_partition(log, selection) for log in logs]
         """The plans of a first run that began now."""
-        self._is_first_run = bounds is None
         if bounds is not None:
             logs = [log.with_cut(PartitionCut(bounds.end_offsets.get(log.partition, 0), {})) for log in logs]
         super().__init__(bucket, logs, selection, resume_at, *arguments, decoder=decoder)
@@ -64,31 +63,38 @@ class LatestReader(RecordReader):
         self._skipped = skipped
         self._scan = KeyScan(decoder)
 
-    def plan_scan(self) -> RecordReader:
-        """Return the read of all records that can decide the state."""
+    def plan_scans(self) -> list[RecordReader]:
+        """Return the read of all records that can decide the state, and a probe for compaction after them.
+
+        Compaction can remove a record of the range for one after it. If it has removed all such records of a segment,
+        the scan skips that segment, so the probe reads its start.
+        """
         ranges = replace(self.selection, headers=(), grep=None, where=None, limit=None)
-        return RecordReader(self.bucket, [plan.log for plan in self.plans], ranges, self._resume_at)
+        scan = RecordReader(self.bucket, [plan.log for plan in self.plans], ranges, self._resume_at)
+        exposed = [plan for plan in scan.plans if _is_exposed_to_compaction(plan, self.selection)]
+        probe = RecordReader(self.bucket, [plan.log for plan in exposed], Selection(read_committed=False), {})
+        probe.plans = [replace(plan, fixed_steps=list(_plan_probe(plan))) for plan in exposed]
+        return [scan, probe]
 
     def prepare(self, on_progress: Callable[[], None] = lambda: None) -> None:
         """Scan the keys, with the progress in `done_bytes`. Raises RemoteUnavailable and DiskFull."""
         if self.selection.limit == 0:
             return
-        reader = self.plan_scan()
+        scan, probe = self.plan_scans()
 
         def show_progress() -> None:
-            self.done_bytes = reader.done_bytes
+            self.done_bytes = scan.done_bytes
             on_progress()
 
         try:
-            with closing(reader.events(skip_missing=True)) as events:
+            with closing(scan.events(skip_missing=True)) as events:
                 self._scan.run(events, show_progress)
         except OSError as error:
             raise DiskFull(
                 f"cannot keep the keys for --latest-per-key in {choose_scratch_parent()}: {error.strerror}; "
                 "free space there, or set TMPDIR to another directory"
             ) from None
-        if self._is_first_run:
-            self.bounds.compacted.extend(self._find_compacted(reader))
+        self.bounds = replace(self.bounds, compacted=sorted({*self.bounds.compacted, *_find_compacted(scan, probe)}))
         self.plans = [replace(p, log=replace(p.log, latest=self._scan.latest[p.log.partition])) for p in self.plans]
         self.done_bytes = 0
 
@@ -140,20 +146,6 @@ class LatestReader(RecordReader):
             else:
                 yield item
 
-    def _find_compacted(self, scan: RecordReader) -> list[int]:
-        """Return the partitions in which compaction may have removed a record for one after the selected range.
-
-        The scan skips a segment that has only later records left, so the start of the next segment is checked too.
-        """
-        bounded = [plan for plan in scan.plans if _ends_before_archive(plan)]
-        unclear = [plan for plan in bounded if plan.log.partition not in scan.compacted_partitions]
-        probe = RecordReader(self.bucket, [plan.log for plan in unclear], Selection(read_committed=False), {})
-        probe.plans = [replace(plan, fixed_steps=list(_plan_probe(plan))) for plan in unclear]
-        for _ in probe.events(skip_missing=True):
-            pass
-        compacted = scan.compacted_partitions | probe.compacted_partitions
-        return [plan.log.partition for plan in bounded if plan.log.partition in compacted]
-
     def _describe_state(self) -> Iterator[NotCovered]:
         if not self._archived:
             return
@@ -166,8 +158,8 @@ class LatestReader(RecordReader):
 
         if self.bounds.compacted:
             text = (
-                "compaction removed records before they were archived, so keys that were written again after the "
-                "selected range may be missing or outdated"
+                "compaction may have removed records before they were archived, so keys that were written again "
+                "after the selected range may be missing or outdated"
             )
             yield note(NotCoveredKind.COMPACTED_STATE, self.bounds.compacted, text)
         if grown := [plan.log.partition for plan in self._archived if self._has_grown(plan)]:
@@ -195,14 +187,22 @@ def _subtract(missing: MissingRecords, others: Iterable[MissingRecords]) -> list
     return [replace(missing, start=start, stop=stop) for start, stop in uncovered(spans, missing.start, missing.stop)]
 
 
-def _ends_before_archive(plan: ReadPlan) -> bool:
+def _find_compacted(scan: RecordReader, probe: RecordReader) -> list[int]:
+    """Perform the *probe* after the *scan*, and return those of its partitions that may have lost records."""
+    unreadable = {event.partition for event in probe.events(skip_missing=True) if isinstance(event, MissingRecords)}
+    compacted = scan.compacted_partitions | probe.compacted_partitions | unreadable
+    return [plan.log.partition for plan in probe.plans if plan.log.partition in compacted]
+
+
+def _is_exposed_to_compaction(plan: ReadPlan, selection: Selection) -> bool:
     """Whether the selection leaves out the newest records of a partition that may have been compacted."""
     log = plan.log
-    until_ms = plan.selection.until_ms
+    until_ms = selection.until_ms
     if log.compacted_below <= plan.start:
         return False
     is_cut_by_time = until_ms is not None and until_ms <= find_time_bounds(log, plan.start, plan.stop)[1]
-    return is_cut_by_time or plan.stop < log.last_stable
+    is_cut_by_offset = selection.to_offset is not None and selection.to_offset < log.log_end
+    return is_cut_by_time or is_cut_by_offset
 
 
 def _plan_probe(plan: ReadPlan) -> Iterator[SegmentRead]:

@@ -106,9 +106,9 @@ class RecordReader:
         if self._where is not None:
             self._where.is_counting = False
 
-    def plan_scan(self) -> "RecordReader | None":
-        """Return the read that `prepare` performs, if any. It has every segment that this read needs."""
-        return None
+    def plan_scans(self) -> "list[RecordReader]":
+        """Return the reads that `prepare` performs. If there are any, they have every segment that this read needs."""
+        return []
 
     def prepare(self, on_progress: Callable[[], None] = lambda: None) -> None:
         """Perform the scan that the selection needs before its first record is known. Most need none."""

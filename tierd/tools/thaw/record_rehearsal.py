@@ -26,8 +26,9 @@ def rehearse_read(
     by_time: bool = False,
 ) -> None:
     """Add what the unused *reader* would read. *last* is as for `keep_newest`. Raises RemoteUnavailable."""
-    if (scan := reader.plan_scan()) is not None:
-        rehearse_read(needed, scan)
+    if scans := reader.plan_scans():
+        for scan in scans:
+            rehearse_read(needed, scan)
         return
     reader.stop_counting()
     if last is not None:

@@ -1,0 +1,272 @@
+"""`--latest-per-key` in `tierd cat` and `tierd export`: the state, and every reason for which it may be wrong."""
+
+import json
+from functools import partial
+from itertools import pairwise
+from random import Random
+
+import pytest
+
+from kit.builders import legacy
+from kit.builders.plugin_bucket import EPOCH, PartitionBuilder
+from kit.builders.schema_records import Registry, frame, upload_topic
+from kit.harnesses.cli import tierd
+from kit.harnesses.record_outputs import parse_json_lines, read_export, upload, with_position
+from kit.harnesses.records import T0_MS, fill_randomly, open_reader, upload_with_tierer
+from tierd.archive.records import key_table, offset_file, segment_reader
+from tierd.archive.records.selection import Selection
+from tierd.base.errors import RemoteUnavailable
+from tierd.storage.format.batch import encode_batch
+from tierd.storage.format.records import Record
+from tierd.tools.export import exporter
+
+
+class Topic:
+    """A record's timestamp is its offset in seconds after T0_MS."""
+
+    def __init__(self, capsys, root):
+        self.bucket = root / "bucket"
+        self.out = root / "out"
+        self.log = PartitionBuilder("t")
+        self.run = partial(tierd, capsys)
+
+    def add(self, text, *, is_uploaded=True):
+        """Add a segment with one batch for each word: `a1` sets the key a to 1, and `a` deletes it."""
+        start = self.log.end
+        for offset, word in enumerate(text.encode().split(), start):
+            self.log.batches.append(encode_batch([to_record(offset, word)], leader_epoch=EPOCH))
+        if is_uploaded:
+            self.upload((start, self.log.end))
+
+    def upload(self, *ranges):
+        upload(self.bucket, self.log, *ranges)
+
+    def cat(self, *words):
+        return self.run("cat", "t", f"--remote=file:{self.bucket}", "--latest-per-key", *words)
+
+    def state(self, *words):
+        return self.cat("-f", "%k%s ", *words).out.strip()
+
+    def export(self, *words, code=0):
+        places = (f"--remote=file:{self.bucket}", "--to", self.out, "--format", "jsonl")
+        result = self.run("export", "t", *places, "--latest-per-key", "--json", *words)
+        assert result.code == code, result.err
+        return json.loads(result.out)
+
+    def exported(self):
+        return " ".join((item.key + item.value).decode() for item in read_export(self.out))
+
+
+def to_record(offset, word):
+    return Record(offset, T0_MS + 1000 * offset, word[:1], word[1:] or None)
+
+
+def until(offset):
+    return "--until", str(T0_MS + 1000 * offset)
+
+
+def kinds(summary):
+    return {note["kind"] for note in summary["not_covered"]} - {"archive_end"}
+
+
+def ranges(summary):
+    return [(item["start"], item["stop"], item["skipped"]) for item in summary["missing"]]
+
+
+@pytest.fixture
+def topic(capsys, tmp_path):
+    return Topic(capsys, tmp_path)
+
+
+@pytest.fixture
+def small_memory(monkeypatch):
+    monkeypatch.setattr(key_table, "_MEMORY_BYTES", 400)
+    monkeypatch.setattr(key_table, "_FILE_BITS", 2)
+    monkeypatch.setattr(key_table, "_CHUNK_OFFSETS", 3)
+    monkeypatch.setattr(offset_file, "_MEMORY_BYTES", 16)
+
+
+@pytest.mark.usefixtures("small_memory")
+@pytest.mark.parametrize("seed", range(3))
+def test_state_is_the_table_of_the_committed_records_of_each_partition(topic, monkeypatch, seed):
+    monkeypatch.setattr(segment_reader, "_BLOCK_BYTES", 2000)
+    random = Random(seed)
+    committed = []
+    for partition in range(3):
+        log = PartitionBuilder("t", partition, topic.log.topic_id)
+        _, records, starts = fill_randomly(log, random, 40)
+        upload(topic.bucket, log, *pairwise([0, *starts[8::8], log.end]))
+        committed += with_position("t", partition, records)
+    for stop in (30, 70, 1000):
+        table = {(item.partition, item.key): item for item in committed if item.timestamp < T0_MS + 1000 * stop}
+        expected = [item for item in committed if item.key is not None and item.value is not None]
+        expected = [item for item in expected if table.get((item.partition, item.key)) is item]
+        result = topic.cat("--json", *until(stop))
+        assert (result.code, parse_json_lines(result.out)) == (0, expected)
+        assert "WARNING" not in result.err
+        assert "records without a key are left out" in result.err
+        assert sorted(parse_json_lines(topic.cat("--json", "--order=time", *until(stop)).out)) == expected
+
+
+@pytest.mark.usefixtures("small_memory")
+def test_table_that_spills_over_several_levels_keeps_the_last_offset_of_each_key():
+    random = Random(1)
+    entries = [(b"%d" % random.randrange(300), random.choice([n, n, key_table.TOMBSTONE])) for n in range(2000)]
+    entries += [(bytes(1000), 2000), (bytes(1001), 2001)]  # each is larger than the memory
+    table = key_table.KeyTable()
+    for at in range(0, len(entries), 7):
+        table.add(*zip(*entries[at : at + 7], strict=True))
+        assert len(table._offsets) < 10
+    assert [offset for chunk in table.finish() for offset in chunk] == sorted(set(dict(entries).values()) - {-1})
+    table.close()
+
+
+@pytest.mark.usefixtures("small_memory")
+def test_unusable_temporary_directory_is_an_error(topic, monkeypatch, tmp_path):
+    topic.add("a1 b1 c1 d1")
+    monkeypatch.setattr(key_table, "choose_scratch_parent", lambda: tmp_path / "absent")
+    result = topic.cat()
+    assert (result.code, result.out) == (1, "")
+    assert "set TMPDIR" in result.err
+
+
+def test_ranges_choose_the_state_and_other_filters_apply_to_it(topic):
+    topic.add("a1 b1 c1")
+    topic.add("a2 b d1 b3 c")
+    assert topic.state() == "a2 d1 b3"
+    assert topic.state(*until(5)) == topic.state("--to-offset", "5") == "c1 a2"
+    assert topic.state("--since", str(T0_MS + 5000)) == "d1 b3"
+    assert topic.state("--grep", "1") == topic.state("--where", "value == '1'") == "d1"
+    assert (topic.state("--key", "a"), topic.state("--key", "c")) == ("a2", "")
+    assert (topic.state("--limit", "1"), topic.state("--last", "2")) == ("a2", "d1 b3")
+    assert topic.cat("--isolation", "read_uncommitted").code == 2
+
+
+def test_segments_without_a_latest_record_are_read_once(topic, monkeypatch):
+    for text in ("a1 b1", "a2", "a3"):
+        topic.add(text)
+    bases = []
+    events = segment_reader.SegmentReader.events
+    monkeypatch.setattr(
+        segment_reader.SegmentReader,
+        "events",
+        lambda self, *rest: bases.append(self._read.start) or events(self, *rest),
+    )
+    assert (topic.state(), bases) == ("b1 a3", [0, 2, 3, 0, 3])
+
+
+@pytest.mark.parametrize("words", [(), ("--order", "time"), ("--limit", "1"), ("--last", "1")])
+def test_gap_is_reported_once_however_little_is_printed(topic, words):
+    topic.add("a1 b1")
+    topic.add("a", is_uploaded=False)
+    topic.add("c1 d1")
+    result = topic.cat(*words)
+    assert (result.code, result.err.count("cannot read offset 2")) == (1, 1)
+    assert "any key of this partition may be missing or outdated" in result.err
+
+
+def test_export_writes_nothing_of_a_partition_until_its_gap_is_filled(topic):
+    topic.add("a1 b1")
+    topic.add("a", is_uploaded=False)
+    topic.add("c1")
+    assert (ranges(topic.export(code=1)), topic.exported()) == ([(2, 3, False)], "")
+    topic.upload((2, 3))
+    assert (ranges(topic.export()), topic.exported()) == ([], "b1 c1")
+
+
+@pytest.mark.parametrize("is_filled", [False, True])
+def test_skipped_gap_is_recorded_before_the_records_that_it_may_replace(topic, monkeypatch, is_filled):
+    topic.add("a1")
+    topic.add("b1")
+    topic.add("a", is_uploaded=False)
+    topic.add("c1")
+    add_block = exporter.Exporter._add_block
+
+    def fail_at_second_record(self, block):
+        if block.records and block.records.offsets[0] == 1:
+            raise RemoteUnavailable("interrupted")
+        add_block(self, block)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(exporter.Exporter, "_add_block", fail_at_second_record)
+        topic.export("--skip-missing", "--file-size", "1", code=5)
+    assert topic.exported() == "a1"
+    if is_filled:
+        topic.upload((2, 3))
+    assert (ranges(topic.export("--skip-missing", code=1)), topic.exported()) == ([(2, 3, True)], "a1 b1 c1")
+
+
+def test_repeated_export_keeps_the_end_offsets_of_its_first_run(topic):
+    topic.add("a1 b1")
+    assert kinds(topic.export()) == set()
+    topic.add("a2 b")
+    added = PartitionBuilder("t", 1, topic.log.topic_id)
+    added.data(T0_MS)
+    upload(topic.bucket, added, (0, 1))
+    summary = topic.export()
+    assert (topic.exported(), kinds(summary)) == ("a1 b1", {"fixed_end"})
+    assert summary["not_covered"][-1]["partitions"] == [0, 1]
+
+
+def test_export_fails_if_the_archive_has_lost_the_end_of_its_state(topic):
+    topic.add("a1")
+    topic.add("b1", is_uploaded=False)
+    topic.add("a2")
+    topic.export(code=1)
+    topic.upload((1, 2))
+    for path in topic.bucket.rglob(f"{2:020}-*"):
+        path.unlink()
+    assert (ranges(topic.export(code=1)), topic.exported()) == ([(2, 3, False)], "")
+
+
+def test_lost_start_is_a_warning_unless_the_selection_begins_later(topic):
+    topic.add("a1 b1", is_uploaded=False)
+    topic.add("b2")
+    topic.add("c1")
+    result = topic.cat()
+    assert result.code == 0
+    assert "WARNING: the archive of t-0 starts at offset 2; keys that were last written earlier" in result.err
+    assert "WARNING" in topic.cat("--since", str(T0_MS + 1000)).err
+    assert "WARNING" not in topic.cat("--since", str(T0_MS + 3000)).err + topic.cat("--from-offset", "2").err
+
+
+@pytest.mark.parametrize("removed", ["batch", "record"])
+def test_compaction_before_the_end_of_the_range_is_a_warning_in_every_run(topic, removed):
+    first = [[to_record(0, b"x1")], [to_record(1, b"y1")], [to_record(2, b"z1")]]
+    kept = [to_record(4, b"b1")] if removed == "batch" else [to_record(3, b"c1"), to_record(5, b"b1")]
+    topic.log.batches += [encode_batch(records, leader_epoch=EPOCH) for records in (*first, kept)]
+    topic.upload((0, topic.log.end))
+    topic.add("a2 d1")
+    assert "WARNING" not in topic.cat().err + topic.cat(*until(100)).err
+    assert "WARNING: t-0: compaction may have removed records" in topic.cat("--to-offset", "6").err
+    assert kinds(topic.export(*until(6))) == kinds(topic.export(*until(6))) == {"compacted_state"}
+
+
+@pytest.mark.parametrize(("first_kept", "expected"), [(2, []), (4, ["compacted_state"])])
+def test_segment_that_has_lost_all_its_earlier_records_is_noticed(tmp_path, first_kept, expected):
+    def encode(offsets):
+        return b"".join(encode_batch([to_record(n, b"a1")], leader_epoch=EPOCH) for n in offsets)
+
+    segments = {0: encode(range(2)), 2: encode(range(first_kept, 6)), 6: b""}
+    bucket = upload_with_tierer(tmp_path, PartitionBuilder("t").topic_id, segments)
+    with open_reader(bucket, tmp_path) as archive:
+        reader = archive.read("t", Selection(latest_per_key=True, until_ms=T0_MS + 1000 * min(first_kept, 3)))
+        assert [read.start for read in reader.plans[0].reads] == [0]
+        reader.prepare()
+        assert [note.kind for note in reader.not_covered() if note.kind.is_warning] == expected
+
+
+def test_old_message_sets_are_not_taken_for_compaction(tmp_path):
+    segments = {0: b"".join(legacy.message_set(1, 1, legacy.numbered(range(n, n + 3))) for n in (0, 3, 6)), 9: b""}
+    with open_reader(upload_with_tierer(tmp_path, PartitionBuilder("t").topic_id, segments), tmp_path) as archive:
+        reader = archive.read("t", Selection())
+        assert sum(len(block.records) for block in reader.events()) == 9
+        assert reader.compacted_partitions == set()
+
+
+def test_tombstone_whose_key_cannot_be_decoded_is_a_warning(topic):
+    registry = Registry()
+    registry.register("t-key", '"int"')
+    upload_topic(topic.bucket, "_schemas", registry.records)
+    upload_topic(topic.bucket, "t", [(frame(1, b"\x02"), b"old"), (frame(2, b"\x02"), None)])
+    assert "WARNING: t-0: the keys of 1 record cannot be decoded" in topic.cat("--decode").err

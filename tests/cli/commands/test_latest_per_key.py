@@ -174,23 +174,24 @@ def test_export_writes_nothing_of_a_partition_until_its_gap_is_filled(topic):
     assert (ranges(topic.export()), topic.exported()) == ([], "b1 c1")
 
 
-@pytest.mark.parametrize("is_filled", [False, True])
-def test_skipped_gap_is_recorded_before_the_records_that_it_may_replace(topic, monkeypatch, is_filled):
+@pytest.mark.parametrize(("written", "is_filled"), [(0, False), (1, False), (1, True)])
+def test_skipped_gap_is_recorded_before_the_records_that_it_may_replace(topic, monkeypatch, written, is_filled):
+    monkeypatch.setattr(exporter, "CHECKPOINT_INTERVAL_MS", 0)
     topic.add("a1")
     topic.add("b1")
     topic.add("a", is_uploaded=False)
     topic.add("c1")
     add_block = exporter.Exporter._add_block
 
-    def fail_at_second_record(self, block):
-        if block.records and block.records.offsets[0] == 1:
+    def fail_at_next_record(self, block):
+        if block.records and block.records.offsets[0] == written:
             raise RemoteUnavailable("interrupted")
         add_block(self, block)
 
     with monkeypatch.context() as patch:
-        patch.setattr(exporter.Exporter, "_add_block", fail_at_second_record)
-        topic.export("--skip-missing", "--file-size", "1", code=5)
-    assert topic.exported() == "a1"
+        patch.setattr(exporter.Exporter, "_add_block", fail_at_next_record)
+        topic.export("--skip-missing", code=5)
+    assert topic.exported() == "a1" * written
     if is_filled:
         topic.upload((2, 3))
     assert (ranges(topic.export("--skip-missing", code=1)), topic.exported()) == ([(2, 3, True)], "a1 b1 c1")

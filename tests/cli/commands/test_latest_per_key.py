@@ -265,9 +265,13 @@ def test_old_message_sets_are_not_taken_for_compaction(tmp_path):
         assert reader.compacted_partitions == set()
 
 
-def test_tombstone_whose_key_cannot_be_decoded_is_a_warning(topic):
+def test_keys_that_cannot_be_decoded_fail_once_and_are_a_warning_in_every_run(topic):
     registry = Registry()
     registry.register("t-key", '"int"')
     upload_topic(topic.bucket, "_schemas", registry.records)
-    upload_topic(topic.bucket, "t", [(frame(1, b"\x02"), b"old"), (frame(2, b"\x02"), None)])
-    assert "WARNING: t-0: the keys of 1 record cannot be decoded" in topic.cat("--decode").err
+    upload_topic(topic.bucket, "t", [(frame(1, b"\x02"), b"old"), (frame(2, b"\x02"), None), (frame(3, b""), b"x")])
+    result = topic.cat("--decode")
+    assert (result.code, result.err.count("cannot decode the key")) == (1, 2)
+    assert "could not decode 2 keys or values" in result.err
+    assert "WARNING: t-0: keys that cannot be decoded are compared as bytes" in result.err
+    assert kinds(topic.export("--decode", code=1)) == kinds(topic.export("--decode")) == {"undecodable_keys"}

@@ -47,19 +47,22 @@ def export(capsys, bucket, tmp_path):
         ("value.total > `99` && value.paid == `false`", "0"),
         ("value.total", "0 1 3"),  # zero is true, and an empty array is false
         ("value.items", "0"),
+        ("value.total && !(value.paid)", "0 3"),
+        ("(value.id || value.status || 'none') == 'none'", "2 4"),
         ("value.items[?sku == 'A']", "0"),
         ("value[0:1] == `[1]`", "4"),
         ("value == `null`", "2"),
         ("value != null && value.paid == null", "3 4"),
-        ("key == '42'", "0"),
-        ("key == `42`", "0"),
-        ("key == 'quoted'", "2"),
+        ("offset < `3` && key == '42'", "0"),
+        ("offset < `3` && key == `42`", "0"),
+        ("offset < `3` && key == 'quoted'", "2"),
+        ("key == `null`", "4"),
         ("key.base64 == '/w=='", "3"),
         ("offset == `1` && key.id == `7`", "1"),
         ("headers[?key == 'source' && value == 'web']", "0"),
         ("headers[?value.base64 == '/w==']", "3"),
         (f"topic == 't' && partition == `0` && timestamp == `{T0_MS}` && offset >= `3`", "3 4"),
-        ("contains(to_string(@), 'quoted')", "2"),
+        ("offset < `3` && contains(to_string(@), 'quoted')", "2"),
     ],
 )
 def test_expression_sees_the_fields_of_cat_json(cat, bucket, expression, offsets):
@@ -80,6 +83,11 @@ def test_expression_sees_the_fields_of_cat_json(cat, bucket, expression, offsets
         ("vaule.status", "did you mean value?"),
         ('value.status == "FAILED"', "or 'FAILED' for text"),
         ("value.items[?paid == true]", "write `true`"),
+        ("!value.paid", "as in !(value.paid)"),
+        ("headers.source == 'web'", "write headers[?key == 'source'"),
+        ("value.status == 'OK' || 'FAILED'", "'FAILED' alone is always true"),
+        ("timestamp > '2026-01-01'", "use --since and --until"),
+        ("'3' == offset", "offset is a number"),
         ("value.a && lower(key)", "there is no function lower()"),
         ("contains(key)", "takes 2 arguments, not 1"),
         ("value_type == 'a'", "needs --decode"),
@@ -109,15 +117,35 @@ def test_only_a_field_that_is_reached_must_be_json(cat, bucket):
     result = cat("--where", "key == 'a' || value.n != `1`")
     assert result.out == "0 "
     assert "1 record is left out" in result.err
-    assert "add --decode" in result.err
+    assert "need --decode" in result.err
 
 
-def test_comparison_of_a_number_with_its_text_is_noted(cat, bucket):
-    upload_topic(bucket, "t", [(None, b'{"id":"42"}')])
-    result = cat("--where", "value.id == `42`")
-    assert result.out == ""
-    assert "convert the field with to_number()" in result.err
-    assert cat("--where", "to_number(value.id) == `42`").out == "0 "
+@pytest.mark.parametrize(
+    ("wrong", "note", "right"),
+    [
+        ("value.id == `42`", "with the same as a string", "to_number(value.id) == `42`"),
+        ("value.paid == `True`", "with the same as a string", "value.paid == `true`"),
+        ("value.id > '5'", "compared numbers as text", "to_number(value.id) > `5`"),
+        ("value.items[*].sku == 'A'", "an array with a single value", "contains(value.items[*].sku, 'A')"),
+        ("value.items[*].n > `1`", "an array with a single value", "value.items[?n > `1`]"),
+        ('value.items[?sku == "A"]', "no field A in any record", "value.items[?sku == 'A']"),
+        ("value.payd", "no field payd in any record", "value.paid"),
+        ("contains(key, 'FAILED')", "need --decode", "key != `null`"),
+    ],
+)
+def test_mistake_that_only_the_records_show_is_noted(cat, bucket, wrong, note, right):
+    upload_topic(bucket, "t", [(frame(1, b"\x02"), b'{"id":"42","paid":true,"items":[{"sku":"A","n":2}]}')])
+    result = cat("--where", wrong)
+    assert (result.code, result.out) == (0, "")
+    assert note in result.err
+    result = cat("--where", right)
+    assert result.out == "0 "
+    assert "--where" not in result.err
+
+
+def test_text_null_is_no_tombstone(cat, bucket):
+    upload_topic(bucket, "t", [(None, b"null"), (None, None)])
+    assert cat("--where", "value == `null`").out == "1 "
 
 
 def test_decoded_keys_match_whatever_their_schema_id(cat, bucket):

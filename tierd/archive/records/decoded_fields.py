@@ -44,3 +44,6 @@ class FieldDecoder(Protocol):
 
     def report_failure(self, partition: int, offset: int, field: Field, failure: Undecodable) -> None:
         """Count a failure that affects the result."""
+
+    def stop_reporting(self, field: Field) -> None:
+        """Ignore further failures of *field*, because those of all records have been reported."""

@@ -21,9 +21,10 @@ class KeyScan:
         self.latest: dict[int, OffsetList] = {}
         self.missing: dict[int, list[MissingRecords]] = defaultdict(list)
         self.keyless = Counter[int]()
-        """The number of records without a key."""
-        self.undecodable = Counter[int]()
-        """The number of records whose key cannot be decoded. Like the other results, it is by partition."""
+        """The number of records without a key. Like the results above, it is by partition."""
+        self.undecodable: set[int] = set()
+        """The partitions with a key that cannot be decoded."""
+        self.is_counting = True
 
     def run(self, events: Iterable[Event], on_progress: Callable[[], None]) -> None:
         """*events* are those of one partition after another. Raises OSError, and the errors of the decoder."""
@@ -37,6 +38,8 @@ class KeyScan:
                         self._add(table, event)
                     on_progress()
                 self.latest[partition] = file.add(table.finish())
+        if self._decoder is not None and self.is_counting:
+            self._decoder.stop_reporting("key")
 
     def _add(self, table: KeyTable, block: RecordBlock) -> None:
         keys = self._identify_keys(block)
@@ -53,7 +56,10 @@ class KeyScan:
         if self._decoder is None:
             return block.records.keys
         decoded = self._decoder.decode_column(block.records, "key")
-        self.undecodable.update(block.partition for item in decoded if isinstance(item, Undecodable))
+        for offset, item in zip(block.records.offsets, decoded, strict=True):
+            if isinstance(item, Undecodable) and self.is_counting:
+                self.undecodable.add(block.partition)
+                self._decoder.report_failure(block.partition, offset, "key", item)
         return list(map(_identify_key, block.records.keys, decoded))
 
 

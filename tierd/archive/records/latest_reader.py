@@ -63,6 +63,10 @@ class LatestReader(RecordReader):
         self._skipped = skipped
         self._scan = KeyScan(decoder)
 
+    def stop_counting(self) -> None:
+        super().stop_counting()
+        self._scan.is_counting = False
+
     def plan_scans(self) -> list[RecordReader]:
         """Return the read of all records that can decide the state, and a probe for compaction after them.
 
@@ -94,7 +98,11 @@ class LatestReader(RecordReader):
                 f"cannot keep the keys for --latest-per-key in {choose_scratch_parent()}: {error.strerror}; "
                 "free space there, or set TMPDIR to another directory"
             ) from None
-        self.bounds = replace(self.bounds, compacted=sorted({*self.bounds.compacted, *_find_compacted(scan, probe)}))
+        self.bounds = replace(
+            self.bounds,
+            compacted=sorted({*self.bounds.compacted, *_find_compacted(scan, probe)}),
+            undecodable=sorted({*self.bounds.undecodable, *self._scan.undecodable}),
+        )
         self.plans = [replace(p, log=replace(p.log, latest=self._scan.latest[p.log.partition])) for p in self.plans]
         self.done_bytes = 0
 
@@ -165,12 +173,9 @@ class LatestReader(RecordReader):
         if grown := [plan.log.partition for plan in self._archived if self._has_grown(plan)]:
             text = "records that were archived after the first run are left out; only a new target gets a later state"
             yield note(NotCoveredKind.FIXED_END, grown, text)
-        if undecodable := self._scan.undecodable:
-            text = (
-                f"the keys of {counted(undecodable.total(), 'record')} cannot be decoded and are compared as bytes, so "
-                "a key may also appear with an outdated record"
-            )
-            yield note(NotCoveredKind.UNDECODABLE_KEYS, sorted(undecodable), text)
+        if self.bounds.undecodable:
+            text = "keys that cannot be decoded are compared as bytes, so a key may also appear with an outdated record"
+            yield note(NotCoveredKind.UNDECODABLE_KEYS, self.bounds.undecodable, text)
         if keyless := self._scan.keyless:
             text = f"{counted(keyless.total(), 'record without a key is', 'records without a key are')} left out"
             yield note(NotCoveredKind.NO_KEY, sorted(keyless), text)

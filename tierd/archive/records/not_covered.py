@@ -44,7 +44,7 @@ class NotCoveredKind(StrEnum):
     UNUSABLE_OBJECTS = "unusable_objects"
     IN_WAL = "in_wal"
     NOT_EVALUATED = "not_evaluated"
-    MIXED_TYPES = "mixed_types"
+    DOUBTFUL_EXPRESSION = "doubtful_expression"
     COMPACTED_STATE = "compacted_state"
     UNDECODABLE_KEYS = "undecodable_keys"
     FIXED_END = "fixed_end"

@@ -9,3 +9,5 @@ class StateBounds:
     """By partition, the offset before which the state is taken. Other partitions have none."""
     compacted: list[int] = field(default_factory=list)
     """The partitions of which compaction may have removed a part of that state."""
+    undecodable: list[int] = field(default_factory=list)
+    """The partitions with keys that had to be compared as bytes, because they could not be decoded."""

@@ -1,25 +1,24 @@
-"""The JMESPath expression of `--where`: checks it, and evaluates it for one record. No I/O.
+"""Parses and checks the JMESPath expression of `--where`. No I/O.
 
-JMESPath gives null for whatever it cannot find, so a mistake would silently select nothing. A mistake in the expression
-is therefore refused, and a key or value in which it cannot look raises `NotEvaluable`.
+JMESPath gives null for whatever it cannot find, so a mistake would silently select nothing. An expression is therefore
+refused if it cannot mean what it seems to. `RecordInterpreter` notices the mistakes that only the records show.
 """
 
-import json
 import warnings
+from collections.abc import Iterator
 from difflib import get_close_matches
-from typing import Any, NamedTuple
+from itertools import permutations
+from types import NoneType, UnionType
+from typing import Any
 
 import jmespath
 from jmespath.exceptions import JMESPathError
 from jmespath.functions import Functions
-from jmespath.visitor import TreeInterpreter
 
-from tierd.archive.records.decoded_fields import SCHEMA_FIELDS, Field, Undecodable
+from tierd.archive.records.decoded_fields import SCHEMA_FIELDS
+from tierd.archive.records.where_interpreter import Node, RecordInterpreter
 from tierd.base.errors import UsageError
 from tierd.base.text import counted, printable
-
-Node = dict[str, Any]
-"""A node of JMESPath's syntax tree."""
 
 _STORED_FIELDS = ("topic", "partition", "offset", "timestamp", "key", "value", "headers")
 _DECODED_FIELDS = tuple(f"{field}_{name}" for field in ("key", "value") for name in SCHEMA_FIELDS)
@@ -27,23 +26,13 @@ _SHOWN_CHARS = 200
 _CHAINS = ("subexpression", "pipe")
 _PATHS = (*_CHAINS, "index_expression", "flatten", "projection", "filter_projection", "value_projection")
 """Only the first child of these nodes gets the node's input. The others look into its result."""
+_CONNECTIVES = ("and_expression", "or_expression")
+_NUMERIC_FIELDS = {
+    "partition": "write it in backticks, as in `3`",
+    "offset": "write it in backticks, as in `3`",
+    "timestamp": "use --since and --until, or epoch milliseconds in backticks",
+}
 _SYNTAX = "the syntax is JMESPath's, as in value.status == 'FAILED' && value.total > `100`"
-
-
-class Unparsed(NamedTuple):
-    """A key or value that is not a JSON object, array or string."""
-
-    shown: object
-    """As `cat --json` shows it."""
-    failure: Undecodable | None = None
-
-
-class NotEvaluable(Exception):
-    """The expression needs a key or value that cannot be decoded, or looks into one that is not JSON."""
-
-    def __init__(self, field: Field, failure: Undecodable | None) -> None:
-        self.field = field
-        self.failure = failure
 
 
 class WhereExpression:
@@ -52,7 +41,7 @@ class WhereExpression:
     def __init__(self, text: str, *, is_decoded: bool) -> None:
         """Raises UsageError."""
         self._known = _STORED_FIELDS + _DECODED_FIELDS * is_decoded
-        self._interpreter = _RecordInterpreter()
+        self._interpreter = RecordInterpreter()
         self.fields: set[str] = set()
         """The fields of a record that it may use."""
         try:
@@ -69,10 +58,9 @@ class WhereExpression:
         shown = printable(text, _SHOWN_CHARS)
         raise UsageError(f'invalid --where expression "{shown}": {printable(reason, 2 * _SHOWN_CHARS)}')
 
-    @property
-    def mixed_comparisons(self) -> int:
-        """How often it has tested a number and a string with that number for equality, which JMESPath denies."""
-        return self._interpreter.mixed_comparisons
+    def describe_doubts(self) -> Iterator[str]:
+        """Yield the signs of a mistake that the evaluations so far have shown, as sentences without their subject."""
+        return self._interpreter.describe_doubts()
 
     def is_true(self, record: dict[str, Any]) -> bool:
         """Raises NotEvaluable, and the library's ValueError, TypeError, ArithmeticError and RecursionError."""
@@ -89,25 +77,43 @@ class WhereExpression:
             return node | {"type": "record"}
         if kind == "slice":  # its children are numbers
             return node
-        if kind == "function_expression":
-            _check_call(node["value"], len(node["children"]))
-        if kind == "comparator":
-            _check_operands(node["children"])
         if kind in _PATHS:
             return self._bind_path(node, sees_record=sees_record)
+        if kind == "comparator":
+            return self._bind_comparison(node, sees_record=sees_record)
+        if kind == "function_expression":
+            _check_call(node["value"], len(node["children"]))
+        if kind in _CONNECTIVES:
+            _check_conditions(node["children"])
         children = [self._bind(child, sees_record=sees_record and kind != "expref") for child in node["children"]]
-        if kind == "comparator" and any(map(_is_scalar_literal, children)):
-            children = [child | {"as_scalar": True} for child in children]
         return node | {"children": children}
+
+    def _bind_comparison(self, node: Node, *, sees_record: bool) -> Node:
+        operands = []
+        for operand, other in permutations(node["children"]):
+            name = _get_field_name(operand)
+            if name in ("true", "false"):
+                raise ValueError(f"{name} would be the name of a field; write `{name}`, in backticks")
+            if sees_record and name in _NUMERIC_FIELDS and _is_literal(other, str):
+                raise ValueError(f"{name} is a number, not text; {_NUMERIC_FIELDS[name]}")
+            is_null_test = _is_literal(other, NoneType) or _get_field_name(other) == "null"
+            bound = self._bind(operand, sees_record=sees_record)
+            operands.append(bound | {"as_scalar": _is_literal(other, int | float), "accepts_binary": is_null_test})
+        return node | {"children": operands}
 
     def _bind_path(self, node: Node, *, sees_record: bool) -> Node:
         first, *steps = node["children"]
         while node["type"] in _CHAINS and first["type"] == "current" and steps:  # @.value is value
             first, *steps = steps
+        looks_inside = bool(steps) and steps[0]["type"] in ("field", *_PATHS) if node["type"] in _CHAINS else True
+        next_name = _get_field_name(steps[0]) if steps and node["type"] in _CHAINS else None
+        if looks_inside and first["type"] == "not_expression":
+            raise ValueError("! applies only to the next name; put the whole path in parentheses, as in !(value.paid)")
+        if sees_record and _get_field_name(first) == "headers" and next_name is not None:
+            raise ValueError(f"headers is an array; write headers[?key == '{next_name}' && value == 'TEXT']")
         first = self._bind(first, sees_record=sees_record)
-        reads_base64 = bool(steps) and (steps[0]["type"], steps[0].get("value")) == ("field", "base64")
-        if node["type"] != "pipe" or (steps and steps[0]["type"] in ("field", *_PATHS)):
-            first |= {"needs_json": not reads_base64}
+        if looks_inside:
+            first = first | {"accepts_binary" if next_name == "base64" else "needs_json": True}
         return node | {"children": [first, *(self._bind(step, sees_record=False) for step in steps)]}
 
     def _bind_field(self, node: Node) -> Node:
@@ -124,57 +130,27 @@ class WhereExpression:
         return node | {"type": "data"} if name in ("key", "value") else node
 
 
-class _RecordInterpreter(TreeInterpreter):  # type: ignore[misc]
-    """Evaluates the nodes that `WhereExpression` has added."""
-
-    mixed_comparisons = 0
-
-    def visit_record(self, _: Node, record: dict[str, Any]) -> dict[str, Any]:
-        return record | {name: self.visit_data({"value": name}, record) for name in ("key", "value")}
-
-    def visit_data(self, node: Node, record: dict[str, Any]) -> object:
-        data = record[node["value"]]
-        if type(data) is not Unparsed:
-            return data
-        if data.failure is not None or node.get("needs_json"):
-            raise NotEvaluable(node["value"], data.failure)
-        return _parse_scalar(data.shown) if node.get("as_scalar") else data.shown
-
-    def visit_comparator(self, node: Node, value: object) -> object:
-        if node["value"] not in ("eq", "ne"):
-            return super().visit_comparator(node, value)
-        left = self.visit(node["children"][0], value)
-        right = self.visit(node["children"][1], value)
-        if type(left) is not type(right) and (_spells_number(left, right) or _spells_number(right, left)):
-            self.mixed_comparisons += 1
-        return self.COMPARATOR_FUNC[node["value"]](left, right)
+def _get_field_name(node: Node) -> str | None:
+    return str(node["value"]) if node["type"] == "field" else None
 
 
-def _parse_scalar(shown: object) -> object:
-    """Text such as 42 or true may be a string or JSON, so the literal that it is compared with decides."""
-    try:
-        return json.loads(shown) if isinstance(shown, str) else shown
-    except (ValueError, RecursionError):
-        return shown
+def _is_literal(node: Node, kind: type | UnionType) -> bool:
+    """As in Python, a boolean is an int."""
+    return node["type"] == "literal" and isinstance(node["value"], kind)
 
 
-def _spells_number(text: object, number: object) -> bool:
-    if type(text) is not str or type(number) not in (int, float):
-        return False
-    try:
-        return text == str(number) or float(text) == number
-    except ValueError:
-        return False
+def _check_conditions(operands: list[Node]) -> None:
+    """A literal after a path is a default, as in (value.city || 'unknown')."""
+    for operand, other in permutations(operands):
+        is_constant = _is_literal(operand, str | int | float) and not _is_literal(operand, bool)
+        if is_constant and _is_condition(other):
+            raise ValueError(f"{operand['value']!r} alone is always true; repeat the comparison for each value")
 
 
-def _is_scalar_literal(node: Node) -> bool:
-    return node["type"] == "literal" and isinstance(node["value"], int | float)  # a bool is an int
-
-
-def _check_operands(operands: list[Node]) -> None:
-    for node in operands:
-        if node["type"] == "field" and node["value"] in ("true", "false"):
-            raise ValueError(f"{node['value']} would be the name of a field; write `{node['value']}`, in backticks")
+def _is_condition(node: Node) -> bool:
+    if node["type"] in _CONNECTIVES:
+        return all(map(_is_condition, node["children"]))
+    return node["type"] in ("comparator", "not_expression")
 
 
 def _check_call(name: str, count: int) -> None:

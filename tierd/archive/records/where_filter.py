@@ -14,7 +14,8 @@ from pydantic_core import from_json
 from tierd.archive.records.decoded_fields import SCHEMA_FIELDS, Decoded, Field, FieldDecoder, Undecodable
 from tierd.archive.records.not_covered import NotCovered, NotCoveredKind
 from tierd.archive.records.packed_records import take
-from tierd.archive.records.where_expression import NotEvaluable, Unparsed, WhereExpression
+from tierd.archive.records.where_expression import WhereExpression
+from tierd.archive.records.where_interpreter import NotEvaluable, Unparsed
 from tierd.base.text import counted, printable
 from tierd.storage.format.record_columns import Headers, RecordColumns
 
@@ -71,7 +72,7 @@ class WhereFilter:
                     selected.append(at)
             except (NotEvaluable, ValueError, TypeError, ArithmeticError, RecursionError) as error:
                 if self.is_counting:
-                    self._count(partition, records, at, error)
+                    self._count(partition, records.offsets[at], error)
         return records if len(selected) == len(records) else take(records, selected)
 
     def not_covered(self) -> Iterator[NotCovered]:
@@ -83,12 +84,9 @@ class WhereFilter:
                 partitions=tuple(sorted(failures.counts)),
                 message=f"{records} left out, because --where cannot be evaluated; the first is {failures.first}",
             )
-        if self._expression.mixed_comparisons:
-            message = (
-                f"--where has compared a number with the same number as a string in {self._topic}, and these are not "
-                "equal; write text as '42' and a number as `42`, or convert the field with to_number()"
-            )
-            yield NotCovered(kind=NotCoveredKind.MIXED_TYPES, topic=self._topic, partitions=(), message=message)
+        for doubt in self._expression.describe_doubts():
+            message = f"{self._topic}: --where {doubt}"
+            yield NotCovered(kind=NotCoveredKind.DOUBTFUL_EXPRESSION, topic=self._topic, partitions=(), message=message)
 
     def _iter_records(self, partition: int, records: RecordColumns) -> Iterator[dict[str, Any]]:
         """Yield the fields that the expression uses. Each record is parsed only when its turn comes."""
@@ -118,31 +116,26 @@ class WhereFilter:
                 columns[f"{name}_{suffix}"] = [_show_schema_field(item, suffix) for item in decoded]
         return columns
 
-    def _count(self, partition: int, records: RecordColumns, at: int, error: Exception) -> None:
-        offset = records.offsets[at]
+    def _count(self, partition: int, offset: int, error: Exception) -> None:
         if not isinstance(error, NotEvaluable):
             cause = _Cause.EXPRESSION
-        elif self._decoder is not None and error.failure is not None:
+        elif self._decoder is not None and error.data.failure is not None:
             cause = _Cause.UNDECODABLE
-            self._decoder.report_failure(partition, offset, error.field, error.failure)
+            self._decoder.report_failure(partition, offset, error.field, error.data.failure)
         else:
             cause = _Cause.NOT_JSON
         if cause not in self._failures:
-            reason = self._explain(error, records[at : at + 1])
-            self._failures[cause] = _Failures(f"offset {offset} of {self._topic}-{partition}: {reason}")
+            self._failures[cause] = _Failures(f"offset {offset} of {self._topic}-{partition}: {_explain(error)}")
         self._failures[cause].counts[partition] += 1
 
-    def _explain(self, error: Exception, record: RecordColumns) -> str:
-        if isinstance(error, TypeError):  # from < and the like
-            return f"{printable(str(error), _SHOWN_CHARS)}; convert a string with to_number()"
-        if not isinstance(error, NotEvaluable):
-            return printable(str(error), _SHOWN_CHARS)
-        if error.failure is not None:
-            return f"its {error.field} cannot be decoded"
-        [data] = record.keys if error.field == "key" else record.values
-        may_be_framed = self._decoder is None and (data or b"").startswith(b"\0")
-        advice = "; if it is Avro or Protobuf, add --decode" if may_be_framed else ""
-        return f"its {error.field} is not a JSON object or array{advice}"
+
+def _explain(error: Exception) -> str:
+    if not isinstance(error, NotEvaluable):
+        return printable(str(error), _SHOWN_CHARS)
+    if error.data.failure is not None:
+        return f"its {error.field} cannot be decoded"
+    advice = "; Avro and Protobuf need --decode or a schema file" if error.data.is_binary else ""
+    return f"its {error.field} is not a JSON object or array{advice}"
 
 
 def _parse(data: bytes | None) -> object:
@@ -152,7 +145,7 @@ def _parse(data: bytes | None) -> object:
         parsed = _load_json(data)
     except (ValueError, RecursionError):
         return Unparsed(_show_bytes(data))
-    return parsed if parsed is None or type(parsed) in _PARSED_TYPES else Unparsed(_show_bytes(data))
+    return parsed if type(parsed) in _PARSED_TYPES else Unparsed(_show_bytes(data))
 
 
 def _parse_decoded(data: bytes | None, decoded: Decoded | Undecodable | None) -> object:

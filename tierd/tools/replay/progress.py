@@ -323,7 +323,7 @@ def _parse_step(document: dict[str, Any]) -> Progress:
 
 def _parse_bounds(fields: dict[str, Any]) -> StateBounds:
     end_offsets = {int(partition): int(offset) for partition, offset in fields["end_offsets"].items()}
-    return StateBounds(end_offsets, list(map(int, fields["compacted"])))
+    return StateBounds(end_offsets, list(map(int, fields["compacted"])), list(map(int, fields["undecodable"])))
 
 
 def _encode_selection(key: ReplayKey) -> dict[str, Any]:

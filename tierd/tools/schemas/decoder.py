@@ -61,6 +61,7 @@ class RecordDecoder:
         self._report = DecodingReport(topic, report)
         self._find = lru_cache(maxsize=1024)(self._load)
         self._has_noted_age = False
+        self._reported_fields: set[Field] = set()
         self.failures = 0
         """The number of keys and values that could not be decoded."""
         self.undecoded = 0
@@ -91,8 +92,12 @@ class RecordDecoder:
         return results
 
     def report_failure(self, partition: int, offset: int, field: Field, failure: Undecodable) -> None:
-        self.failures += 1
-        self._report.print_failure(partition, offset, field, failure)
+        if field not in self._reported_fields:
+            self.failures += 1
+            self._report.print_failure(partition, offset, field, failure)
+
+    def stop_reporting(self, field: Field) -> None:
+        self._reported_fields.add(field)
 
     def finish(self) -> int:
         """Print the notes, and return the number of failures."""

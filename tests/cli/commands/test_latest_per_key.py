@@ -243,6 +243,17 @@ def test_compaction_before_the_end_of_the_range_is_a_warning_in_every_run(topic,
     assert kinds(topic.export(*until(6))) == kinds(topic.export(*until(6))) == {"compacted_state"}
 
 
+def test_key_index_does_not_hide_the_compaction(topic):
+    topic.add("x1 " * 200)
+    topic.log.batches.append(encode_batch([to_record(201, b"y1")], leader_epoch=EPOCH))  # a1 was at offset 200
+    topic.upload((200, 202))
+    topic.add("z1 z2")
+    topic.add("a2")
+    assert topic.run("index", "t", f"--remote=file:{topic.bucket}").code == 0
+    result = topic.cat("--key", "a", "--to-offset", "204")
+    assert (result.out, "WARNING: t-0: compaction" in result.err) == ("", True)
+
+
 @pytest.mark.parametrize(("first_kept", "expected"), [(2, []), (4, ["compacted_state"])])
 def test_segment_that_has_lost_all_its_earlier_records_is_noticed(tmp_path, first_kept, expected):
     def encode(offsets):

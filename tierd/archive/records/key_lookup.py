@@ -75,8 +75,10 @@ def _look_up(
     largest_bytes = max([1, *(item.name.header_bytes for item, _ in requests)])
     window = min(max(_BYTES_IN_FLIGHT // largest_bytes, 1), _OBJECTS_IN_FLIGHT)
     found, errors, scanned_bytes, wanted = [], [], 0, partial(may_match, selection=selection)
+    # Compaction may have removed the key's record of an earlier state, which only a read reports.
+    reads_holes = selection.latest_per_key and (selection.until_ms is not None or selection.to_offset is not None)
     with bucket.transfers.group() as group:
-        results = group.imap(lambda request: _query(bucket, *request, key), requests, window)
+        results = group.imap(lambda request: _query(bucket, *request, key, reads_holes), requests, window)
         for plan, objects in plans:
             answers = list(islice(results, len(objects)))
             ranges = (item for answer in answers for item in answer.without_key)
@@ -89,7 +91,7 @@ def _look_up(
     return found, errors, scanned_bytes
 
 
-def _query(bucket: Bucket, source: IndexObject, log: PartitionLog, key: bytes) -> _Answer:
+def _query(bucket: Bucket, source: IndexObject, log: PartitionLog, key: bytes, reads_holes: bool) -> _Answer:
     try:
         if (header := source.read_header(bucket)) is None:
             return _Answer()
@@ -97,7 +99,8 @@ def _query(bucket: Bucket, source: IndexObject, log: PartitionLog, key: bytes) -
     except TierdError as error:
         return _Answer(error=error)
     others = (item for number, item in enumerate(header.ranges) if number not in matches)
-    without_key = join_ranges(item for item in others if not (item.has_holes and _may_have_lost_records(item, log)))
+    skipped = (item for item in others if not (item.has_holes and (reads_holes or _may_have_lost_records(item, log))))
+    without_key = join_ranges(skipped)
     return _Answer(without_key, [(source.name.first, source.name.last + 1)])
 
 

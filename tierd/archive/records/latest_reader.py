@@ -13,6 +13,7 @@ from contextlib import closing
 from dataclasses import replace
 from typing import Any, TypeVar
 
+from tierd.archive.key_index.excluded_ranges import ExcludedRanges
 from tierd.archive.records.decoded_fields import FieldDecoder
 from tierd.archive.records.events import Event, MissingCause, MissingRecords, RecordBlock
 from tierd.archive.records.key_scan import KeyScan
@@ -211,9 +212,10 @@ def _is_exposed_to_compaction(plan: ReadPlan, selection: Selection) -> bool:
 
 
 def _plan_probe(plan: ReadPlan) -> Iterator[SegmentRead]:
-    """Yield the read of the first offsets after the last segment that *plan* reads."""
-    from_start = replace(plan, selection=replace(plan.selection, since_ms=None))
-    start = max((step.stop for step in from_start.steps), default=plan.start)
+    """Yield the read of the first offsets after the last segment that may be before the end of *plan*."""
+    unindexed = replace(plan.log, excluded=ExcludedRanges())
+    earlier = replace(plan, log=unindexed, selection=replace(plan.selection, since_ms=None))
+    start = max((step.stop for step in earlier.steps), default=plan.start)
     for row in plan.log.segments.rows(start, min(start + 1, plan.stop)):
         segment = row.remote
         stop = min(start + _PROBED_OFFSETS, segment.next_base)

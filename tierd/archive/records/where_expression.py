@@ -103,10 +103,11 @@ class WhereExpression:
 
     def _bind_path(self, node: Node, *, sees_record: bool) -> Node:
         first, *steps = node["children"]
-        while node["type"] in _CHAINS and first["type"] == "current" and steps:  # @.value is value
+        is_chain = node["type"] in _CHAINS
+        while is_chain and first["type"] == "current" and steps:  # @.value is value
             first, *steps = steps
-        looks_inside = bool(steps) and steps[0]["type"] in ("field", *_PATHS) if node["type"] in _CHAINS else True
-        next_name = _get_field_name(steps[0]) if steps and node["type"] in _CHAINS else None
+        looks_inside = not is_chain or any(step["type"] in ("field", *_PATHS) for step in steps[:1])
+        next_name = _get_field_name(steps[0]) if is_chain and steps else None
         if looks_inside and first["type"] == "not_expression":
             raise ValueError("! applies only to the next name; put the whole path in parentheses, as in !(value.paid)")
         if sees_record and _get_field_name(first) == "headers" and next_name is not None:

@@ -13,10 +13,13 @@ from tierd.tools.schemas.protobuf_compiler import iter_messages
 
 class MessageTypes:
     def __init__(self, files: Sequence[Any]) -> None:
-        """*files* are FileDescriptorProtos, each after its imports."""
+        """*files* are FileDescriptorProtos, each after its imports. Raises ValueError."""
         self.pool = descriptor_pool.DescriptorPool()
         for file in files:
-            self.pool.AddSerializedFile(file.SerializeToString())
+            try:
+                self.pool.AddSerializedFile(file.SerializeToString())
+            except TypeError as error:  # the library's class for an invalid descriptor
+                raise ValueError(str(error)) from None
         self.names = {name for file in files for name in _list_names(file.package, file.message_type)}
         """The full names, without the entry types of maps."""
         messages = [message for file in files for message in iter_messages(file.message_type)]
